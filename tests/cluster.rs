@@ -14,22 +14,22 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use serde_json::{Value, json};
-use ultrakv_actors::{Clock, Patience};
+use ultrakv_actors::{Clock, ProgressTimeout};
 
 pub use options::{Authority, Options, fixture};
 pub use view::{Job, Layout, LayoutLine, Member, Range, SLOT_COUNT, View};
 
+use crate::endpoint::NodeEndpoint;
 use crate::process::Process;
-use crate::seat::Seat;
 use options::arguments;
 
-/// How long anything may take that a healthy cluster does by itself: on a slow machine it does so slowly.
-pub const SETTLES_WITHIN: Patience = Patience {
+/// The timeout for anything that a healthy cluster does by itself. It allows for slow progress on a slow machine.
+pub const SETTLES_WITHIN: ProgressTimeout = ProgressTimeout {
     still_max: Duration::from_secs(180),
     total_max: Duration::from_secs(900),
 };
-/// Between two looks at a cluster that changes.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The interval between two polls of a changing cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A running cluster. Its processes end with it; their logs stay when the thread panics or [`TestCluster::keep_logs`] was
 /// called.
@@ -38,24 +38,24 @@ pub struct TestCluster {
     folder: Option<tempfile::TempDir>,
     options: Options,
     authority: Authority,
-    nodes: Vec<Placed>,
+    nodes: Vec<ClusterNode>,
     kept: bool,
 }
 
-/// A process and the identity it goes by.
+/// A node's process and id.
 #[derive(Debug)]
-struct Placed {
+struct ClusterNode {
     process: Process,
     id: String,
-    /// Told to found rather than to join.
-    founds: bool,
+    /// Whether the node creates the cluster rather than joining it.
+    is_founder: bool,
 }
 
 impl TestCluster {
-    /// Starts a cluster of so many nodes, and returns when it is whole.
+    /// Starts a cluster of `nodes` nodes, and returns when it is healthy.
     ///
     /// # Errors
-    /// When a node does not start or the cluster does not settle; logs are kept and the error says where.
+    /// If a node does not start or the cluster does not settle; the logs are kept and the error names their folder.
     pub fn start(nodes: usize, options: Options) -> Result<Self> {
         let folder = tempfile::tempdir().context("a folder for the cluster")?;
         let authority = Authority::create(folder.path().join("ca"), &options.name)?;
@@ -67,7 +67,7 @@ impl TestCluster {
             kept: false,
         };
         let up = cluster.bring_up(nodes);
-        cluster.explained(up)?;
+        cluster.with_logs(up)?;
         Ok(cluster)
     }
 
@@ -75,7 +75,8 @@ impl TestCluster {
         for _ in 0..nodes {
             self.place()?;
         }
-        // A founder that is told the other nodes plans the slots once, for all of them. It starts last, so that they answer.
+        // A founding node that is given the other nodes plans the slots once, for all of them. It starts last, so that they are
+        // reachable.
         self.configure(0)?;
         for at in (0..nodes).rev() {
             self.process_mut(at)?.spawn()?;
@@ -86,55 +87,55 @@ impl TestCluster {
         self.wait_whole(SETTLES_WITHIN).map(drop)
     }
 
-    /// Keeps the logs when something failed, and says where.
-    fn explained<T>(&mut self, outcome: Result<T>) -> Result<T> {
+    /// On an error, keeps the logs and adds their folder to the error.
+    fn with_logs<T>(&mut self, outcome: Result<T>) -> Result<T> {
         outcome.map_err(|error| {
-            let place = self.keep_logs();
-            error.context(format!("the nodes' logs are in {}", place.display()))
+            let folder = self.keep_logs();
+            error.context(format!("the nodes' logs are in {}", folder.display()))
         })
     }
 
-    /// Makes the next node's folder, seat and certificates; it does not run yet.
+    /// Creates the next node's folder, addresses and certificates, without starting it.
     ///
     /// # Errors
-    /// When one of them cannot be made.
+    /// If one of them cannot be created.
     pub fn place(&mut self) -> Result<usize> {
         let at = self.nodes.len();
         let name = format!("n{}", at + 1);
-        let seat = match self.options.seats.get(at) {
-            Some(seat) => seat.clone(),
-            None => Seat::loopback()?,
+        let endpoint = match self.options.seats.get(at) {
+            Some(endpoint) => endpoint.clone(),
+            None => NodeEndpoint::loopback()?,
         };
         let folder = self.root()?.join(&name);
-        let process = Process::new(&name, folder.clone(), seat)?;
+        let process = Process::new(&name, folder.clone(), endpoint)?;
         if self.options.serves_business() {
             process.know_agents()?;
         }
         let id = self.authority.node(&folder.join("certs"), None)?;
-        self.nodes.push(Placed {
+        self.nodes.push(ClusterNode {
             process,
             id,
-            founds: at == 0,
+            is_founder: at == 0,
         });
         self.configure(at)?;
         Ok(at)
     }
 
-    /// Adds a node and waits until it is ready. Its slots come to it afterwards.
+    /// Adds a node and waits until it is ready. It receives its slots afterwards.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If it does not start.
     pub fn add(&mut self) -> Result<usize> {
         let at = self.place()?;
         let started = self.process_mut(at)?.start();
-        self.explained(started)?;
+        self.with_logs(started)?;
         Ok(at)
     }
 
-    /// Starts a node that knows no seeds and waits to be told where to join.
+    /// Starts a node without seeds, which waits for a join command.
     ///
     /// # Errors
-    /// When it does not start.
+    /// If it does not start.
     pub fn add_waiting(&mut self) -> Result<usize> {
         let at = self.place()?;
         let arguments = arguments(&self.options, self.process(at)?, false, &[]);
@@ -151,27 +152,27 @@ impl TestCluster {
     pub fn restart(&mut self, at: usize) -> Result<()> {
         self.configure(at)?;
         let started = self.process_mut(at)?.start();
-        self.explained(started)
+        self.with_logs(started)
     }
 
-    /// Wipes a node that does not run and gives it a new identity, so that another one comes in its place; tells the former id.
+    /// Wipes a stopped node and gives it a new identity, so that it restarts as a replacement. Returns the former id.
     ///
     /// # Errors
-    /// When it runs, or its files refuse.
+    /// If the node is running, or a file operation fails.
     pub fn wipe(&mut self, at: usize) -> Result<String> {
         let process = self.process_mut(at)?;
         process.wipe()?;
         let certs = process.folder().join("certs");
         let id = self.authority.node(&certs, None)?;
         let node = self.nodes.get_mut(at).context("no such node")?;
-        node.founds = false;
+        node.is_founder = false;
         Ok(std::mem::replace(&mut node.id, id))
     }
 
-    /// Gives up the newest node, which does not run any more: its seat is the next one's.
+    /// Removes the newest node, which must be stopped; the next node reuses its index.
     ///
     /// # Errors
-    /// When it runs, is not the newest, or its files refuse.
+    /// If the node is running or is not the newest, or a file operation fails.
     pub fn retire(&mut self, at: usize) -> Result<()> {
         if at.checked_add(1) != Some(self.nodes.len()) {
             bail!("node {at} is not the newest");
@@ -181,7 +182,7 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Writes what a node is started with: who the others are changes.
+    /// Updates a node's command line, since its seeds change as nodes are added.
     fn configure(&mut self, at: usize) -> Result<()> {
         let mut seeds = Vec::new();
         for (other, node) in self.nodes.iter().enumerate() {
@@ -190,17 +191,18 @@ impl TestCluster {
             }
         }
         let node = self.nodes.get(at).context("no such node")?;
-        let arguments = arguments(&self.options, &node.process, node.founds, &seeds);
+        let arguments = arguments(&self.options, &node.process, node.is_founder, &seeds);
         self.process_mut(at)?.configure(arguments);
         Ok(())
     }
 
-    /// A process that will ask to join this cluster with certificates of its own; it is no node of ours and does not run yet.
+    /// Creates a process that will try to join this cluster with its own certificates. It is not tracked as a node, and is not
+    /// started yet.
     ///
     /// # Errors
-    /// When its files cannot be made.
+    /// If its files cannot be created.
     pub fn stranger(&self, name: &str, certs: &Path) -> Result<Process> {
-        let mut process = Process::new(name, self.root()?.join(name), Seat::loopback()?)?;
+        let mut process = Process::new(name, self.root()?.join(name), NodeEndpoint::loopback()?)?;
         let seeds: Vec<String> = self
             .nodes
             .iter()
@@ -213,13 +215,13 @@ impl TestCluster {
         Ok(process)
     }
 
-    /// How many nodes were ever placed, whether they run or not.
+    /// The number of nodes, whether they are running or not.
     #[must_use]
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no nodes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
@@ -235,12 +237,12 @@ impl TestCluster {
             .collect()
     }
 
-    /// Those of them that can answer: a paused one is not asked.
-    fn awake(&self) -> impl Iterator<Item = usize> {
+    /// The running nodes that are not paused, and so can respond.
+    fn responsive(&self) -> impl Iterator<Item = usize> {
         let nodes = self.nodes.iter().enumerate();
-        let awake =
+        let responsive =
             nodes.filter(|(_, node)| node.process.is_running() && !node.process.is_paused());
-        awake.map(|(at, _)| at)
+        responsive.map(|(at, _)| at)
     }
 
     /// A node's process.
@@ -254,10 +256,10 @@ impl TestCluster {
             .with_context(|| format!("no node {at}"))
     }
 
-    /// A node's process, to do something to it.
+    /// A node's process, mutably.
     ///
     /// # Errors
-    /// When there is no such node.
+    /// If there is no such node.
     pub fn process_mut(&mut self, at: usize) -> Result<&mut Process> {
         self.nodes
             .get_mut(at)
@@ -276,19 +278,19 @@ impl TestCluster {
             .with_context(|| format!("no node {at}"))
     }
 
-    /// Which node has this id.
+    /// Returns the index of the node with this id.
     #[must_use]
     pub fn position(&self, id: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.id == id)
     }
 
-    /// The authority that made its certificates.
+    /// The CA that issued the cluster's certificates.
     #[must_use]
     pub fn authority(&self) -> &Authority {
         &self.authority
     }
 
-    /// What nodes are started with.
+    /// The options that nodes are started with.
     #[must_use]
     pub fn options(&self) -> &Options {
         &self.options
@@ -307,31 +309,31 @@ impl TestCluster {
             .to_owned())
     }
 
-    /// The cluster as this node tells it.
+    /// Returns the cluster status as this node reports it.
     ///
     /// # Errors
-    /// When it does not answer, or not so.
+    /// If the request fails or the response is malformed.
     pub fn view(&self, at: usize) -> Result<View> {
-        let door = self.process(at)?.admin();
-        View::read(&door.ask("GET", "/v1/cluster/status", &Value::Null)?)
+        let client = self.process(at)?.admin();
+        View::read(&client.ask("GET", "/v1/cluster/status", &Value::Null)?)
     }
 
-    /// The layout as this node tells it.
+    /// Returns the layout as this node reports it.
     ///
     /// # Errors
-    /// When it does not answer, or not so.
+    /// If the request fails or the response is malformed.
     pub fn layout(&self, at: usize) -> Result<Layout> {
-        let door = self.process(at)?.admin();
-        Layout::read(&door.ask("GET", "/v1/cluster/layout", &Value::Null)?)
+        let client = self.process(at)?.admin();
+        Layout::read(&client.ask("GET", "/v1/cluster/layout", &Value::Null)?)
     }
 
-    /// The view of the first node that answers.
+    /// Returns the view of the first node that responds.
     ///
     /// # Errors
-    /// When none does.
+    /// If none does.
     pub fn any_view(&self) -> Result<View> {
         let mut last = None;
-        for at in self.awake() {
+        for at in self.responsive() {
             match self.view(at) {
                 Ok(view) => return Ok(view),
                 Err(error) => last = Some(error),
@@ -340,13 +342,13 @@ impl TestCluster {
         Err(last.context("no node runs")?)
     }
 
-    /// The node that leads, as most of the nodes that answer say.
+    /// Returns the leader that most of the responding nodes report.
     ///
     /// # Errors
-    /// When nobody knows one of ours.
+    /// If no node reports one of this cluster's nodes as leader.
     pub fn leader(&self) -> Result<usize> {
         let mut votes = vec![0_usize; self.nodes.len()];
-        for at in self.awake() {
+        for at in self.responsive() {
             let named = self.view(at).ok().and_then(|view| view.leader);
             if let Some(vote) = named.and_then(|id| votes.get_mut(self.position(&id)?)) {
                 *vote += 1;
@@ -357,10 +359,10 @@ impl TestCluster {
         most.context("nobody knows a leader")
     }
 
-    /// The node that owns the slot of an entry's name.
+    /// Returns the node that owns the slot of an entry's name.
     ///
     /// # Errors
-    /// When nobody answers, or nobody owns it.
+    /// If no node responds, or the slot has no owner.
     pub fn owner_of(&self, name: &str) -> Result<usize> {
         let view = self.any_view()?;
         let owner = view
@@ -370,10 +372,10 @@ impl TestCluster {
             .with_context(|| format!("{owner} is no node of ours"))
     }
 
-    /// A name that begins with `prefix` and whose slot this node owns.
+    /// Returns a name that begins with `prefix` and whose slot this node owns.
     ///
     /// # Errors
-    /// When it owns none, or does not answer.
+    /// If the node owns no slot, or no node responds.
     pub fn name_owned_by(&self, at: usize, prefix: &str) -> Result<String> {
         let (view, id) = (self.any_view()?, self.id(at)?);
         let mut names = (0..10_000).map(|number| format!("{prefix}{number}"));
@@ -381,20 +383,20 @@ impl TestCluster {
         found.with_context(|| format!("node {at} owns no slot"))
     }
 
-    /// Looks until `wanted` has an answer. As long as its errors change something gets on.
+    /// Polls until `condition` succeeds. A change in its error message counts as progress.
     ///
     /// # Errors
-    /// When it has none in time; the error holds what it said last.
+    /// On timeout; the error includes the last error of `condition`.
     pub fn wait<T>(
         &self,
         what: &str,
-        patience: impl Into<Patience>,
-        mut wanted: impl FnMut(&Self) -> Result<T>,
+        timeout: impl Into<ProgressTimeout>,
+        mut condition: impl FnMut(&Self) -> Result<T>,
     ) -> Result<T> {
         let clock = Clock::machine();
-        let mut wait = patience.into().begin(clock.now());
+        let mut wait = timeout.into().begin(clock.now());
         loop {
-            match wanted(self) {
+            match condition(self) {
                 Ok(found) => return Ok(found),
                 Err(error) => {
                     if let Err(why) = wait.look(format!("{error:#}"), clock.now()) {
@@ -402,63 +404,63 @@ impl TestCluster {
                     }
                 }
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// Waits until every running node is ready and tells the same: exactly the running nodes are members, all up, with a leader,
-    /// and every slot has its copies in sync.
+    /// Waits until every running node is ready and reports the same view: exactly the running nodes are members, all are up, there
+    /// is a leader, and every slot has its copies in sync.
     ///
     /// # Errors
-    /// When that does not come about; the error says what is amiss.
-    pub fn wait_whole(&self, patience: impl Into<Patience>) -> Result<View> {
-        self.wait("the cluster is whole", patience, Self::whole)
+    /// On timeout; the error names the unmet condition.
+    pub fn wait_whole(&self, timeout: impl Into<ProgressTimeout>) -> Result<View> {
+        self.wait("the cluster is whole", timeout, Self::healthy_view)
     }
 
-    fn whole(&self) -> Result<View> {
+    fn healthy_view(&self) -> Result<View> {
         let running = self.running();
         let mut ids = BTreeSet::new();
         for at in &running {
             ids.insert(self.id(*at)?.to_owned());
         }
-        let mut told: Option<View> = None;
+        let mut previous: Option<View> = None;
         for at in running {
             let view = self.view(at)?;
-            if let Some(blemish) = view.blemish(&ids, self.options.copies) {
-                bail!("node {at} tells {blemish}");
+            if let Some(problem) = view.blemish(&ids, self.options.copies) {
+                bail!("node {at} tells {problem}");
             }
             if !self.process(at)?.is_ready() {
                 bail!("node {at} is not ready");
             }
-            if let Some(other) = &told
+            if let Some(other) = &previous
                 && (other.leader != view.leader || other.ranges != view.ranges)
             {
                 let revision = view.revision;
                 bail!("node {at} tells otherwise than the nodes before it, at revision {revision}");
             }
-            told = Some(view);
+            previous = Some(view);
         }
-        told.context("no node runs")
+        previous.context("no node runs")
     }
 
-    /// Has a node's slots given to the others, and waits for it; with `leave` it is no member afterwards. Another node is asked: one
-    /// that left hears nothing more.
+    /// Drains a node's slots to the others, and waits for the job; with `leave` the node also leaves the cluster. The request goes
+    /// to another node, since one that has left receives no more updates.
     ///
     /// # Errors
-    /// When it is refused, or the job does not end well.
+    /// If the request is refused, or the job does not succeed.
     pub fn drain(&self, at: usize, leave: bool) -> Result<()> {
         let others = self.running().into_iter().find(|other| *other != at);
         let other = others.context("nobody else runs")?;
-        let (id, door) = (self.id(at)?, self.process(other)?.admin());
+        let (id, client) = (self.id(at)?, self.process(other)?.admin());
         let path = format!("/v1/nodes/{id}/drain");
-        let job = Job::read(&door.ask("POST", &path, &json!({ "leave": leave }))?)?;
+        let job = Job::read(&client.ask("POST", &path, &json!({ "leave": leave }))?)?;
         self.wait_job(other, &job.id)
     }
 
-    /// Waits until a job is done, as this node tells it.
+    /// Waits until this node reports that a job is done.
     ///
     /// # Errors
-    /// When it ends otherwise, or not in time.
+    /// If the job fails or is cancelled, or on timeout.
     pub fn wait_job(&self, at: usize, id: &str) -> Result<()> {
         let ended = self.wait("the job ends", SETTLES_WITHIN, |cluster| {
             let jobs = cluster.jobs(at)?;
@@ -477,16 +479,19 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Every job that a node remembers.
+    /// Returns every job that a node lists.
     ///
     /// # Errors
-    /// When it does not answer, or not so.
+    /// If the request fails or the response is malformed.
     pub fn jobs(&self, at: usize) -> Result<Vec<Job>> {
-        let told = self
+        let response = self
             .process(at)?
             .admin()
             .ask("GET", "/v1/cluster/jobs", &Value::Null)?;
-        view::list(&told, "jobs")?.iter().map(Job::read).collect()
+        view::list(&response, "jobs")?
+            .iter()
+            .map(Job::read)
+            .collect()
     }
 
     /// Takes a dead member out of the cluster, through the node `at`.
@@ -501,7 +506,7 @@ impl TestCluster {
             .map(drop)
     }
 
-    /// Keeps the logs beyond the cluster's end, without data and keys, and tells where they are.
+    /// Copies the logs, without data and keys, to a folder that outlives the cluster, and returns that folder.
     pub fn keep_logs(&mut self) -> PathBuf {
         self.kept = true;
         let kept = std::env::temp_dir().join(format!(
@@ -521,12 +526,12 @@ impl TestCluster {
 impl Drop for TestCluster {
     fn drop(&mut self) {
         if thread::panicking() && !self.kept {
-            let place = self.keep_logs();
-            let line = format!("the nodes' logs are in {}\n", place.display());
+            let folder = self.keep_logs();
+            let line = format!("the nodes' logs are in {}\n", folder.display());
             let mut stderr = std::io::stderr().lock();
             let _best_effort = std::io::Write::write_all(&mut stderr, line.as_bytes());
         }
-        // Processes first, then what they stand on.
+        // Stops the processes before their folders are removed.
         self.nodes.clear();
     }
 }

@@ -10,32 +10,35 @@ use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 use thiserror::Error;
 
-/// The largest answer that is read.
-const ANSWER_BYTES_MAX: u64 = 64 << 20;
+// Earlier names, which released programs use.
+pub use self::{HttpClient as Door, HttpResponse as Answer};
 
-/// A door of a node, and how to come in.
+/// The maximum size of a response.
+const RESPONSE_BYTES_MAX: u64 = 64 << 20;
+
+/// A client for one HTTP listener of a node.
 #[derive(Debug, Clone)]
-pub struct Door {
-    /// Where it listens.
+pub struct HttpClient {
+    /// The listener's address.
     pub address: SocketAddr,
-    /// The token to show.
+    /// The bearer token to send.
     pub token: Option<String>,
-    /// How long to wait for the connection, and for each part of the answer.
+    /// The timeout for connecting, and for each read and write.
     pub within: Duration,
 }
 
-/// A whole answer.
+/// A complete HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status.
     pub status: u16,
-    /// The head's lines below the status.
+    /// The header lines, without the status line.
     pub head: String,
     /// The body.
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl HttpResponse {
     /// The value of a header; names are compared without regard to case.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
@@ -45,19 +48,19 @@ impl Answer {
     }
 }
 
-/// Why there is no answer.
+/// The reason why a request got no response.
 #[derive(Debug, Error)]
 pub enum CallError {
     /// No connection: the request never left, so it had no effect.
     #[error("no connection: {0}")]
     NotSent(#[source] io::Error),
-    /// The request may have arrived; nobody knows what came of it.
+    /// The request may have arrived; its outcome is unknown.
     #[error("no whole answer: {0}")]
     Lost(#[source] io::Error),
 }
 
-impl Door {
-    /// Sends a request and reads the whole answer.
+impl HttpClient {
+    /// Sends a request and reads the whole response.
     ///
     /// # Errors
     /// See [`CallError`].
@@ -67,17 +70,17 @@ impl Door {
         path: &str,
         headers: &[(&str, &str)],
         body: &[u8],
-    ) -> Result<Answer, CallError> {
+    ) -> Result<HttpResponse, CallError> {
         let connected = TcpStream::connect_timeout(&self.address, self.within);
         let stream = connected.map_err(CallError::NotSent)?;
         self.exchange(stream, &self.head(method, path, headers, body.len()), body)
             .map_err(CallError::Lost)
     }
 
-    /// Asks for JSON and reads it; also gives the status.
+    /// Sends a JSON request, and returns the status and the parsed body.
     ///
     /// # Errors
-    /// When there is no whole answer, or it is no JSON.
+    /// If there is no complete response, or it is not JSON.
     pub fn json(&self, method: &str, path: &str, body: &Value) -> Result<(u16, Value)> {
         let (headers, bytes): (&[(&str, &str)], Vec<u8>) = if body.is_null() {
             (&[], Vec::new())
@@ -87,37 +90,37 @@ impl Door {
                 serde_json::to_vec(body)?,
             )
         };
-        let answer = self
+        let response = self
             .call(method, path, headers, &bytes)
             .with_context(|| format!("{method} {path} at {}", self.address))?;
-        let said = if answer.body.is_empty() {
+        let parsed = if response.body.is_empty() {
             Value::Null
         } else {
-            serde_json::from_slice(&answer.body).with_context(|| {
-                let text = String::from_utf8_lossy(&answer.body);
-                format!("{method} {path} answered {}: {text}", answer.status)
+            serde_json::from_slice(&response.body).with_context(|| {
+                let text = String::from_utf8_lossy(&response.body);
+                format!("{method} {path} answered {}: {text}", response.status)
             })?
         };
-        Ok((answer.status, said))
+        Ok((response.status, parsed))
     }
 
-    /// As [`Door::json`]; every status but 2xx is an error.
+    /// Like [`HttpClient::json`], but any status other than 2xx is an error.
     ///
     /// # Errors
-    /// As [`Door::json`], and when it is refused.
+    /// As [`HttpClient::json`], and if the request is refused.
     pub fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
-        let (status, said) = self.json(method, path, body)?;
+        let (status, parsed) = self.json(method, path, body)?;
         if !(200..300).contains(&status) {
             bail!(
-                "{method} {path} at {} answered {status}: {said}",
+                "{method} {path} at {} answered {status}: {parsed}",
                 self.address
             );
         }
-        Ok(said)
+        Ok(parsed)
     }
 
     fn head(&self, method: &str, path: &str, headers: &[(&str, &str)], length: usize) -> String {
-        // HTTP/1.0: no chunks, and the end of the answer is the end of the connection.
+        // HTTP/1.0 has no chunked encoding, and the response ends with the connection.
         let mut head = format!("{method} {path} HTTP/1.0\r\nhost: {}\r\n", self.address);
         head.push_str(&format!("content-length: {length}\r\n"));
         if let Some(token) = &self.token {
@@ -130,49 +133,49 @@ impl Door {
         head
     }
 
-    fn exchange(&self, mut stream: TcpStream, head: &str, body: &[u8]) -> io::Result<Answer> {
+    fn exchange(&self, mut stream: TcpStream, head: &str, body: &[u8]) -> io::Result<HttpResponse> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(self.within))?;
         stream.set_write_timeout(Some(self.within))?;
-        // A server that refuses early answers before it has read all; its answer counts.
+        // A server that refuses early responds before it has read the whole request; that response counts.
         let written = stream
             .write_all(head.as_bytes())
             .and_then(|()| stream.write_all(body));
         let mut bytes = Vec::new();
-        let read = stream.take(ANSWER_BYTES_MAX).read_to_end(&mut bytes);
+        let read = stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes);
         match parse(&bytes) {
-            Ok(answer) => Ok(answer),
-            Err(unfit) => Err(written.err().or(read.err()).unwrap_or(unfit)),
+            Ok(response) => Ok(response),
+            Err(invalid) => Err(written.err().or(read.err()).unwrap_or(invalid)),
         }
     }
 }
 
-/// A whole answer, or what is wrong with these bytes.
-fn parse(bytes: &[u8]) -> io::Result<Answer> {
-    let unfit = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
+/// Parses a complete response.
+fn parse(bytes: &[u8]) -> io::Result<HttpResponse> {
+    let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
     let end = bytes
         .windows(4)
         .position(|four| four == b"\r\n\r\n")
-        .ok_or_else(|| unfit("the answer has no whole head"))?;
+        .ok_or_else(|| invalid("the answer has no whole head"))?;
     let (head, body) = bytes.split_at(end);
     let body = body.get(4..).unwrap_or_default();
-    let head = std::str::from_utf8(head).map_err(|_| unfit("the head is not text"))?;
+    let head = std::str::from_utf8(head).map_err(|_| invalid("the head is not text"))?;
     let (first, rest) = head.split_once("\r\n").unwrap_or((head, ""));
     let status = first
         .split(' ')
         .nth(1)
         .and_then(|status| status.parse().ok())
-        .ok_or_else(|| unfit("the answer has no status"))?;
-    let answer = Answer {
+        .ok_or_else(|| invalid("the answer has no status"))?;
+    let response = HttpResponse {
         status,
         head: rest.to_owned(),
         body: body.to_vec(),
     };
-    match answer.header("content-length").map(str::parse::<usize>) {
-        Some(Ok(length)) if length == body.len() => Ok(answer),
-        // Without the length nobody could tell a whole body from a torn one.
-        None if body.is_empty() => Ok(answer),
-        _ => Err(unfit("the body is torn, or does not say how long it is")),
+    match response.header("content-length").map(str::parse::<usize>) {
+        Some(Ok(length)) if length == body.len() => Ok(response),
+        // Without a length, a complete body cannot be distinguished from a truncated one.
+        None if body.is_empty() => Ok(response),
+        _ => Err(invalid("the body is torn, or does not say how long it is")),
     }
 }
 
@@ -181,14 +184,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_answers_are_answers() {
+    fn only_complete_responses_are_parsed() {
         let whole = b"HTTP/1.0 201 Created\r\nContent-Length: 2\r\nETag: \"7\"\r\n\r\nok";
-        let answer = parse(whole).unwrap();
+        let response = parse(whole).unwrap();
         assert_eq!(
-            (answer.status, answer.body.as_slice()),
+            (response.status, response.body.as_slice()),
             (201, b"ok".as_slice())
         );
-        assert_eq!(answer.header("etag"), Some("\"7\""));
+        assert_eq!(response.header("etag"), Some("\"7\""));
         for cut in 0..whole.len() {
             assert!(parse(&whole[..cut]).is_err(), "{cut}");
         }
@@ -197,20 +200,20 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_door_is_not_sent_and_a_silent_one_is_lost() {
+    fn closed_port_gives_not_sent_and_silent_server_gives_lost() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let door = Door {
+        let client = HttpClient {
             address: listener.local_addr().unwrap(),
             token: None,
             within: Duration::from_millis(50),
         };
         assert!(matches!(
-            door.call("GET", "/", &[], b""),
+            client.call("GET", "/", &[], b""),
             Err(CallError::Lost(_))
         ));
         drop(listener);
         assert!(matches!(
-            door.call("GET", "/", &[], b""),
+            client.call("GET", "/", &[], b""),
             Err(CallError::NotSent(_))
         ));
     }

@@ -7,9 +7,9 @@
 )]
 
 pub mod cluster;
+pub mod endpoint;
 pub mod http;
 pub mod process;
-pub mod seat;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,14 +23,20 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
+// Earlier names, which released programs use.
+pub use self::{
+    CommandOutput as Said, endpoint as seat, external_program as peer,
+    report_skipped as say_skipped,
+};
+
 /// How long a node may take from its start until it announces itself.
 pub const READY_WITHIN: Duration = Duration::from_secs(300);
-/// How long a node may take from SIGTERM until it is gone.
+/// How long a node may take to exit after SIGTERM.
 pub const STOPPED_WITHIN: Duration = Duration::from_secs(180);
-/// Between two looks at a file or a process that another process changes.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// The interval between two polls of a file or a process.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The binary, once somebody asked for it: building costs cargo a second even when there is nothing to do.
+/// The binary's path, cached after first use: cargo takes a second even when there is nothing to build.
 static BINARY: OnceLock<PathBuf> = OnceLock::new();
 
 /// The path of the `ultrakv` binary: `ULTRAKV_BIN`, or the one that cargo builds in the profile of the running program, once.
@@ -53,10 +59,10 @@ pub fn binary() -> Result<PathBuf> {
     Ok(BINARY.get_or_init(|| path).clone())
 }
 
-/// From now on, the binary of the release build, whatever the profile of the running program; `ULTRAKV_BIN` still wins.
+/// Selects the release build of the binary, whatever the profile of the running program; `ULTRAKV_BIN` still takes precedence.
 ///
 /// # Errors
-/// When cargo cannot build it, or another binary was used before.
+/// If cargo cannot build it, or another binary was used before.
 pub fn use_release() -> Result<()> {
     if std::env::var_os("ULTRAKV_BIN").is_some() {
         return Ok(());
@@ -83,7 +89,7 @@ fn build(release: bool) -> Result<()> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut build = Command::new(cargo);
     build.args(["build", "--quiet", "--locked"]);
-    // Of the whole workspace, whose dependencies other builds have made with the same features.
+    // Selects the whole workspace, so that the dependencies have the same features as in other builds and are reused.
     build.args(["--workspace", "--bin", "ultrakv"]);
     build.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
     if release {
@@ -113,7 +119,7 @@ impl Node {
     /// returns when it has announced itself.
     ///
     /// # Errors
-    /// When it ends, or says nothing within [`READY_WITHIN`]; the error holds what it logged.
+    /// If it exits, or does not announce itself within [`READY_WITHIN`]; the error holds what it logged.
     pub fn start(config: &str, variables: &[(&str, &str)]) -> Result<Self> {
         let folder = tempfile::tempdir().context("a folder for the node")?;
         let announce = folder.path().join("announce.json");
@@ -144,20 +150,22 @@ impl Node {
         let started = Instant::now();
         loop {
             if let Ok(text) = fs::read_to_string(&announce) {
-                let said: serde_json::Value =
+                let announced: serde_json::Value =
                     serde_json::from_str(&text).context("the announce file")?;
-                let address = |door: &str| -> Result<SocketAddr> {
-                    let text = said.get(door).and_then(serde_json::Value::as_str);
+                let address = |listener: &str| -> Result<SocketAddr> {
+                    let text = announced.get(listener).and_then(serde_json::Value::as_str);
                     Ok(text
-                        .with_context(|| format!("no {door} announced"))?
+                        .with_context(|| format!("no {listener} announced"))?
                         .parse()?)
                 };
                 let (http, admin) = (address("http")?, address("admin")?);
-                let services = said.get("services").and_then(serde_json::Value::as_object);
+                let services = announced
+                    .get("services")
+                    .and_then(serde_json::Value::as_object);
                 let services = services.into_iter().flatten();
-                let services = services.map(|(name, door)| -> Result<(String, SocketAddr)> {
-                    let door = door.as_str().context("a service's door")?;
-                    Ok((name.clone(), door.parse()?))
+                let services = services.map(|(name, listener)| -> Result<(String, SocketAddr)> {
+                    let listener = listener.as_str().context("a service's door")?;
+                    Ok((name.clone(), listener.parse()?))
                 });
                 return Ok(Self {
                     services: services.collect::<Result<_>>()?,
@@ -173,35 +181,35 @@ impl Node {
                 let log = fs::read_to_string(folder.path().join("node.log")).unwrap_or_default();
                 bail!("the node did not become ready ({ended:?}):\n{log}");
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
-    /// The main HTTP door.
+    /// The URL of a path on the main HTTP listener.
     #[must_use]
     pub fn http(&self, path: &str) -> String {
         format!("http://{}{path}", self.http)
     }
 
-    /// The admin door.
+    /// The URL of a path on the admin listener.
     #[must_use]
     pub fn admin(&self, path: &str) -> String {
         format!("http://{}{path}", self.admin)
     }
 
-    /// The address of the main HTTP door, for clients that speak to the socket itself.
+    /// The address of the main HTTP listener, for clients that use the socket directly.
     #[must_use]
     pub fn http_address(&self) -> SocketAddr {
         self.http
     }
 
-    /// The address of the admin door.
+    /// The address of the admin listener.
     #[must_use]
     pub fn admin_address(&self) -> SocketAddr {
         self.admin
     }
 
-    /// Where each service has a door of its own, if they have any.
+    /// The address of each service's own listener, if those are enabled.
     #[must_use]
     pub fn services(&self) -> &BTreeMap<String, SocketAddr> {
         &self.services
@@ -218,10 +226,10 @@ impl Node {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Resident memory of the process now, in bytes, as the kernel tells.
+    /// The current resident memory of the process, in bytes.
     ///
     /// # Errors
-    /// When the process is gone.
+    /// If the process has exited.
     pub fn resident_bytes(&self) -> Result<u64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -239,10 +247,10 @@ impl Node {
         fs::read_to_string(self.folder.path().join("node.log"))
     }
 
-    /// Asks the node to stop (SIGTERM) and waits until it is gone.
+    /// Sends SIGTERM and waits until the node has exited.
     ///
     /// # Errors
-    /// When it still runs after [`STOPPED_WITHIN`].
+    /// If it still runs after [`STOPPED_WITHIN`].
     pub fn stop(mut self) -> Result<ExitStatus> {
         self.signal("TERM")?;
         self.wait(STOPPED_WITHIN)
@@ -278,7 +286,7 @@ impl Node {
                     self.log()?
                 );
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -290,8 +298,8 @@ impl Drop for Node {
     }
 }
 
-/// What a command said and how it ended.
-pub struct Said {
+/// A command's exit code and output.
+pub struct CommandOutput {
     /// The exit code; `None` when a signal ended it.
     pub code: Option<i32>,
     /// Standard output.
@@ -315,7 +323,11 @@ pub fn without_own_variables(command: &mut Command) {
 ///
 /// # Errors
 /// When it cannot be run, or runs longer than `limit`.
-pub fn ultrakv(arguments: &[&str], variables: &[(&str, &str)], limit: Duration) -> Result<Said> {
+pub fn ultrakv(
+    arguments: &[&str],
+    variables: &[(&str, &str)],
+    limit: Duration,
+) -> Result<CommandOutput> {
     let mut command = Command::new(binary()?);
     without_own_variables(&mut command);
     command.args(arguments).envs(variables.iter().copied());
@@ -324,8 +336,8 @@ pub fn ultrakv(arguments: &[&str], variables: &[(&str, &str)], limit: Duration) 
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let mut child = command.spawn().context("running ultrakv")?;
-    let out = read_aside(child.stdout.take());
-    let err = read_aside(child.stderr.take());
+    let out = read_in_thread(child.stdout.take());
+    let err = read_in_thread(child.stderr.take());
     let started = Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -336,17 +348,17 @@ pub fn ultrakv(arguments: &[&str], variables: &[(&str, &str)], limit: Duration) 
             child.wait()?;
             bail!("ultrakv {arguments:?} ran longer than {limit:?}");
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     };
     let joined = |reader: thread::JoinHandle<String>| reader.join().unwrap_or_default();
-    Ok(Said {
+    Ok(CommandOutput {
         code: status.code(),
         out: joined(out),
         err: joined(err),
     })
 }
 
-fn read_aside(pipe: Option<impl Read + Send + 'static>) -> thread::JoinHandle<String> {
+fn read_in_thread(pipe: Option<impl Read + Send + 'static>) -> thread::JoinHandle<String> {
     thread::spawn(move || {
         let mut bytes = Vec::new();
         if let Some(mut pipe) = pipe {
@@ -356,43 +368,42 @@ fn read_aside(pipe: Option<impl Read + Send + 'static>) -> thread::JoinHandle<St
     })
 }
 
-/// A program of other people's that a test needs. `None`, said aloud, when it is absent; under `CI` its
-/// absence is a failure, for nothing may be skipped there.
+/// Finds a third-party program that a test needs. If it is absent, reports the test as skipped and returns `None`.
 ///
 /// # Panics
-/// Under `CI`, when the program is absent.
+/// Under `CI`, where nothing may be skipped, if the program is absent.
 #[must_use]
-pub fn peer(name: &str, probe: &[&str]) -> Option<String> {
+pub fn external_program(name: &str, probe: &[&str]) -> Option<String> {
     let variable = format!("ULTRAKV_{}", name.to_uppercase());
     let program = std::env::var(&variable).unwrap_or_else(|_| name.to_owned());
-    let answers = Command::new(&program)
+    let is_available = Command::new(&program)
         .args(probe)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status()
         .is_ok_and(|status| status.success());
-    if answers {
+    if is_available {
         return Some(program);
     }
     skip(&format!("`{program} {}` fails", probe.join(" ")));
     None
 }
 
-/// Says aloud that a test does not run here, and why; under `CI` that is a failure.
+/// Reports that a test is skipped, and why.
 ///
 /// # Panics
-/// Under `CI`.
+/// Under `CI`, where nothing may be skipped.
 pub fn skip(reason: &str) {
     assert!(
         std::env::var_os("CI").is_none(),
         "{reason}, under CI, where nothing may be skipped"
     );
-    say_skipped(reason);
+    report_skipped(reason);
 }
 
-/// Says aloud that a test does not run here, and why, past whatever catches the output of tests.
-pub fn say_skipped(reason: &str) {
+/// Reports that a test is skipped, and why, bypassing the test harness's output capture.
+pub fn report_skipped(reason: &str) {
     let mut stderr = io::stderr().lock();
     let line = format!("SKIPPED: {reason}; see README, test prerequisites\n");
     let _best_effort = io::Write::write_all(&mut stderr, line.as_bytes());

@@ -15,44 +15,47 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::http::Door;
-use crate::seat::{ADMIN_PORT, HTTP_PORT, Seat};
+use crate::endpoint::{ADMIN_PORT, HTTP_PORT, NodeEndpoint};
+use crate::http::HttpClient;
 use crate::{READY_WITHIN, binary, without_own_variables};
 
-/// The service token of every node of ours.
+// Earlier names, which released programs use.
+pub use self::REQUEST_TIMEOUT as ANSWER_WITHIN;
+
+/// The service token of every test node.
 pub const TOKEN: &str = "chaos-service-token-0001";
-/// The admin token of every node of ours.
+/// The admin token of every test node.
 pub const ADMIN_TOKEN: &str = "chaos-admin-token-0002";
-/// The token of Business Agents on every node of ours.
+/// The Business Agents token of every test node.
 pub const AGENTS_TOKEN: &str = "chaos-agents-token-0003";
-/// Where Business Agents has its door, where services have doors.
+/// The port of the Business Agents listener, if service listeners are enabled.
 pub const AGENTS_PORT: u16 = 8004;
-/// Looks at a process that changes; with [`LOOK_EVERY`] between them, three minutes.
-const LOOKS_MAX: u32 = 9_000;
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How long one question to a node may take: a busy one tells of thousands of slots in megabytes.
-pub const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// The maximum number of polls of a process; at [`POLL_INTERVAL`] intervals, three minutes.
+const POLLS_MAX: u32 = 9_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The timeout of one request to a node: a busy node's status lists thousands of slots, in megabytes.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much of a log an error shows: the end.
 const LOG_BYTES_SHOWN: usize = 8_000;
 
-/// A node, running or not. Whatever runs is killed when it is dropped, and ends by itself when this process is gone: its
-/// standard input closes then, and should it stand still, the kernel lets its orphaned group go on.
+/// A node process, running or not. It is killed on drop, and exits by itself when this process is gone, because its stdin closes;
+/// if it is paused at that time, the kernel resumes its orphaned process group.
 #[derive(Debug)]
 pub struct Process {
     name: String,
     folder: PathBuf,
-    seat: Seat,
+    endpoint: NodeEndpoint,
     arguments: Vec<String>,
     child: Option<Child>,
     is_paused: bool,
 }
 
 impl Process {
-    /// A node that does not run yet. It keeps its files in `folder` and listens where it sits.
+    /// Creates a node without starting it. It keeps its files in `folder` and listens on its endpoint's address.
     ///
     /// # Errors
-    /// When its files cannot be written.
-    pub fn new(name: &str, folder: PathBuf, seat: Seat) -> Result<Self> {
+    /// If its files cannot be written.
+    pub fn new(name: &str, folder: PathBuf, endpoint: NodeEndpoint) -> Result<Self> {
         fs::create_dir_all(&folder).context("the node's folder")?;
         let mut tokens = fs::OpenOptions::new()
             .create(true)
@@ -64,7 +67,7 @@ impl Process {
         let process = Self {
             name: name.to_owned(),
             folder,
-            seat,
+            endpoint,
             arguments: Vec::new(),
             child: None,
             is_paused: false,
@@ -73,10 +76,10 @@ impl Process {
         Ok(process)
     }
 
-    /// Lets Business Agents in too, on a node that serves it.
+    /// Adds the Business Agents token, for a node that serves that service.
     ///
     /// # Errors
-    /// When the file of tokens cannot be written.
+    /// If the token file cannot be written.
     pub fn know_agents(&self) -> Result<()> {
         let tokens = self.folder.join("tokens");
         let mut tokens = fs::OpenOptions::new().append(true).open(tokens)?;
@@ -84,7 +87,7 @@ impl Process {
         Ok(())
     }
 
-    /// What `ultrakv start` is told from the next start on, beyond doors and tokens.
+    /// Sets the arguments of `ultrakv start`, besides listeners and tokens, from the next start on.
     pub fn configure(&mut self, arguments: Vec<String>) {
         self.arguments = arguments;
     }
@@ -95,25 +98,25 @@ impl Process {
         &self.name
     }
 
-    /// Where it sits.
+    /// Its network endpoint.
     #[must_use]
-    pub fn seat(&self) -> &Seat {
-        &self.seat
+    pub fn seat(&self) -> &NodeEndpoint {
+        &self.endpoint
     }
 
-    /// Where its files lie.
+    /// The folder of its files.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Whether it was started and has not ended, as far as was looked. A paused one runs.
+    /// Whether it was started and no exit has been observed. A paused process counts as running.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Whether it stands still: nobody need wait for its answer.
+    /// Whether it is paused, and so cannot respond.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         self.is_paused
@@ -125,10 +128,10 @@ impl Process {
         self.child.as_ref().map(Child::id)
     }
 
-    /// How it ended by itself; none while it runs, and none when it was stopped from here.
+    /// Returns its exit status if it exited by itself; `None` while it runs, or if it was stopped through this handle.
     ///
     /// # Errors
-    /// When the kernel does not tell.
+    /// If the status cannot be queried.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         let Some(child) = &mut self.child else {
             return Ok(None);
@@ -140,10 +143,10 @@ impl Process {
         Ok(ended)
     }
 
-    /// Starts it, and returns when `/readyz` says yes.
+    /// Starts it, and returns when `/readyz` succeeds.
     ///
     /// # Errors
-    /// When it runs already, ends, or does not become ready; the error holds its log.
+    /// If it is already running, exits, or does not become ready; the error includes its log.
     pub fn start(&mut self) -> Result<()> {
         self.spawn()?;
         self.wait_ready()
@@ -157,7 +160,7 @@ impl Process {
         if self.child.is_some() {
             bail!("{} runs already", self.name);
         }
-        let mut command = self.seat.command(&binary()?);
+        let mut command = self.endpoint.command(&binary()?);
         without_own_variables(&mut command);
         let log = fs::OpenOptions::new()
             .create(true)
@@ -166,8 +169,8 @@ impl Process {
         let tokens = self.folder.join("tokens");
         command
             .arg("start")
-            .args(["--http", &self.seat.door(HTTP_PORT).to_string()])
-            .args(["--admin", &self.seat.door(ADMIN_PORT).to_string()])
+            .args(["--http", &self.endpoint.door(HTTP_PORT).to_string()])
+            .args(["--admin", &self.endpoint.door(ADMIN_PORT).to_string()])
             .arg("--set")
             .arg(format!("auth.token_file={}", tokens.display()))
             .args(&self.arguments)
@@ -183,10 +186,10 @@ impl Process {
         Ok(())
     }
 
-    /// Waits until `/readyz` says yes.
+    /// Waits until `/readyz` succeeds.
     ///
     /// # Errors
-    /// When the process ends or does not become ready.
+    /// If the process exits or does not become ready.
     pub fn wait_ready(&mut self) -> Result<()> {
         let began = Instant::now();
         while began.elapsed() < READY_WITHIN {
@@ -197,46 +200,46 @@ impl Process {
                 self.child = None;
                 bail!("{} ended ({ended}):\n{}", self.name, self.log_end());
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         bail!("{} did not become ready:\n{}", self.name, self.log_end())
     }
 
-    /// Whether `/readyz` says yes now.
+    /// Whether `/readyz` currently succeeds.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        let door = self.door(ADMIN_PORT, None);
-        let answer = door.call("GET", "/readyz", &[], b"");
-        answer.is_ok_and(|answer| answer.status == 200)
+        let client = self.client(ADMIN_PORT, None);
+        let response = client.call("GET", "/readyz", &[], b"");
+        response.is_ok_and(|response| response.status == 200)
     }
 
-    fn door(&self, port: u16, token: Option<&str>) -> Door {
-        Door {
+    fn client(&self, port: u16, token: Option<&str>) -> HttpClient {
+        HttpClient {
             address: self.address(port),
             token: token.map(str::to_owned),
-            within: ANSWER_WITHIN,
+            within: REQUEST_TIMEOUT,
         }
     }
 
-    /// The address of one of its doors.
+    /// The address of one of its listeners.
     #[must_use]
     pub fn address(&self, port: u16) -> SocketAddr {
-        self.seat.door(port)
+        self.endpoint.door(port)
     }
 
-    /// Its main HTTP door, with a token that opens it.
+    /// Returns a client for its main HTTP listener, with a valid token.
     #[must_use]
-    pub fn http(&self) -> Door {
-        self.door(HTTP_PORT, Some(TOKEN))
+    pub fn http(&self) -> HttpClient {
+        self.client(HTTP_PORT, Some(TOKEN))
     }
 
-    /// Its admin door, with a token that opens it.
+    /// Returns a client for its admin listener, with a valid token.
     #[must_use]
-    pub fn admin(&self) -> Door {
-        self.door(ADMIN_PORT, Some(ADMIN_TOKEN))
+    pub fn admin(&self) -> HttpClient {
+        self.client(ADMIN_PORT, Some(ADMIN_TOKEN))
     }
 
-    /// What it logged in all its lives.
+    /// Its log, across all restarts.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(self.folder.join("node.log")).unwrap_or_default()
@@ -253,38 +256,38 @@ impl Process {
         log.get(from..).unwrap_or_default().to_owned()
     }
 
-    /// Ends it at once, as a loss of power does.
+    /// Kills it with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
+    /// If it is not running.
     pub fn kill(&mut self) -> Result<ExitStatus> {
         self.signal(Signal::KILL)?;
         self.wait_gone()
     }
 
-    /// Asks it to stop, and waits until it has.
+    /// Sends SIGTERM, and waits until it has exited.
     ///
     /// # Errors
-    /// When it does not run, or does not stop.
+    /// If it is not running, or does not exit.
     pub fn terminate(&mut self) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
         self.wait_gone()
     }
 
-    /// Stops its time, and returns when the kernel says that it stands still.
+    /// Sends SIGSTOP, and returns when the kernel reports it as stopped.
     ///
     /// # Errors
-    /// When it does not run, or does not stand still.
+    /// If it is not running, or does not stop.
     pub fn pause(&mut self) -> Result<()> {
         self.signal(Signal::STOP)?;
         self.is_paused = true;
         self.wait_state(|state| state == 'T')
     }
 
-    /// Lets its time go on.
+    /// Resumes it with SIGCONT.
     ///
     /// # Errors
-    /// When it does not run.
+    /// If it is not running.
     pub fn resume(&mut self) -> Result<()> {
         self.signal(Signal::CONT)?;
         self.is_paused = false;
@@ -299,7 +302,7 @@ impl Process {
         if self.child.is_some() {
             bail!("{} still runs on the data that shall be wiped", self.name);
         }
-        // What is in it, not itself: it may be a disk of its own.
+        // Removes only the folder's contents, since the folder may be a mount point.
         for entry in fs::read_dir(self.data()).context("wiping")? {
             let path = entry?.path();
             if path.is_dir() {
@@ -315,7 +318,7 @@ impl Process {
     #[must_use]
     pub fn data(&self) -> PathBuf {
         let own = || self.folder.join("data");
-        self.seat.data.clone().unwrap_or_else(own)
+        self.endpoint.data.clone().unwrap_or_else(own)
     }
 
     fn running(&mut self) -> Result<&mut Child> {
@@ -330,26 +333,26 @@ impl Process {
         kill_process(Pid::from_child(child), signal).context("sending a signal")
     }
 
-    /// Waits until it has ended, by itself or because it was told to.
+    /// Waits until it has exited, for whatever reason.
     ///
     /// # Errors
-    /// When it does not run, or does not end.
+    /// If it is not running, or does not exit.
     pub fn wait_gone(&mut self) -> Result<ExitStatus> {
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..POLLS_MAX {
             if let Some(ended) = self.running()?.try_wait()? {
                 self.child = None;
                 return Ok(ended);
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         bail!("{} does not end:\n{}", self.name, self.log_end())
     }
 
     fn wait_state(&mut self, expected: impl Fn(char) -> bool) -> Result<()> {
         let path = format!("/proc/{}/stat", self.running()?.id());
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..POLLS_MAX {
             let text = fs::read_to_string(&path).context("the process's state")?;
-            // The state stands behind the name, and a name may hold anything.
+            // The state follows the process name, which may contain any character.
             let state = text
                 .rsplit(')')
                 .next()
@@ -357,7 +360,7 @@ impl Process {
             if state.is_some_and(&expected) {
                 return Ok(());
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
         bail!("the state of {} does not change", self.name)
     }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 pub use ultrakv_cache::Now;
 
-/// Wall-clock time for logs, answers and reports; never for decisions, since it can jump.
+/// Wall-clock time for logs, responses and reports; never for decisions, since it can jump.
 ///
 /// # Units
 /// Milliseconds since 1970-01-01T00:00:00Z.
@@ -31,8 +31,7 @@ impl UnixMs {
 
 /// The instant at which a request's caller stops waiting for it.
 ///
-/// An instant, not a duration: passing it on costs nothing, and waiting at one place leaves less
-/// time at the next.
+/// An instant, not a duration: it can be passed on unchanged, and time spent in one stage is deducted from the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Deadline {
     /// The first instant that is too late.
@@ -40,7 +39,7 @@ pub struct Deadline {
 }
 
 impl Deadline {
-    /// A deadline that no request reaches; for work that nobody waits for.
+    /// A deadline that never passes, for background work.
     pub const NEVER: Self = Self { at: Now(u64::MAX) };
 
     /// The time left, zero when there is none.
@@ -62,7 +61,7 @@ impl Deadline {
     }
 }
 
-/// A clock that is cheap to clone; every clone tells the same time.
+/// A clock that is cheap to clone; all clones return the same time.
 #[derive(Clone, Debug)]
 pub struct Clock {
     source: Source,
@@ -95,7 +94,7 @@ impl Clock {
         }
     }
 
-    /// Moves a manual clock forward; the machine's clock takes no orders and ignores it.
+    /// Moves a manual clock forward; has no effect on the machine's clock.
     pub fn advance(&self, by: Duration) {
         if let Source::Manual { now_ms } = &self.source {
             now_ms.fetch_add(millis(by), Ordering::SeqCst);
@@ -111,8 +110,8 @@ impl Clock {
         }
     }
 
-    /// Microseconds of CLOCK_BOOTTIME, which goes on while the machine sleeps: what was granted for a time is over
-    /// after that time, also when the machine slept in between. A manual clock gives its own time.
+    /// Returns `CLOCK_BOOTTIME` in microseconds. It keeps running while the machine is suspended, so a timed grant also expires
+    /// across a suspend. A manual clock returns its own time.
     #[must_use]
     pub fn boot_us(&self) -> u64 {
         match &self.source {
@@ -177,7 +176,7 @@ impl Stopwatch {
     }
 }
 
-/// Whole milliseconds; a duration of more than 584 million years counts as that.
+/// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

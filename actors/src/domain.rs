@@ -6,27 +6,26 @@ use ultrakv_cache::{ArenaId, EffectiveDomain};
 
 use crate::{DomainTag, Encoding};
 
-/// A caller's domain: the secret under which its keys are derived, and the arena that its blocks
-/// lie in.
+/// A caller's domain: the secret from which its keys are derived, and the arena that holds its blocks.
 ///
-/// The two are apart because a client's salt changes the keys but not whose memory it is: salts
-/// without end must not make mappings without end. Dereferences to the [`EffectiveDomain`].
+/// The two are separate because a client's salt changes the keys but not the arena: unlimited salts must not create unlimited
+/// mappings. Dereferences to the [`EffectiveDomain`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Domain {
-    /// Under what the caller's keys are derived.
+    /// The secret from which the caller's keys are derived.
     pub effective: EffectiveDomain,
-    /// Where the caller's blocks lie: one arena a share group and purge generation.
+    /// The arena of the caller's blocks; there is one per share group and purge generation.
     pub arena: ArenaId,
-    /// What other nodes call that arena's domain and generation.
+    /// The cluster-wide identifier of that arena's domain and generation.
     pub tag: DomainTag,
-    /// Blocks read ahead for the caller, at most; none for what the node says.
+    /// Most blocks to read ahead for the caller; `None` uses the node's setting.
     pub read_ahead_blocks_max: Option<u32>,
-    /// Set together with `effective` only: a loss and the keys that stand for it are never apart.
+    /// Private, so that a lossy encoding is only ever set together with its own keys in `effective`.
     encoding: Encoding,
 }
 
 impl Domain {
-    /// A domain whose blocks are stored as they come.
+    /// Creates a domain whose blocks are stored unencoded.
     #[must_use]
     pub const fn new(effective: EffectiveDomain, arena: ArenaId, tag: DomainTag) -> Self {
         Self {
@@ -44,7 +43,7 @@ impl Domain {
         self.encoding
     }
 
-    /// This domain for bytes of which nobody knows what an error would do: as the encoding says, and without loss.
+    /// Returns this domain for opaque bytes, with the lossless counterpart of `encoding`.
     #[must_use]
     pub const fn for_bytes(self, encoding: Encoding) -> Self {
         Self {
@@ -53,17 +52,17 @@ impl Domain {
         }
     }
 
-    /// This domain for blocks that come with their keys, made elsewhere under this encoding.
+    /// Returns this domain for blocks whose keys were already derived elsewhere under `encoding`.
     #[must_use]
     pub const fn for_made(self, encoding: Encoding) -> Self {
         Self { encoding, ..self }
     }
 
-    /// This domain for keys and values that become what the encoding says.
+    /// Returns this domain for keys and values that are stored with `encoding`.
     ///
-    /// Where that loses anything, they have keys of their own: equal keys mean interchangeable values, and a value that is good
-    /// enough for one reader may not be for another, not even one of the same share group. That holds for what is computed
-    /// from such values too, however exactly it is stored.
+    /// A lossy encoding gets its own block keys: equal keys imply interchangeable values, and a value that is good enough for one
+    /// reader may not be for another, even in the same share group. The same applies to values computed from approximated ones,
+    /// however exactly they are stored.
     #[must_use]
     pub fn for_numbers(self, encoding: Encoding) -> Self {
         let effective = match encoding.terms() {
@@ -124,7 +123,7 @@ mod tests {
         let five = plain.for_numbers(lossy(50_000, Codec::Int8));
         assert!(one.effective != effective && five.effective != one.effective);
         assert_eq!((one.arena, one.tag), (plain.arena, plain.tag));
-        // How small is wanted is no promise to anybody, so it parts nobody; archives are one.
+        // The target size is not part of the contract, so it does not change the keys; allowing the archive codec does.
         let smaller = plain.for_numbers(lossy(10_000, Codec::Int4));
         assert_eq!(smaller.effective, one.effective);
         let archive = plain.for_numbers(lossy(10_000, Codec::Archive));

@@ -2,22 +2,22 @@
 //!
 //! Outcomes such as a miss or a declined block are values, not errors. The API layers map these codes to their own protocols.
 
-/// A request did not get an answer from the node.
+/// A request got no response from the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
-    /// As many requests as the node allows are in flight: none was queued, nothing happened.
+    /// The limit of requests in flight was reached; the request was neither queued nor executed.
     #[error("the node has reached its limit of requests in flight")]
     Busy,
-    /// The request's time was up; it may have been carried out or not.
+    /// The deadline passed; the request may or may not have been executed.
     #[error("the request's deadline passed before it completed")]
     Deadline,
-    /// The part that would have answered is not running, or stopped before it answered.
+    /// The component that handles the request is not running, or stopped before it replied.
     #[error("the component that handles this request is not running")]
     Stopped,
 }
 
 impl RequestError {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable code.
     #[must_use]
     pub const fn code(self) -> &'static str {
         match self {
@@ -27,7 +27,7 @@ impl RequestError {
         }
     }
 
-    /// What the caller can do about it.
+    /// Returns a suggested fix for the caller.
     #[must_use]
     pub const fn hint(self) -> &'static str {
         match self {

@@ -13,23 +13,22 @@ use arc_swap::ArcSwapOption;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use crate::plan::EvictionPlan;
-use crate::shard::{Relief, ShardMsg, ShardPort, Turn};
+use crate::shard::{EvictionOutcome, EvictionStep, ShardMsg, ShardPort};
 use crate::shrinker::Shrinker;
 
-/// How long the actor waits for a shard's turn before it looks at the next one; a shard that is so
-/// busy or dead is looked at again at the next tick.
-const TURN_MS_MAX: u64 = 2_000;
+/// How long the actor waits for one shard's eviction step before moving on. A busy or dead shard is retried at the next tick.
+const STEP_MS_MAX: u64 = 2_000;
 
-/// Turns of one shard on end before other work is looked at: 64 batches of 64 blocks.
-const TURNS_MAX: u32 = 64;
+/// Most consecutive eviction steps per shard before other messages are handled: 64 batches of 64 blocks.
+const STEPS_MAX: u32 = 64;
 
-/// What the eviction actor is told.
+/// Messages of the eviction actor.
 pub(crate) enum EvictionMsg {
-    /// A shard crossed its high watermark. At most one a shard until it was looked at.
+    /// A shard crossed its high watermark. At most one per shard is pending.
     Pressure { shard: usize },
-    /// Victims of a shard are smaller now, or gone. At most one a shard.
+    /// A shard's victims were shrunk or evicted. At most one per shard is pending.
     Shrunk { shard: usize },
-    /// Time has passed.
+    /// The periodic check of all shards.
     Tick,
     /// Panic, in the middle of handling a message.
     #[cfg(any(test, feature = "chaos"))]
@@ -38,14 +37,14 @@ pub(crate) enum EvictionMsg {
 
 impl ractor::Message for EvictionMsg {}
 
-/// The way from shards to the actor's present life.
+/// The handle through which shards reach the actor's current incarnation.
 #[derive(Debug, Default)]
 pub(crate) struct EvictionPort {
     actor: ArcSwapOption<ActorRef<EvictionMsg>>,
 }
 
 impl EvictionPort {
-    /// Tells of pressure; when the actor is being restarted, its first tick will see it.
+    /// Reports memory pressure. If the actor is restarting, its first tick detects the pressure.
     pub(crate) fn pressure(&self, shard: usize) {
         self.send(EvictionMsg::Pressure { shard });
     }
@@ -57,7 +56,7 @@ impl EvictionPort {
     }
 }
 
-/// The actor, with what all its lives are given.
+/// The eviction actor, with the state that all its incarnations share.
 #[derive(Clone)]
 pub(crate) struct EvictionActor {
     pub(crate) shards: Arc<[Arc<ShardPort>]>,
@@ -67,40 +66,40 @@ pub(crate) struct EvictionActor {
 }
 
 impl EvictionActor {
-    /// Asks for the next tick: one at a time, so that slow shards do not pile them up.
+    /// Schedules the next tick. Only one is pending at a time, so that ticks do not pile up behind slow shards.
     fn tick_later(&self, myself: &ActorRef<EvictionMsg>) {
         let period = Duration::from_millis(self.plan.tick_ms.max(1));
         myself.send_after(period, || EvictionMsg::Tick);
     }
 
-    /// One turn of a shard.
-    async fn turn(&self, shard: &ShardPort, begun: bool) -> Relief {
-        let deadline = shard.clock.deadline(Duration::from_millis(TURN_MS_MAX));
-        let turn = Turn {
+    /// Runs one eviction step on a shard.
+    async fn step(&self, shard: &ShardPort, begun: bool) -> EvictionOutcome {
+        let deadline = shard.clock.deadline(Duration::from_millis(STEP_MS_MAX));
+        let step = EvictionStep {
             batch_blocks_max: self.plan.batch_blocks_max,
-            begun,
+            is_continuation: begun,
             shrink: self.shrinker.terms(),
         };
         let Ok(permit) = shard.gate.order() else {
-            return Relief::default();
+            return EvictionOutcome::default();
         };
-        let relief = shard.ask(&permit, turn, deadline, ShardMsg::Evict).await;
-        // A shard that does not answer is busy, or dead and empty: either way not now.
+        let relief = shard.call(&permit, step, deadline, ShardMsg::Evict).await;
+        // A shard that does not reply is busy, or dead and empty; either way it is skipped for now.
         relief.unwrap_or_default()
     }
 
-    /// Gives these shards turns, one after the other, until none needs another.
+    /// Runs eviction steps on these shards round-robin until none needs another.
     async fn relieve(&self, mut pressed: BTreeSet<usize>, begun: bool) {
-        for round in 0..TURNS_MAX {
+        for round in 0..STEPS_MAX {
             let mut again = BTreeSet::new();
             for index in pressed {
                 let Some(shard) = self.shards.get(index) else {
                     continue;
                 };
-                shard.pressed.store(false, Ordering::SeqCst);
-                let relief = self.turn(shard, begun || round > 0).await;
+                shard.is_pressure_signaled.store(false, Ordering::SeqCst);
+                let relief = self.step(shard, begun || round > 0).await;
                 if !relief.candidates.is_empty() {
-                    // Its end has the shard looked at again.
+                    // When shrinking ends, the shard is checked again.
                     let port = Arc::clone(&self.port);
                     self.shrinker
                         .shrink(Arc::clone(shard), relief.candidates, port);

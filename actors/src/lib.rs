@@ -14,7 +14,7 @@
 //!   ├─ cluster ...            attached by the `cluster` crate
 //!   └─ gateway ...            attached by the `gateway` crate
 //!   CacheHandle ── permit ── deadline ── one message per shard ──► ShardActor
-//!   GuestPort ── permit ── one wake-up per window ──► ShardActor's extension, which owns the entries
+//!   ExtensionPort ── permit ── one wake-up per window ──► ShardActor's extension, which owns the entries
 //! ```
 //!
 //! The `chaos` feature compiles hooks that kill, stall and panic actors, for other crates' tests.
@@ -25,15 +25,15 @@ pub mod device;
 mod domain;
 mod error;
 mod eviction;
+mod extension;
 mod gpu;
-mod guest;
 mod handle;
 mod node;
-mod patience;
 mod persistence;
 mod placement;
 pub mod plan;
 mod prefetch;
+mod progress_timeout;
 mod runtime;
 mod shard;
 mod shrinker;
@@ -48,19 +48,23 @@ pub use clock::{Clock, Deadline, UnixMs};
 pub use coder::{Coder, Encoding, Quality};
 pub use domain::Domain;
 pub use error::RequestError;
+pub use extension::{
+    ExtensionContext, ExtensionFactory, ExtensionMessage, ExtensionPermit, ExtensionPort,
+    ShardExtension,
+};
 pub use gpu::{GpuProblem, GpuReport, GpuShardReport, Gpus};
-pub use guest::{GuestFactory, GuestMessage, GuestPermit, GuestPort, GuestWorld, ShardGuest};
 pub use handle::{
     Admission, BlockPut, BlockWriter, BudgetError, CacheHandle, LentPages, NEXT_MAX, PutError,
     Stored,
 };
 pub use node::{Node, StartError, StopReason};
-pub use patience::{OutOfPatience, Patience, Wait};
 pub use persistence::Disk;
 pub use plan::{NodePlan, UnknownPolicy};
 pub use prefetch::{
-    PrefetchHandle, PrefetchReport, PrefetchSink, SourceReport as PrefetchSourceReport, Whereabouts,
+    PrefetchHandle, PrefetchLocation, PrefetchReport, PrefetchSink,
+    SourceReport as PrefetchSourceReport,
 };
+pub use progress_timeout::{ProgressTimeout, ProgressTimeoutError, Wait};
 pub use runtime::entry_runtime;
 pub use shard::{
     ArenaPurge, BlockLease, BlockPage, Capacity, LeasedBlock, PolicyReport, ShardReport,
@@ -72,3 +76,11 @@ pub use ultrakv_disk::{
 };
 pub use ultrakv_wire::{BootId, DomainTag, Entropy, EntropyError, hex_id};
 pub use watcher::BlockWatcher;
+
+// Earlier names, which released programs use.
+pub use self::{
+    ExtensionContext as GuestWorld, ExtensionFactory as GuestFactory,
+    ExtensionMessage as GuestMessage, ExtensionPermit as GuestPermit, ExtensionPort as GuestPort,
+    PrefetchLocation as Whereabouts, ProgressTimeout as Patience,
+    ProgressTimeoutError as OutOfPatience, ShardExtension as ShardGuest,
+};

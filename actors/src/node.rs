@@ -26,17 +26,18 @@ use crate::shard::ShardMsg;
 use crate::shard::{Arenas, ShardActor, ShardLink, ShardPort};
 use crate::shrinker::Shrinker;
 use crate::supervise::{
-    ActorInfo, ActorState, ChildSpec, Family, Supervisor, SupervisorMsg, Tree, Upbringing,
+    ActorInfo, ActorState, ChildSpec, Supervisor, SupervisorArgs, SupervisorContext, SupervisorMsg,
+    Tree,
 };
 use crate::{BootId, CacheHandle, Coder, Disk, Entropy, EntropyError, Gpus, telemetry};
 
 /// The root's path in the tree.
 const ROOT: &str = "node";
 
-/// A node, or a branch of it, did not start.
+/// An error starting a node or one of its branches.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// No randomness for boot ids.
+    /// The entropy source for boot ids failed.
     #[error(transparent)]
     Entropy(#[from] EntropyError),
     /// The plan names no device.
@@ -45,7 +46,7 @@ pub enum StartError {
     /// An actor did not start.
     #[error("an actor did not start: {reason}")]
     Actor {
-        /// Which, and why.
+        /// The actor and the cause of its failure.
         reason: String,
     },
     /// The node is stopping, or has stopped.
@@ -56,13 +57,13 @@ pub enum StartError {
 /// Why a node is no longer running.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// It was asked to.
+    /// [`Node::stop`] was called.
     Asked,
-    /// Its root gave up or was killed, and this is why.
+    /// The root supervisor gave up or was killed, for this reason.
     Failed(String),
 }
 
-/// A running node; clones are the same one.
+/// A handle to a running node. Clones share the node.
 #[derive(Clone)]
 pub struct Node {
     inner: Arc<Inner>,
@@ -75,7 +76,7 @@ struct Inner {
     boot_id: BootId,
     tree: Tree,
     root: ActorRef<SupervisorMsg>,
-    asked: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     ended: watch::Receiver<Option<StopReason>>,
 }
 
@@ -111,24 +112,24 @@ impl Node {
         telemetry::describe();
         let boot_id = BootId::draw(&plan.entropy)?;
         let tree = Tree::new(plan.clock.clone());
-        let family = Family {
+        let context = SupervisorContext {
             tree: tree.clone(),
             clock: plan.clock.clone(),
             entropy: plan.entropy.clone(),
             limit: plan.restarts,
         };
         if let Some(disk) = &disk {
-            plan.leave_room_for_demotion();
+            plan.reserve_demotion_headroom();
             disk.attach(boot_id, plan.devices.len(), plan.watcher.clone());
         }
         let (cache, branch) = cache_branch(&plan, disk, gpus);
 
-        let upbringing = Upbringing {
+        let args = SupervisorArgs {
             path: ROOT.to_owned(),
             children: vec![branch],
-            family,
+            context,
         };
-        let started = Supervisor::spawn(None, Supervisor, upbringing).await;
+        let started = Supervisor::spawn(None, Supervisor, args).await;
         let (root, task) = started.map_err(|error| StartError::Actor {
             reason: error.to_string(),
         })?;
@@ -136,21 +137,21 @@ impl Node {
         tracing::info!(%boot_id, shards = cache.shards(), "node started");
 
         let (end, ended) = watch::channel(None);
-        let (watched, served) = (tree.clone(), cache.clone());
-        let asked = Arc::new(AtomicBool::new(false));
-        let was_asked = Arc::clone(&asked);
-        // The one task outside the tree: it sees the tree's own end. Bounded by the root's life.
+        let (task_tree, task_cache) = (tree.clone(), cache.clone());
+        let stop_requested = Arc::new(AtomicBool::new(false));
+        let is_stop_requested = Arc::clone(&stop_requested);
+        // The only task outside the tree. It waits for the root to exit, and ends with it.
         tokio::spawn(async move {
-            // The task of an actor does not panic, and cancelled or not, it is over.
+            // An actor's task does not panic, and the actor has ended even if the task was cancelled.
             let _ = task.await;
-            served.close();
-            drop(served);
-            let reason = match watched.fatal() {
+            task_cache.close();
+            drop(task_cache);
+            let reason = match task_tree.fatal() {
                 Some(reason) => StopReason::Failed(reason),
-                None if was_asked.load(Ordering::SeqCst) => StopReason::Asked,
+                None if is_stop_requested.load(Ordering::SeqCst) => StopReason::Asked,
                 None => StopReason::Failed("the root supervisor was killed".to_owned()),
             };
-            watched.stopped(ROOT);
+            task_tree.stopped(ROOT);
             end.send_replace(Some(reason));
         });
         Ok(Self {
@@ -161,7 +162,7 @@ impl Node {
                 boot_id,
                 tree,
                 root,
-                asked,
+                stop_requested,
                 ended,
             }),
         })
@@ -172,7 +173,7 @@ impl Node {
     /// # Errors
     /// When an actor of it does not start, or the node is stopping.
     pub async fn attach(&self, branch: ChildSpec) -> Result<(), StartError> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let message = SupervisorMsg::Attach {
             spec: branch,
             reply,
@@ -182,7 +183,7 @@ impl Node {
         let mut ended = self.inner.ended.clone();
         let attached = tokio::select! {
             biased;
-            attached = answer => attached.map_err(|_| StartError::Stopped)?,
+            attached = response => attached.map_err(|_| StartError::Stopped)?,
             _ = ended.wait_for(Option::is_some) => return Err(StartError::Stopped),
         };
         attached.map_err(|reason| StartError::Actor { reason })
@@ -200,13 +201,13 @@ impl Node {
         &self.inner.clock
     }
 
-    /// Where the node draws ids and secrets.
+    /// The node's entropy source, for ids and secrets.
     #[must_use]
     pub fn entropy(&self) -> &Entropy {
         &self.inner.entropy
     }
 
-    /// This life of the node.
+    /// The id of this incarnation of the node.
     #[must_use]
     pub fn boot_id(&self) -> BootId {
         self.inner.boot_id
@@ -218,24 +219,24 @@ impl Node {
         self.inner.tree.list()
     }
 
-    /// Whether every actor runs.
+    /// Whether every actor is running.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         let tree = self.tree();
         tree.iter().all(|actor| actor.status == ActorState::Running)
     }
 
-    /// Waits until the tree looks like this.
-    pub async fn wait_for_tree(&self, looks: impl Fn(&[ActorInfo]) -> bool) {
+    /// Waits until the list of actors satisfies the predicate.
+    pub async fn wait_for_tree(&self, predicate: impl Fn(&[ActorInfo]) -> bool) {
         let mut changes = self.inner.tree.changes();
-        while !looks(&self.tree()) {
+        while !predicate(&self.tree()) {
             if changes.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Waits until the node is no longer running, and says why.
+    /// Waits until the node has stopped, and returns the reason.
     pub async fn stopped(&self) -> StopReason {
         let mut ended = self.inner.ended.clone();
         let reason = ended.wait_for(Option::is_some).await;
@@ -243,15 +244,15 @@ impl Node {
         reason.unwrap_or_else(|| StopReason::Failed("the node's task is gone".to_owned()))
     }
 
-    /// Stops every branch in the reverse order of their start, and kills what has not stopped at
-    /// the deadline. Gives whether all stopped by themselves.
+    /// Stops the branches in reverse start order, and kills any that are still running at the deadline. Returns whether all stopped
+    /// gracefully.
     pub async fn stop(&self, deadline: Deadline) -> bool {
         let inner = &self.inner;
         let left = inner
             .clock
             .remaining(deadline)
             .max(Duration::from_millis(1));
-        inner.asked.store(true, Ordering::SeqCst);
+        inner.stop_requested.store(true, Ordering::SeqCst);
         inner.root.stop(Some("node stopping".to_owned()));
         let in_time = tokio::time::timeout(left, self.stopped()).await.is_ok();
         if !in_time {
@@ -271,11 +272,11 @@ impl std::fmt::Debug for Node {
     }
 }
 
-/// The cache's handle, and the branch that keeps it alive.
+/// Builds the cache handle and the supervision branch of the cache's actors.
 fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle, ChildSpec) {
     let arenas = Arc::new(Arenas::default());
     let gpus = Arc::new(GpuTier::new(gpus, plan, &arenas));
-    let guests = Arc::new(OnceLock::new());
+    let extensions = Arc::new(OnceLock::new());
     let eviction = Arc::new(EvictionPort::default());
     let prefetch = Arc::new(PrefetchPort::default());
     let parts = plan.shards().into_iter().zip(&plan.devices).enumerate();
@@ -297,7 +298,7 @@ fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle
                 watcher: plan.watcher.clone(),
                 disk: disk.clone(),
                 gpus: Arc::clone(&gpus),
-                guests: Arc::clone(&guests),
+                extensions: Arc::clone(&extensions),
             };
             let name = format!("shard-{}", port.index);
             ChildSpec::actor(name, "ShardActor", move |boot_id| {
@@ -335,7 +336,7 @@ fn cache_branch(plan: &NodePlan, disk: Option<Disk>, gpus: Gpus) -> (CacheHandle
         ports,
         (placement, limits),
         coder,
-        (arenas, guests),
+        (arenas, extensions),
         prefetch,
         (disk, gpus),
     );
@@ -361,7 +362,7 @@ fn tier_actors(disk: Option<Disk>, gpus: &GpuTier) -> Vec<ChildSpec> {
 
 #[cfg(any(test, feature = "chaos"))]
 impl Node {
-    /// Kills an actor by its path, where it stands. Gives whether there is one.
+    /// Kills the actor at `path` immediately. Returns whether it exists.
     #[must_use]
     pub fn kill(&self, path: &str) -> bool {
         let cell = self.inner.tree.cell(path);
@@ -371,11 +372,11 @@ impl Node {
         })
     }
 
-    /// Makes an actor of this crate panic in the middle of a message. Gives whether there is one.
+    /// Makes an actor of this crate panic while handling a message. Returns whether it exists.
     #[must_use]
     pub fn panic(&self, path: &str) -> bool {
         let cell = self.inner.tree.cell(path);
-        // An actor takes the one message that is of its own type and refuses the others.
+        // An actor accepts only the message of its own type.
         cell.is_some_and(|cell| {
             cell.send_message(ShardMsg::Panic).is_ok()
                 || cell.send_message(EvictionMsg::Panic).is_ok()

@@ -24,7 +24,7 @@ struct Share {
 }
 
 impl Placement {
-    /// One shard a weight. A shard of weight zero is given nothing, unless all are zero.
+    /// Creates a placement with one shard per weight. A shard of weight zero gets no keys, unless all weights are zero.
     pub(crate) fn new(weights: &[u32]) -> Self {
         let even = weights.iter().all(|weight| *weight == 0);
         let shards = (0_u64..)
@@ -37,12 +37,12 @@ impl Placement {
         Self { shards }
     }
 
-    /// The shard of a run, named by its head's key.
+    /// Returns the shard of a run, identified by the key of its first block.
     pub(crate) fn run(&self, run: &BlockKey) -> usize {
         self.choose(run.as_bytes())
     }
 
-    /// The shard of a box of entries.
+    /// Returns the shard of a partition of entries.
     pub(crate) fn entry_box(&self, at: EntryBox) -> usize {
         self.choose(&at.0.to_le_bytes())
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use ultrakv_cache::{BlockAddress, BlockKey, Leeway, Pin, Recast, Shrink, Term};
+use ultrakv_cache::{BlockAddress, BlockKey, ContractId, Pin, Recast, Shrink, Term};
 
 use crate::clock::Deadline;
 use crate::coder::Coder;
@@ -17,23 +17,23 @@ use crate::eviction::{EvictionMsg, EvictionPort};
 use crate::handle::{BlockPut, BlockWriter, Stored};
 use crate::shard::{Candidate, LeasedBlock, Reserved, ShardMsg, ShardPort};
 
-/// Time for all candidates of one turn, from the shard and back.
-const WITHIN: Duration = Duration::from_secs(10);
+/// Timeout for processing all candidates of one eviction step.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Candidates of one turn for each thread that encodes: the next ones are chosen with what these have freed in mind.
-const CANDIDATES_A_TURN: usize = 4;
+/// Candidates per eviction step and encoder thread. The next batch is chosen after these have freed their pages.
+const CANDIDATES_PER_THREAD: usize = 4;
 
-/// After so many blocks in a row that did not get smaller, only one turn in `PROBE_EVERY` takes candidates, until one does.
+/// After this many consecutive blocks fail to shrink, only one step in `PROBE_EVERY` takes candidates, until a block shrinks.
 /// Trying to encode incompressible blocks costs more than storing them.
 const FAILURES_MAX: u64 = 32;
 const PROBE_EVERY: u64 = 64;
 
-/// Makes blocks smaller; clones are the same one.
+/// Shrinks blocks by encoding them. Clones share their state.
 #[derive(Clone, Debug)]
 pub(crate) struct Shrinker {
     coder: Coder,
     failures: Arc<AtomicU64>,
-    turns: Arc<AtomicU64>,
+    steps: Arc<AtomicU64>,
 }
 
 impl Shrinker {
@@ -41,29 +41,29 @@ impl Shrinker {
         Self {
             coder,
             failures: Arc::default(),
-            turns: Arc::default(),
+            steps: Arc::default(),
         }
     }
 
-    /// What a shard is told of it: how many candidates it takes, and what they cost their readers from then on.
+    /// Returns the shrink parameters for an eviction step: the number of candidates, and the cost of reading a block once it is shrunk.
     pub(crate) fn terms(&self) -> Shrink {
         if self.failures.load(Ordering::Relaxed) >= FAILURES_MAX
             && !self
-                .turns
+                .steps
                 .fetch_add(1, Ordering::Relaxed)
                 .is_multiple_of(PROBE_EVERY)
         {
             return Shrink::default();
         }
-        let blocks_max = self.coder.turns_max() * CANDIDATES_A_TURN;
+        let blocks_max = self.coder.threads_max() * CANDIDATES_PER_THREAD;
         Shrink {
             blocks_max: u32::try_from(blocks_max).unwrap_or(u32::MAX),
-            cost_a_byte: self.coder.cost_a_byte(),
+            cost_a_byte: self.coder.cost_per_byte(),
         }
     }
 
-    /// Takes candidates of one turn, and has the shard looked at again when all are done with. Of one shard one turn's at a time:
-    /// while they are under way it lends no others.
+    /// Shrinks one step's candidates in the background, then has the eviction actor check the shard again. A shard has one batch at
+    /// a time, and lends no other candidates until it is done.
     pub(crate) fn shrink(
         &self,
         shard: Arc<ShardPort>,
@@ -73,7 +73,7 @@ impl Shrinker {
         shard.shrinking.store(true, Ordering::SeqCst);
         let shrinker = self.clone();
         tokio::spawn(async move {
-            let deadline = shard.clock.deadline(WITHIN);
+            let deadline = shard.clock.deadline(BATCH_TIMEOUT);
             let each = candidates.into_iter();
             let each = each.map(|candidate| shrinker.shrink_one(&shard, candidate, deadline));
             join_all(each).await;
@@ -83,7 +83,7 @@ impl Shrinker {
     }
 
     async fn shrink_one(&self, shard: &Arc<ShardPort>, candidate: Candidate, deadline: Deadline) {
-        let (key, is_move) = (candidate.key, candidate.leeway == Leeway::NONE);
+        let (key, is_move) = (candidate.key, candidate.contract_id == ContractId::NONE);
         let is_done = self.try_shrink(shard, candidate, deadline).await.is_some();
         if is_move {
             return;
@@ -92,24 +92,25 @@ impl Shrinker {
             return self.failures.store(0, Ordering::Relaxed);
         }
         self.failures.fetch_add(1, Ordering::Relaxed);
-        // Without an answer its turn comes again.
+        // If this request fails, the block becomes a candidate again.
         if let Ok(permit) = shard.gate.order() {
-            let _ = shard.ask(&permit, key, deadline, ShardMsg::KeepRaw).await;
+            let _ = shard.call(&permit, key, deadline, ShardMsg::KeepRaw).await;
         }
     }
 
-    /// Encodes one block and puts it into fewer pages. None where that does not help or cannot be done; its lease is over then.
+    /// Encodes one block and moves it to fewer pages. Returns `None` if that does not help or fails; the block's lease has then ended.
     async fn try_shrink(
         &self,
         shard: &Arc<ShardPort>,
         candidate: Candidate,
         deadline: Deadline,
     ) -> Option<()> {
-        let (key, is_first, leeway) = (candidate.key, candidate.is_first, candidate.leeway);
+        let (key, is_first, contract_id) =
+            (candidate.key, candidate.is_first, candidate.contract_id);
         let block = LeasedBlock::from(candidate.block.open().ok()??);
         let put = BlockPut {
             address: BlockAddress { key, run: key },
-            // Only whether there is one counts.
+            // Only the presence of a parent matters.
             parent: (!is_first).then_some(BlockKey::from_bytes([0; 32])),
             depth: 0,
             header: block.header,
@@ -117,19 +118,21 @@ impl Shrinker {
             pin: Pin::None,
             ttl_ms: None,
         };
-        let put = match leeway {
-            Leeway::NONE => put,
-            leeway => self.coder.shrink(leeway, put).await?,
+        let put = match contract_id {
+            ContractId::NONE => put,
+            contract_id => self.coder.shrink(contract_id, put).await?,
         };
         let permit = shard.gate.order().ok()?;
         let recast = Recast {
             key,
             header: put.header,
-            // The guard ends it, whatever happens here.
+            // The guard ends the reservation on every path.
             term: Term::Held,
         };
         let recast = Box::new(recast);
-        let reserved = shard.ask(&permit, recast, deadline, ShardMsg::Recast).await;
+        let reserved = shard
+            .call(&permit, recast, deadline, ShardMsg::Recast)
+            .await;
         let Ok(Reserved::Pages(reservation)) = reserved else {
             return None;
         };

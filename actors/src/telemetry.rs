@@ -5,37 +5,40 @@
 
 use metrics::Unit;
 
-/// Counter: blocks asked for and found. Labels: `shard`.
+// Earlier names, which released programs use.
+pub use self::REPLICATION_MESSAGES_DROPPED as NOTES_LOST;
+
+/// Counter: block lookups that hit. Labels: `shard`.
 pub const BLOCK_HITS: &str = "ultrakv_block_hits_total";
-/// Counter: blocks asked for and not found. Labels: `shard`.
+/// Counter: block lookups that missed. Labels: `shard`.
 pub const BLOCK_MISSES: &str = "ultrakv_block_misses_total";
 /// Counter: blocks stored. Labels: `shard`.
 pub const BLOCKS_STORED: &str = "ultrakv_blocks_stored_total";
 /// Counter: blocks offered and not admitted. Labels: `shard`.
 pub const BLOCKS_NOT_ADMITTED: &str = "ultrakv_blocks_not_admitted_total";
-/// Counter: blocks gone by time. Labels: `shard`.
+/// Counter: blocks that expired. Labels: `shard`.
 pub const BLOCKS_EXPIRED: &str = "ultrakv_blocks_expired_total";
-/// Counter: entries asked for and found. Labels: `shard`.
+/// Counter: entry lookups that hit. Labels: `shard`.
 pub const ENTRY_HITS: &str = "ultrakv_entry_hits_total";
-/// Counter: entries asked for and not found. Labels: `shard`.
+/// Counter: entry lookups that missed. Labels: `shard`.
 pub const ENTRY_MISSES: &str = "ultrakv_entry_misses_total";
-/// Counter: blocks that left for room. Labels: `shard`.
+/// Counter: blocks evicted. Labels: `shard`.
 pub const BLOCKS_EVICTED: &str = "ultrakv_blocks_evicted_total";
-/// Counter: blocks that were made smaller instead. Labels: `shard`.
+/// Counter: blocks shrunk instead of evicted. Labels: `shard`.
 pub const BLOCKS_SHRUNK: &str = "ultrakv_blocks_shrunk_total";
-/// Counter: bytes that this freed. Labels: `shard`.
+/// Counter: bytes freed by shrinking blocks. Labels: `shard`.
 pub const SHRUNK_BYTES: &str = "ultrakv_shrunk_bytes_total";
 /// Gauge: blocks held. Labels: `shard`, `tier`.
 pub const BLOCKS: &str = "ultrakv_blocks";
 /// Gauge: bytes in use by blocks and entries. Labels: `shard`, `tier`.
 pub const BYTES_USED: &str = "ultrakv_bytes_used";
-/// Gauge: bytes that may be in use. Labels: `shard`, `tier`.
+/// Gauge: the memory budget in bytes. Labels: `shard`, `tier`.
 pub const BYTES_BUDGET: &str = "ultrakv_bytes_budget";
-/// Gauge: memory that arenas really take up. Labels: `shard`, `tier`.
+/// Gauge: resident memory of the arenas. Labels: `shard`, `tier`.
 pub const BYTES_RESIDENT: &str = "ultrakv_bytes_resident";
-/// Gauge: bytes of blocks' payloads; the rest of the bytes in use is what their last pages have left. Labels: `shard`, `tier`.
+/// Gauge: bytes of block payloads, without the unused space in each block's last page. Labels: `shard`, `tier`.
 pub const PAYLOAD_BYTES: &str = "ultrakv_payload_bytes";
-/// Gauge: blocks that lie in several pieces. Labels: `shard`, `tier`.
+/// Gauge: blocks stored in non-contiguous pages. Labels: `shard`, `tier`.
 pub const BLOCKS_SCATTERED: &str = "ultrakv_blocks_scattered";
 /// Gauge: tokens in blocks held. Labels: `shard`, `tier`.
 pub const TOKENS_USED: &str = "ultrakv_tokens_used";
@@ -45,55 +48,55 @@ pub const ENTRIES: &str = "ultrakv_entries";
 pub const LEASES: &str = "ultrakv_leases";
 /// Gauge: requests in flight. Labels: `shard`, `tier`.
 pub const PERMITS_USED: &str = "ultrakv_permits_used";
-/// Counter: requests turned away. Labels: `shard`.
+/// Counter: requests rejected because too many were in flight. Labels: `shard`.
 pub const BUSY: &str = "ultrakv_busy_total";
-/// Counter: what other nodes' guests said and found no room for. Labels: `shard`.
-pub const NOTES_LOST: &str = "ultrakv_notes_lost_total";
+/// Counter: replication messages from other nodes dropped because the shard's queue was full. Labels: `shard`.
+pub const REPLICATION_MESSAGES_DROPPED: &str = "ultrakv_notes_lost_total";
 /// Counter: failures of a device. Labels: `shard`, `code`.
 pub const TIER_ERRORS: &str = "ultrakv_tier_errors_total";
-/// Counter: blocks fetched ahead, by what became of them. Labels: `source`, `outcome`.
+/// Counter: prefetched blocks, by outcome. Labels: `source`, `outcome`.
 pub const PREFETCH_BLOCKS: &str = "ultrakv_prefetch_blocks_total";
-/// Counter: bytes fetched ahead and stored. Labels: `source`.
+/// Counter: bytes prefetched and stored. Labels: `source`.
 pub const PREFETCH_BYTES: &str = "ultrakv_prefetch_stored_bytes_total";
-/// Counter: bytes fetched ahead for nothing. Labels: `source`.
+/// Counter: bytes prefetched and never used. Labels: `source`.
 pub const PREFETCH_WASTED_BYTES: &str = "ultrakv_prefetch_wasted_bytes_total";
-/// Counter: blocks pushed out by what lay unused, and asked for again. Labels: `source`.
+/// Counter: blocks evicted by unused prefetched blocks and then requested again. Labels: `source`.
 pub const PREFETCH_POLLUTED: &str = "ultrakv_prefetch_polluted_blocks_total";
-/// Counter: blocks that requests needed from elsewhere and that nobody had fetched ahead.
+/// Counter: remote blocks that requests needed and that were not prefetched.
 pub const PREFETCH_MISSED: &str = "ultrakv_prefetch_missed_blocks_total";
-/// Gauge: used for each block fetched ahead whose fate is known. Labels: `source`.
+/// Gauge: the share of prefetched blocks that were used, among those whose outcome is known. Labels: `source`.
 pub const PREFETCH_ACCURACY: &str = "ultrakv_prefetch_accuracy_ratio";
-/// Gauge: fetched ahead for each block needed from elsewhere. Labels: `source`.
+/// Gauge: the share of needed remote blocks that were prefetched. Labels: `source`.
 pub const PREFETCH_COVERAGE: &str = "ultrakv_prefetch_coverage_ratio";
-/// Gauge: here in time for each block fetched ahead and used. Labels: `source`.
+/// Gauge: the share of used prefetched blocks that arrived in time. Labels: `source`.
 pub const PREFETCH_TIMELINESS: &str = "ultrakv_prefetch_timeliness_ratio";
-/// Gauge: bytes on their way or unused. Labels: `source`.
+/// Gauge: prefetched bytes in flight or not yet used. Labels: `source`.
 pub const PREFETCH_AT_RISK_BYTES: &str = "ultrakv_prefetch_at_risk_bytes";
-/// Gauge: bytes that may be on their way or unused. Labels: `source`.
+/// Gauge: the limit on prefetched bytes in flight or not yet used. Labels: `source`.
 pub const PREFETCH_ALLOWANCE_BYTES: &str = "ultrakv_prefetch_allowance_bytes";
-/// Gauge: bytes on their way here.
+/// Gauge: prefetched bytes in flight.
 pub const PREFETCH_IN_FLIGHT_BYTES: &str = "ultrakv_prefetch_in_flight_bytes";
-/// Counter: actors started again. Labels: `kind`.
+/// Counter: actor restarts. Labels: `kind`.
 pub const RESTARTS: &str = "ultrakv_actor_restarts_total";
-/// Counter: blocks by what they were stored as, and why. Labels: `codec`, `reason`.
+/// Counter: blocks stored, by codec and by the reason for that codec. Labels: `codec`, `reason`.
 pub const CODEC_BLOCKS: &str = "ultrakv_codec_blocks_total";
 /// Counter: bytes that were encoded and decoded. Labels: `operation` (`encode`, `decode`), `form` (`plain`, `stored`).
 pub const CODEC_BYTES: &str = "ultrakv_codec_bytes_total";
-/// Gauge: stored bytes over plain bytes of all blocks that went in since the start.
+/// Gauge: the ratio of stored to unencoded bytes over all blocks written since startup.
 pub const CODEC_RATIO: &str = "ultrakv_codec_stored_ratio";
 
-/// The target of the lines, at level `debug`, that tell a request's way from its door to the shards that answer it.
+/// The log target of the `debug` events that trace a request from its listener to the shards that serve it.
 pub const ROUTE: &str = "ultrakv_route";
-/// Counter: blocks that were coarser than their reader takes.
+/// Counter: blocks refused because their codec is coarser than the reader accepts.
 pub const CODEC_REFUSED: &str = "ultrakv_codec_refused_total";
 /// Counter: stored blocks that could not be decoded. Labels: `code`.
 pub const CODEC_FAILURES: &str = "ultrakv_codec_failures_total";
 /// Histogram: seconds that encoding a block, or decoding a request's blocks on one thread, took. Labels: `operation`.
 pub const CODEC_SECONDS: &str = "ultrakv_codec_seconds";
-/// Histogram: seconds from a handle's call to its answer. Labels: `operation`.
+/// Histogram: seconds from a call on the handle to its response. Labels: `operation`.
 pub const REQUEST_SECONDS: &str = "ultrakv_request_seconds";
 
-/// Counters, and what they mean.
+/// Each counter with its help text.
 const COUNTERS: &[(&str, &str)] = &[
     (BLOCK_HITS, "Block lookups that hit"),
     (BLOCK_MISSES, "Block lookups that missed"),
@@ -110,7 +113,7 @@ const COUNTERS: &[(&str, &str)] = &[
     (ENTRY_MISSES, "Entry lookups that missed"),
     (BUSY, "Requests rejected because too many were in flight"),
     (
-        NOTES_LOST,
+        REPLICATION_MESSAGES_DROPPED,
         "Messages from other nodes dropped because the shard's queue was full",
     ),
     (TIER_ERRORS, "Device errors"),
@@ -138,7 +141,7 @@ const COUNTERS: &[(&str, &str)] = &[
     (CODEC_FAILURES, "Stored blocks that could not be decoded"),
 ];
 
-/// Gauges, and what they mean.
+/// Each gauge with its unit and help text.
 const GAUGES: &[(&str, Unit, &str)] = &[
     (BLOCKS, Unit::Count, "Blocks in the cache"),
     (
@@ -195,7 +198,7 @@ const GAUGES: &[(&str, Unit, &str)] = &[
     ),
 ];
 
-/// Tells the recorder what the metrics mean; called once a node.
+/// Registers the metrics' descriptions with the recorder. Called once per node.
 pub(crate) fn describe() {
     for (name, text) in COUNTERS {
         metrics::describe_counter!(*name, *text);
@@ -211,18 +214,18 @@ pub(crate) fn describe() {
     );
 }
 
-/// Notes that an actor is started again.
+/// Counts an actor restart.
 pub(crate) fn restarted(kind: &'static str) {
     metrics::counter!(RESTARTS, "kind" => kind).increment(1);
 }
 
-/// Notes a failure of a device.
+/// Counts a device failure.
 pub(crate) fn tier_failed(shard: usize, code: &'static str) {
     metrics::counter!(TIER_ERRORS, "shard" => shard.to_string(), "code" => code).increment(1);
 }
 
-/// A figure as gauges hold it.
+/// Converts a count to a gauge value.
 #[expect(clippy::as_conversions, reason = "a gauge may round above 2^53")]
-pub(crate) const fn float(figure: u64) -> f64 {
-    figure as f64
+pub(crate) const fn float(count: u64) -> f64 {
+    count as f64
 }

@@ -6,20 +6,20 @@ use ultrakv_cache::{BlockKey, Codec};
 
 use crate::BootId;
 
-/// Told of every block that a shard holds, in order, from within the shard's turn: it must return at once and never wait.
+/// An observer of every block that a shard holds. It is called in order, during the shard's step, so it must return immediately.
 ///
-/// What one life of a shard told ends with that life: the next one begins empty.
+/// Notifications are valid only for one incarnation of a shard; the next one starts empty.
 pub trait BlockWatcher: fmt::Debug + Send + Sync {
-    /// A shard begins a life, with nothing in it.
-    fn began(&self, shard: usize, life: BootId);
+    /// A new, empty incarnation of a shard has started.
+    fn began(&self, shard: usize, incarnation: BootId);
 
-    /// A block of the present life can be read, encoded like this.
+    /// A block with this codec has become readable in the current incarnation.
     fn appeared(&self, shard: usize, key: &BlockKey, run: &BlockKey, codec: Codec);
 
-    /// A block that had appeared can be read no more; the slot is that of its run's head.
+    /// A block that had appeared is no longer readable. `slot` is the slot of its run's first block.
     fn vanished(&self, shard: usize, key: &BlockKey, slot: u16);
 
-    /// A block of the present life is there, as somebody asked for with [`crate::CacheHandle::tell_blocks`], or is encoded like this
-    /// from now on.
+    /// A block is present in the current incarnation with this codec. Called for [`crate::CacheHandle::tell_blocks`], and when a
+    /// block is re-encoded.
     fn listed(&self, shard: usize, key: &BlockKey, slot: u16, codec: Codec);
 }

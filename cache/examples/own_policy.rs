@@ -2,84 +2,92 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ultrakv_cache::policy::explain::LOOK_MAX;
+use ultrakv_cache::policy::explain::PREVIEW_SCAN_MAX;
 use ultrakv_cache::{
-    BlockId, BlockKey, Explanation, Facts, Figures, Forest, Inserted, Newcomer, Policy, PolicyKind,
-    Rank, Recipe, Setup,
+    BlockId, BlockInfo, BlockKey, Explanation, Forest, IncomingBlock, Inserted, Policy,
+    PolicyDescriptor, PolicyKind, PolicyStats, Rank, Setup,
 };
 
 /// Oldest leaf first.
 #[derive(Debug, Default)]
 struct Fifo {
     next: u32,
-    /// Rank, when it came, and which block; those that may go.
+    /// Evictable blocks, as (rank, arrival order, block).
     queue: BTreeSet<(Rank, u32, BlockId)>,
-    /// When each block came, with its rank.
-    came: BTreeMap<BlockId, (Rank, u32)>,
+    /// Rank and arrival order of each block.
+    arrivals: BTreeMap<BlockId, (Rank, u32)>,
 }
 
 impl Policy for Fifo {
-    fn admit(&mut self, _forest: &Forest, id: BlockId, _facts: &Facts) {
+    fn admit(&mut self, _forest: &Forest, id: BlockId, _info: &BlockInfo) {
         self.next += 1;
-        self.came.insert(id, (Rank::Normal, self.next));
+        self.arrivals.insert(id, (Rank::Normal, self.next));
         self.queue.insert((Rank::Normal, self.next, id));
     }
 
     fn touch(&mut self, _forest: &Forest, _id: BlockId) {
-        // Use does not matter here.
+        // FIFO ignores accesses.
     }
 
     fn suspend(&mut self, id: BlockId) {
-        if let Some((rank, at)) = self.came.get(&id) {
+        if let Some((rank, at)) = self.arrivals.get(&id) {
             self.queue.remove(&(*rank, *at, id));
         }
     }
 
     fn resume(&mut self, id: BlockId, rank: Rank) {
         self.suspend(id);
-        if let Some(came) = self.came.get_mut(&id) {
-            came.0 = rank;
-            self.queue.insert((rank, came.1, id));
+        if let Some(arrival) = self.arrivals.get_mut(&id) {
+            arrival.0 = rank;
+            self.queue.insert((rank, arrival.1, id));
         }
     }
 
-    fn forget(&mut self, _forest: &Forest, id: BlockId, _heir: Option<BlockId>) {
+    fn forget(&mut self, _forest: &Forest, id: BlockId, _parent: Option<BlockId>) {
         self.suspend(id);
-        self.came.remove(&id);
+        self.arrivals.remove(&id);
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        self.forget(forest, id, heir);
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.forget(forest, id, parent);
     }
 
-    fn victim(&mut self, forest: &Forest, _newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
-        self.outlook(forest, 1).first().copied()
+    fn victim(
+        &mut self,
+        forest: &Forest,
+        _incoming: Option<&IncomingBlock<'_>>,
+    ) -> Option<BlockId> {
+        self.next_victims(forest, 1).first().copied()
     }
 
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
-        let queue = self.queue.iter().map(|(_, _, id)| *id).take(LOOK_MAX);
-        queue.filter(|id| forest.is_leaf(*id)).take(many).collect()
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
+        let queue = self
+            .queue
+            .iter()
+            .map(|(_, _, id)| *id)
+            .take(PREVIEW_SCAN_MAX);
+        queue.filter(|id| forest.is_leaf(*id)).take(limit).collect()
     }
 
-    fn figures(&self) -> Figures {
-        Figures {
+    fn stats(&self) -> PolicyStats {
+        PolicyStats {
             numbers: vec![("blocks that ever came", f64::from(self.next))],
-            ..Figures::default()
+            ..PolicyStats::default()
         }
     }
 
     fn explain(&self, forest: &Forest, id: BlockId) -> Explanation {
         Explanation {
             class: "queue".to_owned(),
-            score: self.came.get(&id).map_or(0.0, |(_, at)| f64::from(*at)),
+            score: self.arrivals.get(&id).map_or(0.0, |(_, at)| f64::from(*at)),
             because: Vec::new(),
             can_go: forest.is_leaf(id) && self.queue.iter().any(|(_, _, other)| *other == id),
         }
     }
 }
 
-/// What a shard's configuration names: `policy: PolicyKind::of(&FIFO)`.
-pub(crate) static FIFO: Recipe = Recipe {
+/// Policy descriptor. A shard's configuration selects it with `policy: PolicyKind::of(&FIFO)`.
+pub(crate) static FIFO: PolicyDescriptor = PolicyDescriptor {
     name: "fifo",
     summary: "Oldest leaf first.",
     source: "as old as queues",
@@ -95,7 +103,7 @@ fn main() {
             policy.admit(
                 &forest,
                 id,
-                &Facts {
+                &BlockInfo {
                     bytes: 1,
                     depth: 0,
                     cost: 1.0,
@@ -103,6 +111,6 @@ fn main() {
             );
         }
     }
-    // The root came first, but its child needs it.
+    // The root was admitted first, but it is not a leaf.
     assert_eq!(policy.victim(&forest, None), forest.find(&child));
 }

@@ -28,12 +28,12 @@ impl PageRange {
     }
 }
 
-/// Where a block lies: almost always one range of pages, sometimes several.
+/// The pages of a block: almost always one range, sometimes several.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Extents {
-    /// In one piece.
+    /// One contiguous range.
     One(PageRange),
-    /// In several, in payload order.
+    /// Several ranges, in payload order.
     Many(Arc<[PageRange]>),
 }
 
@@ -53,7 +53,7 @@ impl Extents {
             .fold(0, |sum, range| sum.saturating_add(range.pages))
     }
 
-    /// First page of the payload. No two blocks that hold pages share it, so it names the holding.
+    /// First page of the payload. No two allocations share it, so it identifies the allocation.
     pub fn first(&self) -> u32 {
         self.as_slice().first().map_or(0, |range| range.first)
     }
@@ -65,7 +65,7 @@ pub struct Arena {
     pages: u32,
     /// Pages that become resident or absent together.
     group: u32,
-    /// Everything unused, resident or not.
+    /// All free pages, resident or not.
     free: Ranges,
     /// The resident part of `free`.
     resident_free: Ranges,
@@ -94,33 +94,33 @@ impl Arena {
         self.pages
     }
 
-    /// Pages lent out.
+    /// Number of allocated pages.
     pub const fn used_pages(&self) -> u32 {
         self.pages - self.free.pages()
     }
 
-    /// Pages not lent out.
+    /// Number of free pages.
     pub const fn free_pages(&self) -> u32 {
         self.free.pages()
     }
 
-    /// Pages that hold memory and nothing else.
+    /// Number of free pages that are still backed by physical memory.
     pub const fn resident_free_pages(&self) -> u32 {
         self.resident_free.pages()
     }
 
-    /// Whether so many pages are free in one piece.
+    /// Whether a contiguous range of `pages` pages is free.
     pub fn has_range(&self, pages: u32) -> bool {
         self.free.best_fit(pages).is_some()
     }
 
-    /// The longest piece that is free, and how many pieces there are.
+    /// Returns the length of the longest free range and the number of free ranges.
     pub fn free_ranges(&self) -> (u32, usize) {
         let longest = self.free.longest().map_or(0, |range| range.pages);
         (longest, self.free.ranges())
     }
 
-    /// Takes `pages` pages, or nothing when fewer are free or none are asked for.
+    /// Allocates `pages` pages. Returns `None` if fewer are free or `pages` is 0.
     pub fn allocate(&mut self, pages: u32) -> Option<Extents> {
         if pages == 0 || self.free.pages() < pages {
             return None;
@@ -132,7 +132,7 @@ impl Arena {
         if let Some(found) = fit {
             return Some(Extents::One(self.take(found.first, pages)));
         }
-        // Fragmented: the longest ranges first, so that the block is in as few pieces as can be.
+        // Fragmented: take the longest ranges first, to minimize the number of extents.
         let mut rest = pages;
         let mut ranges = Vec::new();
         while let Some(found) = self.free.longest().filter(|_| rest > 0) {
@@ -143,7 +143,7 @@ impl Arena {
         Some(Extents::Many(ranges.into()))
     }
 
-    /// Gives pages back that [`Arena::allocate`] handed out; they stay resident until discarded.
+    /// Frees pages from [`Arena::allocate`]. They stay resident until discarded.
     pub fn free(&mut self, extents: &Extents) {
         for range in extents.as_slice() {
             self.free.insert(*range);
@@ -151,8 +151,8 @@ impl Arena {
         }
     }
 
-    /// Picks whole groups of resident-free pages to become absent, until they are `pages` or none is found. Appends their
-    /// ranges, and returns how many pages they are.
+    /// Marks whole groups of resident-free pages as absent, until `pages` pages are reached or no group is found. Appends their
+    /// ranges to `discarded` and returns the number of pages.
     pub fn discard(&mut self, pages: u32, discarded: &mut Vec<PageRange>) -> u32 {
         let mut done = 0;
         while let Some(found) = self.resident_free.longest().filter(|_| done < pages) {

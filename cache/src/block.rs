@@ -16,7 +16,7 @@ const HEADER_COVERED_BYTES: usize = 32;
 /// First byte of every encoded header.
 const HEADER_VERSION: u8 = 1;
 
-/// What is known of a block besides its key and its bytes.
+/// A block's metadata, apart from its key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BlockHeader {
     /// Shape of the decoded payload.
@@ -34,7 +34,7 @@ pub struct BlockHeader {
 }
 
 impl BlockHeader {
-    /// The header of an exact, raw payload of this length whose bytes are still to come. Its checksum is 0.
+    /// Header for an exact, raw payload that has not been written yet. Its checksum is 0.
     pub const fn unsealed(layout: BlockLayout, tokens: u32, payload_bytes: u64) -> Self {
         Self {
             layout,
@@ -72,7 +72,7 @@ impl BlockHeader {
         header
     }
 
-    /// The header of the numbers that the payload of `stored` decodes to, under the same `key`. The bound of their error stays.
+    /// Header for `plain`, the decoded payload of `stored`, under the same `key`. Keeps the error bound.
     pub fn seal_decoded(stored: &Self, key: &BlockKey, plain: &[u8]) -> Self {
         let mut header = Self {
             error_max: stored.error_max,
@@ -83,20 +83,20 @@ impl BlockHeader {
         header
     }
 
-    /// Whether every bit of the numbers is what was computed: nothing was lost now or in an earlier life of them.
+    /// Whether the values are bit-exact: neither this encoding nor an earlier one was lossy.
     pub fn is_exact(&self) -> bool {
         self.codec.is_exact() && self.error_max == 0.0
     }
 
-    /// Whether `payload` is what was sealed into this header under this `key`: right bytes under a wrong key fail too.
+    /// Verifies the length and checksum of `payload`. The correct bytes under a wrong `key` fail too.
     pub fn verify(&self, key: &BlockKey, payload: &[u8]) -> bool {
         u64::try_from(payload.len()) == Ok(self.payload_bytes)
             && self.checksum == self.checksum_of(key, payload)
     }
 
-    /// Whether length, tokens, layout and codec agree: a raw payload has exactly the bytes its layout asks for, an encoded
-    /// one some but fewer, an opaque one any number but zero; only a lossy codec states an error, or numbers that once
-    /// were lossy and lie raw.
+    /// Whether length, tokens, layout and codec agree. A raw payload has exactly the size that its layout requires, a losslessly
+    /// compressed one is smaller, and no payload is empty. An error bound is allowed only with a lossy codec, or on raw values that
+    /// were decoded from one.
     pub fn is_consistent(&self) -> bool {
         let bytes_agree = match self.layout.payload_bytes(self.tokens) {
             Some(bytes) if self.codec == Codec::Raw => bytes == self.payload_bytes,
@@ -108,7 +108,7 @@ impl BlockHeader {
         bytes_agree && error_agrees && self.payload_bytes > 0 && is_error_bound(self.error_max)
     }
 
-    /// The header's bytes.
+    /// Serializes the header.
     ///
     /// # Shape
     /// `version, codec, 2 zero, layout 8, tokens LE32, error_max LE f32, 4 zero, payload_bytes LE64, checksum LE64`.
@@ -124,14 +124,14 @@ impl BlockHeader {
             (32, &self.checksum.to_le_bytes()),
         ];
         for (at, field) in fields {
-            if let Some(place) = bytes.get_mut(at..at + field.len()) {
-                place.copy_from_slice(field);
+            if let Some(dest) = bytes.get_mut(at..at + field.len()) {
+                dest.copy_from_slice(field);
             }
         }
         bytes
     }
 
-    /// The header that `bytes` hold.
+    /// Parses a header.
     ///
     /// # Errors
     /// [`HeaderError`] for anything [`BlockHeader::encode`] cannot have written; the block is then to be treated as a miss.
@@ -162,8 +162,7 @@ impl BlockHeader {
 
     /// The seed of the checksum under `key`, and the bytes that it covers before the payload.
     pub fn checksum_preamble(&self, key: &BlockKey) -> (u64, [u8; 64]) {
-        // The seed alone would tell keys apart; hashing the whole key as well keeps that true for keys that share the
-        // eight bytes of the seed.
+        // The seed covers only eight bytes of the key. Hashing the whole key also distinguishes keys that share them.
         let mut preamble = [0; 64];
         let (first, second) = preamble.split_at_mut(32);
         first.copy_from_slice(key.as_bytes());
@@ -171,7 +170,7 @@ impl BlockHeader {
         (u64::from_le_bytes(field(key.as_bytes(), 16)), preamble)
     }
 
-    /// The checksum under `key`, ready for the payload.
+    /// Starts the checksum for `key`. The caller adds the payload.
     pub fn begin_checksum(&self, key: &BlockKey) -> Checksum {
         let (seed, preamble) = self.checksum_preamble(key);
         let mut checksum = Checksum::with_seed(seed);
@@ -234,7 +233,7 @@ pub enum HeaderError {
 }
 
 impl HeaderError {
-    /// A stable code for logs and answers.
+    /// A stable error code for logs and responses.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Length { .. } => "header_length",
@@ -246,7 +245,7 @@ impl HeaderError {
         }
     }
 
-    /// What to do about it.
+    /// A hint on how to resolve the error.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Version { .. } | Self::Codec { .. } | Self::Layout => {

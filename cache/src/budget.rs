@@ -1,6 +1,6 @@
 //! A shard's resource limits and its usage of them.
 
-/// What a shard may use. Every limit is hard: used ≤ limit after every event.
+/// A shard's resource limits. Every limit is hard: used ≤ limit after every event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Budget {
     /// Bytes of blocks and entries together.
@@ -9,18 +9,18 @@ pub struct Budget {
     pub tokens_max: Option<u64>,
     /// Part of `bytes_max` that entries may take.
     pub entry_bytes_max: u64,
-    /// Blocks, visible and reserved; bounds the memory of index, forest, policy and block table: at most 128 bytes a block, and more
-    /// under policies that remember what is gone (`tests/memory.rs` has their limits). A new one is let in only beside the removed ones
-    /// of which the forest still keeps a record.
+    /// Maximum number of blocks, visible and reserved. Bounds the memory of index, forest, policy and block table: at most 128
+    /// bytes per block, and more under policies that track evicted blocks (`tests/memory.rs` has their limits). When a new block is
+    /// admitted, removed blocks that still have a record in the forest count too.
     pub blocks_max: u32,
     /// Part of `bytes_max` that hard-pinned blocks may take.
     pub pin_bytes_max: u64,
-    /// Above this part of a limit the shard asks for eviction.
+    /// Fraction of a limit above which the shard requests eviction.
     ///
     /// # Units
     /// Per mille.
     pub watermark_high: u16,
-    /// Down to this part it is to go.
+    /// Fraction of a limit at which eviction stops.
     ///
     /// # Units
     /// Per mille.
@@ -43,20 +43,20 @@ impl Budget {
     }
 }
 
-/// What became of new limits.
+/// Outcome of applying new limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
-    /// They hold.
+    /// The new limits are in force.
     Whole,
-    /// Readers and writers hold more than they allow. All else that could go went, and what is used is the limit until then:
-    /// asking again after releases brings it further down.
+    /// Readers and writers hold more than the new limits allow. Everything evictable was evicted, and the current usage is the
+    /// limit for now. Applying the limits again after releases lowers it further.
     Nearing,
-    /// What never goes by itself takes more than they allow: hard pins with the blocks before them, kept entries. Nothing
-    /// went, and the old limits hold.
+    /// Unevictable data (hard-pinned blocks with their prefixes, kept entries) exceeds the new limits. Nothing was evicted, and the
+    /// old limits stay in force.
     Pinned,
 }
 
-/// What a shard uses.
+/// A shard's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Bytes of blocks (whole pages) and entries.
@@ -65,15 +65,15 @@ pub struct Usage {
     pub tokens: u64,
     /// Part of `bytes` that entries take.
     pub entry_bytes: u64,
-    /// Blocks, visible, reserved, or removed but still lent.
+    /// Blocks that are visible, reserved, or removed but still leased.
     pub blocks: u32,
     /// Part of `bytes` that hard-pinned blocks take.
     pub pin_bytes: u64,
 }
 
 impl Usage {
-    /// The limits, raised where more is used.
-    pub(crate) fn or_above(&self, budget: &Budget) -> Budget {
+    /// Returns `budget` with each limit raised to at least the current usage.
+    pub(crate) fn raised_budget(&self, budget: &Budget) -> Budget {
         Budget {
             bytes_max: budget.bytes_max.max(self.bytes),
             tokens_max: budget.tokens_max.map(|max| max.max(self.tokens)),

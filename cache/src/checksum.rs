@@ -50,7 +50,7 @@ impl Checksum {
         }
     }
 
-    /// Copies `from` to `to`, as far as both reach, and adds those bytes. It bypasses the processor's cache where it can.
+    /// Copies `from` to `to`, up to the shorter length, and hashes those bytes. Bypasses the processor's cache where possible.
     pub fn copy(&mut self, from: &[u8], to: &mut [u8]) {
         let length = from.len().min(to.len());
         // SAFETY: both slices have that many bytes, and cannot overlap.

@@ -1,4 +1,4 @@
-//! Block codecs: lossless compression and lossy quantization of K/V tensors. The code calls a codec level a *rung*.
+//! Block codecs: lossless compression and lossy quantization of K/V tensors.
 //!
 //! ```text
 //!   codec      K                              V                          bits     exact
@@ -44,7 +44,6 @@ mod planes;
 mod probe;
 mod range;
 mod rans;
-mod room;
 mod rotated;
 mod scratch;
 mod shape;
@@ -52,6 +51,7 @@ mod square;
 mod steps;
 mod tiles;
 mod token;
+mod writer;
 
 pub use contract::{Chooser, Contract, Evidence};
 pub use decode::{DecodeError, Decoder, RecodeError};
@@ -63,26 +63,26 @@ pub use isa::Isa;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Codec {
-    /// The numbers as the layout orders them, nothing changed and nothing added: no frame.
+    /// Unchanged values in layout order, without a frame.
     Raw = 0,
-    /// The sixteen most frequent exponents in four bits, the others aside. Exact.
+    /// The sixteen most frequent exponents take four bits; the others are escaped. Exact.
     Exponent = 1,
-    /// One plane a byte of the element, each compressed where it pays. Exact; the only rung of opaque bytes but raw.
+    /// One plane per byte of the element, each compressed if that saves space. Exact; the only codec besides raw for opaque bytes.
     Planes = 2,
-    /// Eight bits a number: keys by channel, values by token.
+    /// Eight bits per value: keys by channel, values by token.
     Int8 = 3,
-    /// Eight-bit floating point (e4m3) with one scale a token, keys centred.
+    /// Eight-bit floating point (e4m3) with one scale per token, keys centred.
     Fp8 = 4,
-    /// Four bits a number: keys by channel, values rotated and by token.
+    /// Four bits per value: keys by channel, values rotated and by token.
     Int4 = 5,
     /// Steps of half a standard deviation, entropy-coded.
     Entropy = 6,
-    /// As [`Codec::Entropy`], values in steps of a whole deviation: for archives whose owner asked for it.
+    /// As [`Codec::Entropy`], with values in steps of a whole standard deviation. Opt-in, for archives.
     Archive = 7,
 }
 
 impl Codec {
-    /// Every rung, from the one that keeps most.
+    /// All codecs, from the most precise to the coarsest.
     pub const ALL: [Self; 8] = [
         Self::Raw,
         Self::Exponent,
@@ -123,18 +123,18 @@ impl Codec {
         }
     }
 
-    /// Whether decoding gives back every bit.
+    /// Whether the codec is lossless.
     pub const fn is_exact(self) -> bool {
         matches!(self, Self::Raw | Self::Exponent | Self::Planes)
     }
 
-    /// Whether a block of this rung may be encoded again as `to`: an exact one as anything, a lossy one only further
-    /// down, since a finer rung would keep the loss and give the bytes back.
+    /// Whether a block in this codec may be re-encoded as `to`. An exact block may use any codec, a lossy one only a coarser codec:
+    /// a finer one would take more space without undoing the loss.
     pub const fn may_become(self, to: Self) -> bool {
         self.is_exact() || (!to.is_exact() && to.code() > self.code())
     }
 
-    /// The name by which people and settings call it.
+    /// The name used in settings and output.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Raw => "raw",

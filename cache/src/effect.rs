@@ -9,55 +9,55 @@ use crate::arena::{Extents, PageRange};
 use crate::block::BlockHeader;
 use crate::budget::Fit;
 use crate::codec::Codec;
-use crate::event::{ArenaId, LeaseId, Leeway, Pin, ReservationId, Ticket};
+use crate::event::{ArenaId, ContractId, LeaseId, Pin, ReservationId, Ticket};
 use crate::key::BlockKey;
 
-/// A block lent to a reader.
+/// A block leased to a reader.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Lent {
-    /// The claim; release it when the last reader is done.
+    /// The lease. Release it when the last reader is done.
     pub lease: LeaseId,
     /// Its header.
     pub header: BlockHeader,
     /// The arena its pages are in.
     pub arena: ArenaId,
-    /// Milliseconds it has left, `None` for no limit.
+    /// Remaining TTL in milliseconds, `None` for no limit.
     pub ttl_ms: Option<u64>,
     /// Its pages, in payload order; the last one is filled only up to `header.payload_bytes`.
     pub extents: Extents,
 }
 
-/// A block that is lent to be stored in fewer bytes, which loses less for each byte freed than letting a victim go.
+/// A block leased for re-encoding in fewer bytes, because that loses less per freed byte than evicting a victim.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shrinkable {
     /// Its key.
     pub key: BlockKey,
-    /// Whether no block is known to be before it in its chain.
+    /// Whether the block has no known predecessor in its chain.
     pub is_first: bool,
-    /// Under which terms.
-    pub leeway: Leeway,
-    /// Its pages, for as long as that takes.
+    /// The quality contract under which it may be re-encoded.
+    pub leeway: ContractId,
+    /// Its pages, leased during the re-encoding.
     pub lent: Lent,
 }
 
-/// A block as it is listed.
+/// A block in a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed {
     /// The block.
     pub key: BlockKey,
     /// The slot of its run's head.
     pub slot: u16,
-    /// The head of its run; `None` when the blocks between are not here.
+    /// The head of its run; `None` if the blocks in between are not on this shard.
     pub run: Option<BlockKey>,
-    /// The block before it, when that is here and linked.
+    /// Its parent block, if that is on this shard and linked.
     pub parent: Option<BlockKey>,
-    /// Blocks before it in its chain, as far as it was told.
+    /// Number of blocks before it in its chain, as reported by its writer.
     pub depth: u16,
-    /// The arena that it lies in.
+    /// The arena that holds it.
     pub arena: ArenaId,
     /// Its pin.
     pub pin: Pin,
-    /// Milliseconds it has left, `None` for no limit.
+    /// Remaining TTL in milliseconds, `None` for no limit.
     pub ttl_ms: Option<u64>,
     /// Bytes of its payload.
     pub payload_bytes: u64,
@@ -65,10 +65,10 @@ pub struct Listed {
     pub codec: Codec,
 }
 
-/// What became of one key of a pin request.
+/// The outcome for one key of a pin request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PinOutcome {
-    /// The block has the pin asked for.
+    /// The block has the requested pin.
     Done,
     /// There is no such block.
     Absent,
@@ -83,10 +83,10 @@ pub enum PutRefusal {
     /// It could not fit into an empty shard.
     #[error("the block is larger than the whole budget")]
     TooLarge,
-    /// Everything that could make room is leased, pinned or reserved.
+    /// Nothing can be evicted: everything is leased, pinned or reserved.
     #[error("the cache is full: everything is leased, pinned or reserved")]
     NoRoom,
-    /// Its domain has used up its quota, and everything that it has is leased, pinned or reserved, or too small.
+    /// The domain has used up its quota, and its data is leased, pinned, reserved, or too small to free enough.
     #[error("the service has used up its quota, and none of its data can be evicted")]
     Quota,
     /// It was to be hard-pinned and that quota is full.
@@ -101,7 +101,7 @@ pub enum PutRefusal {
 }
 
 impl PutRefusal {
-    /// A stable code for logs and answers.
+    /// A stable error code for logs and responses.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::TooLarge => "block_too_large",
@@ -113,7 +113,7 @@ impl PutRefusal {
         }
     }
 
-    /// What to do about it.
+    /// A hint on how to resolve the error.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::TooLarge => "raise the byte or token budget, or store smaller blocks",
@@ -128,141 +128,141 @@ impl PutRefusal {
     }
 }
 
-/// Everything a shard asks of its caller.
+/// An output of a shard: a response, a notification or an action for the caller.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Answers `Match`.
+    /// Response to `Match`.
     Matched {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// Leading blocks that are here.
+        /// Number of leading blocks that are present.
         blocks: usize,
-        /// Claim on all of them, when one was asked for and `blocks` is not zero.
+        /// A lease on all of them, if one was requested and `blocks` is not zero.
         lease: Option<LeaseId>,
     },
-    /// Answers `Get`: one place a key, in order.
+    /// Response to `Get`: one element per key, in order.
     Lent {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// What was lent.
+        /// The leased blocks; `None` for a miss.
         blocks: Vec<Option<Lent>>,
     },
-    /// Answers `Reserve`: pages to fill, then `Commit` or `Abort`.
+    /// Response to `Reserve`: the pages to fill before `Commit` or `Abort`.
     Reserved {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// What to commit or abort.
+        /// The reservation to commit or abort.
         reservation: ReservationId,
         /// Arena of the pages.
         arena: ArenaId,
         /// The pages, in payload order.
         extents: Extents,
     },
-    /// Answers `Commit`: visible now.
+    /// Response to `Commit`: the block is now visible.
     Stored {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
     },
-    /// Answers `Reserve` or `Commit`: somebody was first; equal keys mean equal values, so nothing is lost.
+    /// Response to `Reserve` or `Commit`: another writer was first. Equal keys mean equal values, so nothing is lost.
     Known {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
     },
-    /// Answers `Reserve`: not wanted here now. Not an error.
+    /// Response to `Reserve`: the block was not admitted. Not an error.
     NotAdmitted {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
     },
-    /// Answers `Reserve` or `Commit`: not stored.
+    /// Response to `Reserve` or `Commit`: the block was not stored.
     Refused {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// Why.
+        /// The reason for the refusal.
         why: PutRefusal,
     },
-    /// Answers `Pin`: one outcome a key, in order.
+    /// Response to `Pin`.
     Pinned {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// What became of each.
+        /// One outcome per key, in order.
         outcomes: Vec<PinOutcome>,
     },
-    /// Answers `Remove`.
+    /// Response to `Remove`.
     Removed {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// Blocks that were here.
+        /// Number of blocks that were present.
         blocks: u32,
     },
-    /// Answers `Purge`: nothing of the domain can be reached any more; its pages follow as leases end.
+    /// Response to `Purge`: the domain's data is now unreachable. Its pages are freed as leases end.
     Purged {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
         /// Blocks that were visible.
         blocks: u64,
     },
-    /// Answers `Evict`.
+    /// Response to `Evict`.
     Evicted {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// Victims.
+        /// Number of evicted blocks.
         blocks: u32,
         /// Bytes they held.
         bytes: u64,
         /// Tokens they held.
         tokens: u64,
-        /// Whether asking again may free more.
+        /// Whether another `Evict` may free more.
         more: bool,
-        /// Blocks to be made smaller before more victims go.
+        /// Blocks to re-encode in fewer bytes before more are evicted.
         shrinkable: Vec<Shrinkable>,
     },
-    /// Answers `Gather`.
+    /// Response to `Gather`.
     Scattered {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// Blocks in several pieces.
+        /// Blocks that are stored in several extents.
         blocks: Vec<(BlockKey, Lent)>,
     },
-    /// Answers `List`.
+    /// Response to `List`.
     Listed {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// Blocks that are here and can be read.
+        /// Blocks that are present and readable.
         blocks: Vec<Listed>,
-        /// Where to go on; `None` at the end.
+        /// Cursor for the next page; `None` at the end.
         next: Option<u32>,
     },
-    /// Answers `Resize`.
+    /// Response to `Resize`.
     Resized {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// What became of the new limits.
+        /// Whether the new limits are in force.
         fit: Fit,
     },
-    /// Answers `Adopt`.
+    /// Response to `Adopt`.
     Adopted {
-        /// Caller's number.
+        /// The request's ticket.
         ticket: Ticket,
-        /// Blocks that the new policy was told of.
+        /// Number of blocks registered with the new policy.
         blocks: u64,
     },
-    /// Where [`crate::ShardConfig::tells_changes`]: a block became visible, after nobody had seen it.
+    /// A block became visible. Emitted only with [`crate::ShardConfig::tells_changes`].
     Appeared {
         /// The block.
         key: BlockKey,
-        /// The first block of its run, as its writer said.
+        /// The first block of its run, as reported by its writer.
         run: BlockKey,
         /// How its payload is encoded.
         codec: Codec,
     },
-    /// Where [`crate::ShardConfig::tells_changes`]: a block that had appeared is here no more.
+    /// A block reported by `Appeared` was removed. Emitted only with [`crate::ShardConfig::tells_changes`].
     Vanished {
         /// The block.
         key: BlockKey,
         /// The slot of the head of its run.
         slot: u16,
     },
-    /// Where [`crate::ShardConfig::tells_changes`]: a block that had appeared is here in another form.
+    /// A block reported by `Appeared` was re-encoded. Emitted only with [`crate::ShardConfig::tells_changes`].
     Recast {
         /// The block.
         key: BlockKey,
@@ -271,14 +271,14 @@ pub enum Effect {
         /// How its payload is encoded now.
         codec: Codec,
     },
-    /// Give the physical memory of these free pages back (punch a hole). Their next use starts from zeros.
+    /// Release the physical memory of these free pages (punch a hole). They read as zeros on their next use.
     Discard {
         /// Arena of the pages.
         arena: ArenaId,
         /// The pages.
         pages: PageRange,
     },
-    /// Nothing is left in this arena and the shard has forgotten it: unmap it. A later `Reserved` naming it means a fresh one.
+    /// The arena is empty and the shard has dropped it: unmap it. A later `Reserved` with the same id refers to a new arena.
     ArenaClosed {
         /// The arena.
         arena: ArenaId,

@@ -19,39 +19,39 @@ use crate::near;
 use crate::quota::EntryOwner;
 use crate::time::Now;
 
-/// What an entry is charged besides key and value: its record, its key's node, and its places in the orders of use and expiry.
+/// Bytes charged per entry besides key and value: its record, its key's node, and its nodes in the LRU and expiry indexes.
 pub const ENTRY_OVERHEAD_BYTES: u64 = 256;
 
 /// A box with more entries is listed through an index.
 const UNORDERED_ENTRIES_MAX: usize = 64;
 
-/// A box of entries: keys of one box are ordered among themselves, listed together and cleared together. Numbered by the
-/// caller; it has nothing to do with the arenas of blocks.
+/// A partition of entries. Its keys are ordered, listed and cleared together. The caller numbers boxes; they are unrelated to block
+/// arenas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryBox(pub u16);
 
-/// What an entry's quota does when it is full.
+/// Whether an entry may be evicted when the quota is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EntryClass {
     /// Never evicted; a full quota refuses the write.
     Kept,
-    /// Evicted when room is needed, least recently used first.
+    /// Evicted when space is needed, least recently used first.
     Cached,
 }
 
 /// An entry's bytes, shared and never copied.
 pub type EntryValue = Arc<[u8]>;
 
-/// An entry as it is stored. Nothing here acts by itself: it stays until it is removed, or evicted if it is cached.
+/// A stored entry. It does not expire by itself: it stays until it is removed, or evicted if it is cached.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Its bytes.
     pub value: EntryValue,
-    /// Its writer's number for this write.
+    /// The version that the writer assigned to this write.
     pub version: u64,
     /// Kept or cached.
     pub class: EntryClass,
-    /// When its time is over, if ever.
+    /// Expiry time, if any.
     pub expires: Option<Now>,
 }
 
@@ -67,12 +67,12 @@ impl fmt::Debug for Entry {
     }
 }
 
-/// Some entries of a box, in the order of their keys.
+/// A page of a box's entries, in key order.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EntryPage {
     /// Keys and entries.
     pub entries: Vec<(Arc<[u8]>, Entry)>,
-    /// Whether nothing lies behind them.
+    /// Whether this is the last page.
     pub is_last: bool,
 }
 
@@ -86,36 +86,36 @@ impl fmt::Debug for EntryPage {
     }
 }
 
-/// There is no room for an entry, and nothing may give way.
+/// Error: an entry does not fit, and nothing can be evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no room for an entry")]
 pub struct EntryFull;
 
-/// Number of an entry inside the table.
+/// Index of an entry in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EntryId(usize);
 
-/// Where an entry lies.
-struct Place {
+/// An entry with its box, key and last use.
+struct StoredEntry {
     at: EntryBox,
     key: Arc<[u8]>,
     entry: Entry,
     used: u64,
 }
 
-impl Place {
+impl StoredEntry {
     fn bytes(&self) -> u64 {
         charge(self.key.len(), self.entry.value.len())
     }
 }
 
-impl fmt::Debug for Place {
+impl fmt::Debug for StoredEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Place({:?}, {} bytes)", self.at, self.bytes())
     }
 }
 
-/// What an entry of these lengths is charged.
+/// Returns the bytes charged for an entry with these lengths.
 pub(crate) fn charge(key_bytes: usize, value_bytes: usize) -> u64 {
     let bytes = key_bytes.saturating_add(value_bytes);
     u64::try_from(bytes)
@@ -133,7 +133,7 @@ pub(crate) fn hash(at: EntryBox, key: &[u8]) -> u64 {
 
 /// The entries of one box.
 #[derive(Debug, Default)]
-struct Content {
+struct BoxIndex {
     keys: BTreeMap<Arc<[u8]>, EntryId>,
     due: BTreeSet<(Now, EntryId)>,
     listing: Listing,
@@ -141,7 +141,7 @@ struct Content {
 
 /// The entries of one owner.
 #[derive(Debug, Default)]
-struct Owned {
+struct OwnerUsage {
     cached: BTreeMap<u64, EntryId>,
     bytes: u64,
     kept_bytes: u64,
@@ -150,18 +150,18 @@ struct Owned {
 /// All entries of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct Entries {
-    boxes: BTreeMap<EntryBox, Content>,
+    boxes: BTreeMap<EntryBox, BoxIndex>,
     /// Every entry with the hash of its box and key, so that the index grows without reading keys.
     index: HashTable<(u64, EntryId)>,
-    places: Vec<Option<Place>>,
+    records: Vec<Option<StoredEntry>>,
     vacant: Vec<EntryId>,
     /// Cached entries by last use.
     cached: BTreeMap<u64, EntryId>,
-    /// The same for each owner, and what its entries are charged.
-    owned: BTreeMap<EntryOwner, Owned>,
-    /// Each box that has timed entries, by the earliest end.
+    /// The LRU order and charged bytes of each owner.
+    owned: BTreeMap<EntryOwner, OwnerUsage>,
+    /// Boxes that have entries with a TTL, by earliest expiry.
     due: BTreeSet<(Now, EntryBox)>,
-    /// Number of the next use or write.
+    /// Logical clock that advances on each read or write.
     clock: u64,
     len: usize,
     bytes: u64,
@@ -173,62 +173,62 @@ impl Entries {
         self.len
     }
 
-    /// What all entries are charged.
+    /// Bytes charged for all entries.
     #[cfg(test)]
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// What those are charged that are never evicted.
+    /// Bytes charged for entries that are never evicted.
     pub(crate) const fn kept_bytes(&self) -> u64 {
         self.kept_bytes
     }
 
     pub(crate) fn find(&self, at: EntryBox, key: &[u8]) -> Option<EntryId> {
         let hash = hash(at, key);
-        let is_here = |place: &Place| place.at == at && *place.key == *key;
+        let is_match = |stored: &StoredEntry| stored.at == at && *stored.key == *key;
         let found = self.index.find(hash, |(known, id)| {
-            *known == hash && self.place(*id).is_some_and(is_here)
+            *known == hash && self.stored(*id).is_some_and(is_match)
         });
         found.map(|(_, id)| *id)
     }
 
     /// Starts loading the entries with these hashes. Each pass waits for all its cache misses at once.
     pub(crate) fn prefetch(&self, hashes: &[u64]) {
-        let places = hashes.iter().filter_map(|hash| {
+        let records = hashes.iter().filter_map(|hash| {
             let (_, id) = self.index.find(*hash, |(known, _)| known == hash)?;
-            self.places.get(id.0)
+            self.records.get(id.0)
         });
-        places.clone().for_each(near::ask_all);
-        for place in places.flatten() {
-            near::ask_all(&*place.key);
-            near::ask_all(&*place.entry.value);
+        records.clone().for_each(near::prefetch_all);
+        for stored in records.flatten() {
+            near::prefetch_all(&*stored.key);
+            near::prefetch_all(&*stored.entry.value);
         }
     }
 
     pub(crate) fn get(&self, id: EntryId) -> Option<&Entry> {
-        self.place(id).map(|place| &place.entry)
+        self.stored(id).map(|stored| &stored.entry)
     }
 
-    /// What an entry is charged.
+    /// Bytes charged for one entry.
     pub(crate) fn bytes_of(&self, id: EntryId) -> u64 {
-        self.place(id).map_or(0, Place::bytes)
+        self.stored(id).map_or(0, StoredEntry::bytes)
     }
 
-    fn place(&self, id: EntryId) -> Option<&Place> {
-        self.places.get(id.0)?.as_ref()
+    fn stored(&self, id: EntryId) -> Option<&StoredEntry> {
+        self.records.get(id.0)?.as_ref()
     }
 
-    /// The entry was read.
+    /// Records a read, for the LRU order.
     pub(crate) fn touch(&mut self, id: EntryId) {
         self.clock += 1;
-        if let Some(place) = self.places.get_mut(id.0).and_then(Option::as_mut)
-            && place.entry.class == EntryClass::Cached
+        if let Some(stored) = self.records.get_mut(id.0).and_then(Option::as_mut)
+            && stored.entry.class == EntryClass::Cached
         {
-            let used = std::mem::replace(&mut place.used, self.clock);
+            let used = std::mem::replace(&mut stored.used, self.clock);
             self.cached.remove(&used);
             self.cached.insert(self.clock, id);
-            if let Some(owned) = self.owned.get_mut(&EntryOwner::of(&place.key)) {
+            if let Some(owned) = self.owned.get_mut(&EntryOwner::of(&stored.key)) {
                 owned.cached.remove(&used);
                 owned.cached.insert(self.clock, id);
             }
@@ -239,8 +239,8 @@ impl Entries {
     pub(crate) fn insert(&mut self, at: EntryBox, key: &[u8], entry: Entry) {
         self.clock += 1;
         let id = self.vacant.pop().unwrap_or_else(|| {
-            self.places.push(None);
-            EntryId(self.places.len() - 1)
+            self.records.push(None);
+            EntryId(self.records.len() - 1)
         });
         let (key, hash): (Arc<[u8]>, _) = (key.into(), hash(at, key));
         self.index.insert_unique(hash, (hash, id), |it| it.0);
@@ -264,42 +264,48 @@ impl Entries {
     /// Stores an entry under a vacant id, and charges it.
     fn occupy(&mut self, id: EntryId, (at, key): (EntryBox, Arc<[u8]>), entry: Entry) {
         let owned = self.owned.entry(EntryOwner::of(&key)).or_default();
-        let place = Place {
+        let stored = StoredEntry {
             at,
             key,
             entry,
             used: self.clock,
         };
         self.len += 1;
-        self.bytes += place.bytes();
-        owned.bytes += place.bytes();
-        match place.entry.class {
+        self.bytes += stored.bytes();
+        owned.bytes += stored.bytes();
+        match stored.entry.class {
             EntryClass::Cached => {
-                self.cached.insert(place.used, id);
-                owned.cached.insert(place.used, id);
+                self.cached.insert(stored.used, id);
+                owned.cached.insert(stored.used, id);
             }
             EntryClass::Kept => {
-                self.kept_bytes += place.bytes();
-                owned.kept_bytes += place.bytes();
+                self.kept_bytes += stored.bytes();
+                owned.kept_bytes += stored.bytes();
             }
         }
-        if let Some(slot) = self.places.get_mut(id.0) {
-            *slot = Some(place);
+        if let Some(slot) = self.records.get_mut(id.0) {
+            *slot = Some(stored);
         }
     }
 
-    /// Gives an entry another end.
+    /// Changes an entry's expiry time.
     pub(crate) fn set_expires(&mut self, id: EntryId, expires: Option<Now>) {
-        if let Some(place) = self.places.get_mut(id.0).and_then(Option::as_mut) {
-            let was = std::mem::replace(&mut place.entry.expires, expires);
-            let (at, key) = (place.at, Arc::clone(&place.key));
-            self.set_due(at, id, was, expires);
-            self.count_ttl(at, &key, was, expires);
+        if let Some(stored) = self.records.get_mut(id.0).and_then(Option::as_mut) {
+            let old_expiry = std::mem::replace(&mut stored.entry.expires, expires);
+            let (at, key) = (stored.at, Arc::clone(&stored.key));
+            self.set_due(at, id, old_expiry, expires);
+            self.count_ttl(at, &key, old_expiry, expires);
         }
     }
 
-    fn count_ttl(&mut self, at: EntryBox, key: &[u8], was: Option<Now>, is: Option<Now>) {
-        let change = i64::from(is.is_some()) - i64::from(was.is_some());
+    fn count_ttl(
+        &mut self,
+        at: EntryBox,
+        key: &[u8],
+        old_expiry: Option<Now>,
+        new_expiry: Option<Now>,
+    ) {
+        let change = i64::from(new_expiry.is_some()) - i64::from(old_expiry.is_some());
         if change != 0
             && let Some(content) = self.boxes.get_mut(&at)
         {
@@ -308,64 +314,70 @@ impl Entries {
     }
 
     /// Undoes [`Self::occupy`].
-    fn vacate(&mut self, id: EntryId) -> Option<Place> {
-        let place = self.places.get_mut(id.0)?.take()?;
+    fn vacate(&mut self, id: EntryId) -> Option<StoredEntry> {
+        let stored = self.records.get_mut(id.0)?.take()?;
         self.len -= 1;
-        self.bytes -= place.bytes();
-        let owner = EntryOwner::of(&place.key);
+        self.bytes -= stored.bytes();
+        let owner = EntryOwner::of(&stored.key);
         if let Some(owned) = self.owned.get_mut(&owner) {
-            owned.bytes -= place.bytes();
-            match place.entry.class {
-                EntryClass::Cached => drop(owned.cached.remove(&place.used)),
-                EntryClass::Kept => owned.kept_bytes -= place.bytes(),
+            owned.bytes -= stored.bytes();
+            match stored.entry.class {
+                EntryClass::Cached => drop(owned.cached.remove(&stored.used)),
+                EntryClass::Kept => owned.kept_bytes -= stored.bytes(),
             }
             if owned.bytes == 0 {
                 self.owned.remove(&owner);
             }
         }
-        match place.entry.class {
+        match stored.entry.class {
             EntryClass::Cached => {
-                self.cached.remove(&place.used);
+                self.cached.remove(&stored.used);
             }
-            EntryClass::Kept => self.kept_bytes -= place.bytes(),
+            EntryClass::Kept => self.kept_bytes -= stored.bytes(),
         }
-        Some(place)
+        Some(stored)
     }
 
     pub(crate) fn remove(&mut self, id: EntryId) -> Option<Entry> {
-        let place = self.vacate(id)?;
+        let stored = self.vacate(id)?;
         self.vacant.push(id);
-        let hash = hash(place.at, &place.key);
+        let hash = hash(stored.at, &stored.key);
         if let Ok(indexed) = self.index.find_entry(hash, |it| it.1 == id) {
             indexed.remove();
         }
-        self.set_due(place.at, id, place.entry.expires, None);
-        if let Some(content) = self.boxes.get_mut(&place.at) {
-            content.keys.remove(&place.key);
-            let has_ttl = place.entry.expires.is_some();
-            content.listing.remove(&place.key, id, has_ttl);
+        self.set_due(stored.at, id, stored.entry.expires, None);
+        if let Some(content) = self.boxes.get_mut(&stored.at) {
+            content.keys.remove(&stored.key);
+            let has_ttl = stored.entry.expires.is_some();
+            content.listing.remove(&stored.key, id, has_ttl);
             if content.keys.is_empty() {
-                self.boxes.remove(&place.at);
+                self.boxes.remove(&stored.at);
             }
         }
-        Some(place.entry)
+        Some(stored.entry)
     }
 
-    /// Moves an entry in the orders of time: its own box's, and the boxes' among each other.
-    fn set_due(&mut self, at: EntryBox, id: EntryId, was: Option<Now>, is: Option<Now>) {
-        if was == is {
+    /// Updates an entry in its box's expiry index, and the box in the global one.
+    fn set_due(
+        &mut self,
+        at: EntryBox,
+        id: EntryId,
+        old_expiry: Option<Now>,
+        new_expiry: Option<Now>,
+    ) {
+        if old_expiry == new_expiry {
             return;
         }
         let Some(content) = self.boxes.get_mut(&at) else {
             return;
         };
-        let first = |content: &Content| content.due.first().map(|(expires, _)| *expires);
+        let first = |content: &BoxIndex| content.due.first().map(|(expires, _)| *expires);
         let before = first(content);
-        if let Some(was) = was {
-            content.due.remove(&(was, id));
+        if let Some(old_expiry) = old_expiry {
+            content.due.remove(&(old_expiry, id));
         }
-        if let Some(is) = is {
-            content.due.insert((is, id));
+        if let Some(new_expiry) = new_expiry {
+            content.due.insert((new_expiry, id));
         }
         let after = first(content);
         if before != after {
@@ -378,38 +390,45 @@ impl Entries {
         }
     }
 
-    /// The cached entry least recently used, other than `spared`.
-    pub(crate) fn victim(&self, spared: Option<EntryId>) -> Option<EntryId> {
-        self.cached.values().copied().find(|id| Some(*id) != spared)
+    /// Returns the least recently used cached entry, other than `excluded`.
+    pub(crate) fn victim(&self, excluded: Option<EntryId>) -> Option<EntryId> {
+        self.cached
+            .values()
+            .copied()
+            .find(|id| Some(*id) != excluded)
     }
 
-    /// The same among one owner's.
-    pub(crate) fn victim_of(&self, owner: &EntryOwner, spared: Option<EntryId>) -> Option<EntryId> {
+    /// Returns the owner's least recently used cached entry, other than `excluded`.
+    pub(crate) fn victim_of(
+        &self,
+        owner: &EntryOwner,
+        excluded: Option<EntryId>,
+    ) -> Option<EntryId> {
         let cached = self.owned.get(owner)?.cached.values();
-        cached.copied().find(|id| Some(*id) != spared)
+        cached.copied().find(|id| Some(*id) != excluded)
     }
 
-    /// What one owner's entries are charged.
+    /// Bytes charged for one owner's entries.
     pub(crate) fn bytes_owned(&self, owner: &EntryOwner) -> u64 {
         self.owned.get(owner).map_or(0, |owned| owned.bytes)
     }
 
-    /// What those of them are charged that are never evicted.
+    /// Bytes charged for one owner's entries that are never evicted.
     pub(crate) fn kept_bytes_owned(&self, owner: &EntryOwner) -> u64 {
         self.owned.get(owner).map_or(0, |owned| owned.kept_bytes)
     }
 
-    /// Keys of a box whose time is over, the longest over first.
+    /// Returns up to `keys_max` expired keys of a box, earliest expiry first.
     pub(crate) fn due(&self, at: EntryBox, now: Now, keys_max: usize) -> Vec<Arc<[u8]>> {
         let content = self.boxes.get(&at);
         let due = content.into_iter().flat_map(|content| &content.due);
         due.take_while(|(expires, _)| *expires <= now)
             .take(keys_max)
-            .filter_map(|(_, id)| Some(Arc::clone(&self.place(*id)?.key)))
+            .filter_map(|(_, id)| Some(Arc::clone(&self.stored(*id)?.key)))
             .collect()
     }
 
-    /// Boxes with an entry whose time is over, the longest over first.
+    /// Returns up to `boxes_max` boxes that have an expired entry, earliest expiry first.
     pub(crate) fn due_boxes(&self, now: Now, boxes_max: usize) -> Vec<EntryBox> {
         let due = self.due.iter();
         due.take_while(|(expires, _)| *expires <= now)
@@ -418,7 +437,7 @@ impl Entries {
             .collect()
     }
 
-    /// The first box after one that has entries.
+    /// Returns the first non-empty box after `after`.
     pub(crate) fn box_after(&self, after: Option<EntryBox>) -> Option<EntryBox> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         self.boxes
@@ -437,8 +456,8 @@ impl Entries {
         self.range(at, from)
     }
 
-    /// The entries of a box whose keys begin like this, in order.
-    pub(crate) fn beginning<'a>(
+    /// Returns the entries of a box whose keys start with `prefix`, in order.
+    pub(crate) fn with_prefix<'a>(
         &'a self,
         at: EntryBox,
         prefix: &'a [u8],
@@ -448,7 +467,7 @@ impl Entries {
             .map(|(_, id)| id)
     }
 
-    /// The counts of these domains in a box; none if it is empty.
+    /// Returns the entry counts of these domains in a box; nothing if the box is empty.
     pub(crate) fn count<'a>(
         &self,
         at: EntryBox,
@@ -476,12 +495,12 @@ impl Entries {
             content.listing.order = Some(positions.collect());
         }
         let mut visit = |id: EntryId| {
-            let place = self.place(id)?;
+            let stored = self.stored(id)?;
             let (name, (_, position)) = (
-                place.key.strip_prefix(domain)?,
-                listing::position(&place.key),
+                stored.key.strip_prefix(domain)?,
+                listing::position(&stored.key),
             );
-            (position >= from).then(|| visit(position, name, &place.entry))
+            (position >= from).then(|| visit(position, name, &stored.entry))
         };
         let hash = listing::domain_hash(domain);
         match self.boxes.get(&at).and_then(|it| it.listing.order.as_ref()) {
@@ -489,7 +508,7 @@ impl Entries {
                 let rest = (hash, from, EntryId(0))..=(hash, u64::MAX, EntryId(usize::MAX));
                 order.range(rest).find(|it| visit(it.2) == Some(false));
             }
-            None => self.beginning(at, domain).for_each(|id| _ = visit(id)),
+            None => self.with_prefix(at, domain).for_each(|id| _ = visit(id)),
         }
     }
 
@@ -504,12 +523,12 @@ impl Entries {
             .map(|(key, id)| (key, *id))
     }
 
-    /// The sums of all tables counted again, for checks.
+    /// Recomputes the totals and checks all indexes, for tests.
     #[cfg(test)]
     pub(crate) fn recounted(&self) -> (usize, u64, u64) {
-        let places = self.places.iter().flatten();
-        let kept = |place: &&Place| place.entry.class == EntryClass::Kept;
-        let first = |content: &Content| content.due.first().map(|(expires, _)| *expires);
+        let records = self.records.iter().flatten();
+        let kept = |stored: &&StoredEntry| stored.entry.class == EntryClass::Kept;
+        let first = |content: &BoxIndex| content.due.first().map(|(expires, _)| *expires);
         let boxes = self.boxes.iter();
         let due: BTreeSet<(Now, EntryBox)> = boxes
             .filter_map(|(at, content)| Some((first(content)?, *at)))
@@ -517,7 +536,9 @@ impl Entries {
         assert_eq!(due, self.due, "the boxes' order of time");
         let keys: usize = self.boxes.values().map(|content| content.keys.len()).sum();
         assert_eq!((keys, self.index.len()), (self.len, self.len));
-        let timed = places.clone().filter(|place| place.entry.expires.is_some());
+        let timed = records
+            .clone()
+            .filter(|stored| stored.entry.expires.is_some());
         let due: usize = self.boxes.values().map(|content| content.due.len()).sum();
         assert_eq!(timed.count(), due);
         for (at, content) in &self.boxes {
@@ -528,17 +549,18 @@ impl Entries {
             }
             assert_eq!(listing, content.listing, "{at:?}");
         }
-        let cached = places.clone().filter(|place| !kept(place)).count();
+        let cached = records.clone().filter(|stored| !kept(stored)).count();
         assert_eq!(cached, self.cached.len());
         let owned: usize = self.owned.values().map(|owned| owned.cached.len()).sum();
         assert_eq!(cached, owned);
         let owned: u64 = self.owned.values().map(|owned| owned.bytes).sum();
         assert_eq!(owned, self.bytes);
-        let bytes = |places: &mut dyn Iterator<Item = &Place>| places.map(Place::bytes).sum();
+        let bytes =
+            |records: &mut dyn Iterator<Item = &StoredEntry>| records.map(StoredEntry::bytes).sum();
         (
-            places.clone().count(),
-            bytes(&mut places.clone()),
-            bytes(&mut places.filter(kept)),
+            records.clone().count(),
+            bytes(&mut records.clone()),
+            bytes(&mut records.filter(kept)),
         )
     }
 }

@@ -4,9 +4,12 @@ use crate::block::BlockHeader;
 use crate::budget::Budget;
 use crate::key::BlockKey;
 use crate::policy::PolicyKind;
-use crate::quota::{DomainPlace, Quota};
+use crate::quota::{DomainLocation, Quota};
 
-/// The caller's number for a question. Every event that carries one is answered by exactly one effect that carries it.
+// Earlier names, which released programs use.
+pub use self::ContractId as Leeway;
+
+/// A request id, chosen by the caller. Every event with a ticket gets exactly one effect with the same ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
@@ -25,22 +28,22 @@ pub struct ReservationId(pub u64);
 /// How long a lease or a reservation holds its pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Term {
-    /// Until it is released, however long that takes. The only safe term for whoever touches the pages themselves: time
-    /// cannot tell whether a mapping is still read. The holder must guarantee the release, by a drop guard or by its
-    /// connection's end.
+    /// Until it is released. The only safe term for a holder that accesses the pages directly, because a timeout cannot show
+    /// whether a mapping is still being read. The holder must guarantee the release, with a drop guard or when its connection
+    /// closes.
     Held,
-    /// For this many milliseconds, or until released. For claims whose holder reads only through further events, such as
-    /// "these blocks exist, and will for a second". Longer than the shard allows is cut to what it allows.
+    /// For a limited time, or until released. For holders that read only through further events and just need the blocks to stay
+    /// present. The duration is capped at the shard's limit.
     Timed {
         /// Milliseconds from the event.
         ms: u32,
     },
 }
 
-/// An operator's promise about a block.
+/// A block's protection from eviction, set by an operator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Pin {
-    /// None: evicted in its turn.
+    /// Not pinned: evicted in policy order.
     #[default]
     None,
     /// Evicted only when nothing unpinned can be.
@@ -49,19 +52,19 @@ pub enum Pin {
     Hard,
 }
 
-/// Under which of its writer's terms a block may later be stored in fewer bytes. A shard knows the number only, keeps it with the
-/// block and hands it back with it.
+/// Identifies the quality contract under which a block may later be re-encoded in fewer bytes. The shard only stores the id with
+/// the block and returns it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Leeway(u8);
+pub struct ContractId(u8);
 
-impl Leeway {
-    /// It stays as it is.
+impl ContractId {
+    /// No contract: the block is never re-encoded to save space.
     pub const NONE: Self = Self(0);
 
-    /// Terms that a shard can tell apart: three bits of a record.
+    /// The largest id. A block record has three bits for it.
     pub const TERMS_MAX: u8 = 7;
 
-    /// The terms with a number from 1 to [`Leeway::TERMS_MAX`]; [`Leeway::NONE`] for any other.
+    /// Returns the id `number` if it is from 1 to [`ContractId::TERMS_MAX`], else [`ContractId::NONE`].
     pub const fn numbered(number: u8) -> Self {
         if number <= Self::TERMS_MAX {
             Self(number)
@@ -76,16 +79,15 @@ impl Leeway {
     }
 }
 
-/// How long a new block is to stay, and whether as it is.
+/// Retention options of a new block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retain {
-    /// Promise to start with.
+    /// The initial pin.
     pub pin: Pin,
-    /// Milliseconds after which it is gone; `None` for no such limit. A block never outlives the parent it is stored
-    /// under: without it no prefix reaches it.
+    /// TTL in milliseconds; `None` for no limit. A block never outlives its parent, without which no prefix match reaches it.
     pub ttl_ms: Option<u64>,
-    /// Whether it may be stored in fewer bytes when room is short.
-    pub leeway: Leeway,
+    /// The contract under which it may be re-encoded when space is short.
+    pub leeway: ContractId,
 }
 
 /// A block that a writer wants to fill.
@@ -93,195 +95,195 @@ pub struct Retain {
 pub struct ReserveBlock {
     /// Its key.
     pub key: BlockKey,
-    /// The first block of its run; itself where it is that one, or stands alone.
+    /// The first block of its run; its own key if it is that block or stands alone.
     pub run: BlockKey,
-    /// The block before it in its chain. Only the declared parent is ever taken for one.
+    /// Its predecessor in the chain. The shard never infers a parent that is not declared here.
     pub parent: Option<BlockKey>,
-    /// Blocks before it in its chain, as far as its writer knows; 0 when it does not. A parent that is here knows better.
+    /// Number of blocks before it in its chain; 0 if unknown. If the parent is present, the depth is derived from it instead.
     pub depth: u32,
     /// The arena its pages come from.
     pub arena: ArenaId,
     /// Its header; `payload_bytes` decides the pages.
     pub header: BlockHeader,
-    /// How long it is to stay once committed.
+    /// Its retention once committed.
     pub retain: Retain,
     /// How long the reservation may stay open.
     pub term: Term,
 }
 
-/// What may be done for room besides letting victims go.
+/// Options for freeing space by re-encoding blocks instead of evicting them.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Shrink {
-    /// Blocks at most that are lent to be stored in fewer bytes; 0 for none.
+    /// Maximum number of blocks to lease for re-encoding; 0 disables it.
     pub blocks_max: u32,
-    /// What reading a byte of such a block costs from then on, in the unit of [`crate::policy::price::recompute_cost`].
+    /// Cost of reading one byte of a re-encoded block, in the unit of [`crate::policy::price::recompute_cost`].
     pub cost_a_byte: f32,
 }
 
-/// Another form of a block that is here.
+/// A request to replace a present block with another encoding.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Recast {
     /// The block.
     pub key: BlockKey,
-    /// Its header from then on: the same numbers, or coarser ones, never finer.
+    /// The new header. The values may stay the same or become coarser, never finer.
     pub header: BlockHeader,
     /// How long the reservation may stay open.
     pub term: Term,
 }
 
-/// A part of the list of everything that a shard holds.
+/// Selects one page of a shard's block listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListPage {
-    /// Where to go on: 0, then what the last answer said.
+    /// Cursor: 0 at first, then `next` from the previous response.
     pub from: u32,
-    /// Blocks at most.
+    /// Maximum number of blocks.
     pub blocks_max: u32,
 }
 
-/// Everything that can happen to a shard.
+/// An input of a shard.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// How many leading blocks of `chain` are here, which is no use of them. Answered by `Matched`.
+    /// Counts the leading blocks of `chain` that are present, without recording a use. The response is `Matched`.
     Match {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
         /// Consecutive blocks of one chain, or several such pieces one after another.
         chain: Vec<BlockKey>,
         /// With a term, the matched blocks are leased together.
         lease: Option<Term>,
     },
-    /// Lend each of `keys`. Answered by `Lent`.
+    /// Leases each of `keys`. The response is `Lent`.
     Get {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
         /// Blocks wanted.
         keys: Vec<BlockKey>,
-        /// Whether they are read. Who only holds them for a read to come uses nothing, or policies would count each use twice.
+        /// Whether this counts as a use. False if the blocks are only held for a later read, or policies would count that use twice.
         is_use: bool,
         /// Term of each block's lease.
         term: Term,
     },
-    /// Give pages to fill. Answered by `Reserved`, `Known`, `NotAdmitted` or `Refused`.
+    /// Reserves pages for a new block. The response is `Reserved`, `Known`, `NotAdmitted` or `Refused`.
     Reserve {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
         /// The block.
         block: Box<ReserveBlock>,
     },
-    /// The reserved pages are filled: make the block visible. Answered by `Stored`, `Known` or `Refused`.
+    /// Makes a block visible after its reserved pages were filled. The response is `Stored`, `Known` or `Refused`.
     Commit {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
-        /// What was reserved.
+        /// The reservation to commit.
         reservation: ReservationId,
     },
-    /// The reserved pages will not be filled. Unknown numbers are ignored.
+    /// Cancels a reservation. Unknown ids are ignored.
     Abort {
-        /// What was reserved.
+        /// The reservation to cancel.
         reservation: ReservationId,
     },
-    /// A lease ends. Unknown numbers are ignored.
+    /// Ends a lease. Unknown ids are ignored.
     Release {
-        /// What was lent.
+        /// The lease to end.
         lease: LeaseId,
     },
-    /// The deepest of these blocks was used elsewhere (a request served from a copy); its ancestors count with it.
+    /// Records that the deepest of these blocks, and so its ancestors, was used elsewhere (a request served from a copy).
     Touch {
         /// Blocks used.
         keys: Vec<BlockKey>,
     },
-    /// The deepest of these blocks is expected to be used again in about this time: a tool runs, a step of a plan follows. A
-    /// hint, never a promise, and taken by the adaptive policy only.
+    /// Hints that the deepest of these blocks will be used again in about `ms`, for example after a tool call or in the next step
+    /// of a plan. Only the adaptive policy uses the hint.
     Expect {
-        /// Blocks meant.
+        /// The blocks expected to be used.
         keys: Vec<BlockKey>,
         /// Milliseconds from the event.
         ms: u64,
     },
-    /// Change the pins of blocks. Answered by `Pinned`.
+    /// Changes the pins of blocks. The response is `Pinned`.
     Pin {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
-        /// Blocks meant.
+        /// The blocks to change.
         keys: Vec<BlockKey>,
         /// New pin.
         pin: Pin,
     },
-    /// Remove blocks, whatever their pins. Leased pages are freed by the last release. Answered by `Removed`.
+    /// Removes blocks, even pinned ones. Leased pages are freed by the last release. The response is `Removed`.
     Remove {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
-        /// Blocks meant.
+        /// The blocks to remove.
         keys: Vec<BlockKey>,
     },
-    /// Remove all blocks of a domain, and its open reservations' right to commit. Answered by `Purged`.
+    /// Removes all blocks of a domain, and prevents its open reservations from committing. The response is `Purged`.
     Purge {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
         /// The domain.
         arena: ArenaId,
     },
-    /// Free room ahead of need. Answered by `Evicted`.
+    /// Frees space before it is needed. The response is `Evicted`.
     Evict {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
-        /// Stop when this many bytes are free again.
+        /// Bytes to free. Eviction stops when both goals are met.
         bytes_goal: u64,
-        /// and this many tokens.
+        /// Tokens to free.
         tokens_goal: u64,
-        /// Victims at most.
+        /// Maximum number of blocks to evict.
         batch_max: u32,
-        /// Which blocks are lent to be made smaller instead.
+        /// Options for re-encoding blocks instead of evicting them.
         shrink: Shrink,
     },
-    /// Give pages for another form of a block, where they are free: nothing goes for them. Answered by `Reserved` or
-    /// `NotAdmitted`; once they are committed, readers of the former ones keep those until they are done.
+    /// Reserves pages for another encoding of a block, only if they are free: nothing is evicted. The response is `Reserved` or
+    /// `NotAdmitted`. After the commit, current readers keep the old pages until they are done.
     Recast {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
-        /// The block and its form.
+        /// The block and its new header.
         recast: Box<Recast>,
     },
-    /// A block that was lent to be made smaller could not be, and stays as it is until it goes.
+    /// Reports that a block leased for re-encoding could not be made smaller. It keeps its encoding until it is removed.
     KeepRaw {
         /// The block.
         key: BlockKey,
     },
-    /// Lend blocks that lie in several pieces and would fit into one, so that they can be put there ([`Event::Recast`] with the header
-    /// that they have). Blocks that are being read are left where they are. Answered by `Scattered`.
+    /// Leases fragmented blocks that would fit into one free range, so that the caller can move them there ([`Event::Recast`] with
+    /// their current header). Skips blocks that are being read. The response is `Scattered`.
     Gather {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
-        /// Blocks at most.
+        /// Maximum number of blocks.
         blocks_max: u32,
     },
-    /// What is here, from a number on. Answered by `Listed`.
+    /// Lists a page of the present blocks. The response is `Listed`.
     List {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
-        /// Which part.
+        /// The page to list.
         page: ListPage,
     },
-    /// Time has passed. Sent now and then; makes expiry and purges go on without other events.
+    /// Periodic timer. Drives expiry and purges when there are no other events.
     Tick,
-    /// What each domain may use; domains that are not named may use everything. Nothing answers it: what a domain has too much goes at
-    /// once, as far as it may go.
+    /// Sets the domains' quotas; domains that are not listed are unlimited. There is no response. A domain's excess is evicted at
+    /// once, as far as it is evictable.
     Quotas {
-        /// Every quota that there is.
-        quotas: Vec<(DomainPlace, Quota)>,
+        /// The complete set of quotas.
+        quotas: Vec<(DomainLocation, Quota)>,
     },
-    /// New limits. Answered by `Resized`.
+    /// Applies new limits. The response is `Resized`.
     Resize {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
         /// New limits.
         budget: Budget,
     },
-    /// Another order of eviction, for the blocks that are here too. Answered by `Adopted`.
+    /// Switches the eviction policy, also for the blocks that are present. The response is `Adopted`.
     Adopt {
-        /// Caller's number.
+        /// Request id.
         ticket: Ticket,
-        /// The policy from now on.
+        /// The new policy.
         policy: PolicyKind,
     },
 }

@@ -31,24 +31,24 @@ mod index;
 mod matching;
 mod vertex;
 
-/// How far a block that arrives after its children looks upwards to make sure that it is not its own ancestor. Keys made by
-/// [`crate::KeySpace`] cannot form a ring, opaque ones with invented parents could; beyond this depth (a million tokens
-/// at 16 a block) the parent is left unlinked, which costs eviction order and nothing else.
+/// Maximum ancestors checked for a cycle when a block arrives after its children. Keys from [`crate::KeySpace`] cannot form a
+/// cycle, but opaque keys with invented parents could. Beyond this depth (a million tokens at 16 per block) the parent is left
+/// unlinked, which only affects the eviction order.
 const ANCESTRY_STEPS_MAX: u32 = 65_536;
 
-/// Lookups of a stored chain made at a time.
+/// Index lookups per batch when a chain is inserted.
 const STORE_BATCH: usize = 16;
 
-/// Number of a block's records. Valid from the block's insertion to its removal, then used again.
+/// Index of a block's records. Valid from the block's insertion to its removal, then reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockId(pub(crate) u32);
 
-/// What [`Forest::insert`] found.
+/// Result of [`Forest::insert`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Inserted {
     /// The block is new.
     New(BlockId),
-    /// The block was there.
+    /// The block was already present.
     Known(BlockId),
 }
 
@@ -57,7 +57,7 @@ pub enum Inserted {
 pub struct Forest {
     index: Index,
     vertices: Slab<Vertex>,
-    /// Vertices ever used; those below are in use or in the free list.
+    /// Number of vertices ever allocated. Each lower index is in use or in the free list.
     slots: u32,
     free: u32,
     paths: Slab<Path>,
@@ -94,7 +94,7 @@ impl Forest {
         self.len
     }
 
-    /// Removed blocks whose records stay for the sake of their children. They take the memory of blocks.
+    /// Number of removed blocks whose records are kept because they have children. Each takes as much memory as a block.
     pub const fn ghosts(&self) -> u32 {
         self.ghosts
     }
@@ -123,8 +123,8 @@ impl Forest {
         }
     }
 
-    /// Adds a whole chain; answers how many of its blocks are new. `matched` is what [`Forest::match_prefix`] just answered
-    /// for it, so that the match is not made twice, or 0.
+    /// Inserts a whole chain and returns the number of new blocks. `matched` is the result of a preceding [`Forest::match_prefix`],
+    /// which avoids matching twice, or 0.
     pub fn insert_chain(&mut self, keys: &[BlockKey], matched: usize) -> usize {
         let last = keys
             .get(..matched)
@@ -137,7 +137,7 @@ impl Forest {
         let mut new = 0;
         let mut parent = deepest.map(|BlockId(id)| id);
         for batch in keys[present..].chunks(STORE_BATCH) {
-            // Lookups that depend on nothing overlap in memory; what follows then finds their lines in the cache.
+            // Independent lookups overlap their cache misses. The inserts below then find their lines cached.
             let mut found = [NONE; STORE_BATCH];
             for (found, key) in found.iter_mut().zip(batch) {
                 *found = self.index.find(&self.vertices, key).unwrap_or(NONE);
@@ -196,13 +196,13 @@ impl Forest {
         self.vertices[id.0].children() == 0
     }
 
-    /// Blocks before `id` in its chain, also those that were removed or never were here, as far as it was told: one more than
-    /// its parent's, or what [`Forest::set_depth`] said. Counted up to 65 535.
+    /// Number of blocks before `id` in its chain, present or not: its parent's depth plus one, or the value from
+    /// [`Forest::set_depth`]. Saturates at 65 535.
     pub fn depth(&self, id: BlockId) -> u16 {
         self.vertices[id.0].depth
     }
 
-    /// Says how deep a block lies whose parent is not here.
+    /// Sets the depth of a block whose parent is not present.
     pub fn set_depth(&mut self, id: BlockId, depth: u16) {
         self.vertices[id.0].depth = depth;
     }
@@ -218,32 +218,32 @@ impl Forest {
         vertex.path == NONE || vertex.offset < self.paths[vertex.path].floor
     }
 
-    /// Asks the memory for a block that may have to go soon, and does not wait for it.
-    pub(crate) fn ask(&self, BlockId(id): BlockId) {
-        // A vertex may lie in two lines; what is read of it lies at these two ends.
+    /// Prefetches the vertex of a block that may be evicted soon.
+    pub(crate) fn prefetch(&self, BlockId(id): BlockId) {
+        // A vertex may span two cache lines. These two fields cover both.
         let vertex = &self.vertices[id];
-        near::ask(&vertex.key);
-        near::ask(&vertex.parent);
+        near::prefetch(&vertex.key);
+        near::prefetch(&vertex.parent);
     }
 
-    /// Asks the memory for what removing a block reads besides the block itself, and does not wait for it. Answers the number of the vertex
-    /// before it, which is not read, so it may be a ghost's.
-    pub(crate) fn ask_around(&self, BlockId(id): BlockId) -> Option<u32> {
+    /// Prefetches the other memory that removing a block reads. Returns the id of the parent vertex without reading it, so it may
+    /// be a ghost.
+    pub(crate) fn prefetch_for_removal(&self, BlockId(id): BlockId) -> Option<u32> {
         let vertex = &self.vertices[id];
-        self.vertices.ask(vertex.parent);
-        self.paths.ask(vertex.path);
-        self.index.ask(&vertex.key);
+        self.vertices.prefetch(vertex.parent);
+        self.paths.prefetch(vertex.path);
+        self.index.prefetch(&vertex.key);
         (vertex.parent != NONE).then_some(vertex.parent)
     }
 
-    /// One more than the largest number any block has had.
+    /// One more than the largest block id ever used.
     pub const fn slots(&self) -> u32 {
         self.slots
     }
 
-    /// Stores `key`, which a lookup found as `found`, after `parent`; whether it is new.
+    /// Stores `key` after `parent`. `found` is the result of an earlier lookup. Returns the vertex and whether the block is new.
     fn append_or_revive(&mut self, found: u32, key: &BlockKey, parent: Option<u32>) -> (u32, bool) {
-        // A list that names a key twice has stored it since the lookup.
+        // Look again: if the list has a key twice, it was stored after the batched lookup.
         let id = match found {
             NONE => self.index.find(&self.vertices, key),
             id => Some(id),
@@ -257,12 +257,12 @@ impl Forest {
             self.ghosts -= 1;
             self.len += 1;
         }
-        self.adopt(id, parent);
+        self.link_parent(id, parent);
         (id, was_ghost)
     }
 
     /// Links a present vertex without a parent to one that is present.
-    fn adopt(&mut self, id: u32, parent: Option<u32>) {
+    fn link_parent(&mut self, id: u32, parent: Option<u32>) {
         let Some(parent) = parent else { return };
         if self.vertices[id].parent != NONE || self.descends(parent, id) {
             return;
@@ -272,7 +272,7 @@ impl Forest {
         self.vertices[parent].gain_child();
     }
 
-    /// Whether `ancestor` is `id` or above it, or so far up that it might be.
+    /// Whether `ancestor` is `id` or one of its ancestors. Also true if the step limit is reached.
     fn descends(&self, id: u32, ancestor: u32) -> bool {
         if self.vertices[ancestor].children() == 0 {
             return id == ancestor;
@@ -308,7 +308,7 @@ impl Forest {
         id
     }
 
-    /// The next place on the path that ends with `parent`; none when the path is full, or has a hole at that place.
+    /// Returns the path and offset for a child at the end of `parent`'s path; `NONE` if the path is full or has a hole at that offset.
     fn extend(&mut self, parent: u32) -> (u32, u16) {
         let Vertex { path, offset, .. } = self.vertices[parent];
         if path == NONE {
@@ -343,7 +343,7 @@ impl Forest {
             id < NONE >> 1,
             "two thousand million blocks: a budget of blocks keeps far from here"
         );
-        self.vertices.reach(id);
+        self.vertices.grow_to(id);
         self.slots += 1;
         id
     }
@@ -352,16 +352,16 @@ impl Forest {
         let Vertex { key, path, .. } = self.vertices[id];
         self.index.remove(&key, id);
         if path != NONE {
-            self.leave(path, id);
+            self.remove_from_path(path, id);
         }
         self.vertices[id] = Vertex::default();
         self.vertices[id].parent = self.free;
         self.free = id;
     }
 
-    /// Takes `id` off its path. A path of one proves nothing, so its last member leaves too: else every block whose child
-    /// went would keep the memory of a path. Only the head is known by number; another last one keeps its path until it goes.
-    fn leave(&mut self, path: u32, id: u32) {
+    /// Removes `id` from its path. A path with one member proves nothing and is freed; otherwise every block that lost its child
+    /// would keep a path's memory. Only the head's id is known, so any other last member keeps its path until it is removed.
+    fn remove_from_path(&mut self, path: u32, id: u32) {
         let Path { head, others, .. } = self.paths[path];
         let is_last_known = others == 1 && head != id && self.vertices[head].path == path;
         if is_last_known {
@@ -382,7 +382,7 @@ impl Forest {
             return path;
         }
         let path = self.path_slots;
-        self.paths.reach(path);
+        self.paths.grow_to(path);
         self.path_slots += 1;
         path
     }

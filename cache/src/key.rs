@@ -16,12 +16,12 @@ use thiserror::Error;
 
 use crate::layout::{BlockLayout, LAYOUT_VERSION};
 
-/// Most blocks of a run: consecutive blocks of a chain that share one slot, and so one table of the directory.
+/// Maximum blocks in a run: consecutive blocks of a chain that share one slot, and so one table of the directory.
 pub const PLACEMENT_RUN_BLOCKS: usize = 16;
 
-/// Whether the block that has so many before it is the head of a run.
+/// Whether the block at `depth` is the head of a run.
 ///
-/// Runs are short near the root, where chains mostly part. Stored formats depend on these boundaries.
+/// Runs are short near the root, where chains mostly diverge. Stored formats depend on these boundaries.
 pub const fn begins_run(depth: usize) -> bool {
     match depth {
         0..=2 => true,
@@ -30,7 +30,8 @@ pub const fn begins_run(depth: usize) -> bool {
     }
 }
 
-/// Fixed parts of the key space; the unit of ownership. The same number as in Redis, so that its cluster clients agree.
+/// Number of slots: the fixed partitions of the key space, and the unit of ownership. The same as in Redis, so that its cluster
+/// clients agree.
 pub const SLOT_COUNT: u16 = 16_384;
 
 const CONTEXT_DOMAIN: &str = "UltraKV 2026-11 effective domain v1";
@@ -120,7 +121,7 @@ pub enum ParseKeyError {
 }
 
 impl ParseKeyError {
-    /// A stable code for logs and answers.
+    /// A stable error code for logs and responses.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Length { .. } => "key_length",
@@ -128,7 +129,7 @@ impl ParseKeyError {
         }
     }
 
-    /// What to do about it.
+    /// A hint on how to resolve the error.
     pub const fn hint(&self) -> &'static str {
         "send the key as 64 hexadecimal digits, exactly as the cache returned it"
     }
@@ -144,8 +145,8 @@ impl DomainSecret {
         Self(bytes)
     }
 
-    /// The domain that keys are derived under: another `generation` (a purge) or `salt` (a client's wish) is another
-    /// domain, and nothing stored under the old one can be named again.
+    /// Derives the domain for keys. A different `generation` (after a purge) or `salt` (chosen by a client) gives a different
+    /// domain, from which nothing stored under the old one can be addressed.
     pub fn effective(&self, generation: u64, salt: &[u8]) -> EffectiveDomain {
         let mut hash = blake3::Hasher::new_derive_key(CONTEXT_DOMAIN);
         hash.update(&self.0);
@@ -155,8 +156,8 @@ impl DomainSecret {
         EffectiveDomain(*hash.finalize().as_bytes())
     }
 
-    /// What nodes call this domain at one generation among themselves: it tells nothing of the secret, and no key can be
-    /// derived from it.
+    /// Returns the id that nodes use for this domain at one generation. It reveals nothing of the secret, and no key can be derived
+    /// from it.
     pub fn tag(&self, generation: u64) -> [u8; 16] {
         let mut hash = blake3::Hasher::new_derive_key(CONTEXT_TAG);
         hash.update(&self.0);
@@ -173,7 +174,7 @@ impl fmt::Debug for DomainSecret {
     }
 }
 
-/// What keys are derived under: secret, purge generation and salt in one. As secret as the secret, so never printed.
+/// The root of key derivation: secret, purge generation and salt combined. As sensitive as the secret, so never printed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EffectiveDomain([u8; 32]);
 
@@ -183,13 +184,13 @@ impl EffectiveDomain {
         Self(bytes)
     }
 
-    /// The domain's bytes. They let their reader name every block of the domain: keep them inside the process.
+    /// The domain's bytes. They suffice to derive every block key of the domain: keep them inside the process.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// What entries of this domain lie under, among those of its tag. Half a digest is enough: who does not know the secret
-    /// can only try salts one request at a time, and 2^64 tries make two of them meet.
+    /// Returns the name under which this domain's entries are stored, within its tag. Half a digest is enough: without the secret,
+    /// an attacker can try only one salt per request, and a collision takes 2^64 tries.
     pub fn entry_name(&self) -> [u8; 16] {
         let digest = blake3::derive_key(CONTEXT_ENTRY, &self.0);
         let mut name = [0; 16];
@@ -197,8 +198,8 @@ impl EffectiveDomain {
         name
     }
 
-    /// The part of this domain in which values are interchangeable only on `terms`, such as an error that its readers accept. Nothing
-    /// stored there can be named without the same terms, so whoever accepts less never meets it.
+    /// Derives a subdomain whose values are interchangeable only under `terms`, such as an accepted error. Its keys cannot be
+    /// derived without the same terms, so a reader with stricter terms never gets its blocks.
     #[must_use]
     pub fn under(&self, terms: &[u8]) -> Self {
         let mut hash = blake3::Hasher::new_derive_key(CONTEXT_TERMS);
@@ -208,7 +209,7 @@ impl EffectiveDomain {
         Self(*hash.finalize().as_bytes())
     }
 
-    /// A number that tells domains apart in logs and file names and reveals nothing of the secret.
+    /// An id for logs and file names that reveals nothing of the secret.
     pub fn fingerprint(&self) -> u64 {
         let digest = blake3::derive_key(CONTEXT_FINGERPRINT, &self.0);
         let [a, b, c, d, e, f, g, h, ..] = digest;
@@ -226,7 +227,7 @@ impl fmt::Debug for EffectiveDomain {
     }
 }
 
-/// Everything besides the tokens that decides which numbers a model computes.
+/// Everything besides the tokens that determines the values that a model computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyInputs {
     /// Digest of the weights.
@@ -297,7 +298,7 @@ impl KeySpace {
         }
     }
 
-    /// The addresses of all whole blocks of `tokens`, in order. A rest shorter than a block has no key.
+    /// The addresses of all whole blocks of `tokens`, in order. A remainder shorter than a block has no key.
     pub fn chain(&self, tokens: &[u32]) -> Vec<BlockAddress> {
         if self.block_tokens == 0 {
             return Vec::new();
@@ -392,7 +393,7 @@ impl fmt::Debug for Namespace {
     }
 }
 
-/// The key of a block that a client named itself. Under its domain, so that nobody can guess another service's.
+/// Derives the key of a block that a client named itself. It depends on the domain, so a service cannot guess another service's keys.
 pub fn opaque_key(domain: &EffectiveDomain, name: &[u8]) -> BlockKey {
     let mut hash = blake3::Hasher::new_derive_key(CONTEXT_OPAQUE);
     hash.update(&domain.0);

@@ -62,9 +62,9 @@ impl fmt::Display for Dtype {
 pub enum BlockKind {
     /// Attention keys and values, per layer and K/V head.
     Kv = 1,
-    /// The compressed latent of multi-head latent attention (MLA): one tensor a layer, no K/V pair.
+    /// The compressed latent of multi-head latent attention (MLA): one tensor per layer, no K/V pair.
     Latent = 2,
-    /// Bytes whose inside only the client knows.
+    /// Bytes that only the client interprets.
     Opaque = 3,
 }
 
@@ -102,14 +102,14 @@ pub struct BlockLayout {
     pub dtype: Dtype,
     /// Decoder layers.
     pub layers: u16,
-    /// K/V heads a layer (fewer than query heads under grouped-query attention).
+    /// K/V heads per layer (fewer than query heads under grouped-query attention).
     pub kv_heads: u16,
     /// Elements a head holds for one token.
     pub head_size: u16,
 }
 
 impl BlockLayout {
-    /// The layout of opaque blocks: no dimensions, bytes as they come.
+    /// The layout of opaque blocks, which have no dimensions.
     pub const OPAQUE: Self = Self {
         kind: BlockKind::Opaque,
         dtype: Dtype::F32,
@@ -118,7 +118,7 @@ impl BlockLayout {
         head_size: 0,
     };
 
-    /// Bytes that `tokens` tokens take, or `None` when the layout does not say (opaque) or no machine could hold them.
+    /// Returns the payload size for `tokens` tokens, or `None` if the layout is opaque or the size overflows.
     pub fn payload_bytes(&self, tokens: u32) -> Option<u64> {
         let tensors: u64 = match self.kind {
             BlockKind::Kv => 2,
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_for_the_largest_dimensions_without_overflow() {
+    fn payload_bytes_handles_the_largest_dimensions_without_overflow() {
         let layout = BlockLayout {
             kind: BlockKind::Kv,
             dtype: Dtype::F32,

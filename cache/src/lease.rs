@@ -13,12 +13,12 @@ use crate::time::Now;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Claim {
     pub(crate) block: BlockId,
-    pub(crate) holding: Holding,
+    pub(crate) allocation: AllocationId,
 }
 
-/// The pages of one block, named by arena slot and first page.
+/// Identifies one block's allocation, by arena slot and first page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Holding {
+pub(crate) struct AllocationId {
     pub(crate) arena: u16,
     pub(crate) first: u32,
 }
@@ -59,7 +59,7 @@ impl Leases {
         self.open.len()
     }
 
-    /// Blocks leased, counted once a lease.
+    /// Number of leased blocks, counted once per lease.
     pub(crate) const fn claims(&self) -> usize {
         self.claims
     }
@@ -86,7 +86,7 @@ impl Leases {
         Some(lease.claims)
     }
 
-    /// A lease whose time is over.
+    /// Returns the earliest expired lease, if any.
     pub(crate) fn due(&self, now: Now) -> Option<LeaseId> {
         self.due
             .first()

@@ -114,8 +114,8 @@ pub use entry::{
     ENTRY_OVERHEAD_BYTES, Entry, EntryBox, EntryClass, EntryCount, EntryFull, EntryPage, EntryValue,
 };
 pub use event::{
-    ArenaId, Event, LeaseId, Leeway, ListPage, Pin, Recast, ReservationId, ReserveBlock, Retain,
-    Shrink, Term, Ticket,
+    ArenaId, ContractId, Event, LeaseId, ListPage, Pin, Recast, ReservationId, ReserveBlock,
+    Retain, Shrink, Term, Ticket,
 };
 pub use forest::{BlockId, Forest, Inserted};
 pub use key::{
@@ -124,12 +124,19 @@ pub use key::{
 };
 pub use layout::{BlockKind, BlockLayout, Dtype, LAYOUT_VERSION};
 pub use policy::{
-    ClassFigures, Explanation, Facts, Figures, Lfuda, Lru, Newcomer, Policy, PolicyKind, Rank,
-    Recipe, Setup,
+    BlockInfo, ClassStats, Explanation, IncomingBlock, Lfuda, Lru, Policy, PolicyDescriptor,
+    PolicyKind, PolicyStats, Rank, Setup,
 };
-pub use quota::{DomainPlace, DomainUse, EntryOwner, Quota};
+pub use quota::{DomainLocation, DomainUse, EntryOwner, Quota};
 pub use shard::{
-    BLOCKS_MAX, Demoted, Demotion, EntryTable, Paging, Shard, ShardConfig, ShardStats, Standing,
+    BLOCKS_MAX, BlockStatus, Demoted, Demotion, EntryTable, Paging, Shard, ShardConfig, ShardStats,
 };
 pub use time::Now;
 pub use tips::{Tip, Tips};
+
+// Earlier names, which released programs use.
+pub use self::{
+    BlockInfo as Facts, BlockStatus as Standing, ClassStats as ClassFigures, ContractId as Leeway,
+    DomainLocation as DomainPlace, IncomingBlock as Newcomer, PolicyDescriptor as Recipe,
+    PolicyStats as Figures,
+};

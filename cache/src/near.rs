@@ -4,28 +4,31 @@
     reason = "the processor's own instruction is reached through a raw pointer only"
 )]
 
-/// Brings the cache line nearer in which `place` begins. Nothing changes by it but time.
+// Earlier names, which released programs use.
+pub use self::{prefetch as ask, prefetch_all as ask_all};
+
+/// Prefetches the cache line in which `value` begins. It affects only timing.
 ///
-/// A load would do the same, but the processor cannot pass a lock before its loads have come.
+/// A load would do the same, but the processor cannot pass a lock until earlier loads have completed.
 #[inline]
-pub fn ask<T>(place: &T) {
-    ask_at(std::ptr::from_ref(place).cast());
+pub fn prefetch<T>(value: &T) {
+    prefetch_at(std::ptr::from_ref(value).cast());
 }
 
-/// The same for the first cache lines of `place`, and for the counts of an `Arc` before it.
+/// Prefetches the first cache lines of `value`, and the reference counts that precede it in an `Arc`.
 #[inline]
-pub fn ask_all<T: ?Sized>(place: &T) {
+pub fn prefetch_all<T: ?Sized>(value: &T) {
     const LINE_BYTES: usize = 64;
     const COUNTS_BYTES: usize = 16;
-    let start = std::ptr::from_ref(place).cast::<i8>();
-    ask_at(start.wrapping_sub(COUNTS_BYTES));
+    let start = std::ptr::from_ref(value).cast::<i8>();
+    prefetch_at(start.wrapping_sub(COUNTS_BYTES));
     for line in 0..4 {
-        ask_at(start.wrapping_add((line * LINE_BYTES).min(size_of_val(place))));
+        prefetch_at(start.wrapping_add((line * LINE_BYTES).min(size_of_val(value))));
     }
 }
 
 #[inline]
-fn ask_at(address: *const i8) {
+fn prefetch_at(address: *const i8) {
     #[cfg(target_arch = "x86_64")]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};

@@ -18,16 +18,17 @@ pub const SHARED_CHILDREN_MIN: u32 = 4;
 /// How far a node's turnover may lag behind another's. After one turnover it has replaced everything, so more would only crowd it.
 pub const LAG_MAX: f64 = 1.0;
 
-// The costs, in turnovers.
-/// Of evicting at all while another node has free capacity.
+// Placement costs, in turnovers.
+/// Cost of evicting at all while another node has free capacity.
 const FULL: f64 = 0.25;
-/// Of leaving the node of a parent that is not shared.
+/// Cost of leaving the node of a parent that is not shared.
 const MOVE: f64 = 0.5;
-/// Of each byte of a head that goes into free memory.
+/// Cost factor for copying a head into free memory.
 const COPY: f64 = 2.0;
-/// And into a full node: it displaces other blocks for as long as it has branches, which is several turnovers for a hot one.
+/// Cost factor for copying a head to a full node. The copy displaces other blocks for as long as it has branches, which is several
+/// turnovers for a hot one.
 const COPY_FULL: f64 = 8.0;
-/// Of leaving the node that had the blocks before. Only its policy remembers their uses, which is worth two points of hits.
+/// Cost of leaving the node that had the blocks before. Only its policy remembers their uses, which is worth two points of hit rate.
 const FORGET: f64 = 0.25;
 
 /// How near a node is to the writer.
@@ -93,8 +94,8 @@ pub fn rank<N>(candidates: &mut [(N, Candidate)], is_parent_shared: bool) {
     candidates.sort_by(|(_, a), (_, b)| a.cost(move_cost).total_cmp(&b.cost(move_cost)));
 }
 
-/// The blocks of a chain that go to one node with the block at `depth`, on nodes that hold `capacity_blocks`. A chain that would
-/// take more than four fifths of a node spans several, and is cut where runs begin.
+/// Returns the range of depths that go to the same node as the block at `depth`, for nodes that hold `capacity_blocks`. A chain
+/// that would take more than four fifths of a node spans several, and is cut where runs begin.
 #[must_use]
 pub fn span(depth: usize, capacity_blocks: usize) -> std::ops::Range<usize> {
     // Whole runs, or two cuts could be nearly a run further apart.

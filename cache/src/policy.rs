@@ -4,7 +4,7 @@
 //! # Lazy touches
 //! Using a block uses its whole prefix, because the model reads all of it. Touching every ancestor on every request would take
 //! time linear in the prefix. Only leaves are evicted, so an ancestor's history does not matter until its last child is gone. A
-//! request therefore touches only its deepest block, and **a removed block passes its history to its parent**, its *heir*: the
+//! request therefore touches only its deepest block, and **a removed block passes its history to its parent**: the
 //! later of the two last uses (LRU), or the sum of the uses (LFUDA). By induction over the removals, a block that becomes a leaf
 //! has exactly the history it would have if every touch had walked to the root. The tests compare both policies with a model that
 //! does walk.
@@ -18,10 +18,10 @@
 //! # Partial chains
 //! A node may hold only a part of a chain: of one that is larger than a node, or whose blocks are named and so placed by slot. The
 //! first block of that part is linked to its nearest local ancestor if the writer knows one, and is a root otherwise. Its true
-//! depth is in its [`Facts`]. Nothing else in a policy depends on seeing a whole chain.
+//! depth is in its [`BlockInfo`]. Nothing else in a policy depends on seeing a whole chain.
 //!
 //! # Adding a policy
-//! Implement [`Policy`], describe it in a [`Recipe`], and pass `PolicyKind::of(&RECIPE)` to the shard. See
+//! Implement [`Policy`], describe it in a [`PolicyDescriptor`], and pass `PolicyKind::of(&RECIPE)` to the shard. See
 //! `examples/own_policy.rs` and `docs/policies.md`.
 
 use std::fmt;
@@ -32,7 +32,6 @@ use crate::time::Now;
 
 mod adaptive;
 mod arc;
-pub(crate) mod chance;
 pub mod explain;
 mod gdsf;
 mod ghosts;
@@ -44,159 +43,218 @@ mod mq;
 pub mod price;
 mod queues;
 mod registry;
+pub(crate) mod rng;
 mod s3_fifo;
 mod selector;
 mod sieve;
 
 pub use adaptive::Adaptive;
 pub use arc::Arc;
-pub use explain::{ClassFigures, Explanation, Figures};
+pub use explain::{ClassStats, Explanation, PolicyStats};
 pub use gdsf::Gdsf;
 pub use lfuda::Lfuda;
 pub use lirs::Lirs;
 pub use lru::Lru;
 pub use mq::Mq;
-pub use registry::{PolicyKind, Recipe, Setup};
+pub use registry::{PolicyDescriptor, PolicyKind, Setup};
 pub use s3_fifo::S3Fifo;
 pub use selector::Selector;
 pub use sieve::Sieve;
 
-/// In which of two groups a block stands. Nobody in the second goes while somebody in the first can.
+// Earlier names, which released programs use.
+pub use self::{
+    BlockInfo as Facts, ClassStats as ClassFigures, IncomingBlock as Newcomer,
+    PolicyDescriptor as Recipe, PolicyStats as Figures, victim_excluding as victim_sparing,
+};
+
+/// A block's eviction tier. No block of the second tier is evicted while one of the first can be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rank {
-    /// The first to go.
+    /// Evicted first.
     #[default]
     Normal,
-    /// The last: soft pins.
+    /// Evicted last: soft-pinned blocks.
     Last,
 }
 
-/// What a block takes and what it saves.
+/// A block's size, depth and recompute cost.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Facts {
-    /// Bytes it takes as it is stored, encoding included.
+pub struct BlockInfo {
+    /// Stored size in bytes, after encoding.
     pub bytes: u64,
     /// Blocks before it in its chain, also those that are absent or on other nodes.
     pub depth: u32,
-    /// What computing it again costs, in a unit that is the same for all blocks; [`price::recompute_cost`] is one.
+    /// Cost of recomputing it, in a unit that is the same for all blocks, such as that of [`price::recompute_cost`].
     pub cost: f32,
 }
 
-impl Facts {
-    /// Cost saved a byte stored, were the block certain to be used again.
+impl BlockInfo {
+    /// Cost saved per stored byte if the block is used again.
     pub fn value(&self) -> f32 {
         self.cost / price::as_f32(self.bytes.max(1))
     }
 }
 
-/// A block that is not stored yet and for which another would have to go.
+/// A block that is not stored yet and needs another to be evicted.
 #[derive(Clone, Copy, Debug)]
-pub struct Newcomer<'a> {
+pub struct IncomingBlock<'a> {
     /// Its key.
     pub key: &'a BlockKey,
-    /// The block before it, if that is here.
+    /// Its parent, if present.
     pub parent: Option<BlockId>,
-    /// Whether a block before it was declared but is neither here nor, this being the head of a run, possibly elsewhere:
-    /// then no prefix reaches it.
+    /// Whether no prefix match can reach it: its declared parent is absent, and cannot be on another shard as the parent of a run's
+    /// head can.
     pub is_orphan: bool,
-    /// What it takes and saves.
-    pub facts: Facts,
+    /// Its size, depth and cost.
+    pub facts: BlockInfo,
 }
 
 /// An eviction policy over blocks.
 ///
-/// Each block is admitted once, then touched, suspended, resumed, and forgotten or evicted once. The forest that comes with
-/// a call shows the block and its links as they are: when it is admitted it is already in, when it goes it is still in.
+/// Each block is admitted once, then touched, suspended and resumed any number of times, and finally forgotten or evicted once. The
+/// forest passed to a call always contains the block: it is inserted before admission and removed after eviction.
 pub trait Policy: fmt::Debug + Send {
-    /// A request begins: lookups and touches until the next call belong to it, and so do most blocks that it stores.
+    /// Starts a request. Lookups and touches until the next call belong to it, as do most blocks that it stores.
     fn begin(&mut self, _now: Now) {}
 
-    /// A new block, of normal rank. Being stored is not yet a use, but it is recent.
-    fn admit(&mut self, forest: &Forest, id: BlockId, facts: &Facts);
+    /// Adds a new block with normal rank. Storing counts for recency, but not as a use.
+    fn admit(&mut self, forest: &Forest, id: BlockId, info: &BlockInfo);
 
-    /// The block was used, and its ancestors with it.
+    /// Records a use of the block, and so of its ancestors.
     fn touch(&mut self, forest: &Forest, id: BlockId);
 
-    /// The block must not be a victim until it is resumed (leased or hard-pinned).
+    /// Excludes the block from eviction until it is resumed, because it is leased or hard-pinned.
     fn suspend(&mut self, id: BlockId);
 
-    /// The block may be a victim again, at this rank. Also changes the rank of a block that was not suspended.
+    /// Makes the block evictable again, at this rank. Also changes the rank of a block that was not suspended.
     fn resume(&mut self, id: BlockId, rank: Rank);
 
-    /// The block is gone for a reason of its own; its history goes to `heir`.
-    fn forget(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>);
+    /// Drops a block that was removed for a reason other than eviction. Its history passes to `parent`.
+    fn forget(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>);
 
-    /// The block went to make room; its history goes to `heir`, and those that stay may age by it.
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>);
+    /// Drops a block that was evicted to free space. Its history passes to `parent`, and the remaining blocks may age.
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>);
 
-    /// The block to go next, among leaves that are not suspended; `newcomer` is what the room is for, if for a block. Asked
-    /// again without an event between, it answers the same or one as good.
-    fn victim(&mut self, forest: &Forest, newcomer: Option<&Newcomer<'_>>) -> Option<BlockId>;
+    /// Returns the next block to evict, among leaves that are not suspended. `incoming` is the block that needs the space, if any.
+    /// A repeated call with no event in between returns the same block or an equally good one.
+    fn victim(&mut self, forest: &Forest, incoming: Option<&IncomingBlock<'_>>) -> Option<BlockId>;
 
-    /// Whether `newcomer` is worth more than `victim`, which would go for it. Policies that admit everything do not ask.
-    fn admits(&mut self, _forest: &Forest, _newcomer: &Newcomer<'_>, _victim: BlockId) -> bool {
+    /// Whether `incoming` is worth evicting `victim` for. The default admits everything.
+    fn admits(
+        &mut self,
+        _forest: &Forest,
+        _incoming: &IncomingBlock<'_>,
+        _victim: BlockId,
+    ) -> bool {
         true
     }
 
-    /// What a block is expected to save for each of its bytes, in any one unit; `None` where the order says nothing of that. It
-    /// decides which blocks are made smaller so that others can stay: without it none is.
+    /// Returns a block's expected saving per byte, in any consistent unit, or `None` if the policy has no such estimate. It decides
+    /// which blocks are re-encoded to avoid evictions; with `None`, no block is.
+    fn expected_value(&self, id: BlockId) -> Option<f64> {
+        self.worth(id)
+    }
+
+    /// Updates a block's size and cost after it was re-encoded.
+    fn update_info(&mut self, id: BlockId, info: &BlockInfo) {
+        self.revise(id, info);
+    }
+
+    /// Hints that a client expects to use the block again in about `ms`. The block may still be evicted. The default ignores the
+    /// hint; [`Adaptive`] uses it.
+    fn expect_use(&mut self, _id: BlockId, _now: Now, _ms: u64) {}
+
+    /// Explains the block's position in the eviction order.
+    fn explain(&self, forest: &Forest, id: BlockId) -> Explanation;
+
+    /// Previews up to `limit` leaves in eviction order, from the first [`explain::PREVIEW_SCAN_MAX`] blocks of the policy's order.
+    /// Unlike [`Policy::victim`] it changes no state, so inspection cannot affect eviction. Blocks that only become leaves after
+    /// other evictions are not included. The default returns none.
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
+        self.outlook(forest, limit)
+    }
+
+    /// Returns the policy's statistics. The default is empty.
+    fn stats(&self) -> PolicyStats {
+        self.figures()
+    }
+
+    /// The earlier name of [`Policy::expected_value`], which calls it by default.
     fn worth(&self, _id: BlockId) -> Option<f64> {
         None
     }
 
-    /// The block is stored in another form now, at another rung or with another loss.
-    fn revise(&mut self, _id: BlockId, _facts: &Facts) {}
+    /// The earlier name of [`Policy::update_info`], which calls it by default.
+    fn revise(&mut self, _id: BlockId, _info: &BlockInfo) {}
 
-    /// A client expects to use the block again in about `ms`. A hint, never a promise: the block may go all the same. Policies
-    /// that only look back leave it aside; [`Adaptive`] weighs it.
-    fn expect_use(&mut self, _id: BlockId, _now: Now, _ms: u64) {}
-
-    /// Why the block stands where it stands.
-    fn explain(&self, forest: &Forest, id: BlockId) -> Explanation;
-
-    /// The leaves that would go next if nothing changed, the first to go first, `many` at most, of the first
-    /// [`explain::LOOK_MAX`] blocks of the policy's order. Unlike [`Policy::victim`] it changes nothing: who looks must not
-    /// decide. What becomes a leaf only as others go is not among them. Nothing of a policy that does not tell.
-    fn outlook(&self, _forest: &Forest, _many: usize) -> Vec<BlockId> {
+    /// The earlier name of [`Policy::next_victims`], which calls it by default.
+    fn outlook(&self, _forest: &Forest, _limit: usize) -> Vec<BlockId> {
         Vec::new()
     }
 
-    /// How it is doing. Nothing of a policy that does not tell.
-    fn figures(&self) -> Figures {
-        Figures::default()
+    /// The earlier name of [`Policy::stats`], which calls it by default.
+    fn figures(&self) -> PolicyStats {
+        PolicyStats::default()
     }
 }
+
+/// Lets released programs call a built-in policy by the earlier method names. List only methods that the policy implements,
+/// because the default of a current name calls the earlier one.
+macro_rules! earlier_names {
+    ($($method:ident),+) => { $(super::earlier_names!(@ $method);)+ };
+    (@ expected_value) => {
+        fn worth(&self, id: BlockId) -> Option<f64> {
+            self.expected_value(id)
+        }
+    };
+    (@ update_info) => {
+        fn revise(&mut self, id: BlockId, info: &BlockInfo) {
+            self.update_info(id, info);
+        }
+    };
+    (@ next_victims) => {
+        fn outlook(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
+            self.next_victims(forest, limit)
+        }
+    };
+    (@ stats) => {
+        fn figures(&self) -> PolicyStats {
+            self.stats()
+        }
+    };
+}
+use earlier_names;
 
 /// A length as a count.
 pub(crate) fn count(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
 }
 
-/// A block and its ancestors that are here, upwards.
+/// Iterates over a block and its present ancestors, towards the root.
 pub(crate) fn path(forest: &Forest, id: BlockId) -> impl Iterator<Item = BlockId> {
     std::iter::successors(Some(id), |id| forest.parent(*id))
 }
 
-/// The block to go next, other than `spared`: the parent of what comes, mostly. It stands aside for this one search: were it just
-/// passed over, the coldest leaf could never be continued in a full shard, though others could go.
-pub fn victim_sparing(
+/// Returns the next victim other than `excluded`, which is usually the incoming block's parent. `excluded` is suspended for this
+/// one search: otherwise the coldest leaf could never be extended in a full shard, although other blocks could be evicted.
+pub fn victim_excluding(
     policy: &mut dyn Policy,
     forest: &Forest,
-    newcomer: Option<&Newcomer<'_>>,
-    spared: Option<BlockId>,
-    rank_of_spared: impl FnOnce() -> Rank,
+    incoming: Option<&IncomingBlock<'_>>,
+    excluded: Option<BlockId>,
+    excluded_rank: impl FnOnce() -> Rank,
 ) -> Option<BlockId> {
-    let coldest = policy.victim(forest, newcomer)?;
-    if Some(coldest) != spared {
+    let coldest = policy.victim(forest, incoming)?;
+    if Some(coldest) != excluded {
         return Some(coldest);
     }
     policy.suspend(coldest);
-    let other = policy.victim(forest, newcomer);
-    policy.resume(coldest, rank_of_spared());
+    let other = policy.victim(forest, incoming);
+    policy.resume(coldest, excluded_rank());
     other
 }
 
-/// A count as a figure for people.
+/// Converts a count to `f64` for statistics.
 #[expect(
     clippy::as_conversions,
     clippy::cast_precision_loss,

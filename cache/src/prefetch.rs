@@ -27,68 +27,71 @@ mod config;
 mod edges;
 mod estimate;
 mod event;
-mod figures;
 mod hazard;
 mod ledger;
 mod plan;
 mod send;
 mod sessions;
 mod source;
+mod stats;
 mod throttle;
 
 pub use config::PrefetchConfig;
 pub use event::{
-    Arrival, Demand, Held, Landing, LinkId, PrefetchEffect, PrefetchEvent, SessionHint,
-    SessionName, Wanted,
+    Arrival, BlockLocation, Demand, FetchOutcome, LinkId, PrefetchEffect, PrefetchEvent,
+    SessionHint, SessionName, Wanted,
 };
-pub use figures::{Figures, Tally};
 pub use source::{BySource, Source};
+pub use stats::{PrefetchStats, Tally};
 
 use edges::Edges;
 use estimate::{Links, Prefill};
-use ledger::{Judged, Ledger};
+use ledger::{Ledger, Verdict};
 use plan::{Planned, Queues};
 use sessions::Sessions;
 use throttle::{Grant, PROBE_BLOCKS, Throttle};
 
 use crate::event::{ArenaId, Ticket};
 use crate::key::{BlockAddress, BlockKey};
-use crate::policy::chance::Chance;
+use crate::policy::rng::SplitMix64;
 use crate::time::Now;
 
-/// Questions where blocks are that may be open at once.
-const QUESTIONS_MAX: usize = 1_024;
+// Earlier names, which released programs use.
+pub use self::{BlockLocation as Held, FetchOutcome as Landing, PrefetchStats as Figures};
 
-/// Blocks named in one question: chains beyond that are fetched by their beginnings.
-const QUESTION_BLOCKS_MAX: usize = 4_096;
+/// Maximum pending location queries.
+const QUERIES_MAX: usize = 1_024;
 
-/// An answer that has not come by then will not.
-const QUESTION_MS_MAX: u64 = 10_000;
+/// Maximum blocks per location query. Of a longer chain, only the beginning is prefetched.
+const QUERY_BLOCKS_MAX: usize = 4_096;
 
-/// A fetch that has not landed by then has failed.
-const FLIGHT_MS_MAX: u64 = 30_000;
+/// Timeout of a location query.
+const QUERY_TIMEOUT_MS: u64 = 10_000;
+
+/// Timeout of a fetch.
+const FETCH_TIMEOUT_MS: u64 = 30_000;
 
 /// Blocks fetched to measure a link that may have become faster.
 const TRIAL_BLOCKS: usize = 4;
 
-/// How long a block of a request that has come may wait for room.
+/// How long a block of an arrived request may wait for budget.
 const ARRIVAL_WAIT_MS: u64 = 30_000;
 
-/// How long a block that is read ahead may wait for room.
+/// How long a read-ahead block may wait for budget.
 const READ_AHEAD_WAIT_MS: u64 = 5_000;
 
-/// Blocks read ahead at first.
-const REACH_FIRST: u32 = 4;
+/// Initial read-ahead window, in blocks.
+const WINDOW_FIRST: u32 = 4;
 
-/// Conversations looked at in one tick.
-const SESSIONS_A_TICK: usize = 16;
+/// Maximum due conversations handled per tick.
+const SESSIONS_PER_TICK: usize = 16;
 
-/// Blocks whose time is over, looked at in one event.
-const LAPSES_AN_EVENT: usize = 256;
+/// Maximum expired blocks handled per event.
+const EXPIRIES_PER_EVENT: usize = 256;
 
-/// A question that is open.
+/// A pending location query.
 #[derive(Debug)]
-struct Question {
+struct LocateQuery {
     source: Source,
     arena: ArenaId,
     blocks: Vec<BlockAddress>,
@@ -98,10 +101,10 @@ struct Question {
     depth: u32,
     block_tokens: u32,
     until: Now,
-    asked: Now,
+    sent_at: Now,
 }
 
-/// Blocks on their way.
+/// A fetch in flight.
 #[derive(Debug)]
 struct Flight {
     link: LinkId,
@@ -112,7 +115,7 @@ struct Flight {
     begun: Now,
 }
 
-/// See the module.
+/// The prefetch state machine of one node. The module documentation describes its sources and limits.
 #[derive(Debug)]
 pub struct Prefetcher {
     config: PrefetchConfig,
@@ -123,17 +126,17 @@ pub struct Prefetcher {
     prefill: Prefill,
     edges: Edges,
     sessions: Sessions,
-    questions: BTreeMap<Ticket, Question>,
+    queries: BTreeMap<Ticket, LocateQuery>,
     flights: BTreeMap<Ticket, Flight>,
     next_ticket: u64,
-    reach: u32,
-    /// How far the reach may grow: the most that any asker has allowed.
-    reach_max: u32,
-    chance: Chance,
+    window: u32,
+    /// Upper limit of the read-ahead window: the largest that any requester has allowed.
+    window_max: u32,
+    rng: SplitMix64,
 }
 
 impl Prefetcher {
-    /// A prefetcher that has seen nothing.
+    /// Creates a prefetcher with no history.
     pub fn new(config: PrefetchConfig) -> Self {
         Self {
             ledger: Ledger::default(),
@@ -143,17 +146,17 @@ impl Prefetcher {
             prefill: Prefill::default(),
             edges: Edges::default(),
             sessions: Sessions::new(config.hold_ms),
-            questions: BTreeMap::new(),
+            queries: BTreeMap::new(),
             flights: BTreeMap::new(),
             next_ticket: 0,
-            reach: REACH_FIRST.min(config.read_ahead_blocks_max),
-            reach_max: config.read_ahead_blocks_max,
-            chance: Chance::new(config.seed),
+            window: WINDOW_FIRST.min(config.read_ahead_blocks_max),
+            window_max: config.read_ahead_blocks_max,
+            rng: SplitMix64::new(config.seed),
             config,
         }
     }
 
-    /// Something happened. What is to be done about it is added to `effects`, in order.
+    /// Handles an event and appends the resulting actions to `effects`, in order.
     pub fn handle(&mut self, event: PrefetchEvent, now: Now, effects: &mut Vec<PrefetchEffect>) {
         match event {
             PrefetchEvent::Arrived(arrival) => self.arrived(arrival, now, effects),
@@ -162,12 +165,12 @@ impl Prefetcher {
             PrefetchEvent::Demanded(demand) => self.demanded(&demand, now, effects),
             PrefetchEvent::Landed {
                 ticket,
-                landings,
+                landings: outcomes,
                 elapsed_us,
-            } => self.landed(ticket, &landings, Some(elapsed_us), now),
+            } => self.fetch_done(ticket, &outcomes, Some(elapsed_us), now),
             PrefetchEvent::Evicted { key, bytes } => {
-                let judged = self.ledger.evict(key, bytes);
-                self.judge(judged, now);
+                let verdict = self.ledger.evict(key, bytes);
+                self.record_verdict(verdict, now);
             }
             PrefetchEvent::Computed {
                 tokens,
@@ -182,26 +185,26 @@ impl Prefetcher {
             PrefetchEvent::Purged { arena } => self.purged(arena),
             PrefetchEvent::Tick => self.tick(now, effects),
         }
-        for _ in 0..LAPSES_AN_EVENT {
-            let Some(judged) = self.ledger.lapse(now) else {
+        for _ in 0..EXPIRIES_PER_EVENT {
+            let Some(verdict) = self.ledger.expire_one(now) else {
                 break;
             };
-            self.judge(Some(judged), now);
+            self.record_verdict(Some(verdict), now);
         }
         self.pump(now, effects);
     }
 
-    /// What prefetching did so far.
-    pub const fn figures(&self) -> &Figures {
-        &self.ledger.figures
+    /// Returns the prefetch statistics.
+    pub const fn figures(&self) -> &PrefetchStats {
+        &self.ledger.stats
     }
 
-    /// Bytes on their way here.
+    /// Bytes in flight, of all sources.
     pub fn in_flight_bytes(&self) -> u64 {
         self.ledger.in_flight_bytes()
     }
 
-    /// Bytes of a source on their way or lying here unused.
+    /// Bytes of a source that are in flight, or stored but not used yet.
     pub const fn at_risk_bytes(&self, source: Source) -> u64 {
         self.ledger.at_risk_bytes(source)
     }
@@ -211,7 +214,8 @@ impl Prefetcher {
         self.throttles.of(source).allowance_bytes()
     }
 
-    /// Whether it matters which single blocks are asked for: some of what was fetched is unused, or what follows is known.
+    /// Whether the prefetcher needs to see requests for single blocks: it is tracking prefetched blocks, or knows successors to
+    /// read ahead.
     pub fn is_curious(&self) -> bool {
         !self.ledger.is_empty() || (self.config.read_ahead_blocks_max > 0 && !self.edges.is_empty())
     }
@@ -222,7 +226,7 @@ impl Prefetcher {
             self.sessions.arrive(&arrival, now);
         }
         if self.config.arrival {
-            let question = Question {
+            let query = LocateQuery {
                 source: Source::Arrival,
                 arena: arrival.arena,
                 blocks: arrival.chain,
@@ -230,76 +234,76 @@ impl Prefetcher {
                 depth: 0,
                 block_tokens: arrival.block_tokens,
                 until: now.add_ms(ARRIVAL_WAIT_MS),
-                asked: now,
+                sent_at: now,
             };
-            self.ask(question, effects);
+            self.send_query(query, effects);
         }
     }
 
-    fn ask(&mut self, mut question: Question, effects: &mut Vec<PrefetchEffect>) {
-        question.blocks.truncate(QUESTION_BLOCKS_MAX);
-        if question.blocks.is_empty() {
+    fn send_query(&mut self, mut query: LocateQuery, effects: &mut Vec<PrefetchEffect>) {
+        query.blocks.truncate(QUERY_BLOCKS_MAX);
+        if query.blocks.is_empty() {
             return;
         }
-        if self.questions.len() >= QUESTIONS_MAX {
-            let tally = self.ledger.figures.by_source.of_mut(question.source);
-            tally.held_back_blocks += crate::policy::count(question.blocks.len());
+        if self.queries.len() >= QUERIES_MAX {
+            let tally = self.ledger.stats.by_source.of_mut(query.source);
+            tally.held_back_blocks += crate::policy::count(query.blocks.len());
             return;
         }
         let ticket = self.ticket();
         effects.push(PrefetchEffect::Locate {
             ticket,
-            arena: question.arena,
-            blocks: question.blocks.clone(),
+            arena: query.arena,
+            blocks: query.blocks.clone(),
         });
-        self.questions.insert(ticket, question);
+        self.queries.insert(ticket, query);
     }
 
-    fn located(&mut self, ticket: Ticket, held: &[Held], now: Now) {
-        let Some(question) = self.questions.remove(&ticket) else {
+    fn located(&mut self, ticket: Ticket, held: &[BlockLocation], now: Now) {
+        let Some(query) = self.queries.remove(&ticket) else {
             return;
         };
-        // Behind a block that is nowhere, nothing can be used.
-        let reached = question.blocks.iter().zip(held);
-        let reached = reached.take_while(|(_, held)| **held != Held::Nowhere);
+        // Blocks after the first missing one are useless.
+        let reached = query.blocks.iter().zip(held);
+        let reached = reached.take_while(|(_, held)| **held != BlockLocation::Nowhere);
         let mut wanted = Vec::new();
-        let (mut before, mut blocks) = (question.before, 0_u32);
+        let (mut before, mut blocks) = (query.before, 0_u32);
         let mut first = None;
         for (address, held) in reached {
-            if let Held::There { link, bytes } = *held {
+            if let BlockLocation::There { link, bytes } = *held {
                 first.get_or_insert(blocks);
                 wanted.push(Planned {
-                    arena: question.arena,
+                    arena: query.arena,
                     wanted: Wanted {
                         address: *address,
                         parent: before,
-                        depth: question.depth.saturating_add(blocks),
+                        depth: query.depth.saturating_add(blocks),
                     },
                     link,
                     bytes,
-                    until: question.until,
+                    until: query.until,
                 });
             }
             before = Some(address.key);
             blocks = blocks.saturating_add(1);
         }
-        wanted.retain(|planned| !self.ledger.watches(&planned.wanted.address.key));
-        let is_worth_it = question.source == Source::ReadAhead
-            || question.block_tokens == 0
-            || self.loads_faster(&wanted, first.unwrap_or(0)..blocks, question.block_tokens);
-        self.plan(question.source, wanted, is_worth_it, now);
+        wanted.retain(|planned| !self.ledger.is_tracked(&planned.wanted.address.key));
+        let is_worth_it = query.source == Source::ReadAhead
+            || query.block_tokens == 0
+            || self.loads_faster(&wanted, first.unwrap_or(0)..blocks, query.block_tokens);
+        self.plan(query.source, wanted, is_worth_it, now);
     }
 
-    /// Has blocks of one chain fetched, as far as that is worth it and allowed.
+    /// Queues blocks of one chain for fetching, as far as that is worthwhile and allowed.
     fn plan(&mut self, source: Source, mut wanted: Vec<Planned>, is_worth_it: bool, now: Now) {
         let bytes_max = self.config.in_flight_bytes_max_of(source);
         let bytes_max = bytes_max.min(self.config.at_risk_bytes_max);
-        // What can never be sent must not stand in the way of what can, and behind it nothing can be used.
-        let reach = wanted.iter().position(|planned| planned.bytes > bytes_max);
-        let reach = reach.unwrap_or(wanted.len());
-        let tally = self.ledger.figures.by_source.of_mut(source);
-        tally.held_back_blocks += crate::policy::count(wanted.len() - reach);
-        wanted.truncate(reach);
+        // A block that can never be sent must not block the queue, and the blocks after it are useless.
+        let sendable = wanted.iter().position(|planned| planned.bytes > bytes_max);
+        let sendable = sendable.unwrap_or(wanted.len());
+        let tally = self.ledger.stats.by_source.of_mut(source);
+        tally.held_back_blocks += crate::policy::count(wanted.len() - sendable);
+        wanted.truncate(sendable);
         if !is_worth_it {
             let first = wanted.first().map(|planned| planned.link);
             let is_trial = first.is_some_and(|link| self.links.begin_trial(link, now));
@@ -311,7 +315,7 @@ impl Prefetcher {
             return;
         }
         let throttle = self.throttles.of_mut(source);
-        match throttle.grant(now, &mut self.chance) {
+        match throttle.grant(now, &mut self.rng) {
             Grant::Bytes(_) => tally.held_back_blocks += self.queues.push(source, wanted),
             Grant::Probe => {
                 let probed = usize::try_from(PROBE_BLOCKS).unwrap_or(usize::MAX);
@@ -322,8 +326,8 @@ impl Prefetcher {
         }
     }
 
-    /// Whether fetching these takes less time than computing what they let be reused: the blocks of the range, among them
-    /// some that are here but of no use without them.
+    /// Whether fetching `wanted` is faster than recomputing the blocks of `range`. The range includes local blocks that are useless
+    /// without the fetched ones.
     fn loads_faster(
         &self,
         wanted: &[Planned],
@@ -346,10 +350,10 @@ impl Prefetcher {
 
     fn demanded(&mut self, demand: &Demand, now: Now, effects: &mut Vec<PrefetchEffect>) {
         let found = demand.found.iter().copied();
-        let found = found.chain(std::iter::repeat(Held::Nowhere));
+        let found = found.chain(std::iter::repeat(BlockLocation::Nowhere));
         for (block, found) in demand.blocks.iter().zip(found) {
-            let judged = self.ledger.demand(&block.key, found);
-            self.judge(judged, now);
+            let verdict = self.ledger.demand(&block.key, found);
+            self.record_verdict(verdict, now);
         }
         if !self.queues.is_empty() {
             let keys: BTreeSet<BlockKey> = demand.blocks.iter().map(|block| block.key).collect();
@@ -357,58 +361,64 @@ impl Prefetcher {
             self.queues.drop_demanded(&keys);
         }
         if !demand.is_whole {
-            // A whole chain has taught when its request came.
+            // A whole chain was already learned when its request arrived.
             self.edges.learn(demand.arena, &demand.blocks);
         }
         let last = demand.blocks.last().filter(|_| !demand.is_whole);
         if let Some(last) = last
             && self.config.read_ahead_blocks_max > 0
         {
-            let most = demand
+            let limit = demand
                 .read_ahead_blocks_max
                 .unwrap_or(self.config.read_ahead_blocks_max);
-            self.reach_max = self.reach_max.max(most);
+            self.window_max = self.window_max.max(limit);
             let ahead = self
                 .edges
-                .ahead(demand.arena, last.key, self.reach.min(most));
-            let question = Question {
+                .ahead(demand.arena, last.key, self.window.min(limit));
+            let query = LocateQuery {
                 source: Source::ReadAhead,
                 arena: demand.arena,
                 before: Some(last.key),
-                // A chain that is read piece by piece: at least this piece leads there.
+                // The chain is read piece by piece, so its depth is at least this piece's length.
                 depth: u32::try_from(demand.blocks.len()).unwrap_or(u32::MAX),
                 blocks: ahead,
                 block_tokens: 0,
                 until: now.add_ms(READ_AHEAD_WAIT_MS),
-                asked: now,
+                sent_at: now,
             };
-            let mut ahead = question.blocks.iter();
-            if ahead.any(|block| !self.ledger.watches(&block.key)) {
-                self.ask(question, effects);
+            let mut ahead = query.blocks.iter();
+            if ahead.any(|block| !self.ledger.is_tracked(&block.key)) {
+                self.send_query(query, effects);
             }
         }
     }
 
-    fn landed(&mut self, ticket: Ticket, landings: &[Landing], elapsed_us: Option<u64>, now: Now) {
+    fn fetch_done(
+        &mut self,
+        ticket: Ticket,
+        outcomes: &[FetchOutcome],
+        elapsed_us: Option<u64>,
+        now: Now,
+    ) {
         let Some(flight) = self.flights.remove(&ticket) else {
             return;
         };
-        let landings = landings.iter().copied();
-        let landings = landings.chain(std::iter::repeat(Landing::Failed));
-        let (mut sent, mut came) = (0, 0);
-        let lapses = flight.until.max(now.add_ms(self.config.hold_ms));
-        for ((key, bytes), landing) in flight.blocks.iter().zip(landings) {
+        let outcomes = outcomes.iter().copied();
+        let outcomes = outcomes.chain(std::iter::repeat(FetchOutcome::Failed));
+        let (mut sent, mut received) = (0, 0);
+        let expires = flight.until.max(now.add_ms(self.config.hold_ms));
+        for ((key, bytes), outcome) in flight.blocks.iter().zip(outcomes) {
             sent += bytes;
-            came += if landing == Landing::Failed {
+            received += if outcome == FetchOutcome::Failed {
                 0
             } else {
                 *bytes
             };
-            let judged = self.ledger.land(*key, landing, lapses);
-            self.judge(judged, now);
+            let verdict = self.ledger.finish_fetch(*key, outcome, expires);
+            self.record_verdict(verdict, now);
         }
         self.links.done(flight.link, sent);
-        if let Some(elapsed_us) = elapsed_us.filter(|_| came == sent && sent > 0) {
+        if let Some(elapsed_us) = elapsed_us.filter(|_| received == sent && sent > 0) {
             self.links
                 .measured(flight.link, flight.queued_bytes, elapsed_us, now);
         }
@@ -419,24 +429,24 @@ impl Prefetcher {
         self.edges.purge(arena);
         self.queues.purge(arena);
         self.ledger.purge(arena);
-        self.questions.retain(|_, question| question.arena != arena);
+        self.queries.retain(|_, query| query.arena != arena);
     }
 
     fn tick(&mut self, now: Now, effects: &mut Vec<PrefetchEffect>) {
-        self.questions
-            .retain(|_, question| now.since_ms(question.asked) < QUESTION_MS_MAX);
+        self.queries
+            .retain(|_, query| now.since_ms(query.sent_at) < QUERY_TIMEOUT_MS);
         let late = |(ticket, flight): (&Ticket, &Flight)| {
-            (now.since_ms(flight.begun) >= FLIGHT_MS_MAX).then_some(*ticket)
+            (now.since_ms(flight.begun) >= FETCH_TIMEOUT_MS).then_some(*ticket)
         };
         let late: Vec<Ticket> = self.flights.iter().filter_map(late).collect();
         for ticket in late {
-            self.landed(ticket, &[], None, now);
+            self.fetch_done(ticket, &[], None, now);
         }
-        for _ in 0..SESSIONS_A_TICK {
+        for _ in 0..SESSIONS_PER_TICK {
             let Some(due) = self.sessions.due(now) else {
                 break;
             };
-            let question = Question {
+            let query = LocateQuery {
                 source: Source::Session,
                 arena: due.arena,
                 blocks: due.chain,
@@ -444,22 +454,22 @@ impl Prefetcher {
                 depth: 0,
                 block_tokens: due.block_tokens,
                 until: due.until,
-                asked: now,
+                sent_at: now,
             };
-            self.ask(question, effects);
+            self.send_query(query, effects);
         }
     }
 
-    fn judge(&mut self, judged: Option<Judged>, now: Now) {
-        let Some(Judged { source, is_used }) = judged else {
+    fn record_verdict(&mut self, verdict: Option<Verdict>, now: Now) {
+        let Some(Verdict { source, is_used }) = verdict else {
             return;
         };
-        self.throttles.of_mut(source).judge(is_used, now);
+        self.throttles.of_mut(source).record(is_used, now);
         if source == Source::ReadAhead {
-            self.reach = if is_used {
-                (self.reach + 1).min(self.reach_max)
+            self.window = if is_used {
+                (self.window + 1).min(self.window_max)
             } else {
-                (self.reach / 2).max(1).min(self.reach_max)
+                (self.window / 2).max(1).min(self.window_max)
             };
         }
     }

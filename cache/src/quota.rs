@@ -5,19 +5,22 @@ use std::collections::BTreeMap;
 use crate::event::ArenaId;
 use crate::policy::{Policy, PolicyKind};
 
-/// What one domain may use of a shard. Blocks and entries count together, as whole pages and as they are charged.
+// Earlier names, which released programs use.
+pub use self::DomainLocation as DomainPlace;
+
+/// A domain's limits in one shard. Blocks (in whole pages) and entries (as charged) count together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {
     /// Bytes of blocks and entries.
     pub bytes_max: u64,
     /// Tokens of blocks; `None` when bytes alone decide.
     pub tokens_max: Option<u64>,
-    /// The order in which its blocks give way; `None` for the shard's.
+    /// The eviction policy for its blocks; `None` for the shard's.
     pub policy: Option<PolicyKind>,
 }
 
 impl Quota {
-    /// What holds for a domain of which nothing is said.
+    /// The quota of a domain that has none configured: unlimited.
     pub const NONE: Self = Self {
         bytes_max: u64::MAX,
         tokens_max: None,
@@ -25,7 +28,7 @@ impl Quota {
     };
 }
 
-/// Whose an entry is: what its key begins with.
+/// Identifies the domain that owns an entry: the first 16 bytes of its key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryOwner(pub [u8; 16]);
 
@@ -40,19 +43,19 @@ impl EntryOwner {
     }
 }
 
-/// A domain: where its blocks lie, and what the keys of its entries begin with.
+/// Identifies a domain's data in a shard: the arena of its blocks and the key prefix of its entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DomainPlace {
-    /// Where its blocks lie.
+pub struct DomainLocation {
+    /// The arena of its blocks.
     pub arena: ArenaId,
-    /// Whose its entries are.
+    /// The key prefix of its entries.
     pub owner: EntryOwner,
 }
 
-/// What a domain uses of a shard.
+/// A domain's usage of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DomainUse {
-    /// Bytes of blocks, in whole pages, those that are only lent or reserved included.
+    /// Bytes of blocks in whole pages, including reserved ones and removed ones that are still leased.
     pub block_bytes: u64,
     /// Tokens of these blocks.
     pub tokens: u64,
@@ -63,7 +66,7 @@ pub struct DomainUse {
 }
 
 impl DomainUse {
-    /// Whether so much more is more than the quota allows.
+    /// Whether adding `bytes` and `tokens` would exceed the quota.
     pub(crate) fn exceeds(&self, quota: &Quota, bytes: u64, tokens: u64) -> bool {
         let used = self.block_bytes.saturating_add(self.entry_bytes);
         used.saturating_add(bytes) > quota.bytes_max
@@ -76,13 +79,13 @@ impl DomainUse {
 /// One domain that has a quota.
 #[derive(Debug)]
 pub(crate) struct Account {
-    pub(crate) place: DomainPlace,
+    pub(crate) location: DomainLocation,
     pub(crate) quota: Quota,
-    /// Its policy, where that is another than the shard's. It is *apart* then: the shard's knows nothing of its blocks.
+    /// Its policy, if that differs from the shard's. The domain is then *separate*: the shard's policy does not track its blocks.
     pub(crate) own: Option<PolicyKind>,
-    /// Its blocks, by its own policy or else least recently used first.
+    /// The eviction order of its blocks: its own policy, or else LRU.
     pub(crate) order: Box<dyn Policy>,
-    /// Its part of the shard's working set, while it is apart.
+    /// Its share of the shard's working set, while it is separate.
     pub(crate) working: f64,
 }
 
@@ -106,37 +109,37 @@ impl Quotas {
         self.accounts.get_mut(&arena)
     }
 
-    /// The domain whose an entry is.
+    /// Returns the arena of the domain with this entry owner.
     pub(crate) fn owned_by(&self, owner: &EntryOwner) -> Option<ArenaId> {
         self.owners.get(owner).copied()
     }
 
-    pub(crate) fn all(&self) -> Vec<(DomainPlace, Quota)> {
+    pub(crate) fn all(&self) -> Vec<(DomainLocation, Quota)> {
         let accounts = self.accounts.values();
         accounts
-            .map(|account| (account.place, account.quota))
+            .map(|account| (account.location, account.quota))
             .collect()
     }
 
-    pub(crate) fn apart(&self) -> impl Iterator<Item = &Account> {
+    pub(crate) fn separate(&self) -> impl Iterator<Item = &Account> {
         self.accounts
             .values()
             .filter(|account| account.own.is_some())
     }
 
-    pub(crate) fn apart_mut(&mut self) -> impl Iterator<Item = &mut Account> {
+    pub(crate) fn separate_mut(&mut self) -> impl Iterator<Item = &mut Account> {
         self.accounts
             .values_mut()
             .filter(|account| account.own.is_some())
     }
 
-    pub(crate) fn remove(&mut self, place: &DomainPlace) {
-        self.owners.remove(&place.owner);
-        self.accounts.remove(&place.arena);
+    pub(crate) fn remove(&mut self, location: &DomainLocation) {
+        self.owners.remove(&location.owner);
+        self.accounts.remove(&location.arena);
     }
 
     pub(crate) fn insert(&mut self, account: Account) {
-        let DomainPlace { arena, owner } = account.place;
+        let DomainLocation { arena, owner } = account.location;
         self.owners.insert(owner, arena);
         self.accounts.insert(arena, account);
     }

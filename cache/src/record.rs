@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::arena::{Extents, PageRange};
 use crate::block::BlockHeader;
 use crate::codec::Codec;
-use crate::event::{Leeway, Pin};
+use crate::event::{ContractId, Pin};
 use crate::forest::BlockId;
 use crate::layout::{BlockKind, BlockLayout, Dtype};
 use crate::slab::Slab;
@@ -16,11 +16,11 @@ use crate::time::Now;
 /// Blocks longer than this are refused; 1 TiB, so that five bytes hold a length.
 pub(crate) const PAYLOAD_BYTES_MAX: u64 = (1 << 40) - 1;
 
-/// The first instant that a record cannot tell from never: 34 years of milliseconds.
+/// The first instant that a record treats as never: 34 years in milliseconds.
 pub(crate) const NEVER: Now = Now(PAYLOAD_BYTES_MAX);
 
 /// Leases one block can have at a time; more are refused as if the block were absent.
-pub(crate) const LEASES_A_BLOCK_MAX: u16 = u16::MAX;
+pub(crate) const LEASES_PER_BLOCK_MAX: u16 = u16::MAX;
 
 /// A stored block, 44 bytes.
 #[derive(Clone, Copy, Default)]
@@ -31,7 +31,7 @@ pub(crate) struct Record {
     error_max: u32,
     payload_bytes: U40,
     expires: U40,
-    /// Slot of the head of its run: known also when the blocks between are gone.
+    /// Slot of its run's head, stored so that it is known even if the blocks in between are gone.
     pub(crate) slot: u16,
     /// Slot of the arena in the shard's table.
     pub(crate) arena: u16,
@@ -50,11 +50,11 @@ const STATE_PIN: u8 = 3;
 const STATE_STORED: u8 = 4;
 const STATE_MANY: u8 = 8;
 const STATE_HEAD: u8 = 16;
-/// The upper three bits are the leeway.
-const STATE_LEEWAY_SHIFT: u32 = 5;
-const _: () = assert!(Leeway::TERMS_MAX == u8::MAX >> STATE_LEEWAY_SHIFT);
+/// The upper three bits of the state are the contract id.
+const STATE_CONTRACT_SHIFT: u32 = 5;
+const _: () = assert!(ContractId::TERMS_MAX == u8::MAX >> STATE_CONTRACT_SHIFT);
 
-/// What a new record is made of.
+/// The inputs for a new record.
 pub(crate) struct NewRecord<'a> {
     pub(crate) header: &'a BlockHeader,
     pub(crate) extents: &'a Extents,
@@ -65,7 +65,7 @@ pub(crate) struct NewRecord<'a> {
     pub(crate) slot: u16,
     /// Whether it is the first of its run.
     pub(crate) is_head: bool,
-    pub(crate) leeway: Leeway,
+    pub(crate) contract_id: ContractId,
 }
 
 impl Record {
@@ -101,15 +101,15 @@ impl Record {
         self.state & STATE_HEAD != 0
     }
 
-    pub(crate) const fn leeway(&self) -> Leeway {
-        Leeway::numbered(self.state >> STATE_LEEWAY_SHIFT)
+    pub(crate) const fn contract_id(&self) -> ContractId {
+        ContractId::numbered(self.state >> STATE_CONTRACT_SHIFT)
     }
 
-    pub(crate) const fn end_leeway(&mut self) {
-        self.state &= !(Leeway::TERMS_MAX << STATE_LEEWAY_SHIFT);
+    pub(crate) const fn clear_contract(&mut self) {
+        self.state &= !(ContractId::TERMS_MAX << STATE_CONTRACT_SHIFT);
     }
 
-    /// First page of the payload: with the arena, the name of the holding.
+    /// First page of the payload. Together with the arena, it identifies the allocation.
     pub(crate) const fn first(&self) -> u32 {
         self.first
     }
@@ -131,7 +131,7 @@ impl Record {
         self.state = self.state & !STATE_PIN | bits;
     }
 
-    /// When the block is gone, [`Now`]`(u64::MAX)` for never.
+    /// Expiry time; [`Now`]`(u64::MAX)` for never.
     pub(crate) fn expires(&self) -> Now {
         match self.expires.get() {
             PAYLOAD_BYTES_MAX => Now(u64::MAX),
@@ -160,7 +160,7 @@ impl U40 {
     }
 }
 
-/// All stored blocks by number, and the extents of the few that lie in several pieces.
+/// All stored blocks by id, and the extents of the few that are fragmented.
 #[derive(Debug, Default)]
 pub(crate) struct BlockTable {
     pub(crate) records: Slab<Record>,
@@ -189,7 +189,7 @@ impl BlockTable {
             kv_heads: layout.kv_heads,
             head_size: layout.head_size,
             shape: layout.kind.code() | layout.dtype.code() << 2 | header.codec.code() << 5,
-            state: STATE_STORED | new.leeway.number() << STATE_LEEWAY_SHIFT,
+            state: STATE_STORED | new.contract_id.number() << STATE_CONTRACT_SHIFT,
         };
         record.set_pin(new.pin);
         if new.is_head {
@@ -199,21 +199,21 @@ impl BlockTable {
             record.state |= STATE_MANY;
             self.many.insert(id.0, Arc::clone(ranges));
         }
-        self.records.reach(id.0);
+        self.records.grow_to(id.0);
         self.records[id.0] = record;
     }
 
-    /// Blocks that lie in several pieces.
+    /// Blocks that are stored in several extents.
     pub(crate) fn scattered(&self) -> impl Iterator<Item = BlockId> {
         self.many.keys().map(|id| BlockId(*id))
     }
 
-    /// How many there are of them.
+    /// Number of blocks that are stored in several extents.
     pub(crate) fn scattered_len(&self) -> usize {
         self.many.len()
     }
 
-    /// Where the block lies. `page_bytes` must be the one it was stored with.
+    /// Returns a block's extents. `page_bytes` must be the page size that it was stored with.
     pub(crate) fn extents(&self, id: BlockId, page_bytes: u32) -> Extents {
         let record = &self.records[id.0];
         if record.state & STATE_MANY != 0
@@ -245,10 +245,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn gives_back_the_header_pin_expiry_and_extents_it_took(
+        fn record_round_trips_header_pin_expiry_and_extents(
             kind in 1..=3_u8, dtype in 1..=3_u8, dims in any::<[u16; 3]>(), tokens in any::<u32>(),
             error in 0.0..1e9_f32, length in 1..=PAYLOAD_BYTES_MAX, checksum in any::<u64>(), ttl in any::<Option<u32>>(),
-            many in any::<bool>(), is_head in any::<bool>(), slot in any::<u16>(), leeway in 0..=Leeway::TERMS_MAX,
+            many in any::<bool>(), is_head in any::<bool>(), slot in any::<u16>(), contract_id in 0..=ContractId::TERMS_MAX,
         ) {
             let layout = BlockLayout {
                 kind: BlockKind::from_code(kind).unwrap(), dtype: Dtype::from_code(dtype).unwrap(),
@@ -262,15 +262,15 @@ mod tests {
             } else {
                 Extents::One(PageRange { first: 7, pages })
             };
-            let leeway = Leeway::numbered(leeway);
+            let contract_id = ContractId::numbered(contract_id);
             let mut table = BlockTable::default();
             for pin in [Pin::None, Pin::Soft, Pin::Hard] {
                 let expires = ttl.map(|ms| Now(u64::from(ms)));
-                table.put(BlockId(5), &NewRecord { header: &header, extents: &extents, arena: 3, pin, expires, slot, is_head, leeway });
+                table.put(BlockId(5), &NewRecord { header: &header, extents: &extents, arena: 3, pin, expires, slot, is_head, contract_id });
                 let record = table.records[5];
                 prop_assert_eq!(record.header(), header);
                 prop_assert_eq!((record.pin(), record.arena, record.first()), (pin, 3, extents.first()));
-                prop_assert_eq!((record.is_head(), record.slot, record.leeway()), (is_head, slot, leeway));
+                prop_assert_eq!((record.is_head(), record.slot, record.contract_id()), (is_head, slot, contract_id));
                 prop_assert_eq!(record.expires(), expires.unwrap_or(Now(u64::MAX)));
                 prop_assert_eq!(table.extents(BlockId(5), 4096), extents.clone());
             }

@@ -10,16 +10,16 @@ use std::ops::Index;
 use crate::arena::{Arena, Extents, PageRange};
 use crate::event::ArenaId;
 
-/// One domain's arena and what the shard knows of it.
+/// One domain's arena, with its counters and state.
 #[derive(Debug)]
 pub(crate) struct Region {
     pub(crate) id: ArenaId,
     pub(crate) arena: Arena,
-    /// Blocks in the table that lie here; lent remains of removed ones and reservations not counted.
+    /// Blocks of this arena in the block table. Excludes reservations, and removed blocks that are still leased.
     pub(crate) blocks: u64,
     /// Tokens of everything that has pages here.
     pub(crate) tokens: u64,
-    /// A purge is going on: nothing here can be found any more.
+    /// Whether a purge is in progress, which hides the region's blocks from lookups.
     pub(crate) is_purging: bool,
     /// To be closed when its last page is free.
     pub(crate) is_retired: bool,
@@ -48,23 +48,23 @@ impl Regions {
         self.slots.iter().flatten()
     }
 
-    /// Pages of all arenas that hold memory and nothing else.
+    /// Free pages of all arenas that are still backed by physical memory.
     pub(crate) const fn resident_free_pages(&self) -> u64 {
         self.resident_free_pages
     }
 
-    /// Makes a region for `id`, which has none; `None` when there are 65 535 already.
+    /// Creates a region for `id`, which must have none. Returns `None` if all 16-bit slots are taken.
     pub(crate) fn open(&mut self, id: ArenaId, arena: Arena) -> Option<u16> {
-        let place = self
+        let index = self
             .slots
             .iter()
             .position(Option::is_none)
             .unwrap_or(self.slots.len());
-        let slot = u16::try_from(place).ok()?;
-        if place == self.slots.len() {
+        let slot = u16::try_from(index).ok()?;
+        if index == self.slots.len() {
             self.slots.push(None);
         }
-        self.slots[place] = Some(Region {
+        self.slots[index] = Some(Region {
             id,
             arena,
             blocks: 0,
@@ -76,7 +76,7 @@ impl Regions {
         Some(slot)
     }
 
-    /// Forgets a region of which no page is used.
+    /// Removes a region that has no used pages.
     pub(crate) fn close(&mut self, slot: u16) -> Option<ArenaId> {
         let region = self.slots[usize::from(slot)].take()?;
         self.by_id.remove(&region.id);
@@ -85,7 +85,7 @@ impl Regions {
         Some(region.id)
     }
 
-    /// A region of which nothing is used.
+    /// Returns a region that has no used pages.
     pub(crate) fn idle(&self) -> Option<u16> {
         let idle = |region: &Region| region.arena.used_pages() == 0;
         self.by_id
@@ -128,7 +128,7 @@ impl Regions {
         }
     }
 
-    /// Every change of an arena passes here, so that the totals stay true.
+    /// Applies a change to an arena and updates the totals. Every change must go through here.
     fn change<R>(&mut self, slot: u16, change: impl FnOnce(&mut Arena) -> R) -> Option<R> {
         let region = self.slots.get_mut(usize::from(slot))?.as_mut()?;
         self.resident_free_pages -= u64::from(region.arena.resident_free_pages());

@@ -13,10 +13,10 @@ pub(crate) struct Reservation {
     /// Slot of the arena in the shard's table.
     pub(crate) arena: u16,
     pub(crate) extents: Extents,
-    /// Whether it is for another form of a block that is here.
+    /// Whether it is for re-encoding a block that is present.
     pub(crate) is_recast: bool,
     /// Whether its domain was purged meanwhile: it holds its pages but can no longer be committed.
-    pub(crate) doomed: bool,
+    pub(crate) is_invalidated: bool,
     pub(crate) until: Option<Now>,
 }
 
@@ -56,14 +56,14 @@ impl Reservations {
         Some(reservation)
     }
 
-    /// Takes the right to commit from every reservation in an arena.
-    pub(crate) fn doom(&mut self, arena: u16) {
+    /// Prevents all open reservations in an arena from committing.
+    pub(crate) fn invalidate_arena(&mut self, arena: u16) {
         for reservation in self.open.values_mut().filter(|open| open.arena == arena) {
-            reservation.doomed = true;
+            reservation.is_invalidated = true;
         }
     }
 
-    /// A reservation whose time is over.
+    /// Returns the earliest expired reservation, if any.
     pub(crate) fn due(&self, now: Now) -> Option<ReservationId> {
         self.due
             .first()

@@ -21,16 +21,17 @@ use crate::entry::Entries;
 use crate::event::{Event, Pin, Term};
 use crate::forest::{BlockId, Forest};
 use crate::key::BlockKey;
-use crate::lease::{Holding, Leases};
+use crate::lease::{AllocationId, Leases};
 use crate::policy::{Policy, PolicyKind, Rank, Setup};
 use crate::quota::Quotas;
 use crate::record::BlockTable;
 use crate::region::Regions;
 use crate::reservation::Reservations;
-use crate::shard::room::Goal;
+use crate::shard::capacity::Goal;
 use crate::time::Now;
 
 mod adopt;
+mod capacity;
 mod demote;
 mod entries;
 mod limits;
@@ -40,23 +41,25 @@ mod orders;
 mod paging;
 mod quota;
 mod recast;
-mod room;
-mod standing;
+mod status;
 mod store;
 mod upkeep;
 
 pub use demote::{Demoted, Demotion};
 pub use entries::EntryTable;
 pub use paging::Paging;
-pub use standing::Standing;
+pub use status::BlockStatus;
 
-/// Most blocks a shard ever holds: ghosts can double the vertices, and their numbers have 31 bits.
+// Earlier names, which released programs use.
+pub use self::BlockStatus as Standing;
+
+/// Maximum blocks of a shard. Ghosts can double the vertices, whose ids have 31 bits.
 pub const BLOCKS_MAX: u32 = 1 << 30;
 
-/// Leases and reservations ended for their age before one event.
+/// Maximum expired leases and reservations that are ended before one event.
 const EXPIRE_STEP: u32 = 4_096;
 
-/// Blocks looked at for their age by one tick: 16 384 records are 700 KiB, well under a millisecond.
+/// Blocks checked for expiry per tick: 16 384 records are 700 KiB, well under a millisecond.
 const SWEEP_STEP: u32 = 16_384;
 
 /// How a shard is set up.
@@ -68,19 +71,19 @@ pub struct ShardConfig {
     pub page_bytes: u32,
     /// Virtual size of each arena's region. Blocks of one domain never exceed it, whatever the budget grows to.
     pub arena_bytes: u64,
-    /// Arenas at most.
+    /// Maximum number of arenas.
     pub arenas_max: u16,
-    /// Eviction order to start with.
+    /// The initial eviction policy.
     pub policy: PolicyKind,
-    /// What the policy is made with.
+    /// Parameters for creating the policy.
     pub policy_setup: Setup,
     /// Longest `Timed` term of a lease or reservation.
     pub lease_ms_max: u32,
-    /// Leased blocks at most, counted once a claim.
+    /// Maximum leased blocks, counted once per lease.
     pub leases_max: u32,
-    /// Open reservations at most.
+    /// Maximum open reservations.
     pub reservations_max: u32,
-    /// Whether every block that appears or vanishes is told, for a directory that many nodes share.
+    /// Whether to emit an effect for every block that is added or removed, for a directory that many nodes share.
     pub tells_changes: bool,
 }
 
@@ -102,7 +105,7 @@ impl ShardConfig {
     }
 }
 
-/// What a shard counted since it was made, and how full it is.
+/// A shard's counters since its creation, and its current usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardStats {
     /// What is used now.
@@ -111,11 +114,11 @@ pub struct ShardStats {
     pub budget: Budget,
     /// Bytes of physical memory that arenas hold, free pages that are still resident included.
     pub resident_bytes: u64,
-    /// Part of the bytes in use that payloads fill; the rest is what their last pages have left.
+    /// Used bytes that payloads fill. The rest is padding in their last pages.
     pub payload_bytes: u64,
-    /// Blocks that lie in several pieces, which readers have to copy together.
+    /// Blocks stored in several extents, which readers have to copy together.
     pub scattered: u64,
-    /// Blocks that a lookup can find, those whose time is just over included.
+    /// Blocks that a lookup can find, including expired ones that have not been removed yet.
     pub blocks_visible: u64,
     /// Entries stored.
     pub entries: u64,
@@ -125,27 +128,27 @@ pub struct ShardStats {
     pub reservations: u64,
     /// Arenas known.
     pub arenas: u32,
-    /// Block lookups (one a key of `Match` and `Get`) since the start.
+    /// Block lookups (one per key of `Match` and `Get`) since the start.
     pub lookups: u64,
     /// Lookups that found their block.
     pub hits: u64,
     /// Blocks committed.
     pub stored: u64,
-    /// Blocks evicted for room.
+    /// Blocks evicted to free space.
     pub evicted: u64,
-    /// Blocks that were stored in fewer bytes instead.
+    /// Blocks that were re-encoded in fewer bytes instead of being evicted.
     pub shrunk: u64,
-    /// Bytes that this freed.
+    /// Bytes freed by re-encoding.
     pub shrunk_bytes: u64,
-    /// Blocks gone by time.
+    /// Blocks that expired.
     pub expired: u64,
     /// Entries that clients looked up.
     pub entry_lookups: u64,
-    /// Lookups of them that found something.
+    /// Entry lookups that found an entry.
     pub entry_hits: u64,
-    /// Cached entries evicted for room.
+    /// Cached entries evicted to free space.
     pub entries_evicted: u64,
-    /// Requests refused for want of room, leases or reservations.
+    /// Requests refused for lack of space, leases or reservations.
     pub refused: u64,
 }
 
@@ -155,15 +158,15 @@ pub struct Shard {
     config: ShardConfig,
     budget: Budget,
     usage: Usage,
-    /// The latest instant seen; time handed in never takes the shard back.
+    /// The latest instant seen. An earlier input never moves it back.
     now: Now,
     forest: Forest,
     policy: Box<dyn Policy>,
     table: BlockTable,
     regions: Regions,
     leases: Leases,
-    /// Pages of blocks that were removed while lent; freed by the last release.
-    remains: BTreeMap<Holding, Remains>,
+    /// Pages of blocks that were removed while leased; freed by the last release.
+    remains: BTreeMap<AllocationId, Remains>,
     demoting: demote::Demoting,
     reservations: Reservations,
     entries: Entries,
@@ -171,27 +174,27 @@ pub struct Shard {
     working: orders::WorkingSet,
     /// Blocks with a time to live.
     timed_blocks: u64,
-    /// The block that was stored last, while it is here, if it continues a chain.
+    /// The last stored block, if it continues a chain and is still present.
     newest: Option<BlockId>,
-    /// Regions whose purge still goes on.
+    /// Number of regions with a purge in progress.
     purging: u32,
-    /// Regions to look at for closing.
+    /// Regions to check for closing.
     retired: Vec<u16>,
-    /// Next number the sweep looks at.
+    /// Next block id that the sweep checks.
     sweep_at: u32,
-    /// Blocks that appeared and vanished during this event, not yet told.
+    /// Change notifications of the current event that are not emitted yet.
     changes: Vec<Effect>,
-    is_pressed: bool,
-    /// What reading a byte of a block that was made smaller costs, as it was last told; none while blocks are not to be.
+    is_under_pressure: bool,
+    /// Cost of reading one byte of a re-encoded block, as last configured; `None` while re-encoding is off.
     shrink_cost: Option<f32>,
-    /// The block that was last looked at for being made smaller.
+    /// The block id last considered for re-encoding.
     shrink_at: u32,
     /// Bytes of the payloads of all blocks in the table.
     payload_bytes: u64,
-    counted: ShardStats,
+    counters: ShardStats,
 }
 
-/// What is left of a block that was removed while lent.
+/// The pages of a block that was removed while leased.
 #[derive(Debug)]
 struct Remains {
     extents: Extents,
@@ -200,8 +203,8 @@ struct Remains {
 }
 
 impl Shard {
-    /// An empty shard. Limits that contradict each other are cut to the smaller: entries and pins to all bytes, blocks to
-    /// [`BLOCKS_MAX`], a page to at least one byte.
+    /// Creates an empty shard. Inconsistent limits are clamped: entries and pins to the total bytes, blocks to [`BLOCKS_MAX`], and
+    /// a page to at least one byte.
     pub fn new(config: ShardConfig) -> Self {
         let config = ShardConfig {
             page_bytes: config.page_bytes.max(1),
@@ -209,7 +212,7 @@ impl Shard {
         };
         Self {
             config,
-            budget: sane(config.budget),
+            budget: clamp_budget(config.budget),
             usage: Usage::default(),
             now: Now::default(),
             forest: Forest::new(),
@@ -229,18 +232,18 @@ impl Shard {
             retired: Vec::new(),
             sweep_at: 0,
             changes: Vec::new(),
-            is_pressed: false,
+            is_under_pressure: false,
             shrink_cost: None,
             shrink_at: 0,
             payload_bytes: 0,
-            counted: ShardStats::default(),
+            counters: ShardStats::default(),
         }
     }
 
-    /// Takes one event at one instant and appends what is to be done. Total: any event, in any order, at any time.
+    /// Handles one event at the time `now` and appends its effects. Accepts any event, in any order, at any time.
     ///
     /// # Panics
-    /// When an invariant of its own is broken, such as used ≤ budget: the supervisor then restarts it empty.
+    /// If an internal invariant is broken, such as used ≤ budget. The supervisor then restarts the shard empty.
     #[expect(clippy::too_many_lines, reason = "one arm a event, and nothing else")]
     pub fn handle(&mut self, event: Event, now: Now, effects: &mut Vec<Effect>) {
         self.now = self.now.max(now);
@@ -337,12 +340,12 @@ impl Shard {
             leases: count(self.leases.len()),
             reservations: count(self.reservations.len()),
             arenas: u32::try_from(self.regions.len()).unwrap_or(u32::MAX),
-            ..self.counted
+            ..self.counters
         }
     }
 
-    /// Ends what ran out of time. Bounded: what is left over is ended by the next event, and nothing is found by then
-    /// that should not be, since every lookup checks the time itself.
+    /// Ends expired leases and reservations, up to `EXPIRE_STEP`; the next event continues. Lookups check the time themselves, so
+    /// they never find expired data.
     fn expire(&mut self) {
         for _ in 0..EXPIRE_STEP {
             if let Some(lease) = self.leases.due(self.now) {
@@ -371,15 +374,15 @@ impl Shard {
         } = self.budget;
         let tokens_max = tokens_max.unwrap_or(u64::MAX);
         let usage = self.usage_after_demotion();
-        let is_pressed = over(usage.bytes, bytes_max, watermark_high) > 0
+        let is_under_pressure = over(usage.bytes, bytes_max, watermark_high) > 0
             || over(usage.tokens, tokens_max, watermark_high) > 0;
-        if is_pressed && (is_tick || !self.is_pressed) {
+        if is_under_pressure && (is_tick || !self.is_under_pressure) {
             effects.push(Effect::Pressure {
                 bytes_over: over(usage.bytes, bytes_max, watermark_low),
                 tokens_over: over(usage.tokens, tokens_max, watermark_low),
             });
         }
-        self.is_pressed = is_pressed;
+        self.is_under_pressure = is_under_pressure;
         assert!(
             self.usage.is_within(&self.budget),
             "{:?} exceeds {:?}",
@@ -394,8 +397,8 @@ impl Shard {
         );
     }
 
-    /// How many pages share one page of the operating system, which has 4 KiB. Nodes have no pages below 1 KiB; simulations do,
-    /// and no system memory lies behind those.
+    /// Number of pages that share one 4 KiB page of the operating system. Only simulations, which have no real memory, use pages
+    /// below 1 KiB.
     const fn page_group(&self) -> u32 {
         match self.config.page_bytes {
             1_024 => 4,
@@ -408,7 +411,7 @@ impl Shard {
         self.regions.resident_free_pages() * u64::from(self.config.page_bytes)
     }
 
-    /// Whether a block may be found: its time is not over, and its domain not being purged.
+    /// Whether a block is visible: it has not expired, and its domain is not being purged.
     fn is_live(&self, id: BlockId) -> bool {
         let record = &self.table.records[id.0];
         self.now < record.expires() && !self.regions[record.arena].is_purging
@@ -436,8 +439,8 @@ impl Shard {
     }
 }
 
-/// The budget without contradictions.
-fn sane(budget: Budget) -> Budget {
+/// Clamps a budget's limits so that they are consistent.
+fn clamp_budget(budget: Budget) -> Budget {
     Budget {
         entry_bytes_max: budget.entry_bytes_max.min(budget.bytes_max),
         pin_bytes_max: budget.pin_bytes_max.min(budget.bytes_max),
@@ -448,7 +451,7 @@ fn sane(budget: Budget) -> Budget {
     }
 }
 
-/// `per_mille`, at most 1 000, of `max`. In two pieces, so that nothing overflows and no event waits for a long division.
+/// Returns `per_mille` (at most 1 000) of `max`. Computed in two parts, to avoid both overflow and a slow 128-bit division.
 fn part(max: u64, per_mille: u16) -> u64 {
     let per_mille = u64::from(per_mille);
     max / 1_000 * per_mille + max % 1_000 * per_mille / 1_000
@@ -458,7 +461,7 @@ fn count(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
 }
 
-/// Where a block with this pin stands among victims.
+/// Returns the eviction rank for a pin.
 const fn rank_of(pin: Pin) -> Rank {
     match pin {
         Pin::None | Pin::Hard => Rank::Normal,

@@ -12,7 +12,7 @@ use crate::near;
 
 const CHUNK_BITS: u32 = 12;
 
-/// Records a chunk holds: large enough that the list of chunks is negligible, small enough that one more is no pause.
+/// Records per chunk: large enough that the chunk list is negligible, small enough that allocating one causes no pause.
 pub(crate) const CHUNK_RECORDS: usize = 1 << CHUNK_BITS;
 
 /// Fixed-size records addressed by `u32`.
@@ -25,22 +25,22 @@ impl<T: Copy + Default> Slab<T> {
         Self { chunks: Vec::new() }
     }
 
-    /// Makes `id` addressable.
-    pub(crate) fn reach(&mut self, id: u32) {
+    /// Grows the slab until `id` is a valid index.
+    pub(crate) fn grow_to(&mut self, id: u32) {
         while self.chunks.len() <= (id >> CHUNK_BITS) as usize {
             let chunk = vec![T::default(); CHUNK_RECORDS].into_boxed_slice();
-            // The length is the array's by the line above, so the conversion never takes the other way.
+            // The slice has the array's length, so the conversion cannot fail.
             if let Ok(chunk) = chunk.try_into() {
                 self.chunks.push(chunk);
             }
         }
     }
 
-    /// Asks the memory for a record, if there is one, and does not wait for it.
+    /// Prefetches a record, if it exists.
     #[inline]
-    pub(crate) fn ask(&self, id: u32) {
+    pub(crate) fn prefetch(&self, id: u32) {
         if let Some(chunk) = self.chunks.get((id >> CHUNK_BITS) as usize) {
-            near::ask(&chunk[id as usize % CHUNK_RECORDS]);
+            near::prefetch(&chunk[id as usize % CHUNK_RECORDS]);
         }
     }
 }
@@ -80,10 +80,10 @@ mod tests {
     #[test]
     fn keeps_records_where_they_are_while_it_grows() {
         let mut slab = Slab::new();
-        slab.reach(0);
+        slab.grow_to(0);
         slab[0] = 7_u64;
         let before: *const u64 = &raw const slab[0];
-        slab.reach(100_000);
+        slab.grow_to(100_000);
         slab[100_000] = 9;
         assert_eq!((slab[0], slab[100_000]), (7, 9));
         assert_eq!(before, &raw const slab[0]);
@@ -91,12 +91,12 @@ mod tests {
     }
 
     #[test]
-    fn may_be_asked_for_what_is_not_there() {
+    fn prefetch_accepts_ids_out_of_range() {
         let mut slab: Slab<u64> = Slab::new();
-        slab.ask(0);
-        slab.reach(0);
+        slab.prefetch(0);
+        slab.grow_to(0);
         for id in [0, 4_095, 4_096, u32::MAX] {
-            slab.ask(id);
+            slab.prefetch(id);
         }
         assert_eq!(slab.chunks.len(), 1);
     }

@@ -5,7 +5,7 @@ use std::fmt;
 /// An instant on the caller's monotonic clock.
 ///
 /// # Units
-/// Milliseconds since an arbitrary start that one shard never sees change.
+/// Milliseconds since an arbitrary start that stays fixed for the lifetime of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Now(pub u64);
 

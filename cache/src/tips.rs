@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 
 use crate::key::BlockKey;
 
-/// Chain ends in one generation. Two generations are kept; a chain that is forgotten is linked by its parents only.
+/// Chain ends per generation. Two generations are kept; a chain that has been dropped is linked by direct parents only.
 const TIPS_MAX: usize = 2_048;
 
-/// What is known of a chain up to one of its blocks.
+/// The state of a chain being written, up to one of its blocks.
 #[derive(Clone, Debug)]
 pub struct Tip<P> {
-    /// The deepest block in each place.
+    /// The chain's deepest block at each location.
     deepest: Vec<(P, BlockKey)>,
     /// Its last block, if that was not stored.
     missing: Option<BlockKey>,
@@ -29,9 +29,10 @@ impl<P> Default for Tip<P> {
 }
 
 impl<P: PartialEq> Tip<P> {
-    /// The block that the next one in `place` should be linked to. If that is gone, no prefix reaches the next one.
-    pub fn ancestor(&self, place: &P) -> Option<BlockKey> {
-        let deepest = self.deepest.iter().find(|(at, _)| at == place);
+    /// Returns the block that the next one stored at `location` should be linked to. If that block is absent, no prefix match
+    /// reaches the next one.
+    pub fn ancestor(&self, location: &P) -> Option<BlockKey> {
+        let deepest = self.deepest.iter().find(|(at, _)| at == location);
         self.missing.or(deepest.map(|(_, key)| *key))
     }
 
@@ -40,12 +41,12 @@ impl<P: PartialEq> Tip<P> {
         self.missing.is_some()
     }
 
-    /// Appends a block, which is stored in `place` or nowhere.
-    pub fn push(&mut self, key: BlockKey, place: Option<P>) {
-        self.missing = place.is_none().then_some(key);
-        if let Some(place) = place {
-            self.deepest.retain(|(at, _)| *at != place);
-            self.deepest.push((place, key));
+    /// Appends a block, which is stored in `location` or nowhere.
+    pub fn push(&mut self, key: BlockKey, location: Option<P>) {
+        self.missing = location.is_none().then_some(key);
+        if let Some(location) = location {
+            self.deepest.retain(|(at, _)| *at != location);
+            self.deepest.push((location, key));
         }
     }
 }

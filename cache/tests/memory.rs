@@ -21,36 +21,36 @@ use ultrakv_cache::{
     ReserveBlock, Retain, Shard, ShardConfig, Term, Ticket,
 };
 
-const BYTES_A_BLOCK_MAX: f64 = 128.0;
+const BYTES_PER_BLOCK_MAX: f64 = 128.0;
 const BLOCKS: usize = 1_000_000;
 
-/// What a block takes in a full shard, in bytes, under policies that take more than the target: beside them the number of blocks at
-/// which it is most, where the table of what is gone has just doubled. It follows from the sizes of their records; of a ghost there are 8
-/// to 16 bytes in the ring, a quarter more while that grows, and up to 22 in the table.
-const MORE: &[(&str, u32, f64)] = &[
-    // Ghosts for nine tenths of the room.
+/// Policies that exceed the target in a full shard: the name, the block count at which the cost peaks (just after the ghost table
+/// has doubled), and the limit in bytes per block. The limits follow from the record sizes: a ghost takes 8 to 16 bytes in the
+/// ring, a quarter more while that grows, and up to 22 in the table.
+const LIMITS: &[(&str, u32, f64)] = &[
+    // Ghosts for nine tenths of the capacity.
     ("s3-fifo", 110_000, 156.0),
-    // One for each block.
+    // One ghost per block.
     ("arc", 99_000, 162.0),
     ("lirs", 99_000, 180.0),
-    // Four.
+    // Four ghosts per block.
     ("mq", 99_000, 284.0),
-    // None, but a tree of all blocks by their worth.
+    // No ghosts, but a tree of all blocks by priority.
     ("gdsf", FULL_BLOCKS, 200.0),
-    // Five.
+    // Five ghosts per block.
     ("adaptive", 79_000, 336.0),
-    // What Adaptive, LRU and LIRS take together, and some mebibytes for the small caches that they are judged by.
+    // Adaptive, LRU and LIRS together, plus a few MiB for their shadow caches.
     ("selector", 79_000, 480.0),
 ];
 
-/// Blocks of the other full shards: as many as whole chunks of records hold, almost.
+/// Block count for the other policies: just below a whole number of record chunks.
 const FULL_BLOCKS: u32 = 131_000;
 
-/// How often a full shard is offered as many new blocks as it holds: one more than the most ghosts a block.
-const TURNS: u32 = 6;
+/// Rounds in which a full shard is offered as many new blocks as it holds: one more than the most ghosts per block.
+const ROUNDS: u32 = 6;
 
-/// One count for all threads: only one test at a time may allocate.
-static ALONE: Mutex<()> = Mutex::new(());
+/// Serializes the tests, because the allocation counter is shared by all threads.
+static SERIAL: Mutex<()> = Mutex::new(());
 
 static LIVE_BYTES: AtomicUsize = AtomicUsize::new(0);
 static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
@@ -83,12 +83,12 @@ enum Shape {
     Conversations(usize),
     /// Runs of 16 whose parents are on other shards.
     Runs,
-    /// Blocks that nothing follows.
+    /// Standalone blocks.
     Single,
-    /// Pairs: the most paths that can be.
+    /// Pairs, which maximize the number of paths.
     Pairs,
-    /// Blocks of which each had a child that is gone, as eviction from the leaves leaves them.
-    Bereft,
+    /// Blocks whose only child was removed, as after leaf eviction.
+    ChildRemoved,
 }
 
 impl Shape {
@@ -98,7 +98,7 @@ impl Shape {
             Self::Conversations(_) if number < 32 => number.checked_sub(1),
             Self::Conversations(run) => follows(run).or(Some(31)),
             Self::Runs => follows(16).or(Some(usize::MAX - number)),
-            Self::Single | Self::Bereft => None,
+            Self::Single | Self::ChildRemoved => None,
             Self::Pairs => follows(2),
         }
     }
@@ -117,7 +117,7 @@ fn key(number: usize) -> BlockKey {
     BlockKey::from_bytes(bytes)
 }
 
-/// Bytes a block: the most at any number of blocks from half of all on, and with all of them.
+/// Bytes per block: the worst from half full onwards, and at the end.
 struct Measured {
     worst: f64,
     worst_at: usize,
@@ -125,8 +125,8 @@ struct Measured {
     peak: f64,
 }
 
-fn alone() -> MutexGuard<'static, ()> {
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+fn serialize() -> MutexGuard<'static, ()> {
+    SERIAL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn store(shard: &mut Shard, key: BlockKey, parent: Option<BlockKey>) {
@@ -134,7 +134,7 @@ fn store(shard: &mut Shard, key: BlockKey, parent: Option<BlockKey>) {
     assert_eq!(offer(shard, key, parent), Some(Effect::Stored { ticket }));
 }
 
-/// Stores a block if the policy lets it in; answers what the shard said last.
+/// Stores a block if the policy admits it. Returns the shard's last effect.
 fn offer(shard: &mut Shard, key: BlockKey, parent: Option<BlockKey>) -> Option<Effect> {
     let mut header = BlockHeader::seal(BlockLayout::OPAQUE, 16, &key, &[]);
     header.payload_bytes = 100;
@@ -151,9 +151,9 @@ fn offer(shard: &mut Shard, key: BlockKey, parent: Option<BlockKey>) -> Option<E
     let ticket = Ticket(0);
     let mut effects = Vec::with_capacity(8);
     shard.handle(Event::Reserve { ticket, block }, Now(0), &mut effects);
-    let answer = effects.pop();
-    let Some(Effect::Reserved { reservation, .. }) = answer else {
-        return answer;
+    let response = effects.pop();
+    let Some(Effect::Reserved { reservation, .. }) = response else {
+        return response;
     };
     let commit = Event::Commit {
         ticket,
@@ -175,18 +175,18 @@ fn shard_for(policy: PolicyKind, blocks_max: u32) -> Shard {
     })
 }
 
-/// Bytes a block in a shard that is full of so many, each used once, and was offered several times as many since.
+/// Returns the bytes per block of a shard that was filled with `blocks` blocks, each used once, and then offered several times as many.
 fn measure_full(policy: PolicyKind, blocks: u32) -> f64 {
     let before = LIVE_BYTES.load(Ordering::Relaxed);
     let mut shard = shard_for(policy, blocks);
     let mut effects = Vec::new();
     let stored = Some(Effect::Stored { ticket: Ticket(0) });
-    for number in 0..blocks * (1 + TURNS) {
+    for number in 0..blocks * (1 + ROUNDS) {
         let is_first = number < blocks;
         let key = key(number as usize);
         let is_stored = offer(&mut shard, key, None) == stored;
         assert!(is_stored || !is_first, "there was room");
-        // Each of the later ones comes with a request that finds nothing.
+        // Each later block comes with a request that has no hits.
         let keys = if is_first { vec![key] } else { Vec::new() };
         shard.handle(Event::Touch { keys }, Now(0), &mut effects);
     }
@@ -208,7 +208,7 @@ fn measure(policy: PolicyKind, shape: Shape, blocks: usize) -> Measured {
     };
     for number in 0..blocks {
         store(&mut shard, key(number), shape.parent(number).map(key));
-        if let Shape::Bereft = shape {
+        if let Shape::ChildRemoved = shape {
             let child = key(usize::MAX - number);
             store(&mut shard, child, Some(key(number)));
             effects.clear();
@@ -232,7 +232,7 @@ fn measure(policy: PolicyKind, shape: Shape, blocks: usize) -> Measured {
 
 #[test]
 fn a_block_costs_at_most_128_bytes() {
-    let _alone = alone();
+    let _guard = serialize();
     measure(PolicyKind::LRU, Shape::Single, 1);
     let sieve = PolicyKind::named("sieve").expect("it is in the house");
     let cases = [
@@ -240,10 +240,10 @@ fn a_block_costs_at_most_128_bytes() {
         (PolicyKind::LRU, Shape::Runs),
         (PolicyKind::LRU, Shape::Single),
         (PolicyKind::LRU, Shape::Pairs),
-        (PolicyKind::LRU, Shape::Bereft),
+        (PolicyKind::LRU, Shape::ChildRemoved),
         (PolicyKind::LFUDA, Shape::Conversations(8)),
         (PolicyKind::LFUDA, Shape::Pairs),
-        (PolicyKind::LFUDA, Shape::Bereft),
+        (PolicyKind::LFUDA, Shape::ChildRemoved),
         (sieve, Shape::Pairs),
     ];
     for (policy, shape) in cases {
@@ -259,23 +259,26 @@ fn a_block_costs_at_most_128_bytes() {
              while growing {peak:.1}"
         );
         assert!(
-            worst <= BYTES_A_BLOCK_MAX,
+            worst <= BYTES_PER_BLOCK_MAX,
             "{policy:?} {shape:?}: {worst:.1} bytes a block"
         );
     }
 }
 
 #[test]
-fn what_a_policy_remembers_of_a_full_shard_has_a_limit() {
-    let _alone = alone();
+fn policy_memory_in_a_full_shard_is_bounded() {
+    let _guard = serialize();
     for policy in PolicyKind::all() {
         let name = policy.recipe().name;
-        let more = MORE.iter().find(|(more, ..)| *more == name);
-        let (blocks, most) = more.map_or((FULL_BLOCKS, BYTES_A_BLOCK_MAX), |(_, blocks, most)| {
-            (*blocks, *most)
-        });
+        let limit_row = LIMITS.iter().find(|(limit_row, ..)| *limit_row == name);
+        let (blocks, bytes_max) = limit_row.map_or(
+            (FULL_BLOCKS, BYTES_PER_BLOCK_MAX),
+            |(_, blocks, bytes_max)| (*blocks, *bytes_max),
+        );
         let bytes = measure_full(policy, blocks);
-        println!("{name}: {bytes:.1} bytes a block in a full shard of {blocks}, at most {most}");
-        assert!(bytes <= most, "{name}: {bytes:.1} bytes a block");
+        println!(
+            "{name}: {bytes:.1} bytes a block in a full shard of {blocks}, at most {bytes_max}"
+        );
+        assert!(bytes <= bytes_max, "{name}: {bytes:.1} bytes a block");
     }
 }

@@ -20,7 +20,7 @@ fn key(number: u8) -> BlockKey {
     BlockKey::from_bytes([number; 32])
 }
 
-/// Stores a block of a page.
+/// Stores a one-page block.
 fn put(shard: &mut Shard, number: u8, parent: Option<u8>) {
     let key = key(number);
     let header = BlockHeader::seal(BlockLayout::OPAQUE, 1, &key, &[number]);
@@ -51,7 +51,7 @@ fn put(shard: &mut Shard, number: u8, parent: Option<u8>) {
 }
 
 #[test]
-fn a_shard_evicts_by_a_policy_that_is_not_in_the_house() {
+fn shard_evicts_with_a_custom_policy() {
     let policy = PolicyKind::of(&example::FIFO);
     assert_eq!(PolicyKind::named("fifo"), None);
     let mut shard = Shard::new(ShardConfig {
@@ -63,16 +63,16 @@ fn a_shard_evicts_by_a_policy_that_is_not_in_the_house() {
     put(&mut shard, 2, Some(1));
     put(&mut shard, 3, None);
     put(&mut shard, 4, None);
-    // Used or not, the oldest leaf goes: the second, since the first has a child.
+    // The oldest leaf is evicted even if it was used. That is block 2, since block 1 has a child.
     let touch = Event::Touch { keys: vec![key(2)] };
     shard.handle(touch, Now(1), &mut Vec::new());
     let next: Vec<BlockKey> = shard.outlook(9).iter().map(|block| block.key).collect();
     assert_eq!(next, [key(2), key(3), key(4)]);
     put(&mut shard, 5, None);
-    let told = shard.explain(&key(1)).expect("it is here");
+    let status = shard.explain(&key(1)).expect("it is here");
     assert_eq!(shard.explain(&key(2)), None);
-    assert_eq!(told.explanation.class, "queue");
-    assert!(told.explanation.can_go, "its child is gone");
+    assert_eq!(status.explanation.class, "queue");
+    assert!(status.explanation.can_go, "its child is gone");
     put(&mut shard, 6, None);
     assert_eq!(shard.explain(&key(1)), None, "and it came first");
     assert!(shard.explain(&key(3)).is_some());

@@ -5,7 +5,7 @@
 //!
 //! Durable state ([`Persisted`]) counts as written before any output of the same `handle` call is sent. The model copies the real
 //! implementation's awkward behaviour: no pre-vote, elections only after `election_us_max` plus a random delay, a leader that
-//! steps down on any higher term, and a promise to the leader that every heartbeat renews.
+//! steps down on any higher term, and a promise not to vote for another leader, which every heartbeat renews.
 
 mod elect;
 mod message;
@@ -18,66 +18,66 @@ pub use message::{
     VoteRequest,
 };
 
-use crate::network::Place;
+use crate::network::NodeIndex;
 use crate::rng::Rng;
 
-/// Entries a log holds at most; there are no snapshots, a run is short.
+/// The maximum number of log entries. There are no snapshots, since a run is short.
 pub const LOG_ENTRIES_MAX: usize = 1 << 20;
-/// Entries one message carries at most.
+/// The maximum number of entries in one message.
 pub const BATCH_ENTRIES_MAX: usize = 64;
-/// Proposals, and proofs of leadership, that may wait at a leader.
+/// The maximum number of pending proposals, and of pending leadership confirmations, at a leader.
 pub const WAITING_MAX: usize = 1_024;
 
-/// What a leader knows of another member.
+/// A leader's replication state for another member.
 #[derive(Debug, Clone, Copy)]
 struct Peer {
     next: u64,
     matched: u64,
-    /// When the latest message was *sent* that it answered in this term, by the leader's own time.
+    /// The send time, by the leader's clock, of the latest message that the member acknowledged in this term.
     acked_us: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Confirm {
+struct PendingConfirmation {
     ticket: u64,
     t0_us: u64,
     read_index: u64,
 }
 
-/// What only a leader has; forgotten when it stops being one.
+/// The state that only a leader has; discarded when it steps down.
 #[derive(Debug, Clone, Default)]
-struct Leading {
-    peers: BTreeMap<Place, Peer>,
+struct LeaderState {
+    peers: BTreeMap<NodeIndex, Peer>,
     since_us: u64,
     heartbeat_due_us: u64,
     first_own_index: u64,
     proposals: BTreeMap<u64, u64>,
-    confirms: VecDeque<Confirm>,
+    confirms: VecDeque<PendingConfirmation>,
 }
 
-/// One member's part in the consensus.
+/// One member's Raft state machine.
 #[derive(Debug, Clone)]
 pub struct Consensus<C> {
     durable: Persisted<C>,
     role: Role,
-    leader: Option<Place>,
+    leader: Option<NodeIndex>,
     commit: u64,
     applied: u64,
     apply_due_us: Option<u64>,
     started: bool,
     promised_until_us: u64,
     election_due_us: u64,
-    votes: BTreeSet<Place>,
-    leading: Leading,
-    contradicted: bool,
+    votes: BTreeSet<NodeIndex>,
+    leading: LeaderState,
+    safety_violated: bool,
 }
 
 impl<C: Clone> Consensus<C> {
-    /// A member that has never run.
+    /// Creates a member with an empty log.
     #[must_use]
-    pub fn new(place: Place, membership: Membership, timing: Timing) -> Self {
+    pub fn new(node: NodeIndex, membership: Membership, timing: Timing) -> Self {
         Self::recover(Persisted {
-            place,
+            node,
             membership,
             timing,
             term: 0,
@@ -86,13 +86,13 @@ impl<C: Clone> Consensus<C> {
         })
     }
 
-    /// A member that starts with what it had written. Its commands come again as [`Output::Committed`], from the first on.
+    /// Restores a member from its persisted state. Its commands are emitted again as [`Output::Committed`], from the first on.
     ///
-    /// It refuses votes for a whole promise after its first event, whatever it had promised before: so the promise holds
-    /// over a restart though no time is ever written, and though its clock may have begun anew.
+    /// It refuses votes for a full promise period after its first event. A promise therefore survives a restart, although no time
+    /// is persisted and the clock may have been reset.
     #[must_use]
     pub fn recover(persisted: Persisted<C>) -> Self {
-        let role = persisted.membership.role_at_rest(persisted.place);
+        let role = persisted.membership.initial_role(persisted.node);
         Self {
             durable: persisted,
             role,
@@ -104,12 +104,12 @@ impl<C: Clone> Consensus<C> {
             promised_until_us: 0,
             election_due_us: 0,
             votes: BTreeSet::new(),
-            leading: Leading::default(),
-            contradicted: false,
+            leading: LeaderState::default(),
+            safety_violated: false,
         }
     }
 
-    /// What survives a restart.
+    /// The state that survives a restart.
     #[must_use]
     pub fn persisted(&self) -> Persisted<C> {
         self.durable.clone()
@@ -121,7 +121,7 @@ impl<C: Clone> Consensus<C> {
         self.durable.commands_after(index)
     }
 
-    /// Takes one input. `now_us` is the node's own time. [`Input::Tick`] must come often, about every 10 ms.
+    /// Handles one input. `now_us` is the node's own time. [`Input::Tick`] must be sent about every 10 ms.
     pub fn handle(
         &mut self,
         input: Input<C>,
@@ -134,7 +134,7 @@ impl<C: Clone> Consensus<C> {
             if self.timing().promise_after_restart {
                 self.promise(now_us);
             }
-            self.expect_leader(now_us, rng);
+            self.reset_election_timer(now_us, rng);
         }
         match input {
             Input::Message(from, message) => self.receive(from, message, now_us, rng, out),
@@ -146,44 +146,44 @@ impl<C: Clone> Consensus<C> {
         self.settle_confirms(now_us, out);
     }
 
-    /// What this member is at present.
+    /// This member's current role.
     #[must_use]
     pub const fn role(&self) -> Role {
         self.role
     }
 
-    /// The term it is in.
+    /// The current term.
     #[must_use]
     pub const fn term(&self) -> u64 {
         self.durable.term
     }
 
-    /// Who it believes leads, itself included: a hint.
+    /// The last known leader, possibly this member; only a hint.
     #[must_use]
-    pub const fn leader_hint(&self) -> Option<Place> {
+    pub const fn leader_hint(&self) -> Option<NodeIndex> {
         self.leader
     }
 
-    /// The last index it knows committed.
+    /// The highest index known to be committed.
     #[must_use]
     pub const fn commit_index(&self) -> u64 {
         self.commit
     }
 
-    /// The last index it has handed out.
+    /// The highest index that has been applied.
     #[must_use]
     pub const fn applied_index(&self) -> u64 {
         self.applied
     }
 
-    /// Whether it was told to take back what was committed, which must never happen.
+    /// Whether it detected a safety violation: a committed entry overwritten, or two leaders in one term.
     #[must_use]
     pub const fn is_contradicted(&self) -> bool {
-        self.contradicted
+        self.safety_violated
     }
 
-    const fn place(&self) -> Place {
-        self.durable.place
+    const fn node(&self) -> NodeIndex {
+        self.durable.node
     }
 
     const fn timing(&self) -> Timing {
@@ -210,14 +210,14 @@ impl<C: Clone> Consensus<C> {
         self.durable.membership.voters.len() / 2 + 1
     }
 
-    /// The largest value that a majority of voters reaches, this one with `own`.
+    /// Returns the largest value that a majority of voters reaches, counting this member with `own`.
     fn reached_by_majority(&self, own: u64, of: impl Fn(&Peer) -> u64) -> u64 {
         let voters = &self.durable.membership.voters;
         let mut values: Vec<u64> = self
             .leading
             .peers
             .iter()
-            .filter(|(place, _)| voters.contains(place))
+            .filter(|(node, _)| voters.contains(node))
             .map(|(_, peer)| of(peer))
             .chain([own])
             .collect();
@@ -225,18 +225,18 @@ impl<C: Clone> Consensus<C> {
         values.get(self.majority() - 1).copied().unwrap_or(0)
     }
 
-    /// The latest moment of sending that a majority has answered.
+    /// The latest send time that a majority has acknowledged.
     fn quorum_acked_us(&self, now_us: u64) -> u64 {
         self.reached_by_majority(now_us, |peer| peer.acked_us.unwrap_or(0))
     }
 
-    /// Votes for nobody, itself included, for the length of the promise.
+    /// Refuses all votes, including its own, for the promise period.
     fn promise(&mut self, now_us: u64) {
         let until_us = now_us.saturating_add(self.timing().promise_us);
         self.promised_until_us = self.promised_until_us.max(until_us);
     }
 
-    fn expect_leader(&mut self, now_us: u64, rng: &mut Rng) {
+    fn reset_election_timer(&mut self, now_us: u64, rng: &mut Rng) {
         let timing = self.timing();
         let drawn_us = rng.between(timing.election_us_min, timing.election_us_max);
         self.election_due_us = now_us
@@ -249,14 +249,14 @@ impl<C: Clone> Consensus<C> {
             Role::Learner => {}
             Role::Follower | Role::Candidate => {
                 if now_us >= self.election_due_us && now_us >= self.promised_until_us {
-                    self.stand(now_us, rng, out);
+                    self.start_election(now_us, rng, out);
                 }
             }
             Role::Leader => {
-                let heard_us = self.quorum_acked_us(now_us).max(self.leading.since_us);
+                let last_ack_us = self.quorum_acked_us(now_us).max(self.leading.since_us);
                 let quorum_loss_us = self.timing().quorum_loss_us;
-                if quorum_loss_us.is_some_and(|limit| now_us.saturating_sub(heard_us) > limit) {
-                    self.follow(self.term(), now_us, rng, out);
+                if quorum_loss_us.is_some_and(|limit| now_us.saturating_sub(last_ack_us) > limit) {
+                    self.step_down(self.term(), now_us, rng, out);
                 } else if now_us >= self.leading.heartbeat_due_us {
                     self.broadcast(now_us, out);
                 }
@@ -266,7 +266,7 @@ impl<C: Clone> Consensus<C> {
 
     fn receive(
         &mut self,
-        from: Place,
+        from: NodeIndex,
         message: ConsensusMsg<C>,
         now_us: u64,
         rng: &mut Rng,
@@ -274,17 +274,17 @@ impl<C: Clone> Consensus<C> {
     ) {
         match message {
             ConsensusMsg::RequestVote(request) => {
-                self.judge_candidate(from, request, now_us, rng, out);
+                self.handle_vote_request(from, request, now_us, rng, out);
             }
             ConsensusMsg::Vote { term, granted } => {
                 self.count_vote(from, (term, granted), now_us, rng, out);
             }
-            ConsensusMsg::Append(append) => self.follow_leader(from, append, now_us, rng, out),
+            ConsensusMsg::Append(append) => self.handle_append(from, append, now_us, rng, out),
             ConsensusMsg::Appended(appended) => {
                 if appended.term > self.term() {
-                    self.follow(appended.term, now_us, rng, out);
+                    self.step_down(appended.term, now_us, rng, out);
                 } else {
-                    self.note_appended(from, appended, now_us, out);
+                    self.handle_appended(from, appended, now_us, out);
                 }
             }
         }

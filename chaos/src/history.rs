@@ -13,52 +13,52 @@ pub enum Op {
     Write(u64),
     /// Sets the value if the present one is as expected.
     CompareAndSet {
-        /// What must be there; `None` means nothing.
+        /// The value that must be present; `None` means absent.
         expected: Option<u64>,
-        /// What shall be there.
+        /// The new value.
         value: u64,
     },
     /// Removes the value, whether one is there or not.
     Delete,
 }
 
-/// What a client was told.
+/// The response that a client received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
-    /// A read found this.
+    /// A read returned this value.
     Value(Option<u64>),
-    /// It was done.
+    /// The operation was applied.
     Done,
-    /// A compare-and-set found something else than it expected, and changed nothing.
+    /// A compare-and-set found an unexpected value, and changed nothing.
     Conflict,
     /// It certainly did not happen and never will.
     Refused,
-    /// Nobody knows: it may take effect at any later time, or never.
+    /// The outcome is unknown: the operation may take effect at any later time, or never.
     Unknown,
 }
 
-/// Names one call of a history.
+/// Identifies one call of a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId(usize);
 
-/// One call: who asked what and when, and the answer.
+/// One call: a client's request and its response, with their times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Call {
-    /// Who asked.
+    /// The calling client.
     pub client: u32,
-    /// About which key.
+    /// The key.
     pub key: u32,
-    /// What.
+    /// The operation.
     pub op: Op,
-    /// When it was asked.
+    /// The time of the invocation.
     pub invoked: Us,
-    /// What was answered.
+    /// The response.
     pub outcome: Outcome,
-    /// When; `None` as long as there is no answer.
+    /// The time of the response; `None` until there is one.
     pub completed: Option<Us>,
-    /// The place of the question among all events: moments may be equal, events are not.
+    /// The invocation's position among all events, which is unique even where times are equal.
     pub(crate) began: u64,
-    /// The place of the answer among all events.
+    /// The response's position among all events.
     pub(crate) ended: Option<u64>,
 }
 
@@ -85,13 +85,13 @@ pub struct History {
 }
 
 impl History {
-    /// An empty one.
+    /// Creates an empty history.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A client asks. Until it is completed the call is [`Outcome::Unknown`].
+    /// Records an invocation. Until it is completed, its outcome is [`Outcome::Unknown`].
     pub fn invoke(&mut self, client: u32, key: u32, op: Op, at: Us) -> CallId {
         self.events += 1;
         self.calls.push(Call {
@@ -107,7 +107,7 @@ impl History {
         CallId(self.calls.len() - 1)
     }
 
-    /// A client is answered; only the first answer to a call counts. Tells whether this was it.
+    /// Records a response. Only a call's first response counts; returns whether this was it.
     pub fn complete(&mut self, id: CallId, outcome: Outcome, at: Us) -> bool {
         let Some(call) = self.calls.get_mut(id.0) else {
             return false;
@@ -122,13 +122,13 @@ impl History {
         true
     }
 
-    /// Every call, in the order of their questions.
+    /// Every call, in the order of invocation.
     #[must_use]
     pub fn calls(&self) -> &[Call] {
         &self.calls
     }
 
-    /// How many calls the reader finds `matching`.
+    /// Counts the calls that satisfy `matching`.
     #[must_use]
     pub fn count(&self, matching: impl Fn(&Call) -> bool) -> usize {
         self.calls.iter().filter(|call| matching(call)).count()

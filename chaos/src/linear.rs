@@ -20,28 +20,28 @@ use std::fmt;
 use crate::history::{Call, History, Op, Outcome};
 use search::{Verdict, search};
 
-/// Up to this many calls a proof is made as short as possible; beyond, it shows its end.
+/// A counterexample of up to this many calls is minimized; a longer one is only cut to its last calls.
 const SHRINK_CALLS_MAX: usize = 600;
-/// Calls that a proof shows at most.
+/// The maximum number of calls in a counterexample.
 const WINDOW_CALLS_MAX: usize = 24;
 
-/// What was judged and found in order.
+/// The counts of a successful check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Checked {
     /// Keys.
     pub keys: usize,
-    /// Calls whose outcome said something; refused calls and unanswered reads are not among them.
+    /// The calls that were checked, which excludes refused calls and reads without a response.
     pub calls: usize,
 }
 
 /// Why a history was not accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ViolationKind {
-    /// No order explains all answers.
+    /// No order explains all responses.
     NotLinearizable,
-    /// A call got an answer that its operation cannot have.
+    /// A call has a response that its operation cannot produce.
     Unfitting,
-    /// The search grew too large to be decided: not a proof, but nothing to build on.
+    /// The search exceeded its limit: the history is neither refuted nor verified.
     Undecided,
 }
 
@@ -52,9 +52,9 @@ pub struct Violation {
     pub key: u32,
     /// What is wrong.
     pub kind: ViolationKind,
-    /// Calls that cannot all be true together; in their order of asking.
+    /// Calls that contradict each other, in the order of invocation.
     pub window: Vec<Call>,
-    /// The call with whose answer the contradiction was complete.
+    /// The call whose response completed the contradiction.
     pub culprit: Option<Box<Call>>,
 }
 
@@ -75,7 +75,7 @@ impl fmt::Display for Violation {
 
 impl Error for Violation {}
 
-/// Judges every key of a history on its own.
+/// Checks each key of a history separately.
 ///
 /// # Errors
 ///
@@ -106,7 +106,7 @@ fn check_key(key: u32, mut calls: Vec<Call>) -> Result<usize, Violation> {
     }
     calls.retain_mut(|call| {
         if call.outcome == Outcome::Unknown {
-            // An answer "unknown" does not end a call: it may still take effect.
+            // An `Unknown` response does not end a call: it may still take effect.
             call.ended = None;
         }
         call.outcome != Outcome::Refused && (call.op != Op::Read || call.ended.is_some())
@@ -119,7 +119,7 @@ fn check_key(key: u32, mut calls: Vec<Call>) -> Result<usize, Violation> {
             window: tail(&calls),
             culprit: None,
         }),
-        Verdict::Contradiction => Err(prove(key, &calls)),
+        Verdict::Contradiction => Err(counterexample(key, &calls)),
     }
 }
 
@@ -133,11 +133,11 @@ fn fits(call: &Call) -> bool {
     }
 }
 
-/// The shortest beginning that is contradictory, without the calls that the contradiction does not need.
-fn prove(key: u32, calls: &[Call]) -> Violation {
+/// Builds a counterexample: the shortest contradictory prefix, without the calls that the contradiction does not need.
+fn counterexample(key: u32, calls: &[Call]) -> Violation {
     let mut ends: Vec<u64> = calls.iter().filter_map(|call| call.ended).collect();
     ends.sort_unstable();
-    // Beginnings of an explained history are explained, so the first contradictory one is found by halving.
+    // Every prefix of a linearizable history is linearizable, so binary search finds the first contradictory one.
     let first = ends.partition_point(|&end| search(&until(calls, end)) != Verdict::Contradiction);
     let end = ends.get(first).copied().unwrap_or(u64::MAX);
     let mut window = until(calls, end);
@@ -153,7 +153,7 @@ fn prove(key: u32, calls: &[Call]) -> Violation {
     }
 }
 
-/// What was known just after the event `end`.
+/// Returns the history as it was just after the event `end`.
 fn until(calls: &[Call], end: u64) -> Vec<Call> {
     let mut known: Vec<Call> = calls
         .iter()
@@ -171,8 +171,8 @@ fn until(calls: &[Call], end: u64) -> Vec<Call> {
     known
 }
 
-/// Leaves out calls one by one as long as the rest still contradicts itself, and only where leaving out cannot be what
-/// makes the contradiction: an order that explains all calls explains those left too.
+/// Removes calls one by one while the rest stays contradictory. It removes only calls whose removal cannot itself create a
+/// contradiction, so that an order that explains all calls also explains the rest.
 fn shrink(window: &mut Vec<Call>) {
     loop {
         let before = window.len();
@@ -203,16 +203,16 @@ fn relaxes(window: &[Call], at: usize) -> bool {
                 || other.outcome == Outcome::Value(value)
         })
     };
-    // A conflict can rest on any change, so no change may go while there is one.
-    let told_apart = window
+    // A conflict can depend on any write, so no write may be removed while there is one.
+    let has_conflict = window
         .iter()
         .any(|other| other.outcome == Outcome::Conflict);
     match (call.op, call.outcome) {
         (Op::Read, _) | (_, Outcome::Conflict) => true,
         (Op::Write(value) | Op::CompareAndSet { value, .. }, _) => {
-            !told_apart && !seen(Some(value))
+            !has_conflict && !seen(Some(value))
         }
-        (Op::Delete, _) => !told_apart && !seen(None),
+        (Op::Delete, _) => !has_conflict && !seen(None),
     }
 }
 

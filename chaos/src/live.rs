@@ -4,12 +4,12 @@
 //! Every resource is named after its run, counts what it did, and is removed on drop. [`crate::linear`] and [`record`] decide
 //! whether the cluster behaved correctly.
 
-pub mod blow;
 pub mod calm;
 pub mod disk;
 pub mod faults;
 pub mod grow;
 pub mod hostile;
+pub mod inject;
 pub mod load;
 pub mod netns;
 pub mod probe;
@@ -20,7 +20,10 @@ mod resp;
 pub mod run;
 pub mod scenario;
 pub mod shell;
-pub mod stage;
+pub mod testbed;
 pub mod tools;
 
 pub use ultrakv_tests::{http, process};
+
+// Earlier names, which released programs use.
+pub use self::{inject as blow, testbed as stage};

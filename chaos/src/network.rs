@@ -6,6 +6,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::rng::Rng;
 
+// Earlier names, which released programs use.
+pub use self::NodeIndex as Place;
+
 /// A moment of simulated time, in microseconds since the run began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Us(pub u64);
@@ -19,9 +22,9 @@ impl Us {
 }
 
 /// The index of a simulated node or client.
-pub type Place = u8;
+pub type NodeIndex = u8;
 
-/// Messages and timers that may wait at once; what comes on top is lost and counted.
+/// The maximum number of pending messages and timers; any excess is dropped and counted.
 pub const WAITING_MAX: usize = 1 << 17;
 
 /// How a link behaves.
@@ -35,9 +38,9 @@ pub struct LinkShape {
     pub loss_ppm: u32,
     /// Messages that arrive twice, of a million; each copy has its own delay.
     pub duplicate_ppm: u32,
-    /// Messages that take a rare long way, of a million.
+    /// Messages with a long tail delay, per million.
     pub tail_ppm: u32,
-    /// The longest delay of those.
+    /// The maximum tail delay.
     pub tail_us_max: u64,
 }
 
@@ -56,20 +59,20 @@ impl LinkShape {
     }
 }
 
-/// A message or a timer that has come.
+/// A delivered message or an expired timer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrival<M> {
-    /// When.
+    /// The arrival time.
     pub at: Us,
-    /// At which place.
-    pub to: Place,
-    /// Who sent it; `None` for a timer.
-    pub from: Option<Place>,
-    /// What it is.
+    /// The receiver.
+    pub to: NodeIndex,
+    /// The sender; `None` for a timer.
+    pub from: Option<NodeIndex>,
+    /// The message.
     pub message: M,
 }
 
-/// What happened to messages, in numbers.
+/// The network's message counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NetworkCounts {
     /// Messages and timers that arrived.
@@ -78,57 +81,57 @@ pub struct NetworkCounts {
     pub lost: u64,
     /// Messages that were given a second copy.
     pub duplicated: u64,
-    /// Messages a cut swallowed.
+    /// Messages dropped by a partition.
     pub cut: u64,
-    /// Messages and timers that a restart of their receiver swallowed.
+    /// Messages and timers dropped by a restart of their receiver.
     pub forgotten: u64,
     /// Messages that arrived before an older one of the same link.
     pub overtaken: u64,
-    /// Messages and timers lost because too many waited; a run in which this is not 0 says little.
+    /// Messages and timers dropped because too many were pending; a run in which this is not 0 is unreliable.
     pub overflowed: u64,
 }
 
-struct Flight<M> {
-    to: Place,
-    from: Option<Place>,
-    /// The start of the receiver that it was meant for.
-    start: u64,
+struct InFlight<M> {
+    to: NodeIndex,
+    from: Option<NodeIndex>,
+    /// The incarnation of the receiver that it was sent to.
+    incarnation: u64,
     sent: u64,
     message: M,
 }
 
 #[derive(Default)]
-struct Standing {
-    start: u64,
+struct NodeState {
+    incarnation: u64,
     paused: bool,
 }
 
-/// The network between all places of one run.
+/// The network between all nodes and clients of one run.
 pub struct Network<M> {
     now: Us,
     serial: u64,
     shape: LinkShape,
     rng: Rng,
-    places: BTreeMap<Place, Standing>,
-    cuts: BTreeSet<(Place, Place)>,
-    waiting: BTreeMap<(Us, u64), Flight<M>>,
-    held: VecDeque<Flight<M>>,
-    latest: BTreeMap<(Place, Place), u64>,
+    nodes: BTreeMap<NodeIndex, NodeState>,
+    cuts: BTreeSet<(NodeIndex, NodeIndex)>,
+    waiting: BTreeMap<(Us, u64), InFlight<M>>,
+    held: VecDeque<InFlight<M>>,
+    latest: BTreeMap<(NodeIndex, NodeIndex), u64>,
     digest: u64,
     counts: NetworkCounts,
 }
 
 impl<M: Clone> Network<M> {
-    /// A quiet network of `places` places, 0 and up.
+    /// Creates an idle network of `nodes` nodes, numbered from 0.
     #[must_use]
-    pub fn new(places: u8, shape: LinkShape, rng: Rng) -> Self {
+    pub fn new(nodes: u8, shape: LinkShape, rng: Rng) -> Self {
         Self {
             now: Us(0),
             serial: 0,
             shape,
             rng,
-            places: (0..places)
-                .map(|place| (place, Standing::default()))
+            nodes: (0..nodes)
+                .map(|node| (node, NodeState::default()))
                 .collect(),
             cuts: BTreeSet::new(),
             waiting: BTreeMap::new(),
@@ -139,13 +142,13 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    /// Sends a message. One to oneself arrives at once and is never lost; one to a place that is not there is dropped.
-    pub fn send(&mut self, from: Place, to: Place, message: M) {
+    /// Sends a message. One to the sender itself arrives at once and is never lost; one to an unknown node is dropped.
+    pub fn send(&mut self, from: NodeIndex, to: NodeIndex, message: M) {
         if from == to {
             self.enqueue(self.now, to, Some(from), message);
             return;
         }
-        // Every throw is made whatever the others say: the sequence depends only on how often `send` was called.
+        // All random values are always drawn, so that the sequence depends only on how often `send` was called.
         let lost = self.rng.chance_ppm(self.shape.loss_ppm);
         let twice = self.rng.chance_ppm(self.shape.duplicate_ppm);
         let (first, second) = (self.delay_us(), self.delay_us());
@@ -164,8 +167,8 @@ impl<M: Clone> Network<M> {
         self.enqueue(self.now.plus(first), to, Some(from), message);
     }
 
-    /// Wakes a place later. A paused place is woken when it resumes; a restart forgets its timers.
-    pub fn timer(&mut self, at: Place, after_us: u64, message: M) {
+    /// Sets a node's timer. For a paused node it fires on resume; a restart cancels it.
+    pub fn timer(&mut self, at: NodeIndex, after_us: u64, message: M) {
         self.enqueue(self.now.plus(after_us), at, None, message);
     }
 
@@ -195,16 +198,16 @@ impl<M: Clone> Network<M> {
         self.now
     }
 
-    /// Cuts one direction. What is sent meanwhile is lost, and what would arrive meanwhile too; what was sent before and is
-    /// slow enough arrives after the healing, as stale as it then is.
-    pub fn cut(&mut self, from: Place, to: Place) {
+    /// Cuts one direction. Messages that are sent or would arrive meanwhile are lost; an earlier message that is slow enough
+    /// arrives after the healing.
+    pub fn cut(&mut self, from: NodeIndex, to: NodeIndex) {
         if from != to {
             self.cuts.insert((from, to));
         }
     }
 
     /// Heals one direction.
-    pub fn heal(&mut self, from: Place, to: Place) {
+    pub fn heal(&mut self, from: NodeIndex, to: NodeIndex) {
         self.cuts.remove(&(from, to));
     }
 
@@ -213,22 +216,22 @@ impl<M: Clone> Network<M> {
         self.cuts.clear();
     }
 
-    /// Stops a place; what arrives is kept for it.
-    pub fn pause(&mut self, place: Place) {
-        if let Some(standing) = self.places.get_mut(&place) {
-            standing.paused = true;
+    /// Pauses a node; its arrivals are held.
+    pub fn pause(&mut self, node: NodeIndex) {
+        if let Some(state) = self.nodes.get_mut(&node) {
+            state.paused = true;
         }
     }
 
-    /// Lets a place go on; what was kept arrives now, in the order in which it came.
-    pub fn resume(&mut self, place: Place) {
-        if let Some(standing) = self.places.get_mut(&place) {
-            standing.paused = false;
+    /// Resumes a node; held messages arrive now, in their original order.
+    pub fn resume(&mut self, node: NodeIndex) {
+        if let Some(state) = self.nodes.get_mut(&node) {
+            state.paused = false;
         }
         let (released, kept) = self
             .held
             .drain(..)
-            .partition::<VecDeque<_>, _>(|flight| flight.to == place);
+            .partition::<VecDeque<_>, _>(|flight| flight.to == node);
         self.held = kept;
         for flight in released {
             self.serial += 1;
@@ -236,20 +239,20 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    /// Starts a place anew: everything under way to it, and its timers, vanish. A paused place runs again.
-    pub fn restart(&mut self, place: Place) {
-        let Some(standing) = self.places.get_mut(&place) else {
+    /// Restarts a node: its timers and all messages in flight to it are dropped. A paused node runs again.
+    pub fn restart(&mut self, node: NodeIndex) {
+        let Some(state) = self.nodes.get_mut(&node) else {
             return;
         };
-        standing.start += 1;
-        standing.paused = false;
+        state.incarnation += 1;
+        state.paused = false;
         let before = self.held.len();
-        self.held.retain(|flight| flight.to != place);
-        let gone = before.saturating_sub(self.held.len());
-        self.counts.forgotten += u64::try_from(gone).unwrap_or(u64::MAX);
+        self.held.retain(|flight| flight.to != node);
+        let dropped = before.saturating_sub(self.held.len());
+        self.counts.forgotten += u64::try_from(dropped).unwrap_or(u64::MAX);
     }
 
-    /// Changes how links behave from now on; what is under way keeps its fate.
+    /// Changes how links behave from now on; messages in flight are unaffected.
     pub fn set_shape(&mut self, shape: LinkShape) {
         self.shape = shape;
     }
@@ -260,7 +263,7 @@ impl<M: Clone> Network<M> {
         self.digest
     }
 
-    /// What happened to messages so far.
+    /// The message counters so far.
     #[must_use]
     pub const fn counts(&self) -> NetworkCounts {
         self.counts
@@ -284,8 +287,8 @@ impl<M: Clone> Network<M> {
         }
     }
 
-    fn enqueue(&mut self, at: Us, to: Place, from: Option<Place>, message: M) {
-        let Some(standing) = self.places.get(&to) else {
+    fn enqueue(&mut self, at: Us, to: NodeIndex, from: Option<NodeIndex>, message: M) {
+        let Some(state) = self.nodes.get(&to) else {
             return;
         };
         if self.waiting.len() + self.held.len() >= WAITING_MAX {
@@ -293,33 +296,33 @@ impl<M: Clone> Network<M> {
             return;
         }
         self.serial += 1;
-        let flight = Flight {
+        let flight = InFlight {
             to,
             from,
-            start: standing.start,
+            incarnation: state.incarnation,
             sent: self.serial,
             message,
         };
         self.waiting.insert((at, self.serial), flight);
     }
 
-    fn arrive(&mut self, flight: Flight<M>) -> Option<Arrival<M>> {
-        let standing = self.places.get(&flight.to)?;
-        if standing.start != flight.start {
+    fn arrive(&mut self, flight: InFlight<M>) -> Option<Arrival<M>> {
+        let state = self.nodes.get(&flight.to)?;
+        if state.incarnation != flight.incarnation {
             self.counts.forgotten += 1;
             return None;
         }
-        if standing.paused {
-            // The cut is judged when it would have arrived, which for a message already held has happened.
-            if !self.swallowed(&flight) {
+        if state.paused {
+            // The partition is checked at the original arrival time, before the message is held.
+            if !self.is_cut(&flight) {
                 self.held.push_back(flight);
             }
             return None;
         }
-        if self.swallowed(&flight) {
+        if self.is_cut(&flight) {
             return None;
         }
-        self.note(&flight);
+        self.record_delivery(&flight);
         Some(Arrival {
             at: self.now,
             to: flight.to,
@@ -328,7 +331,7 @@ impl<M: Clone> Network<M> {
         })
     }
 
-    fn swallowed(&mut self, flight: &Flight<M>) -> bool {
+    fn is_cut(&mut self, flight: &InFlight<M>) -> bool {
         let cut = flight
             .from
             .is_some_and(|from| self.cuts.contains(&(from, flight.to)));
@@ -336,14 +339,14 @@ impl<M: Clone> Network<M> {
         cut
     }
 
-    fn note(&mut self, flight: &Flight<M>) {
+    fn record_delivery(&mut self, flight: &InFlight<M>) {
         self.counts.delivered += 1;
         if let Some(from) = flight.from {
             let latest = self.latest.entry((from, flight.to)).or_default();
             self.counts.overtaken += u64::from(flight.sent < *latest);
             *latest = flight.sent.max(*latest);
         }
-        // 255 is no sender but a timer: a network has at most 255 places, 0 to 254.
+        // 255 stands for a timer: a network has at most 255 nodes, 0 to 254.
         let ends = [flight.from.unwrap_or(u8::MAX), flight.to];
         let timed = xxh3_64_with_seed(&self.now.0.to_le_bytes(), self.digest);
         self.digest = xxh3_64_with_seed(&ends, timed);
@@ -353,7 +356,7 @@ impl<M: Clone> Network<M> {
 impl<M: Clone> Iterator for Network<M> {
     type Item = Arrival<M>;
 
-    /// The next arrival, or `None` when nothing is under way any more; time moves to it.
+    /// Advances time to the next arrival and returns it, or `None` if nothing is in flight.
     fn next(&mut self) -> Option<Arrival<M>> {
         self.next_before(Us(u64::MAX))
     }

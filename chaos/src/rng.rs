@@ -3,21 +3,21 @@
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-/// One million: chances are told in parts of it, so that no fraction is ever rounded differently.
+/// One million: probabilities are integers in parts per million, so that rounding never differs between machines.
 pub const PPM: u32 = 1_000_000;
 
-/// A seeded source of numbers.
+/// A seeded random number generator.
 #[derive(Debug, Clone)]
 pub struct Rng(ChaCha8Rng);
 
 impl Rng {
-    /// The source that `seed` names.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(ChaCha8Rng::seed_from_u64(seed))
     }
 
-    /// A source of its own for one part of a run, so that a throw more there moves nothing elsewhere.
+    /// Derives an independent generator for one part of a run, so that extra draws there do not affect other parts.
     #[must_use]
     pub fn fork(&mut self) -> Self {
         Self::new(self.next_u64())
@@ -41,9 +41,9 @@ impl Rng {
         least.saturating_add(self.below(span.saturating_add(1)))
     }
 
-    /// True in `ppm` of a million throws.
+    /// Returns true with a probability of `ppm` per million.
     pub fn chance_ppm(&mut self, ppm: u32) -> bool {
-        // Thrown even when the answer is known, so that a changed chance leaves the rest of the sequence alone.
+        // Draws even when the result is certain, so that changing a probability does not shift the rest of the sequence.
         self.below(u64::from(PPM)) < u64::from(ppm)
     }
 
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_throws_one_sequence() {
+    fn one_seed_gives_one_sequence() {
         let throws = |seed| {
             let mut rng = Rng::new(seed);
             (0..100).map(|_| rng.between(5, 50)).collect::<Vec<_>>()

@@ -4,23 +4,23 @@
 //! ([`crate::consensus`]). It checks invariants at every step (`oracle`), convergence after each period of faults, and
 //! linearizability at the end ([`crate::linear`]). It must not use sockets, a real clock or any input but its seed.
 
-mod acts;
+mod actions;
+mod background;
 mod bug;
 mod client;
 mod clock;
 mod coverage;
-mod director;
 mod disk;
-mod duty;
+mod messages;
 mod movement;
 mod oracle;
+mod phases;
 mod process;
+mod scheduler;
 mod store;
-mod story;
 mod table;
 mod trace;
 mod twins;
-mod words;
 mod world;
 
 #[cfg(test)]
@@ -29,20 +29,23 @@ mod tests;
 use serde::Serialize;
 
 pub use bug::Bug;
-pub use coverage::{Coverage, Seen};
+pub use coverage::{Coverage, CoverageEvent};
 
 use crate::consensus::{Membership, Timing};
-use crate::network::{LinkShape, Network, Place, Us};
+use crate::network::{LinkShape, Network, NodeIndex, Us};
 use crate::rng::Rng;
-use client::{Client, Habits};
-use director::{Director, Mood};
-use oracle::Wrong;
+use client::{Client, ClientProfile};
+use messages::Msg;
+use oracle::InvariantFailure;
 use process::Setup;
+use scheduler::{FaultRates, FaultScheduler};
 use trace::Trace;
-use words::Msg;
 use world::World;
 
-/// Machines that wait to join.
+// Earlier names, which released programs use.
+pub use self::CoverageEvent as Seen;
+
+/// The number of spare machines that can join later.
 const SPARES: u8 = 3;
 const CLIENTS: u8 = 4;
 
@@ -51,47 +54,47 @@ const CLIENTS: u8 = 4;
 pub struct Plan {
     /// Voters; drawn from the seed when none are given.
     pub voters: Option<u8>,
-    /// Simulated time; a run ends with the first calm after it.
+    /// The simulated duration; a run ends with the first fault-free period after it.
     pub seconds: u64,
     /// A planted bug.
     pub bug: Option<Bug>,
 }
 
-/// What became of one seed.
+/// The result of one seed.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// Hash of everything that happened; the same seed gives the same.
+    /// A hash of all events; the same seed gives the same digest.
     pub digest: u64,
     /// Simulated time.
     pub simulated_us: u64,
-    /// Messages and timers.
+    /// The number of messages and timers handled.
     pub steps: u64,
-    /// Questions of clients.
+    /// The number of client calls.
     pub calls: usize,
-    /// Whether it ended early, because faults came together for which nothing is promised.
+    /// Whether it ended early, because of a combination of faults for which there is no guarantee.
     pub is_excused: bool,
-    /// Whether it ended early, because too many questions overlapped for their history to be judged.
+    /// Whether it ended early, because too many calls overlapped for the history to be checked.
     pub is_undecided: bool,
     /// What was exercised.
     pub coverage: Coverage,
-    /// What was wrong, if anything.
+    /// The violation, if there was one.
     pub violation: Option<Violation>,
 }
 
-/// Something that must never be, and how it came about.
+/// A violated invariant, and the events that led to it.
 #[derive(Clone, Debug, Serialize)]
 pub struct Violation {
-    /// The slot that it is about, if it is about one.
+    /// The slot concerned, if any.
     pub slot: Option<u16>,
-    /// Nothing forbidden happened, but something that was due did not.
+    /// Whether it is a liveness violation: nothing forbidden happened, but something that was due did not.
     pub is_missing: bool,
     /// When, in simulated microseconds.
     pub at_us: u64,
     /// What is wrong.
     pub what: String,
-    /// What happened to the slot before; filled by [`replay`].
+    /// The slot's preceding events; filled by [`replay`].
     pub trace: Vec<String>,
 }
 
@@ -101,7 +104,7 @@ pub fn run(seed: u64, plan: &Plan) -> Report {
     run_traced(seed, plan, Trace::default())
 }
 
-/// Runs a seed, and once more with a trace if something is wrong.
+/// Runs a seed, and runs it again with a trace if there is a violation.
 #[must_use]
 pub fn replay(seed: u64, plan: &Plan) -> Report {
     let report = run(seed, plan);
@@ -116,16 +119,16 @@ pub fn replay(seed: u64, plan: &Plan) -> Report {
 
 fn run_traced(seed: u64, plan: &Plan, trace: Trace) -> Report {
     let mut world = build(seed, plan, trace);
-    world.play(Us(plan.seconds.saturating_mul(1_000_000)));
+    world.run(Us(plan.seconds.saturating_mul(1_000_000)));
     let counts = world.net.counts();
     let mut coverage = std::mem::take(&mut world.coverage);
-    coverage.add(Seen::Loss, counts.lost);
-    coverage.add(Seen::Duplicate, counts.duplicated);
-    coverage.add(Seen::Reorder, counts.overtaken);
-    coverage.note(Seen::Drift);
+    coverage.add(CoverageEvent::Loss, counts.lost);
+    coverage.add(CoverageEvent::Duplicate, counts.duplicated);
+    coverage.add(CoverageEvent::Reorder, counts.overtaken);
+    coverage.note(CoverageEvent::Drift);
     let overflow = (counts.overflowed > 0)
-        .then(|| Wrong::anywhere("the simulated network overflowed".to_owned()));
-    let wrong = world.wrong.take().or(overflow);
+        .then(|| InvariantFailure::anywhere("the simulated network overflowed".to_owned()));
+    let failure = world.failure.take().or(overflow);
     let simulated_us = world.net.now().0;
     Report {
         seed,
@@ -133,14 +136,14 @@ fn run_traced(seed: u64, plan: &Plan, trace: Trace) -> Report {
         simulated_us,
         steps: world.steps,
         calls: world.calls,
-        is_excused: world.excuse.is_some(),
+        is_excused: world.ended_early_at.is_some(),
         is_undecided: world.is_undecided,
         coverage,
-        violation: wrong.map(|wrong| Violation {
-            slot: wrong.slot,
-            is_missing: wrong.is_missing,
-            at_us: wrong.at.map_or(simulated_us, |at| at.0),
-            what: wrong.what,
+        violation: failure.map(|failure| Violation {
+            slot: failure.slot,
+            is_missing: failure.is_missing,
+            at_us: failure.at.map_or(simulated_us, |at| at.0),
+            what: failure.what,
             trace: world.trace.take(),
         }),
     }
@@ -152,10 +155,10 @@ fn build(seed: u64, plan: &Plan, trace: Trace) -> World {
     let voters = plan.voters.unwrap_or(drawn);
     let learners = u8::try_from(rng.below(3)).unwrap_or(0);
     let founders = voters.saturating_add(learners);
-    let places = founders.saturating_add(SPARES);
+    let node_count = founders.saturating_add(SPARES);
     let membership = Membership {
         voters: (0..voters).collect(),
-        learners: (voters..places).collect(),
+        learners: (voters..node_count).collect(),
     };
     let mut timing = Timing::standard();
     timing.promise_us = timing.election_us_max;
@@ -174,71 +177,71 @@ fn build(seed: u64, plan: &Plan, trace: Trace) -> World {
             .bug
             .map_or(seed.is_multiple_of(5), |bug| bug == Bug::SyncSkipped),
     };
-    let director_place = places.saturating_add(CLIENTS);
+    let scheduler_index = node_count.saturating_add(CLIENTS);
     let net = Network::new(
-        director_place.saturating_add(1),
+        scheduler_index.saturating_add(1),
         LinkShape::calm(),
         rng.fork(),
     );
-    let director = Director::new(rng.fork(), mood(plan.bug));
+    let scheduler = FaultScheduler::new(rng.fork(), fault_rates(plan.bug));
     let world_rng = rng.fork();
     let mut world = World::new(
         setup,
         (timing, membership),
-        (net, director),
+        (net, scheduler),
         world_rng,
         trace,
     );
-    world.director_place = director_place;
-    for place in 0..founders {
-        world.start(place);
+    world.scheduler_index = scheduler_index;
+    for node_index in 0..founders {
+        world.start(node_index);
     }
     for client in 0..CLIENTS {
-        let place: Place = places.saturating_add(client);
-        let habits = Habits {
+        let node_index: NodeIndex = node_count.saturating_add(client);
+        let profile = ClientProfile {
             commits: plan.bug.is_none() && seed.is_multiple_of(11),
-            ..habits(&mut rng, plan.bug)
+            ..client_profile(&mut rng, plan.bug)
         };
         world
             .clients
-            .push(Client::new(place, setup.slots, habits, rng.fork()));
-        world.net.timer(place, 1_500_000, Msg::Next);
+            .push(Client::new(node_index, setup.slots, profile, rng.fork()));
+        world.net.timer(node_index, 1_500_000, Msg::Next);
     }
     world
 }
 
-fn habits(rng: &mut Rng, bug: Option<Bug>) -> Habits {
-    let habits = Habits {
+fn client_profile(rng: &mut Rng, bug: Option<Bug>) -> ClientProfile {
+    let profile = ClientProfile {
         pause_us_max: rng.between(40_000, 160_000),
         read_ppm: u32::try_from(rng.between(300_000, 700_000)).unwrap_or(0),
-        loyal_ppm: u32::try_from(rng.between(0, 900_000)).unwrap_or(0),
+        sticky_ppm: u32::try_from(rng.between(0, 900_000)).unwrap_or(0),
         commits: false,
     };
-    // A voter that is behind in the log is elected by nobody: for this bug little must be written.
+    // A voter whose log is behind cannot be elected, so this bug needs a run with few writes.
     match bug {
-        Some(Bug::PromiseForgotten) => Habits {
+        Some(Bug::PromiseForgotten) => ClientProfile {
             read_ppm: 1_000_000,
-            ..habits
+            ..profile
         },
-        _ => habits,
+        _ => profile,
     }
 }
 
-/// How hard the director is; some planted bugs need one kind of bad luck often enough to be met soon.
-const fn mood(bug: Option<Bug>) -> Mood {
-    let mood = Mood {
+/// Returns the fault rates. Some planted bugs need one kind of fault often in order to be found quickly.
+const fn fault_rates(bug: Option<Bug>) -> FaultRates {
+    let rates = FaultRates {
         fault_ppm: 110_000,
         bridge_restart_ppm: 300_000,
         is_deaf: false,
         sleep_ppm: 700,
     };
     match bug {
-        Some(Bug::PromiseForgotten) => Mood {
+        Some(Bug::PromiseForgotten) => FaultRates {
             bridge_restart_ppm: 1_000_000,
             is_deaf: true,
             fault_ppm: 15_000,
             sleep_ppm: 0,
         },
-        _ => mood,
+        _ => rates,
     }
 }

@@ -38,9 +38,9 @@ async fn main() {
     let cluster = ClusterHandle::start(plan, &node).await.unwrap();
     for name in ["put", "get", "put", "get"] {
         let watch = cluster.clock().stopwatch();
-        let turns =
-            (0..clients).map(|client| tokio::spawn(turn(cluster.clone(), client, name == "put")));
-        for client in turns.collect::<Vec<_>>() {
+        let tasks = (0..clients)
+            .map(|client| tokio::spawn(run_client(cluster.clone(), client, name == "put")));
+        for client in tasks.collect::<Vec<_>>() {
             client.await.unwrap();
         }
         let rate = f64::from(clients * ROUNDS) / watch.elapsed().as_secs_f64();
@@ -48,7 +48,7 @@ async fn main() {
     }
 }
 
-async fn turn(cluster: ClusterHandle, client: u32, is_write: bool) {
+async fn run_client(cluster: ClusterHandle, client: u32, is_write: bool) {
     let domain = cluster.domain("a", None).unwrap();
     let value = Bytes::from(vec![7; 100]);
     for round in 0..ROUNDS {

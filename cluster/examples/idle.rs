@@ -19,7 +19,7 @@ use ultrakv_config::{FlagValue, Sources};
 
 const NODES: u128 = 3;
 const SHARDS: u32 = 2;
-/// What is counted is over after this.
+/// Default duration of the measurement.
 const SECONDS: u64 = 20;
 
 #[tokio::main]
@@ -47,7 +47,7 @@ async fn main() {
     while !nodes.iter().all(is_settled) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    // What the movement left is looked at once more by everybody.
+    // Wait for the nodes' last checks after the slot moves.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let before = processor_seconds();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
@@ -95,7 +95,7 @@ async fn start(home: &Path, founder: Option<String>) -> (Node, ClusterHandle) {
     (node, cluster)
 }
 
-/// What this process has had of all processors.
+/// The CPU time that this process's threads have used, in seconds.
 fn processor_seconds() -> f64 {
     let tasks = std::fs::read_dir("/proc/self/task").unwrap();
     let nanoseconds = tasks.map(|task| {

@@ -26,10 +26,10 @@ use crate::handle::ClusterHandle;
 /// The bytes of an archive, in order.
 pub type Chunks = BoxStream<'static, Result<Bytes, BackupError>>;
 
-/// The version of commands from which every member supports backups.
+/// The lowest command version at which every member supports backups.
 const CLUSTER_VERSION_MIN: u16 = 3;
-/// The time for one request, which may carry the largest block.
-const STEP: Duration = Duration::from_secs(60);
+/// The timeout of one request, which may carry the largest block.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a failed request is repeated, which covers a failover.
 const RETRY_FOR: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_millis(50);
@@ -38,11 +38,11 @@ impl ClusterHandle {
     /// Whether this node is the Raft leader, as far as it knows. A standalone node is.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.inner.directed.consensus.leader() == Some(self.node_id())
+        self.inner.reconciler.consensus.leader() == Some(self.node_id())
     }
 
-    fn step_deadline(&self) -> Deadline {
-        self.clock().deadline(STEP)
+    fn request_deadline(&self) -> Deadline {
+        self.clock().deadline(REQUEST_TIMEOUT)
     }
 
     /// Waits before a failed request is repeated. Returns false if the time for that has passed.
@@ -53,7 +53,7 @@ impl ClusterHandle {
 
     /// The current metadata, if every member can take part.
     async fn backup_view(&self) -> Result<View, BackupError> {
-        let consensus = &self.inner.directed.consensus;
+        let consensus = &self.inner.reconciler.consensus;
         let read = consensus.read_point(self.clock().deadline(RETRY_FOR)).await;
         read.map_err(|error| BackupError::Unavailable(error.to_string()))?;
         let view = View::clone(&consensus.view());

@@ -39,6 +39,7 @@ mod serve;
 mod shortfall;
 mod survey;
 mod telemetry;
+mod verify;
 mod write;
 
 #[cfg(test)]
@@ -46,7 +47,9 @@ mod tests;
 
 pub use chains::{ChainLocation, ChainPart, ChainWriter};
 pub use direct::{Endpoint, Location};
-pub use environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink, SinkError, Standing};
+pub use environment::{
+    BlockArenas, BlockLayout, DirectorySource, NodeAvailability, RecordSink, SinkError,
+};
 pub use feed::BlockReports;
 pub use hold::Exists;
 pub use mover::BlockMover;
@@ -56,4 +59,7 @@ pub use reporting::DirectoryReporting;
 pub use router::{BlockParts, BlockRouter};
 pub use serve::BlockService;
 pub(crate) use serve::domain_of;
-pub use shortfall::Lacks;
+pub use shortfall::Shortfall;
+
+// Earlier names, which released programs use.
+pub use self::{NodeAvailability as Standing, Shortfall as Lacks};

@@ -20,25 +20,25 @@ pub struct UnknownService {
 }
 
 impl UnknownService {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         "unknown_service"
     }
 
-    /// What the caller can do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         "name a service that the settings list under `services`"
     }
 }
 
-/// Past generations whose leftovers are looked for. A purge frees at once; this is for what arrived late.
+/// The number of past generations that are checked for leftover data. A purge frees data at once; this covers writes that arrived late.
 const RETIRED_GENERATIONS: u64 = 8;
 
 /// A domain at one generation, on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct LocalDomain {
     pub(crate) arena: ArenaId,
     pub(crate) tag: DomainTag,
     pub(crate) generation: u64,
@@ -46,12 +46,12 @@ pub(crate) struct Held {
     unsalted: EffectiveDomain,
 }
 
-/// One that was purged, or whose last service went: its arena is to be closed.
+/// A domain generation that was purged, or whose last service was removed. Its arena must be closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct EndedDomain {
     pub(crate) sharing: Sharing,
-    pub(crate) held: Held,
-    /// The generation that follows it; none when nobody has a part in the domain any more.
+    pub(crate) held: LocalDomain,
+    /// The next generation; `None` if no service uses the domain any more.
     pub(crate) next: Option<u64>,
 }
 
@@ -59,17 +59,17 @@ pub(crate) struct Ended {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Domains {
     services: Arc<Services>,
-    held: BTreeMap<Sharing, Held>,
+    held: BTreeMap<Sharing, LocalDomain>,
     arenas: BTreeMap<DomainTag, ArenaId>,
 }
 
 impl Domains {
-    /// The domains that the metadata tells of now; `open` opens an arena for each that is new. Gives those that ended.
+    /// Returns the domains of the given metadata, and those that have ended. `open` opens an arena for each new one.
     pub(crate) fn follow(
         &self,
         services: &Arc<Services>,
         mut open: impl FnMut() -> ArenaId,
-    ) -> (Self, Vec<Ended>) {
+    ) -> (Self, Vec<EndedDomain>) {
         let mut next = Self {
             services: Arc::clone(services),
             ..Self::default()
@@ -79,7 +79,7 @@ impl Domains {
             let known = next.held.get(sharing).or_else(|| self.held.get(sharing));
             let held = match known {
                 Some(held) if held.generation == generation => *held,
-                _ => Held {
+                _ => LocalDomain {
                     arena: open(),
                     tag: keyring.tag(generation),
                     generation,
@@ -91,7 +91,7 @@ impl Domains {
         }
         let ended = self.held.iter().filter_map(|(sharing, held)| {
             let now = next.held.get(sharing);
-            (now != Some(held)).then(|| Ended {
+            (now != Some(held)).then(|| EndedDomain {
                 sharing: sharing.clone(),
                 held: *held,
                 next: now.map(|now| now.generation),
@@ -116,7 +116,7 @@ impl Domains {
         Ok(Domain::new(effective, held.arena, held.tag))
     }
 
-    /// A domain by whom it belongs to, for what is named by keys.
+    /// Returns the domain of a service or share group, for blocks that are addressed by existing keys.
     pub(crate) fn of(&self, sharing: &Sharing) -> Option<Domain> {
         let held = self.held.get(sharing)?;
         Some(domain_of(held.tag, held.arena))
@@ -128,7 +128,7 @@ impl Domains {
         Some(keyring.derive(purpose))
     }
 
-    /// Where a domain's blocks lie here, and its tag, which its entries' keys begin with.
+    /// Returns the local arena of a domain's blocks, and its tag, which prefixes its entries' keys.
     pub(crate) fn held(&self, sharing: &Sharing) -> Option<(ArenaId, DomainTag)> {
         let held = self.held.get(sharing)?;
         Some((held.arena, held.tag))
@@ -164,7 +164,7 @@ impl Domains {
             .collect()
     }
 
-    /// Domains of the past: what is stored under them can be named by nobody.
+    /// Returns the tags of recent past generations, whose data no client can address any more.
     pub(crate) fn retired(&self) -> Vec<DomainTag> {
         let mut retired = Vec::new();
         for sharing in self.held.keys() {

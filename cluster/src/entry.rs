@@ -9,18 +9,28 @@ pub(crate) mod ticks;
 mod live;
 
 pub(crate) use host::EntryLog;
-pub use host::{EntryCounts, EntryHost, HostLinks, HostPlan, Proposer, Roll, SlotWord, Tenured};
+pub use host::{
+    EntryCounts, EntryHost, HostLinks, HostPlan, LiveMembers, Proposer, SlotState, TenureCheck,
+};
 pub(crate) use host::{SlotCursor, SlotPage};
 pub use router::{
     EntryAck, EntryCall, EntryChange, EntryError, EntryFound, EntryOptions, EntryRefusal,
     EntryReply, EntryRouter, EntrySlots, EntryStep, SlotOwner,
 };
 #[cfg(feature = "sabotage")]
-pub use ultrakv_cluster_protocol::replica::Sabotage;
+pub use ultrakv_cluster_protocol::replica::InjectedFaults;
 pub use ultrakv_cluster_protocol::replica::{
-    Answer, COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, Change, CopyEntry, Delay, Effect, Event, Found,
-    Full, GUARD_BYTES_MAX, GUARD_MARK, Haste, JOINERS_MAX, Key, Log, LogImage, LogRecord, Message,
+    COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, Change, CopyEntry, Delay, Effect, Event, Found, Full,
+    GUARD_BYTES_MAX, GUARD_MARK, JOINERS_MAX, Key, Log, LogImage, LogRecord, Message,
     NAME_BYTES_MAX, OnlyIf, Op, Ownership, PARKED_MAX, PREPARED_BYTES_MAX, PREPARED_MAX, Page,
-    Progress, Proposal, RECORD_BYTES_MAX, Record, Refusal, Replica, Request, Rooms, Seq, Step,
-    Store, Stored, Tenure, Timing, Value, Version, Wanted, Why, Wish, World, wanted,
+    PeerCapacities, PlanAction, Progress, Proposal, ProposalReason, RECORD_BYTES_MAX, Record,
+    Refusal, Replica, Request, Seq, SlotResponse, SlotTarget, Step, Store, Stored, Tenure, Timing,
+    Urgency, Value, Version, World, next_action,
+};
+
+// Earlier names, which released programs use.
+pub use self::{
+    InjectedFaults as Sabotage, LiveMembers as Roll, PeerCapacities as Rooms, PlanAction as Wanted,
+    ProposalReason as Why, SlotResponse as Answer, SlotState as SlotWord, SlotTarget as Wish,
+    TenureCheck as Tenured, Urgency as Haste, next_action as wanted,
 };

@@ -3,7 +3,7 @@
 //!
 //! Samples are generated from a type's `Deserialize`: one for every variant of every enum in it, each with all options and
 //! collections filled and with all of them empty. A value depends on the names of the fields that lead to it, so two fields that
-//! change places are noticed in the positional encoding too.
+//! are swapped are noticed in the positional encoding too.
 //!
 //! To add a message, call [`check`] in a test and run that with `ULTRAKV_WRITE_GOLDEN=1`, which appends the missing lines and
 //! changes none. If a message changes in a way that released nodes can read, keep its old lines with `@old` after their names.

@@ -12,7 +12,7 @@ use ultrakv_actors::{
     ActorInfo, BlockPut, BootId, Coder, Domain, LeasedBlock, Node, PolicyReport, PrefetchHandle,
     PutError, RequestError, ShardReport, Stored,
 };
-use ultrakv_cache::{BlockAddress, BlockKey, Paging, Standing};
+use ultrakv_cache::{BlockAddress, BlockKey, BlockStatus, Paging};
 use ultrakv_cluster_protocol::metadata::MemberState;
 use ultrakv_cluster_protocol::replica::OnlyIf;
 use ultrakv_cluster_raft::ControlError;
@@ -34,9 +34,9 @@ use crate::start::{self, ClusterStartError};
 use crate::storage::Folders;
 
 /// How long a start waits for the disk tier. A larger one loads while the node serves.
-const DISK_WITHIN: Duration = Duration::from_secs(2);
+const DISK_LOAD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Everything the doors may use; cheap to clone.
+/// The interface to the cluster for the API layers. Cheap to clone.
 #[derive(Clone)]
 pub struct ClusterHandle {
     pub(crate) inner: Arc<Inner>,
@@ -46,8 +46,8 @@ pub(crate) struct Inner {
     pub(crate) plan: ClusterPlan,
     pub(crate) cluster_name: Option<String>,
     pub(crate) node: Node,
-    pub(crate) directed: Arc<ReconcilerShared>,
-    pub(crate) reported: ReportSource,
+    pub(crate) reconciler: Arc<ReconcilerShared>,
+    pub(crate) report_source: ReportSource,
     pub(crate) tenures: Arc<Tenures>,
     pub(crate) entries: EntryRouter,
     pub(crate) blocks: BlockRouter,
@@ -59,7 +59,7 @@ pub(crate) struct Inner {
 }
 
 impl ClusterHandle {
-    /// Starts the node's part in its cluster, under its supervision, and waits a while for its place in it.
+    /// Starts the node's cluster components under its supervision, and waits a limited time for it to join.
     ///
     /// # Errors
     /// [`ClusterStartError`].
@@ -85,12 +85,12 @@ impl ClusterHandle {
         }
     }
 
-    /// Waits until this node serves, or is told to wait itself, or the time is up.
-    pub(crate) async fn settle_in(&self, within: Duration) {
-        let directed = &self.inner.directed;
-        let deadline = directed.clock.deadline(within);
-        let mut phase = directed.phase.subscribe();
-        let mut changes = directed.consensus.changes();
+    /// Waits until this node serves, is in the `Waiting` or `Left` phase, or `within` has passed.
+    pub(crate) async fn wait_until_settled(&self, within: Duration) {
+        let reconciler = &self.inner.reconciler;
+        let deadline = reconciler.clock.deadline(within);
+        let mut phase = reconciler.phase.subscribe();
+        let mut changes = reconciler.consensus.changes();
         loop {
             let waits = matches!(*phase.borrow_and_update(), Phase::Waiting | Phase::Left);
             if waits {
@@ -99,7 +99,7 @@ impl ClusterHandle {
             if self.is_settled() {
                 return self.await_disk().await;
             }
-            let left = directed.clock.remaining(deadline);
+            let left = reconciler.clock.remaining(deadline);
             if left.is_zero() {
                 tracing::warn!(
                     "the node has not joined its cluster yet; its listeners open anyway and report that"
@@ -120,8 +120,8 @@ impl ClusterHandle {
             return;
         };
         let (clock, reports) = (self.clock(), self.inner.plan.reports.as_ref());
-        let deadline = clock.deadline(DISK_WITHIN);
-        let mut changes = self.inner.directed.consensus.changes();
+        let deadline = clock.deadline(DISK_LOAD_TIMEOUT);
+        let mut changes = self.inner.reconciler.consensus.changes();
         let _still_loading = disk.loaded(deadline).await;
         while reports.is_some_and(|reports| !reports.is_disk_listed())
             && !deadline.passed(clock.now())
@@ -131,40 +131,39 @@ impl ClusterHandle {
         }
     }
 
-    /// Whether this life is up, or never will be since it is drained; knows its services, and every slot has an owner that serves.
+    /// Returns whether this incarnation is up or drained, its services have domains, and every slot has an owner.
     fn is_settled(&self) -> bool {
-        let directed = &self.inner.directed;
-        let view = directed.consensus.view();
-        let me = view.members().get(directed.me);
-        let me = me.filter(|me| me.boot == directed.boot);
+        let reconciler = &self.inner.reconciler;
+        let view = reconciler.consensus.view();
+        let me = view.members().get(reconciler.me);
+        let me = me.filter(|me| me.boot == reconciler.boot);
         let is_drained = me.is_some_and(|me| {
-            let emptied = view.emptied(directed.me);
-            // Who was emptied and started again before it was missed goes on as it was; who was missed is up in a moment.
-            view.jobs().draining(directed.me).is_some()
+            let emptied = view.emptied(reconciler.me);
+            // A drained node that restarted before it was marked down stays drained. One that was marked down will be up in a moment.
+            view.jobs().draining(reconciler.me).is_some()
                 || me.state == MemberState::Draining && emptied.is_some()
         });
-        let domains = directed.domains.load();
-        let knows = |service: &String| domains.domain(service, None).is_ok();
+        let domains = reconciler.domains.load();
+        let has_domain = |service: &String| domains.domain(service, None).is_ok();
         (self.is_up() || is_drained)
             && view.slots().ownerless() == 0
-            && directed.services.keys().all(knows)
+            && reconciler.services.keys().all(has_domain)
     }
 
-    /// The domain of a service's caller for entries, and for blocks of bytes that only the caller knows: nothing of it ever
-    /// loses a bit. Two salts never share; no salt and an empty one do.
+    /// Returns a client's domain for entries and for opaque blocks, which are always stored losslessly. Different salts never share
+    /// data; no salt equals an empty one.
     ///
     /// # Errors
-    /// When the cluster knows no such service.
+    /// If the service is unknown.
     pub fn domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, UnknownService> {
         let (domain, encoding) = self.tuned_domain(service, salt)?;
         Ok(domain.for_bytes(encoding))
     }
 
-    /// The domain of a service's caller for keys and values, and for what is computed from them: under the contract that the
-    /// service accepts.
+    /// Returns a client's domain for KV tensors and data computed from them, under the loss contract that the service accepts.
     ///
     /// # Errors
-    /// When the cluster knows no such service.
+    /// If the service is unknown.
     pub fn numbers_domain(
         &self,
         service: &str,
@@ -174,20 +173,20 @@ impl ClusterHandle {
         Ok(domain.for_numbers(encoding))
     }
 
-    /// A secret key that every node of the cluster derives alike for `purpose`, a text that nothing else uses: to sign what
-    /// another node is to believe. None before the cluster is founded.
+    /// Returns a secret key that every node derives identically from `purpose`, which must be a unique text. It is used to sign
+    /// data for other nodes. `None` before the cluster is founded.
     #[must_use]
     pub fn key(&self, purpose: &'static str) -> Option<[u8; 32]> {
-        let domains = self.inner.directed.domains.load();
+        let domains = self.inner.reconciler.domains.load();
         domains.key(ultrakv_config::DEFAULT_SERVICE, purpose)
     }
 
-    /// A domain for entries that the nodes keep for one purpose of their own: no caller can name it, and no purge or quota touches it.
-    /// None before the cluster is founded.
+    /// Returns a domain for the nodes' internal entries of one purpose. No client can address it, and no purge or quota affects it.
+    /// `None` before the cluster is founded.
     #[must_use]
     pub fn own_domain(&self, purpose: &'static str) -> Option<Domain> {
         let secret = ultrakv_cache::DomainSecret::from_bytes(self.key(purpose)?);
-        // Entries lie in no arena, so any will do.
+        // Entries are not stored in an arena, so any arena will do.
         let arena = self
             .domain(ultrakv_config::DEFAULT_SERVICE, None)
             .ok()?
@@ -199,10 +198,10 @@ impl ClusterHandle {
         ))
     }
 
-    /// How many leading blocks of a chain are cached, wherever that is.
+    /// Returns how many leading blocks of a chain are cached on any node.
     ///
     /// # Errors
-    /// When no answer came; the caller computes as if none were.
+    /// If no response arrived; the caller proceeds as if none were cached.
     pub async fn match_prefix(
         &self,
         domain: &Domain,
@@ -215,10 +214,10 @@ impl ClusterHandle {
             .await
     }
 
-    /// Each of these blocks, where it is cached.
+    /// Reads each of these blocks from any node that has it.
     ///
     /// # Errors
-    /// When no answer came; the caller treats all as missing.
+    /// If no response arrived; the caller treats all blocks as missing.
     pub async fn get(
         &self,
         domain: &Domain,
@@ -231,10 +230,10 @@ impl ClusterHandle {
         Ok(coder.decode(domain, addresses, blocks, deadline).await)
     }
 
-    /// The leading blocks of a chain that are cached.
+    /// Reads the leading blocks of a chain that are cached.
     ///
     /// # Errors
-    /// When no answer came; the caller computes as if none were.
+    /// If no response arrived; the caller proceeds as if none were cached.
     pub async fn get_prefix(
         &self,
         domain: &Domain,
@@ -252,10 +251,10 @@ impl ClusterHandle {
         Ok(blocks.await.into_iter().map_while(|block| block).collect())
     }
 
-    /// Which of these blocks are cached, without moving any; with a lease they stay for that long.
+    /// Returns which of these blocks are cached, without transferring any. With a lease, they are kept for that long.
     ///
     /// # Errors
-    /// When no answer came; the caller treats all as missing.
+    /// If no response arrived; the caller treats all blocks as missing.
     pub async fn exists(
         &self,
         domain: &Domain,
@@ -267,10 +266,10 @@ impl ClusterHandle {
         blocks.exists(domain, addresses, lease_ms, deadline).await
     }
 
-    /// Stores a block at the nodes that its slot is for; it can be read from here at least when this returns.
+    /// Stores a block on its slot's target nodes. When this returns, it can be read at least through this node.
     ///
     /// # Errors
-    /// When it cannot fit, when everything else is in use, or when no answer came.
+    /// If the block cannot fit, all capacity is in use, or no response arrived.
     pub async fn put(
         &self,
         domain: &Domain,
@@ -280,7 +279,7 @@ impl ClusterHandle {
         self.put_with(domain, put, Ack::default(), deadline).await
     }
 
-    /// As [`ClusterHandle::put`], answered when as much is done as is asked.
+    /// As [`ClusterHandle::put`], but returns when `ack` is satisfied.
     ///
     /// # Errors
     /// As [`ClusterHandle::put`].
@@ -291,8 +290,8 @@ impl ClusterHandle {
         ack: Ack,
         deadline: Deadline,
     ) -> Result<Stored, PutError> {
-        // Alone, nobody else is told of it, and whoever can ask finds it as soon as it is stored.
-        let is_alone = self.inner.directed.lanes.is_none();
+        // A standalone node has no peers to inform, so every client finds the block as soon as it is stored.
+        let is_alone = self.inner.reconciler.transports.is_none();
         let ack = match ack {
             Ack::Committed if is_alone => Ack::One,
             ack => ack,
@@ -309,11 +308,11 @@ impl ClusterHandle {
         Ok(stored)
     }
 
-    /// Says that a chain is expected to be used in about so many milliseconds, wherever it is. A hint: policies that look ahead keep it
-    /// rather than what nobody expects.
+    /// Hints to a chain's holders that it will be used in about `ms` milliseconds. Look-ahead policies prefer it to blocks without
+    /// a hint.
     ///
     /// # Errors
-    /// When no answer came; nothing need be done about it.
+    /// If no response arrived, which can be ignored.
     pub async fn expect(
         &self,
         domain: &Domain,
@@ -327,7 +326,7 @@ impl ClusterHandle {
             .await
     }
 
-    /// The entries, with writes that are acknowledged like this.
+    /// Returns the entry router, with writes that are acknowledged as `ack` specifies.
     #[must_use]
     pub fn entries(&self, ack: EntryAck) -> EntryRouter {
         self.inner.entries.with_ack(ack)
@@ -336,7 +335,7 @@ impl ClusterHandle {
     /// [`EntryAck::Disk`] if every member has an entry log that works, and otherwise [`EntryAck::All`].
     #[must_use]
     pub fn strongest_entry_ack(&self) -> EntryAck {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let has_log = |node| view.entry_log(node).is_some_and(|log| !log.is_failing);
         // A member reports its log before its shards.
         let mut members = view.members().present();
@@ -351,16 +350,18 @@ impl ClusterHandle {
     /// Whether this node has an entry log that cannot be written, or could not be used after a restart.
     #[must_use]
     pub fn is_entry_log_failing(&self) -> bool {
-        let directed = &self.inner.directed;
-        let reported = directed.consensus.view().entry_log(directed.me);
-        let log = directed.host.log();
-        log.is_some_and(|log| log.status().is_failing || reported.is_some_and(|it| it.is_failing))
+        let reconciler = &self.inner.reconciler;
+        let report_source = reconciler.consensus.view().entry_log(reconciler.me);
+        let log = reconciler.host.log();
+        log.is_some_and(|log| {
+            log.status().is_failing || report_source.is_some_and(|it| it.is_failing)
+        })
     }
 
-    /// An entry.
+    /// Reads an entry.
     ///
     /// # Errors
-    /// When no answer came; never to be taken for "absent".
+    /// If no response arrived. This never means that the entry is absent.
     pub async fn entry_get(
         &self,
         domain: &Domain,
@@ -370,10 +371,10 @@ impl ClusterHandle {
         self.inner.entries.get(domain, key, deadline).await
     }
 
-    /// Writes an entry; answers its version.
+    /// Writes an entry, and returns its version.
     ///
     /// # Errors
-    /// When it was refused, or when it is not known whether it was carried out.
+    /// If the write was refused, or its outcome is unknown.
     pub async fn entry_put(
         &self,
         domain: &Domain,
@@ -386,10 +387,10 @@ impl ClusterHandle {
         entries.put(domain, key, value, options, deadline).await
     }
 
-    /// Deletes an entry; answers whether there was one.
+    /// Deletes an entry, and returns whether it existed.
     ///
     /// # Errors
-    /// When its condition does not hold, or when it is not known whether it was carried out.
+    /// If its condition does not hold, or the outcome is unknown.
     pub async fn entry_delete(
         &self,
         domain: &Domain,
@@ -401,10 +402,10 @@ impl ClusterHandle {
         entries.delete(domain, key, only_if, deadline).await
     }
 
-    /// Gives an entry another time to live; answers its version, which stays.
+    /// Changes an entry's TTL, and returns its version, which is unchanged.
     ///
     /// # Errors
-    /// When there is none or its condition does not hold, or when it is not known whether it was carried out.
+    /// If the entry is absent, its condition does not hold, or the outcome is unknown.
     pub async fn entry_touch(
         &self,
         domain: &Domain,
@@ -420,61 +421,69 @@ impl ClusterHandle {
     /// Every service's name, in order.
     #[must_use]
     pub fn services(&self) -> Vec<String> {
-        let domains = self.inner.directed.domains.load();
+        let domains = self.inner.reconciler.domains.load();
         let services = domains.iter();
         services.map(|(service, _, _)| service.to_owned()).collect()
     }
 
-    /// The figures of every shard of this node, in order.
+    /// Returns the statistics of every shard of this node, in order.
     ///
     /// # Errors
-    /// When a shard did not answer.
+    /// If a shard did not respond.
     pub async fn stats(&self, deadline: Deadline) -> Result<Vec<ShardReport>, RequestError> {
-        self.inner.directed.cache.stats(deadline).await
+        self.inner.reconciler.cache.stats(deadline).await
     }
 
-    /// How a block of this node stands in the order of eviction, and which of its shards holds it. No use of the block, and
-    /// nobody else is asked: each node knows its own.
+    /// Returns the shard that holds a local block, and the block's eviction status. It does not count as an access, and queries no
+    /// other node.
     ///
     /// # Errors
-    /// When a shard did not answer.
+    /// If a shard did not respond.
     pub async fn explain(
         &self,
         key: BlockKey,
         deadline: Deadline,
-    ) -> Result<Option<(usize, Standing)>, RequestError> {
-        self.inner.directed.cache.explain(key, deadline).await
+    ) -> Result<Option<(usize, BlockStatus)>, RequestError> {
+        self.inner.reconciler.cache.explain(key, deadline).await
     }
 
-    /// How blocks lie in the pages of every shard of this node.
+    /// Returns how blocks are laid out in the pages of each shard of this node.
     ///
     /// # Errors
-    /// When a shard did not answer.
+    /// If a shard did not respond.
     pub async fn pagings(&self, deadline: Deadline) -> Result<Vec<Paging>, RequestError> {
-        self.inner.directed.cache.pagings(deadline).await
+        self.inner.reconciler.cache.pagings(deadline).await
     }
 
-    /// What the policy of every shard of this node does, and which blocks of each would go next.
+    /// Returns each local shard's eviction policy report, with the blocks that it would evict next.
     ///
     /// # Errors
-    /// When a shard did not answer.
+    /// If a shard did not respond.
     pub async fn policies(
         &self,
         next_max: usize,
         deadline: Deadline,
     ) -> Result<Vec<PolicyReport>, RequestError> {
-        self.inner.directed.cache.policies(next_max, deadline).await
+        self.inner
+            .reconciler
+            .cache
+            .policies(next_max, deadline)
+            .await
     }
 
-    /// So many tokens behind so many others were computed here in so long: what blocks are worth that save them.
+    /// Records that computing `tokens` tokens after a prefix of `before` took `elapsed`. This determines the value of the blocks
+    /// that save such work.
     pub fn note_computed(&self, tokens: u32, before: u64, elapsed: Duration) {
-        self.inner.directed.cache.computed(tokens, before, elapsed);
+        self.inner
+            .reconciler
+            .cache
+            .computed(tokens, before, elapsed);
     }
 
-    /// What this node fetches from others before it is asked for.
+    /// Returns the handle of this node's prefetcher.
     #[must_use]
     pub fn prefetch(&self) -> &PrefetchHandle {
-        self.inner.directed.cache.prefetch()
+        self.inner.reconciler.cache.prefetch()
     }
 
     /// The supervision tree, parents before their children.
@@ -483,26 +492,29 @@ impl ClusterHandle {
         self.inner.node.tree()
     }
 
-    /// This node, as it is known in its cluster.
+    /// Returns this node's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
-        self.inner.directed.me
+        self.inner.reconciler.me
     }
 
-    /// Where this node listens for others: control, and block bytes; none of a cluster of one.
+    /// Returns the addresses of this node's control and bulk transports; `None` on a standalone node.
     #[must_use]
     pub fn lanes(&self) -> Option<(SocketAddr, SocketAddr)> {
-        let lanes = self.inner.directed.lanes.as_ref()?;
-        Some((lanes.quic.local_addr().ok()?, lanes.bulk.local_addr()))
+        let transports = self.inner.reconciler.transports.as_ref()?;
+        Some((
+            transports.quic.local_addr().ok()?,
+            transports.bulk.local_addr(),
+        ))
     }
 
     /// The certificates by which this node proves its membership; none for a standalone node.
     #[must_use]
     pub fn identity(&self) -> Option<&Identity> {
-        Some(self.inner.directed.lanes.as_ref()?.quic.identity())
+        Some(self.inner.reconciler.transports.as_ref()?.quic.identity())
     }
 
-    /// The present life of this node.
+    /// Returns this node's current incarnation.
     #[must_use]
     pub fn boot_id(&self) -> BootId {
         self.inner.node.boot_id()
@@ -511,13 +523,13 @@ impl ClusterHandle {
     /// The node's clock, for deadlines.
     #[must_use]
     pub fn clock(&self) -> &Clock {
-        &self.inner.directed.clock
+        &self.inner.reconciler.clock
     }
 
-    /// Waits until consensus has stopped for good on this node, and tells why: its disk is full or fails, or a newer build wrote
-    /// to the log. The node must end then: it hears of nothing any more, and no restart of its actors helps.
+    /// Waits until Raft has stopped permanently on this node, and returns the reason: a full or failing disk, or a log written by a
+    /// newer build. The node must then exit, since it gets no more metadata and restarting its actors does not help.
     pub async fn failed(&self) -> ControlError {
-        let mut fatal = self.inner.directed.consensus.fatal();
+        let mut fatal = self.inner.reconciler.consensus.fatal();
         let reason = fatal.wait_for(Option::is_some).await;
         let reason = reason.ok().and_then(|reason| reason.clone());
         ControlError::Fatal {
@@ -525,23 +537,24 @@ impl ClusterHandle {
         }
     }
 
-    /// Ends consensus and the lanes on this node and syncs its entry log, after its doors are closed and before its actors stop.
+    /// Stops Raft and the transports on this node, and syncs its entry log. Call it after the listeners are closed and before the
+    /// actors stop.
     pub async fn shut_down(&self, deadline: Deadline) {
-        let directed = &self.inner.directed;
+        let reconciler = &self.inner.reconciler;
         self.inner.tenures.shutdown().await;
-        directed.consensus.shutdown().await;
-        if let Some(lanes) = &directed.lanes {
-            lanes.quic.close(deadline).await;
-            lanes.bulk.close(deadline).await;
+        reconciler.consensus.shutdown().await;
+        if let Some(transports) = &reconciler.transports {
+            transports.quic.close(deadline).await;
+            transports.bulk.close(deadline).await;
         }
-        directed.host.close_log().await;
+        reconciler.host.close_log().await;
     }
 }
 
 impl std::fmt::Debug for ClusterHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ClusterHandle")
-            .field("node_id", &self.inner.directed.me)
+            .field("node_id", &self.inner.reconciler.me)
             .finish_non_exhaustive()
     }
 }

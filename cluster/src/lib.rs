@@ -39,7 +39,7 @@ pub use ultrakv_cluster_raft::{self as raft, tenure};
 pub use ultrakv_cluster_transport::{self as lane, peer, trace};
 pub use ultrakv_wire::{Incarnation, NodeId, frame as wire};
 
-pub use admin::access::{AccessError, TokenGrant, TokenStanding};
+pub use admin::access::{AccessError, TokenGrant, TokenStatus};
 pub use admin::lookups::ModelLookups;
 pub use admin::operate::{
     JobKind, JobReport, JoinReport, LayoutReport, NodeLayout, OperateError, SteppedAside,
@@ -47,7 +47,7 @@ pub use admin::operate::{
 pub use admin::pins::{PinError, PinReport};
 pub use admin::purge::{PurgeError, PurgeReport};
 pub use admin::quota::ServiceUse;
-pub use admin::report::{NodeAnswer, NodeReport};
+pub use admin::report::{NodeReport, NodeReportResult};
 pub use admin::slots::{SlotMap, SlotRange};
 pub use admin::stats::BlockTraffic;
 pub use admin::status::{
@@ -65,3 +65,6 @@ pub use rate::{Allowance, ClientKey, crowd};
 pub use start::plan::{ClusterPlan, MemberPlan};
 pub use start::{ClusterStartError, block_reports, block_reports_with_gpus};
 pub use throttle::Throttle;
+
+// Earlier names, which released programs use.
+pub use self::{NodeReportResult as NodeAnswer, TokenStatus as TokenStanding};

@@ -1,4 +1,4 @@
-//! The membership reconciler (*director*): applies committed metadata to this node, and registers the node's components through
+//! The membership reconciler: applies committed metadata to this node, and registers the node's components through
 //! Raft.
 //!
 //! It takes each incarnation into the cluster (start, shards, services, up), and then keeps the node's view current: addresses,
@@ -41,53 +41,53 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 use crate::block::{BlockMover, Progress};
 use crate::domains::Domains;
-use crate::entry::{EntryHost, Roll, SlotWord};
+use crate::entry::{EntryHost, LiveMembers, SlotState};
 use crate::membership::layout::ClusterView;
 use crate::membership::worker::Failed;
 use crate::network::addresses::PeerAddresses;
 use crate::network::dispatch::Transports;
 use crate::throttle::Throttle;
 
-/// A turn is taken at least this often.
-const TURN_EVERY: Duration = Duration::from_millis(500);
-/// Turns are at least this far apart, so that a burst of changes is taken in together.
-const TURN_REST: Duration = Duration::from_millis(2);
-/// The time for having something agreed on in one turn.
-const PROPOSE_WITHIN: Duration = Duration::from_secs(1);
-/// Slots that the host is told of at a time, a millisecond or two of work; others have the thread in between.
-const TOLD_MAX: usize = 2_048;
-/// Names are resolved again this often, for members that moved without a word.
+/// The longest interval between passes.
+const PASS_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum pause between passes, so that a burst of changes is applied together.
+const PASS_PAUSE: Duration = Duration::from_millis(2);
+/// The timeout for committing a proposal within a pass.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Slot states passed to the entry host at a time, which is a millisecond or two of work. The task yields in between.
+const SLOT_BATCH_MAX: usize = 2_048;
+/// The interval at which host names are resolved again, for members whose IP address changed unannounced.
 const RESOLVE_EVERY_MS: u64 = 5_000;
 
 /// State that survives restarts of the reconciler.
 pub(crate) struct ReconcilerShared {
     pub(crate) me: NodeId,
     pub(crate) boot: BootId,
-    /// What this node tells of itself.
-    pub(crate) about: MemberJoin,
+    /// This node's description, as it is sent when joining.
+    pub(crate) join_info: MemberJoin,
     pub(crate) origin: Mutex<Origin>,
     /// Set when this node founds a cluster whose other members are already running.
     pub(crate) initial_members: OnceLock<InitialMembers>,
     /// Every service of the settings, and its share group when it has one.
     pub(crate) services: BTreeMap<String, Option<String>>,
-    /// What services may use, as the settings say.
+    /// The services' quotas from the settings.
     pub(crate) quotas: BTreeMap<String, Quota>,
     pub(crate) directory_bytes_max: u64,
     pub(crate) consensus: Consensus,
     pub(crate) cache: CacheHandle,
     pub(crate) host: EntryHost,
-    pub(crate) lanes: Option<Arc<Transports>>,
+    pub(crate) transports: Option<Arc<Transports>>,
     pub(crate) control: PeerAddresses,
     pub(crate) bulk: PeerAddresses,
     pub(crate) domains: Arc<ArcSwap<Domains>>,
-    pub(crate) surroundings: ClusterView,
+    pub(crate) cluster_view: ClusterView,
     pub(crate) mover: Option<BlockMover>,
-    /// What jobs let this node send.
+    /// The rate limit that jobs set on this node's transfers.
     pub(crate) throttle: Arc<Throttle>,
-    /// The actors of all nodes; none of a cluster of one.
+    /// The actor mesh between the nodes; `None` on a standalone node.
     pub(crate) mesh: Option<Mesh>,
     pub(crate) phase: watch::Sender<Phase>,
-    /// This node is about to stop, and is not to be up again in this life.
+    /// Whether this node is about to stop, so that this incarnation must not be marked up again.
     pub(crate) stepping_aside: watch::Sender<bool>,
     /// What purges dropped here, by domain and the generation that followed.
     pub(crate) purged: Mutex<BTreeMap<(String, u64), Purged>>,
@@ -102,7 +102,7 @@ pub(crate) struct ReconcilerShared {
 }
 
 impl ReconcilerShared {
-    pub(crate) const fn life(&self) -> Incarnation {
+    pub(crate) const fn incarnation(&self) -> Incarnation {
         Incarnation {
             node: self.me,
             boot: self.boot,
@@ -112,134 +112,134 @@ impl ReconcilerShared {
 
 /// One incarnation of the membership reconciler.
 struct Reconciler {
-    directed: Arc<ReconcilerShared>,
-    /// The slots and members that the host has heard, and who lives.
-    told: Option<(Slots, u64)>,
-    roll: Option<Roll>,
+    shared: Arc<ReconcilerShared>,
+    /// The slots that were last passed to the entry host, and a checksum of the members at that time.
+    published: Option<(Slots, u64)>,
+    live_members: Option<LiveMembers>,
     resolved_ms: Option<u64>,
-    /// Looks names up; at most one at a time.
+    /// The task that resolves host names; at most one runs at a time.
     resolving: Option<JoinHandle<()>>,
     members_revision: Option<Vec<(NodeId, u64)>>,
-    /// The revision of the metadata that a whole turn was taken for and left nothing to be done.
+    /// The metadata revision for which a complete pass left nothing to do.
     settled: Option<u64>,
-    /// Who looks after pins.
-    keeper: PinKeeper,
+    /// Applies the committed pins to this node.
+    pin_keeper: PinKeeper,
     /// Loads the disk tier or applies deletions; at most one at a time.
     disk_task: Option<JoinHandle<()>>,
 }
 
-/// Takes turns until consensus has stopped for good.
-pub(crate) async fn run(directed: Arc<ReconcilerShared>) -> Failed {
-    let mut changes = directed.consensus.changes();
-    let mut lives = directed.host.lives();
-    let mut fatal = directed.consensus.fatal();
-    let mut aside = directed.stepping_aside.subscribe();
-    let mut director = Reconciler {
-        directed,
-        told: None,
-        roll: None,
+/// Runs reconciliation passes until Raft has stopped permanently.
+pub(crate) async fn run(shared: Arc<ReconcilerShared>) -> Failed {
+    let mut changes = shared.consensus.changes();
+    let mut incarnations = shared.host.lives();
+    let mut fatal = shared.consensus.fatal();
+    let mut aside = shared.stepping_aside.subscribe();
+    let mut reconciler = Reconciler {
+        shared,
+        published: None,
+        live_members: None,
         resolved_ms: None,
         resolving: None,
         members_revision: None,
         settled: None,
-        keeper: PinKeeper::default(),
+        pin_keeper: PinKeeper::default(),
         disk_task: None,
     };
-    let mut due = tokio::time::interval(TURN_EVERY);
+    let mut due = tokio::time::interval(PASS_INTERVAL);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let stopped = fatal.borrow_and_update().clone();
         if let Some(why) = stopped {
             return format!("consensus stopped: {why}");
         }
-        director.turn().await;
-        tokio::time::sleep(TURN_REST).await;
-        let is_log_alone = tokio::select! {
-            // What is due comes first: the log may grow without a pause.
+        reconciler.reconcile().await;
+        tokio::time::sleep(PASS_PAUSE).await;
+        let is_only_log_change = tokio::select! {
+            // Poll the other events first, since the log may grow continuously.
             biased;
             _ = due.tick() => false,
-            _ = lives.changed() => false,
+            _ = incarnations.changed() => false,
             _ = fatal.changed() => false,
             _ = aside.changed() => false,
             _ = changes.changed() => true,
         };
-        if !is_log_alone {
-            director.settled = None;
+        if !is_only_log_change {
+            reconciler.settled = None;
         }
     }
 }
 
 impl Reconciler {
-    /// One turn. While nothing but the directory's records changes, hundreds of times a second, only what the replicas have
-    /// heard of the log goes on.
-    async fn turn(&mut self) {
-        let view = self.directed.consensus.view();
+    /// Runs one pass. While only directory records change, which happens hundreds of times a second, it only advances the log index
+    /// that the replicas are current with.
+    async fn reconcile(&mut self) {
+        let view = self.shared.consensus.view();
         if self.settled == Some(view.revision()) {
-            let told = &self.directed.surroundings.told;
-            told.send_replace(view.applied_index());
+            let published = &self.shared.cluster_view.published_index;
+            published.send_replace(view.applied_index());
             return;
         }
-        let is_in_one = view.cluster().is_some();
-        if is_in_one {
-            // First: a node that starts again finds the others by what its store says of them.
+        let is_in_cluster = view.cluster().is_some();
+        if is_in_cluster {
+            // This comes first, since a restarted node finds the others by the addresses in its store.
             self.follow_members(&view);
         }
-        self.directed.enter(&view).await;
-        if !is_in_one {
+        self.shared.enter(&view).await;
+        if !is_in_cluster {
             return;
         }
         self.follow_domains(&view);
         self.follow_disk(&view);
-        self.directed.follow_quotas(&view);
+        self.shared.apply_quotas(&view);
         self.follow_pins(&view);
         self.follow_slots(&view).await;
-        // Only now: a tenure that rests on this counts for what the replicas know.
-        let told = &self.directed.surroundings.told;
-        told.send_replace(view.applied_index());
-        let is_told = self.tell_of_me(&view).await;
-        self.directed.throttle.limit(view.jobs().throttle_bytes_s());
-        self.see_to_drain(&view).await;
-        let is_settled = is_told && self.directed.leftovers.lock().is_empty();
+        // Publish the index only now: a tenure based on it requires that the replicas have these slot states.
+        let published = &self.shared.cluster_view.published_index;
+        published.send_replace(view.applied_index());
+        let is_registered = self.register_self(&view).await;
+        self.shared.throttle.limit(view.jobs().throttle_bytes_s());
+        self.drive_drain(&view).await;
+        let is_settled = is_registered && self.shared.leftovers.lock().is_empty();
         self.settled = is_settled.then_some(view.revision());
     }
 
-    /// Addresses, when somebody moved or a while has passed.
+    /// Updates the peers' addresses when a member has changed, and periodically.
     fn follow_members(&mut self, view: &View) {
-        let directed = &self.directed;
-        // Who left is spoken with until consensus has let go of it: its vote may have to be handed over.
-        let raft = directed.consensus.status();
-        let is_gone = |node| {
+        let shared = &self.shared;
+        // Keep communicating with a departed node until Raft has removed it, since its vote may have to be handed over.
+        let raft = shared.consensus.status();
+        let is_removed = |node| {
             let record = view.members().get(node);
             record.is_some_and(|record| record.state == MemberState::Left) && !raft.knows(node)
         };
-        let spoken_with = || view.members().iter().filter(|(node, _)| !is_gone(*node));
-        let members: Vec<(NodeId, u64)> = spoken_with()
+        let peers = || view.members().iter().filter(|(node, _)| !is_removed(*node));
+        let members: Vec<(NodeId, u64)> = peers()
             .map(|(node, record)| (node, record.changed_index))
             .collect();
-        let now_ms = directed.clock.now().0;
+        let now_ms = shared.clock.now().0;
         let is_due = self
             .resolved_ms
             .is_none_or(|at| now_ms.saturating_sub(at) >= RESOLVE_EVERY_MS);
         if self.members_revision.as_ref() == Some(&members) && !is_due {
             return;
         }
-        if let Some(mesh) = &directed.mesh {
+        if let Some(mesh) = &shared.mesh {
             let others = members.iter().map(|(node, _)| *node);
-            let others: Vec<NodeId> = others.filter(|node| *node != directed.me).collect();
+            let others: Vec<NodeId> = others.filter(|node| *node != shared.me).collect();
             mesh.set_peers(others);
         }
-        if let Some(lanes) = &directed.lanes {
-            let others = spoken_with().filter(|(node, _)| *node != directed.me);
+        if let Some(transports) = &shared.transports {
+            let others = peers().filter(|(node, _)| *node != shared.me);
             let (mut control, mut bulk) = (BTreeMap::new(), BTreeMap::new());
             for (node, record) in others {
                 control.insert(node, record.addresses.control.clone());
                 bulk.insert(node, record.addresses.bulk.clone());
             }
-            // Who is gone is not spoken with any more, on connections that stand neither.
-            for peer in lanes.quic.peers() {
-                if is_gone(peer.node) {
-                    lanes.quic.forget(peer.node);
-                    lanes.bulk.forget(peer.node);
+            // Stop communicating with removed nodes, including over open connections.
+            for peer in transports.quic.peers() {
+                if is_removed(peer.node) {
+                    transports.quic.forget(peer.node);
+                    transports.bulk.forget(peer.node);
                 }
             }
             if self
@@ -247,28 +247,28 @@ impl Reconciler {
                 .as_ref()
                 .is_some_and(|task| !task.is_finished())
             {
-                // A slow name service must not keep slots waiting; the next turn looks again.
+                // Slow name resolution must not delay slot updates; the next pass tries again.
                 return;
             }
-            let books = (directed.control.clone(), directed.bulk.clone());
+            let address_books = (shared.control.clone(), shared.bulk.clone());
             self.resolving = Some(tokio::spawn(async move {
-                books.0.list(control).await;
-                books.1.list(bulk).await;
+                address_books.0.update(control).await;
+                address_books.1.update(bulk).await;
             }));
         }
         self.resolved_ms = Some(now_ms);
         self.members_revision = Some(members);
     }
 
-    /// What the host is told: everything once and after a change of the members, else what changed.
+    /// Passes slot states to the entry host: all of them at first and after a membership change, otherwise only those that changed.
     async fn follow_slots(&mut self, view: &View) {
-        let directed = &self.directed;
-        directed.host.set_view(view);
+        let shared = &self.shared;
+        shared.host.set_view(view);
         let members = view.members();
         let mine = members
-            .get(directed.me)
-            .filter(|record| record.boot == directed.boot);
-        let lives = mine.map_or_else(BTreeMap::new, |record| {
+            .get(shared.me)
+            .filter(|record| record.boot == shared.boot);
+        let incarnations = mine.map_or_else(BTreeMap::new, |record| {
             let shards = record.shards.iter();
             shards
                 .map(|(shard, boot)| (usize::from(*shard), *boot))
@@ -281,76 +281,80 @@ impl Reconciler {
             .collect();
         let states = members.present().map(|(_, record)| record.changed_index);
         let state = states.fold(0, u64::wrapping_add);
-        let roll = Roll {
-            lives,
+        let live_members = LiveMembers {
+            lives: incarnations,
             alive,
-            retired: directed.domains.load().retired().into_iter().collect(),
+            retired: shared.domains.load().retired().into_iter().collect(),
         };
-        if self.roll.as_ref() != Some(&roll) {
-            directed.host.set_roll(roll.clone());
-            self.roll = Some(roll);
+        if self.live_members.as_ref() != Some(&live_members) {
+            shared.host.set_roll(live_members.clone());
+            self.live_members = Some(live_members);
         }
-        let news: Vec<u16> = match &self.told {
-            Some((told, told_state)) if *told_state == state => {
-                let changed = Slots::changed(told, view.slots());
+        let updated_slots: Vec<u16> = match &self.published {
+            Some((published, published_state)) if *published_state == state => {
+                let changed = Slots::changed(published, view.slots());
                 changed.map(|(slot, _)| slot).collect()
             }
             _ => (0..SLOT_COUNT).collect(),
         };
-        for part in news.chunks(TOLD_MAX) {
-            let words = part.iter().filter_map(|slot| word_of(*slot, view));
-            directed.host.learn(words);
-            if part.len() == TOLD_MAX {
+        for part in updated_slots.chunks(SLOT_BATCH_MAX) {
+            let slot_states = part.iter().filter_map(|slot| slot_state(*slot, view));
+            shared.host.learn(slot_states);
+            if part.len() == SLOT_BATCH_MAX {
                 tokio::task::yield_now().await;
             }
         }
-        let told = self.told.as_ref();
-        // Blocks go by the plan and by who is up, not by who holds entries, which changes all the time while slots move.
-        let is_plan_new = told.is_none_or(|(told, told_state)| {
-            *told_state != state || told.plan() != view.slots().plan()
+        let published = self.published.as_ref();
+        // Block placement depends on the plan and on which nodes are up, not on entry ownership, which changes constantly while
+        // slots move.
+        let is_plan_new = published.is_none_or(|(published, published_state)| {
+            *published_state != state || published.plan() != view.slots().plan()
         });
         if is_plan_new {
-            let revision = &directed.surroundings.revision;
+            let revision = &shared.cluster_view.revision;
             revision.send_modify(|revision| *revision += 1);
         }
-        if is_plan_new || told.is_some_and(|(told, _)| told.revision() != view.slots().revision()) {
-            self.told = Some((view.slots().clone(), state));
+        if is_plan_new
+            || published
+                .is_some_and(|(published, _)| published.revision() != view.slots().revision())
+        {
+            self.published = Some((view.slots().clone(), state));
         }
     }
 
-    /// What the metadata should know of this life and does not: its shards, its services, that it is up. Whether there was
-    /// nothing to tell.
-    async fn tell_of_me(&self, view: &View) -> bool {
-        let directed = &self.directed;
-        let me = view.members().get(directed.me);
-        let Some(me) = me.filter(|record| record.boot == directed.boot) else {
+    /// Commits what the metadata lacks about this incarnation: its shards, its services, and that it is up. Returns whether there
+    /// was nothing to commit.
+    async fn register_self(&self, view: &View) -> bool {
+        let shared = &self.shared;
+        let me = view.members().get(shared.me);
+        let Some(me) = me.filter(|record| record.boot == shared.boot) else {
             return false;
         };
         if matches!(me.state, MemberState::Left) {
             return true;
         }
-        let mut commands = directed.entry_log_commands(view).await;
+        let mut commands = shared.entry_log_commands(view).await;
         if !commands.is_empty() {
-            directed.propose(commands).await;
+            shared.propose(commands).await;
             return false;
         }
-        let lives = directed.host.lives().borrow().clone();
-        for (shard, life) in (0_u16..).zip(&lives) {
-            if let Some(boot) = life
+        let incarnations = shared.host.lives().borrow().clone();
+        for (shard, incarnation) in (0_u16..).zip(&incarnations) {
+            if let Some(boot) = incarnation
                 && me.shards.get(&shard) != Some(boot)
             {
                 commands.push(Command::ShardStart {
-                    life: directed.life(),
+                    life: shared.incarnation(),
                     shard,
                     boot: *boot,
                 });
             }
         }
-        commands.extend(directed.missing_services(view));
-        let is_told = lives.iter().all(Option::is_some) && commands.is_empty();
-        if is_told && self.may_be_up(view, me) {
+        commands.extend(shared.missing_services(view));
+        let is_registered = incarnations.iter().all(Option::is_some) && commands.is_empty();
+        if is_registered && self.may_be_up(view, me) {
             commands.push(Command::MemberState {
-                life: directed.life(),
+                life: shared.incarnation(),
                 from: me.state,
                 to: MemberState::Up,
             });
@@ -358,22 +362,22 @@ impl Reconciler {
         if commands.is_empty() {
             return true;
         }
-        directed.propose(commands).await;
+        shared.propose(commands).await;
         false
     }
 
-    /// Whether this life is to be up and is not. One that is down asks for that together with its tenure.
+    /// Returns whether this incarnation should be marked up and is not yet. One that is down requests that together with its tenure.
     fn may_be_up(&self, view: &View, me: &MemberRecord) -> bool {
-        let directed = &self.directed;
-        if *directed.stepping_aside.borrow() {
+        let shared = &self.shared;
+        if *shared.stepping_aside.borrow() {
             return false;
         }
         let is_drained = view.jobs().iter().any(|job| {
-            let drains = matches!(job.kind, JobKind::Drain { node, .. } if node == directed.me);
+            let drains = matches!(job.kind, JobKind::Drain { node, .. } if node == shared.me);
             drains && (job.state == JobState::Running || job.state == JobState::Cancelling)
         });
         let was_drained = view.jobs().iter().any(|job| {
-            let drains = matches!(job.kind, JobKind::Drain { node, .. } if node == directed.me);
+            let drains = matches!(job.kind, JobKind::Drain { node, .. } if node == shared.me);
             drains && job.state == JobState::Done && job.created_unix_ms >= me.started_unix_ms
         });
         match me.state {
@@ -383,37 +387,37 @@ impl Reconciler {
         }
     }
 
-    /// The part of a drain that only this node can do: its blocks.
-    async fn see_to_drain(&self, view: &View) {
-        let directed = &self.directed;
-        let Some(mover) = &directed.mover else {
+    /// Drives the part of a drain that only this node can do: moving its blocks.
+    async fn drive_drain(&self, view: &View) {
+        let shared = &self.shared;
+        let Some(mover) = &shared.mover else {
             return;
         };
         let job = view.jobs().running().find(|job| {
             job.state == JobState::Running
-                && matches!(job.kind, JobKind::Drain { node, .. } if node == directed.me)
+                && matches!(job.kind, JobKind::Drain { node, .. } if node == shared.me)
         });
         mover.drain(job.is_some());
         let Some(job) = job else {
             return;
         };
-        let mine = view.slots().counts().get(&directed.me);
+        let mine = view.slots().counts().get(&shared.me);
         let holds_slots = mine.is_some_and(|counts| counts.owned + counts.following > 0);
-        if holds_slots || view.awaits_log(directed.me) {
+        if holds_slots || view.awaits_log(shared.me) {
             return;
         }
         let progress = mover.progress();
-        // A job that is over before the cluster counts this life as drained would neither keep slots away nor let it leave.
-        let me = view.members().get(directed.me);
+        // A job that ended before this incarnation is marked as draining would neither keep slots away from it nor let it leave.
+        let me = view.members().get(shared.me);
         let is_draining = me.is_some_and(|me| me.state == MemberState::Draining);
         let (state, reason, done) = if progress.is_drained && is_draining {
             (JobState::Done, String::new(), job.total)
         } else {
-            (JobState::Running, why_blocks_stay(&progress), job.done)
+            (JobState::Running, drain_reason(&progress), job.done)
         };
-        // Before only blocks are left, what a drain waits for is the leader's to say.
-        let is_news = job.reason.starts_with(DRAIN_BLOCKS) && job.reason != reason;
-        if state == JobState::Running && !is_news {
+        // The leader sets the job's reason until only blocks are left.
+        let is_reason_new = job.reason.starts_with(DRAIN_BLOCKS) && job.reason != reason;
+        if state == JobState::Running && !is_reason_new {
             return;
         }
         let update = JobUpdate {
@@ -424,22 +428,22 @@ impl Reconciler {
             done,
             total: job.total,
         };
-        directed.propose(vec![Command::JobUpdate(update)]).await;
+        shared.propose(vec![Command::JobUpdate(update)]).await;
     }
 }
 
-/// What the metadata and the plan say of a slot.
-fn word_of(slot: u16, view: &View) -> Option<SlotWord> {
+/// Returns a slot's committed ownership and its target in the plan.
+fn slot_state(slot: u16, view: &View) -> Option<SlotState> {
     let record = view.slots().get(slot)?;
-    Some(SlotWord {
+    Some(SlotState {
         slot,
         ownership: record.ownership.clone(),
         wish: record.target(view.members()),
     })
 }
 
-/// What a drain says that has blocks left.
-fn why_blocks_stay(progress: &Progress) -> String {
+/// Returns the job's reason for a drain that has blocks left.
+fn drain_reason(progress: &Progress) -> String {
     let lacking = progress.lacks.reason();
     if lacking.is_empty() {
         DRAIN_BLOCKS.to_owned()
@@ -449,9 +453,9 @@ fn why_blocks_stay(progress: &Progress) -> String {
 }
 
 impl ReconcilerShared {
-    /// Has something agreed on that is proposed again by a later turn if it is not.
+    /// Proposes commands. If they are not committed, a later pass proposes them again.
     async fn propose(&self, commands: Vec<Command>) {
-        let deadline = self.clock.deadline(PROPOSE_WITHIN);
+        let deadline = self.clock.deadline(PROPOSE_TIMEOUT);
         match self.consensus.propose(commands, deadline).await {
             Ok(outcomes) => {
                 for outcome in outcomes.iter().filter(|outcome| !outcome.is_applied()) {

@@ -29,42 +29,43 @@ use ultrakv_actors::clock::Clock;
 use ultrakv_actors::{Entropy, EntropyError};
 use ultrakv_cache::entry_slot;
 use ultrakv_cluster_raft::Consensus;
-use ultrakv_cluster_transport::peer::{Callers, Parcel, Refused};
+use ultrakv_cluster_transport::peer::{Callers, PeerMessage, Refused};
 use ultrakv_config::Rate;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
 
-use self::local_bucket::{Known, LocalBuckets};
+use self::local_bucket::{LocalBuckets, LocalDecision};
 use self::meter::{Draw, Meter};
 use crate::handle::ClusterHandle;
 
-/// Clients that a node remembers at once: 1.5 MiB of buckets and 4 MiB of purses, whoever comes.
+/// The limit on clients that a node tracks: 1.5 MiB of meters and 4 MiB of local buckets, however many connect.
 const CLIENTS_MAX: usize = 1 << 16;
 
-/// How long the lender may take. Longer than any working node needs, and short beside what requests themselves take; in tests, longer
-/// than any machine that others use too.
-const ASK_WITHIN: Duration = Duration::from_millis(if cfg!(test) { 30_000 } else { 500 });
+/// The timeout of a request to the lender. It is longer than a healthy node needs, and short compared to client requests. Tests use
+/// a value that suits a shared machine.
+const LOAN_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 30_000 } else { 500 });
 
-/// Questions to lenders at once. Requests of one client wait for each other's loans, and now and then for another client's.
-const TURNS: usize = 256;
+/// The number of locks that serialize loan requests. One client's requests wait for each other's loans, and occasionally for
+/// another client's.
+const LOAN_LOCKS: usize = 256;
 
-/// Counter: loans asked for. Labels: `outcome`.
+/// Counter: loan requests. Labels: `outcome`.
 const LOANS: &str = "ultrakv_rate_loans_total";
 
-/// A client as it is counted: a digest of whatever tells it from others.
+/// A client's identity for rate limiting: a digest of whatever distinguishes it from others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientKey(pub [u8; 16]);
 
-/// Whether a client may go on, and how it stands.
+/// The result of a rate check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Allowance {
     /// Whether this request is within the rate.
     pub is_granted: bool,
     /// Requests that may follow at once.
     pub left: u32,
-    /// Milliseconds until one more is within the rate; 0 when one is.
+    /// Milliseconds until another request is within the rate; 0 if one is now.
     pub wait_ms: u64,
-    /// Milliseconds until the whole rate is there again.
+    /// Milliseconds until the client's bucket is full again.
     pub full_ms: u64,
 }
 
@@ -85,14 +86,14 @@ struct LoanRequest {
     client: ClientKey,
     requests: u32,
     window_ms: u64,
-    /// Nodes among which the client may spread its requests.
+    /// The number of nodes over which the client may spread its requests.
     borrowers: u32,
-    /// What was used already; nothing is to be lent then. Older nodes do not know the word.
+    /// Usage to charge afterwards, in which case nothing is lent. Older nodes do not know this field.
     #[serde(default)]
     used: Option<u32>,
 }
 
-/// The rates of a node: lender for the slots that it owns, borrower for the others. Clones are the same.
+/// A node's rate limiter: the lender for the slots that it owns, and a borrower for the others. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Rates {
     inner: Arc<Inner>,
@@ -103,8 +104,8 @@ struct Inner {
     callers: Callers,
     clock: Clock,
     meter: Mutex<Meter>,
-    purses: Mutex<LocalBuckets>,
-    turns: Vec<tokio::sync::Mutex<()>>,
+    local_buckets: Mutex<LocalBuckets>,
+    loan_locks: Vec<tokio::sync::Mutex<()>>,
 }
 
 impl fmt::Debug for Rates {
@@ -114,7 +115,7 @@ impl fmt::Debug for Rates {
 }
 
 impl Rates {
-    /// Rates in which nobody has asked for anything.
+    /// Creates a rate limiter with no recorded usage.
     pub(crate) fn new(
         consensus: Consensus,
         callers: Callers,
@@ -127,15 +128,17 @@ impl Rates {
             consensus,
             callers,
             meter: Mutex::new(Meter::new(CLIENTS_MAX, seed)),
-            purses: Mutex::new(LocalBuckets::new(CLIENTS_MAX, seed)),
-            turns: (0..TURNS).map(|_| tokio::sync::Mutex::default()).collect(),
+            local_buckets: Mutex::new(LocalBuckets::new(CLIENTS_MAX, seed)),
+            loan_locks: (0..LOAN_LOCKS)
+                .map(|_| tokio::sync::Mutex::default())
+                .collect(),
         };
         Ok(Self {
             inner: Arc::new(inner),
         })
     }
 
-    /// One more request of a client.
+    /// Counts one request of a client.
     async fn count(&self, client: &ClientKey, rate: Rate) -> Allowance {
         let inner = &self.inner;
         let (lender, nodes) = inner.lender(client);
@@ -145,70 +148,85 @@ impl Rates {
         if let Some(known) = inner.known(client, rate, (lender, nodes)) {
             return known;
         }
-        let turn = inner.turns.get(usize::from(entry_slot(&client.0)) % TURNS);
-        let _turn = match turn {
-            Some(turn) => Some(turn.lock().await),
+        let lock = inner
+            .loan_locks
+            .get(usize::from(entry_slot(&client.0)) % LOAN_LOCKS);
+        let _guard = match lock {
+            Some(lock) => Some(lock.lock().await),
             None => None,
         };
-        // Whoever went before may have borrowed enough for us, too.
+        // The previous holder of the lock may have borrowed enough for this request too.
         if let Some(known) = inner.known(client, rate, (lender, nodes)) {
             return known;
         }
-        inner.fill_purse(client, rate, (lender, nodes)).await;
+        inner.refill_bucket(client, rate, (lender, nodes)).await;
         let known = inner.known(client, rate, (lender, nodes));
         known.unwrap_or_else(|| inner.count_share(client, rate, nodes))
     }
 
-    /// Answers a node that wants to borrow.
-    pub(crate) fn serve(&self, parcel: &Parcel) -> Result<Parcel, Refused> {
+    /// Serves another node's loan request.
+    pub(crate) fn serve(&self, message: &PeerMessage) -> Result<PeerMessage, Refused> {
         let malformed = |error: WireError| Refused {
             code: "rate_malformed".to_owned(),
             message: error.to_string(),
             hint: "compare the versions of both nodes".to_owned(),
         };
-        let ask: LoanRequest = parcel.header().map_err(malformed)?;
+        let request: LoanRequest = message.header().map_err(malformed)?;
         let rate = Rate {
-            requests: ask.requests,
-            window: Duration::from_millis(ask.window_ms),
+            requests: request.requests,
+            window: Duration::from_millis(request.window_ms),
         };
         let now = self.inner.clock.now();
         let mut meter = self.inner.meter.lock();
-        let draw = match ask.used {
-            Some(used) => meter.charge(&ask.client, rate, now, used),
-            None => meter.draw(&ask.client, rate, now, |left| portion(left, ask.borrowers)),
+        let draw = match request.used {
+            Some(used) => meter.charge(&request.client, rate, now, used),
+            None => meter.draw(&request.client, rate, now, |left| {
+                portion(left, request.borrowers)
+            }),
         };
         drop(meter);
-        Parcel::new(Kind::Answer, &draw, Bytes::new()).map_err(malformed)
+        PeerMessage::new(Kind::Answer, &draw, Bytes::new()).map_err(malformed)
     }
 
-    /// Takes out what a client has used, and says how it stands.
+    /// Charges a client's past usage, and returns its allowance.
     async fn charge(&self, client: &ClientKey, rate: Rate, used: u32) -> Allowance {
         let inner = &self.inner;
         let (lender, nodes) = inner.lender(client);
         if lender == Some(inner.consensus.node()) || nodes <= 1 {
             return inner.charge_here(client, rate, used);
         }
-        let known = inner.purses.lock().standing(client, inner.clock.now());
+        let known = inner
+            .local_buckets
+            .lock()
+            .allowance(client, inner.clock.now());
         match known {
-            Known::Settled(allowance) if used == 0 => return allowance,
-            Known::Alone => return inner.charge_here(client, share(rate, nodes), used),
-            Known::Settled(_) | Known::Due(_) | Known::Nothing => {}
+            LocalDecision::Settled(allowance) if used == 0 => return allowance,
+            LocalDecision::CountLocally => {
+                return inner.charge_here(client, share(rate, nodes), used);
+            }
+            LocalDecision::Settled(_) | LocalDecision::RenewalDue(_) | LocalDecision::Unknown => {}
         }
-        let told = match lender {
+        let response = match lender {
             Some(lender) => {
-                let ask = LoanRequest::new(client, rate, nodes, Some(used));
-                inner.ask(lender, &ask).await.ok()
+                let request = LoanRequest::new(client, rate, nodes, Some(used));
+                inner.request(lender, &request).await.ok()
             }
             None => None,
         };
         let now = inner.clock.now();
-        match told {
+        match response {
             Some(draw) => {
-                inner.purses.lock().stands(client, &draw, now);
-                draw.standing()
+                inner
+                    .local_buckets
+                    .lock()
+                    .record_balance(client, &draw, now);
+                draw.allowance()
             }
             None => {
-                inner.purses.lock().leave_alone(client, now);
+                inner
+                    .local_buckets
+                    .lock()
+                    .mark_lender_unreachable(client, now);
                 inner.charge_here(client, share(rate, nodes), used)
             }
         }
@@ -227,7 +245,7 @@ impl LoanRequest {
     }
 }
 
-/// What every node may give without asking.
+/// Returns the part of a rate that each node may grant without the lender.
 fn share(rate: Rate, nodes: u32) -> Rate {
     Rate {
         requests: (rate.requests / nodes.max(1)).max(1),
@@ -235,13 +253,13 @@ fn share(rate: Rate, nodes: u32) -> Rate {
     }
 }
 
-/// What is lent of what is left: less and less, and at least one.
+/// Returns the size of a loan, which shrinks with the tokens left and is at least one.
 fn portion(left: u32, borrowers: u32) -> u32 {
     (left / borrowers.max(1).saturating_mul(2)).max(1)
 }
 
 impl Inner {
-    /// Who keeps a client's meter, and how many nodes a client can ask.
+    /// Returns the node that keeps a client's meter, and the number of nodes that a client can use.
     fn lender(&self, client: &ClientKey) -> (Option<NodeId>, u32) {
         let view = self.consensus.view();
         let record = view.slots().get(entry_slot(&client.0));
@@ -261,38 +279,38 @@ impl Inner {
     fn charge_here(&self, client: &ClientKey, rate: Rate, used: u32) -> Allowance {
         let now = self.clock.now();
         let draw = self.meter.lock().charge(client, rate, now, used);
-        draw.standing()
+        draw.allowance()
     }
 
     fn count_share(&self, client: &ClientKey, rate: Rate, nodes: u32) -> Allowance {
         self.count_here(client, share(rate, nodes))
     }
 
-    /// What can be said without waiting for anybody.
+    /// Decides a request from local state; `None` if the lender must be contacted first.
     fn known(
         self: &Arc<Self>,
         client: &ClientKey,
         rate: Rate,
         (lender, nodes): (Option<NodeId>, u32),
     ) -> Option<Allowance> {
-        let known = self.purses.lock().spend(client, self.clock.now());
+        let known = self.local_buckets.lock().spend(client, self.clock.now());
         match known {
-            Known::Settled(allowance) => Some(allowance),
-            Known::Due(allowance) => {
+            LocalDecision::Settled(allowance) => Some(allowance),
+            LocalDecision::RenewalDue(allowance) => {
                 let (inner, client) = (Arc::clone(self), *client);
-                // One a loan, and each is over when the lender's time is.
+                // At most one task per loan, bounded by the lender's timeout.
                 tokio::spawn(async move {
-                    inner.fill_purse(&client, rate, (lender, nodes)).await;
+                    inner.refill_bucket(&client, rate, (lender, nodes)).await;
                 });
                 Some(allowance)
             }
-            Known::Alone => Some(self.count_share(client, rate, nodes)),
-            Known::Nothing => None,
+            LocalDecision::CountLocally => Some(self.count_share(client, rate, nodes)),
+            LocalDecision::Unknown => None,
         }
     }
 
-    /// Asks the lender, and notes what it said, or that it said nothing.
-    async fn fill_purse(
+    /// Requests a loan, and records the response or its absence in the local bucket.
+    async fn refill_bucket(
         &self,
         client: &ClientKey,
         rate: Rate,
@@ -304,8 +322,11 @@ impl Inner {
         };
         let now = self.clock.now();
         match loan {
-            Some(loan) => self.purses.lock().put(client, &loan, now),
-            None => self.purses.lock().leave_alone(client, now),
+            Some(loan) => self.local_buckets.lock().put(client, &loan, now),
+            None => self
+                .local_buckets
+                .lock()
+                .mark_lender_unreachable(client, now),
         }
     }
 
@@ -316,8 +337,8 @@ impl Inner {
         rate: Rate,
         nodes: u32,
     ) -> Option<Draw> {
-        let ask = LoanRequest::new(client, rate, nodes, None);
-        let loan = self.ask(lender, &ask).await;
+        let request = LoanRequest::new(client, rate, nodes, None);
+        let loan = self.request(lender, &request).await;
         let outcome = match &loan {
             Ok(Draw { taken: 0, .. }) => "refused",
             Ok(_) => "lent",
@@ -330,24 +351,24 @@ impl Inner {
         loan.ok()
     }
 
-    async fn ask(&self, lender: NodeId, ask: &LoanRequest) -> Result<Draw, String> {
-        let parcel = Parcel::new(Kind::Rate, ask, Bytes::new());
-        let parcel = parcel.map_err(|error| error.to_string())?;
-        let deadline = self.clock.deadline(ASK_WITHIN);
-        let answer = self.callers.call(lender, parcel, deadline).await;
-        let answer = answer.map_err(|error| error.to_string())?;
-        answer.header().map_err(|error| error.to_string())
+    async fn request(&self, lender: NodeId, request: &LoanRequest) -> Result<Draw, String> {
+        let message = PeerMessage::new(Kind::Rate, request, Bytes::new());
+        let message = message.map_err(|error| error.to_string())?;
+        let deadline = self.clock.deadline(LOAN_TIMEOUT);
+        let response = self.callers.call(lender, message, deadline).await;
+        let response = response.map_err(|error| error.to_string())?;
+        response.header().map_err(|error| error.to_string())
     }
 }
 
 impl ClusterHandle {
-    /// Counts one more request of a client against a rate that holds for the whole cluster.
+    /// Counts one request of a client against a cluster-wide rate.
     pub async fn count_request(&self, client: &ClientKey, rate: Rate) -> Allowance {
         self.inner.rates.count(client, rate).await
     }
 
-    /// Takes out of a client's bucket, which holds for the whole cluster, what it has used already, whether it is there or not, and says
-    /// how the client stands: granted as long as anything is left. With nothing used this is only a question.
+    /// Charges a client's past usage to its cluster-wide bucket, even if that leaves a debt. The allowance is granted as long as
+    /// any tokens are left. With `used` of 0, this only queries the allowance.
     pub async fn count_used(&self, client: &ClientKey, rate: Rate, used: u32) -> Allowance {
         self.inner.rates.charge(client, rate, used).await
     }

@@ -29,19 +29,20 @@ use ultrakv_cluster_transport::mesh::{Mesh, MeshPlan};
 use ultrakv_cluster_transport::peer::{Callers, Responder};
 use ultrakv_cluster_transport::tls::{CertsError, ClusterName, Credentials, Identity};
 use ultrakv_cluster_transport::{
-    BulkLane, BulkLimits, BulkPlan, BulkSecurity, LaneError, QuicLane, QuicLimits, QuicPlan,
+    BulkLimits, BulkPlan, BulkSecurity, BulkTransport, QuicLimits, QuicPlan, QuicTransport,
+    TransportError,
 };
 use ultrakv_wire::{Incarnation, NodeId};
 
 use crate::admin::report::ReportSource;
 use crate::admin::stats::TrafficCounters;
 use crate::block::{BlockMover, BlockOptions, BlockParts, BlockReports};
-use crate::entry::{EntryHost, EntryLog, EntryRouter, HostLinks, HostPlan, Tenured};
+use crate::entry::{EntryHost, EntryLog, EntryRouter, HostLinks, HostPlan, TenureCheck};
 use crate::handle::{ClusterHandle, Inner};
 use crate::membership;
 use crate::membership::layout::ClusterView;
 use crate::membership::proposals::{Records, SlotProposals};
-use crate::membership::worker::duty;
+use crate::membership::worker::worker;
 use crate::membership::{FoundDisk, Origin, Phase, ReconcilerShared};
 use crate::network::addresses::PeerAddresses;
 use crate::network::dispatch::{Handlers, NoPeers, Transports};
@@ -51,12 +52,12 @@ use crate::start::plan::{ClusterPlan, MemberPlan};
 use crate::storage::{self, Folders};
 use crate::throttle::Throttle;
 
-/// How long a start waits for its place in the cluster. A node that was not let in by then opens its doors all the same, and
-/// says so there.
-const ENTER_WITHIN: Duration = Duration::from_secs(20);
-/// The directory of a cluster of one, whose blocks nobody else asks for.
-const DIRECTORY_BYTES_ALONE: u64 = 0;
-/// How long a question waits for a failover, in longest election timeouts: one takes about four.
+/// How long a start waits to enter the cluster. A node that has not been admitted by then opens its listeners anyway, and reports
+/// that there.
+const ENTER_TIMEOUT: Duration = Duration::from_secs(20);
+/// The directory size of a standalone node, whose blocks no other node requests.
+const DIRECTORY_BYTES_STANDALONE: u64 = 0;
+/// How long an entry request waits for a failover, in maximum election timeouts. A failover takes about four.
 const FAILOVER_ELECTIONS: u32 = 6;
 
 /// The cluster did not start.
@@ -71,9 +72,9 @@ pub enum ClusterStartError {
     /// The node's certificates cannot be used.
     #[error(transparent)]
     Certs(#[from] CertsError),
-    /// A lane did not start.
+    /// A transport did not start.
     #[error(transparent)]
-    Lane(#[from] LaneError),
+    Lane(#[from] TransportError),
     /// Consensus did not start.
     #[error(transparent)]
     Consensus(#[from] ConsensusError),
@@ -88,7 +89,7 @@ pub enum ClusterStartError {
     Data {
         /// The folder.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
     /// Another cluster was started on this node already.
@@ -97,7 +98,7 @@ pub enum ClusterStartError {
 }
 
 impl ClusterStartError {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -113,7 +114,7 @@ impl ClusterStartError {
         }
     }
 
-    /// What the operator can do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -135,7 +136,7 @@ impl ClusterStartError {
 /// The node's identity and its connections to other nodes.
 struct NodeNetwork {
     me: NodeId,
-    lanes: Option<Arc<Transports>>,
+    transports: Option<Arc<Transports>>,
     callers: Callers,
     control: PeerAddresses,
     bulk: PeerAddresses,
@@ -144,24 +145,24 @@ struct NodeNetwork {
     throttle: Arc<Throttle>,
 }
 
-/// Starts a node's part in its cluster, under the node's supervision.
+/// Starts a node's cluster components, under the node's supervision.
 pub(crate) async fn start(
     plan: ClusterPlan,
     folders: Folders,
     node: &Node,
 ) -> Result<ClusterHandle, ClusterStartError> {
-    let desks = Arc::new(Handlers::default());
+    let handlers = Arc::new(Handlers::default());
     let ControlPlane {
         control,
-        outside,
+        network,
         consensus,
         tenures,
         rates,
-        told,
-    } = agree(&plan, node, &desks).await?;
+        published_index,
+    } = start_control_plane(&plan, node, &handlers).await?;
     let proposals = Arc::new(SlotProposals::default());
-    let host = entry_host(&plan, node, &outside, &proposals, &tenures);
-    let log = open_entry_log(&plan, folders, node, &consensus, &outside).await?;
+    let host = entry_host(&plan, node, &network, &proposals, &tenures);
+    let log = open_entry_log(&plan, folders, node, &consensus, &network).await?;
     if let Some(log) = log {
         host.set_log(log);
     }
@@ -170,54 +171,54 @@ pub(crate) async fn start(
         return Err(ClusterStartError::Occupied);
     }
     let entries = EntryRouter::new(&host);
-    let _ = desks.entries.set((entries.clone(), host.clone()));
+    let _ = handlers.entries.set((entries.clone(), host.clone()));
 
-    let surroundings = ClusterView {
+    let cluster_view = ClusterView {
         consensus: consensus.clone(),
         domains: Arc::default(),
-        lanes: outside.lanes.clone(),
+        transports: network.transports.clone(),
         revision: watch::Sender::new(0),
-        told,
+        published_index,
     };
-    let parts = block_parts(&plan, node, &outside, &surroundings);
-    let _ = desks.blocks.set(parts.service());
+    let parts = block_parts(&plan, node, &network, &cluster_view);
+    let _ = handlers.blocks.set(parts.service());
     let mover = plan.member.as_ref().map(|_| parts.mover());
 
-    let reported = reported(&plan, node, &consensus, &tenures, mover.as_ref());
-    let mesh = mesh(node, &outside, &reported);
+    let report_source = report_source(&plan, node, &consensus, &tenures, mover.as_ref());
+    let mesh = mesh(node, &network, &report_source);
     if let Some(mesh) = &mesh {
-        let _ = desks.mesh.set(mesh.clone());
+        let _ = handlers.mesh.set(mesh.clone());
     }
-    let cluster_name = outside.cluster_name.as_ref().map(ToString::to_string);
-    let directed = Arc::new(ReconcilerShared {
+    let cluster_name = network.cluster_name.as_ref().map(ToString::to_string);
+    let reconciler_shared = Arc::new(ReconcilerShared {
         mesh,
         disk,
-        ..directed(&plan, node, outside, host, surroundings, mover)
+        ..reconciler_shared(&plan, node, network, host, cluster_view, mover)
     });
-    let _ = desks.backup.set(Arc::downgrade(&directed));
-    node.attach(branch(&plan, node, &directed, &parts, &proposals))
+    let _ = handlers.backup.set(Arc::downgrade(&reconciler_shared));
+    node.attach(branch(&plan, node, &reconciler_shared, &parts, &proposals))
         .await?;
     let blocks = parts.router();
-    // Alone there is nobody to fetch from.
-    if directed.mover.is_some() {
+    // A standalone node has no peers to prefetch from.
+    if reconciler_shared.mover.is_some() {
         parts.prefetch_through(&blocks);
     }
     let handle = ClusterHandle::new(Inner {
         plan,
         cluster_name,
         node: node.clone(),
-        directed,
-        reported,
+        reconciler: reconciler_shared,
+        report_source,
         _control: control,
         tenures,
         entries,
         blocks,
         rates,
-        handlers: desks,
+        handlers,
         traffic: TrafficCounters::default(),
         coder: node.cache().coder().clone(),
     });
-    handle.settle_in(ENTER_WITHIN).await;
+    handle.wait_until_settled(ENTER_TIMEOUT).await;
     Ok(handle)
 }
 
@@ -225,28 +226,28 @@ pub(crate) async fn start(
 fn branch(
     plan: &ClusterPlan,
     node: &Node,
-    directed: &Arc<ReconcilerShared>,
+    reconciler_shared: &Arc<ReconcilerShared>,
     parts: &BlockParts,
     proposals: &Arc<SlotProposals>,
 ) -> ChildSpec {
     let mut children = vec![
-        proposing(&directed.consensus, proposals),
-        rebalancing::child(plan, node, directed),
+        proposals_child(&reconciler_shared.consensus, proposals),
+        rebalancing::child(plan, node, reconciler_shared),
     ];
-    if let Some(log) = directed.host.log() {
-        let (host, log) = (directed.host.clone(), Arc::clone(log));
-        children.push(duty("entry_log", "EntryLogActor", move || {
+    if let Some(log) = reconciler_shared.host.log() {
+        let (host, log) = (reconciler_shared.host.clone(), Arc::clone(log));
+        children.push(worker("entry_log", "EntryLogActor", move || {
             host.clone().write_log(Arc::clone(&log))
         }));
     }
-    // Only where there are others is anybody told of blocks.
-    if directed.mover.is_some() {
+    // Only a cluster member reports its blocks to the directory.
+    if reconciler_shared.mover.is_some() {
         children.push(parts.reporting());
     }
-    children.extend(directed.mover.as_ref().map(BlockMover::child));
-    children.extend(directed.mesh.as_ref().map(Mesh::spec));
-    children.extend(monitor::child(plan, directed));
-    children.push(directing(directed));
+    children.extend(reconciler_shared.mover.as_ref().map(BlockMover::child));
+    children.extend(reconciler_shared.mesh.as_ref().map(Mesh::spec));
+    children.extend(monitor::child(plan, reconciler_shared));
+    children.push(reconciler_child(reconciler_shared));
     ChildSpec::supervisor("cluster", "ClusterSupervisor", children)
 }
 
@@ -264,10 +265,10 @@ async fn open_entry_log(
     folders: Folders,
     node: &Node,
     consensus: &Consensus,
-    outside: &NodeNetwork,
+    network: &NodeNetwork,
 ) -> Result<Option<EntryLog>, ClusterStartError> {
     let (plan, node, consensus) = (plan.clone(), node.clone(), consensus.clone());
-    let transports = outside.lanes.clone();
+    let transports = network.transports.clone();
     let load = move || storage::load(&plan, &folders, &node, &consensus, transports.as_deref());
     let loaded = tokio::task::spawn_blocking(load).await;
     let loaded = loaded.map_err(|_| ClusterStartError::Panicked)?;
@@ -280,59 +281,63 @@ async fn open_entry_log(
 /// The control plane of a node: its threads, network, Raft, tenures and rate limiter.
 struct ControlPlane {
     control: ControlRuntime,
-    outside: NodeNetwork,
+    network: NodeNetwork,
     consensus: Consensus,
     tenures: Arc<Tenures>,
     rates: Rates,
-    told: watch::Sender<u64>,
+    published_index: watch::Sender<u64>,
 }
 
-/// Starts what agrees, on the threads that go ahead: what each part spawns runs where the part is made. The lane of block bytes
-/// does not agree on anything, and works for as long as others ask: it runs where doors do.
-async fn agree(
+/// Starts the control plane on the high-priority threads; each component spawns its tasks on the runtime where it is created. The
+/// bulk transport is not part of consensus and its work is unbounded, so it runs on the client listeners' runtime.
+async fn start_control_plane(
     plan: &ClusterPlan,
     node: &Node,
-    desks: &Arc<Handlers>,
+    handlers: &Arc<Handlers>,
 ) -> Result<ControlPlane, ClusterStartError> {
     let panicked = || ClusterStartError::Panicked;
     let control =
         ControlRuntime::start(plan.member.is_some()).map_err(ClusterStartError::Threads)?;
-    let outside = {
-        let (member, node, desks) = (plan.member.clone(), node.clone(), Arc::clone(desks));
-        let doors = Handle::current();
-        let reached = control.run(async move { reach_out(member.as_ref(), &node, &desks, &doors) });
-        reached.await.ok_or_else(panicked)??
+    let network = {
+        let (member, node, handlers) = (plan.member.clone(), node.clone(), Arc::clone(handlers));
+        let listener_runtime = Handle::current();
+        let started = control.run(async move {
+            start_network(member.as_ref(), &node, &handlers, &listener_runtime)
+        });
+        started.await.ok_or_else(panicked)??
     };
-    let consensus = Consensus::start(consensus_plan(plan, node, &outside));
+    let consensus = Consensus::start(consensus_plan(plan, node, &network));
     let consensus = control.run(consensus).await.ok_or_else(panicked)??;
-    // A desk that is set stays set: each is set once, on the way up.
-    let _ = desks.consensus.set(consensus.clone());
-    let life = Incarnation {
-        node: outside.me,
+    // Each handler is set exactly once during startup, so `set` cannot fail.
+    let _ = handlers.consensus.set(consensus.clone());
+    let incarnation = Incarnation {
+        node: network.me,
         boot: node.boot_id(),
     };
-    let told = watch::Sender::new(0);
+    let published_index = watch::Sender::new(0);
     let tenures = {
-        let (consensus, told) = (consensus.clone(), told.subscribe());
-        control.run(async move { Tenures::start(consensus, TenurePlan::new(life), told) })
+        let (consensus, published_index) = (consensus.clone(), published_index.subscribe());
+        control.run(async move {
+            Tenures::start(consensus, TenurePlan::new(incarnation), published_index)
+        })
     };
     let tenures = Arc::new(tenures.await.ok_or_else(panicked)?);
-    let _ = desks.tenures.set(Arc::clone(&tenures));
-    let callers = Arc::clone(&outside.callers);
+    let _ = handlers.tenures.set(Arc::clone(&tenures));
+    let callers = Arc::clone(&network.callers);
     let rates = Rates::new(consensus.clone(), callers, node.entropy())?;
-    let _ = desks.rates.set(rates.clone());
+    let _ = handlers.rates.set(rates.clone());
     Ok(ControlPlane {
         control,
-        outside,
+        network,
         consensus,
         tenures,
         rates,
-        told,
+        published_index,
     })
 }
 
-/// What this node will say of itself.
-fn reported(
+/// Returns the sources of this node's report.
+fn report_source(
     plan: &ClusterPlan,
     node: &Node,
     consensus: &Consensus,
@@ -351,37 +356,38 @@ fn reported(
     }
 }
 
-/// The mesh of actors, where there are others.
-fn mesh(node: &Node, outside: &NodeNetwork, reported: &ReportSource) -> Option<Mesh> {
-    let cluster = outside.cluster_name.clone()?;
+/// Creates the actor mesh; `None` on a standalone node.
+fn mesh(node: &Node, network: &NodeNetwork, report_source: &ReportSource) -> Option<Mesh> {
+    let cluster = network.cluster_name.clone()?;
     Some(Mesh::new(MeshPlan {
         cluster,
-        node: outside.me,
-        lane: Arc::clone(&outside.callers),
-        reporter: reported.reporter(),
+        node: network.me,
+        lane: Arc::clone(&network.callers),
+        reporter: report_source.reporter(),
         clock: node.clock().clone(),
     }))
 }
 
-/// The replicas of this node's slots.
+/// Creates the host of this node's slot replicas.
 fn entry_host(
     plan: &ClusterPlan,
     node: &Node,
-    outside: &NodeNetwork,
+    network: &NodeNetwork,
     proposals: &Arc<SlotProposals>,
     tenures: &Tenures,
 ) -> EntryHost {
     let links = HostLinks {
         cache: node.cache(),
         clock: node.clock().clone(),
-        callers: Arc::clone(&outside.callers),
+        callers: Arc::clone(&network.callers),
         proposer: Arc::<SlotProposals>::clone(proposals),
         tenure: Arc::new(NodeTenure(tenures.cell())),
-        throttle: Arc::clone(&outside.throttle),
+        throttle: Arc::clone(&network.throttle),
     };
-    let mut host = HostPlan::of(outside.me);
+    let mut host = HostPlan::of(network.me);
     if let Some(member) = &plan.member {
-        // An election may take two; its winner gives the others one to be heard of, and one more until it is sure of itself.
+        // An election may take two timeouts. The winner then allows one for the others to respond, and one more until its
+        // leadership is certain.
         let failover = member
             .timing
             .election_max
@@ -392,36 +398,37 @@ fn entry_host(
     EntryHost::new(host, links)
 }
 
-/// What the director keeps true.
-fn directed(
+/// Creates the reconciler's shared state.
+fn reconciler_shared(
     plan: &ClusterPlan,
     node: &Node,
-    outside: NodeNetwork,
+    network: NodeNetwork,
     host: EntryHost,
-    surroundings: ClusterView,
+    cluster_view: ClusterView,
     mover: Option<BlockMover>,
 ) -> ReconcilerShared {
     let member = plan.member.as_ref();
     ReconcilerShared {
-        me: outside.me,
+        me: network.me,
         boot: node.boot_id(),
         initial_members: OnceLock::new(),
-        about: about(plan, node, &outside, &surroundings.consensus),
+        join_info: join_info(plan, node, &network, &cluster_view.consensus),
         origin: Mutex::new(member.map_or(Origin::Found, |member| member.origin.clone())),
         services: plan.services.clone(),
         quotas: plan.quotas.clone(),
-        directory_bytes_max: member
-            .map_or(DIRECTORY_BYTES_ALONE, |member| member.directory_bytes_max),
-        consensus: surroundings.consensus.clone(),
+        directory_bytes_max: member.map_or(DIRECTORY_BYTES_STANDALONE, |member| {
+            member.directory_bytes_max
+        }),
+        consensus: cluster_view.consensus.clone(),
         cache: node.cache(),
         host,
-        lanes: outside.lanes,
-        control: outside.control,
-        bulk: outside.bulk,
-        domains: Arc::clone(&surroundings.domains),
-        surroundings,
+        transports: network.transports,
+        control: network.control,
+        bulk: network.bulk,
+        domains: Arc::clone(&cluster_view.domains),
+        cluster_view,
         mover,
-        throttle: outside.throttle,
+        throttle: network.throttle,
         mesh: None,
         phase: watch::Sender::new(Phase::Starting),
         stepping_aside: watch::Sender::new(false),
@@ -434,18 +441,18 @@ fn directed(
     }
 }
 
-/// Who the node is, and its lanes when it has a cluster to speak with; that of block bytes on the runtime of the doors.
-fn reach_out(
+/// Determines the node's id and, for a cluster member, starts its transports. The bulk transport runs on the client listeners' runtime.
+fn start_network(
     member: Option<&MemberPlan>,
     node: &Node,
-    desks: &Arc<Handlers>,
-    doors: &Handle,
+    handlers: &Arc<Handlers>,
+    listener_runtime: &Handle,
 ) -> Result<NodeNetwork, ClusterStartError> {
     let (control, bulk) = (PeerAddresses::default(), PeerAddresses::default());
     let Some(member) = member else {
         return Ok(NodeNetwork {
             me: NodeId::draw(node.entropy())?,
-            lanes: None,
+            transports: None,
             callers: Arc::new(NoPeers),
             control,
             bulk,
@@ -457,7 +464,7 @@ fn reach_out(
     let credentials = Credentials::load(&member.certs, node.clock().unix())?;
     let identity = Identity::new(&credentials)?;
     let (me, cluster_name) = (identity.node(), identity.cluster().clone());
-    let responder: Arc<dyn Responder> = Arc::<Handlers>::clone(desks);
+    let responder: Arc<dyn Responder> = Arc::<Handlers>::clone(handlers);
     let quic = QuicPlan {
         identity: identity.clone(),
         boot: node.boot_id(),
@@ -465,7 +472,7 @@ fn reach_out(
         limits: QuicLimits::default(),
         clock: node.clock().clone(),
     };
-    let quic = QuicLane::start(quic, Arc::clone(&responder), Arc::new(control.clone()))?;
+    let quic = QuicTransport::start(quic, Arc::clone(&responder), Arc::new(control.clone()))?;
     let security = if member.bulk_plain {
         tracing::warn!("cluster.bulk_plain: block bytes travel between nodes without encryption");
         BulkSecurity::Plain { node: me }
@@ -480,26 +487,26 @@ fn reach_out(
         clock: node.clock().clone(),
     };
     let blocks = {
-        let _at_doors = doors.enter();
-        BulkLane::start(blocks, responder, Arc::new(bulk.clone()))?
+        let _runtime_guard = listener_runtime.enter();
+        BulkTransport::start(blocks, responder, Arc::new(bulk.clone()))?
     };
-    let told = |given: &Option<String>, bound: std::net::SocketAddr| {
+    let advertised = |given: &Option<String>, bound: std::net::SocketAddr| {
         given.clone().unwrap_or_else(|| bound.to_string())
     };
-    let address = |source| LaneError::Bind {
+    let address = |source| TransportError::Bind {
         address: member.bind,
         source,
     };
     let addresses = Addresses {
-        control: told(&member.advertise, quic.local_addr().map_err(address)?),
-        bulk: told(&member.bulk_advertise, blocks.local_addr()),
+        control: advertised(&member.advertise, quic.local_addr().map_err(address)?),
+        bulk: advertised(&member.bulk_advertise, blocks.local_addr()),
         door: member.client_address.clone(),
     };
-    let lanes = Arc::new(Transports { quic, bulk: blocks });
+    let transports = Arc::new(Transports { quic, bulk: blocks });
     Ok(NodeNetwork {
         me,
-        callers: Arc::<Transports>::clone(&lanes),
-        lanes: Some(lanes),
+        callers: Arc::<Transports>::clone(&transports),
+        transports: Some(transports),
         control,
         bulk,
         addresses,
@@ -508,17 +515,17 @@ fn reach_out(
     })
 }
 
-fn consensus_plan(plan: &ClusterPlan, node: &Node, outside: &NodeNetwork) -> ConsensusPlan {
+fn consensus_plan(plan: &ClusterPlan, node: &Node, network: &NodeNetwork) -> ConsensusPlan {
     let member = plan.member.as_ref();
     ConsensusPlan {
-        node: outside.me,
+        node: network.me,
         storage: member.map_or(Storage::Memory, |member| {
             Storage::Folder(consensus_folder(&member.data))
         }),
         timing: member.map_or_else(RaftTiming::alone, |member| member.timing),
         snapshots: member.map_or_else(SnapshotRules::in_memory, |_| SnapshotRules::default()),
         voters: VoterRules::default(),
-        callers: Arc::clone(&outside.callers),
+        callers: Arc::clone(&network.callers),
         clock: node.clock().clone(),
         entropy: node.entropy().clone(),
     }
@@ -529,21 +536,21 @@ pub(crate) fn consensus_folder(data: &Path) -> PathBuf {
     data.join("raft")
 }
 
-/// Where the log of a node lies.
+/// Returns the folder of a node's Raft log.
 pub(crate) fn log_folder(data: &Path) -> PathBuf {
     ultrakv_cluster_raft::log_folder(&consensus_folder(data))
 }
 
-/// What this node tells of itself.
-fn about(
+/// Returns the description with which this node joins.
+fn join_info(
     plan: &ClusterPlan,
     node: &Node,
-    outside: &NodeNetwork,
+    network: &NodeNetwork,
     consensus: &Consensus,
 ) -> MemberJoin {
     let cache = node.cache();
     MemberJoin {
-        node: outside.me,
+        node: network.me,
         disk: consensus.id().disk,
         boot: node.boot_id(),
         name: plan.node_name.clone(),
@@ -552,7 +559,7 @@ fn about(
             min: 1,
             max: COMMANDS_VERSION,
         },
-        addresses: outside.addresses.clone(),
+        addresses: network.addresses.clone(),
         capacity: MemberCapacity {
             shards: u16::try_from(cache.shards()).unwrap_or(u16::MAX),
             bytes_max: cache.bytes_max(),
@@ -569,8 +576,8 @@ fn about(
 fn block_parts(
     plan: &ClusterPlan,
     node: &Node,
-    outside: &NodeNetwork,
-    surroundings: &ClusterView,
+    network: &NodeNetwork,
+    cluster_view: &ClusterView,
 ) -> BlockParts {
     let options = plan
         .member
@@ -583,31 +590,31 @@ fn block_parts(
         .as_ref()
         .is_some_and(|member| member.has_local_socket)
     {
-        reports.name_machine();
+        reports.set_machine_id();
     }
-    // Until the cluster is founded, and where a snapshot is being installed, nothing is listed.
-    let nothing = Directory::new(0);
-    let consensus = surroundings.consensus.clone();
+    // An empty directory is used until the cluster is founded, and while a snapshot is being installed.
+    let empty_directory = Directory::new(0);
+    let consensus = cluster_view.consensus.clone();
     BlockParts {
-        me: outside.me,
+        me: network.me,
         cache: node.cache(),
         clock: node.clock().clone(),
         reports,
         directory: Arc::new(move || {
             let view = consensus.view();
             let directory = view.directory().map(Arc::clone);
-            directory.unwrap_or_else(|| Arc::clone(&nothing))
+            directory.unwrap_or_else(|| Arc::clone(&empty_directory))
         }),
-        sink: Arc::new(Records(surroundings.consensus.clone())),
-        layout: Arc::new(surroundings.clone()),
-        arenas: Arc::new(surroundings.clone()),
-        callers: Arc::clone(&outside.callers),
-        throttle: Arc::clone(&outside.throttle),
+        sink: Arc::new(Records(cluster_view.consensus.clone())),
+        layout: Arc::new(cluster_view.clone()),
+        arenas: Arc::new(cluster_view.clone()),
+        callers: Arc::clone(&network.callers),
+        throttle: Arc::clone(&network.throttle),
         options,
     }
 }
 
-/// What a node's shards tell of their blocks: the watcher that a member's node is started with.
+/// Creates the buffer for a node's block changes. A member's node must be started with it as its watcher.
 #[must_use]
 pub fn block_reports(shards: usize) -> Arc<BlockReports> {
     block_reports_with_gpus(shards, 0)
@@ -623,23 +630,23 @@ pub fn block_reports_with_gpus(shards: usize, gpus: usize) -> Arc<BlockReports> 
 /// The node's tenure, as the entry host checks it.
 struct NodeTenure(Arc<TenureCell>);
 
-impl Tenured for NodeTenure {
+impl TenureCheck for NodeTenure {
     fn is_held(&self) -> bool {
         self.0.is_held()
     }
 }
 
-fn proposing(consensus: &Consensus, proposals: &Arc<SlotProposals>) -> ChildSpec {
+fn proposals_child(consensus: &Consensus, proposals: &Arc<SlotProposals>) -> ChildSpec {
     let (consensus, proposals) = (consensus.clone(), Arc::clone(proposals));
-    duty("slots", "SlotActor", move || {
+    worker("slots", "SlotActor", move || {
         let (consensus, proposals) = (consensus.clone(), Arc::clone(&proposals));
         async move { proposals.run(&consensus).await }
     })
 }
 
-fn directing(directed: &Arc<ReconcilerShared>) -> ChildSpec {
-    let directed = Arc::clone(directed);
-    duty("membership", "MembershipActor", move || {
-        membership::run(Arc::clone(&directed))
+fn reconciler_child(reconciler_shared: &Arc<ReconcilerShared>) -> ChildSpec {
+    let reconciler_shared = Arc::clone(reconciler_shared);
+    worker("membership", "MembershipActor", move || {
+        membership::run(Arc::clone(&reconciler_shared))
     })
 }

@@ -25,7 +25,7 @@ pub struct Folders {
 }
 
 impl Folders {
-    /// Those that the settings name.
+    /// Returns the folders that the settings specify.
     #[must_use]
     pub fn from_settings(settings: &Settings) -> Self {
         let mut enabled = settings.clone();

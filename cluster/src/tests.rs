@@ -22,21 +22,21 @@ const LAYOUT: BlockLayout = BlockLayout {
     head_size: 8,
 };
 const BLOCK_TOKENS: u32 = 4;
-/// For what a test holds up until its time is over: all before that is done in it, on a busy machine too.
+/// The deadline of an operation that a test stalls until it times out. The steps before the stall fit in it, even on a busy machine.
 const SOON: Duration = Duration::from_secs(2);
 
-struct Rig {
+struct Fixture {
     node: Node,
     cluster: ClusterHandle,
 }
 
-impl Rig {
-    /// Two services on their own, two in a share group.
+impl Fixture {
+    /// Starts a node with two separate services and two in a share group.
     async fn start() -> Self {
         Self::with(BTreeMap::new()).await
     }
 
-    /// The same, where the settings give some of them quotas.
+    /// As [`Self::start`], with quotas for some services in the settings.
     async fn with(quotas: BTreeMap<String, Quota>) -> Self {
         let mut plan = NodePlan::host(Budget::of_bytes(4 << 20), 4096, 2);
         plan.restarts.restarts_max = 1000;
@@ -63,7 +63,7 @@ impl Rig {
         self.cluster.clock().deadline(Duration::from_secs(60))
     }
 
-    /// The same prompt as this service sees it.
+    /// Returns the chain of a fixed prompt in this service's domain.
     fn chain(&self, service: &str, salt: Option<&str>) -> Vec<BlockAddress> {
         let inputs = KeyInputs {
             weights: [1; 32],
@@ -108,18 +108,18 @@ impl Rig {
 
 #[tokio::test]
 async fn equal_prompts_of_two_services_share_blocks_only_in_one_share_group() {
-    let rig = Rig::start().await;
-    assert_ne!(rig.chain("a", None), rig.chain("b", None));
-    assert_eq!(rig.chain("c", None), rig.chain("d", None));
-    assert_ne!(rig.chain("a", None), rig.chain("c", None));
+    let fixture = Fixture::start().await;
+    assert_ne!(fixture.chain("a", None), fixture.chain("b", None));
+    assert_eq!(fixture.chain("c", None), fixture.chain("d", None));
+    assert_ne!(fixture.chain("a", None), fixture.chain("c", None));
 
-    rig.store("a", None).await;
-    rig.store("c", None).await;
+    fixture.store("a", None).await;
+    fixture.store("c", None).await;
     let expected = [("a", 20), ("b", 0), ("c", 20), ("d", 20)];
     for (service, blocks) in expected {
-        assert_eq!(rig.held(service, None).await, blocks, "{service}");
+        assert_eq!(fixture.held(service, None).await, blocks, "{service}");
         assert_eq!(
-            rig.held(service, Some("salt")).await,
+            fixture.held(service, Some("salt")).await,
             0,
             "{service} with a salt"
         );
@@ -128,34 +128,39 @@ async fn equal_prompts_of_two_services_share_blocks_only_in_one_share_group() {
 
 #[tokio::test]
 async fn a_service_cannot_read_another_ones_blocks_even_with_their_keys() {
-    let rig = Rig::start().await;
-    rig.store("a", None).await;
-    let thief = rig.cluster.domain("b", None).unwrap();
-    let stolen = rig.chain("a", None);
-    let found = rig
+    let fixture = Fixture::start().await;
+    fixture.store("a", None).await;
+    let thief = fixture.cluster.domain("b", None).unwrap();
+    let stolen = fixture.chain("a", None);
+    let found = fixture
         .cluster
-        .get(&thief, &stolen, rig.deadline())
+        .get(&thief, &stolen, fixture.deadline())
         .await
         .unwrap();
     assert!(found.iter().all(Option::is_none));
 }
 
 #[tokio::test]
-async fn a_purge_empties_its_share_group_and_nobody_else() {
-    let rig = Rig::start().await;
+async fn purge_empties_only_its_share_group() {
+    let fixture = Fixture::start().await;
     for (service, salt) in [("a", None), ("c", None), ("d", Some("salt"))] {
-        rig.store(service, salt).await;
+        fixture.store(service, salt).await;
     }
-    let old = rig.cluster.domain("c", None).unwrap();
+    let old = fixture.cluster.domain("c", None).unwrap();
     let entry = |domain| {
         let value = Bytes::from_static(b"value");
         let options = EntryOptions::cached(None);
-        rig.cluster
-            .entry_put(domain, b"key", value, options, rig.deadline())
+        fixture
+            .cluster
+            .entry_put(domain, b"key", value, options, fixture.deadline())
     };
     entry(&old).await.unwrap();
 
-    let report = rig.cluster.purge("c", rig.deadline()).await.unwrap();
+    let report = fixture
+        .cluster
+        .purge("c", fixture.deadline())
+        .await
+        .unwrap();
     assert_eq!(
         (report.generation, report.blocks, report.entries),
         (1, 40, 1)
@@ -167,20 +172,24 @@ async fn a_purge_empties_its_share_group_and_nobody_else() {
         ("d", None, 0),
         ("d", Some("salt"), 0),
     ] {
-        assert_eq!(rig.held(service, salt).await, blocks, "{service}");
+        assert_eq!(fixture.held(service, salt).await, blocks, "{service}");
     }
     assert_eq!(entry(&old).await, Err(EntryError::DomainPurged));
-    let new = rig.cluster.domain("d", None).unwrap();
+    let new = fixture.cluster.domain("d", None).unwrap();
     assert_ne!(new, old);
     assert_eq!(
-        rig.cluster.entry_get(&new, b"key", rig.deadline()).await,
+        fixture
+            .cluster
+            .entry_get(&new, b"key", fixture.deadline())
+            .await,
         Ok(None)
     );
-    rig.store("d", None).await;
-    assert_eq!(rig.held("c", None).await, 20);
+    fixture.store("d", None).await;
+    assert_eq!(fixture.held("c", None).await, 20);
     assert_eq!(
-        rig.cluster
-            .purge("d", rig.deadline())
+        fixture
+            .cluster
+            .purge("d", fixture.deadline())
             .await
             .unwrap()
             .generation,
@@ -189,42 +198,47 @@ async fn a_purge_empties_its_share_group_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn what_is_not_a_service_is_told_so() {
-    let rig = Rig::start().await;
-    let error = rig.cluster.domain("nobody", None).unwrap_err();
+async fn unknown_service_is_an_error() {
+    let fixture = Fixture::start().await;
+    let error = fixture.cluster.domain("nobody", None).unwrap_err();
     assert_eq!(error.code(), "unknown_service");
-    let error = rig
+    let error = fixture
         .cluster
-        .purge("nobody", rig.deadline())
+        .purge("nobody", fixture.deadline())
         .await
         .unwrap_err();
     assert_eq!(error.code(), "unknown_service");
-    assert_eq!(rig.cluster.services(), ["a", "b", "c", "d"]);
+    assert_eq!(fixture.cluster.services(), ["a", "b", "c", "d"]);
 }
 
 #[tokio::test]
 async fn a_purge_that_is_not_confirmed_in_time_still_hides_the_blocks_and_can_be_repeated() {
-    let rig = Rig::start().await;
-    rig.store("a", None).await;
-    let stall = rig.node.cache().stall_shard(0).await.unwrap();
-    let soon = rig.cluster.clock().deadline(SOON);
-    let error = rig.cluster.purge("a", soon).await.unwrap_err();
-    let waiting = vec![rig.cluster.node_id()];
+    let fixture = Fixture::start().await;
+    fixture.store("a", None).await;
+    let stall = fixture.node.cache().stall_shard(0).await.unwrap();
+    let soon = fixture.cluster.clock().deadline(SOON);
+    let error = fixture.cluster.purge("a", soon).await.unwrap_err();
+    let waiting = vec![fixture.cluster.node_id()];
     assert_eq!(error, PurgeError::Unconfirmed { waiting });
     drop(stall);
     assert_eq!(
-        rig.cluster
-            .purge("a", rig.deadline())
+        fixture
+            .cluster
+            .purge("a", fixture.deadline())
             .await
             .unwrap()
             .generation,
         2
     );
-    assert_eq!(rig.held("a", None).await, 0);
-    rig.cluster.purge("a", rig.deadline()).await.unwrap();
-    let arenas: u32 = rig
+    assert_eq!(fixture.held("a", None).await, 0);
+    fixture
         .cluster
-        .stats(rig.deadline())
+        .purge("a", fixture.deadline())
+        .await
+        .unwrap();
+    let arenas: u32 = fixture
+        .cluster
+        .stats(fixture.deadline())
         .await
         .unwrap()
         .iter()
@@ -235,51 +249,63 @@ async fn a_purge_that_is_not_confirmed_in_time_still_hides_the_blocks_and_can_be
 
 #[tokio::test]
 async fn slots_do_not_wait_for_a_purge_that_a_stuck_shard_holds_up() {
-    let rig = Rig::start().await;
-    rig.store("a", None).await;
-    let stall = rig.node.cache().stall_shard(0).await.unwrap();
-    let soon = rig.cluster.clock().deadline(SOON);
-    let error = rig.cluster.purge("a", soon).await.unwrap_err();
+    let fixture = Fixture::start().await;
+    fixture.store("a", None).await;
+    let stall = fixture.node.cache().stall_shard(0).await.unwrap();
+    let soon = fixture.cluster.clock().deadline(SOON);
+    let error = fixture.cluster.purge("a", soon).await.unwrap_err();
     assert_eq!(error.code(), "purge_unconfirmed");
-    let directed = &rig.cluster.inner.directed;
-    let ordered = directed.consensus.applied_index();
-    // The replicas hear of the slots as they are now.
-    let mut told = directed.surroundings.told.subscribe();
-    told.wait_for(|told| *told >= ordered).await.unwrap();
+    let reconciler = &fixture.cluster.inner.reconciler;
+    let purge_index = reconciler.consensus.applied_index();
+    // The replicas still get the current slot states.
+    let mut published_index = reconciler.cluster_view.published_index.subscribe();
+    published_index
+        .wait_for(|published_index| *published_index >= purge_index)
+        .await
+        .unwrap();
     assert!(
-        !directed.leftovers.lock().is_empty(),
+        !reconciler.leftovers.lock().is_empty(),
         "the purge is not over"
     );
     drop(stall);
-    rig.cluster.purge("a", rig.deadline()).await.unwrap();
-    assert_eq!(rig.held("a", None).await, 0);
+    fixture
+        .cluster
+        .purge("a", fixture.deadline())
+        .await
+        .unwrap();
+    assert_eq!(fixture.held("a", None).await, 0);
 }
 
 #[tokio::test]
 async fn domains_and_generations_outlive_the_membership_actor() {
-    let rig = Rig::start().await;
-    rig.cluster.purge("a", rig.deadline()).await.unwrap();
-    rig.store("a", None).await;
-    let before = rig.cluster.domain("a", None).unwrap();
+    let fixture = Fixture::start().await;
+    fixture
+        .cluster
+        .purge("a", fixture.deadline())
+        .await
+        .unwrap();
+    fixture.store("a", None).await;
+    let before = fixture.cluster.domain("a", None).unwrap();
     for path in ["node/cluster/membership", "node/cluster"] {
         let restarts = |tree: &[ActorInfo]| {
             let actor = tree.iter().find(|actor| actor.path == path);
             actor.map_or(0, |actor| actor.restarts)
         };
-        let then = restarts(&rig.node.tree());
-        assert!(rig.node.kill(path));
-        let back = rig.node.wait_for_tree(|tree| {
+        let then = restarts(&fixture.node.tree());
+        assert!(fixture.node.kill(path));
+        let back = fixture.node.wait_for_tree(|tree| {
             restarts(tree) > then && tree.iter().all(|actor| actor.status == ActorState::Running)
         });
         tokio::time::timeout(Duration::from_secs(60), back)
             .await
             .unwrap();
-        assert_eq!(rig.cluster.domain("a", None), Ok(before));
-        assert_eq!(rig.held("a", None).await, 20);
+        assert_eq!(fixture.cluster.domain("a", None), Ok(before));
+        assert_eq!(fixture.held("a", None).await, 20);
     }
     assert_eq!(
-        rig.cluster
-            .purge("a", rig.deadline())
+        fixture
+            .cluster
+            .purge("a", fixture.deadline())
             .await
             .unwrap()
             .generation,
@@ -289,19 +315,19 @@ async fn domains_and_generations_outlive_the_membership_actor() {
 
 #[tokio::test]
 async fn purges_race_with_the_membership_actors_deaths_and_never_hang() {
-    let rig = Rig::start().await;
+    let fixture = Fixture::start().await;
     for round in 0..20_u64 {
-        rig.store("a", None).await;
-        let purge = rig.cluster.purge("a", rig.deadline());
+        fixture.store("a", None).await;
+        let purge = fixture.cluster.purge("a", fixture.deadline());
         let kill = async {
             for _ in 0..round {
                 tokio::task::yield_now().await;
             }
-            rig.node.kill("node/cluster/membership")
+            fixture.node.kill("node/cluster/membership")
         };
         let (purged, _) = tokio::join!(purge, kill);
         purged.unwrap();
-        let back = rig.node.wait_for_tree(|tree| {
+        let back = fixture.node.wait_for_tree(|tree| {
             let member = tree
                 .iter()
                 .find(|actor| actor.path == "node/cluster/membership");
@@ -310,21 +336,25 @@ async fn purges_race_with_the_membership_actors_deaths_and_never_hang() {
         tokio::time::timeout(Duration::from_secs(60), back)
             .await
             .unwrap();
-        rig.cluster.purge("a", rig.deadline()).await.unwrap();
-        assert_eq!(rig.held("a", None).await, 0);
+        fixture
+            .cluster
+            .purge("a", fixture.deadline())
+            .await
+            .unwrap();
+        assert_eq!(fixture.held("a", None).await, 0);
     }
 }
 
 #[tokio::test]
 async fn the_status_of_one_node_is_complete_and_holds_no_secret() {
-    let rig = Rig::start().await;
-    let status = rig.cluster.status();
+    let fixture = Fixture::start().await;
+    let status = fixture.cluster.status();
     assert_eq!(status.slots_owned, 16_384);
     assert_eq!(status.members.len(), 1);
     assert_eq!(status.members[0].version, "1.2.3");
     assert_eq!(status.members[0].capacity.bytes_max, 4 << 20);
     assert!(status.quorum.held && !status.failover.promised && !status.persistence.durable);
-    assert_eq!(status.boot_id, rig.node.boot_id());
+    assert_eq!(status.boot_id, fixture.node.boot_id());
     let names: BTreeMap<_, _> = status
         .services
         .iter()
@@ -333,20 +363,20 @@ async fn the_status_of_one_node_is_complete_and_holds_no_secret() {
     assert_eq!(names["a"], "service a");
     assert_eq!(names["d"], "share group team");
 
-    assert!(rig.cluster.readiness().iter().all(|check| check.ok));
-    let tree = rig.cluster.actors();
+    assert!(fixture.cluster.readiness().iter().all(|check| check.ok));
+    let tree = fixture.cluster.actors();
     let paths: Vec<_> = tree.iter().map(|actor| actor.path.as_str()).collect();
     assert!(paths.contains(&"node/cluster/membership") && paths.contains(&"node/cache/shard-1"));
 }
 
 #[tokio::test]
 async fn a_stopped_node_is_not_ready() {
-    let rig = Rig::start().await;
-    assert!(rig.node.stop(rig.deadline()).await);
-    assert!(rig.cluster.readiness().iter().any(|check| !check.ok));
+    let fixture = Fixture::start().await;
+    assert!(fixture.node.stop(fixture.deadline()).await);
+    assert!(fixture.cluster.readiness().iter().any(|check| !check.ok));
 }
 
-impl Rig {
+impl Fixture {
     async fn entry_put(&self, key: &[u8], value: &'static [u8]) -> Result<u64, EntryError> {
         let domain = self.cluster.domain("a", None).unwrap();
         let (value, options) = (Bytes::from_static(value), EntryOptions::kept(None));
@@ -365,14 +395,14 @@ impl Rig {
 
 #[tokio::test]
 async fn a_shard_that_died_serves_entries_again_and_never_gives_a_version_twice() {
-    let rig = Rig::start().await;
+    let fixture = Fixture::start().await;
     let names: Vec<[u8; 1]> = (0..20).map(|number| [number]).collect();
     let mut before = Vec::new();
     for name in &names {
-        before.push(rig.entry_put(name, b"before").await.unwrap());
+        before.push(fixture.entry_put(name, b"before").await.unwrap());
     }
-    assert!(rig.node.kill("node/cache/shard-0"));
-    let back = rig.node.wait_for_tree(|tree| {
+    assert!(fixture.node.kill("node/cache/shard-0"));
+    let back = fixture.node.wait_for_tree(|tree| {
         tree.iter().any(|actor| actor.restarts > 0)
             && tree.iter().all(|actor| actor.status == ActorState::Running)
     });
@@ -381,11 +411,14 @@ async fn a_shard_that_died_serves_entries_again_and_never_gives_a_version_twice(
         .unwrap();
     let mut lost = 0;
     for (name, before) in names.iter().zip(before) {
-        let found = rig.entry_get(name).await;
+        let found = fixture.entry_get(name).await;
         lost += usize::from(found.is_none());
         assert!(found.is_none_or(|value| *value == *b"before"));
-        assert!(rig.entry_put(name, b"after").await.unwrap() > before);
-        assert_eq!(rig.entry_get(name).await.as_deref(), Some(&b"after"[..]));
+        assert!(fixture.entry_put(name, b"after").await.unwrap() > before);
+        assert_eq!(
+            fixture.entry_get(name).await.as_deref(),
+            Some(&b"after"[..])
+        );
     }
     assert!(
         (1..20).contains(&lost),
@@ -395,32 +428,33 @@ async fn a_shard_that_died_serves_entries_again_and_never_gives_a_version_twice(
 
 #[tokio::test]
 async fn a_deadline_leaves_a_write_in_doubt_only_if_it_was_sent() {
-    let rig = Rig::start().await;
+    let fixture = Fixture::start().await;
     let stalls = [
-        rig.node.cache().stall_shard(0).await.unwrap(),
-        rig.node.cache().stall_shard(1).await.unwrap(),
+        fixture.node.cache().stall_shard(0).await.unwrap(),
+        fixture.node.cache().stall_shard(1).await.unwrap(),
     ];
-    let domain = rig.cluster.domain("a", None).unwrap();
-    let soon = rig.cluster.clock().deadline(SOON);
+    let domain = fixture.cluster.domain("a", None).unwrap();
+    let soon = fixture.cluster.clock().deadline(SOON);
     let put = || {
         let options = EntryOptions::kept(None);
-        rig.cluster
+        fixture
+            .cluster
             .entry_put(&domain, b"key", Bytes::new(), options, soon)
     };
     let late = RequestError::Deadline;
-    let (got, unknown) = tokio::join!(rig.cluster.entry_get(&domain, b"key", soon), put());
+    let (got, unknown) = tokio::join!(fixture.cluster.entry_get(&domain, b"key", soon), put());
     assert_eq!(got, Err(EntryError::Request(late)));
     assert_eq!(unknown, Err(EntryError::OutcomeUnknown(late)));
-    // One whose time was up before was not sent, and says so.
+    // A write whose deadline had already passed is not sent, and its error shows that.
     assert_eq!(put().await, Err(EntryError::Request(late)));
     drop(stalls);
-    let reports = rig.cluster.stats(rig.deadline()).await.unwrap();
+    let reports = fixture.cluster.stats(fixture.deadline()).await.unwrap();
     assert!(reports.iter().all(|report| report.permits_used == 0));
 }
 
 #[tokio::test]
 async fn a_second_cluster_on_one_node_is_refused() {
-    let rig = Rig::start().await;
+    let fixture = Fixture::start().await;
     let plan = ClusterPlan {
         node_name: "two".to_owned(),
         version: String::new(),
@@ -430,24 +464,30 @@ async fn a_second_cluster_on_one_node_is_refused() {
         member: None,
         reports: None,
     };
-    let error = ClusterHandle::start(plan, &rig.node).await.unwrap_err();
+    let error = ClusterHandle::start(plan, &fixture.node).await.unwrap_err();
     assert!(matches!(error, ClusterStartError::Occupied));
 }
 
 #[tokio::test]
-async fn a_service_at_its_quota_loses_its_own_and_the_clusters_word_replaces_the_settings() {
+async fn service_at_its_quota_evicts_its_own_data_and_a_committed_quota_overrides_the_settings() {
     const PAGE: u64 = 4096;
     let quota = Quota {
         bytes_max: 60 * PAGE,
         tokens_max: None,
         policy: None,
     };
-    let rig = Rig::with([("a".to_owned(), quota)].into()).await;
-    assert_eq!(rig.cluster.quota_parts(), 1, "a node of two shards");
-    rig.store("b", None).await;
-    let uses = async || rig.cluster.service_uses(rig.deadline()).await.unwrap();
+    let fixture = Fixture::with([("a".to_owned(), quota)].into()).await;
+    assert_eq!(fixture.cluster.quota_parts(), 1, "a node of two shards");
+    fixture.store("b", None).await;
+    let uses = async || {
+        fixture
+            .cluster
+            .service_uses(fixture.deadline())
+            .await
+            .unwrap()
+    };
     for salt in 0..20 {
-        rig.store("a", Some(&salt.to_string())).await;
+        fixture.store("a", Some(&salt.to_string())).await;
         let uses = uses().await;
         assert_eq!(uses[0].services, ["a"]);
         assert!(uses[0].block_bytes <= 60 * PAGE, "{uses:?}");
@@ -457,12 +497,14 @@ async fn a_service_at_its_quota_loses_its_own_and_the_clusters_word_replaces_the
         );
     }
     assert!(uses().await[0].blocks > 20);
-    assert_eq!(rig.held("b", None).await, 20, "nobody else paid");
+    assert_eq!(fixture.held("b", None).await, 20, "nobody else paid");
     let record = QuotaRecord {
         bytes_max: Some(10 * PAGE),
         ..QuotaRecord::default()
     };
-    let set = rig.cluster.quota_set("a", Some(record), rig.deadline());
+    let set = fixture
+        .cluster
+        .quota_set("a", Some(record), fixture.deadline());
     set.await.unwrap();
     while uses().await[0].block_bytes > 10 * PAGE {
         tokio::task::yield_now().await;
@@ -471,11 +513,11 @@ async fn a_service_at_its_quota_loses_its_own_and_the_clusters_word_replaces_the
 }
 
 #[tokio::test]
-async fn a_node_whose_consensus_stopped_is_told_to_end() {
-    let rig = Rig::start().await;
-    let consensus = &rig.cluster.inner.directed.consensus;
+async fn node_whose_consensus_stopped_reports_a_fatal_error() {
+    let fixture = Fixture::start().await;
+    let consensus = &fixture.cluster.inner.reconciler.consensus;
     assert!(!consensus.append_unreadable_entry().await);
-    let failed = tokio::time::timeout(Duration::from_secs(120), rig.cluster.failed());
+    let failed = tokio::time::timeout(Duration::from_secs(120), fixture.cluster.failed());
     let error = failed.await.expect("it says so by itself");
     assert_eq!(error.code(), "control_fatal");
     assert!(error.to_string().contains("version 65535"), "{error}");
@@ -486,7 +528,7 @@ async fn a_founder_that_lost_its_disk_joins_its_cluster_again() {
     let mut cluster = members::Members::start(3).await;
     let ids = |cluster: &members::Members| {
         let members = cluster.members.iter();
-        let views = members.map(|member| member.cluster.inner.directed.consensus.view());
+        let views = members.map(|member| member.cluster.inner.reconciler.consensus.view());
         views.map(|view| view.cluster()).collect::<Vec<_>>()
     };
     let before = ids(&cluster);
@@ -518,9 +560,9 @@ async fn a_member_that_is_to_leave_does_so_though_it_started_again_on_the_way() 
 
 #[tokio::test]
 async fn a_scan_returns_each_name_of_batches_and_commits_once() {
-    let rig = Rig::start().await;
-    let domain = rig.cluster.domain("a", None).unwrap();
-    let router = rig.cluster.entries(EntryAck::All);
+    let fixture = Fixture::start().await;
+    let domain = fixture.cluster.domain("a", None).unwrap();
+    let router = fixture.cluster.entries(EntryAck::All);
     let options = EntryOptions::kept(None);
     let (mut names, mut calls, mut steps) = (Vec::<Bytes>::new(), Vec::new(), Vec::new());
     for number in 0..150 {
@@ -545,16 +587,21 @@ async fn a_scan_returns_each_name_of_batches_and_commits_once() {
             change,
         });
     }
-    for reply in router.batch(&domain, calls, rig.deadline()).await {
+    for reply in router.batch(&domain, calls, fixture.deadline()).await {
         assert!(matches!(reply, Ok(EntryReply::Written(_))), "{reply:?}");
     }
-    router.commit(&domain, steps, rig.deadline()).await.unwrap();
+    router
+        .commit(&domain, steps, fixture.deadline())
+        .await
+        .unwrap();
     names.sort();
-    let salted = rig.cluster.domain("a", Some("salt")).unwrap();
+    let salted = fixture.cluster.domain("a", Some("salt")).unwrap();
     for (domain, expected) in [(domain, names), (salted, Vec::new())] {
         let (mut cursor, mut found) = (0, Vec::<Bytes>::new());
         for _ in 0..20 {
-            let page = rig.cluster.entry_scan(&domain, cursor, 10, rig.deadline());
+            let page = fixture
+                .cluster
+                .entry_scan(&domain, cursor, 10, fixture.deadline());
             let (next, page) = page.await.unwrap();
             found.extend(page);
             cursor = next;
@@ -568,8 +615,8 @@ async fn a_scan_returns_each_name_of_batches_and_commits_once() {
     let all = SlotOwner {
         first: 0,
         last: 16_383,
-        node: rig.cluster.node_id(),
+        node: fixture.cluster.node_id(),
         address: None,
     };
-    assert_eq!(rig.cluster.slot_owners(rig.deadline()).await, [all]);
+    assert_eq!(fixture.cluster.slot_owners(fixture.deadline()).await, [all]);
 }

@@ -5,20 +5,20 @@
 use parking_lot::Mutex;
 use ultrakv_cache::Now;
 
-/// The budget; without a limit nobody ever waits.
+/// A node's bandwidth budget. Without a limit, no transfer waits.
 #[derive(Debug, Default)]
 pub struct Throttle(Mutex<Budget>);
 
 #[derive(Debug, Default)]
 struct Budget {
     bytes_s: Option<u64>,
-    /// What is not paid for yet, in thousandths of bytes: a millisecond pays for as many of them as a second does for bytes.
+    /// The unpaid debt in thousandths of a byte, so that one millisecond pays off `bytes_s` of them.
     owed: u64,
     at: Now,
 }
 
 impl Budget {
-    /// Takes in the time that passed. Gives the rate and what is owed, when there is a limit.
+    /// Pays off the debt for the time that has passed. Returns the rate and the remaining debt, if there is a limit.
     fn pay(&mut self, now: Now) -> Option<(u64, u64)> {
         let passed_ms = now.since_ms(self.at);
         self.at = self.at.max(now);
@@ -32,7 +32,7 @@ impl Budget {
 }
 
 impl Throttle {
-    /// Sets the most bytes a second; none for no limit. What is owed stays, and is paid at the new rate.
+    /// Sets the limit in bytes per second; `None` for no limit. The existing debt remains, and is paid at the new rate.
     pub fn limit(&self, bytes_s: Option<u64>) {
         self.0.lock().bytes_s = bytes_s.map(|bytes_s| bytes_s.max(1));
     }
@@ -43,14 +43,14 @@ impl Throttle {
         self.0.lock().bytes_s.is_some()
     }
 
-    /// How long nothing may be sent from now on, in milliseconds.
+    /// Returns the milliseconds to wait before the next transfer.
     #[must_use]
     pub fn wait_ms(&self, now: Now) -> u64 {
         let owed = self.0.lock().pay(now);
         owed.map_or(0, |(bytes_s, owed)| owed.div_ceil(bytes_s))
     }
 
-    /// So much was sent now.
+    /// Records that `bytes` were just sent.
     pub fn sent(&self, bytes: u64, now: Now) {
         let mut budget = self.0.lock();
         if budget.pay(now).is_some() {
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_a_limit_nobody_waits() {
+    fn unlimited_throttle_never_waits() {
         let throttle = Throttle::default();
         throttle.sent(u64::MAX, Now(5));
         assert_eq!(
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_in_a_second_is_what_is_allowed_whatever_the_pieces() {
+    fn bytes_per_second_match_the_limit_for_any_transfer_size() {
         for (bytes_s, piece) in [(1_000, 1), (1_000, 333), (64 << 20, 4 << 20), (7, 100)] {
             let throttle = Throttle::default();
             throttle.limit(Some(bytes_s));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn another_limit_counts_at_once_for_what_is_owed() {
+    fn new_limit_applies_at_once_to_the_debt() {
         let throttle = Throttle::default();
         throttle.limit(Some(1));
         throttle.sent(1_000_000, Now(0));

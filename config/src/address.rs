@@ -7,7 +7,7 @@ use crate::settle::Loaded;
 
 const KEY: &str = "cluster.address";
 
-/// What follows from one `host:port`.
+/// The host and listener ports derived from one `host:port`.
 pub(crate) struct Addresses<'a> {
     host: &'a str,
     /// `None` for a host name.
@@ -49,7 +49,7 @@ pub(crate) fn derive(loaded: &mut Loaded) {
     };
     let Addresses { host, ip, ports } = addresses;
     let [http_port, admin_port, cluster_port, bulk_port] = ports;
-    let mut follows = |key: &str| {
+    let mut inherit_if_unset = |key: &str| {
         let is_unset = !origins.contains_key(key);
         if is_unset {
             origins.insert(key.to_owned(), origin.clone());
@@ -71,14 +71,14 @@ pub(crate) fn derive(loaded: &mut Loaded) {
             bulk_port,
         ),
     ] {
-        if follows(key) {
+        if inherit_if_unset(key) {
             *bind = SocketAddr::new(bind_ip, port);
         }
     }
-    if follows("cluster.advertise") {
+    if inherit_if_unset("cluster.advertise") {
         cluster.advertise = Some(format!("{host}:{cluster_port}"));
     }
-    if follows("cluster.bulk_advertise") {
+    if inherit_if_unset("cluster.bulk_advertise") {
         cluster.bulk_advertise = Some(format!("{host}:{}", cluster.bulk_bind.port()));
     }
 }

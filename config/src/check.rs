@@ -11,22 +11,22 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use crate::problem::{Origin, Problem, Warning};
-use crate::settings::{DEFAULT_SERVICE, DoorSettings, Settings, Strategy, StrategyOptions};
+use crate::settings::{DEFAULT_SERVICE, ListenerSettings, Settings, Strategy, StrategyOptions};
 use crate::settle::{Loaded, ShapeHints};
 
-/// Every contradiction. `policies` are the names that a policy may have.
+/// Returns all contradictions between settings. `policies` are the valid policy names.
 pub(crate) fn check(loaded: &Loaded, policies: &[&'static str]) -> Vec<Problem> {
     let mut problems = Vec::new();
     check_cache(loaded, &mut problems);
     policy::check(loaded, policies, &mut problems);
-    check_doors(loaded, &mut problems);
+    check_listeners(loaded, &mut problems);
     encoding::check(loaded, &mut problems);
     cluster::check(loaded, &mut problems);
     outbound::check(loaded, &mut problems);
     problems
 }
 
-/// Why a service cannot have a strategy of its own beside settings that are in force; none where it can.
+/// Checks a service's own strategy against the current settings. Returns the first problem, if any.
 pub(crate) fn strategy(
     settings: &Settings,
     service: &str,
@@ -34,11 +34,11 @@ pub(crate) fn strategy(
     options: StrategyOptions,
 ) -> Option<Problem> {
     let mut settings = settings.clone();
-    // What holds for others is not in question, and may have been ordered otherwise.
+    // Other services are not checked, and may have been changed at run time.
     settings.services.retain(|name, _| name == service);
     let own = settings.services.entry(service.to_owned()).or_default();
     own.strategy = Some(strategy);
-    own.options = own.options.under(own.strategy, options);
+    own.options = own.options.overridden_by(own.strategy, options);
     let loaded = Loaded {
         settings,
         warnings: Vec::new(),
@@ -48,15 +48,15 @@ pub(crate) fn strategy(
     let mut problems = Vec::new();
     policy::check_services(&loaded, &mut problems);
     encoding::check(&loaded, &mut problems);
-    encoding::check_order(&loaded, service, options, &mut problems);
+    encoding::check_command(&loaded, service, options, &mut problems);
     problems.into_iter().next()
 }
 
-/// What is no contradiction and still worth a word.
-pub(crate) fn advise(loaded: &Loaded) -> Vec<Warning> {
+/// Returns warnings for settings that are valid but questionable.
+pub(crate) fn warnings_for(loaded: &Loaded) -> Vec<Warning> {
     let mut warnings = Vec::new();
-    encoding::advise(loaded, &mut warnings);
-    cluster::advise(loaded, &mut warnings);
+    encoding::add_warnings(loaded, &mut warnings);
+    cluster::add_warnings(loaded, &mut warnings);
     warnings
 }
 
@@ -133,29 +133,29 @@ fn check_cache(loaded: &Loaded, problems: &mut Vec<Problem>) {
     }
 }
 
-fn check_doors(loaded: &Loaded, problems: &mut Vec<Problem>) {
+fn check_listeners(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let settings = &loaded.settings;
-    let with_tls: [(&str, &DoorSettings); 2] =
+    let with_tls: [(&str, &ListenerSettings); 2] =
         [("http", &settings.http), ("admin", &settings.admin)];
-    for (name, door) in with_tls {
-        check_tls(loaded, name, door, problems);
+    for (name, listener) in with_tls {
+        check_tls(loaded, name, listener, problems);
     }
     check_issuer(loaded, problems);
     debug_assert!(
         settings.services.contains_key(DEFAULT_SERVICE),
         "the default service is never removed"
     );
-    let mut doors = vec![
+    let mut listeners = vec![
         ("http.bind".to_owned(), settings.http.bind),
         ("admin.bind".to_owned(), settings.admin.bind),
     ];
     let resp = settings.resp.bind;
-    doors.extend(resp.map(|bind| ("resp.bind".to_owned(), bind)));
+    listeners.extend(resp.map(|bind| ("resp.bind".to_owned(), bind)));
     for (name, service) in &settings.services {
         let key = format!("services.{name}.port");
         match (service.port, &service.profile) {
             (Some(port), Some(_)) => {
-                doors.push((key, SocketAddr::new(settings.service_doors.host, port)));
+                listeners.push((key, SocketAddr::new(settings.service_doors.host, port)));
             }
             (None, Some(_)) => {
                 let reason = format!("`{name}` has a profile and no port");
@@ -165,11 +165,11 @@ fn check_doors(loaded: &Loaded, problems: &mut Vec<Problem>) {
             (_, None) => {}
         }
     }
-    for (index, (key, door)) in doors.iter().enumerate() {
-        let mut earlier = doors.iter().take(index);
-        let clash = earlier.find(|(_, other)| other == door && door.port() != 0);
+    for (index, (key, listener)) in listeners.iter().enumerate() {
+        let mut earlier = listeners.iter().take(index);
+        let clash = earlier.find(|(_, other)| other == listener && listener.port() != 0);
         if let Some((other, _)) = clash {
-            let reason = format!("{door} is also used by {other}");
+            let reason = format!("{listener} is also used by {other}");
             let hint = "give each listener its own port";
             let code = "config.contradiction";
             problems.push(problem(loaded, key, code, reason, hint));
@@ -198,18 +198,23 @@ fn check_doors(loaded: &Loaded, problems: &mut Vec<Problem>) {
     }
 }
 
-/// Half of a door's TLS is a door that somebody believes to be locked.
-fn check_tls(loaded: &Loaded, name: &str, door: &DoorSettings, problems: &mut Vec<Problem>) {
+/// Rejects an incomplete TLS configuration, which would leave a listener unprotected although it looks protected.
+fn check_tls(
+    loaded: &Loaded,
+    name: &str,
+    listener: &ListenerSettings,
+    problems: &mut Vec<Problem>,
+) {
     let files = [
-        ("tls_cert", door.tls_cert.is_some()),
-        ("tls_key", door.tls_key.is_some()),
+        ("tls_cert", listener.tls_cert.is_some()),
+        ("tls_key", listener.tls_key.is_some()),
     ];
-    let is_asked = door.tls_client_ca.is_some() || files.iter().any(|(_, given)| *given);
-    for (word, given) in files {
-        if is_asked && !given {
+    let is_enabled = listener.tls_client_ca.is_some() || files.iter().any(|(_, given)| *given);
+    for (setting, given) in files {
+        if is_enabled && !given {
             problems.push(problem(
                 loaded,
-                &format!("{name}.{word}"),
+                &format!("{name}.{setting}"),
                 "config.contradiction",
                 format!("is missing, and the {name} listener needs it for TLS"),
                 "set both tls_cert and tls_key, or remove them and tls_client_ca",
@@ -218,17 +223,17 @@ fn check_tls(loaded: &Loaded, name: &str, door: &DoorSettings, problems: &mut Ve
     }
 }
 
-/// A signed token whose issuer or audience is not asked for may be anybody's, for anybody.
+/// Requires JWT keys, issuer and audience together. Otherwise a token from any issuer, for any audience, could pass.
 fn check_issuer(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let auth = &loaded.settings.auth;
-    let words = [
+    let settings = [
         ("auth.jwt_keys", auth.jwt_keys.is_some()),
         ("auth.jwt_issuer", auth.jwt_issuer.is_some()),
         ("auth.jwt_audience", auth.jwt_audience.is_some()),
     ];
-    let is_asked = words.iter().any(|(_, given)| *given);
-    for (key, given) in words {
-        if is_asked && !given {
+    let is_enabled = settings.iter().any(|(_, given)| *given);
+    for (key, given) in settings {
+        if is_enabled && !given {
             let reason = "is missing, and JWTs cannot be verified without it".to_owned();
             let hint = "set all of jwt_keys, jwt_issuer and jwt_audience, or none";
             problems.push(problem(loaded, key, "config.contradiction", reason, hint));

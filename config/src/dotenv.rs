@@ -8,9 +8,9 @@ use crate::problem::{Origin, Problem};
 /// One line that sets a variable.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Line {
-    /// Counted from 1.
+    /// Line number, from 1.
     pub(crate) number: u64,
-    /// The variable.
+    /// Variable name.
     pub(crate) name: String,
     /// Its value, without quotes.
     pub(crate) value: String,
@@ -51,8 +51,9 @@ fn read_line(line: &str) -> Result<(String, String), &'static str> {
     let line = line.strip_prefix("export ").map_or(line, str::trim_start);
     let (name, value) = line.split_once('=').ok_or("the line has no `=`")?;
     let name = name.trim();
-    let starts_well = name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_');
-    if !starts_well
+    let has_valid_start =
+        name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_');
+    if !has_valid_start
         || !name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
@@ -116,15 +117,15 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_not_an_assignment_is_told_with_its_number() {
+    fn line_that_is_not_an_assignment_is_reported_with_its_number() {
         let (lines, problems) = read("x.env", "A=1\nnonsense\n9=2\nQ='open\nR='a' b\n");
         assert_eq!(lines.len(), 1);
-        let told: Vec<String> = problems
+        let reasons: Vec<String> = problems
             .iter()
             .map(|problem| problem.reason.clone())
             .collect();
         assert_eq!(
-            told,
+            reasons,
             [
                 "the line has no `=`",
                 "the text before `=` is not a valid variable name",

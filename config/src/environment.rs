@@ -5,13 +5,13 @@
 
 use crate::key::{self, SERVICES_SECTION, TARGETS_PATH};
 use crate::problem::{Origin, Problem, Warning};
-use crate::source::{Heard, Layer, Named, Place, Target};
+use crate::source::{Collector, InputLocation, Layer, Named, Target};
 use crate::suggest::closest;
 
-/// What begins a name of ours or a documented one.
+/// Variable prefixes: UltraKV's own and the original system's.
 const PREFIXES: [&str; 2] = ["ULTRAKV_", "KV_CACHE_"];
 
-/// Variables of the command line itself; they are read where the arguments are.
+/// Variables that the CLI reads together with its arguments; they are not settings.
 pub const COMMAND_LINE_VARIABLES: [&str; 9] = [
     "ULTRAKV_CONFIG",
     "ULTRAKV_ENV_FILE",
@@ -34,14 +34,20 @@ const TOOL_VARIABLES: [&str; 6] = [
     "ULTRAKV_TEST_GPU_CONTROL",
 ];
 
-/// Whether a variable is one of ours or a documented one by its first letters, so that it may not be passed over.
+/// Returns whether `name` starts with `ULTRAKV_` or `KV_CACHE_`. An unknown variable with such a prefix is an error.
 #[must_use]
 pub fn is_prefixed(name: &str) -> bool {
     PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Reads one variable; an empty value means that it is not set, as templates with blanks intend.
-pub(crate) fn read(name: &str, value: &str, origin: Origin, layer: Layer, heard: &mut Heard) {
+/// Reads one variable. An empty value counts as unset, so that templates can leave blanks.
+pub(crate) fn read(
+    name: &str,
+    value: &str,
+    origin: Origin,
+    layer: Layer,
+    collector: &mut Collector,
+) {
     if value.trim().is_empty()
         || COMMAND_LINE_VARIABLES.contains(&name)
         || TOOL_VARIABLES.contains(&name)
@@ -52,7 +58,7 @@ pub(crate) fn read(name: &str, value: &str, origin: Origin, layer: Layer, heard:
     if prefixed && injected_by_kubernetes(name, value) {
         return;
     }
-    let place = Place {
+    let location = InputLocation {
         written: name.to_owned(),
         origin,
         layer,
@@ -62,37 +68,37 @@ pub(crate) fn read(name: &str, value: &str, origin: Origin, layer: Layer, heard:
             named: Named::Key(found),
             service: String::new(),
         };
-        // A name that any program may use, set to what we cannot read, was meant for another program.
+        // An unprefixed variable with an invalid value was probably meant for another program.
         let foreign = !prefixed && layer == Layer::Environment;
         if foreign && found.kind.parse(value).is_err() {
-            return heard.warnings.push(Warning {
+            return collector.warnings.push(Warning {
                 code: "config.foreign_variable",
                 key: name.to_owned(),
-                origin: place.origin,
+                origin: location.origin,
                 message: "has a value that is invalid for this setting; ignored, because it is probably meant for another program".to_owned(),
                 hint: None,
             });
         }
-        heard.hear(target, value, place);
+        collector.add(target, value, location);
     } else if let Some(target) = target_variable(name) {
-        heard.hear(target, value, place);
+        collector.add(target, value, location);
     } else if let Some(target) = service_variable(name) {
-        heard.hear_service(
+        collector.add_service(
             &target.service.clone(),
-            Place {
+            InputLocation {
                 written: name.to_owned(),
-                origin: place.origin.clone(),
+                origin: location.origin.clone(),
                 layer,
             },
         );
-        heard.hear(target, value, place);
+        collector.add(target, value, location);
     } else if prefixed {
-        unknown(name, place, heard);
+        unknown(name, location, collector);
     } else if is_prefixed(&name.to_ascii_uppercase()) {
-        heard.warnings.push(Warning {
+        collector.warnings.push(Warning {
             code: "config.foreign_variable",
-            key: place.written,
-            origin: place.origin,
+            key: location.written,
+            origin: location.origin,
             message: "is ignored, because it is not in upper case".to_owned(),
             hint: Some(format!("write `{}`", name.to_ascii_uppercase())),
         });
@@ -116,7 +122,7 @@ fn target_variable(name: &str) -> Option<Target> {
     Target::find(&format!("{TARGETS_PATH}.{rest}"))
 }
 
-fn unknown(name: &str, place: Place, heard: &mut Heard) {
+fn unknown(name: &str, location: InputLocation, collector: &mut Collector) {
     let known = key::variable_names();
     let hint = match closest(name, known.iter().map(String::as_str)) {
         Some(known) => format!("did you mean `{known}`?"),
@@ -125,24 +131,24 @@ fn unknown(name: &str, place: Place, heard: &mut Heard) {
         }
         None => "`ultrakv config schema` lists every key; `kv_cache.max_tokens`, for example, is `KV_CACHE_MAX_TOKENS`".to_owned(),
     };
-    heard.problems.push(Problem {
+    collector.problems.push(Problem {
         code: "config.unknown_variable",
-        key: place.written,
-        origin: place.origin,
+        key: location.written,
+        origin: location.origin,
         given: None,
         reason: "is not a known variable".to_owned(),
         hint: Some(hint),
     });
 }
 
-/// Whether Kubernetes puts this variable into every pod of a namespace that has a service whose name, in capitals,
-/// begins as ours do.
+/// Returns whether this is a variable that Kubernetes injects into every pod for a service in its namespace. A service's name in
+/// upper case can start with one of our prefixes.
 ///
 /// # Source
 /// "Discovering services", and the Docker links format it imitates: `X_SERVICE_HOST`, `X_SERVICE_PORT[_name]`,
 /// `X_PORT` with a URL, `X_PORT_<n>_<protocol>[_PROTO|_PORT|_ADDR]`.
 fn injected_by_kubernetes(name: &str, value: &str) -> bool {
-    // Our own names have two underscores in a row; Kubernetes makes none.
+    // Our names contain a double underscore; those from Kubernetes never do.
     if name.contains("__") {
         return false;
     }

@@ -6,8 +6,8 @@ mod backup;
 mod cluster;
 mod database;
 mod documented;
-mod doors;
-mod ours;
+mod listeners;
+mod native;
 mod persistence;
 mod service;
 mod target;
@@ -21,55 +21,55 @@ use crate::value::{Kind, Value};
 
 pub(crate) use self::service::{ServiceKey, find as find_service_key, keys as service_keys};
 
-/// One word an operator may write.
+/// A configuration key.
 pub(crate) struct Key {
-    /// Section and word as in a file, such as `cache.bytes_max`; a variable's name where there is no file key.
+    /// Dotted path in a file, such as `cache.bytes_max`, or the variable name if there is no file key.
     pub(crate) path: &'static str,
-    /// What it accepts.
+    /// Accepted type and bounds.
     pub(crate) kind: Kind,
-    /// One sentence for the operator.
+    /// One-sentence description for the operator.
     pub(crate) doc: &'static str,
-    /// What becomes of it.
+    /// Effect of the key.
     pub(crate) meaning: Meaning,
-    /// Never shown.
+    /// Whether the value must never be displayed.
     pub(crate) secret: bool,
 }
 
-/// What becomes of a value.
+/// The effect of a key's value.
 pub(crate) enum Meaning {
-    /// A setting of ours.
+    /// A native UltraKV setting.
     Setting {
         /// Reads the setting.
         get: fn(&Settings) -> Value,
-        /// Writes it; `None` when the value is of another kind.
+        /// Writes the setting; returns `None` if the value has the wrong type.
         set: fn(&mut Settings, &Value) -> Option<()>,
     },
-    /// The documented word for a setting of ours.
+    /// The original system's name for a native setting.
     Alias {
-        /// The path of that setting.
+        /// Path of the native setting.
         of: &'static str,
-        /// From the documented unit to ours.
+        /// Converts from the alias's unit to the setting's.
         convert: fn(Value) -> Value,
     },
-    /// Picks the values that stand between defaults and files.
+    /// Selects a preset, whose values override the defaults and are overridden by files.
     Preset,
-    /// Read by `config plan` only: the loaded model decides its own shape.
+    /// A model dimension, used only by `config plan`: a loaded model has its own shape.
     Shape,
-    /// Documented, but the feature does not exist yet.
+    /// A key of the original system whose feature is not implemented.
     NotYet {
         /// What happens instead, as a sentence.
         instead: &'static str,
     },
-    /// Documented, and always so: only this value is true.
+    /// A key of the original system whose behavior is fixed.
     Always {
-        /// The one value that is true; none where every value comes to the same.
+        /// The value that matches the fixed behavior; `None` if the value makes no difference.
         only: Option<&'static str>,
-        /// Why no other value does anything, as a sentence.
+        /// Why other values have no effect, as a sentence.
         because: &'static str,
     },
 }
 
-/// The documented section, kept as it was.
+/// The section that comes unchanged from the original system.
 pub(crate) const DOCUMENTED_SECTION: &str = "kv_cache";
 /// The section whose keys are names the operator chooses.
 pub(crate) const SERVICES_SECTION: &str = "services";
@@ -84,11 +84,11 @@ pub(crate) const PRESETS: [&str; 5] = [
     "bulk_processing",
 ];
 
-/// Every key that a file may hold, ours first.
+/// Returns every key that a file may contain, native keys first.
 pub(crate) fn file_keys() -> impl Iterator<Item = &'static Key> {
-    ours::KEYS
+    native::KEYS
         .iter()
-        .chain(doors::KEYS)
+        .chain(listeners::KEYS)
         .chain(cluster::KEYS)
         .chain(persistence::KEYS)
         .chain(backup::KEYS)
@@ -96,11 +96,11 @@ pub(crate) fn file_keys() -> impl Iterator<Item = &'static Key> {
         .chain(documented::KEYS)
 }
 
-/// The settings of ours.
+/// Returns the keys of the native settings.
 pub(crate) fn settings() -> impl Iterator<Item = &'static Key> {
-    ours::KEYS
+    native::KEYS
         .iter()
-        .chain(doors::KEYS)
+        .chain(listeners::KEYS)
         .chain(cluster::KEYS)
         .chain(persistence::KEYS)
         .chain(backup::KEYS)
@@ -129,7 +129,7 @@ pub(crate) fn sections() -> Vec<&'static str> {
     sections
 }
 
-/// The key that a variable sets, for the names that are written down somewhere: the documented ones and ours.
+/// Returns the key that a variable sets. Covers the fixed names only: native ones and those of the original system.
 pub(crate) fn find_variable(name: &str) -> Option<&'static Key> {
     variables::KEYS
         .iter()
@@ -152,7 +152,7 @@ pub(crate) fn variable_names() -> Vec<String> {
     derived.chain(aliases).collect()
 }
 
-/// Every documented variable that carries neither prefix.
+/// Returns the original system's variables that are not derived from a file key.
 #[cfg(test)]
 pub(crate) fn documented_variables() -> impl Iterator<Item = &'static str> {
     let aliases = variables::ALIASES.iter().map(|(alias, _)| *alias);
@@ -162,16 +162,16 @@ pub(crate) fn documented_variables() -> impl Iterator<Item = &'static str> {
 /// The variable of a file key: `KV_CACHE_MAX_TOKENS` for `kv_cache.max_tokens`, `ULTRAKV_CACHE__BYTES_MAX` for
 /// `cache.bytes_max`.
 pub(crate) fn variable_name(path: &str) -> Option<String> {
-    let (section, word) = path.split_once('.')?;
-    let word = word.to_ascii_uppercase();
+    let (section, field) = path.split_once('.')?;
+    let field = field.to_ascii_uppercase();
     Some(if section == DOCUMENTED_SECTION {
-        format!("KV_CACHE_{word}")
+        format!("KV_CACHE_{field}")
     } else {
-        format!("ULTRAKV_{}__{word}", section.to_ascii_uppercase())
+        format!("ULTRAKV_{}__{field}", section.to_ascii_uppercase())
     })
 }
 
-/// A documented word for a setting of ours, in the same unit.
+/// Defines an alias of a native setting, in the same unit.
 const fn alias(path: &'static str, kind: Kind, of: &'static str, doc: &'static str) -> Key {
     Key {
         path,
@@ -185,7 +185,7 @@ const fn alias(path: &'static str, kind: Kind, of: &'static str, doc: &'static s
     }
 }
 
-/// A documented word whose feature does not exist yet.
+/// Defines a key of the original system whose feature is not implemented.
 const fn not_yet(path: &'static str, kind: Kind, instead: &'static str) -> Key {
     let doc = "From the original system; not implemented, and accepted with a warning.";
     Key {
@@ -197,7 +197,7 @@ const fn not_yet(path: &'static str, kind: Kind, instead: &'static str) -> Key {
     }
 }
 
-/// A documented word that can only be one way.
+/// Defines a flag of the original system that is fixed at the value `only`.
 const fn always(path: &'static str, only: &'static str, because: &'static str) -> Key {
     let doc = "From the original system; fixed, and any other value causes a warning.";
     Key {

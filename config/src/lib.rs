@@ -34,19 +34,25 @@ pub use environment::{COMMAND_LINE_VARIABLES, is_prefixed};
 pub use load::load;
 pub use plan::{Binds, Plan, PlanRequest, PlanRow, PlanWarning, Shape, plan};
 pub use problem::{ConfigError, Origin, Problem, Warning};
-pub use profile::{Field, FieldKind, Fields, Keep, Method, Mount, Profile, Route, Words};
+pub use profile::{Field, FieldKind, Fields, Keep, LocalizedText, Method, Mount, Profile, Route};
 pub use schema::schema;
 pub use settings::{
     ADMIN_SERVICE, AuditSettings, AuthSettings, BackupSettings, BinarySettings, BlockEncoding,
-    CacheSettings, ClusterSettings, DEFAULT_SERVICE, DatabaseSettings, DatabaseUrl, Devices,
-    DoorSettings, ERROR_PPM_DEFAULT, EncodingSettings, KvDtype, LimitSettings, LogFormat,
-    LogSettings, ModelSettings, ModelSource, NodeSettings, OutboundSettings, PREFILL_PREFIX,
-    PersistenceSettings, ProcessSettings, RespSettings, Rung, ServiceDoorSettings, ServiceSettings,
-    ServiceStorage, Settings, Strategy, StrategyOptions, TargetSettings, TlsSettings,
-    WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
+    CacheSettings, ClusterSettings, CodecLevel, DEFAULT_SERVICE, DatabaseSettings, DatabaseUrl,
+    Devices, ERROR_PPM_DEFAULT, EncodingSettings, KvDtype, LimitSettings, ListenerSettings,
+    LogFormat, LogSettings, ModelSettings, ModelSource, NodeSettings, OutboundSettings,
+    PREFILL_PREFIX, PersistenceSettings, ProcessSettings, RespSettings, ServiceListenerSettings,
+    ServiceSettings, ServiceStorage, Settings, Strategy, StrategyOptions, TargetSettings,
+    TlsSettings, WAIT_MAX_DEFAULT, WEIGHT_DEFAULT,
 };
 pub use settle::{Loaded, ShapeHints};
 pub use show::{Effective, effective, to_yaml};
 pub use source::{FlagValue, Sources};
 pub use suggest::closest;
 pub use value::{Rate, RateError};
+
+// Earlier names, which released programs use.
+pub use self::{
+    CodecLevel as Rung, ListenerSettings as DoorSettings, LocalizedText as Words,
+    ServiceListenerSettings as ServiceDoorSettings,
+};

@@ -4,39 +4,39 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use crate::problem::{ConfigError, Origin, Problem};
-use crate::settle::{Loaded, settle};
-use crate::source::{Heard, Layer, Place, Sources, Target};
+use crate::settle::{Loaded, resolve};
+use crate::source::{Collector, InputLocation, Layer, Sources, Target};
 use crate::{dotenv, environment, profile, text, yaml};
 
-/// No settings file is this long; a larger one is a wrong path.
+/// Size limit of a settings file; a larger file indicates a wrong path.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Reads every source and settles what is meant: flag over variable over file over preset over default.
+/// Reads every source and resolves the settings by precedence: flag over variable over file over preset over default.
 ///
 /// # Errors
 /// [`ConfigError`] with every problem found. The caller should print it and exit with status 2.
 pub fn load(sources: &Sources) -> Result<Loaded, ConfigError> {
-    let mut heard = Heard {
+    let mut collector = Collector {
         policies: sources.policies.clone(),
-        ..Heard::default()
+        ..Collector::default()
     };
     for (index, path) in sources.files.iter().enumerate() {
-        if let Some(text) = open(path, &mut heard) {
+        if let Some(text) = open(path, &mut collector) {
             yaml::read(
                 &path.display().to_string(),
                 &text,
                 Layer::File(index),
-                &mut heard,
+                &mut collector,
             );
         }
     }
     for (index, path) in sources.env_files.iter().enumerate() {
-        let Some(text) = open(path, &mut heard) else {
+        let Some(text) = open(path, &mut collector) else {
             continue;
         };
         let shown = path.display().to_string();
         let (lines, problems) = dotenv::read(&shown, &text);
-        heard.problems.extend(problems);
+        collector.problems.extend(problems);
         for line in lines {
             let origin = Origin::EnvFile {
                 path: shown.clone(),
@@ -48,34 +48,34 @@ pub fn load(sources: &Sources) -> Result<Loaded, ConfigError> {
                 &line.value,
                 origin,
                 Layer::EnvFile(index),
-                &mut heard,
+                &mut collector,
             );
         }
     }
     for (name, value) in &sources.env {
         let origin = Origin::Environment { name: name.clone() };
-        environment::read(name, value, origin, Layer::Environment, &mut heard);
+        environment::read(name, value, origin, Layer::Environment, &mut collector);
     }
     for flag in &sources.flags {
         let origin = Origin::Flag {
             name: flag.flag.clone(),
         };
-        let place = Place {
+        let location = InputLocation {
             written: flag.key.clone(),
             origin,
             layer: Layer::Flag,
         };
         match Target::find(&flag.key) {
-            Some(target) => heard.hear(target, &flag.value, place),
-            None => heard.unknown(&flag.key, place),
+            Some(target) => collector.add(target, &flag.value, location),
+            None => collector.unknown(&flag.key, location),
         }
     }
-    profile::hear(&mut heard);
-    settle(heard)
+    profile::collect(&mut collector);
+    resolve(collector)
 }
 
-/// The text of a settings file; what keeps it from being read becomes a problem.
-pub(crate) fn open(path: &Path, heard: &mut Heard) -> Option<String> {
+/// Returns the text of a settings file, or records a problem if it cannot be read.
+pub(crate) fn open(path: &Path, collector: &mut Collector) -> Option<String> {
     let error = match text::read(path, FILE_BYTES_MAX) {
         Ok(text) => return Some(text),
         Err(error) => error,
@@ -88,7 +88,7 @@ pub(crate) fn open(path: &Path, heard: &mut Heard) -> Option<String> {
         ErrorKind::InvalidData => (format!("is {error}"), "save the file as UTF-8"),
         _ => (format!("cannot be read: {error}"), "check the path"),
     };
-    heard.problems.push(Problem {
+    collector.problems.push(Problem {
         code: "config.unreadable",
         key: String::new(),
         origin: Origin::File {

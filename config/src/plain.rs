@@ -12,15 +12,15 @@ use url::Url;
 use crate::settings::{Devices, KvDtype, LogFormat, Strategy};
 use crate::value::{Rate, Value};
 
-/// A type that settings are kept in.
+/// A type that stores a setting.
 pub(crate) trait Plain: Sized {
-    /// The value that reads back as `self`.
+    /// Returns the value that converts back to `self`.
     fn to_value(&self) -> Value;
-    /// `None` when the value is of another kind, which the key table's test rules out.
+    /// Returns `None` if the value has the wrong type, which the key table's test rules out.
     fn from_value(value: &Value) -> Option<Self>;
 }
 
-/// A number of bytes, told apart from a count by how it is shown.
+/// A number of bytes; differs from a count only in how it is displayed.
 pub(crate) struct ByteCount(pub(crate) u64);
 
 macro_rules! plain {

@@ -13,21 +13,21 @@ use crate::settings::{CacheSettings, KvDtype, Settings, Strategy};
 pub struct Shape {
     /// Decoder layers.
     pub layers: u16,
-    /// Heads of keys and values, which grouped attention has fewer of than heads of queries.
+    /// Key and value heads; fewer than the query heads under grouped-query attention.
     pub kv_heads: u16,
     /// Numbers in one head.
     pub head_size: u16,
 }
 
 impl Shape {
-    /// Llama-2-7B and its kin: the shape that the original's table of memory fits.
+    /// The shape of Llama-2-7B and similar models, which the original system's memory table assumes.
     pub const SEVEN_B: Self = Self {
         layers: 32,
         kv_heads: 32,
         head_size: 128,
     };
 
-    /// Keys and values of one token in every layer: `2 · layers · kv_heads · head_size · bytes`.
+    /// Returns the bytes of one token's keys and values in all layers: `2 · layers · kv_heads · head_size · bytes`.
     #[must_use]
     pub fn token_bytes(self, dtype: KvDtype) -> u64 {
         // At most 2 · 65535³ · 4, which is below 2^51.
@@ -38,21 +38,20 @@ impl Shape {
     }
 }
 
-/// What to plan for.
+/// Input of capacity planning.
 #[derive(Debug, Clone, Copy)]
 pub struct PlanRequest<'a> {
     /// The model's shape.
     pub shape: Shape,
-    /// How keys and values are stored.
+    /// Data type of keys and values.
     pub dtype: KvDtype,
-    /// What the operator asked for. Blocks are counted at their full size under all six: how much smaller encoded ones are depends
-    /// on what is in them.
+    /// The configured strategy. Blocks count at full size under every strategy, because their encoded size depends on their content.
     pub strategy: Strategy,
-    /// The budgets.
+    /// Settings that contain the budgets.
     pub settings: &'a Settings,
 }
 
-/// What the budgets cost.
+/// A capacity plan: the memory that the configured budgets require.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Plan {
     /// The shape planned for.
@@ -61,25 +60,25 @@ pub struct Plan {
     pub dtype: &'static str,
     /// The documented name of the strategy.
     pub strategy: &'static str,
-    /// The policy that runs.
+    /// The effective eviction policy.
     pub policy: String,
-    /// Keys and values of one token.
+    /// Bytes of one token's keys and values.
     pub token_bytes: u64,
-    /// Keys and values of one block, before pages.
+    /// Bytes of one block, before rounding to pages.
     pub block_bytes: u64,
-    /// The same in whole pages, as the arena gives it.
+    /// Bytes of one block, rounded up to whole arena pages.
     pub block_paged_bytes: u64,
     /// The configured budget in bytes.
     pub bytes_max: u64,
     /// The configured budget in tokens.
     pub tokens_max: Option<u64>,
-    /// Tokens that fit into the budget in bytes, entries left aside.
+    /// Tokens that fit in the byte budget, ignoring entries.
     pub tokens_by_bytes: u64,
-    /// Which of the two is reached first.
+    /// The budget that is reached first.
     pub binds: Binds,
     /// Memory for each number of tokens.
     pub rows: Vec<PlanRow>,
-    /// What the operator should know.
+    /// Warnings about the budgets.
     pub warnings: Vec<PlanWarning>,
 }
 
@@ -96,34 +95,34 @@ pub enum Binds {
 /// Memory for a number of tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct PlanRow {
-    /// Tokens kept.
+    /// Number of cached tokens.
     pub tokens: u64,
     /// Whole blocks they fill.
     pub blocks: u64,
     /// Memory of those blocks, in whole pages.
     pub bytes: u64,
-    /// Whether this is what is configured now.
+    /// Whether this row is the configured budget.
     pub configured: bool,
 }
 
 /// Advice about a budget.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PlanWarning {
-    /// Stable, for programs.
+    /// Stable, machine-readable code.
     pub code: &'static str,
     /// A sentence without its full stop.
     pub message: String,
-    /// What to do about it.
+    /// Suggested fix.
     pub hint: String,
 }
 
-/// The documented rows.
+/// Token counts in the original system's memory table.
 const TOKENS_SHOWN: [u64; 4] = [4_096, 8_192, 16_384, 32_768];
 
-/// Below this share of the bytes, a budget in tokens leaves most of the memory unused.
+/// A token budget that is reached below this percentage of the byte budget causes a warning.
 const BOUND_PERCENT_MIN: u64 = 10;
 
-/// What the configured budgets cost for a shape.
+/// Computes the capacity plan for a model shape and the configured budgets.
 #[must_use]
 pub fn plan(request: &PlanRequest<'_>) -> Plan {
     let cache = &request.settings.cache;
@@ -174,7 +173,7 @@ pub fn plan(request: &PlanRequest<'_>) -> Plan {
     }
 }
 
-/// Budgets that hold no block.
+/// Returns a warning for each budget that cannot hold one block.
 fn too_small(cache: &CacheSettings, block_paged_bytes: u64) -> Vec<PlanWarning> {
     let (bytes, tokens) = (cache.bytes_max, cache.tokens_max);
     let mut warnings = Vec::new();

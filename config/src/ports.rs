@@ -5,9 +5,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// The main HTTP door: the documented routes, the OpenAI-compatible routes and the block routes.
+/// The main HTTP listener: the original system's routes, the OpenAI-compatible routes and the block routes.
 pub const HTTP: u16 = 7800;
-/// The admin door: metrics, health, readiness, the actor tree.
+/// The admin listener: metrics, health, readiness, the actor tree.
 pub const ADMIN: u16 = 7801;
 /// Messages between nodes, over QUIC (UDP); only members of a cluster listen.
 pub const CLUSTER: u16 = 7802;
@@ -16,8 +16,8 @@ pub const BULK: u16 = 7803;
 /// The usual port of `resp.bind`, the listener for Redis clients, which is off by default.
 pub const RESP: u16 = 7804;
 
-/// The six business services, where their clients have always looked for them. Only a node that is told to open their doors listens
-/// there (`service_doors.open`); others may have these ports, so no other door of ours stands on one.
+/// The ports of the six business services, as their existing clients expect them. A node listens on them only with
+/// `service_doors.open`. Other programs may use these ports, so no other listener defaults to one.
 pub const SERVICES: [(&str, u16); 6] = [
     ("integration_system", 8000),
     ("content_redundancy", 8001),
@@ -27,24 +27,23 @@ pub const SERVICES: [(&str, u16); 6] = [
     ("export_ia", 8005),
 ];
 
-/// Every port of ours that is taken without asking.
+/// UltraKV's default ports.
 pub const OURS: [u16; 5] = [HTTP, ADMIN, CLUSTER, BULK, RESP];
 
-/// Ports that belong to others: Grafana, Redis, common HTTP servers, MinIO and Mooncake, Prometheus, Alertmanager,
+/// Ports commonly used by other programs: Grafana, Redis, common HTTP servers, MinIO and Mooncake, Prometheus, Alertmanager,
 /// LMCache, vLLM's message queues, gRPC examples, SGLang, and the six business services.
 pub const FOREIGN: [u16; 21] = [
     3000, 5557, 5710, 6379, 8000, 8001, 8002, 8003, 8004, 8005, 8080, 9000, 9001, 9002, 9003, 9090,
     9093, 9300, 16379, 30000, 50051,
 ];
 
-/// The address of a door on this machine only, which is where every door stands by default.
+/// Returns the loopback address with this port. Every listener binds to loopback by default.
 #[must_use]
 pub const fn loopback(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
 }
 
-// A clash would only show on a machine that runs both programs, which is never the one that runs our tests; the
-// compiler is the right place to notice.
+// Checked at compile time: a clash shows only on a machine that runs both programs, which the test machines do not.
 #[expect(
     clippy::indexing_slicing,
     reason = "evaluated by the compiler, where an index out of range does not compile"

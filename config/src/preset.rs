@@ -4,7 +4,7 @@
 //! watermark and concurrent generations, so a preset never causes a warning. Where the sets disagree, we use the value that two
 //! share, or else that of the production template.
 
-/// The values of a preset: our paths and their spellings.
+/// Returns a preset's values as pairs of setting path and text.
 pub(crate) fn values(name: &str) -> &'static [(&'static str, &'static str)] {
     match name {
         "development" => &[

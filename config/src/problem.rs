@@ -4,38 +4,38 @@ use std::fmt;
 
 use serde::Serialize;
 
-/// Where a value was typed.
+/// The source of a value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case", tag = "from")]
 pub enum Origin {
-    /// Nobody typed it.
+    /// The built-in default.
     Default,
-    /// It came with a preset.
+    /// A preset.
     Preset {
         /// The preset's name.
         name: String,
     },
-    /// A place in a YAML file.
+    /// A position in a YAML file.
     File {
         /// The path as it was given.
         path: String,
-        /// Counted from 1; 0 when the parser could not tell.
+        /// Line number, from 1; 0 if the parser reported none.
         line: u64,
-        /// Counted from 1, in characters.
+        /// Column in characters, from 1.
         column: u64,
     },
     /// A line of a file of environment variables.
     EnvFile {
         /// The path as it was given.
         path: String,
-        /// Counted from 1.
+        /// Line number, from 1.
         line: u64,
-        /// The variable.
+        /// Variable name.
         name: String,
     },
-    /// A variable of the process.
+    /// An environment variable of the process.
     Environment {
-        /// The variable.
+        /// Variable name.
         name: String,
     },
     /// The command line.
@@ -59,44 +59,44 @@ impl fmt::Display for Origin {
     }
 }
 
-/// A reason not to start.
+/// A configuration error that prevents startup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Problem {
-    /// Stable, for programs: `config.unknown_key` and its kind.
+    /// Stable, machine-readable code, such as `config.unknown_key`.
     pub code: &'static str,
-    /// The key as the operator wrote it; empty when a whole file is meant.
+    /// The key as the operator wrote it; empty if the problem concerns a whole file.
     pub key: String,
-    /// Where it was written.
+    /// Source of the value.
     pub origin: Origin,
-    /// What was written; absent when that would show a secret or nothing was written.
+    /// The value as written; `None` if it may be a secret or there is none.
     pub given: Option<String>,
     /// What is wrong, as a sentence without its full stop.
     pub reason: String,
-    /// What to do about it.
+    /// Suggested fix.
     pub hint: Option<String>,
 }
 
-/// Something the operator should know; the node starts all the same.
+/// A configuration warning; the node still starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Warning {
-    /// Stable, for programs: `config.not_yet` and its kind.
+    /// Stable, machine-readable code, such as `config.not_yet`.
     pub code: &'static str,
     /// The key as the operator wrote it.
     pub key: String,
-    /// Where it was written.
+    /// Source of the value.
     pub origin: Origin,
-    /// What does not happen, and what happens instead.
+    /// Description of the issue and of the resulting behavior.
     pub message: String,
-    /// What to do about it.
+    /// Suggested fix.
     pub hint: Option<String>,
 }
 
-/// The settings cannot be used: every reason that was found, in the order of the sources.
+/// Invalid settings: every problem found, in source order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ConfigError {
-    /// At least one.
+    /// The problems; never empty.
     pub problems: Vec<Problem>,
-    /// What else was noticed on the way.
+    /// Warnings found while loading.
     pub warnings: Vec<Warning>,
 }
 
@@ -109,7 +109,7 @@ impl ConfigError {
             .map_or("config.invalid", |problem| problem.code)
     }
 
-    /// The advice of the first problem that has any.
+    /// Returns the first hint among the problems, or a generic one.
     #[must_use]
     pub fn hint(&self) -> &str {
         self.problems
@@ -140,7 +140,7 @@ impl fmt::Display for Problem {
             write!(f, "{}: ", self.key)?;
         }
         f.write_str(&self.reason)?;
-        write_place(f, &self.origin)?;
+        write_origin(f, &self.origin)?;
         if let Some(given) = &self.given {
             write!(f, "\n  given: {given}")?;
         }
@@ -151,13 +151,13 @@ impl fmt::Display for Problem {
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "warning[{}]: {}: {}", self.code, self.key, self.message)?;
-        write_place(f, &self.origin)?;
+        write_origin(f, &self.origin)?;
         write_hint(f, self.hint.as_deref())
     }
 }
 
-/// The `--> place` line, left out where nobody typed anything.
-fn write_place(f: &mut fmt::Formatter<'_>, origin: &Origin) -> fmt::Result {
+/// Writes the `--> origin` line, unless the value is a default.
+fn write_origin(f: &mut fmt::Formatter<'_>, origin: &Origin) -> fmt::Result {
     match origin {
         Origin::Default => Ok(()),
         _ => write!(f, "\n  --> {origin}"),

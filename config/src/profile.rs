@@ -14,42 +14,42 @@ use serde::Deserialize;
 use serde_json::Value;
 
 pub use field::{Field, FieldKind, Fields};
-pub(crate) use find::hear;
+pub(crate) use find::collect;
 
-/// A text in the two languages that callers are answered in.
+/// A text in both response languages, English and Spanish.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Words {
+pub struct LocalizedText {
     /// English.
     pub en: String,
-    /// Español.
+    /// Spanish.
     pub es: String,
 }
 
-/// One service.
+/// The definition of one service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Profile {
-    /// The file, for errors that are found later.
+    /// File name, for errors that are found later.
     pub file: String,
-    /// What it says, word for word.
+    /// The file's text, verbatim.
     pub text: String,
     /// The name in settings, tokens, metrics and requests to other services.
     pub name: String,
-    /// What people call it.
-    pub title: Words,
-    /// One sentence about it.
-    pub summary: Words,
-    /// What every prompt of the service begins with, so that different requests share its keys and values.
+    /// Display name.
+    pub title: LocalizedText,
+    /// One-sentence description.
+    pub summary: LocalizedText,
+    /// System prompt that starts every prompt of the service, so that requests share its keys and values.
     pub system: Option<String>,
-    /// What stands before every path; with several, each route is served under each of them.
+    /// Path prefixes; each route is served under each of them.
     pub prefixes: Vec<String>,
-    /// Whether `/api/v1/kv-cache/*` answers at this door too.
+    /// Whether the service's listener also serves `/api/v1/kv-cache/*`.
     pub kv_cache: bool,
-    /// Whether webhooks are registered at this door.
+    /// Whether webhooks can be registered on the service's listener.
     pub webhooks: bool,
     /// Other services whose routes are served here as well.
     pub mounts: Vec<Mount>,
-    /// What it can be asked.
+    /// The service's routes.
     pub routes: Vec<Route>,
 }
 
@@ -57,32 +57,32 @@ pub struct Profile {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Mount {
-    /// What stands before its paths, in place of its own prefixes.
+    /// Path prefix that replaces the mounted service's own prefixes.
     pub prefix: String,
-    /// Its name.
+    /// Name of the mounted service.
     pub service: String,
 }
 
-/// How a request is made.
+/// An HTTP method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Method {
-    /// Reads.
+    /// `GET`.
     Get,
-    /// Asks for work.
+    /// `POST`.
     Post,
-    /// Replaces.
+    /// `PUT`.
     Put,
-    /// Changes a part.
+    /// `PATCH`.
     Patch,
-    /// Deletes.
+    /// `DELETE`.
     Delete,
 }
 
 impl Method {
-    /// All of them.
+    /// Every method.
     pub const ALL: [Self; 5] = [Self::Get, Self::Post, Self::Put, Self::Patch, Self::Delete];
 
-    /// As HTTP writes it.
+    /// Returns the method's name in upper case.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -103,52 +103,52 @@ impl Method {
     }
 }
 
-/// How an answer is kept.
+/// How a route's response is stored for later requests.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Keep {
-    /// Under which name, with `{{ expressions }}`; `find` of another route finds it there.
+    /// Name to store it under, with `{{ expressions }}`; another route's `find` looks it up by this name.
     pub name: String,
-    /// What is kept, where it is not the answer itself.
+    /// The value to store, if it is not the response itself.
     pub value: Value,
-    /// For how long; as the service's answers without it.
+    /// Time to live; defaults to the service's response TTL.
     pub ttl: Option<Duration>,
-    /// Whether it stays when room is needed.
+    /// Whether the value is exempt from eviction.
     pub firmly: bool,
-    /// The kind of task as which webhooks are told of it; they are told nothing without it.
+    /// The task kind that is reported to webhooks; if `None`, webhooks are not notified.
     pub told_as: Option<String>,
 }
 
-/// One thing a service can be asked.
+/// One route of a service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Route {
-    /// Where it stands in its file, from 1.
+    /// Line number in the profile, from 1.
     pub line: u64,
-    /// How it is asked.
+    /// HTTP method.
     pub method: Method,
-    /// Where, below each of the prefixes: `/task/{id}`. The first is its name; the others are other spellings.
+    /// Paths below each prefix, such as `/task/{id}`. The first names the route; the others are aliases.
     pub paths: Vec<String>,
-    /// One sentence.
-    pub summary: Words,
-    /// What may stand behind the `?`, and what the parameters in the path are when they are more than texts.
+    /// One-sentence description.
+    pub summary: LocalizedText,
+    /// Query parameters, and the types of path parameters that are not plain strings.
     pub query: Fields,
-    /// What the body has, field by field; without it there is no body.
+    /// Fields of the request body; `None` if the route takes no body.
     pub body: Option<Fields>,
-    /// The name of something kept that the route needs, with `{{ expressions }}`: without it the answer is 404.
+    /// Name of a stored value that the route needs, with `{{ expressions }}`. The response is 404 if the value is missing.
     pub find: Option<String>,
-    /// How the answer is kept for later requests.
+    /// How the response is stored for later requests.
     pub keep: Option<Keep>,
-    /// What does the work, by its name.
+    /// Name of the action that handles the request.
     pub action: String,
-    /// What the action is told: any values, in which texts may hold `{{ expressions }}`.
+    /// Arguments of the action: any JSON, whose strings may contain `{{ expressions }}`.
     pub with: Value,
-    /// The shape of the answer, written in the same way; `null` for the action's own.
+    /// Response template, in the same syntax as `with`; `null` returns the action's result unchanged.
     pub answer: Value,
-    /// The status of a good answer.
+    /// HTTP status of a successful response.
     pub status: u16,
 }
 
 impl Route {
-    /// The names in braces of a path.
+    /// Returns the names of a path's `{parameters}`.
     pub fn parameters(path: &str) -> impl Iterator<Item = &str> {
         path.split('/')
             .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'))

@@ -19,25 +19,25 @@ pub fn schema() -> Schema {
             None => {
                 root.insert(key.path.to_owned(), property(key));
             }
-            Some((section, word)) => {
+            Some((section, field)) => {
                 let section = sections
                     .entry(section)
                     .or_insert_with(|| json!({"type": ["object", "null"], "additionalProperties": false, "properties": {}}));
-                if let Some(words) = section.get_mut("properties").and_then(Json::as_object_mut) {
-                    words.insert(word.to_owned(), property(key));
+                if let Some(fields) = section.get_mut("properties").and_then(Json::as_object_mut) {
+                    fields.insert(field.to_owned(), property(key));
                 }
             }
         }
     }
     root.append(&mut sections);
-    let words: Map<String, Json> = key::service_keys()
+    let fields: Map<String, Json> = key::service_keys()
         .iter()
         .map(|key| {
             let property = json!({
                 "anyOf": [kind(key.kind), {"type": "null"}],
                 "description": key.doc,
             });
-            (key.word.to_owned(), property)
+            (key.name.to_owned(), property)
         })
         .collect();
     root.insert(OUTBOUND_SECTION.to_owned(), outbound());
@@ -50,7 +50,7 @@ pub fn schema() -> Schema {
             "additionalProperties": {
                 "type": ["object", "null"],
                 "additionalProperties": false,
-                "properties": words,
+                "properties": fields,
             },
         }),
     );
@@ -63,11 +63,11 @@ pub fn schema() -> Schema {
     })
 }
 
-/// The section whose targets the operator names.
+/// Returns the schema of the `outbound` section.
 fn outbound() -> Json {
-    let words = TARGET_KEYS.iter();
-    let words: Map<String, Json> = words
-        .map(|key| (key.word.to_owned(), described(key.doc, key.kind)))
+    let fields = TARGET_KEYS.iter();
+    let fields: Map<String, Json> = fields
+        .map(|key| (key.name.to_owned(), described(key.doc, key.kind)))
         .collect();
     json!({
         "type": ["object", "null"],
@@ -80,7 +80,7 @@ fn outbound() -> Json {
                 "type": "object",
                 "additionalProperties": false,
                 "required": ["url"],
-                "properties": words,
+                "properties": fields,
             },
         }},
     })
@@ -91,7 +91,7 @@ fn property(key: &Key) -> Json {
 }
 
 fn described(doc: &str, accepts: Kind) -> Json {
-    // Nothing written and `null` both leave a setting as it is.
+    // An empty value and `null` both leave a setting unchanged.
     json!({ "description": doc, "anyOf": [kind(accepts), {"type": "null"}] })
 }
 

@@ -14,8 +14,8 @@ use crate::value::Rate;
 mod backup;
 mod cluster;
 mod database;
-mod doors;
 mod encoding;
+mod listeners;
 mod options;
 mod outbound;
 mod persistence;
@@ -24,51 +24,53 @@ mod service;
 pub use backup::BackupSettings;
 pub use cluster::ClusterSettings;
 pub use database::{DatabaseSettings, DatabaseUrl};
-pub use doors::{
-    AuditSettings, AuthSettings, BinarySettings, DoorSettings, RespSettings, TlsSettings,
+pub use encoding::{
+    BlockEncoding, CodecLevel, ERROR_PPM_DEFAULT, EncodingSettings, ServiceStorage,
 };
-pub use encoding::{BlockEncoding, ERROR_PPM_DEFAULT, EncodingSettings, Rung, ServiceStorage};
+pub use listeners::{
+    AuditSettings, AuthSettings, BinarySettings, ListenerSettings, RespSettings, TlsSettings,
+};
 pub use options::StrategyOptions;
 pub(crate) use options::{millionths, share};
 pub use outbound::{OutboundSettings, TargetSettings};
 pub use persistence::PersistenceSettings;
-pub use service::{ServiceDoorSettings, ServiceSettings};
+pub use service::{ServiceListenerSettings, ServiceSettings};
 
 /// Bytes in one mebibyte.
 const MIB: u64 = 1 << 20;
 
-/// The service every caller belongs to when no token says otherwise.
+/// The service of callers whose token names no other.
 pub const DEFAULT_SERVICE: &str = "default";
 
-/// The weight of a service that says nothing.
+/// Default scheduling weight of a service.
 pub const WEIGHT_DEFAULT: u32 = 100;
 
-/// How long the callers of a service with a profile wait for a generation slot, where it says nothing: what the original system documents
-/// for an answer that is not cached. Programs give up after ten seconds or more.
+/// Default limit on the wait for a generation slot, for a service with a profile. It is the time that the original system documents
+/// for an uncached response. Clients typically time out after ten seconds or more.
 pub const WAIT_MAX_DEFAULT: Duration = Duration::from_secs(5);
 
-/// The service whose token opens the admin door.
+/// The service whose token grants access to the admin listener.
 pub const ADMIN_SERVICE: &str = "admin";
 
 /// Marks a name in `model.servers` as that of a server that only prefills.
 pub const PREFILL_PREFIX: &str = "prefill:";
 
-/// Everything a node is told.
+/// All settings of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {
-    /// Who this node is.
+    /// The node's name and data folder.
     pub node: NodeSettings,
-    /// The main HTTP door.
-    pub http: DoorSettings,
-    /// The admin door.
-    pub admin: DoorSettings,
+    /// The main HTTP listener.
+    pub http: ListenerSettings,
+    /// The admin listener.
+    pub admin: ListenerSettings,
     /// The binary protocol for inference engines.
     pub binary: BinarySettings,
     /// The listener for Redis clients.
     pub resp: RespSettings,
-    /// The cluster it belongs to.
+    /// Cluster membership and replication.
     pub cluster: ClusterSettings,
-    /// How much is cached, where, and what goes first.
+    /// Cache budgets, devices and eviction.
     pub cache: CacheSettings,
     /// The disk tier.
     pub persistence: PersistenceSettings,
@@ -76,45 +78,45 @@ pub struct Settings {
     pub backup: BackupSettings,
     /// The database for usage and audit records.
     pub database: DatabaseSettings,
-    /// Which model answers.
+    /// The model that serves requests.
     pub model: ModelSettings,
     /// How requests are run.
     pub process: ProcessSettings,
-    /// Whom the node may call.
+    /// The servers that the node may call.
     pub outbound: OutboundSettings,
-    /// What a client may ask of a door.
+    /// Request and connection limits of the listeners.
     pub limits: LimitSettings,
     /// The configured callers, by name; [`DEFAULT_SERVICE`] is always among them.
     pub services: BTreeMap<String, ServiceSettings>,
-    /// The doors that services have of their own.
-    pub service_doors: ServiceDoorSettings,
-    /// Who may come in.
+    /// The per-service listeners.
+    pub service_doors: ServiceListenerSettings,
+    /// Authentication.
     pub auth: AuthSettings,
-    /// What is written down of them.
+    /// The audit log.
     pub audit: AuditSettings,
-    /// How the node speaks to its operator.
+    /// Logging.
     pub log: LogSettings,
 }
 
-/// Who this node is.
+/// The node's name and data folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeSettings {
     /// The name in logs, metrics and status.
     pub name: String,
-    /// The folder that outlives the process; a member of a cluster needs one.
+    /// The folder for persistent state; required for a cluster member.
     pub data: Option<PathBuf>,
 }
 
-/// How much is cached, where, and what goes first.
+/// Cache budgets, devices and eviction.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CacheSettings {
     /// When false, nothing is read from or written to the cache and every request is computed.
     pub enabled: bool,
-    /// What the operator asked for: an order of eviction, and how blocks are stored.
+    /// The configured strategy: an eviction policy and a block encoding.
     pub strategy: Strategy,
-    /// The order of eviction by name, when it is not the strategy's own.
+    /// Name of an eviction policy that overrides the strategy's.
     pub policy: Option<String>,
-    /// How blocks are stored, where the strategy does not say or is not to decide.
+    /// Block encoding options that supplement or override the strategy.
     pub encoding: EncodingSettings,
     /// The node's budget; never exceeded.
     pub bytes_max: u64,
@@ -128,41 +130,40 @@ pub struct CacheSettings {
     pub devices: Devices,
     /// Which GPUs to use: `auto`, `cpu`, `cuda`, `cuda:N` or a UUID.
     pub device: String,
-    /// True asks for the GPUs, and false turns them off.
+    /// `true` requests the GPUs, and `false` turns them off.
     pub use_cuda: Option<bool>,
     /// The budget of each GPU, beside `bytes_max`.
     pub gpu_bytes_max: u64,
     /// Whether copies to and from a GPU go through pinned host memory.
     pub pin_memory: bool,
-    /// The unit in which arenas give room; a power of two.
+    /// The arenas' allocation unit; a power of two.
     pub page_bytes: u32,
     /// The share of the budget at which eviction starts, in `0.0..=1.0`.
     pub watermark_high: f64,
     /// The share of the budget at which eviction stops; below `watermark_high`.
     pub watermark_low: f64,
-    /// The longest lease a reader may ask for.
+    /// The longest lease that a reader may request.
     pub lease_ms_max: u32,
-    /// Whether blocks are fetched from other nodes before they are asked for.
+    /// Whether blocks are fetched from other nodes before they are requested.
     pub prefetch: bool,
-    /// Blocks read ahead of a chain that is read piece by piece, at most; 0 for none.
+    /// Most blocks to read ahead in a chain that is read incrementally; 0 disables read-ahead.
     pub prefetch_blocks: u32,
 }
 
-/// What the operator asked the cache to do when it runs out of room: the six documented names. Each is an order of eviction
-/// and a way to store blocks.
+/// A cache strategy: an eviction policy combined with a block encoding. The six names come from the original system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Strategy {
-    /// Least recently used goes first; raw.
+    /// Evicts the least recently used block; stores blocks raw.
     Lru,
-    /// Least frequently used goes first, with ageing; raw.
+    /// Evicts the least frequently used block, with aging; stores blocks raw.
     Lfu,
-    /// Least expected saving goes first, learned from the traffic; raw.
+    /// Evicts the block with the least expected saving, learned from the traffic; stores new blocks raw.
     Adaptive,
     /// As adaptive, in small pages.
     Paged,
-    /// As adaptive, and blocks are made smaller without loss.
+    /// As adaptive, with lossless compression.
     Compressed,
-    /// As adaptive, and blocks are in as few bits as each service accepts.
+    /// As adaptive, with blocks quantized to as few bits as each service's error bound allows.
     Quantized,
 }
 
@@ -198,7 +199,7 @@ impl Strategy {
             .find(|strategy| strategy.name() == name)
     }
 
-    /// Its order of eviction, as the cache's register of policies names it.
+    /// Returns the name of the strategy's eviction policy in the cache's policy registry.
     #[must_use]
     pub const fn policy(self) -> &'static str {
         match self {
@@ -210,8 +211,8 @@ impl Strategy {
 }
 
 impl Settings {
-    /// Why a service cannot have this strategy of its own; none where it can. For what is ordered while a node runs: settings that were
-    /// loaded were checked.
+    /// Returns the reason why a service cannot use this strategy, or `None` if it can. Meant for changes at run time; loaded
+    /// settings are already validated.
     #[must_use]
     pub fn refuses_strategy(
         &self,
@@ -224,7 +225,7 @@ impl Settings {
 }
 
 impl CacheSettings {
-    /// The order of eviction that runs on this node, as the cache's register of policies names it.
+    /// Returns the name of the node's effective eviction policy in the cache's policy registry.
     #[must_use]
     pub fn policy_name(&self) -> &str {
         self.policy.as_deref().unwrap_or(self.strategy.policy())
@@ -240,7 +241,7 @@ pub enum Devices {
     Count(u32),
 }
 
-/// Which model answers.
+/// The model that serves requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModelSettings {
     /// Where the weights come from.
@@ -253,9 +254,9 @@ pub struct ModelSettings {
     pub context_tokens_max: Option<u32>,
     /// Threads for arithmetic; all cores when none is given.
     pub threads: Option<u32>,
-    /// The targets that answer in its place; with any, no model is loaded here.
+    /// Outbound targets that serve the model; if there are any, no model is loaded locally.
     pub servers: Vec<String>,
-    /// Whether the servers are told a salt of the calling service.
+    /// Whether requests to those servers carry a cache salt for the calling service.
     pub server_salt: bool,
 }
 
@@ -269,8 +270,8 @@ pub enum ModelSource {
         /// Equal seeds make equal weights.
         seed: u64,
     },
-    /// A folder in the Hugging Face layout: `config.json`, safetensors, `tokenizer.json`; where there is none, the name of a model on
-    /// the hub.
+    /// A folder in the Hugging Face layout (`config.json`, safetensors, `tokenizer.json`), or, if no such folder exists, the name
+    /// of a model on the hub.
     Folder(PathBuf),
 }
 
@@ -311,76 +312,76 @@ impl KvDtype {
 pub struct ProcessSettings {
     /// Generations that compute at the same time.
     pub generations_concurrent_max: u32,
-    /// Requests that wait for their turn; the next one is told to come back later.
+    /// Most requests queued for generation; further ones are rejected and may retry later.
     pub queue_max: u32,
-    /// Whether whole answers are kept and given again.
+    /// Whether whole responses are cached.
     pub response_cache: bool,
-    /// How long a kept answer is good for.
+    /// TTL of a cached response.
     pub response_ttl: Duration,
-    /// How long what was said in a conversation is kept after its last message.
+    /// TTL of a conversation's history, from its last message.
     pub session_ttl: Duration,
-    /// Tokens generated when the request does not say.
+    /// Tokens to generate if the request sets no length.
     pub default_max_length: u32,
-    /// The most tokens a request may ask for.
+    /// Most tokens that a request may generate.
     pub max_length_max: u32,
     /// The longest text of a request, in characters.
     pub text_chars_max: u32,
 }
 
-/// What a client may ask of a door.
+/// Request and connection limits of the listeners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LimitSettings {
     /// The largest request body.
     pub body_bytes_max: u64,
     /// The largest body of a request that stores blocks.
     pub upload_bytes_max: u64,
-    /// Requests a door works on at the same time.
+    /// Most concurrent requests per listener.
     pub requests_concurrent_max: u32,
-    /// Connections a door keeps open, idle ones included.
+    /// Most open connections per listener, including idle ones.
     pub connections_max: u32,
-    /// From the last byte of the head to the last byte of the answer.
+    /// Time limit from the end of the request headers to the end of the response.
     pub request_timeout: Duration,
-    /// From the first byte of a connection to the end of the request's head.
+    /// Time limit from the first byte of a connection to the end of the request headers.
     pub header_timeout: Duration,
-    /// How long a stopping node waits for requests it has begun.
+    /// How long a stopping node waits for requests in progress.
     pub shutdown_timeout: Duration,
-    /// How long a stopping member of a cluster hands its slots over before it closes its doors.
+    /// How long a stopping cluster member may spend handing over its slots before it closes its listeners.
     pub drain_timeout: Duration,
-    /// How long at least a stopping node says that it is not ready before it closes its doors.
+    /// Minimum time that a stopping node reports not ready before it closes its listeners.
     pub shutdown_delay: Duration,
-    /// Whether requests over time are held to the rates below.
+    /// Whether the rate limits below are enforced.
     pub rates: bool,
-    /// What one client may ask of a service's door, in the whole cluster.
+    /// Cluster-wide rate limit per client on a service's listener.
     pub service_rate: Rate,
-    /// What one client may ask of the doors to the model.
+    /// Rate limit per client on the model routes.
     pub engine_rate: Rate,
-    /// What one client may ask of the doors to blocks and entries.
+    /// Rate limit per client on the block and entry routes.
     pub block_rate: Rate,
-    /// What one client may ask of the admin door.
+    /// Rate limit per client on the admin listener.
     pub admin_rate: Rate,
-    /// Worthless proofs that one address may show; held to whatever `rates` says.
+    /// Rate limit on failed authentications per address; enforced regardless of `rates`.
     pub proof_rate: Rate,
 }
 
-/// How the node speaks to its operator.
+/// Logging settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSettings {
-    /// The shape of a line.
+    /// Line format.
     pub format: LogFormat,
     /// Whether JSON lines use the field names of the Elastic Common Schema.
     pub ecs: bool,
-    /// What is said: a level, or directives such as `info,ultrakv_gateway=debug`.
+    /// Log filter: a level, or directives such as `info,ultrakv_gateway=debug`.
     pub level: String,
 }
 
-/// The shape of a log line.
+/// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
     /// Text on a terminal, JSON elsewhere.
     Auto,
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For machines: one object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -391,8 +392,8 @@ impl Default for Settings {
                 name: "ultrakv".to_owned(),
                 data: None,
             },
-            http: DoorSettings::plain(ports::loopback(ports::HTTP)),
-            admin: DoorSettings::plain(ports::loopback(ports::ADMIN)),
+            http: ListenerSettings::plain(ports::loopback(ports::HTTP)),
+            admin: ListenerSettings::plain(ports::loopback(ports::ADMIN)),
             binary: BinarySettings::default(),
             resp: RespSettings::default(),
             persistence: PersistenceSettings::default(),
@@ -405,7 +406,7 @@ impl Default for Settings {
             outbound: OutboundSettings::default(),
             limits: LimitSettings::default(),
             services: BTreeMap::from([(DEFAULT_SERVICE.to_owned(), ServiceSettings::default())]),
-            service_doors: ServiceDoorSettings::default(),
+            service_doors: ServiceListenerSettings::default(),
             auth: AuthSettings::default(),
             audit: AuditSettings::default(),
             log: LogSettings {

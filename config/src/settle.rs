@@ -9,23 +9,23 @@ use crate::key::{self, Meaning, PRESETS};
 use crate::preset;
 use crate::problem::{ConfigError, Origin, Problem, Warning};
 use crate::settings::{DatabaseUrl, Settings};
-use crate::source::{Given, Heard, Layer, Named, Place, Target};
+use crate::source::{Collector, Given, InputLocation, Layer, Named, Target};
 use crate::value::Value;
 
-/// Settings, and how they came about.
+/// The loaded settings, with their origins and warnings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Loaded {
-    /// What the node is told.
+    /// The validated settings.
     pub settings: Settings,
-    /// What the operator should know.
+    /// Warnings for the operator.
     pub warnings: Vec<Warning>,
-    /// Where each setting that is not a default was typed, by its path.
+    /// Origin of each non-default setting, by path.
     pub origins: BTreeMap<String, Origin>,
-    /// The documented numbers of the model's shape, for `config plan`.
+    /// Model dimensions from the `kv_cache` section, for `config plan`.
     pub shape: ShapeHints,
 }
 
-/// The documented numbers of the model's shape; a loaded model has its own.
+/// Model dimensions from the `kv_cache` section; a loaded model uses its own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShapeHints {
     /// `kv_cache.num_heads`.
@@ -34,57 +34,57 @@ pub struct ShapeHints {
     pub head_size: Option<u16>,
 }
 
-/// Settles everything that was heard.
-pub(crate) fn settle(mut heard: Heard) -> Result<Loaded, ConfigError> {
-    refuse_conflicts(&mut heard);
-    add_preset(&mut heard);
-    // Stable: within one layer the order of typing is kept, and the greater layer is applied last.
-    heard.given.sort_by_key(|given| given.layer);
+/// Resolves the collected values into validated settings.
+pub(crate) fn resolve(mut collector: Collector) -> Result<Loaded, ConfigError> {
+    refuse_conflicts(&mut collector);
+    add_preset(&mut collector);
+    // The sort is stable: input order is kept within a layer, and the highest layer is applied last.
+    collector.given.sort_by_key(|given| given.layer);
     let mut loaded = Loaded {
         settings: Settings::default(),
-        warnings: std::mem::take(&mut heard.warnings),
+        warnings: std::mem::take(&mut collector.warnings),
         origins: BTreeMap::new(),
         shape: ShapeHints::default(),
     };
-    for given in &heard.given {
+    for given in &collector.given {
         apply(&mut loaded, given);
     }
-    for profile in std::mem::take(&mut heard.profiles) {
+    for profile in std::mem::take(&mut collector.profiles) {
         let service = loaded.settings.services.entry(profile.name.clone());
         service.or_default().profile = Some(Arc::new(profile));
     }
-    let untold: Vec<&Given> = winners(&heard.given);
-    loaded.warnings.extend(untold.into_iter().filter_map(warn));
+    let winning: Vec<&Given> = winners(&collector.given);
+    loaded.warnings.extend(winning.into_iter().filter_map(warn));
     derive(&mut loaded);
     crate::address::derive(&mut loaded);
-    let advice = crate::check::advise(&loaded);
+    let advice = crate::check::warnings_for(&loaded);
     loaded.warnings.extend(advice);
-    if heard.problems.is_empty() {
-        heard.problems = crate::check::check(&loaded, &heard.policies);
+    if collector.problems.is_empty() {
+        collector.problems = crate::check::check(&loaded, &collector.policies);
     }
-    if heard.problems.is_empty() {
+    if collector.problems.is_empty() {
         Ok(loaded)
     } else {
         Err(ConfigError {
-            problems: heard.problems,
+            problems: collector.problems,
             warnings: loaded.warnings,
         })
     }
 }
 
-/// Two different values for one setting in the same file, or among the variables, leave nothing to choose by.
-fn refuse_conflicts(heard: &mut Heard) {
+/// Reports different values for one setting within one layer, where precedence cannot decide.
+fn refuse_conflicts(collector: &mut Collector) {
     let mut first: BTreeMap<(String, Layer), &Given> = BTreeMap::new();
     let mut problems = Vec::new();
-    for given in &heard.given {
+    for given in &collector.given {
         if is_part(given) {
             continue;
         }
         let earlier = first
             .entry((given.target.path(), given.layer))
             .or_insert(given);
-        // A flag given twice follows the habit of command lines: the last one counts.
-        if given.layer == Layer::Flag || meant(earlier) == meant(given) {
+        // If a flag is repeated, the last one wins, as is usual on command lines.
+        if given.layer == Layer::Flag || converted(earlier) == converted(given) {
             continue;
         }
         problems.push(Problem {
@@ -101,11 +101,11 @@ fn refuse_conflicts(heard: &mut Heard) {
             hint: Some("keep one of the two".to_owned()),
         });
     }
-    heard.problems.extend(problems);
+    collector.problems.extend(problems);
 }
 
-/// The value in the unit of the setting it stands for.
-fn meant(given: &Given) -> Value {
+/// Returns the value converted to the unit of the setting that its alias refers to.
+fn converted(given: &Given) -> Value {
     match given.target.named {
         Named::Key(key::Key {
             meaning: Meaning::Alias { convert, .. },
@@ -115,14 +115,14 @@ fn meant(given: &Given) -> Value {
     }
 }
 
-/// Documented variables that each set a part of one setting of ours.
+/// Returns whether the value comes from a variable of the original system that sets only part of a setting.
 fn is_part(given: &Given) -> bool {
     const PARTS: [&str; 4] = ["HOST", "PORT", "RATE_LIMIT_REQUESTS", "RATE_LIMIT_WINDOW"];
     matches!(given.target.named, Named::Key(found) if PARTS.contains(&found.path))
 }
 
-fn add_preset(heard: &mut Heard) {
-    let chosen = heard
+fn add_preset(collector: &mut Collector) {
+    let chosen = collector
         .given
         .iter()
         .filter(|given| {
@@ -147,10 +147,10 @@ fn add_preset(heard: &mut Heard) {
             let origin = Origin::Preset {
                 name: name.to_owned(),
             };
-            heard.hear(
+            collector.add(
                 target,
                 text,
-                Place {
+                InputLocation {
                     written: (*path).to_owned(),
                     origin,
                     layer: Layer::Preset,
@@ -180,7 +180,7 @@ fn apply(loaded: &mut Loaded, given: &Given) {
             settings.outbound.targets.entry(name).or_default();
             Some(())
         }
-        Named::TargetWord(key) => {
+        Named::TargetKey(key) => {
             let name = given.target.service.clone();
             let target = settings.outbound.targets.entry(name).or_default();
             (key.set)(target, &given.value)
@@ -188,23 +188,23 @@ fn apply(loaded: &mut Loaded, given: &Given) {
         Named::Key(key) => match &key.meaning {
             Meaning::Setting { set, .. } => set(settings, &given.value),
             Meaning::Alias { .. } if is_part(given) => {
-                set_part(settings, key.path, &meant(given));
+                set_part(settings, key.path, &converted(given));
                 Some(())
             }
             Meaning::Alias { .. } => match key::find(&path).map(|key| &key.meaning) {
-                Some(Meaning::Setting { set, .. }) => set(settings, &meant(given)),
+                Some(Meaning::Setting { set, .. }) => set(settings, &converted(given)),
                 _ => None,
             },
             Meaning::Preset => Some(()),
             Meaning::Shape => {
                 let number = given.value.text().and_then(|text| text.parse().ok());
                 let heads = key.path == "kv_cache.num_heads";
-                let place = if heads {
+                let field = if heads {
                     &mut loaded.shape.kv_heads
                 } else {
                     &mut loaded.shape.head_size
                 };
-                *place = number;
+                *field = number;
                 None
             }
             Meaning::NotYet { .. } | Meaning::Always { .. } => None,
@@ -229,7 +229,7 @@ fn set_part(settings: &mut Settings, part: &str, value: &Value) {
     }
 }
 
-/// Of several values for one thing, only the one that counts is worth a warning.
+/// Returns the winning value of each setting; overridden values cause no warnings.
 fn winners(given: &[Given]) -> Vec<&Given> {
     let mut last: BTreeMap<String, &Given> = BTreeMap::new();
     for given in given {
@@ -240,7 +240,7 @@ fn winners(given: &[Given]) -> Vec<&Given> {
     winners
 }
 
-/// What the operator should know about this value.
+/// Returns the warning that this value causes, if any.
 fn warn(given: &Given) -> Option<Warning> {
     let Named::Key(key) = given.target.named else {
         return None;
@@ -301,28 +301,28 @@ fn warning(given: &Given, code: &'static str, message: String, hint: Option<Stri
     }
 }
 
-/// The documented bound below which `max_tokens` is warned about.
+/// A `max_tokens` below this bound of the original system causes a warning.
 const TOKENS_USEFUL_MIN: u64 = 512;
 
-/// Settings that nobody typed follow those that somebody did.
+/// Derives the defaults that depend on explicitly set values.
 fn derive(loaded: &mut Loaded) {
     let cache = &mut loaded.settings.cache;
-    let typed = |path: &str| loaded.origins.contains_key(path);
-    if !typed("cache.watermark_low") && cache.watermark_low >= cache.watermark_high {
-        // Eviction that stops ten points below where it starts frees a batch, not a block at a time.
+    let is_set = |path: &str| loaded.origins.contains_key(path);
+    if !is_set("cache.watermark_low") && cache.watermark_low >= cache.watermark_high {
+        // A gap of ten percentage points makes eviction free blocks in batches.
         cache.watermark_low = (cache.watermark_high - 0.1).max(0.0);
     }
-    if !typed("cache.entry_bytes_max") {
+    if !is_set("cache.entry_bytes_max") {
         cache.entry_bytes_max = match loaded.settings.resp.bind {
             Some(_) => cache.bytes_max / 2,
             None => cache.entry_bytes_max.min(cache.bytes_max / 8),
         };
     }
     let settings = &mut loaded.settings;
-    if !typed("limits.upload_bytes_max") && typed("limits.body_bytes_max") {
+    if !is_set("limits.upload_bytes_max") && is_set("limits.body_bytes_max") {
         settings.limits.upload_bytes_max = settings.limits.body_bytes_max;
     }
-    if !typed("process.generations_concurrent_max") && !settings.model.servers.is_empty() {
+    if !is_set("process.generations_concurrent_max") && !settings.model.servers.is_empty() {
         // A GPU server batches hundreds of sequences, and has a queue of its own.
         let targets = settings
             .model
@@ -335,7 +335,7 @@ fn derive(loaded: &mut Loaded) {
             .sum();
         settings.process.generations_concurrent_max = calls.clamp(1, 1_024);
     }
-    if !typed("binary.local") && settings.http.tls_client_ca.is_some() {
+    if !is_set("binary.local") && settings.http.tls_client_ca.is_some() {
         settings.binary.local = false;
     }
 }

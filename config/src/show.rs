@@ -13,20 +13,20 @@ use crate::settle::Loaded;
 /// One effective setting.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Effective {
-    /// Section and word.
+    /// Dotted path of the setting.
     pub key: String,
     /// Bytes as a number, time in seconds; null when nothing is set.
     pub value: serde_json::Value,
-    /// The spelling that a file takes; none when nothing is set.
+    /// The value as written in a file; `None` if unset.
     pub text: Option<String>,
-    /// Where it was typed.
+    /// Source of the value.
     pub origin: Origin,
 }
 
 /// Every setting, in the order of the table, targets and services last.
 #[must_use]
 pub fn effective(loaded: &Loaded) -> Vec<Effective> {
-    let typed = |path: &str| loaded.origins.get(path).cloned().unwrap_or(Origin::Default);
+    let origin_of = |path: &str| loaded.origins.get(path).cloned().unwrap_or(Origin::Default);
     let mut list = Vec::new();
     for key in key::settings() {
         let Meaning::Setting { get, .. } = key.meaning else {
@@ -37,17 +37,17 @@ pub fn effective(loaded: &Loaded) -> Vec<Effective> {
             key: key.path.to_owned(),
             value: value.json(),
             text: value.text(),
-            origin: typed(key.path),
+            origin: origin_of(key.path),
         });
     }
     for (name, target) in &loaded.settings.outbound.targets {
-        for word in TARGET_KEYS {
-            let key = format!("{TARGETS_PATH}.{name}.{}", word.word);
-            let value = (word.get)(target);
+        for target_key in TARGET_KEYS {
+            let key = format!("{TARGETS_PATH}.{name}.{}", target_key.name);
+            let value = (target_key.get)(target);
             list.push(Effective {
                 value: value.json(),
                 text: value.text(),
-                origin: typed(&key),
+                origin: origin_of(&key),
                 key,
             });
         }
@@ -57,14 +57,14 @@ pub fn effective(loaded: &Loaded) -> Vec<Effective> {
         for (index, key) in key::service_keys().iter().enumerate() {
             let value = (key.get)(service);
             let text = value.text();
-            // The first is always shown, so that a service without any setting is.
+            // The first key is always listed, so that a service without settings still appears.
             if text.is_none() && index > 0 {
                 continue;
             }
-            let written = format!("{path}.{}", key.word);
-            let own = typed(&written);
+            let written = format!("{path}.{}", key.name);
+            let own = origin_of(&written);
             let origin = if own == Origin::Default {
-                typed(&path)
+                origin_of(&path)
             } else {
                 own
             };
@@ -89,12 +89,12 @@ pub fn to_yaml(loaded: &Loaded) -> String {
         for section in [SERVICES_SECTION, TARGETS_PATH] {
             let rest = setting.key.strip_prefix(section);
             let rest = rest.and_then(|rest| rest.strip_prefix('.')?.rsplit_once('.'));
-            if let Some((name, word)) = rest {
-                // A name may hold full stops.
-                parts = section.split('.').chain([name, word]).collect();
+            if let Some((name, field)) = rest {
+                // A name may contain dots.
+                parts = section.split('.').chain([name, field]).collect();
             }
         }
-        let Some((word, sections)) = parts.split_last() else {
+        let Some((field, sections)) = parts.split_last() else {
             continue;
         };
         let same = open
@@ -115,7 +115,7 @@ pub fn to_yaml(loaded: &Loaded) -> String {
             .map_or_else(|| "null".to_owned(), quoted);
         let _ = writeln!(
             yaml,
-            "{indent}{word}: {value}  # {}",
+            "{indent}{field}: {value}  # {}",
             one_line(&setting.origin)
         );
     }
@@ -131,8 +131,8 @@ fn quoted(text: &str) -> String {
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && !["null", "true", "false", "yes", "no", "on", "off", "y", "n"]
             .contains(&text.to_ascii_lowercase().as_str());
-    let truth = matches!(text, "true" | "false");
-    if plain || truth {
+    let is_bool = matches!(text, "true" | "false");
+    if plain || is_bool {
         text.to_owned()
     } else {
         serde_json::Value::from(text).to_string()

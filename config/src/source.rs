@@ -19,9 +19,9 @@ pub struct Sources {
     pub env_files: Vec<PathBuf>,
     /// The process's variables.
     pub env: Vec<(String, String)>,
-    /// What the command line said.
+    /// Settings from the command line.
     pub flags: Vec<FlagValue>,
-    /// The policies that there are, by name: what `cache.policy` may say. Settings know of no policy themselves.
+    /// Names of the available eviction policies, which are the valid values of `cache.policy`. This crate has no list of its own.
     pub policies: Vec<&'static str>,
 }
 
@@ -36,7 +36,7 @@ pub struct FlagValue {
     pub flag: String,
 }
 
-/// Who is heard when two places set the same thing: the greater one.
+/// Precedence of a source; the greater layer wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Layer {
     /// A service's profile.
@@ -53,22 +53,22 @@ pub(crate) enum Layer {
     Flag,
 }
 
-/// One value as typed, already read as its kind.
+/// One parsed input value.
 #[derive(Debug, Clone)]
 pub(crate) struct Given {
-    /// What it sets.
+    /// The setting that it sets.
     pub(crate) target: Target,
     /// The key as the operator wrote it.
     pub(crate) written: String,
-    /// What was meant.
+    /// The parsed value.
     pub(crate) value: Value,
-    /// Where it was typed.
+    /// Source of the value.
     pub(crate) origin: Origin,
-    /// Its weight.
+    /// Precedence of the source.
     pub(crate) layer: Layer,
 }
 
-/// What a value sets.
+/// The kind of item that a value sets.
 #[derive(Clone, Copy)]
 pub(crate) enum Named {
     /// A key of the table.
@@ -79,14 +79,14 @@ pub(crate) enum Named {
     ServiceKey(&'static ServiceKey),
     /// The existence of a target.
     Target,
-    /// A word of a target.
-    TargetWord(&'static TargetKey),
+    /// A setting of a target.
+    TargetKey(&'static TargetKey),
 }
 
-/// What a value sets, with the name of its service or target where there is one.
+/// The item that a value sets, with the name of its service or target, if any.
 #[derive(Clone)]
 pub(crate) struct Target {
-    /// Which key.
+    /// The kind of item, and its key.
     pub(crate) named: Named,
     /// The name of the service or target; empty for keys of the table.
     pub(crate) service: String,
@@ -99,7 +99,7 @@ impl std::fmt::Debug for Target {
 }
 
 impl Target {
-    /// The key of the table with this path, or a service's key.
+    /// Looks up a path among the keys of the table, of targets and of services.
     pub(crate) fn find(path: &str) -> Option<Self> {
         if let Some(key) = key::find(path) {
             return Some(Self {
@@ -108,22 +108,22 @@ impl Target {
             });
         }
         if let Some(rest) = path.strip_prefix(TARGETS_PATH) {
-            let (name, word) = rest.strip_prefix('.')?.rsplit_once('.')?;
+            let (name, field) = rest.strip_prefix('.')?.rsplit_once('.')?;
             return Some(Self {
-                named: Named::TargetWord(key::find_target_word(word)?),
+                named: Named::TargetKey(key::find_target_word(field)?),
                 service: name.to_owned(),
             });
         }
         let (section, rest) = path.split_once('.')?;
-        let (service, word) = rest.rsplit_once('.').unwrap_or((rest, ""));
-        let key = key::find_service_key(word).filter(|_| section == SERVICES_SECTION)?;
+        let (service, field) = rest.rsplit_once('.').unwrap_or((rest, ""));
+        let key = key::find_service_key(field).filter(|_| section == SERVICES_SECTION)?;
         Some(Self {
             named: Named::ServiceKey(key),
             service: service.to_owned(),
         })
     }
 
-    /// Where the value ends up, in our words: the setting an alias stands for.
+    /// Returns the path of the setting that receives the value, with aliases resolved.
     pub(crate) fn path(&self) -> String {
         match self.named {
             Named::Key(Key {
@@ -136,19 +136,19 @@ impl Target {
             }) => "preset".to_owned(),
             Named::Key(key) => key.path.to_owned(),
             Named::Service => format!("{SERVICES_SECTION}.{}", self.service),
-            Named::ServiceKey(key) => format!("{SERVICES_SECTION}.{}.{}", self.service, key.word),
+            Named::ServiceKey(key) => format!("{SERVICES_SECTION}.{}.{}", self.service, key.name),
             Named::Target => format!("{TARGETS_PATH}.{}", self.service),
-            Named::TargetWord(key) => format!("{TARGETS_PATH}.{}.{}", self.service, key.word),
+            Named::TargetKey(key) => format!("{TARGETS_PATH}.{}.{}", self.service, key.name),
         }
     }
 
-    /// What it accepts.
+    /// Returns the accepted type and bounds.
     pub(crate) fn kind(&self) -> Kind {
         match self.named {
             Named::Key(key) => key.kind,
             Named::Service | Named::Target => Kind::Name,
             Named::ServiceKey(key) => key.kind,
-            Named::TargetWord(key) => key.kind,
+            Named::TargetKey(key) => key.kind,
         }
     }
 
@@ -157,39 +157,39 @@ impl Target {
     }
 }
 
-/// Everything read so far.
+/// Collects values, problems and warnings from all sources.
 #[derive(Debug, Default)]
-pub(crate) struct Heard {
+pub(crate) struct Collector {
     /// Values, in the order read.
     pub(crate) given: Vec<Given>,
-    /// Reasons not to start.
+    /// Errors that prevent startup.
     pub(crate) problems: Vec<Problem>,
-    /// What else should be said.
+    /// Warnings for the operator.
     pub(crate) warnings: Vec<Warning>,
-    /// Names that a policy may have.
+    /// Valid eviction policy names.
     pub(crate) policies: Vec<&'static str>,
     /// Services that have a profile.
     pub(crate) profiles: Vec<Profile>,
 }
 
-/// Where a value was read, as a reader hands it over.
-pub(crate) struct Place {
+/// Where a value was read: its key, origin and layer.
+pub(crate) struct InputLocation {
     /// The key as the operator wrote it.
     pub(crate) written: String,
-    /// Where.
+    /// Source of the value.
     pub(crate) origin: Origin,
-    /// Its weight.
+    /// Precedence of the source.
     pub(crate) layer: Layer,
 }
 
-impl Heard {
-    /// Reads `text` as what `target` accepts, and keeps the value or the problem.
-    pub(crate) fn hear(&mut self, target: Target, text: &str, place: Place) {
-        let Place {
+impl Collector {
+    /// Parses `text` as the type of `target`, and records the value or the problem.
+    pub(crate) fn add(&mut self, target: Target, text: &str, location: InputLocation) {
+        let InputLocation {
             written,
             origin,
             layer,
-        } = place;
+        } = location;
         match target.kind().parse(text) {
             Ok(value) => self.given.push(Given {
                 target,
@@ -209,7 +209,7 @@ impl Heard {
         }
     }
 
-    /// What counts for the setting at `path` so far.
+    /// Returns the value with the highest precedence so far for the setting at `path`.
     pub(crate) fn winner(&self, path: &str) -> Option<&Value> {
         let given = self
             .given
@@ -220,31 +220,31 @@ impl Heard {
             .map(|given| &given.value)
     }
 
-    /// Notes that a service exists.
-    pub(crate) fn hear_service(&mut self, service: &str, place: Place) {
-        self.hear_name(Named::Service, service, place);
+    /// Records that a service exists.
+    pub(crate) fn add_service(&mut self, service: &str, location: InputLocation) {
+        self.add_name(Named::Service, service, location);
     }
 
-    /// Notes that what has this name exists.
-    pub(crate) fn hear_name(&mut self, named: Named, name: &str, place: Place) {
+    /// Records that a service or target of this name exists.
+    pub(crate) fn add_name(&mut self, named: Named, name: &str, location: InputLocation) {
         let service = name.to_owned();
-        self.hear(Target { named, service }, name, place);
+        self.add(Target { named, service }, name, location);
     }
 
-    /// Refuses a word that no key has. What stood beside it is not shown: it may be a secret under a misspelled name.
-    pub(crate) fn unknown(&mut self, path: &str, place: Place) {
+    /// Reports an unknown key. Its value is not shown: it may be a secret under a misspelled name.
+    pub(crate) fn unknown(&mut self, path: &str, location: InputLocation) {
         self.problems.push(Problem {
             code: "config.unknown_key",
             hint: Some(suggest_key(path)),
-            key: place.written,
-            origin: place.origin,
+            key: location.written,
+            origin: location.origin,
             given: None,
             reason: "is not a setting".to_owned(),
         });
     }
 }
 
-/// A typed value, cut where it would fill the screen.
+/// Escapes a value for display and truncates it to 80 characters.
 pub(crate) fn shown(text: &str) -> String {
     const CHARS_MAX: usize = 80;
     let mut cut: String = text
@@ -258,14 +258,15 @@ pub(crate) fn shown(text: &str) -> String {
     cut
 }
 
-/// The advice for a path that no key has: a sibling, the same word elsewhere, a section, or the list.
+/// Returns the hint for an unknown path: a similar key in its section, the same key in another section, a similar section, or the
+/// list of valid keys.
 fn suggest_key(path: &str) -> String {
     let sections = key::sections();
     if path.starts_with(TARGETS_PATH) {
-        let words: Vec<&str> = key::TARGET_KEYS.iter().map(|key| key.word).collect();
-        return format!("a target has `{}`", words.join("`, `"));
+        let fields: Vec<&str> = key::TARGET_KEYS.iter().map(|key| key.name).collect();
+        return format!("a target has `{}`", fields.join("`, `"));
     }
-    let Some((section, word)) = path.split_once('.') else {
+    let Some((section, field)) = path.split_once('.') else {
         let root = sections.iter().copied().chain(["preset"]);
         return match (closest(path, root.clone()), section_of(path)) {
             (Some(known), _) => format!("did you mean `{known}`?"),
@@ -275,13 +276,13 @@ fn suggest_key(path: &str) -> String {
     };
     let siblings: Vec<&str> = key::file_keys()
         .filter_map(|key| key.path.split_once('.'))
-        .filter_map(|(found, word)| (found == section).then_some(word))
+        .filter_map(|(found, field)| (found == section).then_some(field))
         .collect();
-    if let Some(known) = closest(word, siblings.iter().copied()) {
+    if let Some(known) = closest(field, siblings.iter().copied()) {
         format!("did you mean `{known}`?")
     } else if section == key::OUTBOUND_SECTION {
         "`outbound` has `targets`: servers by name, each with its `url`".to_owned()
-    } else if let Some(known) = section_of(word) {
+    } else if let Some(known) = section_of(field) {
         format!("did you mean `{known}`?")
     } else if !sections.contains(&section) {
         match closest(section, sections.iter().copied()) {
@@ -289,24 +290,24 @@ fn suggest_key(path: &str) -> String {
             None => format!("the sections are: {}", sections.join(", ")),
         }
     } else if siblings.is_empty() {
-        let words: Vec<&str> = key::service_keys().iter().map(|key| key.word).collect();
-        let typed = word.rsplit_once('.').map_or(word, |(_, word)| word);
-        match closest(typed, words.iter().copied()) {
+        let fields: Vec<&str> = key::service_keys().iter().map(|key| key.name).collect();
+        let typed = field.rsplit_once('.').map_or(field, |(_, field)| field);
+        match closest(typed, fields.iter().copied()) {
             Some(known) => format!("did you mean `{known}`?"),
-            None => format!("a service has: {}", words.join(", ")),
+            None => format!("a service has: {}", fields.join(", ")),
         }
     } else {
         format!("`{section}` has: {}", siblings.join(", "))
     }
 }
 
-/// The first key of any section whose last word is `word`.
-fn section_of(word: &str) -> Option<&'static str> {
+/// Returns the path of the first key named `field` in any section.
+fn section_of(field: &str) -> Option<&'static str> {
     key::file_keys()
         .find(|key| {
             key.path
                 .split_once('.')
-                .is_some_and(|(_, found)| found == word)
+                .is_some_and(|(_, found)| found == field)
         })
         .map(|key| key.path)
 }

@@ -1,9 +1,9 @@
 //! "Did you mean" suggestions: finds the known word closest in spelling to a given one.
 
-/// Words further apart than this are different words, not typing errors.
+/// Minimum similarity for a word to count as a typo of another.
 const SIMILARITY_MIN: f64 = 0.75;
 
-/// The nearest of `known`, if any is near enough in any letter case; the first of equals.
+/// Returns the most similar of `known`, ignoring case, if any is similar enough. The first wins a tie.
 #[must_use]
 pub fn closest<'a>(typed: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let typed = typed.to_lowercase();
@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typing_errors_are_recognised_and_other_words_are_not() {
+    fn typos_are_recognised_and_unrelated_names_are_not() {
         let known = ["max_tokens", "max_memory_mb", "block_size"];
         assert_eq!(closest("max_token", known), Some("max_tokens"));
         assert_eq!(closest("maxtokens", known), Some("max_tokens"));

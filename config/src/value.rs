@@ -12,7 +12,7 @@ use crate::suggest::closest;
 
 pub use rate::{Rate, RateError};
 
-/// What a key accepts.
+/// The type and bounds that a key accepts.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Kind {
     /// Yes or no.
@@ -33,9 +33,9 @@ pub(crate) enum Kind {
     Host,
     /// A host, by name or address, and a port.
     Endpoint,
-    /// Several of them.
+    /// A list of endpoints.
     Endpoints,
-    /// What every call to a server begins with.
+    /// The base URL of a server.
     Url,
     /// Several networks.
     Networks,
@@ -43,19 +43,19 @@ pub(crate) enum Kind {
     Names,
     /// Origins of web pages.
     Origins,
-    /// A path; it is opened by whoever needs it.
+    /// A path; not opened during parsing.
     Path,
     /// Free text that is not empty.
     Text,
     /// A short lower-case name, fit for metrics and file names.
     Name,
-    /// One of these words.
+    /// One of these names.
     Choice(&'static [&'static str]),
     /// `auto`, or a number of devices.
     Devices,
 }
 
-/// What was meant.
+/// A parsed value.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Value {
     /// Nothing is set.
@@ -78,13 +78,13 @@ pub(crate) enum Value {
     Host(IpAddr),
     /// A path.
     Path(PathBuf),
-    /// Text, names and choices in their one spelling.
+    /// Text, or a name or choice in its canonical spelling.
     Text(String),
-    /// Several texts without commas.
+    /// A list of strings, none of which contains a comma.
     List(Vec<String>),
 }
 
-/// Why a spelling was refused.
+/// Why a value failed to parse.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Refusal {
     /// `config.wrong_type` or `config.out_of_range`.
@@ -97,13 +97,13 @@ pub(crate) struct Refusal {
 
 /// The longest name of a service, node or share group.
 const NAME_CHARS_MAX: usize = 63;
-/// The longest text or path, a typing error being likelier than a need beyond it.
+/// The longest text or path; a longer one is probably a mistake.
 const TEXT_BYTES_MAX: usize = 4_096;
-/// The most shards a node may be cut into.
+/// The most shards that a node may have.
 pub(crate) const DEVICES_MAX: u64 = 1_024;
 
 impl Kind {
-    /// Whether a file may write it as a list.
+    /// Returns whether a YAML file may give the value as a list.
     pub(crate) const fn is_list(self) -> bool {
         matches!(
             self,
@@ -158,7 +158,7 @@ impl Kind {
 }
 
 impl Value {
-    /// The spelling that reads back as this value; `None` where there is nothing to spell.
+    /// Returns the text that parses back to this value; `None` if it is absent or an empty list.
     pub(crate) fn text(&self) -> Option<String> {
         Some(match self {
             Self::Absent => return None,
@@ -193,7 +193,7 @@ impl Value {
     }
 }
 
-/// The largest binary unit that divides the number, so that nothing is rounded.
+/// Formats a byte count in the largest binary unit that divides it, so that nothing is rounded.
 pub(crate) fn bytes_text(bytes: u64) -> String {
     const UNITS: [(&str, u64); 4] = [
         ("TiB", 1 << 40),

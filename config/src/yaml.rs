@@ -9,29 +9,30 @@ use serde_saphyr::{Budget, Location, Spanned};
 
 use crate::key::{OUTBOUND_SECTION, SERVICES_SECTION, TARGETS_PATH};
 use crate::problem::{Origin, Problem};
-use crate::source::{Heard, Layer, Named, Place, Target, shown};
+use crate::source::{Collector, InputLocation, Layer, Named, Target, shown};
 
-/// More keys than a settings file can mean; services and targets are the only open-ended mappings.
+/// Most entries in one mapping or list; services and targets are the only open-ended mappings.
 const ENTRIES_MAX: usize = 10_000;
 
-/// More levels than settings have (a target's key is at the fourth), and few enough for any thread's stack: the parser's own
+/// Nesting limit. It exceeds what settings need (a target's key is at level four) and is low enough for any thread's stack: the
+/// parser's own
 /// limit of 64 takes two mebibytes in an unoptimised build.
 const LEVELS_MAX: usize = 16;
 
-/// More levels than the fields of a service's requests have.
+/// Nesting limit of a profile, whose request fields nest deeper than settings.
 pub(crate) const PROFILE_LEVELS_MAX: usize = 24;
 
-/// One vertex of the tree.
+/// A node of the YAML tree.
 enum Node {
     /// Nothing was written, or `null`.
     Nothing,
     /// A string, quoted or plain.
     Text(String),
-    /// A plain number or truth value, read by the parser; how it was typed is taken from the source.
+    /// A plain number or boolean as the parser read it; the original spelling is taken from the source.
     Plain(String),
     /// A list.
     List(Vec<Spanned<Self>>),
-    /// Words and what stands beside them.
+    /// A mapping, as key-value pairs.
     Map(Vec<(Spanned<String>, Spanned<Self>)>),
 }
 
@@ -40,26 +41,26 @@ struct Reader<'a> {
     name: &'a str,
     text: &'a str,
     layer: Layer,
-    heard: &'a mut Heard,
+    collector: &'a mut Collector,
 }
 
 /// Reads `text`, which came from the file `name`.
-pub(crate) fn read(name: &str, text: &str, layer: Layer, heard: &mut Heard) {
-    let known_problems = heard.problems.len();
+pub(crate) fn read(name: &str, text: &str, layer: Layer, collector: &mut Collector) {
+    let known_problems = collector.problems.len();
     match parse(text, LEVELS_MAX) {
         Ok(Some(root)) => Reader {
             name,
             text,
             layer,
-            heard,
+            collector,
         }
         .root(&root),
         Ok(None) => {}
         Err(error) => {
             let (line, column) = error
                 .location()
-                .map_or((0, 0), |place| (place.line(), place.column()));
-            heard.problems.push(Problem {
+                .map_or((0, 0), |location| (location.line(), location.column()));
+            collector.problems.push(Problem {
                 code: "config.bad_yaml",
                 key: String::new(),
                 origin: Origin::File {
@@ -73,13 +74,13 @@ pub(crate) fn read(name: &str, text: &str, layer: Layer, heard: &mut Heard) {
             });
         }
     }
-    // Text copied from a web page looks right, and fails in many ways.
+    // Text copied from a web page may contain no-break spaces, which look normal and cause various errors.
     let has_nbsp = |line: &str| {
         line.split('#')
             .next()
             .is_some_and(|code| code.contains('\u{a0}'))
     };
-    if let Some(problem) = heard.problems.get_mut(known_problems)
+    if let Some(problem) = collector.problems.get_mut(known_problems)
         && let Some(index) = text.lines().position(has_nbsp)
     {
         let line = index + 1;
@@ -89,9 +90,9 @@ pub(crate) fn read(name: &str, text: &str, layer: Layer, heard: &mut Heard) {
     }
 }
 
-/// Reads what a service's profile says under `settings`, in the words of `services.<name>`. The rest of the profile is read, and its
-/// errors are told, elsewhere.
-pub(crate) fn read_service(name: &str, text: &str, service: &str, heard: &mut Heard) {
+/// Reads the `settings` section of a service's profile as keys of `services.<name>`. The rest of the profile is parsed, and its
+/// errors are reported, elsewhere.
+pub(crate) fn read_service(name: &str, text: &str, service: &str, collector: &mut Collector) {
     let Ok(Some(root)) = parse(text, PROFILE_LEVELS_MAX) else {
         return;
     };
@@ -102,11 +103,11 @@ pub(crate) fn read_service(name: &str, text: &str, service: &str, heard: &mut He
         name,
         text,
         layer: Layer::Profile,
-        heard,
+        collector,
     };
-    let settings = pairs.iter().find(|(word, _)| word.value == "settings");
+    let settings = pairs.iter().find(|(key, _)| key.value == "settings");
     if let Some((_, node)) = settings {
-        reader.words_of(&format!("{SERVICES_SECTION}.{service}"), node);
+        reader.settings_of(&format!("{SERVICES_SECTION}.{service}"), node);
     }
 }
 
@@ -117,7 +118,7 @@ fn parse(text: &str, levels_max: usize) -> Result<Option<Spanned<Node>>, serde_s
     serde_saphyr::from_str_with_options(text, options)
 }
 
-/// The parser's words without its own "at line, column", which the origin already tells.
+/// Returns the parser's message without its "at line, column" suffix, which the origin already gives.
 pub(crate) fn plain_reason(error: &serde_saphyr::Error) -> String {
     let text = error.without_snippet().to_string();
     let text = text.lines().next().unwrap_or("is not YAML");
@@ -126,7 +127,7 @@ pub(crate) fn plain_reason(error: &serde_saphyr::Error) -> String {
     if text.contains("Depth { depth") {
         return format!("is nested more than {LEVELS_MAX} levels deep");
     }
-    // The parser repeats what it cannot read, however long.
+    // The parser's message quotes the invalid input, however long.
     let text = shown(text.trim_end_matches([':', ',', '.', ' ']));
     format!("is not valid YAML: {text}")
 }
@@ -136,22 +137,22 @@ impl<'a> Reader<'a> {
         match &root.value {
             Node::Nothing => {}
             Node::Map(pairs) => {
-                for (word, node) in pairs {
-                    self.section(word, node);
+                for (key, node) in pairs {
+                    self.section(key, node);
                 }
             }
             _ => self.refuse("", root.referenced, "must be a mapping of sections", None),
         }
     }
 
-    fn section(&mut self, word: &Spanned<String>, node: &Spanned<Node>) {
-        let path = word.value.as_str();
+    fn section(&mut self, key: &Spanned<String>, node: &Spanned<Node>) {
+        let path = key.value.as_str();
         if Target::find(path).is_some() {
-            return self.leaf(path, word, node);
+            return self.leaf(path, key, node);
         }
         if !crate::key::sections().contains(&path) {
-            let place = self.place(path, word.referenced);
-            return self.heard.unknown(path, place);
+            let input_location = self.input_location(path, key.referenced);
+            return self.collector.unknown(path, input_location);
         }
         match &node.value {
             Node::Nothing => {}
@@ -161,25 +162,25 @@ impl<'a> Reader<'a> {
                 }
             }
             Node::Map(pairs) if path == OUTBOUND_SECTION => {
-                for (word, node) in pairs {
-                    self.targets(word, node);
+                for (key, node) in pairs {
+                    self.targets(key, node);
                 }
             }
             Node::Map(pairs) => {
-                for (word, node) in pairs {
-                    self.leaf(&format!("{path}.{}", word.value), word, node);
+                for (key, node) in pairs {
+                    self.leaf(&format!("{path}.{}", key.value), key, node);
                 }
             }
             _ => self.refuse(path, node.referenced, "must be a mapping of settings", None),
         }
     }
 
-    /// What stands below `outbound`: targets, by name.
-    fn targets(&mut self, word: &Spanned<String>, node: &Spanned<Node>) {
-        let path = format!("{OUTBOUND_SECTION}.{}", word.value);
+    /// Reads a key of the `outbound` section, which must be `targets`.
+    fn targets(&mut self, key: &Spanned<String>, node: &Spanned<Node>) {
+        let path = format!("{OUTBOUND_SECTION}.{}", key.value);
         if path != TARGETS_PATH {
-            let place = self.place(&path, word.referenced);
-            return self.heard.unknown(&path, place);
+            let input_location = self.input_location(&path, key.referenced);
+            return self.collector.unknown(&path, input_location);
         }
         match &node.value {
             Node::Nothing => {}
@@ -192,7 +193,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A service or a target: a name that the operator chose, and its words.
+    /// Reads a service or a target: its name and its settings.
     fn named(
         &mut self,
         named: Named,
@@ -200,28 +201,28 @@ impl<'a> Reader<'a> {
         node: &Spanned<Node>,
     ) {
         let path = format!("{section}.{}", name.value);
-        let place = self.place(&path, name.referenced);
-        self.heard.hear_name(named, &name.value, place);
-        self.words_of(&path, node);
+        let input_location = self.input_location(&path, name.referenced);
+        self.collector.add_name(named, &name.value, input_location);
+        self.settings_of(&path, node);
     }
 
-    /// The settings of one service or target.
-    fn words_of(&mut self, path: &str, node: &Spanned<Node>) {
+    /// Reads the settings of one service or target.
+    fn settings_of(&mut self, path: &str, node: &Spanned<Node>) {
         match &node.value {
             Node::Nothing => {}
             Node::Map(pairs) => {
-                for (word, node) in pairs {
-                    self.leaf(&format!("{path}.{}", word.value), word, node);
+                for (key, node) in pairs {
+                    self.leaf(&format!("{path}.{}", key.value), key, node);
                 }
             }
             _ => self.refuse(path, node.referenced, "must be a mapping of settings", None),
         }
     }
 
-    fn leaf(&mut self, path: &str, word: &Spanned<String>, node: &Spanned<Node>) {
+    fn leaf(&mut self, path: &str, key: &Spanned<String>, node: &Spanned<Node>) {
         let Some(target) = Target::find(path) else {
-            let place = self.place(path, word.referenced);
-            return self.heard.unknown(path, place);
+            let input_location = self.input_location(path, key.referenced);
+            return self.collector.unknown(path, input_location);
         };
         let text = match &node.value {
             Node::Nothing => return,
@@ -240,8 +241,8 @@ impl<'a> Reader<'a> {
         };
         match text {
             Ok(text) => {
-                let place = self.place(path, node.referenced);
-                self.heard.hear(target, &text, place);
+                let input_location = self.input_location(path, node.referenced);
+                self.collector.add(target, &text, input_location);
             }
             Err(reason) => self.refuse(path, node.referenced, reason, None),
         }
@@ -268,14 +269,14 @@ impl<'a> Reader<'a> {
         (!text.is_empty()).then_some(text)
     }
 
-    fn place(&self, written: &str, location: Location) -> Place {
+    fn input_location(&self, written: &str, location: Location) -> InputLocation {
         let (line, column) = (location.line(), location.column());
         let origin = Origin::File {
             path: self.name.to_owned(),
             line,
             column,
         };
-        Place {
+        InputLocation {
             written: written.to_owned(),
             origin,
             layer: self.layer,
@@ -283,10 +284,10 @@ impl<'a> Reader<'a> {
     }
 
     fn refuse(&mut self, path: &str, location: Location, reason: &str, hint: Option<&str>) {
-        let Place {
+        let InputLocation {
             written, origin, ..
-        } = self.place(path, location);
-        self.heard.problems.push(Problem {
+        } = self.input_location(path, location);
+        self.collector.problems.push(Problem {
             code: "config.wrong_type",
             key: written,
             origin,

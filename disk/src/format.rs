@@ -27,7 +27,7 @@ const NO_KEY: BlockKey = BlockKey::from_bytes([0; 32]);
 pub(crate) enum File {
     Blocks(u32),
     Index(u32),
-    /// What the node must remember beside its blocks.
+    /// Node state that is persisted beside the blocks.
     State,
     /// The entry log.
     Entries,
@@ -115,7 +115,7 @@ pub(crate) fn repair_within(bytes: &[u8], range: Range<usize>, seed: u64) -> Opt
     })
 }
 
-/// A length in memory as a length in a file.
+/// Converts a length in memory to a file length.
 pub(crate) fn wide(length: usize) -> u64 {
     u64::try_from(length).unwrap_or(u64::MAX)
 }
@@ -125,7 +125,7 @@ pub(crate) fn index(number: u32) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-/// Where a row is.
+/// The position of a row: its segment and row number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     pub(crate) segment: u32,
@@ -205,7 +205,7 @@ impl Record {
         is_valid.then_some((record, offset))
     }
 
-    /// The bytes that it takes on disk.
+    /// Returns the bytes that the block occupies on disk.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.header.payload_bytes + wide(ROW_BYTES)
     }

@@ -9,7 +9,7 @@ use ultrakv_wire::DomainTag;
 
 use crate::format::{Position, Record, index, wide};
 
-/// What is known of a block without reading the disk.
+/// The metadata of a block that is held in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub(crate) key: BlockKey,
@@ -17,20 +17,20 @@ pub struct Summary {
     pub expires_unix_ms: u64,
     domain: [u8; 8],
     checksum: [u8; 4],
-    /// Of the payload in the blocks file.
+    /// Offset of the payload in the blocks file.
     pub(crate) offset: u32,
     /// The length of the payload.
     pub length: u32,
     pub(crate) slot: u16,
     pub(crate) codec: Codec,
-    /// How many more times it is kept when its segment is reclaimed.
-    pub(crate) lives: u8,
+    /// How many more reclamations of its segment the block survives.
+    pub(crate) credits: u8,
 }
 
 const _: () = assert!(size_of::<Option<Summary>>() == 64);
 
 impl Summary {
-    pub(crate) fn new(record: &Record, offset: u32, lives: u8) -> Self {
+    pub(crate) fn new(record: &Record, offset: u32, credits: u8) -> Self {
         Self {
             key: record.key,
             expires_unix_ms: record.expires_unix_ms,
@@ -40,7 +40,7 @@ impl Summary {
             length: u32::try_from(record.header.payload_bytes).unwrap_or(u32::MAX),
             slot: record.slot,
             codec: record.header.codec,
-            lives,
+            credits,
         }
     }
 
@@ -66,7 +66,7 @@ pub(crate) struct Segment {
     /// `None` for rows that are erased, damaged, expired or replaced.
     pub(crate) rows: Vec<Option<Summary>>,
     pub(crate) live_rows: u32,
-    /// No row expires earlier.
+    /// Lower bound of the rows' expiry times.
     pub(crate) expires_unix_ms: u64,
     /// Rows are numbered across segments for paging; this is the number of the first.
     first_ordinal: u64,
@@ -179,7 +179,10 @@ impl Index {
 
     /// Removes a segment whose rows were all taken.
     pub(crate) fn remove_segment(&mut self, number: u32) {
-        self.bytes -= self.segments.remove(&number).map_or(0, |gone| gone.bytes);
+        self.bytes -= self
+            .segments
+            .remove(&number)
+            .map_or(0, |removed| removed.bytes);
     }
 
     /// The blocks of a segment.

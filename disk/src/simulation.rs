@@ -20,7 +20,7 @@ pub struct Simulated {
 struct Disk {
     files: BTreeMap<String, Contents>,
     capacity_bytes: Option<u64>,
-    /// So many more calls succeed, and then so many fail.
+    /// Injected faults: the number of calls that still succeed, and the number that then fail.
     faults: (u32, u32),
 }
 

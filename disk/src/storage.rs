@@ -41,14 +41,14 @@ pub trait Storage: Debug + Send + Sync {
     /// Makes a file and its contents survive a power cut.
     fn sync(&self, name: &str) -> io::Result<()>;
 
-    /// Removes a file for good, if it exists.
+    /// Durably removes a file, if it exists.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Replaces `to` for good.
+    /// Durably renames `from` to `to`, replacing any file of that name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 }
 
-/// A folder of the file system that one process uses at a time. What it creates is accessible only to its owner.
+/// A folder of the file system that one process uses at a time. New files and folders are accessible only to their owner.
 #[derive(Debug)]
 pub struct Folder {
     path: PathBuf,

@@ -24,19 +24,21 @@ use crate::format::{PAYLOAD_BYTES_MAX, Position, Record, wide};
 use crate::index::{Index, Summary};
 use crate::storage::Storage;
 
-/// A block that was read this often survives as many reclamations. On the conversation trace, 0, 1 and 2 hit .258, .285 and .290.
-const LIVES_MAX: u8 = 2;
+/// Most reclamations that a block survives; each read earns one. On the conversation trace, limits of 0, 1 and 2 give hit ratios of
+/// .258, .285 and .290.
+const CREDITS_MAX: u8 = 2;
 
-/// Hears which blocks can be read. It is called under the store's lock, so it must return at once and not call the store.
+/// Receives changes to the set of readable blocks. It is called under the store's lock, so it must return at once and not call the
+/// store.
 pub trait Observer: Debug + Send + Sync {
-    /// A block can be read.
+    /// Called when a block becomes readable.
     fn added(&self, key: &BlockKey, slot: u16, codec: Codec);
 
-    /// A block is gone.
+    /// Called when a block is no longer readable.
     fn removed(&self, key: &BlockKey, slot: u16);
 }
 
-/// What the store is doing.
+/// The store's operating state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -50,11 +52,11 @@ pub enum Status {
     Failed,
 }
 
-/// The store's figures. Counters start at zero with the process.
+/// The store's statistics. Counters start at zero with the process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Report {
-    /// What the store is doing.
+    /// The store's operating state.
     pub status: Status,
     /// The last I/O error of a write.
     pub last_error: Option<String>,
@@ -78,7 +80,7 @@ pub struct Report {
     pub written_bytes: u64,
     /// Blocks that left memory without being written.
     pub dropped: u64,
-    /// Blocks that were given up to stay within the budget.
+    /// Blocks evicted to stay within the budget.
     pub evicted: u64,
     /// Blocks that could not be read back intact.
     pub damaged: u64,
@@ -90,16 +92,16 @@ pub struct Report {
 #[derive(Debug)]
 pub struct Store {
     storage: Arc<dyn Storage>,
-    /// The configured budget. The one in force is lower after the disk was full.
+    /// The configured budget. The effective one is lower after the disk has filled up.
     bytes_max: u64,
-    /// Lets lookups return without the lock, which loading holds for long.
+    /// Lets lookups return without the lock, which loading holds for a long time.
     is_active: AtomicBool,
     state: Mutex<State>,
     /// Held for all writing, and taken before `state`.
     writer: Mutex<Writer>,
 }
 
-/// A block on its way to the disk.
+/// A block that is queued for writing.
 #[derive(Debug)]
 struct Block {
     record: Record,
@@ -160,7 +162,7 @@ impl State {
 }
 
 impl Store {
-    /// Makes the loaded blocks visible, and starts to accept new ones. The observer hears of later changes only; see
+    /// Makes the loaded blocks visible, and starts to accept new ones. The observer is notified of later changes only; see
     /// [`Store::announce`].
     pub fn activate(&self, observer: Option<Arc<dyn Observer>>) {
         let mut state = self.state.lock();
@@ -190,12 +192,12 @@ impl Store {
         let index = &mut self.state.lock().index;
         let position = index.find(key).map(|(position, _)| position);
         if let Some(summary) = position.and_then(|position| index.get_mut(position)) {
-            summary.lives = LIVES_MAX.min(summary.lives + 1);
+            summary.credits = CREDITS_MAX.min(summary.credits + 1);
         }
     }
 
-    /// Queues a block, unless it is here already or cannot be stored. The payload is dropped when it has been written, so the
-    /// caller bounds the queue by what it lends.
+    /// Queues a block, unless it is already stored or cannot be stored. The payload is dropped once written, so the caller bounds
+    /// the queue by limiting the memory that it lends.
     pub fn offer(&self, record: Record, payload: Vec<Bytes>, now_unix_ms: u64) {
         let (key, mut state) = (record.key, self.state.lock());
         let known = state.find(&key, now_unix_ms);
@@ -228,8 +230,8 @@ impl Store {
         self.state.lock().forget(key, now_unix_ms);
     }
 
-    /// Tells the observer of the blocks in at most `rows_max` rows, and returns the next cursor. Paging from cursor 0 to the end
-    /// covers every block that was here all that time.
+    /// Reports the blocks in at most `rows_max` rows to the observer, and returns the next cursor. Paging from cursor 0 to the end
+    /// covers every block that was stored throughout.
     pub fn announce(&self, cursor: u32, rows_max: u32) -> Option<u32> {
         let state = self.state.lock();
         let observer = state.observer.as_ref()?;
@@ -244,7 +246,7 @@ impl Store {
         next
     }
 
-    /// The current figures.
+    /// Returns the current statistics.
     pub fn report(&self) -> Report {
         let state = self.state.lock();
         Report {

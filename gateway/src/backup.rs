@@ -20,7 +20,7 @@ const STALL: Duration = Duration::from_secs(120);
 /// How long the upload of one part to S3 may take.
 pub(crate) const PART_TIME_MAX: Duration = Duration::from_mins(30);
 
-/// The bytes that arrive over a network, as a stream that fails if they stall.
+/// Wraps a network byte stream so that it fails if it stalls.
 pub fn received<E: Display + Send + 'static>(
     bytes: impl Stream<Item = Result<Bytes, E>> + Send + 'static,
 ) -> Chunks {

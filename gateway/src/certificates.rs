@@ -19,7 +19,7 @@ const RENEW_MEMBER: &str =
     "run `ultrakv certs renew --ca CA_FOLDER --out NODE_FOLDER`; the node reloads the files";
 const RENEW_LISTENER: &str = "replace the certificate and key files; the listener reloads them";
 
-/// Where a certificate is in use. It is asked each time, because certificates are reloaded.
+/// The user of a certificate. It is queried each time, because certificates are reloaded.
 enum Holder {
     Node(Identity),
     Authority(Identity),

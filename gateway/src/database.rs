@@ -25,14 +25,14 @@ use self::target::Target;
 use self::usage::Usage;
 
 const UP: &str = "ultrakv_database_up";
-/// Audit records, and rows of usage, that wait for the database.
+/// The maximum audit records, and usage rows, that wait for the database.
 const WAITING_MAX: usize = 16_384;
-/// Rows of one statement.
+/// The maximum rows per statement.
 const BATCH_MAX: usize = 1_024;
-const WRITE_EVERY: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(16);
-const WRITE_WITHIN: Duration = Duration::from_secs(10);
-const FLUSH_WITHIN: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why nothing was written. No message quotes the URL.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +47,7 @@ enum DatabaseError {
     Newer { found: i32, supported: usize },
     #[error("{}", with_cause(.0))]
     Postgres(#[from] tokio_postgres::Error),
-    #[error("no response in {WRITE_WITHIN:?}")]
+    #[error("no response in {WRITE_TIMEOUT:?}")]
     Timeout,
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Starts the task, if a database is configured. A URL that cannot be used is only reported. `error` holds the present one.
+    /// Starts the task if a database is configured. An unusable URL is only reported. The current error is published to `error`.
     pub(crate) fn start(
         settings: &Settings,
         audit: Option<mpsc::Receiver<String>>,
@@ -91,8 +91,8 @@ impl Database {
             "Records that were dropped before they reached the database, by kind."
         );
         gauge!(UP).set(0.0);
-        lose("audit", 0);
-        lose("usage", 0);
+        count_lost("audit", 0);
+        count_lost("usage", 0);
         let target = Target::parse(url.expose());
         let target = target.inspect_err(|it| report(it, &error)).ok()?;
         let writer = Writer {
@@ -116,7 +116,7 @@ impl Database {
         Some(Self { stop, task })
     }
 
-    /// Writes what is left, for at most [`FLUSH_WITHIN`].
+    /// Writes what is left, for at most [`FLUSH_TIMEOUT`].
     pub(crate) async fn stop(self) {
         self.stop.cancel();
         if let Err(error) = self.task.await {
@@ -136,7 +136,7 @@ fn report(error: &DatabaseError, present: &watch::Sender<Option<String>>) {
     tracing::error!(%error, code = error.code(), "cannot write to the database");
 }
 
-fn lose(kind: &'static str, records: usize) {
+fn count_lost(kind: &'static str, records: usize) {
     counter!(DATABASE_LOST, "kind" => kind).increment(u64::try_from(records).unwrap_or(u64::MAX));
 }
 
@@ -151,7 +151,7 @@ struct Writer {
     audit: mpsc::Receiver<String>,
     /// Audit records that were taken from the queue and are not confirmed yet.
     batch: Vec<String>,
-    /// Audit records before those of `batch`.
+    /// The number of audit records before those in `batch`.
     numbered: i64,
     error: watch::Sender<Option<String>>,
 }
@@ -159,7 +159,7 @@ struct Writer {
 impl Writer {
     async fn run(mut self, stop: CancellationToken) {
         stop.run_until_cancelled(self.write_forever()).await;
-        let flushed = timeout(FLUSH_WITHIN, self.flush()).await;
+        let flushed = timeout(FLUSH_TIMEOUT, self.flush()).await;
         if !matches!(flushed, Ok(Ok(()))) {
             tracing::warn!(
                 audit = self.batch.len() + self.audit.len(),
@@ -170,12 +170,12 @@ impl Writer {
     }
 
     async fn write_forever(&mut self) {
-        let mut pause = WRITE_EVERY;
+        let mut pause = WRITE_INTERVAL;
         // The last attempt's error, so that an outage is logged once.
         let mut last: Option<Result<(), String>> = None;
         loop {
             self.sample().await;
-            let written = timeout(WRITE_WITHIN, self.write()).await;
+            let written = timeout(WRITE_TIMEOUT, self.write()).await;
             let written = written.unwrap_or(Err(DatabaseError::Timeout));
             let outcome = Some(written.as_ref().map_err(ToString::to_string).copied());
             if outcome != last {
@@ -194,7 +194,7 @@ impl Writer {
                 pause = RETRY_AFTER_MAX.min(pause * 2);
                 continue;
             }
-            pause = WRITE_EVERY;
+            pause = WRITE_INTERVAL;
             if self.audit.len() < BATCH_MAX {
                 sleep(pause).await;
             }
@@ -213,7 +213,7 @@ impl Writer {
         for name in &self.names {
             if let Some(stats) = self.services.stats(name).await {
                 let dropped = self.usage.add(name, &stats, self.clock.unix().seconds());
-                lose("usage", dropped);
+                count_lost("usage", dropped);
             }
         }
     }
@@ -237,7 +237,7 @@ impl Writer {
         if !self.batch.is_empty() {
             let stored = session.write_audit(&self.source, self.numbered, &self.batch);
             if !stored.await? {
-                lose("audit", self.batch.len());
+                count_lost("audit", self.batch.len());
             }
             self.numbered += i64::try_from(self.batch.len()).unwrap_or(0);
             self.batch.clear();

@@ -21,8 +21,8 @@ pub struct EmbeddedBackend {
 }
 
 impl EmbeddedBackend {
-    /// An engine under the name it is served by: the given one, or its own. `entropy` seeds the
-    /// sampling of requests that bring no seed.
+    /// Creates a backend that serves `engine` under `name`, or else under the engine's own name. `entropy` seeds the sampling of
+    /// requests without a seed.
     #[must_use]
     pub fn new(engine: model::Engine, name: Option<String>, entropy: Entropy) -> Self {
         let info = engine.info();
@@ -40,7 +40,7 @@ impl EmbeddedBackend {
         }
     }
 
-    /// The request's seed, or one that nobody can foresee. Greedy sampling looks at none.
+    /// Returns the request's seed, or an unpredictable one. Greedy sampling needs none.
     fn seed(&self, sampling: &Sampling) -> Result<u64, ProcessError> {
         match sampling.seed {
             Some(seed) => Ok(seed),
@@ -131,7 +131,7 @@ impl Backend for EmbeddedBackend {
     }
 }
 
-/// One prompt of the embedded engine.
+/// One generation on the embedded engine.
 #[derive(Debug)]
 struct EmbeddedGeneration {
     generation: model::Generation,
@@ -198,7 +198,7 @@ fn unsuitable(fault: Fault, error: &dyn std::error::Error) -> ProcessError {
     }
 }
 
-/// An error of the machine's, with its causes, which the caller is not told.
+/// Converts an internal error, with its causes, into a model error. The reason is not shown to the caller.
 fn failed(error: &dyn std::error::Error) -> ProcessError {
     let mut reason = error.to_string();
     let mut cause = error.source();

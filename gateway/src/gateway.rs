@@ -21,27 +21,27 @@ use tokio_util::sync::CancellationToken;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{Entropy, Node};
 use ultrakv_cluster::ClusterHandle;
-use ultrakv_config::{DoorSettings, LimitSettings, Settings, Warning};
+use ultrakv_config::{LimitSettings, ListenerSettings, Settings, Warning};
 use ultrakv_gateway_business::BusinessState;
 use ultrakv_gateway_business::forward::Forwarder;
 use ultrakv_gateway_business::service::{Catalogue, ProfileError};
 use ultrakv_gateway_business::task::document::Writer;
 use ultrakv_gateway_business::task::export::Exporter;
-use ultrakv_gateway_business::task::{LOOK_EVERY, Listener, RUNNING_NODE_MAX, Tasks, TasksPlan};
+use ultrakv_gateway_business::task::{Listener, POLL_INTERVAL, RUNNING_NODE_MAX, Tasks, TasksPlan};
 use ultrakv_gateway_business::webhook::Webhooks;
 use ultrakv_gateway_business::workflow::{Steps, Workflows};
-use ultrakv_gateway_core::audit::{Audit, Writing};
-use ultrakv_gateway_core::auth::login::Desk;
-use ultrakv_gateway_core::auth::tries::Tries;
-use ultrakv_gateway_core::auth::{Access, AuthError, Door, Places, ServiceNetworks};
+use ultrakv_gateway_core::audit::{Audit, AuditWriter};
+use ultrakv_gateway_core::auth::attempts::AttemptLimiter;
+use ultrakv_gateway_core::auth::login::LoginHandler;
+use ultrakv_gateway_core::auth::{Access, AuthError, ListenerKind, NetworkPolicy, ServiceNetworks};
 use ultrakv_gateway_core::gate::Gate;
 use ultrakv_gateway_core::limits;
 use ultrakv_gateway_core::limits::Limits;
 use ultrakv_gateway_core::limits::rate::RateGate;
 use ultrakv_gateway_core::outbound::{Outbound, TargetError};
 use ultrakv_gateway_core::server::{
-    BoundDoor, DoorPlan, ListeningDoor, LocalSocket, LocalSocketError, OpenConnections, OpenDoor,
-    Tls, TlsError,
+    BoundListener, ListenerPlan, ListeningSocket, LocalSocket, LocalSocketError, OpenConnections,
+    RunningListener, Tls, TlsError,
 };
 use ultrakv_gateway_core::stack::Stack;
 use ultrakv_gateway_inference::backend::{Model, Servers};
@@ -60,91 +60,91 @@ use crate::embedded::EmbeddedBackend;
 use crate::routes::Routes;
 use crate::state::AppState;
 
-/// Connections of the admin door: operators and probes, not clients.
+/// The connection limit of the admin listener, which serves operators and probes, not clients.
 const ADMIN_CONNECTIONS_MAX: u32 = 256;
 
-/// Requests in progress at the admin door.
+/// The limit on concurrent requests at the admin listener.
 const ADMIN_REQUESTS_MAX: u32 = 64;
 
-/// The largest body at the admin door.
+/// The body size limit of the admin listener.
 const ADMIN_BODY_BYTES_MAX: u64 = 64 << 10;
 
-/// The longest a request at the admin door takes.
+/// The request timeout of the admin listener.
 const ADMIN_REQUEST_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// How long the admin door may take to close after the main door has closed.
+/// How long the admin listener may take to close after the main listener has closed.
 const ADMIN_CLOSE_TIME: Duration = Duration::from_secs(1);
 
-/// How long giving up this node's tasks may take, so that other nodes go on with them at once.
+/// The timeout for releasing this node's tasks, so that other nodes can continue them at once.
 const TASKS_LEAVE_TIME: Duration = Duration::from_secs(2);
 
-/// How often the recorder is swept.
-const UPKEEP_EVERY: Duration = Duration::from_secs(5);
+/// The interval between upkeep runs of the metrics recorder.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the gateway is started with.
+/// The inputs for starting the gateway.
 pub struct GatewayParts {
-    /// The node whose tree the gateway's actors join.
+    /// The node whose supervision tree the gateway's actors join.
     pub node: Node,
     /// Blocks, entries and the cluster's own state.
     pub cluster: ClusterHandle,
-    /// The model that answers; none where `model.servers` do.
+    /// The embedded model; `None` if `model.servers` is used instead.
     pub engine: Option<Engine>,
-    /// What the operator asked for.
+    /// The node's configuration.
     pub settings: Settings,
-    /// Settings that do not do what they say.
+    /// Warnings about settings that do not have their stated effect.
     pub warnings: Vec<Warning>,
-    /// What renders the process's metrics. The gateway also sweeps it.
+    /// The handle that renders the process's metrics. The gateway also runs its upkeep.
     pub recorded: PrometheusHandle,
 }
 
-/// The open doors.
+/// A running gateway with its open listeners.
 pub struct Gateway {
-    http: OpenDoor,
-    admin: OpenDoor,
-    resp: Vec<OpenDoor>,
-    services: BTreeMap<&'static str, OpenDoor>,
+    http: RunningListener,
+    admin: RunningListener,
+    resp: Vec<RunningListener>,
+    services: BTreeMap<&'static str, RunningListener>,
     tasks: Tasks,
     webhooks: Option<Webhooks>,
     draining: CancellationToken,
     upkeep: JoinHandle<()>,
-    writing: Option<Writing>,
+    writing: Option<AuditWriter>,
     database: Option<Database>,
     clock: Clock,
 }
 
-/// Why the doors did not open.
+/// Why the gateway did not start.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// An address could not be taken.
+    /// An address could not be bound.
     #[error("the {} listener cannot bind {address}: {source}", .door.name())]
     Bind {
-        /// Which door.
-        door: Door,
-        /// The address that was asked for.
+        /// The listener.
+        door: ListenerKind,
+        /// The requested address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// A door would be open to other machines without asking for tokens.
+    /// A listener would be reachable from other machines without requiring tokens.
     #[error(
         "the {} listener would be reachable from other machines on {address} without requiring a token", .door.name()
     )]
     Exposed {
-        /// Which door.
-        door: Door,
-        /// The address that was asked for.
+        /// The listener.
+        door: ListenerKind,
+        /// The requested address.
         address: SocketAddr,
     },
-    /// What says who may come in was refused.
+    /// The authentication configuration is invalid.
     #[error(transparent)]
     Auth(#[from] AuthError),
-    /// A service's profile says something that cannot be.
+    /// A service's profile is invalid.
     #[error(transparent)]
     Profile(#[from] ProfileError),
-    /// A server of others cannot be called at all.
+    /// An outbound target is misconfigured.
     #[error(transparent)]
     Target(#[from] TargetError),
-    /// There is neither a model nor a server that answers in its place.
+    /// There is neither an embedded model nor a model server.
     #[error("there is no model and no model server")]
     NoModel,
     /// The audit log could not be opened.
@@ -152,15 +152,15 @@ pub enum StartError {
     Audit {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The certificates of a door were refused.
+    /// A listener's certificates are invalid.
     #[error("cannot set up TLS for the {} listener: {source}", .door.name())]
     Tls {
-        /// Which door.
-        door: Door,
-        /// What is wrong with them.
+        /// The listener.
+        door: ListenerKind,
+        /// The TLS error.
         source: TlsError,
     },
     /// The gateway's actors did not start.
@@ -185,33 +185,33 @@ impl StartError {
         }
     }
 
-    /// What the operator can do.
+    /// Returns advice for the operator.
     #[must_use]
     pub fn hint(&self) -> String {
         match self {
-            Self::Bind { door, .. } | Self::Exposed { door, .. } if door.name() == RESP.name() => {
+            Self::Bind { door: listener, .. } | Self::Exposed { door: listener, .. } if listener.name() == RESP.name() => {
                 "set resp.bind to a free port on an address of this machine; any but loopback needs auth.token_file".to_owned()
             }
             Self::Bind { source, .. } if source.get_ref().is_some_and(|cause| cause.is::<LocalSocketError>()) => {
                 "set binary.socket to an unused path of at most 107 bytes, in a directory that this user can write to".to_owned()
             }
-            Self::Bind { door, source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
+            Self::Bind { door: listener, source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
                 format!(
                     "another process listens there, perhaps another node: stop it, or choose another port with {} \
                      (port 0 takes a free one)",
-                    door.port_key()
+                    listener.port_key()
                 )
             }
-            Self::Bind { door, source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
-                let key = door.port_key();
+            Self::Bind { door: listener, source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
+                let key = listener.port_key();
                 format!("ports below 1024 need privileges: choose another with {key}")
             }
-            Self::Bind { door, .. } => {
-                let key = door.address_key();
+            Self::Bind { door: listener, .. } => {
+                let key = listener.address_key();
                 format!("choose an address of this machine with {key}")
             }
-            Self::Exposed { door, .. } => {
-                let key = door.address_key();
+            Self::Exposed { door: listener, .. } => {
+                let key = listener.address_key();
                 format!(
                     "configure auth.token_file, or set {key} to a loopback address such as 127.0.0.1"
                 )
@@ -227,21 +227,21 @@ impl StartError {
     }
 }
 
-/// The addresses of the doors, held while everything behind them is made, and who may come in there.
+/// The bound addresses of the listeners and their access rules, held while the rest of the node starts.
 #[derive(Debug)]
-pub struct HeldDoors {
-    http: BoundDoor,
+pub struct ReservedListeners {
+    http: BoundListener,
     local: Option<LocalSocket>,
-    admin: BoundDoor,
-    resp: Vec<BoundDoor>,
-    services: Vec<(Door, BoundDoor)>,
+    admin: BoundListener,
+    resp: Vec<BoundListener>,
+    services: Vec<(ListenerKind, BoundListener)>,
     catalogue: Catalogue,
     access: Access,
     warnings: Vec<Warning>,
     connections: OpenConnections,
 }
 
-impl HeldDoors {
+impl ReservedListeners {
     /// Where the main listener is bound.
     #[must_use]
     pub const fn http(&self) -> SocketAddr {
@@ -249,27 +249,27 @@ impl HeldDoors {
     }
 }
 
-/// Holds the addresses of the doors and reads the token file. Nobody can connect yet.
+/// Binds the listeners' addresses and reads the token file. No connections are accepted yet.
 ///
 /// # Errors
-/// [`StartError`], with a hint for the operator; nothing is held.
+/// [`StartError`], with a hint for the operator; nothing stays bound.
 ///
 /// # Panics
 /// Outside a tokio runtime.
-pub fn hold(settings: &Settings) -> Result<HeldDoors, StartError> {
+pub fn hold(settings: &Settings) -> Result<ReservedListeners, StartError> {
     let mut warnings = Vec::new();
     let catalogue = Catalogue::new(settings)?;
     let access = Access::of(settings, &mut warnings)?;
     let connections = OpenConnections::default();
     let http = bind(
-        Door::Http,
+        ListenerKind::Http,
         &settings.http,
         &access,
         &settings.limits,
         connections.clone(),
     )?;
     let admin = bind(
-        Door::Admin,
+        ListenerKind::Admin,
         &settings.admin,
         &access,
         &admin_limits(&settings.limits),
@@ -277,19 +277,25 @@ pub fn hold(settings: &Settings) -> Result<HeldDoors, StartError> {
     )?;
     let mut services = Vec::new();
     for service in catalogue.iter() {
-        let door = Door::Service(service.name);
+        let listener = ListenerKind::Service(service.name);
         let port = settings.services.get(service.name).and_then(|it| it.port);
         let address = SocketAddr::new(settings.service_doors.host, port.unwrap_or_default());
         let limits = &settings.limits;
-        // Reached as the main door is: by the same certificates, from the same places.
-        let listens = DoorSettings {
+        // A service listener has the main listener's certificates and allowed source addresses.
+        let listener_settings = ListenerSettings {
             bind: address,
             ..settings.http.clone()
         };
-        let bound = bind(door, &listens, &access, limits, OpenConnections::default())?;
-        services.push((door, bound));
+        let bound = bind(
+            listener,
+            &listener_settings,
+            &access,
+            limits,
+            OpenConnections::default(),
+        )?;
+        services.push((listener, bound));
     }
-    Ok(HeldDoors {
+    Ok(ReservedListeners {
         local: bind_local(settings, http.address())?,
         resp: resp::bind_all(settings, &access)?,
         http,
@@ -302,7 +308,7 @@ pub fn hold(settings: &Settings) -> Result<HeldDoors, StartError> {
     })
 }
 
-/// Holds the doors and opens them at once.
+/// Binds the listeners and opens them at once.
 ///
 /// # Errors
 /// [`StartError`], with a hint for the operator; nothing is left open.
@@ -310,7 +316,7 @@ pub async fn start(parts: GatewayParts) -> Result<Gateway, StartError> {
     open(hold(&parts.settings)?, parts).await
 }
 
-/// Opens the doors that were held for the same settings.
+/// Opens the listeners that were bound with the same settings.
 ///
 /// # Errors
 /// [`StartError`], with a hint for the operator; nothing is left open.
@@ -318,7 +324,7 @@ pub async fn start(parts: GatewayParts) -> Result<Gateway, StartError> {
     clippy::too_many_lines,
     reason = "everything behind the doors, in the order in which it is made"
 )]
-pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, StartError> {
+pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gateway, StartError> {
     let GatewayParts {
         node,
         cluster,
@@ -327,7 +333,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         mut warnings,
         recorded,
     } = parts;
-    let HeldDoors {
+    let ReservedListeners {
         http,
         local,
         admin,
@@ -349,16 +355,26 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     let seed = node.entropy().draw().map_or(0, u64::from_le_bytes);
     let access = access
         .with(Arc::new(cluster.clone()))
-        .reached_from(Places::new(&settings.http), Places::new(&settings.admin))
+        .reached_from(
+            NetworkPolicy::new(&settings.http),
+            NetworkPolicy::new(&settings.admin),
+        )
         .within(ServiceNetworks::new(&settings))
-        .bounded(Tries::new(clock.clone(), settings.limits.proof_rate, seed))
+        .bounded(AttemptLimiter::new(
+            clock.clone(),
+            settings.limits.proof_rate,
+            seed,
+        ))
         .told(audit);
     let (http_limits, admin_limits) = (&settings.limits, admin_limits(&settings.limits));
     let certificates = Certificates::new(&settings, &cluster, http.tls(), admin.tls());
-    let (http, admin) = (listen(Door::Http, http)?, listen(Door::Admin, admin)?);
+    let (http, admin) = (
+        listen(ListenerKind::Http, http)?,
+        listen(ListenerKind::Admin, admin)?,
+    );
     let resp = resp::listen_all(resp)?;
     let services = services.into_iter();
-    let services = services.map(|(door, bound)| Ok((door, listen(door, bound)?)));
+    let services = services.map(|(listener, bound)| Ok((listener, listen(listener, bound)?)));
     let services = services.collect::<Result<Vec<_>, StartError>>()?;
 
     let outbound = Outbound::new(&settings.outbound, &clock, node.entropy())?;
@@ -369,18 +385,18 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     }
     let processor = Processor::start(&node, cluster.clone(), model, &settings).await?;
     let webhooks = Webhooks::start(&node, &cluster, (&outbound, &access), &settings).await?;
-    let listener = webhooks.clone();
-    let listener = listener.map(|webhooks| -> Arc<dyn Listener> { Arc::new(webhooks) });
-    let doers = (&processor, &outbound, listener);
-    let tasks = tasks(&node, &cluster, doers, &settings).await?;
-    let limits = Limits::new(Door::Http, clock.clone(), http_limits);
-    let admin_limits = Limits::new(Door::Admin, clock.clone(), &admin_limits);
+    let task_listener = webhooks.clone();
+    let task_listener = task_listener.map(|webhooks| -> Arc<dyn Listener> { Arc::new(webhooks) });
+    let task_deps = (&processor, &outbound, task_listener);
+    let tasks = tasks(&node, &cluster, task_deps, &settings).await?;
+    let limits = Limits::new(ListenerKind::Http, clock.clone(), http_limits);
+    let admin_limits = Limits::new(ListenerKind::Admin, clock.clone(), &admin_limits);
     access.follow(&draining);
     certificates.log_daily(clock.clone(), draining.clone());
     let settings = Arc::new(settings);
     let socket = local.as_ref().map(LocalSocket::name);
     let kv = KvState::new(cluster.clone(), Arc::clone(&settings), socket);
-    let rates = RateGate::new(Door::Http, &settings, Arc::new(cluster.clone()));
+    let rates = RateGate::new(ListenerKind::Http, &settings, Arc::new(cluster.clone()));
     let leases = kv.clone();
     let stats = StatsSources {
         processor: processor.clone(),
@@ -425,10 +441,10 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         recorded: recorded.clone(),
         access: access.clone(),
         certificates,
-        desk: Desk::new(clock.clone()),
+        login: LoginHandler::new(clock.clone()),
         stats,
     };
-    quotas::warn_of_small(&app);
+    quotas::warn_about_small_quotas(&app);
     let gate = Gate {
         access: access.clone(),
         rates: rates.clone(),
@@ -438,30 +454,30 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
     let resp = resp::open_all(resp, &kv, &gate);
     let http = http.with_binary(Arc::new(BinaryProtocol::new(kv.clone(), gate)), local);
     let routes = Routes { app, business, kv };
-    let serve = |listening: ListeningDoor, door: Door, limits: Limits| {
-        let (router, paths) = routes.of(door);
+    let serve = |listening: ListeningSocket, listener: ListenerKind, limits: Limits| {
+        let (router, paths) = routes.of(listener);
         let stack = Stack {
-            door,
-            rates: rates.at(door),
+            door: listener,
+            rates: rates.at(listener),
             access: access.clone(),
             limits,
             clock: clock.clone(),
         };
         listening.open(stack.around(router, paths), clock.clone())
     };
-    let admin = serve(admin, Door::Admin, admin_limits);
-    let services = services.into_iter().map(|(door, listening)| {
-        let own = Limits::new(door, clock.clone(), &settings.limits);
+    let admin = serve(admin, ListenerKind::Admin, admin_limits);
+    let services = services.into_iter().map(|(listener, listening)| {
+        let own = Limits::new(listener, clock.clone(), &settings.limits);
         (
-            door.name(),
-            serve(listening, door, own.sharing_memory_with(&limits)),
+            listener.name(),
+            serve(listening, listener, own.sharing_memory_with(&limits)),
         )
     });
-    let services: BTreeMap<&'static str, OpenDoor> = services.collect();
-    let http = serve(http, Door::Http, limits);
+    let services: BTreeMap<&'static str, RunningListener> = services.collect();
+    let http = serve(http, ListenerKind::Http, limits);
     tracing::info!(http = %http.address(), admin = %admin.address(), "the listeners are open");
-    for (service, door) in &services {
-        tracing::info!(service, address = %door.address(), "a service's listener is open");
+    for (service, listener) in &services {
+        tracing::info!(service, address = %listener.address(), "a service's listener is open");
     }
     Ok(Gateway {
         http,
@@ -471,7 +487,7 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
         tasks,
         webhooks,
         draining,
-        upkeep: tokio::spawn(keep_up(recorded)),
+        upkeep: tokio::spawn(run_upkeep(recorded)),
         writing,
         database,
         clock,
@@ -479,46 +495,46 @@ pub async fn open(held: HeldDoors, parts: GatewayParts) -> Result<Gateway, Start
 }
 
 impl Gateway {
-    /// Where the main door listens.
+    /// Returns the address of the main listener.
     #[must_use]
     pub const fn http(&self) -> SocketAddr {
         self.http.address()
     }
 
-    /// Where the admin door listens.
+    /// Returns the address of the admin listener.
     #[must_use]
     pub const fn admin(&self) -> SocketAddr {
         self.admin.address()
     }
 
-    /// Where the RESP listener is, if there is one.
+    /// Returns the address of the RESP listener, if there is one.
     #[must_use]
     pub fn resp(&self) -> Option<SocketAddr> {
-        self.resp.first().map(OpenDoor::address)
+        self.resp.first().map(RunningListener::address)
     }
 
-    /// Where the services' own doors listen, by the services' names.
+    /// Returns the addresses of the service listeners, by service name.
     #[must_use]
     pub fn services(&self) -> BTreeMap<String, SocketAddr> {
-        let doors = self.services.iter();
-        doors
-            .map(|(name, door)| ((*name).to_owned(), door.address()))
+        let listeners = self.services.iter();
+        listeners
+            .map(|(name, listener)| ((*name).to_owned(), listener.address()))
             .collect()
     }
 
-    /// Says on `/readyz` that the node is about to stop, so that nobody new is sent here, and serves on.
+    /// Reports on `/readyz` that the node is about to stop, so that no new clients are sent here. The node keeps serving.
     pub fn announce_stop(&self) {
         self.draining.cancel();
     }
 
-    /// Closes the doors: readiness first says no, the main door finishes what it has begun until the deadline, the admin door
-    /// closes last. Returns whether every request was finished.
+    /// Shuts down in order: readiness fails first, the main listener finishes its requests until the deadline, and the admin
+    /// listener closes last. Returns whether every request finished.
     pub async fn shutdown(self, deadline: Deadline) -> bool {
         self.draining.cancel();
         let left = self.clock.remaining(deadline);
         let mut services = Vec::new();
-        for door in self.services.values().chain(&self.resp) {
-            services.push(door.close(left));
+        for listener in self.services.values().chain(&self.resp) {
+            services.push(listener.close(left));
         }
         let (finished, services) = tokio::join!(self.http.close(left), join_all(services));
         let finished = finished && services.into_iter().all(|finished| finished);
@@ -540,7 +556,7 @@ impl Gateway {
     }
 }
 
-/// Starts the task store, with everything that can be a task, and whoever is told of its end.
+/// Starts the task store with every kind of task, and the listener that is notified when a task ends.
 async fn tasks(
     node: &Node,
     cluster: &ClusterHandle,
@@ -562,21 +578,21 @@ async fn tasks(
         entry_bytes_max: settings.cache.entry_bytes_max,
         running_max: RUNNING_NODE_MAX,
         further_max: 0,
-        look_every: LOOK_EVERY,
+        look_every: POLL_INTERVAL,
         node_id: cluster.node_id(),
     };
     Ok(Tasks::start(node, "tasks", plan).await?)
 }
 
-/// Folds the recorder's samples together now and then, so that histograms stay small when nobody scrapes.
-async fn keep_up(recorded: PrometheusHandle) {
+/// Runs the metrics recorder's upkeep periodically, so that histograms stay small when they are not scraped.
+async fn run_upkeep(recorded: PrometheusHandle) {
     loop {
-        tokio::time::sleep(UPKEEP_EVERY).await;
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
         recorded.run_upkeep();
     }
 }
 
-/// Who answers: the servers that the settings name, else the engine.
+/// Selects the model backend: the configured servers, or else the embedded engine.
 fn model(
     engine: Option<&Engine>,
     outbound: &Outbound,
@@ -592,7 +608,7 @@ fn model(
     Ok(Model::Own(Arc::new(backend)))
 }
 
-/// The bounds of the admin door: its own, so that a busy main door cannot hide the node's health.
+/// Returns the admin listener's limits. They are separate, so that a busy main listener cannot block health checks.
 fn admin_limits(http: &LimitSettings) -> LimitSettings {
     LimitSettings {
         body_bytes_max: http.body_bytes_max.min(ADMIN_BODY_BYTES_MAX),
@@ -604,31 +620,37 @@ fn admin_limits(http: &LimitSettings) -> LimitSettings {
 }
 
 fn bind(
-    door: Door,
-    listens: &DoorSettings,
+    listener: ListenerKind,
+    listener_settings: &ListenerSettings,
     access: &Access,
     settings: &LimitSettings,
     connections: OpenConnections,
-) -> Result<BoundDoor, StartError> {
-    let address = listens.bind;
+) -> Result<BoundListener, StartError> {
+    let address = listener_settings.bind;
     if access.is_open() && !address.ip().is_loopback() {
-        return Err(StartError::Exposed { door, address });
+        return Err(StartError::Exposed {
+            door: listener,
+            address,
+        });
     }
-    let tls = listens.tls().map(|files| Tls::read(door.name(), &files));
-    let tls = tls
-        .transpose()
-        .map_err(|source| StartError::Tls { door, source })?;
-    let plan = DoorPlan {
-        name: door.name(),
+    let tls = listener_settings
+        .tls()
+        .map(|files| Tls::read(listener.name(), &files));
+    let tls = tls.transpose().map_err(|source| StartError::Tls {
+        door: listener,
+        source,
+    })?;
+    let plan = ListenerPlan {
+        name: listener.name(),
         bind: address,
         tls,
-        connections_max: limits::connections_max(door, settings.connections_max),
+        connections_max: limits::connections_max(listener, settings.connections_max),
         header_timeout: settings.header_timeout,
         request_timeout: settings.request_timeout,
         connections,
     };
-    BoundDoor::bind(plan).map_err(|source| StartError::Bind {
-        door,
+    BoundListener::bind(plan).map_err(|source| StartError::Bind {
+        door: listener,
         address,
         source,
     })
@@ -636,7 +658,7 @@ fn bind(
 
 /// The Unix socket, unless it is switched off or the main listener would refuse its clients, which count as loopback.
 fn bind_local(settings: &Settings, address: SocketAddr) -> Result<Option<LocalSocket>, StartError> {
-    if !settings.binary.local || !Places::new(&settings.http).allows_loopback() {
+    if !settings.binary.local || !NetworkPolicy::new(&settings.http).allows_loopback() {
         return Ok(None);
     }
     match LocalSocket::bind(settings.binary.socket.as_deref()) {
@@ -646,17 +668,17 @@ fn bind_local(settings: &Settings, address: SocketAddr) -> Result<Option<LocalSo
             Ok(None)
         }
         Err(error) => Err(StartError::Bind {
-            door: Door::Http,
+            door: ListenerKind::Http,
             address,
             source: io::Error::other(error),
         }),
     }
 }
 
-fn listen(door: Door, bound: BoundDoor) -> Result<ListeningDoor, StartError> {
+fn listen(listener: ListenerKind, bound: BoundListener) -> Result<ListeningSocket, StartError> {
     let address = bound.address();
     bound.listen().map_err(|source| StartError::Bind {
-        door,
+        door: listener,
         address,
         source,
     })

@@ -24,9 +24,12 @@ pub use ultrakv_gateway_inference::{admission, gateway_actor, process, service_a
 pub use ultrakv_gateway_kv::{database_salt, redis_entry};
 
 pub use auth::Caller;
-pub use gateway::{Gateway, GatewayParts, HeldDoors, StartError, hold, open, start};
+pub use gateway::{Gateway, GatewayParts, ReservedListeners, StartError, hold, open, start};
 pub use problem::Problem;
 pub use state::AppState;
+
+// Earlier names, which released programs use.
+pub use self::ReservedListeners as HeldDoors;
 
 pub mod backend {
     //! Model backends: the embedded engine, and external servers.

@@ -9,14 +9,14 @@ use serde::{Deserialize, Serialize};
 use ultrakv_cluster::{JobReport, ModelLookups};
 pub use ultrakv_gateway_inference::backend::ServerReport;
 
-/// The whole cluster, as one node gathers it.
+/// The overview of the whole cluster, as gathered by one node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Overview {
     /// The cluster's name; none for a standalone node.
     pub cluster: Option<String>,
-    /// Every member, and the answering node.
+    /// Every member, and the responding node.
     pub nodes: Vec<NodeOverview>,
     /// Each tier, summed over the nodes with data.
     pub tiers: Vec<TierUsage>,
@@ -51,12 +51,12 @@ pub struct NodeOverview {
     pub stats: Option<NodeStats>,
 }
 
-/// What a node reports of itself.
+/// The statistics that a node reports about itself.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct NodeStats {
-    /// Changes when the node restarts, and its counters with it.
+    /// The id of this run of the node. It changes when the node restarts, which also resets the counters.
     pub boot_id: String,
     /// Time since it started.
     pub uptime_ms: u64,
@@ -72,9 +72,9 @@ pub struct NodeStats {
     pub tiers: Vec<TierUsage>,
     /// Its GPUs.
     pub gpus: Vec<GpuUsage>,
-    /// What the services use of it.
+    /// Each service's usage of this node.
     pub services: Vec<ServiceUsage>,
-    /// What it finds wrong with itself.
+    /// The findings of the node's own checks.
     pub findings: Vec<Finding>,
 }
 
@@ -114,7 +114,7 @@ pub struct Counters {
     pub operation_latency: Histogram,
 }
 
-/// The use of one tier.
+/// The usage of one tier.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -125,7 +125,7 @@ pub struct TierUsage {
     pub used_bytes: u64,
     /// The budget.
     pub limit_bytes: u64,
-    /// Blocks.
+    /// The number of blocks.
     pub blocks: u64,
 }
 
@@ -146,7 +146,7 @@ pub struct GpuUsage {
     pub hits: u64,
 }
 
-/// What a service, or the services of a share group, keep in host memory.
+/// The host memory usage of a service, or of a share group.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -157,7 +157,7 @@ pub struct ServiceUsage {
     pub used_bytes: u64,
     /// The cluster-wide quota, if there is one.
     pub quota_bytes: Option<u64>,
-    /// Blocks.
+    /// The number of blocks.
     pub blocks: u64,
 }
 
@@ -168,9 +168,9 @@ pub struct ServiceUsage {
 pub struct Finding {
     /// Its stable code.
     pub code: String,
-    /// `caching`, `memory`, `hits`, `gpu`, `quorum`, `certificates`, `round_trips` or `disk`.
+    /// `caching`, `memory`, `hits`, `gpu`, `quorum`, `certificates`, `round_trips`, `disk` or `upstreams`.
     pub check: String,
-    /// False for a note, which needs no action.
+    /// False for an informational finding, which needs no action.
     pub is_problem: bool,
     /// The label of the node; none if it concerns the cluster.
     pub node: Option<String>,
@@ -181,13 +181,13 @@ pub struct Finding {
 }
 
 impl Counters {
-    /// The sum of both.
+    /// Returns the sum of both sets of counters.
     #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
         self.combine(other, u64::saturating_add)
     }
 
-    /// What was counted after `earlier`.
+    /// Returns the counts since `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         self.combine(earlier, u64::saturating_sub)
@@ -242,7 +242,7 @@ impl Finding {
         }
     }
 
-    pub(crate) fn note(check: &str, code: &str, detail: String, advice: &str) -> Self {
+    pub(crate) fn notice(check: &str, code: &str, detail: String, advice: &str) -> Self {
         Self {
             is_problem: false,
             ..Self::problem(check, code, detail, advice)

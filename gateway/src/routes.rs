@@ -10,7 +10,7 @@ use std::sync::Arc;
 use axum::Router;
 use ultrakv_gateway_business::service::{self, Service};
 use ultrakv_gateway_business::{BusinessState, webhook};
-use ultrakv_gateway_core::auth::Door;
+use ultrakv_gateway_core::auth::ListenerKind;
 use ultrakv_gateway_core::openapi;
 use ultrakv_gateway_inference::api::{openai, process};
 use ultrakv_gateway_kv::KvState;
@@ -30,13 +30,13 @@ pub(crate) struct Routes {
 
 impl Routes {
     /// The router of a listener, and the paths from which a 404 suggests the nearest.
-    pub(crate) fn of(&self, listener: Door) -> (Router, Vec<String>) {
-        if let (Door::Service(_), Some(service)) =
+    pub(crate) fn of(&self, listener: ListenerKind) -> (Router, Vec<String>) {
+        if let (ListenerKind::Service(_), Some(service)) =
             (listener, self.business.catalogue.find(listener.name()))
         {
             return self.of_service(service);
         }
-        let routes = if listener == Door::Admin {
+        let routes = if listener == ListenerKind::Admin {
             openapi::described(listener)
                 .merge(health::router())
                 .merge(console::router())
@@ -66,7 +66,7 @@ impl Routes {
     }
 
     fn of_service(&self, service: &Arc<Service>) -> (Router, Vec<String>) {
-        let listener = Door::Service(service.name);
+        let listener = ListenerKind::Service(service.name);
         let mut shared = openapi::beginning(listener);
         if service.profile.kv_cache {
             shared = shared.merge(process::router()).merge(cache::cache());

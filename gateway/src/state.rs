@@ -10,7 +10,7 @@ use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::{Settings, Warning};
 use ultrakv_gateway_business::task::Tasks;
 use ultrakv_gateway_core::auth::Access;
-use ultrakv_gateway_core::auth::login::Desk;
+use ultrakv_gateway_core::auth::login::LoginHandler;
 use ultrakv_gateway_core::outbound::Outbound;
 use ultrakv_gateway_inference::process::Processor;
 use ultrakv_gateway_inference::stats::StatsSources;
@@ -24,7 +24,7 @@ use crate::certificates::Certificates;
 pub struct AppState {
     /// The inference path.
     pub processor: Processor,
-    /// Work that outlives its request.
+    /// The store of background tasks, which outlive their requests.
     pub tasks: Tasks,
     /// Blocks, entries and the cluster's metadata.
     pub cluster: ClusterHandle,
@@ -44,7 +44,7 @@ pub struct AppState {
     pub(crate) certificates: Certificates,
     pub(crate) backups: Backups,
     pub(crate) database_error: watch::Receiver<Option<String>>,
-    pub(crate) desk: Desk,
+    pub(crate) login: LoginHandler,
     pub(crate) stats: StatsSources,
 }
 

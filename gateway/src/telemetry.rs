@@ -10,12 +10,12 @@ mod names;
 
 use metrics::{Unit, describe_counter, describe_gauge, describe_histogram};
 use ultrakv_actors::GpuReport;
-use ultrakv_gateway_inference::stats::Figures;
+use ultrakv_gateway_inference::stats::StatsSnapshot;
 
 pub(crate) use self::exposition::{Exposition, TEXT_FORMAT};
 use crate::certificates::Certificates;
 
-/// Says what the doors' own metrics mean. Call it once, when the recorder is installed.
+/// Registers the descriptions of the gateway's metrics. Call it once, when the recorder is installed.
 pub fn describe() {
     describe_counter!(
         "ultrakv_http_requests_total",
@@ -178,33 +178,29 @@ fn describe_tasks() {
     );
 }
 
-/// Everything in Prometheus' text format. `recorded` is what the recorder has of its own.
+/// Renders all metrics in the Prometheus text format. `recorded` is the recorder's own output.
 pub(crate) fn render(
     recorded: &str,
-    figures: &Figures,
+    stats: &StatsSnapshot,
     gpus: &GpuReport,
     certificates: &Certificates,
 ) -> String {
     let mut exposition = Exposition::over(recorded);
-    names::ours(&mut exposition, figures);
+    names::native(&mut exposition, stats);
     names::expiries(&mut exposition, &certificates.expiries());
-    names::documented(&mut exposition, figures);
+    names::documented(&mut exposition, stats);
     gpu::devices(&mut exposition, &gpus.devices);
     exposition.finish()
 }
 
-/// The figures that matter first, in one line for people.
-pub(crate) fn summary(figures: &Figures) -> String {
-    let process = &figures.process;
-    let cache = figures.cache();
+/// Returns the key statistics in one human-readable line.
+pub(crate) fn summary(stats: &StatsSnapshot) -> String {
+    let process = &stats.process;
+    let cache = stats.cache();
     format!(
         "{} | {} requests, {:.1} % hits ({} answers, {} prefixes), {} errors | {:.1} req/s | \
          p50 {:.1} ms p95 {:.1} ms p99 {:.1} ms | {} blocks, {} entries | {:.1} of {:.1} MiB ({:.1} %) | {} tokens reused\n",
-        if figures.ready() {
-            "ready"
-        } else {
-            "not ready"
-        },
+        if stats.ready() { "ready" } else { "not ready" },
         process.total_requests,
         process.hit_rate * 100.0,
         process.cached_requests,
@@ -217,8 +213,8 @@ pub(crate) fn summary(figures: &Figures) -> String {
         cache.blocks_visible,
         cache.entries,
         mebibytes(cache.usage.bytes),
-        mebibytes(figures.bytes_max),
-        figures.memory_ratio() * 100.0,
+        mebibytes(stats.bytes_max),
+        stats.memory_ratio() * 100.0,
         process.tokens_reused,
     )
 }

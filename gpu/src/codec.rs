@@ -9,7 +9,7 @@ use crate::driver::{narrow, wide};
 use crate::host::Span;
 use crate::step::{Remaining, STEP_BYTES, Step, Tiles};
 use crate::worker::Track;
-use crate::{Gpu, GpuError, Place, TRANSFER_BYTES_MAX};
+use crate::{DeviceRanges, Gpu, GpuError, TRANSFER_BYTES_MAX};
 
 impl Gpu {
     /// Whether [`Gpu::decode`] supports a payload.
@@ -24,7 +24,7 @@ impl Gpu {
     /// [`GpuError::Unsupported`] for other codecs than `int8` and `fp8`, `int8` with fewer than 48 coded tokens, tiles that were kept
     /// exactly or exceed [`STEP_BYTES`], and malformed payloads. [`GpuError::Range`] if `to` does not have the decoded length.
     /// [`GpuError::TooLarge`], [`GpuError::OtherGpu`] or [`GpuError::Lost`].
-    pub async fn decode(&self, payload: Bytes, to: Place) -> Result<(), GpuError> {
+    pub async fn decode(&self, payload: Bytes, to: DeviceRanges) -> Result<(), GpuError> {
         self.decode_all(vec![(payload, to)]).await
     }
 
@@ -32,14 +32,14 @@ impl Gpu {
     ///
     /// # Errors
     /// As [`Gpu::decode`]. Nothing is written unless all blocks are supported.
-    pub async fn decode_all(&self, blocks: Vec<(Bytes, Place)>) -> Result<(), GpuError> {
+    pub async fn decode_all(&self, blocks: Vec<(Bytes, DeviceRanges)>) -> Result<(), GpuError> {
         let mut batches = Vec::new();
         for (payload, to) in &blocks {
             add_tiles(&mut batches, payload, to)?;
         }
-        let (payloads, places): (Vec<_>, _) = blocks.into_iter().unzip();
+        let (payloads, targets): (Vec<_>, _) = blocks.into_iter().unzip();
         let steps = batches.into_iter().map(Step::Decode).collect();
-        let decoded = self.transfer(Track::Up, steps, places, payloads);
+        let decoded = self.transfer(Track::Up, steps, targets, payloads);
         decoded.await.map(drop)
     }
 
@@ -49,7 +49,7 @@ impl Gpu {
     /// As [`Gpu::decode`] for the result. Numbers that the codec keeps exactly, such as NaN, are [`GpuError::Unsupported`].
     pub async fn encode(
         &self,
-        from: Place,
+        from: DeviceRanges,
         codec: Codec,
         layout: BlockLayout,
         tokens: u32,
@@ -74,8 +74,8 @@ fn supported(payload: &[u8]) -> Result<TileMap, GpuError> {
         .ok_or(GpuError::Unsupported)
 }
 
-fn check_length(map: &TileMap, place: &Place) -> Result<(), GpuError> {
-    match place.len() {
+fn check_length(map: &TileMap, ranges: &DeviceRanges) -> Result<(), GpuError> {
+    match ranges.len() {
         len if len != map.frame().plain_bytes => Err(GpuError::Range),
         len if len > TRANSFER_BYTES_MAX => Err(GpuError::TooLarge),
         _ => Ok(()),
@@ -83,7 +83,7 @@ fn check_length(map: &TileMap, place: &Place) -> Result<(), GpuError> {
 }
 
 /// Adds a block's tiles to the last batch, and to new ones when that is full or has another shape.
-fn add_tiles(batches: &mut Vec<Tiles>, payload: &[u8], to: &Place) -> Result<(), GpuError> {
+fn add_tiles(batches: &mut Vec<Tiles>, payload: &[u8], to: &DeviceRanges) -> Result<(), GpuError> {
     let map = supported(payload)?;
     check_length(&map, to)?;
     let (frame, mut remaining) = (map.frame(), Remaining::of(to));

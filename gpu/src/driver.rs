@@ -130,7 +130,7 @@ pub fn discover() -> Result<Vec<GpuInfo>, Unavailable> {
     Ok(gpus.collect::<Result<_, _>>()?)
 }
 
-/// Whether the GPU's compute mode allows at most one process a context. Creates none.
+/// Returns whether the GPU's compute mode lets at most one process have a context. Creates no context.
 pub fn is_exclusive(gpu: &GpuInfo) -> bool {
     let (mut mode, attribute) = (
         COMPUTE_MODE_DEFAULT,

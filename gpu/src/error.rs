@@ -38,7 +38,7 @@ impl Unavailable {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::NoDriver => "install the NVIDIA driver; start a container with `--gpus all`",
@@ -58,7 +58,7 @@ impl Unavailable {
 /// Why an operation on an open GPU failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum GpuError {
-    /// The budget has no room for the buffer.
+    /// The remaining budget is too small for the buffer.
     #[error("the GPU's memory budget is used up")]
     Full,
     /// The driver refused memory. The budget has shrunk to what the pool holds.
@@ -99,7 +99,7 @@ impl GpuError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Full => "free some blocks, or raise the GPU's budget",

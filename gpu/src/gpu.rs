@@ -10,11 +10,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::driver::{Context, Failure, narrow};
 use crate::host::{Span, Target};
-use crate::lane::Job;
 use crate::pool::Taken;
 use crate::step::{self, Step};
+use crate::transfer_queue::Job;
 use crate::worker::{self, Command, Shared, Track};
-use crate::{Buffer, GpuError, GpuInfo, HANDLE_BYTES, IMPORTS_MAX, Import, Place, Unavailable};
+use crate::{
+    Buffer, DeviceRanges, GpuError, GpuInfo, HANDLE_BYTES, IMPORTS_MAX, Import, Unavailable,
+};
 
 /// Most bytes of one download, or of a block to encode or decode.
 pub const TRANSFER_BYTES_MAX: u64 = 1 << 30;
@@ -27,7 +29,7 @@ const STALL_LIMIT: Duration = Duration::from_secs(30);
 const STALL_TICKS: u32 = 30;
 
 /// A handle to the thread that drives one GPU. The thread ends, and frees the GPU's memory, when the last handle, [`Buffer`],
-/// [`Import`] and [`Place`] is dropped.
+/// [`Import`] and [`DeviceRanges`] is dropped.
 ///
 /// Operations that are in flight together run in any order. Dropping a future is safe, but its work may still run. All of them need
 /// a Tokio runtime with timers.
@@ -74,7 +76,7 @@ impl Gpu {
         Ok(gpu)
     }
 
-    /// Which GPU this is.
+    /// Returns the GPU's identity.
     pub fn info(&self) -> &GpuInfo {
         &self.shared().info
     }
@@ -84,7 +86,7 @@ impl Gpu {
         self.shared().has_batches.load(Relaxed)
     }
 
-    /// Whether the driver has pinned all host memory that it was asked to.
+    /// Returns whether every request to pin host memory has succeeded.
     pub fn is_pinned(&self) -> bool {
         self.shared().is_pinned.load(Relaxed)
     }
@@ -190,7 +192,7 @@ impl Gpu {
         }
     }
 
-    /// Allocates memory outside the budget, for the life of the GPU, and exports it as an engine does.
+    /// Allocates memory outside the budget, for the lifetime of this GPU's context, and exports it as an engine does.
     ///
     /// # Errors
     /// [`GpuError::Lost`].
@@ -206,7 +208,7 @@ impl Gpu {
     }
 
     /// The shortest of several times that the driver takes for one copy from pinned memory, and for one to it. The memory for them
-    /// is kept for the life of the GPU.
+    /// is kept for the lifetime of this GPU's context.
     ///
     /// # Errors
     /// [`GpuError::Lost`].
@@ -250,7 +252,7 @@ impl Gpu {
     ///
     /// # Errors
     /// [`GpuError::Range`] if the lengths differ, [`GpuError::OtherGpu`] or [`GpuError::Lost`].
-    pub async fn upload(&self, from: Vec<Bytes>, to: Place) -> Result<(), GpuError> {
+    pub async fn upload(&self, from: Vec<Bytes>, to: DeviceRanges) -> Result<(), GpuError> {
         let spans = from.iter().map(|part| Span::of(part)).collect();
         let steps = step::pair(spans, &to, Step::Upload).ok_or(GpuError::Range)?;
         self.transfer(Track::Up, steps, vec![to], from)
@@ -262,7 +264,7 @@ impl Gpu {
     ///
     /// # Errors
     /// [`GpuError::TooLarge`], [`GpuError::OtherGpu`] or [`GpuError::Lost`].
-    pub async fn download(&self, from: Place) -> Result<Bytes, GpuError> {
+    pub async fn download(&self, from: DeviceRanges) -> Result<Bytes, GpuError> {
         if from.len() > TRANSFER_BYTES_MAX {
             return Err(GpuError::TooLarge);
         }
@@ -274,7 +276,7 @@ impl Gpu {
     ///
     /// # Errors
     /// [`GpuError::Range`] if the lengths differ, [`GpuError::OtherGpu`] or [`GpuError::Lost`].
-    pub async fn download_into<T: Target>(&self, from: Place, to: T) -> Result<T, GpuError> {
+    pub async fn download_into<T: Target>(&self, from: DeviceRanges, to: T) -> Result<T, GpuError> {
         // On the heap, so that parts within the target itself keep their addresses.
         let mut to = vec![to];
         let spans = to.parts().into_iter().map(Span::of_mut).collect();
@@ -283,11 +285,11 @@ impl Gpu {
         filled?.pop().ok_or(GpuError::Range)
     }
 
-    /// Copies within the device. If the places overlap, the target's contents are unspecified.
+    /// Copies within the device. If source and target overlap, the target's contents are unspecified.
     ///
     /// # Errors
     /// [`GpuError::Range`] if the lengths differ, [`GpuError::OtherGpu`] or [`GpuError::Lost`].
-    pub async fn copy(&self, from: Place, to: Place) -> Result<(), GpuError> {
+    pub async fn copy(&self, from: DeviceRanges, to: DeviceRanges) -> Result<(), GpuError> {
         if from.len() != to.len() {
             return Err(GpuError::Range);
         }
@@ -305,10 +307,10 @@ impl Gpu {
         &self,
         track: Track,
         steps: Vec<Step>,
-        places: Vec<Place>,
+        operands: Vec<DeviceRanges>,
         host: T,
     ) -> Result<T, GpuError> {
-        if !places.iter().all(|place| place.is_on(self)) {
+        if !operands.iter().all(|ranges| ranges.is_on(self)) {
             return Err(GpuError::OtherGpu);
         }
         if steps.is_empty() {
@@ -316,7 +318,7 @@ impl Gpu {
         }
         self.submit(track, |reply, permit| {
             let finish = move || {
-                drop((places, permit));
+                drop((operands, permit));
                 // The caller may have stopped waiting.
                 drop(reply.send(host));
             };
@@ -371,7 +373,7 @@ impl Gpu {
         drop(self.0.commands.send(command));
     }
 
-    /// Marks the GPU lost once the track has stood still for the stall limit. This is done here because the thread itself may be
+    /// Marks the GPU lost once the track has made no progress for the stall limit. This is done here because the thread itself may be
     /// stuck in the driver.
     async fn stalled(&self, track: Track) {
         let (limit, progress) = (*self.0.stall_limit.lock(), self.shared().progress(track));

@@ -22,7 +22,7 @@ use crate::step::Move;
 /// Arenas are pinned in chunks of this size.
 pub const PIN_BYTES: usize = 16 << 20;
 
-/// By their first address. Pinning applies to the whole process.
+/// The registered arenas, by start address. Pinning applies to the whole process.
 static ARENAS: Mutex<BTreeMap<usize, Arc<Arena>>> = Mutex::new(BTreeMap::new());
 
 /// Memory that a download fills.
@@ -49,7 +49,7 @@ impl<T: Target> Target for Vec<T> {
     }
 }
 
-/// Host memory of a job, which keeps it valid and leaves it alone until its last step has ended.
+/// A range of a job's host memory. The job keeps it valid and does not access it until its last step has ended.
 #[derive(Clone, Copy)]
 pub(crate) struct Span {
     address: usize,
@@ -93,15 +93,15 @@ type MayPin = Box<dyn Fn(Range<usize>) -> bool + Send + Sync>;
 struct Arena {
     addresses: Range<usize>,
     may_pin: MayPin,
-    /// By number; `None` while it is stale.
+    /// Pinned chunks by number; `None` for a stale chunk.
     chunks: Mutex<BTreeMap<usize, Option<Arc<Pin>>>>,
 }
 
-/// A mapping that GPUs may pin, for as long as this lives.
+/// A memory mapping that GPUs may pin for as long as this value exists.
 pub struct HostArena(Arc<Arena>);
 
 impl HostArena {
-    /// `addresses` begin at a page. `may_pin` is asked before a range of offsets is pinned, which makes all of it resident. It must
+    /// `addresses` begin at a page. `may_pin` is called before a range of offsets is pinned, which makes all of it resident. It must
     /// own the mapping, and is dropped after the last chunk is unpinned.
     pub fn new(
         addresses: Range<usize>,
@@ -147,7 +147,7 @@ pub(crate) struct Pin {
     arena: Arc<Arena>,
     number: usize,
     addresses: Range<usize>,
-    /// The GPU whose context pinned it for all; `None` if the driver refused.
+    /// The GPU whose context pinned the chunk for all GPUs; `None` if the driver refused.
     pinned_by: OnceLock<Option<Gpu>>,
 }
 
@@ -192,7 +192,7 @@ impl Drop for Pin {
     }
 }
 
-/// Moves from the host to the device that need no staging, and the pins to hold while they run. `None` unless all can be pinned.
+/// Returns host-to-device moves that need no staging, and the pins to hold while they run. `None` unless all memory can be pinned.
 pub(crate) fn direct(
     copies: &[(Span, u64)],
     gpu: &Gpu,

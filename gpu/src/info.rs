@@ -5,7 +5,7 @@ use std::fmt;
 /// A GPU as [`discover`](crate::discover) found it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GpuInfo {
-    /// The same in every process.
+    /// The GPU's UUID, which is the same in every process.
     pub uuid: Uuid,
     /// The driver's number for it in this process; depends on `CUDA_VISIBLE_DEVICES`.
     pub ordinal: u32,

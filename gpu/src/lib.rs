@@ -2,7 +2,7 @@
 //!
 //! The driver is loaded at run time, so the crate builds and runs without CUDA. [`discover`] lists the GPUs and [`Gpu::open`] starts
 //! one. Device memory is a [`Buffer`] from the GPU's own pool or an [`Import`] of another process's allocation; transfers address
-//! either through a [`Place`]. They reach a [`HostArena`] directly, and other host memory through staging.
+//! either through a [`DeviceRanges`]. They reach a [`HostArena`] directly, and other host memory through staging.
 
 mod codec;
 mod driver;
@@ -10,11 +10,11 @@ mod error;
 mod gpu;
 mod host;
 mod info;
-mod lane;
 mod memory;
 mod pool;
 mod self_test;
 mod step;
+mod transfer_queue;
 mod worker;
 
 pub use driver::{HANDLE_BYTES, discover, is_exclusive};
@@ -22,6 +22,9 @@ pub use error::{GpuError, Unavailable};
 pub use gpu::{Gpu, TRANSFER_BYTES_MAX};
 pub use host::{HostArena, PIN_BYTES, Target};
 pub use info::{GpuInfo, Uuid};
-pub use memory::{Buffer, IMPORTS_MAX, Import, PIECES_MAX, Place};
+pub use memory::{Buffer, DeviceRanges, IMPORTS_MAX, Import, PIECES_MAX};
 pub use pool::{CHUNK_BYTES, PAGE_BYTES};
 pub use step::STEP_BYTES;
+
+// Earlier names, which released programs use.
+pub use self::DeviceRanges as Place;

@@ -8,7 +8,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use crate::{Gpu, GpuError};
 
-/// Most pieces in one [`Place`], after neighbours are merged.
+/// Most pieces in one [`DeviceRanges`], after neighbours are merged.
 pub const PIECES_MAX: usize = 1 << 20;
 /// Most imports that one GPU has open.
 pub const IMPORTS_MAX: usize = 4096;
@@ -81,7 +81,7 @@ impl Drop for Owner {
     }
 }
 
-/// Memory from a GPU's pool, with arbitrary initial contents. Clones share it; it is freed with the last clone or [`Place`].
+/// Memory from a GPU's pool, with arbitrary initial contents. Clones share it; it is freed with the last clone or [`DeviceRanges`].
 #[derive(Clone, Debug)]
 pub struct Buffer {
     owner: Arc<Owner>,
@@ -95,7 +95,7 @@ impl Buffer {
         Self { owner, len }
     }
 
-    /// The length that was asked for.
+    /// Returns the requested length.
     pub const fn len(&self) -> u64 {
         self.len
     }
@@ -110,20 +110,20 @@ impl Buffer {
         &self.owner.gpu
     }
 
-    /// All of it.
-    pub fn place(&self) -> Place {
-        let mut place = Place::new();
+    /// Returns the ranges that cover the whole buffer.
+    pub fn place(&self) -> DeviceRanges {
+        let mut ranges = DeviceRanges::new();
         if let Memory::Pages(pages) = &self.owner.memory {
             for mut run in pages.iter().copied() {
-                place.add(run.split_front(self.len - place.len));
+                ranges.add(run.split_front(self.len - ranges.len));
             }
         }
-        place.hold(&self.owner);
-        place
+        ranges.hold(&self.owner);
+        ranges
     }
 }
 
-/// Another process's allocation, mapped through CUDA IPC. Clones share it; it is unmapped with the last clone or [`Place`].
+/// Another process's allocation, mapped through CUDA IPC. Clones share it; it is unmapped with the last clone or [`DeviceRanges`].
 #[derive(Clone, Debug)]
 pub struct Import {
     owner: Arc<Owner>,
@@ -159,15 +159,15 @@ impl Import {
 
 /// An ordered list of checked ranges in buffers and imports: the source or target of a transfer. It keeps its memory alive.
 #[derive(Clone, Debug, Default)]
-pub struct Place {
+pub struct DeviceRanges {
     pub(crate) pieces: Vec<Piece>,
-    /// By the address of the owner.
+    /// Owners of the memory, keyed by their address.
     owners: BTreeMap<usize, Arc<Owner>>,
     len: u64,
 }
 
-impl Place {
-    /// An empty place.
+impl DeviceRanges {
+    /// Creates an empty list.
     pub fn new() -> Self {
         Self::default()
     }
@@ -175,7 +175,7 @@ impl Place {
     /// Appends `len` bytes that start `offset` bytes into the import.
     ///
     /// # Errors
-    /// [`GpuError::Range`] or [`GpuError::TooLarge`]; the place is unchanged.
+    /// [`GpuError::Range`] or [`GpuError::TooLarge`]; the list is unchanged.
     pub fn push(&mut self, import: &Import, offset: u64, len: u64) -> Result<(), GpuError> {
         if offset.checked_add(len).is_none_or(|end| end > import.len()) {
             return Err(GpuError::Range);
@@ -190,10 +190,10 @@ impl Place {
         Ok(())
     }
 
-    /// Appends another place.
+    /// Appends the ranges of another list.
     ///
     /// # Errors
-    /// [`GpuError::TooLarge`]; the place is unchanged.
+    /// [`GpuError::TooLarge`]; the list is unchanged.
     pub fn append(&mut self, other: Self) -> Result<(), GpuError> {
         if self.pieces.len() + other.pieces.len() > PIECES_MAX {
             return Err(GpuError::TooLarge);
@@ -203,7 +203,7 @@ impl Place {
         Ok(())
     }
 
-    /// The bytes of all pieces.
+    /// Returns the total length in bytes.
     pub const fn len(&self) -> u64 {
         self.len
     }

@@ -23,7 +23,7 @@ pub(crate) struct Pool {
     pub(crate) budget: u64,
     pub(crate) held: u64,
     pub(crate) used: u64,
-    /// By address.
+    /// Free runs, by address.
     free: BTreeMap<u64, Piece>,
 }
 

@@ -9,7 +9,7 @@ use ultrakv_cache::layout::{BlockKind, BlockLayout, Dtype};
 
 use crate::driver::{Context, Failure, narrow, wide};
 use crate::step::Move;
-use crate::{Gpu, GpuError, Import, Place};
+use crate::{DeviceRanges, Gpu, GpuError, Import};
 
 type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
 
@@ -45,16 +45,16 @@ pub(crate) async fn run(gpu: &Gpu) -> Outcome {
     Ok(())
 }
 
-fn range(memory: &Import, offset: u64, len: u64) -> Result<Place, GpuError> {
-    let mut place = Place::new();
-    place.push(memory, offset, len).map(|()| place)
+fn range(memory: &Import, offset: u64, len: u64) -> Result<DeviceRanges, GpuError> {
+    let mut ranges = DeviceRanges::new();
+    ranges.push(memory, offset, len).map(|()| ranges)
 }
 
-fn compare(what: &str, found: &[u8], expected: &[u8]) -> Outcome {
+fn compare(operation: &str, found: &[u8], expected: &[u8]) -> Outcome {
     if found == expected {
         return Ok(());
     }
-    Err(format!("{what} gave wrong bytes").into())
+    Err(format!("{operation} gave wrong bytes").into())
 }
 
 async fn copies(gpu: &Gpu, memory: &Import, block: &Bytes) -> Outcome {
@@ -67,7 +67,7 @@ async fn copies(gpu: &Gpu, memory: &Import, block: &Bytes) -> Outcome {
     compare("a copy", &gpu.download(whole.clone()).await?, &expected)?;
 
     // Pieces with gaps between them, every second one unaligned.
-    let (mut pieces, len) = (Place::new(), BLOCK_BYTES / PIECES);
+    let (mut pieces, len) = (DeviceRanges::new(), BLOCK_BYTES / PIECES);
     for (index, part) in block.chunks(narrow(len)).enumerate() {
         let offset = BLOCK_BYTES + wide(index) * (len + 32) + wide(index % 2) + 16;
         pieces.push(memory, offset, len)?;
@@ -78,14 +78,14 @@ async fn copies(gpu: &Gpu, memory: &Import, block: &Bytes) -> Outcome {
     compare("gather", &gpu.download(pieces).await?, block)
 }
 
-async fn codecs(gpu: &Gpu, place: Place, codec: Codec, block: &Bytes) -> Outcome {
+async fn codecs(gpu: &Gpu, ranges: DeviceRanges, codec: Codec, block: &Bytes) -> Outcome {
     let (mut payload, mut decoded) = (Vec::new(), vec![0; block.len()]);
     Encoder::default().encode(codec, &RawBlock::new(LAYOUT, TOKENS, block), &mut payload)?;
     Decoder::default().decode(&Frame::parse(&payload)?, &payload, &mut decoded)?;
 
-    gpu.upload(vec![block.clone()], place.clone()).await?;
-    gpu.decode(payload.into(), place.clone()).await?;
-    let found = gpu.download(place).await?;
+    gpu.upload(vec![block.clone()], ranges.clone()).await?;
+    gpu.decode(payload.into(), ranges.clone()).await?;
+    let found = gpu.download(ranges).await?;
     compare(&format!("{codec} decoding"), &found, &decoded)
 }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use crate::driver::{narrow, wide};
 use crate::host::Span;
-use crate::memory::{Piece, Place};
+use crate::memory::{DeviceRanges, Piece};
 
 /// Most bytes that a step moves between host and device.
 pub const STEP_BYTES: u64 = 16 << 20;
@@ -37,7 +37,7 @@ impl Move {
 pub(crate) struct Tiles {
     /// The kernel's `dtype`, `tokens`, `exact` and `dims`.
     pub(crate) shape: [u64; 4],
-    /// Each with its scheme.
+    /// The encoded tiles, each with its scheme.
     pub(crate) encoded: Vec<(u32, Span)>,
     pub(crate) plain: Vec<Piece>,
 }
@@ -64,12 +64,12 @@ pub(crate) enum Step {
     Decode(Tiles),
 }
 
-/// The pieces of a place that are still to be assigned to steps.
+/// The pieces of a [`DeviceRanges`] that are not yet assigned to steps.
 pub(crate) struct Remaining(VecDeque<Piece>);
 
 impl Remaining {
-    pub(crate) fn of(place: &Place) -> Self {
-        Self(place.pieces.iter().copied().collect())
+    pub(crate) fn of(ranges: &DeviceRanges) -> Self {
+        Self(ranges.pieces.iter().copied().collect())
     }
 
     /// The next piece, cut to `bytes_max`.
@@ -88,18 +88,22 @@ impl Remaining {
     }
 }
 
-/// Pairs host memory with a place, unless their lengths differ.
-pub(crate) fn pair(spans: Vec<Span>, place: &Place, step: fn(Copies) -> Step) -> Option<Vec<Step>> {
-    let (mut steps, mut remaining) = (Vec::new(), Remaining::of(place));
-    let (mut copies, mut room) = (Vec::new(), STEP_BYTES);
+/// Splits a copy between host spans and device ranges into steps; `None` if their lengths differ.
+pub(crate) fn pair(
+    spans: Vec<Span>,
+    ranges: &DeviceRanges,
+    step: fn(Copies) -> Step,
+) -> Option<Vec<Step>> {
+    let (mut steps, mut remaining) = (Vec::new(), Remaining::of(ranges));
+    let (mut copies, mut free_bytes) = (Vec::new(), STEP_BYTES);
     for mut span in spans {
         while span.len > 0 {
-            let piece = remaining.next(room.min(wide(span.len)))?;
+            let piece = remaining.next(free_bytes.min(wide(span.len)))?;
             copies.push((span.split_front(narrow(piece.len)), piece.address));
-            room -= piece.len;
-            if room == 0 || copies.len() == MOVES_MAX {
+            free_bytes -= piece.len;
+            if free_bytes == 0 || copies.len() == MOVES_MAX {
                 steps.push(step(std::mem::take(&mut copies)));
-                room = STEP_BYTES;
+                free_bytes = STEP_BYTES;
             }
         }
     }
@@ -107,7 +111,7 @@ pub(crate) fn pair(spans: Vec<Span>, place: &Place, step: fn(Copies) -> Step) ->
     remaining.0.is_empty().then_some(steps)
 }
 
-pub(crate) fn copy(from: &Place, to: &Place) -> Vec<Step> {
+pub(crate) fn copy(from: &DeviceRanges, to: &DeviceRanges) -> Vec<Step> {
     let (mut moves, mut targets) = (Vec::new(), Remaining::of(to));
     for mut source in from.pieces.iter().copied() {
         moves.extend(targets.take(source.len).map(|target| Move {

@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::driver::{Context, Failure};
-use crate::lane::{Job, Lane};
 use crate::pool::Pool;
+use crate::transfer_queue::{Job, TransferQueue};
 use crate::{GpuError, GpuInfo, Unavailable};
 
-/// The pause between polls of unfinished work doubles from the first to the second.
+/// The pause between polls of unfinished work doubles from `POLL_MIN` to `POLL_MAX`.
 const POLL_MIN: Duration = Duration::from_micros(20);
 const POLL_MAX: Duration = Duration::from_millis(1);
 /// How often the GPU's health and free memory are read.
@@ -29,7 +29,7 @@ pub(crate) enum Track {
     Calls,
 }
 
-/// Returning an error marks the GPU lost.
+/// A call to run on the GPU's thread. Returning an error marks the GPU lost.
 pub(crate) type Call = Box<dyn FnOnce(&mut Context) -> Result<(), Failure> + Send>;
 
 pub(crate) enum Command {
@@ -37,7 +37,7 @@ pub(crate) enum Command {
     Transfer(Track, Job),
 }
 
-/// What the thread and the handles share.
+/// State shared by the GPU's thread and the handles.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) info: GpuInfo,
@@ -86,7 +86,7 @@ impl Shared {
 
 struct Worker<'a> {
     shared: &'a Shared,
-    lanes: [(Track, Lane); 3],
+    queues: [(Track, TransferQueue); 3],
     context: Context,
 }
 
@@ -114,14 +114,14 @@ pub(crate) fn run(
 fn settle(worker: Worker<'_>, commands: &Receiver<Command>) {
     let Worker {
         shared,
-        lanes,
+        queues,
         mut context,
     } = worker;
     // Until then the jobs keep their memory.
     while context.is_busy() {
         std::thread::sleep(SETTLE_INTERVAL);
     }
-    drop(lanes);
+    drop(queues);
     shared.is_settled.send_replace(true);
     // In a failed context, a driver call may hang.
     if context.probe().is_err() {
@@ -138,16 +138,22 @@ fn settle(worker: Worker<'_>, commands: &Receiver<Command>) {
 impl<'a> Worker<'a> {
     fn new(shared: &'a Shared, pin: bool) -> Result<Self, Unavailable> {
         let mut context = Context::new(shared.info.ordinal)?;
-        let lanes = [
-            (Track::Up, Lane::new(&mut context, Track::Up, pin)?),
-            (Track::Down, Lane::new(&mut context, Track::Down, pin)?),
-            (Track::Within, Lane::new(&mut context, Track::Within, pin)?),
+        let queues = [
+            (Track::Up, TransferQueue::new(&mut context, Track::Up, pin)?),
+            (
+                Track::Down,
+                TransferQueue::new(&mut context, Track::Down, pin)?,
+            ),
+            (
+                Track::Within,
+                TransferQueue::new(&mut context, Track::Within, pin)?,
+            ),
         ];
         shared.is_pinned.store(context.is_pinned(), Relaxed);
         shared.free_bytes.store(context.free_bytes()?, Relaxed);
         Ok(Self {
             shared,
-            lanes,
+            queues,
             context,
         })
     }
@@ -170,7 +176,7 @@ impl<'a> Worker<'a> {
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
             let has_advanced = self.advance()?;
-            pause = if self.lanes.iter().all(|(_, lane)| lane.is_idle()) {
+            pause = if self.queues.iter().all(|(_, queue)| queue.is_idle()) {
                 PROBE_INTERVAL
             } else if has_advanced {
                 Duration::ZERO
@@ -187,7 +193,7 @@ impl<'a> Worker<'a> {
     }
 
     fn accept(&mut self, command: Command) -> Result<(), Failure> {
-        let [(_, up), (_, down), (_, within)] = &mut self.lanes;
+        let [(_, up), (_, down), (_, within)] = &mut self.queues;
         match command {
             Command::Transfer(Track::Up, job) => up.push(job),
             Command::Transfer(Track::Down, job) => down.push(job),
@@ -200,17 +206,17 @@ impl<'a> Worker<'a> {
         Ok(())
     }
 
-    /// Finishes and starts at most one step a lane, so that none holds up the others.
+    /// Finishes and starts at most one step per queue, so that no queue starves the others.
     fn advance(&mut self) -> Result<bool, Failure> {
         let mut has_advanced = false;
-        for (track, lane) in &mut self.lanes {
-            if lane.finish_step()? {
+        for (track, queue) in &mut self.queues {
+            if queue.finish_step()? {
                 self.shared.progress(*track).fetch_add(1, Relaxed);
                 let has_batches = self.context.has_batches();
                 self.shared.has_batches.store(has_batches, Relaxed);
                 has_advanced = true;
             }
-            has_advanced |= lane.start_step(&self.context)?;
+            has_advanced |= queue.start_step(&self.context)?;
         }
         Ok(has_advanced)
     }

@@ -4,7 +4,7 @@
 
 use comfy_table::Table;
 use ultrakv_lab::generate::{Mix, generate};
-use ultrakv_lab::prefetch::{Place, Report, replay};
+use ultrakv_lab::prefetch::{NodeConfig, Report, replay};
 
 fn main() {
     let mut arguments = std::env::args().skip(1);
@@ -34,13 +34,13 @@ fn main() {
         let trace = generate(mix, seed, requests);
         for share in [0.02, 0.05, 0.1] {
             for queue_ms in [50, 500] {
-                let place = Place {
+                let node = NodeConfig {
                     queue_ms,
-                    ..Place::new(trace.capacity(share), trace.block_tokens)
+                    ..NodeConfig::new(trace.capacity(share), trace.block_tokens)
                 };
-                for place in [place, place.with_prefetch()] {
-                    let report = replay(&trace, &place);
-                    table.add_row(row(mix, share, &place, &report));
+                for node in [node, node.with_prefetch()] {
+                    let report = replay(&trace, &node);
+                    table.add_row(row(mix, share, &node, &report));
                 }
             }
         }
@@ -48,7 +48,7 @@ fn main() {
     println!("{table}");
 }
 
-fn row(mix: Mix, share: f64, place: &Place, report: &Report) -> Vec<String> {
+fn row(mix: Mix, share: f64, node: &NodeConfig, report: &Report) -> Vec<String> {
     let source = |source: &ultrakv_lab::prefetch::SourceReport| match source.asked_blocks {
         0 => "-".to_owned(),
         _ => format!(
@@ -60,13 +60,8 @@ fn row(mix: Mix, share: f64, place: &Place, report: &Report) -> Vec<String> {
     vec![
         mix.to_string(),
         format!("{:.0} %", share * 100.0),
-        format!("{} ms", place.queue_ms),
-        if place.prefetch.is_some() {
-            "on"
-        } else {
-            "off"
-        }
-        .to_owned(),
+        format!("{} ms", node.queue_ms),
+        if node.prefetch.is_some() { "on" } else { "off" }.to_owned(),
         format!("{:.3}", report.here_ratio()),
         format!("{}", report.there),
         format!("{:.0} ms", report.wait_ms_mean),

@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 use ultrakv_cache::placement::{self, Candidate, SHARED_CHILDREN_MIN};
-use ultrakv_cache::policy::{price, victim_sparing};
+use ultrakv_cache::policy::{price, victim_excluding};
 use ultrakv_cache::{
-    BlockAddress, BlockId, BlockKey, Facts, Forest, Inserted, Newcomer, Now, Policy, PolicyKind,
-    Rank, Setup,
+    BlockAddress, BlockId, BlockInfo, BlockKey, Forest, IncomingBlock, Inserted, Now, Policy,
+    PolicyKind, Rank, Setup,
 };
 
 use crate::trace::{Request, Trace};
+
+// Earlier names, which released programs use.
+pub use self::SavingStats as Saved;
 
 /// What a block is taken to cost and to weigh.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -22,18 +25,18 @@ pub enum Cost {
     Flops,
 }
 
-/// What requests found, summed up.
+/// Cumulative hit and cost statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Saved {
+pub struct SavingStats {
     /// Requests served.
     pub requests: u64,
-    /// Blocks asked for.
+    /// Blocks requested.
     pub blocks: u64,
     /// Blocks found, without a gap from the root.
     pub hits: u64,
-    /// What computing all asked for would cost, in tokens at the start of a text.
+    /// Cost of computing all requested blocks, in units of one token at the start of a text.
     pub cost: f64,
-    /// What the hits saved of it.
+    /// The part of `cost` that hits saved.
     pub saved_cost: f64,
     /// Blocks evicted.
     pub evictions: u64,
@@ -41,8 +44,8 @@ pub struct Saved {
     pub bypassed: u64,
 }
 
-impl Saved {
-    /// Contiguous hits for each block asked for.
+impl SavingStats {
+    /// Returns the contiguous hits per requested block.
     pub fn hit_ratio(&self) -> f64 {
         crate::replay::ratio(self.hits, self.blocks)
     }
@@ -57,30 +60,30 @@ impl Saved {
     }
 }
 
-/// A cache of blocks that has no bytes.
+/// A simulated block cache that stores no payloads.
 #[derive(Debug)]
 pub struct Cache {
     nodes: Vec<Node>,
-    /// Where the new blocks of requests went, by the first of them.
-    placed: BTreeMap<BlockKey, usize>,
+    /// The node that received each request's new blocks, by the key of the first one.
+    placements: BTreeMap<BlockKey, usize>,
     cost: Cost,
-    saved: Saved,
-    /// What went, once somebody watches.
+    saved: SavingStats,
+    /// Evicted keys; recorded only after the first call of `take_evicted`.
     evicted: Option<Vec<BlockKey>>,
 }
 
-/// A part of the cache that decides alone.
+/// A simulated node with its own eviction policy.
 #[derive(Debug)]
 struct Node {
     forest: Forest,
     policy: Box<dyn Policy>,
     capacity: usize,
-    /// Blocks that it was offered.
+    /// Number of blocks offered to this node.
     offered: u64,
 }
 
 impl Cache {
-    /// An empty cache for at most `capacity` blocks, in equal parts on so many nodes.
+    /// Creates an empty cache of at most `capacity` blocks, divided equally among `nodes` nodes.
     pub fn new(kind: PolicyKind, setup: &Setup, capacity: usize, nodes: u16, cost: Cost) -> Self {
         let count = usize::from(nodes.max(1));
         let node = |number: u16| Node {
@@ -93,25 +96,25 @@ impl Cache {
         };
         Self {
             nodes: (0..nodes.max(1)).map(node).collect(),
-            placed: BTreeMap::new(),
+            placements: BTreeMap::new(),
             cost,
-            saved: Saved::default(),
+            saved: SavingStats::default(),
             evicted: None,
         }
     }
 
-    /// Which blocks went to make room since the last call; none at the first, which begins to watch.
+    /// Returns the blocks evicted since the last call. The first call starts the recording and returns none.
     pub fn take_evicted(&mut self) -> Vec<BlockKey> {
         self.evicted.replace(Vec::new()).unwrap_or_default()
     }
 
-    /// Whether a block is there.
+    /// Returns whether any node holds the block.
     pub fn holds(&self, address: &BlockAddress) -> bool {
         let mut nodes = self.nodes.iter();
         nodes.any(|node| node.forest.find(&address.key).is_some())
     }
 
-    /// Stores one block on the first node, where it is worth what has to go for it. Answers whether it is there.
+    /// Stores one block on the first node, if the policy admits it over the eviction victims. Returns whether the block is now cached.
     pub fn bring(
         &mut self,
         trace: &Trace,
@@ -119,10 +122,10 @@ impl Cache {
         parent: Option<&BlockKey>,
         depth: usize,
     ) -> bool {
-        self.bring_to(0, trace, &address.key, parent, depth)
+        self.insert_at(0, trace, &address.key, parent, depth)
     }
 
-    fn bring_to(
+    fn insert_at(
         &mut self,
         at: usize,
         trace: &Trace,
@@ -130,27 +133,27 @@ impl Cache {
         parent: Option<&BlockKey>,
         depth: usize,
     ) -> bool {
-        let facts = self.facts(trace.block_tokens, depth);
+        let attributes = self.attributes(trace.block_tokens, depth);
         let Some(node) = self.nodes.get_mut(at) else {
             return false;
         };
         let parent = parent.and_then(|parent| node.forest.find(parent));
-        let newcomer = Newcomer {
+        let incoming = IncomingBlock {
             key,
             parent,
             is_orphan: depth > 0 && parent.is_none(),
-            facts,
+            facts: attributes,
         };
-        let has_room = node.forest.find(key).is_some()
-            || node.make_room(&newcomer, &mut self.saved, &mut self.evicted);
-        if has_room {
-            node.store(&newcomer);
+        let has_capacity = node.forest.find(key).is_some()
+            || node.evict_for(&incoming, &mut self.saved, &mut self.evicted);
+        if has_capacity {
+            node.store(&incoming);
         }
-        has_room
+        has_capacity
     }
 
-    /// What requests found so far.
-    pub const fn saved(&self) -> &Saved {
+    /// Returns the statistics so far.
+    pub const fn saved(&self) -> &SavingStats {
         &self.saved
     }
 
@@ -175,7 +178,7 @@ impl Cache {
                 .flatten()
                 .map_or(0, |(depth, _)| depth + 1)
         };
-        // Requests come in at the nodes in turn, and each prefers its own copy.
+        // Requests enter at the nodes round-robin, and each node prefers its own copy.
         let (count, entry) = (
             self.nodes.len(),
             usize::try_from(self.saved.requests).unwrap_or(0),
@@ -193,22 +196,22 @@ impl Cache {
         let Some(first) = chain.get(found) else {
             return;
         };
-        let target = self.place(&held, found, self.placed.get(first).copied());
+        let target = self.choose_node(&held, found, self.placements.get(first).copied());
         if count > 1 {
-            self.placed.insert(**first, target);
+            self.placements.insert(**first, target);
         }
         if let Some(node) = self.nodes.get_mut(target) {
             node.offered += crate::replay::count(chain.len() - length(target));
         }
         let parents = std::iter::once(None).chain(chain.iter().copied().map(Some));
         for (depth, (key, parent)) in chain.iter().zip(parents).enumerate().skip(length(target)) {
-            self.bring_to(target, trace, key, parent, depth);
+            self.insert_at(target, trace, key, parent, depth);
         }
     }
 
-    /// The node for the blocks behind the `found` ones. `held` is the last block of the chain on each node, with its depth, and
-    /// `former` is where they went last time.
-    fn place(
+    /// Chooses the node for the blocks after the first `found`. `held` is the chain's last block on each node, with its depth, and
+    /// `former` is the node that was chosen for them last time.
+    fn choose_node(
         &self,
         held: &[Option<(usize, BlockId)>],
         found: usize,
@@ -237,9 +240,9 @@ impl Cache {
         candidates.first().map_or(0, |(at, _)| *at)
     }
 
-    fn facts(&self, block_tokens: u32, depth: usize) -> Facts {
+    fn attributes(&self, block_tokens: u32, depth: usize) -> BlockInfo {
         let depth = u32::try_from(depth).unwrap_or(u32::MAX);
-        Facts {
+        BlockInfo {
             bytes: u64::from(block_tokens),
             depth,
             cost: match self.cost {
@@ -265,41 +268,41 @@ impl Cache {
 }
 
 impl Node {
-    fn store(&mut self, newcomer: &Newcomer<'_>) {
-        let parent = newcomer.parent.map(|id| *self.forest.key(id));
-        match self.forest.insert(newcomer.key, parent.as_ref()) {
-            Inserted::New(id) => self.policy.admit(&self.forest, id, &newcomer.facts),
-            // Left over from when it had a parent: nothing reached it, now something does.
+    fn store(&mut self, incoming: &IncomingBlock<'_>) {
+        let parent = incoming.parent.map(|id| *self.forest.key(id));
+        match self.forest.insert(incoming.key, parent.as_ref()) {
+            Inserted::New(id) => self.policy.admit(&self.forest, id, &incoming.facts),
+            // The block was orphaned and unreachable; now it has a parent again.
             Inserted::Known(id) => self.policy.touch(&self.forest, id),
         }
     }
 
-    /// Whether there is room for the newcomer, made by evicting what is worth less.
-    fn make_room(
+    /// Evicts blocks until the new one fits. Returns `false` if there is no victim or the policy rejects the new block.
+    fn evict_for(
         &mut self,
-        newcomer: &Newcomer<'_>,
-        saved: &mut Saved,
+        incoming: &IncomingBlock<'_>,
+        saved: &mut SavingStats,
         evicted: &mut Option<Vec<BlockKey>>,
     ) -> bool {
         while self.forest.len() >= self.capacity {
-            let spared = newcomer.parent;
-            let victim = victim_sparing(
+            let spared = incoming.parent;
+            let victim = victim_excluding(
                 self.policy.as_mut(),
                 &self.forest,
-                Some(newcomer),
+                Some(incoming),
                 spared,
                 || Rank::Normal,
             );
             let Some(victim) = victim else { return false };
-            if !self.policy.admits(&self.forest, newcomer, victim) {
+            if !self.policy.admits(&self.forest, incoming, victim) {
                 saved.bypassed += 1;
                 return false;
             }
             if let Some(evicted) = evicted {
                 evicted.push(*self.forest.key(victim));
             }
-            let heir = self.forest.parent(victim);
-            self.policy.evict(&self.forest, victim, heir);
+            let parent = self.forest.parent(victim);
+            self.policy.evict(&self.forest, victim, parent);
             self.forest.remove(victim);
             saved.evictions += 1;
         }
@@ -330,7 +333,7 @@ mod tests {
         trace
     }
 
-    fn serve(kind: PolicyKind, capacity: usize, chains: &[&[u32]]) -> Saved {
+    fn serve(kind: PolicyKind, capacity: usize, chains: &[&[u32]]) -> SavingStats {
         let trace = trace(chains);
         let mut cache = Cache::new(kind, &Setup::default(), capacity, 1, Cost::Blocks);
         trace
@@ -343,7 +346,7 @@ mod tests {
 
     #[test]
     fn counts_hits_from_the_root_on_and_evicts_tails_first() {
-        // Room for three: the second chain pushes out the first one's tail, so its two first blocks are hit.
+        // With a capacity of three, the second chain evicts the first one's tail, so its first two blocks hit.
         let saved = serve(PolicyKind::LRU, 3, &[&[0, 1, 2], &[3], &[0, 1, 2]]);
         assert_eq!((saved.hits, saved.blocks), (2, 7));
         assert_eq!(
@@ -362,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn chains_behind_one_system_prompt_use_the_room_of_all_nodes() {
+    fn chains_behind_one_system_prompt_use_the_capacity_of_all_nodes() {
         let mut trace = Trace::new("test", 16);
         for _ in 0..=1_200 {
             trace.add_block();

@@ -19,7 +19,6 @@
 
 pub mod attention;
 pub mod blocks;
-mod chance;
 pub mod contracts;
 pub mod dump;
 mod error;
@@ -29,6 +28,7 @@ pub mod profile;
 pub mod quality;
 pub mod reading;
 pub mod report;
+mod rng;
 pub mod run;
 pub mod speed;
 pub mod text;

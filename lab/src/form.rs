@@ -14,7 +14,7 @@ pub enum Form {
     Json,
 }
 
-/// The file of a picture as it is typed: one whose ending promises another format would open nowhere.
+/// Parses a chart's file name. Extensions other than `.svg` are refused, because viewers could not open such a file.
 pub(crate) fn svg_file(typed: &str) -> Result<PathBuf, &'static str> {
     let path = PathBuf::from(typed);
     match path.extension() {

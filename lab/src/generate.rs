@@ -6,13 +6,13 @@
 //! turns), and "Continuum", 2025 (tool times of agents). Each seed draws its own parameters around these, so no two traces of a
 //! mix have the same shape.
 
-mod chance;
+mod rng;
 mod session;
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use chance::Chance;
+use rng::TraceRng;
 use session::{Kind, Session, Shared};
 
 use crate::trace::{Request, Trace};
@@ -26,12 +26,12 @@ const KINDS: [Kind; 5] = [
     Kind::Scan,
 ];
 
-/// A mix of traffic by name.
+/// A named traffic mix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mix {
-    /// People who talk: few system prompts, think times, a third of the requests continued.
+    /// Chat users: few system prompts, think times, and a third of the requests continued.
     Chat,
-    /// Tools in loops: many short steps on growing prompts, some tools slow.
+    /// Agents in tool loops: many short steps on growing prompts, with some slow tools.
     Agents,
     /// One-shot requests on popular templates.
     Templates,
@@ -39,7 +39,7 @@ pub enum Mix {
     Documents,
     /// The four above in phases that follow each other.
     Phases,
-    /// People who talk, while jobs read long texts that nobody asks for again.
+    /// Chat users, plus batch jobs that read long texts that are never requested again.
     Scans,
     /// All of them at once.
     Everything,
@@ -57,7 +57,7 @@ impl Mix {
         Self::Everything,
     ];
 
-    /// Its name in commands and reports.
+    /// Returns the mix's name in commands and reports.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Chat => "chat",
@@ -75,7 +75,7 @@ impl Mix {
         Self::ALL.into_iter().find(|mix| mix.name() == name)
     }
 
-    /// Weights of new sessions by kind, when `done` of the trace's requests are made, from 0 to 1.
+    /// Returns the weights of new sessions by kind. `done` is the fraction of the trace's requests generated so far, from 0 to 1.
     fn weights(self, done: f64) -> [f64; 5] {
         match self {
             Self::Chat => [1.0, 0.0, 0.0, 0.0, 0.0],
@@ -88,7 +88,7 @@ impl Mix {
                 ..0.75 => [0.1, 0.0, 1.0, 0.0, 0.0],
                 _ => [0.1, 0.0, 0.0, 1.0, 0.0],
             },
-            // Bursts: a tenth of the time.
+            // Scan bursts, during a fifth of the trace.
             Self::Scans if (done * 20.0).fract() < 0.2 => [1.0, 0.0, 0.0, 0.0, 2.0],
             Self::Scans => [1.0, 0.0, 0.1, 0.0, 0.0],
             Self::Everything => [1.0, 0.2, 1.0, 0.5, 0.1],
@@ -105,12 +105,12 @@ impl fmt::Display for Mix {
 /// Tokens of a block in generated traces.
 pub const BLOCK_TOKENS: u32 = 512;
 
-/// Makes a trace of so many requests. The same mix, seed and number give the same trace.
+/// Generates a trace of `requests` requests. The same mix, seed and number give the same trace.
 pub fn generate(mix: Mix, seed: u64, requests: usize) -> Trace {
-    let mut chance = Chance::new(seed, mix.name());
+    let mut rng = TraceRng::new(seed, mix.name());
     let mut trace = Trace::new(format!("{mix}-{seed}"), BLOCK_TOKENS);
-    let shared = Shared::new(&mut chance, &mut trace);
-    let gap_ms = chance.between(200.0, 600.0);
+    let shared = Shared::new(&mut rng, &mut trace);
+    let gap_ms = rng.between(200.0, 600.0);
     let mut next_new_ms = 0.0;
     // By time, then number, so that ties have an order.
     let mut waiting: BTreeMap<(u64, u64), Session> = BTreeMap::new();
@@ -119,7 +119,7 @@ pub fn generate(mix: Mix, seed: u64, requests: usize) -> Trace {
         if done >= 1.0 {
             break;
         }
-        let now_new = chance::millis(next_new_ms);
+        let now_new = rng::millis(next_new_ms);
         let is_continued = waiting
             .first_key_value()
             .is_some_and(|((at, _), _)| *at <= now_new);
@@ -127,20 +127,17 @@ pub fn generate(mix: Mix, seed: u64, requests: usize) -> Trace {
             Some(((at, _), session)) if is_continued => (at, session),
             other => {
                 waiting.extend(other);
-                next_new_ms += chance.exponential(gap_ms);
+                next_new_ms += rng.exponential(gap_ms);
                 let kind = KINDS
-                    .get(chance.weighted(&mix.weights(done)))
+                    .get(rng.weighted(&mix.weights(done)))
                     .copied()
                     .unwrap_or(Kind::Chat);
-                (
-                    now_new,
-                    Session::new(kind, &shared, &mut chance, &mut trace),
-                )
+                (now_new, Session::new(kind, &shared, &mut rng, &mut trace))
             }
         };
-        let blocks = session.ask(&mut trace);
+        let blocks = session.request_chain(&mut trace);
         trace.requests.push(Request { at_ms, blocks });
-        if let Some(after_ms) = session.goes_on(&mut chance, &mut trace) {
+        if let Some(after_ms) = session.next_turn(&mut rng, &mut trace) {
             waiting.insert((at_ms + after_ms, number), session);
         }
     }

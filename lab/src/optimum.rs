@@ -12,12 +12,12 @@ use crate::trace::Trace;
 /// Never used again.
 const NEVER: usize = usize::MAX;
 
-/// Contiguous hits of the optimum with room for `capacity` blocks.
+/// Returns the optimum's contiguous hits with a capacity of `capacity` blocks.
 pub fn hits(trace: &Trace, capacity: usize) -> u64 {
     let next = next_uses(trace);
-    // By next use, then depth: of those used together the deepest goes first.
+    // Ordered by next use, then depth: among blocks with the same next use, the deepest is evicted first.
     let mut kept: BTreeSet<(usize, usize, u32)> = BTreeSet::new();
-    let mut place: Vec<Option<(usize, usize)>> = vec![None; trace.unique_blocks()];
+    let mut positions: Vec<Option<(usize, usize)>> = vec![None; trace.unique_blocks()];
     let mut at = 0;
     let mut hits = 0;
     for request in &trace.requests {
@@ -25,7 +25,7 @@ pub fn hits(trace: &Trace, capacity: usize) -> u64 {
         for (depth, block) in request.blocks.iter().enumerate() {
             let Some(slot) = usize::try_from(*block)
                 .ok()
-                .and_then(|block| place.get_mut(block))
+                .and_then(|block| positions.get_mut(block))
             else {
                 continue;
             };
@@ -47,7 +47,7 @@ pub fn hits(trace: &Trace, capacity: usize) -> u64 {
             if let Some((_, _, block)) = kept.pop_last()
                 && let Some(slot) = usize::try_from(block)
                     .ok()
-                    .and_then(|block| place.get_mut(block))
+                    .and_then(|block| positions.get_mut(block))
             {
                 *slot = None;
             }
@@ -94,7 +94,7 @@ mod tests {
                 blocks: blocks.to_vec(),
             })
             .collect();
-        // With two blocks of room 0 and 1 stay, which come first; 2 is not stored.
+        // With a capacity of two, blocks 0 and 1 stay because they are used next; block 2 is not stored.
         assert_eq!(hits(&trace, 2), 2);
         assert_eq!(hits(&trace, 3), 3);
         assert_eq!(hits(&trace, 1), 1);

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 use ultrakv_cache::policy::price;
 use ultrakv_cache::prefetch::{
-    Arrival, BySource, Demand, Figures, Held, Landing, LinkId, PrefetchConfig, PrefetchEffect,
-    PrefetchEvent, Prefetcher, Source, Wanted,
+    Arrival, BlockLocation, BySource, Demand, FetchOutcome, LinkId, PrefetchConfig, PrefetchEffect,
+    PrefetchEvent, PrefetchStats, Prefetcher, Source, Wanted,
 };
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Now, PolicyKind, Setup, Ticket};
 
@@ -20,35 +20,39 @@ use crate::cache::{Cache, Cost};
 use crate::replay::{count, ratio};
 use crate::trace::{Request, Trace};
 
+// Earlier names, which released programs use.
+pub use self::NodeConfig as Place;
+
 const ARENA: ArenaId = ArenaId(0);
 const LINK: LinkId = LinkId(0);
 
-/// Milliseconds between two looks of the prefetcher at the time.
+/// Interval between the prefetcher's ticks, in milliseconds.
 const TICK_MS: u64 = 1_000;
 
-/// The node, its link and its model.
+/// Parameters of the simulated node, its link and its model.
 #[derive(Clone, Copy, Debug)]
-pub struct Place {
-    /// Which blocks give way.
+pub struct NodeConfig {
+    /// The eviction policy.
     pub kind: PolicyKind,
-    /// Blocks of room.
+    /// Capacity in blocks.
     pub capacity: usize,
     /// Bytes of a block.
     pub block_bytes: u64,
     /// Microseconds before the first byte of a load.
     pub latency_us: u64,
-    /// Bytes a microsecond after that.
+    /// Link bandwidth in bytes per microsecond.
     pub bandwidth: u64,
     /// Microseconds to compute a token at the start of a text.
     pub token_us: u64,
-    /// Milliseconds from a request's coming to its turn.
+    /// Milliseconds that a request is queued before it is served.
     pub queue_ms: u64,
-    /// Whether anything is fetched ahead, and how.
+    /// The prefetcher's configuration; `None` disables prefetching.
     pub prefetch: Option<PrefetchConfig>,
 }
 
-impl Place {
-    /// Room for so many blocks of a model with 128 KiB a token, on a link of 25 Gbit/s, that computes 10 000 tokens a second.
+impl NodeConfig {
+    /// Returns a node that holds `capacity` blocks of a model with 128 KiB per token, has a 25 Gbit/s link, and computes 10 000
+    /// tokens per second.
     pub fn new(capacity: usize, block_tokens: u32) -> Self {
         Self {
             kind: PolicyKind::LRU,
@@ -62,7 +66,7 @@ impl Place {
         }
     }
 
-    /// The same with all that a cache of its size would prefetch.
+    /// Enables prefetching with the default configuration for this cache size.
     #[must_use]
     pub fn with_prefetch(self) -> Self {
         let bytes = count(self.capacity) * self.block_bytes;
@@ -73,105 +77,105 @@ impl Place {
     }
 }
 
-/// What one source did, for reports.
+/// Statistics of one prefetch source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct SourceReport {
-    /// Blocks asked for.
+    /// Blocks requested.
     pub asked_blocks: u64,
-    /// Used for each whose fate is known.
+    /// Fraction of the prefetched blocks that were used, among those with a known outcome.
     pub accuracy: f64,
-    /// Of the blocks that were elsewhere when needed, how many it had fetched.
+    /// Fraction of the needed remote blocks that this source prefetched.
     pub coverage: f64,
-    /// Here in time for each used.
+    /// Fraction of the used blocks that arrived in time.
     pub timeliness: f64,
-    /// Blocks pushed out and asked for again.
+    /// Blocks that prefetches evicted and that were requested again.
     pub polluted_blocks: u64,
-    /// Bytes that came for nothing.
+    /// Bytes that were prefetched but not used.
     pub wasted_bytes: u64,
 }
 
 /// Where requests found their blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Report {
-    /// Blocks asked for.
+    /// Blocks requested.
     pub blocks: u64,
-    /// Found in this node's memory, without a gap from the root.
+    /// Blocks found in this node's memory, without a gap from the root.
     pub here: u64,
-    /// Fetched from elsewhere while their request waited.
+    /// Blocks that were remote when their request was served.
     pub there: u64,
-    /// Computed.
+    /// Blocks that had to be computed.
     pub computed: u64,
-    /// Milliseconds that a request waited after its turn had come, on the mean.
+    /// Mean wait of a request after it left the queue, in milliseconds.
     pub wait_ms_mean: f64,
-    /// The same for the request in the middle, among those that reuse anything.
+    /// Median of that wait, among requests that reuse at least one block.
     pub wait_ms_median: f64,
-    /// Bytes that came over the link.
+    /// Bytes transferred over the link.
     pub link_bytes: u64,
-    /// Bytes that came for nothing.
+    /// Bytes that were prefetched but not used.
     pub wasted_bytes: u64,
-    /// By source.
+    /// Statistics by prefetch source.
     pub sources: BySourceReport,
 }
 
 /// A report for each source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct BySourceReport {
-    /// Of arrivals.
+    /// Prefetches on request arrival.
     pub arrival: SourceReport,
-    /// Of reading ahead.
+    /// Read-ahead in a chain.
     pub read_ahead: SourceReport,
-    /// Of sessions.
+    /// Prefetches for sessions that are expected to continue.
     pub session: SourceReport,
 }
 
 impl Report {
-    /// Found in this node's memory for each asked for.
+    /// Returns the fraction of requested blocks that were found in this node's memory.
     pub fn here_ratio(&self) -> f64 {
         ratio(self.here, self.blocks)
     }
 }
 
 /// Replays a trace on a node.
-pub fn replay(trace: &Trace, place: &Place) -> Report {
-    let mut node = Node::new(trace, place);
+pub fn replay(trace: &Trace, config: &NodeConfig) -> Report {
+    let mut node = Node::new(trace, config);
     for (number, request) in trace.requests.iter().enumerate() {
-        node.schedule(request.at_ms * 1_000, Happening::Arrives(number));
-        let turn_us = (request.at_ms + place.queue_ms) * 1_000;
-        node.schedule(turn_us, Happening::IsServed(number));
+        node.schedule(request.at_ms * 1_000, SimEvent::Arrives(number));
+        let served_us = (request.at_ms + config.queue_ms) * 1_000;
+        node.schedule(served_us, SimEvent::IsServed(number));
     }
     let first_ms = trace.requests.first().map_or(0, |request| request.at_ms);
     let last_ms = trace.requests.last().map_or(0, |request| request.at_ms);
-    if place.prefetch.is_some() {
+    if config.prefetch.is_some() {
         let ticks = (first_ms..=last_ms).step_by(usize::try_from(TICK_MS).unwrap_or(usize::MAX));
-        ticks.for_each(|at_ms| node.schedule(at_ms * 1_000, Happening::Tick));
+        ticks.for_each(|at_ms| node.schedule(at_ms * 1_000, SimEvent::Tick));
     }
-    while let Some(((at_us, _), happening)) = node.coming.pop_first() {
+    while let Some(((at_us, _), event)) = node.events.pop_first() {
         node.now_us = at_us;
-        node.happen(happening);
+        node.handle(event);
     }
     node.report()
 }
 
-enum Happening {
+enum SimEvent {
     Arrives(usize),
     IsServed(usize),
-    Lands(Ticket, Vec<Wanted>, u64),
+    FetchCompleted(Ticket, Vec<Wanted>, u64),
     Tick,
 }
 
 struct Node<'a> {
     trace: &'a Trace,
-    place: &'a Place,
+    config: &'a NodeConfig,
     cache: Cache,
     prefetcher: Option<Prefetcher>,
-    /// Blocks that somebody has computed.
+    /// Blocks that have been computed on any node.
     computed: BTreeSet<BlockKey>,
-    /// When each block that was asked for ahead will be here.
-    landing: BTreeMap<BlockKey, u64>,
+    /// Arrival time of each block that is being prefetched, in microseconds.
+    in_flight: BTreeMap<BlockKey, u64>,
     link_free_us: u64,
     link_bytes: u64,
     now_us: u64,
-    coming: BTreeMap<(u64, u64), Happening>,
+    events: BTreeMap<(u64, u64), SimEvent>,
     scheduled: u64,
     waits_us: Vec<u64>,
     waits_of_reuse_us: Vec<u64>,
@@ -179,26 +183,26 @@ struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    fn new(trace: &'a Trace, place: &'a Place) -> Self {
+    fn new(trace: &'a Trace, config: &'a NodeConfig) -> Self {
         let mut cache = Cache::new(
-            place.kind,
+            config.kind,
             &Setup::default(),
-            place.capacity,
+            config.capacity,
             1,
             Cost::Blocks,
         );
         cache.take_evicted();
         Self {
             trace,
-            place,
+            config,
             cache,
-            prefetcher: place.prefetch.map(Prefetcher::new),
+            prefetcher: config.prefetch.map(Prefetcher::new),
             computed: BTreeSet::new(),
-            landing: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             link_free_us: 0,
             link_bytes: 0,
             now_us: 0,
-            coming: BTreeMap::new(),
+            events: BTreeMap::new(),
             scheduled: 0,
             waits_us: Vec::new(),
             waits_of_reuse_us: Vec::new(),
@@ -206,25 +210,27 @@ impl<'a> Node<'a> {
         }
     }
 
-    fn schedule(&mut self, at_us: u64, happening: Happening) {
+    fn schedule(&mut self, at_us: u64, event: SimEvent) {
         self.scheduled += 1;
-        self.coming.insert((at_us, self.scheduled), happening);
+        self.events.insert((at_us, self.scheduled), event);
     }
 
-    fn happen(&mut self, happening: Happening) {
-        match happening {
-            Happening::Arrives(number) => {
+    fn handle(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Arrives(number) => {
                 let arrival = Arrival {
                     arena: ARENA,
                     chain: self.chain(number),
                     block_tokens: self.trace.block_tokens,
                     session: None,
                 };
-                self.tell(PrefetchEvent::Arrived(arrival));
+                self.notify(PrefetchEvent::Arrived(arrival));
             }
-            Happening::IsServed(number) => self.serve(number),
-            Happening::Lands(ticket, blocks, asked_us) => self.land(ticket, &blocks, asked_us),
-            Happening::Tick => self.tell(PrefetchEvent::Tick),
+            SimEvent::IsServed(number) => self.serve(number),
+            SimEvent::FetchCompleted(ticket, blocks, requested_us) => {
+                self.complete_fetch(ticket, &blocks, requested_us)
+            }
+            SimEvent::Tick => self.notify(PrefetchEvent::Tick),
         }
     }
 
@@ -236,20 +242,20 @@ impl<'a> Node<'a> {
         chain.map(|key| BlockAddress { key, run: key }).collect()
     }
 
-    fn held(&self, block: &BlockAddress) -> Held {
+    fn held(&self, block: &BlockAddress) -> BlockLocation {
         if self.cache.holds(block) {
-            Held::Here
+            BlockLocation::Here
         } else if self.computed.contains(&block.key) {
-            Held::There {
+            BlockLocation::There {
                 link: LINK,
-                bytes: self.place.block_bytes,
+                bytes: self.config.block_bytes,
             }
         } else {
-            Held::Nowhere
+            BlockLocation::Nowhere
         }
     }
 
-    fn tell(&mut self, event: PrefetchEvent) {
+    fn notify(&mut self, event: PrefetchEvent) {
         let Some(prefetcher) = &mut self.prefetcher else {
             return;
         };
@@ -259,102 +265,110 @@ impl<'a> Node<'a> {
             match effect {
                 PrefetchEffect::Locate { ticket, blocks, .. } => {
                     let held = blocks.iter().map(|block| self.held(block)).collect();
-                    self.tell(PrefetchEvent::Located { ticket, held });
+                    self.notify(PrefetchEvent::Located { ticket, held });
                 }
                 PrefetchEffect::Fetch { ticket, blocks, .. } => {
                     let done_us = self.load(count(blocks.len()));
                     for wanted in &blocks {
-                        self.landing.insert(wanted.address.key, done_us);
+                        self.in_flight.insert(wanted.address.key, done_us);
                     }
-                    let lands = Happening::Lands(ticket, blocks, self.now_us);
-                    self.schedule(done_us, lands);
+                    let completion = SimEvent::FetchCompleted(ticket, blocks, self.now_us);
+                    self.schedule(done_us, completion);
                 }
             }
         }
     }
 
-    /// Loads so many blocks behind all others; gives when they are here.
+    /// Queues a load of `blocks` blocks on the link, and returns when it completes.
     fn load(&mut self, blocks: u64) -> u64 {
-        let bytes = blocks * self.place.block_bytes;
+        let bytes = blocks * self.config.block_bytes;
         self.link_bytes += bytes;
         let begins_us = self.link_free_us.max(self.now_us);
-        self.link_free_us = begins_us + bytes / self.place.bandwidth;
-        self.link_free_us + self.place.latency_us
+        self.link_free_us = begins_us + bytes / self.config.bandwidth;
+        self.link_free_us + self.config.latency_us
     }
 
-    fn land(&mut self, ticket: Ticket, blocks: &[Wanted], asked_us: u64) {
-        let mut landings = Vec::new();
+    fn complete_fetch(&mut self, ticket: Ticket, blocks: &[Wanted], requested_us: u64) {
+        let mut outcomes = Vec::new();
         for wanted in blocks {
             let key = wanted.address.key;
-            self.landing.remove(&key);
-            landings.push(if self.cache.holds(&wanted.address) {
-                Landing::Known
+            self.in_flight.remove(&key);
+            outcomes.push(if self.cache.holds(&wanted.address) {
+                FetchOutcome::Known
             } else {
                 let depth = as_usize(wanted.depth.into());
                 match self
                     .cache
                     .bring(self.trace, &wanted.address, wanted.parent.as_ref(), depth)
                 {
-                    true => Landing::Stored {
-                        bytes: self.place.block_bytes,
+                    true => FetchOutcome::Stored {
+                        bytes: self.config.block_bytes,
                     },
-                    false => Landing::Failed,
+                    false => FetchOutcome::Failed,
                 }
             });
         }
-        let elapsed_us = self.now_us - asked_us;
-        self.tell(PrefetchEvent::Landed {
+        let elapsed_us = self.now_us - requested_us;
+        self.notify(PrefetchEvent::Landed {
             ticket,
-            landings,
+            landings: outcomes,
             elapsed_us,
         });
-        self.tell_evicted();
+        self.notify_evicted();
     }
 
-    fn tell_evicted(&mut self) {
+    fn notify_evicted(&mut self) {
         for key in self.cache.take_evicted() {
-            let bytes = self.place.block_bytes;
-            self.tell(PrefetchEvent::Evicted { key, bytes });
+            let bytes = self.config.block_bytes;
+            self.notify(PrefetchEvent::Evicted { key, bytes });
         }
     }
 
     fn serve(&mut self, number: usize) {
         let blocks = self.chain(number);
         let held = blocks.iter().map(|block| self.held(block));
-        let mut found: Vec<Held> = held.take_while(|held| *held != Held::Nowhere).collect();
-        let here = found.iter().take_while(|held| **held == Held::Here).count();
-        // What is here behind a gap is of use once the gap is filled, so all that is reached counts.
+        let mut found: Vec<BlockLocation> = held
+            .take_while(|held| *held != BlockLocation::Nowhere)
+            .collect();
+        let here = found
+            .iter()
+            .take_while(|held| **held == BlockLocation::Here)
+            .count();
+        // Local blocks after a gap become usable once the gap is fetched, so the whole reachable prefix counts.
         let reached = found.len();
-        let mut own = 0;
+        let mut demand_blocks = 0;
         let mut ready_us = self.now_us;
         for (block, held) in blocks.iter().zip(&found) {
-            match (held, self.landing.get(&block.key)) {
-                (Held::Here | Held::Nowhere, _) => {}
-                (Held::There { .. }, Some(at_us)) => ready_us = ready_us.max(*at_us),
-                (Held::There { .. }, None) => own += 1,
+            match (held, self.in_flight.get(&block.key)) {
+                (BlockLocation::Here | BlockLocation::Nowhere, _) => {}
+                (BlockLocation::There { .. }, Some(at_us)) => ready_us = ready_us.max(*at_us),
+                (BlockLocation::There { .. }, None) => demand_blocks += 1,
             }
         }
-        if own > 0 {
-            let done_us = self.load(own);
+        if demand_blocks > 0 {
+            let done_us = self.load(demand_blocks);
             ready_us = ready_us.max(done_us);
         }
         let tokens = u64::from(self.trace.block_tokens);
         let left = u32::try_from((blocks.len() - reached) * as_usize(tokens)).unwrap_or(u32::MAX);
         let cost = price::recompute_cost(left, count(reached) * tokens);
-        let compute_us = whole_us(f64::from(cost) * ratio(self.place.token_us, 1));
+        let compute_us = whole_us(f64::from(cost) * ratio(self.config.token_us, 1));
         let wait_us = ready_us - self.now_us + compute_us;
         self.waits_us.push(wait_us);
         if reached > 0 {
             self.waits_of_reuse_us.push(wait_us);
         }
-        let there = found.iter().filter(|held| **held != Held::Here).count();
+        let there = found
+            .iter()
+            .filter(|held| **held != BlockLocation::Here)
+            .count();
         self.report.blocks += count(blocks.len());
         self.report.here += count(here);
         self.report.there += count(there);
         self.report.computed += count(blocks.len() - reached);
         self.computed.extend(blocks.iter().map(|block| block.key));
         found.truncate(reached);
-        self.tell(PrefetchEvent::Demanded(Demand {
+        self.notify(PrefetchEvent::Demanded(Demand {
             arena: ARENA,
             blocks,
             found,
@@ -362,7 +376,7 @@ impl<'a> Node<'a> {
             read_ahead_blocks_max: None,
         }));
         if left > 0 {
-            self.tell(PrefetchEvent::Computed {
+            self.notify(PrefetchEvent::Computed {
                 tokens: left,
                 before: count(reached) * tokens,
                 elapsed_us: compute_us,
@@ -371,39 +385,39 @@ impl<'a> Node<'a> {
         if let Some(request) = self.trace.requests.get(number) {
             self.cache.serve(self.trace, request);
         }
-        self.tell_evicted();
+        self.notify_evicted();
     }
 
     fn report(mut self) -> Report {
-        let figures = self.prefetcher.as_ref().map(Prefetcher::figures);
-        let figures = figures.copied().unwrap_or_default();
+        let stats = self.prefetcher.as_ref().map(Prefetcher::figures);
+        let stats = stats.copied().unwrap_or_default();
         let waits = self.waits_us.iter();
         let all_us: u64 = waits.sum();
         self.waits_of_reuse_us.sort_unstable();
         let middle = self.waits_of_reuse_us.get(self.waits_of_reuse_us.len() / 2);
-        let wasted = Source::ALL.map(|source| figures.by_source.of(source).wasted_bytes);
+        let wasted = Source::ALL.map(|source| stats.by_source.of(source).wasted_bytes);
         Report {
             wait_ms_mean: ratio(all_us, 1_000 * count(self.waits_us.len())),
             wait_ms_median: ratio(middle.copied().unwrap_or(0), 1_000),
             link_bytes: self.link_bytes,
             wasted_bytes: wasted.iter().sum(),
-            sources: sources(&figures),
+            sources: sources(&stats),
             ..self.report
         }
     }
 }
 
-fn sources(figures: &Figures) -> BySourceReport {
+fn sources(stats: &PrefetchStats) -> BySourceReport {
     let BySource {
         arrival,
         read_ahead,
         session,
     } = BySource::make(|source| {
-        let tally = figures.by_source.of(source);
+        let tally = stats.by_source.of(source);
         SourceReport {
             asked_blocks: tally.asked_blocks,
             accuracy: tally.accuracy(),
-            coverage: figures.coverage(source),
+            coverage: stats.coverage(source),
             timeliness: tally.timeliness(),
             polluted_blocks: tally.polluted_blocks,
             wasted_bytes: tally.wasted_bytes,
@@ -417,9 +431,9 @@ fn sources(figures: &Figures) -> BySourceReport {
 }
 
 fn keys<'a>(trace: &'a Trace, request: &'a Request) -> impl Iterator<Item = BlockKey> + 'a {
-    let places = request.blocks.iter();
-    let places = places.filter_map(|block| usize::try_from(*block).ok());
-    places.filter_map(|place| trace.keys.get(place).copied())
+    let indices = request.blocks.iter();
+    let indices = indices.filter_map(|block| usize::try_from(*block).ok());
+    indices.filter_map(|index| trace.keys.get(index).copied())
 }
 
 fn as_usize(number: u64) -> usize {
@@ -437,24 +451,24 @@ mod tests {
 
     fn both(mix: Mix, share: f64) -> (Report, Report) {
         let trace = generate(mix, 11, 3_000);
-        let place = Place::new(trace.capacity(share), trace.block_tokens);
+        let config = NodeConfig::new(trace.capacity(share), trace.block_tokens);
         (
-            replay(&trace, &place),
-            replay(&trace, &place.with_prefetch()),
+            replay(&trace, &config),
+            replay(&trace, &config.with_prefetch()),
         )
     }
 
     #[test]
     fn the_same_trace_on_the_same_node_gives_the_same_report() {
         let trace = generate(Mix::Chat, 5, 1_000);
-        let place = Place::new(trace.capacity(0.05), trace.block_tokens).with_prefetch();
-        assert_eq!(replay(&trace, &place), replay(&trace, &place));
+        let config = NodeConfig::new(trace.capacity(0.05), trace.block_tokens).with_prefetch();
+        assert_eq!(replay(&trace, &config), replay(&trace, &config));
     }
 
     #[test]
     fn every_block_is_found_here_elsewhere_or_computed() {
         let (off, on) = both(Mix::Chat, 0.05);
-        // What is here behind a gap counts as neither hit nor fetched, so the three need not make up the whole.
+        // Local blocks after a gap count as neither hit nor fetched, so the three counts need not add up to the total.
         for report in [off, on] {
             assert!(report.here + report.there + report.computed <= report.blocks);
         }
@@ -463,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn prefetching_finds_more_here_and_waits_less_where_people_talk() {
+    fn prefetching_raises_local_hits_and_cuts_waits_for_chat() {
         let (off, on) = both(Mix::Chat, 0.05);
         assert!(on.here_ratio() > off.here_ratio() + 0.03, "{off:?}\n{on:?}");
         assert!(on.wait_ms_mean < off.wait_ms_mean, "{off:?}\n{on:?}");
@@ -473,12 +487,12 @@ mod tests {
     #[test]
     fn a_request_that_is_served_at_once_leaves_arrivals_nothing_to_win() {
         let trace = generate(Mix::Chat, 11, 2_000);
-        let place = Place {
+        let config = NodeConfig {
             queue_ms: 0,
-            ..Place::new(trace.capacity(0.05), trace.block_tokens)
+            ..NodeConfig::new(trace.capacity(0.05), trace.block_tokens)
         };
-        let off = replay(&trace, &place);
-        let on = replay(&trace, &place.with_prefetch());
+        let off = replay(&trace, &config);
+        let on = replay(&trace, &config.with_prefetch());
         assert!(on.sources.arrival.timeliness < 0.1, "{on:?}");
         assert!(on.wait_ms_mean < off.wait_ms_mean * 1.05, "{off:?}\n{on:?}");
     }

@@ -6,36 +6,39 @@ use serde::Serialize;
 use thiserror::Error;
 use ultrakv_cache::{PolicyKind, Setup};
 
-use crate::cache::{Cache, Cost, Saved};
-use crate::core_time::spent;
+use crate::cache::{Cache, Cost, SavingStats};
+use crate::core_time::thread_cpu_seconds;
 use crate::optimum;
 use crate::trace::Trace;
+
+// Earlier names, which released programs use.
+pub use self::Throughput as Pace;
 
 /// What to replay.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Who is compared.
+    /// The policies or strategies to compare.
     pub contenders: Vec<Contender>,
-    /// Room for blocks.
+    /// Cache capacities to replay at.
     pub capacities: Vec<Capacity>,
-    /// Shards that share the room, each with a policy of its own.
+    /// Number of shards that share the capacity, each with its own policy.
     pub shards: u16,
-    /// What blocks are taken to cost.
+    /// The cost model of blocks.
     pub cost: Cost,
-    /// What policies are made with.
+    /// Parameters for creating policies.
     pub setup: Setup,
-    /// Bytes of a token's keys and values as they come.
+    /// Unencoded bytes of one token's keys and values.
     pub token_bytes: u64,
 }
 
-/// A policy, over blocks that are stored in some form.
+/// An eviction policy combined with a storage ratio.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Contender {
-    /// As the figures name it.
+    /// Name in the results.
     pub name: String,
-    /// The order of eviction.
+    /// The eviction policy.
     pub kind: PolicyKind,
-    /// Stored bytes over original bytes: in the same room there are more blocks by that.
+    /// Stored bytes over original bytes; the capacity in blocks is divided by it.
     pub stored: f64,
 }
 
@@ -50,8 +53,8 @@ impl From<PolicyKind> for Contender {
 }
 
 impl Contender {
-    /// The documented strategies, each with what its blocks take: the ratios are those of the codec table (`docs/codecs.md`), for blocks
-    /// of 64 tokens in bf16. `paged` keeps what `adaptive` does: here a block has no pages that it could leave half empty.
+    /// Returns the documented strategies, each with its storage ratio. The ratios are from the codec table (`docs/codecs.md`), for
+    /// blocks of 64 tokens in bf16. `paged` is omitted: the simulation has no pages, so it would equal `adaptive`.
     pub fn strategies() -> Vec<Self> {
         let strategies = [
             ("lru", "lru", 1.0),
@@ -71,7 +74,7 @@ impl Contender {
         named.collect()
     }
 
-    /// Blocks that it can keep where so many would fit as they came.
+    /// Returns how many stored blocks fit in the space of `raw_blocks` unencoded ones.
     fn capacity(&self, raw_blocks: usize) -> usize {
         #[expect(
             clippy::as_conversions,
@@ -85,17 +88,17 @@ impl Contender {
     }
 }
 
-/// Room for blocks.
+/// A cache capacity.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Capacity {
-    /// A share of the trace's different blocks.
+    /// A fraction of the trace's distinct blocks.
     Share(f64),
-    /// So many blocks.
+    /// A number of blocks.
     Blocks(usize),
 }
 
 impl Capacity {
-    /// Blocks of room on a trace.
+    /// Returns the capacity in blocks for a trace.
     fn blocks(self, trace: &Trace) -> usize {
         match self {
             Self::Share(share) => trace.capacity(share),
@@ -103,7 +106,7 @@ impl Capacity {
         }
     }
 
-    /// Share of a trace's different blocks.
+    /// Returns the capacity as a fraction of a trace's distinct blocks.
     fn share(self, trace: &Trace) -> f64 {
         match self {
             Self::Share(share) => share,
@@ -131,7 +134,7 @@ impl FromStr for Capacity {
     }
 }
 
-/// A text is no capacity.
+/// Error from parsing a [`Capacity`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
     "expected a percentage of the distinct blocks, above 0 and at most 100, such as 2.5%, or a number of blocks, such as 1000"
@@ -143,17 +146,17 @@ pub struct BadCapacity;
 pub struct Cell {
     /// The policy, or `opt`.
     pub policy: String,
-    /// Share of the different blocks.
+    /// Capacity as a fraction of the distinct blocks.
     pub share: f64,
-    /// Blocks of room.
+    /// Capacity in blocks.
     pub capacity: usize,
-    /// Contiguous hits a block asked for.
+    /// Contiguous hits per requested block.
     pub hit_ratio: f64,
-    /// Share of the prefill's operations saved; not computed for the optimum, which is one of hits.
+    /// Fraction of the prefill's operations saved; `None` for the optimum, which maximises only hits.
     pub cost_ratio: Option<f64>,
     /// Blocks hit.
     pub hits: u64,
-    /// Their keys and values as they come, which nobody has to compute again.
+    /// Unencoded bytes of the hits, which need no recomputation.
     pub hit_bytes: u64,
     /// Blocks evicted.
     pub evictions: u64,
@@ -161,12 +164,12 @@ pub struct Cell {
     pub bypassed: u64,
 }
 
-/// How fast a policy was replayed.
+/// The replay throughput of a policy.
 #[derive(Clone, Debug, Serialize)]
-pub struct Pace {
+pub struct Throughput {
     /// The policy.
     pub policy: String,
-    /// Blocks asked for in a second of one core, over all capacities: found and used, or made room for and stored.
+    /// Requested blocks handled per second of CPU time, over all capacities, including eviction and insertion on misses.
     pub touches_per_second: f64,
 }
 
@@ -177,18 +180,18 @@ pub struct Table {
     pub trace: String,
     /// Its requests.
     pub requests: usize,
-    /// Blocks asked for.
+    /// Blocks requested.
     pub touches: usize,
-    /// Different blocks.
+    /// Distinct blocks.
     pub unique_blocks: usize,
     /// Tokens of a block.
     pub block_tokens: u32,
-    /// Bytes of a block as it comes.
+    /// Bytes of an unencoded block.
     pub block_bytes: u64,
     /// Policies in the plan's order, each at every capacity, then the optimum.
     pub cells: Vec<Cell>,
-    /// Policies in the plan's order. These figures are the machine's; all others are the same everywhere.
-    pub paces: Vec<Pace>,
+    /// Throughput of each policy, in the plan's order. It depends on the machine; all other results are deterministic.
+    pub paces: Vec<Throughput>,
 }
 
 impl Table {
@@ -201,7 +204,7 @@ impl Table {
     }
 }
 
-/// Replays a trace; `progress` is told of the touches done so far, of how many.
+/// Replays a trace. `progress` receives the number of block accesses done so far and the total.
 pub fn replay(trace: &Trace, plan: &Plan, mut progress: impl FnMut(u64, u64)) -> Table {
     let touches = count(trace.touches());
     let block_bytes = u64::from(trace.block_tokens).saturating_mul(plan.token_bytes);
@@ -210,8 +213,8 @@ pub fn replay(trace: &Trace, plan: &Plan, mut progress: impl FnMut(u64, u64)) ->
     let (mut cells, mut paces) = (Vec::new(), Vec::new());
     for contender in &plan.contenders {
         let mut seconds = 0.0_f64;
-        for room in &plan.capacities {
-            let capacity = contender.capacity(room.blocks(trace));
+        for limit in &plan.capacities {
+            let capacity = contender.capacity(limit.blocks(trace));
             let mut cache = Cache::new(
                 contender.kind,
                 &plan.setup,
@@ -219,37 +222,37 @@ pub fn replay(trace: &Trace, plan: &Plan, mut progress: impl FnMut(u64, u64)) ->
                 plan.shards,
                 plan.cost,
             );
-            let began = spent();
+            let began = thread_cpu_seconds();
             for (number, request) in trace.requests.iter().enumerate() {
                 cache.serve(trace, request);
                 if number % 1_024 == 0 {
                     progress(done + cache.saved().blocks, total);
                 }
             }
-            seconds += spent() - began;
+            seconds += thread_cpu_seconds() - began;
             done += touches;
-            let place = (room.share(trace), capacity);
-            cells.push(cell(&contender.name, place, cache.saved(), block_bytes));
+            let size = (limit.share(trace), capacity);
+            cells.push(cell(&contender.name, size, cache.saved(), block_bytes));
         }
         let replayed = ratio(touches * count(plan.capacities.len()), 1);
-        paces.push(Pace {
+        paces.push(Throughput {
             policy: contender.name.clone(),
             // A clock may not have moved over a few requests.
             touches_per_second: replayed / seconds.max(1e-9),
         });
     }
-    for room in &plan.capacities {
-        let capacity = room.blocks(trace);
+    for limit in &plan.capacities {
+        let capacity = limit.blocks(trace);
         let hits = optimum::hits(trace, capacity);
         done += touches;
         progress(done, total);
-        let saved = Saved {
+        let saved = SavingStats {
             hits,
             blocks: touches,
-            ..Saved::default()
+            ..SavingStats::default()
         };
-        let place = (room.share(trace), capacity);
-        let optimum = cell("opt", place, &saved, block_bytes);
+        let size = (limit.share(trace), capacity);
+        let optimum = cell("opt", size, &saved, block_bytes);
         cells.push(Cell {
             cost_ratio: None,
             ..optimum
@@ -267,7 +270,12 @@ pub fn replay(trace: &Trace, plan: &Plan, mut progress: impl FnMut(u64, u64)) ->
     }
 }
 
-fn cell(policy: &str, (share, capacity): (f64, usize), saved: &Saved, block_bytes: u64) -> Cell {
+fn cell(
+    policy: &str,
+    (share, capacity): (f64, usize),
+    saved: &SavingStats,
+    block_bytes: u64,
+) -> Cell {
     Cell {
         policy: policy.to_owned(),
         share,
@@ -286,7 +294,7 @@ pub(crate) fn count(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
 }
 
-/// `a` for each `b`; 0 of nothing.
+/// Returns `a / b`, or 0 if `b` is 0.
 #[expect(
     clippy::as_conversions,
     clippy::cast_precision_loss,

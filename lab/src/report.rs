@@ -6,22 +6,22 @@ use thiserror::Error;
 
 use crate::replay::{Cell, Table};
 
-/// Why there is no picture or JSON.
+/// Why a chart or JSON could not be produced.
 #[derive(Debug, Error)]
 pub enum ReportError {
     /// The picture could not be drawn.
     #[error("drawing failed: {what}")]
     Picture {
-        /// What the drawing said.
+        /// The drawing library's error message.
         what: String,
     },
-    /// The figures could not be written as JSON.
+    /// The results could not be serialized as JSON.
     #[error("writing JSON failed")]
     Json(#[from] serde_json::Error),
 }
 
 impl ReportError {
-    /// The stable name of this error.
+    /// Returns a stable, machine-readable code.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Picture { .. } => "picture_failed",
@@ -29,7 +29,7 @@ impl ReportError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Picture { .. } => "specify at least two capacities and one policy",
@@ -41,7 +41,7 @@ impl ReportError {
 /// Size of a picture in pixels.
 const PICTURE: (u32, u32) = (960, 600);
 
-/// One colour a curve, told apart also by those who see fewer (Okabe, Ito, "Color universal design", 2008).
+/// One colour per curve, distinguishable with colour blindness (Okabe, Ito, "Color universal design", 2008).
 const COLOURS: [RGBColor; 8] = [
     RGBColor(0, 114, 178),
     RGBColor(213, 94, 0),
@@ -53,7 +53,7 @@ const COLOURS: [RGBColor; 8] = [
     RGBColor(0, 0, 0),
 ];
 
-/// Policies in their order, and shares in theirs.
+/// Returns the distinct policies and capacity shares, each in order of appearance.
 fn axes(table: &Table) -> (Vec<&str>, Vec<f64>) {
     let (mut policies, mut shares): (Vec<&str>, Vec<f64>) = (Vec::new(), Vec::new());
     for cell in &table.cells {
@@ -67,8 +67,7 @@ fn axes(table: &Table) -> (Vec<&str>, Vec<f64>) {
     (policies, shares)
 }
 
-/// The figures as text: hits a block asked for, then the share of the prefill's operations saved, then blocks asked for in a second of
-/// one core.
+/// Formats the results as a table: hit ratio, fraction of the prefill's operations saved, and blocks per second of CPU time.
 pub fn text(table: &Table) -> String {
     let (policies, shares) = axes(table);
     let mut grid = Grid::new();
@@ -88,11 +87,11 @@ pub fn text(table: &Table) -> String {
         let cells = || shares.iter().map(|share| find(table, policy, *share));
         let mut row = vec![policy.to_owned()];
         row.extend(
-            cells().map(|cell| cell.map_or_else(String::new, |cell| figure(cell.hit_ratio))),
+            cells().map(|cell| cell.map_or_else(String::new, |cell| format_ratio(cell.hit_ratio))),
         );
         row.extend(cells().map(|cell| {
             cell.and_then(|cell| cell.cost_ratio)
-                .map_or_else(String::new, figure)
+                .map_or_else(String::new, format_ratio)
         }));
         let pace = table.paces.iter().find(|pace| pace.policy == policy);
         row.push(pace.map_or_else(String::new, |pace| {
@@ -114,15 +113,15 @@ pub fn text(table: &Table) -> String {
     )
 }
 
-/// The figures as JSON, one object.
+/// Formats the results as one JSON object.
 ///
 /// # Errors
-/// [`ReportError::Json`], which figures of ours never cause.
+/// [`ReportError::Json`], which does not occur in practice.
 pub fn json(table: &Table) -> Result<String, ReportError> {
     Ok(serde_json::to_string_pretty(table)?)
 }
 
-/// The figures as an SVG picture: hits over capacity, one curve a policy, the optimum in black.
+/// Draws the results as an SVG chart: hit ratio against capacity, one curve per policy, the optimum in black.
 ///
 /// # Errors
 /// [`ReportError::Picture`] when there is nothing to draw.
@@ -202,7 +201,7 @@ fn find<'a>(table: &'a Table, policy: &str, share: f64) -> Option<&'a Cell> {
         .find(|cell| cell.policy == policy && (cell.share - share).abs() < 1e-12)
 }
 
-fn figure(ratio: f64) -> String {
+fn format_ratio(ratio: f64) -> String {
     format!("{ratio:.4}")
 }
 

@@ -21,7 +21,7 @@ pub struct Request {
 /// Requests in the order of their arrival.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
-    /// What the trace is called in reports.
+    /// The trace's name in reports.
     pub name: String,
     /// Tokens of a block.
     pub block_tokens: u32,
@@ -41,14 +41,14 @@ impl Trace {
         }
     }
 
-    /// Gives the next block a number.
+    /// Adds a new block, and returns its number.
     pub fn add_block(&mut self) -> u32 {
         let number = u32::try_from(self.keys.len()).unwrap_or(u32::MAX);
         self.keys.push(key_of(number));
         number
     }
 
-    /// Leaves out blocks that no request names, and numbers the others by their first use.
+    /// Removes blocks that no request uses, and renumbers the others in order of first use.
     pub(crate) fn keep_used(&mut self) {
         let old = std::mem::take(&mut self.keys);
         let mut numbers: Vec<Option<u32>> = vec![None; old.len()];
@@ -64,12 +64,12 @@ impl Trace {
         self.requests = requests;
     }
 
-    /// Different blocks.
+    /// Returns the number of distinct blocks.
     pub const fn unique_blocks(&self) -> usize {
         self.keys.len()
     }
 
-    /// Blocks of all requests together.
+    /// Returns the number of block accesses of all requests.
     pub fn touches(&self) -> usize {
         self.requests
             .iter()
@@ -77,13 +77,13 @@ impl Trace {
             .sum()
     }
 
-    /// Room for `share` of the different blocks, at least one.
+    /// Returns the capacity in blocks that holds `share` of the distinct blocks; at least one.
     pub fn capacity(&self, share: f64) -> usize {
         crate::replay::whole(crate::replay::ratio(self.unique_blocks(), 1) * share).max(1)
     }
 }
 
-/// A key that spreads like a digest, since the forest takes its bytes for a hash: SplitMix64 (Steele, Lea, Flood, 2014).
+/// Returns a uniformly distributed key, since the forest uses key bytes as a hash: SplitMix64 (Steele, Lea, Flood, 2014).
 fn key_of(number: u32) -> BlockKey {
     let mut bytes = [0; 32];
     let mut state = u64::from(number);

@@ -64,7 +64,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Milliseconds to the first token, the prompt's blocks, and milliseconds a token after it.
+/// Returns the milliseconds to the first token, the prompt's blocks, and the milliseconds per subsequent token.
 fn first_token(
     engine: &Engine,
     prompt: &[u32],

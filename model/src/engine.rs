@@ -16,8 +16,8 @@ use crate::load::{
 use crate::options::{EngineOptions, ModelSource, SamplingOptions};
 use crate::text::{ChatError, ChatMessage, ChatOptions, Text, TokenizeError};
 
-/// Names the arithmetic: summation orders, our exponential function, the order of operations. Blocks of
-/// one arithmetic are not offered to another; change it when any bit of a key or value changes.
+/// Version of the arithmetic: summation orders, the exponential function and the order of operations. Blocks are not shared between
+/// versions; change it when any bit of a key or value changes.
 const ARITHMETIC: &str = "ultrakv 2026 model arithmetic v1";
 /// Most tokens in a block.
 const BLOCK_TOKENS_MAX: usize = 4096;
@@ -30,7 +30,7 @@ pub struct Engine {
     pub(crate) shared: Arc<Shared>,
 }
 
-/// What all clones of an engine share.
+/// State shared by all clones of an engine.
 pub(crate) struct Shared {
     config: DecoderConfig,
     pub(crate) decoder: OnceLock<Decoder>,
@@ -134,13 +134,13 @@ impl Engine {
         })
     }
 
-    /// Facts about the model.
+    /// Returns the model's metadata.
     #[must_use]
     pub fn info(&self) -> &ModelInfo {
         &self.shared.info
     }
 
-    /// What names this engine's blocks: equal inputs mean equal bytes.
+    /// Returns the inputs of this engine's block keys: equal inputs imply equal block bytes.
     #[must_use]
     pub fn key_inputs(&self) -> KeyInputs {
         let info = self.info();
@@ -189,7 +189,7 @@ impl Engine {
         self.shared.text.decode(tokens)
     }
 
-    /// A conversation as text: by the model's own chat template, or, for models of bytes, each message
+    /// Renders a conversation with the model's chat template or, for byte-level models, with each message
     /// as `role: content` on a line of its own.
     ///
     /// # Errors
@@ -202,11 +202,11 @@ impl Engine {
         self.shared.text.render_chat(messages, options)
     }
 
-    /// Prepares an answer to a prompt. Computes nothing yet.
+    /// Starts a generation for a prompt. Computes nothing yet.
     ///
     /// # Errors
-    /// [`BeginError`] if the prompt is empty, leaves no room in the context or has unknown tokens, or an
-    /// option is impossible. Prompts are never shortened.
+    /// [`BeginError`] if the prompt is empty, fills the context or has unknown tokens, or an option is invalid. Prompts are never
+    /// shortened.
     pub fn begin(
         &self,
         prompt: &[u32],
@@ -215,7 +215,7 @@ impl Engine {
         Generation::new(self.clone(), prompt, options)
     }
 
-    /// The logits after each of the hidden states that [`Generation::read`] told.
+    /// Returns the logits for each hidden state from [`Generation::read`].
     ///
     /// # Shape
     /// `[state][vocab]`, for states that are `[state][hidden]`.
@@ -232,7 +232,7 @@ impl Engine {
         Ok(shared.compute(|decoder| decoder.logits(states)))
     }
 
-    /// Are all tokens in the vocabulary?
+    /// Checks that all tokens are in the vocabulary.
     pub(crate) fn check_tokens(&self, tokens: &[u32]) -> Result<(), TokenizeError> {
         let vocab = self.info().vocab;
         let known = |token: u32| usize::try_from(token).is_ok_and(|token| token < vocab);

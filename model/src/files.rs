@@ -8,9 +8,9 @@ use crate::config::DecoderConfig;
 use crate::load::{LoadError, read_index};
 use crate::text::Text;
 
-/// What the decoder is like. [`check_config`] tells from it alone whether the engine can be that.
+/// The decoder's configuration. [`check_config`] needs only this file to decide whether the engine supports the model.
 pub const CONFIG: &str = "config.json";
-/// What makes tokens of text, each with whether the engine cannot do without it.
+/// The tokenizer and chat files, each with whether it is required.
 pub const TEXT: [(&str, bool); 4] = [
     ("tokenizer.json", true),
     ("tokenizer_config.json", false),
@@ -21,10 +21,10 @@ pub const TEXT: [(&str, bool); 4] = [
 pub const SPECIAL_TOKENS: &str = "special_tokens_map.json";
 /// All weights in one file. Where it is missing, [`WEIGHTS_INDEX`] is read.
 pub const WEIGHTS: &str = "model.safetensors";
-/// Names the files that the weights were cut into; [`shards`] reads them.
+/// The index of sharded weights; [`shards`] lists its files.
 pub const WEIGHTS_INDEX: &str = "model.safetensors.index.json";
 
-/// Whether the engine can be the decoder that a `config.json` describes.
+/// Checks that the engine supports the decoder that a `config.json` describes.
 ///
 /// # Errors
 /// The [`LoadError`] that loading the whole folder would end with.
@@ -54,10 +54,10 @@ pub fn check_folder(folder: &Path) -> Result<(), LoadError> {
     Ok(())
 }
 
-/// The files that an index names, all of them plain names in its own folder.
+/// Returns the files that an index lists, all plain names in its own folder.
 ///
 /// # Errors
-/// When it cannot be read, or names something else.
+/// If the index cannot be read, or lists any other kind of path.
 pub fn shards(index: &Path) -> Result<BTreeSet<String>, LoadError> {
     Ok(read_index(index)?.into_values().collect())
 }

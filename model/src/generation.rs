@@ -22,16 +22,16 @@ use crate::options::{SamplingFilters, SamplingOptions};
 use crate::sampling::Sampler;
 use crate::text::{Guide, TextStream};
 
-/// Rows that a prefill chunk has at least, if the prompt has them: fewer would read all weights more
-/// often than needed. Chunks are whole blocks, so they are the next multiple of the block size.
+/// Fewest rows in a prefill chunk, unless the prompt is shorter: smaller chunks would read all weights more often than needed.
+/// Chunks are whole blocks, so this is rounded up to a multiple of the block size.
 const CHUNK_TOKENS_MIN: usize = 64;
 
-/// Why an answer ended.
+/// Why a generation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finish {
-    /// The model ended it, or a stop text came.
+    /// The model produced an end token or a stop sequence.
     Stop,
-    /// It has as many tokens as asked for, or the context is full.
+    /// The token limit was reached, or the context is full.
     Length,
 }
 
@@ -43,18 +43,18 @@ pub enum PrefillStep {
         /// Tokens of the prompt whose keys and values are known now.
         tokens_done: usize,
     },
-    /// The whole prompt is computed and its logits are there.
+    /// The whole prompt is computed, and its logits are available.
     Done,
 }
 
-/// One token of the answer.
+/// One generated token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     /// The token.
     pub token: u32,
-    /// Text that it completed: valid UTF-8, maybe empty, never part of a stop text.
+    /// Text that this token completed: valid UTF-8, possibly empty, and never part of a stop sequence.
     pub text: String,
-    /// Set on the answer's last token.
+    /// Set on the last token of the output.
     pub finish: Option<Finish>,
 }
 
@@ -79,29 +79,29 @@ impl core::fmt::Debug for SealedBlock {
     }
 }
 
-/// What came of some consecutive tokens of a prompt.
+/// The model's outputs for consecutive tokens of a prompt.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReadTokens {
-    /// Position of the first of them in the prompt.
+    /// Position of the first token in the prompt.
     pub first: usize,
-    /// The last layer's hidden states: [`Engine::logits`] makes of each what may come next.
+    /// The last layer's hidden states: [`Engine::logits`] turns each into the logits of the next token.
     ///
     /// # Shape
     /// `[token][hidden]`.
     pub states: Vec<f32>,
-    /// What they asked the keys before them, rotary positions applied.
+    /// The attention queries, with rotary positions applied.
     ///
     /// # Shape
     /// `[layer]`, each `[token][head][head_size]`.
     pub queries: Vec<Vec<f32>>,
 }
 
-/// An answer in the making.
+/// A generation in progress.
 pub struct Generation {
     engine: Engine,
     tokens: Vec<u32>,
     prompt_tokens: usize,
-    /// The answer may not go beyond this many tokens, prompt included.
+    /// Limit on the number of tokens, including the prompt.
     tokens_end: usize,
     kv: KvBlocks,
     /// Tokens whose keys and values are in `kv`.
@@ -166,8 +166,8 @@ impl Generation {
         self.sampler.filters = filters;
     }
 
-    /// Takes the leading blocks of the prompt from a cache, in order, and returns how many tokens they
-    /// spare. At most the whole blocks within all but the last token of the prompt are used, because that
+    /// Restores the prompt's leading blocks from a cache, in order, and returns how many tokens they cover. At most the whole
+    /// blocks within all but the last token of the prompt are used, because that
     /// one is computed for its logits; more may be given.
     ///
     /// # Errors
@@ -215,10 +215,10 @@ impl Generation {
         Ok(PrefillStep::Done)
     }
 
-    /// Computes the next chunk of the prompt, as [`prefill`](Self::prefill) does, and tells what came of each of its tokens; `None`
-    /// once the prompt is computed. The answer may follow as after `prefill`.
+    /// Computes the next chunk of the prompt, as [`prefill`](Self::prefill) does, and returns the outputs for each of its tokens;
+    /// `None` once the prompt is computed. Decoding may follow as after `prefill`.
     ///
-    /// For those who measure how well a text is predicted. It costs a little more: no token is spared the last layer.
+    /// Meant for measuring how well a text is predicted. It costs a little more, because every token passes through the last layer.
     ///
     /// # Errors
     /// None with the CPU decoder.
@@ -249,7 +249,7 @@ impl Generation {
     fn chunk_tokens(&self) -> usize {
         let rest = self.prompt_tokens - self.filled.min(self.prompt_tokens);
         let chunk = CHUNK_TOKENS_MIN.next_multiple_of(self.engine.shared.geometry.block_tokens);
-        // A short end comes along: alone it would read all weights once more.
+        // A short remainder joins this chunk: as a chunk of its own, it would read all weights once more.
         if rest < chunk + chunk / 2 {
             rest
         } else {
@@ -272,8 +272,8 @@ impl Generation {
     /// Chooses the next token.
     ///
     /// # Errors
-    /// [`ComputeError::NotReady`] before the prompt is computed, [`ComputeError::Finished`] after the
-    /// answer's end, [`ComputeError::NoToken`] or [`ComputeError::Text`] if no token or no text can be made.
+    /// [`ComputeError::NotReady`] before the prompt is computed, [`ComputeError::Finished`] after the generation has finished,
+    /// [`ComputeError::NoToken`] or [`ComputeError::Text`] if no token or no text can be made.
     pub fn step(&mut self) -> Result<Step, ComputeError> {
         if self.finish.is_some() {
             return Err(ComputeError::Finished);
@@ -282,8 +282,7 @@ impl Generation {
             return Err(ComputeError::NotReady);
         }
         if self.filled < self.tokens.len() {
-            // The token of the step before. Computed only now, so that an answer's last token, which
-            // nothing follows, is never computed.
+            // Compute the previous step's token. This is deferred so that the output's last token is never computed.
             self.compute(self.tokens.len(), self.tokens.len());
         }
         let token = self
@@ -369,7 +368,7 @@ impl Generation {
         Ok(rows.map(|(row, token)| softmax_at(row, *token)).product())
     }
 
-    /// The whole blocks that were computed since the last call, prompt and answer alike.
+    /// The whole blocks that were computed since the last call, from both prompt and output.
     ///
     /// A block that decoding filled has the same bytes as one computed as a chunk of a prompt, so it is
     /// sealed as it is. Tokens after the last whole block stay private to the generation.
@@ -392,7 +391,7 @@ impl Generation {
         &self.logits
     }
 
-    /// The prompt's tokens and, after them, the answer's.
+    /// Returns the prompt's tokens, followed by the generated ones.
     #[must_use]
     pub fn tokens(&self) -> &[u32] {
         &self.tokens
@@ -404,7 +403,7 @@ impl Generation {
         self.prompt_tokens
     }
 
-    /// Why the answer ended, once it has.
+    /// Returns why the generation ended, once it has.
     #[must_use]
     pub fn finish(&self) -> Option<Finish> {
         self.finish

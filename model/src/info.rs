@@ -2,10 +2,10 @@
 
 use ultrakv_cache::BlockLayout;
 
-/// The families of decoders the engine knows.
+/// The supported decoder families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Architecture {
-    /// Llama 2 and 3, and everything that calls itself `LlamaForCausalLM`.
+    /// Llama 2 and 3, and any other `LlamaForCausalLM` model.
     Llama,
     /// Mistral, with its sliding window when configured.
     Mistral,
@@ -28,7 +28,7 @@ impl Architecture {
     }
 }
 
-/// Facts about a loaded model.
+/// Metadata of a loaded model.
 #[derive(Clone, Debug)]
 pub struct ModelInfo {
     /// The folder's name, `ultrakv-austen` or `ultrakv-reference`.
@@ -49,7 +49,7 @@ pub struct ModelInfo {
     pub kv_heads: usize,
     /// Numbers in one head.
     pub head_size: usize,
-    /// Most tokens of prompt and answer together.
+    /// Most tokens of prompt and output together.
     pub context_tokens: usize,
     /// Token ids are below this.
     pub vocab: usize,

@@ -20,7 +20,7 @@ pub enum ModelSource {
     Folder(PathBuf),
 }
 
-/// How an engine computes and cuts its blocks.
+/// Options for an engine's computation and block layout.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineOptions {
     /// Tokens in a block, 1 to 4096.
@@ -48,7 +48,7 @@ impl Default for EngineOptions {
 /// How tokens are drawn, and when to stop.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SamplingOptions {
-    /// Most tokens to generate, at least 1. When prompt and answer reach the context's end first,
+    /// Most tokens to generate, at least 1. When prompt and output reach the context's end first,
     /// the generation finishes there with [`Finish::Length`](crate::Finish::Length).
     pub tokens_max: usize,
     /// 0 takes the most likely token; otherwise logits are divided by it. At most 100.
@@ -86,8 +86,8 @@ impl Default for SamplingOptions {
 pub struct SamplingFilters {
     /// Draw only among this many of the likeliest tokens; 0 for all. It applies before `top_p`.
     pub top_k: usize,
-    /// Subtracted from the logit of every token that the answer already has.
+    /// Subtracted from the logit of every token that is already in the output.
     pub presence_penalty: f32,
-    /// Subtracted from a token's logit once for each time that the answer has it.
+    /// Subtracted from a token's logit once for each of its occurrences in the output.
     pub frequency_penalty: f32,
 }

@@ -12,7 +12,7 @@ use crate::options::{SamplingFilters, SamplingOptions};
 
 /// Which tokens may come next.
 pub(crate) trait Mask {
-    /// May this token come next?
+    /// Returns whether this token may come next.
     fn allows(&self, token: u32) -> bool;
 }
 
@@ -38,7 +38,7 @@ impl Sampler {
         }
     }
 
-    /// The next token, or `None` if the mask allows none. Equal logits: the lower token first.
+    /// Draws the next token, or returns `None` if the mask allows none. Ties go to the lower token id.
     pub(crate) fn draw(&mut self, logits: &[f32], mask: &impl Mask) -> Option<u32> {
         let SamplingFilters {
             presence_penalty,

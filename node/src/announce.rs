@@ -11,41 +11,41 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use ultrakv_cluster::NodeId;
 
-/// What the file says.
+/// The content of the announce file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Announcement {
-    /// The main HTTP door.
+    /// The address of the main HTTP listener.
     pub(crate) http: SocketAddr,
-    /// The admin door.
+    /// The address of the admin listener.
     pub(crate) admin: SocketAddr,
-    /// The RESP listener.
+    /// The address of the RESP listener.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) resp: Option<SocketAddr>,
-    /// The process.
+    /// The process id.
     pub(crate) pid: u32,
-    /// The node.
+    /// The node id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) node_id: Option<NodeId>,
-    /// Where a member takes messages of other nodes.
+    /// The address at which a member receives messages from other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<SocketAddr>,
-    /// Where a member hands block bytes to other nodes.
+    /// The address at which a member serves block data to other nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) bulk: Option<SocketAddr>,
-    /// Where each service has a door of its own.
+    /// The address of each service's own listener.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) services: BTreeMap<String, SocketAddr>,
 }
 
 impl Announcement {
-    /// Writes the file beside its place and moves it there.
+    /// Writes the file atomically, by renaming a temporary file next to it.
     pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
-        let mut beside = path.as_os_str().to_owned();
-        beside.push(format!(".{}", self.pid));
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push(format!(".{}", self.pid));
         let text = serde_json::to_string(self)?;
-        fs::write(&beside, text + "\n")?;
-        fs::rename(&beside, path).inspect_err(|_| {
-            let _ = fs::remove_file(&beside);
+        fs::write(&temporary, text + "\n")?;
+        fs::rename(&temporary, path).inspect_err(|_| {
+            let _ = fs::remove_file(&temporary);
         })
     }
 
@@ -64,11 +64,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_announced_is_read_back_and_nothing_else_is_left_behind() {
+    fn announcement_round_trips_and_leaves_no_temporary_file() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("node.json");
         assert_eq!(Announcement::read(&path).expect("readable"), None);
-        let said = Announcement {
+        let announcement = Announcement {
             http: "127.0.0.1:1".parse().expect("an address"),
             admin: "127.0.0.1:2".parse().expect("an address"),
             resp: None,
@@ -78,19 +78,19 @@ mod tests {
             bulk: None,
             services: BTreeMap::new(),
         };
-        said.write(&path).expect("written");
+        announcement.write(&path).expect("written");
         let text = fs::read_to_string(&path).expect("readable");
         assert!(!text.contains("bulk"), "{text}");
         assert_eq!(
             Announcement::read(&path).expect("readable"),
-            Some(said.clone())
+            Some(announcement.clone())
         );
         let member = Announcement {
             node_id: Some(NodeId::from_u128(7)),
             cluster: Some("127.0.0.1:4".parse().expect("an address")),
             bulk: Some("127.0.0.1:5".parse().expect("an address")),
-            services: BTreeMap::from([("bul".to_owned(), said.http)]),
-            ..said
+            services: BTreeMap::from([("bul".to_owned(), announcement.http)]),
+            ..announcement
         };
         member.write(&path).expect("written");
         assert_eq!(Announcement::read(&path).expect("readable"), Some(member));

@@ -36,7 +36,7 @@ pub(crate) use storage::StorageCommand;
 pub(crate) use token::{TokenCommand, TokenCreateArguments, TokenUserArguments};
 pub(crate) use trust::TrustArguments;
 
-/// What the exit statuses mean; scripts depend on them.
+/// The help text on exit statuses; scripts depend on them.
 const EXIT_STATUS: &str = "\
 Exit status:
   0  done
@@ -196,7 +196,7 @@ pub(crate) struct SettingsArguments {
     pub(crate) log_level: Option<String>,
 }
 
-/// The address in a plain HTTP URL, so that a node takes what its clients take.
+/// Strips `http://` from an address, so that a node accepts the same form as its clients.
 fn without_scheme(text: &str) -> Result<String, Infallible> {
     let address = text.strip_prefix("http://").unwrap_or(text);
     Ok(address.trim_end_matches('/').to_owned())

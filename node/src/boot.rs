@@ -23,30 +23,30 @@ use crate::{hub, memory};
 /// The version of this binary.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// A node that serves.
+/// A running node.
 pub(crate) struct Running {
-    /// The doors.
+    /// The gateway and its listeners.
     pub(crate) gateway: Gateway,
     /// The cluster as this node sees it.
     pub(crate) cluster: ClusterHandle,
     /// The supervision tree.
     pub(crate) node: Node,
-    /// The time.
+    /// The node's clock.
     pub(crate) clock: Clock,
 }
 
-/// Brings a node up. On an error, what was already up goes down with the process.
+/// Starts a node. On an error, the parts that already started end with the process.
 pub(crate) async fn boot(
     mut loaded: Loaded,
     recorded: PrometheusHandle,
 ) -> Result<Running, Failure> {
-    let held = ultrakv_gateway::hold(&loaded.settings).map_err(|error| closed(&error))?;
+    let held = ultrakv_gateway::hold(&loaded.settings).map_err(|error| gateway_failure(&error))?;
     let cluster_plan = ClusterPlan::from_settings(&loaded.settings, VERSION);
     let cluster_plan = cluster_plan.advertising(&loaded.settings, held.http());
     let clock = Clock::machine();
     cluster_plan
         .check(&clock)
-        .map_err(|error| unclustered(&error))?;
+        .map_err(|error| cluster_failure(&error))?;
     let disk = disk(&loaded.settings, &clock)?;
     let gpus = gpus(&mut loaded).await;
     let engine = model(&loaded.settings).await?;
@@ -72,7 +72,7 @@ pub(crate) async fn boot(
 
     let mut plan = plan(&settings, engine.as_ref())?;
     plan.clock = clock.clone();
-    // Only a member's blocks are asked for by others, so only it tells of them.
+    // Only a cluster member's blocks are requested by other nodes, so only a member reports them.
     let reports = settings
         .cluster
         .is_member()
@@ -90,7 +90,7 @@ pub(crate) async fn boot(
     };
     let cluster = ClusterHandle::start_in(plan, Folders::from_settings(&settings), &node)
         .await
-        .map_err(|error| unclustered(&error))?;
+        .map_err(|error| cluster_failure(&error))?;
 
     let parts = GatewayParts {
         node: node.clone(),
@@ -102,7 +102,7 @@ pub(crate) async fn boot(
     };
     let gateway = ultrakv_gateway::open(held, parts)
         .await
-        .map_err(|error| closed(&error))?;
+        .map_err(|error| gateway_failure(&error))?;
     Ok(Running {
         gateway,
         cluster,
@@ -141,7 +141,7 @@ fn disk(settings: &Settings, clock: &Clock) -> Result<Option<Disk>, Failure> {
     }
 }
 
-/// Opens the GPUs. One that cannot be used costs only its shard.
+/// Opens the GPUs. An unusable one causes a warning, and the node runs without its shard.
 async fn gpus(loaded: &mut Loaded) -> Gpus {
     const KEY: &str = "cache.device";
     let gpus = Gpus::open(&loaded.settings.cache).await;
@@ -160,8 +160,8 @@ async fn gpus(loaded: &mut Loaded) -> Gpus {
     gpus
 }
 
-/// Why the node has no part in a cluster.
-fn unclustered(error: &ClusterStartError) -> Failure {
+/// Converts a cluster start error into a failure.
+fn cluster_failure(error: &ClusterStartError) -> Failure {
     if let Some(error) = StorageError::of(error) {
         return Failure::caused("loading the entries", error)
             .code(error.code())
@@ -172,10 +172,10 @@ fn unclustered(error: &ClusterStartError) -> Failure {
         .hint(error.hint())
 }
 
-/// Why the doors stay closed.
-fn closed(error: &StartError) -> Failure {
+/// Converts a gateway start error into a failure.
+fn gateway_failure(error: &StartError) -> Failure {
     let status = match error {
-        // The operator named a file that does not say who may come in.
+        // Errors in the operator's settings or files are usage errors.
         StartError::Auth(_)
         | StartError::Profile(_)
         | StartError::Target(_)
@@ -190,7 +190,7 @@ fn closed(error: &StartError) -> Failure {
     }
 }
 
-/// The cache that the settings ask for, for the blocks of this model.
+/// Plans the cache from the settings, for the block size of this model.
 fn plan(settings: &Settings, engine: Option<&Engine>) -> Result<NodePlan, Failure> {
     let block_bytes = engine.map_or(0, |engine| engine.info().block_bytes);
     let plan = NodePlan::for_blocks(&settings.cache, block_bytes);
@@ -202,7 +202,7 @@ fn plan(settings: &Settings, engine: Option<&Engine>) -> Result<NodePlan, Failur
     })
 }
 
-/// The model, unless servers of others answer in its place: then none is in memory here.
+/// Loads the embedded model, unless external model servers are configured.
 async fn model(settings: &Settings) -> Result<Option<Engine>, Failure> {
     let servers = &settings.model.servers;
     if servers.is_empty() {
@@ -212,7 +212,7 @@ async fn model(settings: &Settings) -> Result<Option<Engine>, Failure> {
     Ok(None)
 }
 
-/// Loads the model on a thread that may compute.
+/// Loads the model on a blocking thread.
 async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
     let source = match &settings.model.source {
         Source::BuiltIn => ModelSource::BuiltIn,
@@ -251,7 +251,7 @@ async fn load_model(settings: &Settings) -> Result<Engine, Failure> {
     Ok(engine)
 }
 
-/// What `config plan` would warn about, now that the model's shape is known.
+/// Returns the warnings that `config plan` would give, now that the model's shape is known.
 fn budget_warnings(loaded: &Loaded, engine: &Engine) -> Vec<Warning> {
     const KEY: &str = "cache.tokens_max";
     let settings = &loaded.settings;

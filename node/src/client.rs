@@ -14,21 +14,21 @@ use ultrakv_gateway::limits::BACKUP_TIME_MAX;
 use crate::args::TrustArguments;
 use crate::exit::{Failure, Status};
 
-/// No answer a command asks for is this long.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+/// The maximum size of a response; no expected response is this long.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// A client of one node.
 pub(crate) struct NodeClient {
     http: Client,
     base: String,
-    /// How the operator names another door.
+    /// The flag with which the operator selects another listener, for error hints.
     flag: &'static str,
     token: Option<String>,
     timeout: Duration,
 }
 
-/// An answer that was understood.
-pub(crate) struct Answer {
+/// A response with a JSON body.
+pub(crate) struct NodeResponse {
     url: String,
     /// Its status.
     pub(crate) status: StatusCode,
@@ -37,7 +37,7 @@ pub(crate) struct Answer {
 }
 
 impl NodeClient {
-    /// A client of the door at `base`, an address and port or a URL, which the operator names by `flag`.
+    /// Creates a client for the listener at `base`, an address and port or a URL, which the operator sets with `flag`.
     pub(crate) fn new(
         base: &str,
         flag: &'static str,
@@ -50,7 +50,7 @@ impl NodeClient {
             base.insert_str(0, "http://");
         }
         let http = if base.starts_with("https://") {
-            safe_client(trust)?
+            https_client(trust)?
         } else if base.starts_with("http://") {
             plain_client()?
         } else {
@@ -67,32 +67,32 @@ impl NodeClient {
         })
     }
 
-    /// Asks for `path`; any answer in JSON is an answer, whatever its status, but for a refused token.
-    pub(crate) async fn get(&self, path: &str) -> Result<Answer, Failure> {
-        self.ask(Method::GET, path, None).await
+    /// Sends a GET request. Any JSON response is `Ok`, whatever its status, except 401 and 403.
+    pub(crate) async fn get(&self, path: &str) -> Result<NodeResponse, Failure> {
+        self.request_json(Method::GET, path, None).await
     }
 
-    /// Asks for a change; answers are as those of [`Self::get`].
-    pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Answer, Failure> {
-        self.ask(Method::POST, path, Some(body)).await
+    /// Sends a POST request; the result is as for [`Self::get`].
+    pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<NodeResponse, Failure> {
+        self.request_json(Method::POST, path, Some(body)).await
     }
 
-    /// Puts something in the place of what is there; answers are as those of [`Self::get`].
-    pub(crate) async fn put(&self, path: &str, body: &Value) -> Result<Answer, Failure> {
-        self.ask(Method::PUT, path, Some(body)).await
+    /// Sends a PUT request; the result is as for [`Self::get`].
+    pub(crate) async fn put(&self, path: &str, body: &Value) -> Result<NodeResponse, Failure> {
+        self.request_json(Method::PUT, path, Some(body)).await
     }
 
-    /// Takes something away; answers are as those of [`Self::get`].
-    pub(crate) async fn delete(&self, path: &str) -> Result<Answer, Failure> {
-        self.ask(Method::DELETE, path, None).await
+    /// Sends a DELETE request; the result is as for [`Self::get`].
+    pub(crate) async fn delete(&self, path: &str) -> Result<NodeResponse, Failure> {
+        self.request_json(Method::DELETE, path, None).await
     }
 
-    async fn ask(
+    async fn request_json(
         &self,
         method: Method,
         path: &str,
         sent: Option<&Value>,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<NodeResponse, Failure> {
         let url = format!("{}{path}", self.base);
         let mut request = self.http.request(method, &url).timeout(self.timeout);
         if let Some(token) = &self.token {
@@ -104,16 +104,16 @@ impl NodeClient {
                 .body(sent.to_string());
         }
         let response = self.send(request, &url).await?;
-        self.answer(response, url).await
+        self.read_response(response, url).await
     }
 
-    /// Puts bytes, with these headers; answers are as those of [`Self::get`].
+    /// Sends a PUT request with raw bytes and these headers; the result is as for [`Self::get`].
     pub(crate) async fn put_bytes(
         &self,
         path: &str,
         headers: &[(&str, &str)],
         body: Vec<u8>,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<NodeResponse, Failure> {
         let url = format!("{}{path}", self.base);
         let mut request = self.http.put(&url).timeout(self.timeout).body(body);
         if let Some(token) = &self.token {
@@ -123,7 +123,7 @@ impl NodeClient {
             request = request.header(*name, *value);
         }
         let response = self.send(request, &url).await?;
-        self.answer(response, url).await
+        self.read_response(response, url).await
     }
 
     /// Requests an archive, and returns the response whose body it is.
@@ -137,28 +137,28 @@ impl NodeClient {
         if response.status().is_success() {
             Ok(response)
         } else {
-            Err(self.answer(response, url).await?.refusal())
+            Err(self.read_response(response, url).await?.refusal())
         }
     }
 
-    /// Sends an archive of so many bytes; answers are as those of [`Self::get`].
+    /// Uploads an archive of `bytes` bytes; the result is as for [`Self::get`].
     pub(crate) async fn upload(
         &self,
         path: &str,
         service: Option<&str>,
         bytes: u64,
         body: Body,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<NodeResponse, Failure> {
         let (request, url) = self.transfer(path, service)?;
         let request = request
             .header("content-type", "application/octet-stream")
             .header("content-length", bytes)
             .body(body);
         let response = self.send(request, &url).await?;
-        self.answer(response, url).await
+        self.read_response(response, url).await
     }
 
-    /// A request that may take as long as a backup, and its URL.
+    /// Builds a request with the timeout of a backup, and returns it with its URL.
     fn transfer(
         &self,
         path: &str,
@@ -177,7 +177,11 @@ impl NodeClient {
         Ok((request, text))
     }
 
-    async fn answer(&self, response: Response, url: String) -> Result<Answer, Failure> {
+    async fn read_response(
+        &self,
+        response: Response,
+        url: String,
+    ) -> Result<NodeResponse, Failure> {
         let status = response.status();
         let text = self.body(response, &url).await?;
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
@@ -192,7 +196,7 @@ impl NodeClient {
             Failure::new(Status::Failed, message)
                 .hint("check that this is the address of an UltraKV node")
         })?;
-        Ok(Answer {
+        Ok(NodeResponse {
             url,
             status,
             body: parsed,
@@ -208,9 +212,9 @@ impl NodeClient {
         let mut bytes = Vec::new();
         loop {
             match response.chunk().await {
-                Ok(Some(chunk)) if bytes.len() + chunk.len() > ANSWER_BYTES_MAX => {
+                Ok(Some(chunk)) if bytes.len() + chunk.len() > RESPONSE_BYTES_MAX => {
                     let message =
-                        format!("{url}: the response is larger than {ANSWER_BYTES_MAX} bytes");
+                        format!("{url}: the response is larger than {RESPONSE_BYTES_MAX} bytes");
                     return Err(Failure::new(Status::Failed, message));
                 }
                 Ok(Some(chunk)) => bytes.extend_from_slice(&chunk),
@@ -241,9 +245,9 @@ impl NodeClient {
     }
 }
 
-impl Answer {
-    /// What was asked for, or why it was not granted.
-    pub(crate) fn granted<T: DeserializeOwned>(self) -> Result<T, Failure> {
+impl NodeResponse {
+    /// Deserializes a successful response, or converts an unsuccessful one into a failure.
+    pub(crate) fn into_result<T: DeserializeOwned>(self) -> Result<T, Failure> {
         if !self.status.is_success() {
             return Err(self.refusal());
         }
@@ -255,28 +259,28 @@ impl Answer {
         })
     }
 
-    /// The failure that an unsuccessful answer stands for.
+    /// Converts an unsuccessful response into a failure.
     pub(crate) fn refusal(self) -> Failure {
         let Self { status, body, .. } = self;
-        let how = match status {
+        let exit_status = match status {
             StatusCode::BAD_REQUEST => Status::Usage,
             StatusCode::SERVICE_UNAVAILABLE => Status::Unhealthy,
             StatusCode::GATEWAY_TIMEOUT => Status::Unreachable,
             _ => Status::Failed,
         };
-        let word = |name: &str| body.get(name).and_then(Value::as_str).map(one_line);
-        let code = word("code").map_or_else(String::new, |code| format!("[{code}]"));
-        let detail = word("detail").unwrap_or_else(|| format!("HTTP {status}"));
-        let failure = Failure::new(how, format!("error{code}: {detail}"));
-        match word("hint").filter(|hint| !hint.is_empty()) {
+        let field = |name: &str| body.get(name).and_then(Value::as_str).map(one_line);
+        let code = field("code").map_or_else(String::new, |code| format!("[{code}]"));
+        let detail = field("detail").unwrap_or_else(|| format!("HTTP {status}"));
+        let failure = Failure::new(exit_status, format!("error{code}: {detail}"));
+        match field("hint").filter(|hint| !hint.is_empty()) {
             Some(hint) => failure.hint(hint),
             None => failure,
         }
     }
 }
 
-/// A client without proxies: a node on this machine must not be asked through one. Nor does it look for this machine's
-/// authorities, which a small container does not have.
+/// Creates an HTTP client that uses no proxy, since a local node must not be reached through one. It does not load the system's
+/// CAs, which a small container lacks.
 pub(crate) fn plain_client() -> Result<Client, Failure> {
     Client::builder()
         .no_proxy()
@@ -285,8 +289,8 @@ pub(crate) fn plain_client() -> Result<Client, Failure> {
         .map_err(|error| Failure::caused("creating an HTTP client", &error))
 }
 
-/// A client of doors that speak HTTPS.
-fn safe_client(trust: &TrustArguments) -> Result<Client, Failure> {
+/// Creates a client for HTTPS listeners.
+fn https_client(trust: &TrustArguments) -> Result<Client, Failure> {
     let mut client = Client::builder().http1_only().no_proxy().https_only(true);
     if let Some(path) = &trust.authorities {
         let authorities = Certificate::from_pem_bundle(read_text(path)?.as_bytes());
@@ -320,7 +324,7 @@ fn no_pem(path: &Path, error: &reqwest::Error) -> Failure {
     }
 }
 
-/// What a refused request was told: the problem's detail, or as much of the text as fits a line.
+/// Describes an error response: the problem's detail, or as much of the text as fits a line.
 fn problem(status: StatusCode, text: &str) -> String {
     let parsed: Option<Value> = serde_json::from_str(text).ok();
     let detail = parsed
@@ -331,7 +335,7 @@ fn problem(status: StatusCode, text: &str) -> String {
     format!("HTTP {status}: {}", one_line(detail))
 }
 
-/// The innermost cause, which is the system's own word, such as "Connection refused".
+/// Returns the innermost cause, which is the system's own message, such as "Connection refused".
 pub(crate) fn innermost(error: &reqwest::Error) -> String {
     let mut reason = "cannot connect".to_owned();
     let mut cause = std::error::Error::source(error);
@@ -342,7 +346,7 @@ pub(crate) fn innermost(error: &reqwest::Error) -> String {
     reason
 }
 
-/// As much of somebody else's text as fits a line, and nothing that moves a terminal's cursor.
+/// Truncates untrusted text to one line, and removes control characters that could affect a terminal.
 pub(crate) fn one_line(text: &str) -> String {
     const CHARS_MAX: usize = 300;
     text.chars()
@@ -351,8 +355,8 @@ pub(crate) fn one_line(text: &str) -> String {
         .collect()
 }
 
-/// The token of a file: that of the preferred service where a line names it, else the first line that is not a comment, with or
-/// without the service's name before the token. So a node's own token file will do.
+/// Reads a token from a file: that of the preferred service if a line names it, or else that of the first line that is not a
+/// comment, with or without a service name before the token. So a node's own token file works too.
 pub(crate) fn read_token(path: &Path, preferred: Option<&str>) -> Result<String, Failure> {
     let (shown, text) = (path.display(), read_text(path)?);
     let lines = text.lines().filter_map(|line| line.split('#').next());
@@ -406,14 +410,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_change_is_told_with_its_code_its_hint_and_a_status_of_its_own() {
-        let told = |status: u16, body: Value| {
-            let answer = Answer {
+    fn refusal_has_its_code_hint_and_exit_status() {
+        let outcome = |status: u16, body: Value| {
+            let response = NodeResponse {
                 url: "http://127.0.0.1:7801/v1".to_owned(),
                 status: StatusCode::from_u16(status).expect("a status"),
                 body,
             };
-            answer.granted::<u64>().map_err(|failure| {
+            response.into_result::<u64>().map_err(|failure| {
                 let Failure {
                     status,
                     message,
@@ -422,10 +426,10 @@ mod tests {
                 (status, message.unwrap_or_default(), hint)
             })
         };
-        assert_eq!(told(202, 7.into()), Ok(7));
+        assert_eq!(outcome(202, 7.into()), Ok(7));
         let problem = serde_json::json!({"code": "last_member", "detail": "it is the last\u{7}", "hint": "stop it"});
         assert_eq!(
-            told(409, problem),
+            outcome(409, problem),
             Err((
                 Status::Failed,
                 "error[last_member]: it is the last".to_owned(),
@@ -433,7 +437,7 @@ mod tests {
             ))
         );
         let bare =
-            |status| told(status, Value::Null).map_err(|(status, message, _)| (status, message));
+            |status| outcome(status, Value::Null).map_err(|(status, message, _)| (status, message));
         assert_eq!(
             bare(503),
             Err((
@@ -441,16 +445,19 @@ mod tests {
                 "error: HTTP 503 Service Unavailable".to_owned()
             ))
         );
-        assert_eq!(bare(504).map_err(|told| told.0), Err(Status::Unreachable));
-        assert_eq!(bare(400).map_err(|told| told.0), Err(Status::Usage));
         assert_eq!(
-            told(200, "seven".into()).map_err(|told| told.0),
+            bare(504).map_err(|outcome| outcome.0),
+            Err(Status::Unreachable)
+        );
+        assert_eq!(bare(400).map_err(|outcome| outcome.0), Err(Status::Usage));
+        assert_eq!(
+            outcome(200, "seven".into()).map_err(|outcome| outcome.0),
             Err(Status::Failed)
         );
     }
 
     #[test]
-    fn a_door_is_an_address_or_a_url() {
+    fn listener_is_given_as_an_address_or_a_url() {
         let base = |text: &str| {
             let trust = TrustArguments::default();
             NodeClient::new(text, "--admin", None, Duration::from_secs(1), &trust)
@@ -464,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_is_told_by_its_detail_and_other_text_by_its_first_line() {
+    fn problem_is_shown_by_its_detail_and_other_text_by_its_first_line() {
         let detail = r#"{"title": "t", "detail": "no such service"}"#;
         assert_eq!(
             problem(StatusCode::NOT_FOUND, detail),

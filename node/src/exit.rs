@@ -15,16 +15,16 @@ pub(crate) enum Status {
     Failed,
     /// The command line or the settings are wrong.
     Usage,
-    /// Nobody answered, or not in time.
+    /// The connection failed or timed out.
     Unreachable,
-    /// The node did not let the caller in.
+    /// The node denied access.
     Unauthorized,
-    /// The node answered and is not well.
+    /// The node responded, but is unhealthy.
     Unhealthy,
 }
 
 impl Status {
-    /// The number the shell sees.
+    /// The process exit code.
     const fn number(self) -> u8 {
         match self {
             Self::Failed => 1,
@@ -36,19 +36,19 @@ impl Status {
     }
 }
 
-/// Why a command did not do what it was asked.
+/// A command's error.
 #[derive(Debug)]
 pub(crate) struct Failure {
-    /// What the shell sees.
+    /// The exit status.
     pub(crate) status: Status,
-    /// What happened, already complete; none when everything has been said.
+    /// The complete error message; `None` if the error has already been printed.
     pub(crate) message: Option<String>,
-    /// What to do about it.
+    /// Advice on how to fix the error.
     pub(crate) hint: Option<String>,
 }
 
 impl Failure {
-    /// A failure that says what happened.
+    /// Creates a failure with a message.
     pub(crate) fn new(status: Status, message: impl fmt::Display) -> Self {
         Self {
             status,
@@ -57,8 +57,8 @@ impl Failure {
         }
     }
 
-    /// A failure of which everything has been said.
-    pub(crate) const fn told(status: Status) -> Self {
+    /// Creates a failure without a message, for an error that has already been printed.
+    pub(crate) const fn reported(status: Status) -> Self {
         Self {
             status,
             message: None,
@@ -66,7 +66,7 @@ impl Failure {
         }
     }
 
-    /// With the stable code of the error.
+    /// Prefixes the message with the error's stable code.
     #[must_use]
     pub(crate) fn code(mut self, code: &str) -> Self {
         self.message = self
@@ -75,20 +75,20 @@ impl Failure {
         self
     }
 
-    /// With advice.
+    /// Adds a hint.
     #[must_use]
     pub(crate) fn hint(mut self, hint: impl fmt::Display) -> Self {
         self.hint = Some(hint.to_string());
         self
     }
 
-    /// An error below, with what was being done when it came up.
+    /// Wraps an error and its sources; `doing` describes the operation that failed.
     pub(crate) fn caused(doing: &str, error: &dyn std::error::Error) -> Self {
         let mut message = format!("{doing}: {error}");
         let mut cause = error.source();
         while let Some(below) = cause {
             let text = below.to_string();
-            // Many errors repeat their cause in their own words.
+            // Many errors already include their source's message.
             if !message.contains(&text) {
                 message.push_str(": ");
                 message.push_str(&text);
@@ -99,21 +99,21 @@ impl Failure {
     }
 }
 
-/// Says what went wrong, on stderr, and turns the outcome into the exit status.
+/// Prints any failure to stderr, and returns the exit code.
 pub(crate) fn code(outcome: Result<(), Failure>) -> ExitCode {
     let Err(failure) = outcome else {
         return ExitCode::SUCCESS;
     };
     if let Some(message) = &failure.message {
         let already_marked = message.starts_with("error");
-        output::note(&if already_marked {
+        output::message(&if already_marked {
             message.clone()
         } else {
             format!("error: {message}")
         });
     }
     if let Some(hint) = &failure.hint {
-        output::note(&format!("  hint: {hint}"));
+        output::message(&format!("  hint: {hint}"));
     }
     ExitCode::from(failure.status.number())
 }

@@ -1,4 +1,4 @@
-//! The allocator, mimalloc, and what keeps its resident memory close to the memory in use.
+//! The allocator, mimalloc, and the measures that keep its resident memory close to the memory in use.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -10,7 +10,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const PURGE_EVERY: Duration = Duration::from_secs(2);
 
-/// Keeps transparent huge pages off the heap, unless `MIMALLOC_ALLOW_THP` is set. Must run before anything else asks for them.
+/// Keeps transparent huge pages off the heap, unless `MIMALLOC_ALLOW_THP` is set. Must run before anything else requests them.
 ///
 /// The variable and mimalloc's feature `no_thp` would turn them off for the whole process, and so for the block arenas.
 pub(crate) fn avoid_huge_pages() {
@@ -33,12 +33,12 @@ fn advised_huge(mappings: &str) -> impl Iterator<Item = (usize, usize)> {
     let hex = |digits: &str| usize::from_str_radix(digits, 16).ok();
     let mut range = None;
     mappings.lines().filter_map(move |line| {
-        let mut words = line.split(' ');
-        let first = words.next()?;
+        let mut fields = line.split(' ');
+        let first = fields.next()?;
         if let Some((start, end)) = first.split_once('-') {
             range = hex(start).zip(hex(end));
         }
-        range.filter(|_| first == "VmFlags:" && words.any(|flag| flag == "hg"))
+        range.filter(|_| first == "VmFlags:" && fields.any(|flag| flag == "hg"))
     })
 }
 

@@ -3,12 +3,12 @@
 //! The engine decides which files are needed and whether it supports the model. This module does not parse weights.
 
 mod cache;
+mod environment;
 mod error;
 mod fetch;
 mod name;
+mod progress;
 mod remote;
-mod surroundings;
-mod watch;
 
 use std::path::{Path, PathBuf};
 
@@ -16,98 +16,102 @@ use serde::Serialize;
 use ultrakv_model::files;
 
 use self::cache::ModelCache;
+use self::environment::HubEnvironment;
 use self::error::HubError;
-use self::fetch::{Fetch, Found};
+use self::fetch::{Fetch, ModelFile};
 pub(crate) use self::name::ModelName;
 use self::name::is_commit;
+use self::progress::{DownloadProgress, LogProgress, StderrProgress};
 use self::remote::Remote;
-use self::surroundings::Surroundings;
-use self::watch::{Journal, Screen, Watch};
 use crate::exit::Failure;
 
 /// How much of a model is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// `config.json`, which tells its shape.
+    /// Only `config.json`, which describes the model's shape.
     Config,
-    /// All that an engine reads.
+    /// All files that an engine reads.
     Whole,
 }
 
 /// A model in the cache.
 #[derive(Debug, Serialize)]
 pub(crate) struct Snapshot {
-    /// Its name, as it was asked for.
+    /// The model's name, as requested.
     pub(crate) model: String,
-    /// The commit that it is of.
+    /// The commit of this snapshot.
     pub(crate) commit: String,
     /// The folder to load.
     pub(crate) folder: PathBuf,
 }
 
-/// The folder of a model that was given as a folder or by its name; what is fetched is told on stderr.
+/// Resolves a folder or a model name to the model's folder. Download progress goes to stderr.
 pub(crate) async fn folder(given: &Path, part: Part) -> Result<PathBuf, Failure> {
-    resolve(given, part, &mut Screen::new()).await
+    resolve(given, part, &mut StderrProgress::new()).await
 }
 
-/// The same for a node, which tells its log.
+/// Like [`folder`] for a whole model, but logs the progress. Used by a node.
 pub(crate) async fn folder_for_node(given: &Path) -> Result<PathBuf, Failure> {
-    resolve(given, Part::Whole, &mut Journal::default()).await
+    resolve(given, Part::Whole, &mut LogProgress::default()).await
 }
 
-/// Fetches a model whether or not an older state of it is here.
+/// Fetches a model's current revision, even if an older one is cached.
 pub(crate) async fn pull(name: &ModelName) -> Result<Snapshot, Failure> {
     let hub = Hub::new(name.clone());
-    Ok(hub.fetch(Part::Whole, &mut Screen::new()).await?)
+    Ok(hub.fetch(Part::Whole, &mut StderrProgress::new()).await?)
 }
 
 /// The directory of a model, without downloading anything; none for a hub model that is not cached.
 pub(crate) fn local_folder(given: &Path) -> Option<PathBuf> {
     match hub_name(given) {
-        Some(name) => Some(Hub::new(name).kept(Part::Whole)?.folder),
+        Some(name) => Some(Hub::new(name).cached(Part::Whole)?.folder),
         None => Some(given.to_owned()),
     }
 }
 
-/// Whatever is there counts as a folder, so that a name never hides one.
+/// Parses a path as a hub model name. An existing path counts as a folder, so that a name never hides one.
 fn hub_name(given: &Path) -> Option<ModelName> {
     given.to_str().filter(|_| !given.exists())?.parse().ok()
 }
 
-async fn resolve(given: &Path, part: Part, watch: &mut dyn Watch) -> Result<PathBuf, Failure> {
+async fn resolve(
+    given: &Path,
+    part: Part,
+    progress: &mut dyn DownloadProgress,
+) -> Result<PathBuf, Failure> {
     let Some(name) = hub_name(given) else {
         return Ok(given.to_owned());
     };
     let hub = Hub::new(name);
-    let error = match hub.fetch(part, watch).await {
+    let error = match hub.fetch(part, progress).await {
         Ok(fetched) => return Ok(fetched.folder),
         Err(error) => error,
     };
-    // A node that starts again must not depend on somebody else's machine.
-    let Some(kept) = hub.kept(part) else {
+    // A restarting node must not depend on the hub being reachable.
+    let Some(cached) = hub.cached(part) else {
         return Err(error.into());
     };
-    let (model, commit) = (kept.model, kept.commit);
-    watch.warn(&format!(
+    let (model, commit) = (cached.model, cached.commit);
+    progress.warn(&format!(
         "{error}; using the cached copy of {model}, at commit {commit}"
     ));
-    Ok(kept.folder)
+    Ok(cached.folder)
 }
 
-/// A model, where it may come from, and where it goes.
+/// A model, with its hub settings and its local cache.
 struct Hub {
     name: ModelName,
-    at: Surroundings,
+    environment: HubEnvironment,
     cache: ModelCache,
 }
 
 impl Hub {
     fn new(name: ModelName) -> Self {
-        let at = Surroundings::of_process();
+        let environment = HubEnvironment::from_env();
         Self {
-            cache: ModelCache::new(&at.cache, &name),
+            cache: ModelCache::new(&environment.cache, &name),
             name,
-            at,
+            environment,
         }
     }
 
@@ -119,8 +123,8 @@ impl Hub {
         }
     }
 
-    /// The model as the cache has it, if that is all of the part.
-    fn kept(&self, part: Part) -> Option<Snapshot> {
+    /// Returns the cached snapshot, if it has all files of `part`.
+    fn cached(&self, part: Part) -> Option<Snapshot> {
         let commit = self.cache.commit(&self.name.revision)?;
         let has = |file: &str| self.cache.has(&commit, file);
         let has_text = || {
@@ -137,90 +141,98 @@ impl Hub {
         (has(files::CONFIG) && is_enough).then(|| self.snapshot(commit.clone()))
     }
 
-    /// The model as the hub has it now. What the cache has of it is not fetched again.
-    async fn fetch(&self, part: Part, watch: &mut dyn Watch) -> Result<Snapshot, HubError> {
-        if self.at.is_offline {
-            return self.kept(part).ok_or_else(|| HubError::Offline {
+    /// Fetches the model's current revision from the hub. Cached files are not downloaded again.
+    async fn fetch(
+        &self,
+        part: Part,
+        progress: &mut dyn DownloadProgress,
+    ) -> Result<Snapshot, HubError> {
+        if self.environment.is_offline {
+            return self.cached(part).ok_or_else(|| HubError::Offline {
                 model: self.name.to_string(),
-                cache: self.at.cache.clone(),
+                cache: self.environment.cache.clone(),
             });
         }
-        let remote = Remote::new(&self.name, &self.at)?;
+        let remote = Remote::new(&self.name, &self.environment)?;
         let revision = &self.name.revision;
         let commit = if is_commit(revision) {
             revision.clone()
         } else {
             remote.head(revision, files::CONFIG).await?.commit
         };
-        // From here on one commit is asked for, whatever is pushed meanwhile.
+        // All further requests name this commit, even if a newer one is pushed meanwhile.
         let fetch = Fetch {
             remote: &remote,
             cache: &self.cache,
             commit,
         };
         fetch
-            .bring(&[fetch.need(files::CONFIG).await?], watch)
+            .download(&[fetch.require(files::CONFIG).await?], progress)
             .await?;
         let snapshot = self.snapshot(fetch.commit.clone());
         if part == Part::Whole {
             files::check_config(&snapshot.folder.join(files::CONFIG))?;
-            self.fetch_rest(&fetch, watch).await?;
+            self.fetch_rest(&fetch, progress).await?;
             self.cache.remember(revision, &snapshot.commit);
         }
         Ok(snapshot)
     }
 
-    /// What an engine reads beside `config.json`, the weights last.
-    async fn fetch_rest(&self, fetch: &Fetch<'_>, watch: &mut dyn Watch) -> Result<(), HubError> {
+    /// Fetches the files that an engine reads besides `config.json`, the weights last.
+    async fn fetch_rest(
+        &self,
+        fetch: &Fetch<'_>,
+        progress: &mut dyn DownloadProgress,
+    ) -> Result<(), HubError> {
         let mut text = Vec::new();
-        let mut doubtful = Vec::new();
+        let mut unconfirmed = Vec::new();
         for (file, is_needed) in files::TEXT
             .into_iter()
             .chain([(files::SPECIAL_TOKENS, false)])
         {
             if is_needed {
-                text.push(fetch.need(file).await?);
+                text.push(fetch.require(file).await?);
             } else if let Some(found) = fetch.find(file).await? {
                 text.push(found);
             } else if !self.cache.lacks(&fetch.commit, file) {
-                doubtful.push(file);
+                unconfirmed.push(file);
             }
         }
-        if !doubtful.is_empty() {
-            let (hub, files) = (fetch.remote.hub(), doubtful.join(", "));
-            watch.warn(&format!(
+        if !unconfirmed.is_empty() {
+            let (hub, files) = (fetch.remote.hub(), unconfirmed.join(", "));
+            progress.warn(&format!(
                 "{hub} returned 404 without a reason for {files}; continuing without, and asking again next time"
             ));
         }
-        fetch.bring(&text, watch).await?;
-        let weights = self.find_weights(fetch, watch).await?;
-        fetch.bring(&weights, watch).await
+        fetch.download(&text, progress).await?;
+        let weights = self.find_weights(fetch, progress).await?;
+        fetch.download(&weights, progress).await
     }
 
     /// The one weights file, or the shards that the index names.
     async fn find_weights(
         &self,
         fetch: &Fetch<'_>,
-        watch: &mut dyn Watch,
-    ) -> Result<Vec<Found>, HubError> {
+        progress: &mut dyn DownloadProgress,
+    ) -> Result<Vec<ModelFile>, HubError> {
         if let Some(single) = fetch.find(files::WEIGHTS).await? {
             return Ok(vec![single]);
         }
-        let index = match fetch.need(files::WEIGHTS_INDEX).await {
+        let index = match fetch.require(files::WEIGHTS_INDEX).await {
             // The cached absence of the one file may be wrong.
             Err(HubError::MissingFile { .. }) => {
-                return Ok(vec![fetch.need(files::WEIGHTS).await?]);
+                return Ok(vec![fetch.require(files::WEIGHTS).await?]);
             }
             index => index?,
         };
-        fetch.bring(&[index], watch).await?;
+        fetch.download(&[index], progress).await?;
         let index = self
             .cache
             .snapshot(&fetch.commit)
             .join(files::WEIGHTS_INDEX);
         let mut shards = Vec::new();
         for shard in files::shards(&index)? {
-            shards.push(fetch.need(&shard).await?);
+            shards.push(fetch.require(&shard).await?);
         }
         Ok(shards)
     }

@@ -74,16 +74,17 @@ mod tests {
         };
         let loaded = ultrakv_config::load(&ultrakv_config::Sources::default()).expect("defaults");
         let message = |weights| warning(root.path(), &loaded, weights).map(|found| found.message);
-        let says = |weights, part| message(weights).is_some_and(|message| message.contains(part));
+        let warns_with =
+            |weights, part| message(weights).is_some_and(|message| message.contains(part));
         assert_eq!(message(u64::MAX), None, "no limit is known");
         write("proc/meminfo", "MemTotal:        2097152 kB\n");
         write("proc/self/cgroup", "4:memory:/docker/abc\n0::/pod/node\n");
         write("sys/fs/cgroup/pod/node/memory.max", "max\n");
         assert_eq!(message(0), None);
-        assert!(says(3 << 29, "the machine's memory of 2.0 GiB"));
+        assert!(warns_with(3 << 29, "the machine's memory of 2.0 GiB"));
         write("sys/fs/cgroup/pod/memory.max", "536870912\n");
-        assert!(says(0, "the cgroup's memory limit of 512.0 MiB"));
+        assert!(warns_with(0, "the cgroup's memory limit of 512.0 MiB"));
         write("sys/fs/cgroup/memory/memory.limit_in_bytes", "268435456\n");
-        assert!(says(0, "the cgroup's memory limit of 256.0 MiB"));
+        assert!(warns_with(0, "the cgroup's memory limit of 256.0 MiB"));
     }
 }

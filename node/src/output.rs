@@ -20,7 +20,7 @@ pub(crate) fn data(text: &str) -> Result<(), Failure> {
         }
     });
     match written.and_then(|()| out.flush()) {
-        // `ultrakv stats | head -1` closes the pipe when it has seen enough, which is not a failure of ours.
+        // A closed pipe, as in `ultrakv stats | head -1`, is not a failure.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Failure::new(
             Status::Failed,
             format!("cannot write to stdout: {error}"),
@@ -43,40 +43,41 @@ fn yaml(value: &impl Serialize) -> Result<(), Failure> {
     data(&text)
 }
 
-/// Writes a result as it was asked for: the value for machines, or what `people` writes.
+/// Writes a result in the requested format: `value` as JSON or YAML, or a table by calling `print_table`.
 pub(crate) fn result(
     format: Output,
     value: &impl Serialize,
-    people: impl FnOnce() -> Result<(), Failure>,
+    print_table: impl FnOnce() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     match format {
-        Output::Table => people(),
+        Output::Table => print_table(),
         Output::Json => json(value),
         Output::Yaml => yaml(value),
     }
 }
 
-/// Writes a line for the operator. Nobody can be told that stderr is closed.
-pub(crate) fn note(text: &str) {
+/// Writes a line to stderr. A write error cannot be reported and is ignored.
+pub(crate) fn message(text: &str) {
     let mut err = io::stderr().lock();
     let _ = writeln!(err, "{text}");
 }
 
-/// Writes figures: columns but the first stand to the right.
-pub(crate) fn print_figures(header: &[&str], rows: &[Vec<String>]) -> Result<(), Failure> {
+/// Writes a table of numbers: all columns but the first are right-aligned.
+pub(crate) fn print_number_table(header: &[&str], rows: &[Vec<String>]) -> Result<(), Failure> {
     print_records(header, rows, 1)
 }
 
-/// Writes words: every column stands to the left.
-pub(crate) fn print_words(rows: &[Vec<String>]) -> Result<(), Failure> {
+/// Writes a table of text: all columns are left-aligned.
+pub(crate) fn print_text_table(rows: &[Vec<String>]) -> Result<(), Failure> {
     print_records(&[], rows, usize::MAX)
 }
 
-/// Writes a table, framed for a person and bare for a pipe: so many columns of words to the left, the others to the right.
+/// Writes a table, with borders on a terminal and without them in a pipe. The first `text_columns` columns are left-aligned, the
+/// others right-aligned.
 pub(crate) fn print_records(
     header: &[&str],
     rows: &[Vec<String>],
-    words: usize,
+    text_columns: usize,
 ) -> Result<(), Failure> {
     let mut table = Table::new();
     table.load_style(if io::stdout().is_terminal() {
@@ -88,7 +89,7 @@ pub(crate) fn print_records(
         table.set_header(header);
     }
     table.add_rows(rows);
-    for column in table.column_iter_mut().skip(words) {
+    for column in table.column_iter_mut().skip(text_columns) {
         column.set_cell_alignment(CellAlignment::Right);
     }
     // Without a frame the padding of the last column would be invisible text.
@@ -101,7 +102,7 @@ mod tests {
 
     /// An id of digits alone must not come back as a number.
     #[test]
-    fn what_is_written_as_yaml_is_read_back() {
+    fn yaml_output_round_trips() {
         let job = JobReport {
             id: JobId(3),
             kind: JobKind::Drain,

@@ -6,21 +6,21 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::output;
 
-/// Which tenth of something was told last.
+/// The last reported progress, in tenths.
 #[derive(Debug, Default)]
 pub(crate) struct Tenths(u64);
 
 impl Tenths {
-    /// The percentage to tell now; none while the next tenth is not reached.
+    /// Returns the percentage to report, or `None` if the next tenth has not been reached.
     pub(crate) fn reached(&mut self, done: u64, total: u64) -> Option<u64> {
         let tenths = done.saturating_mul(10) / total.max(1);
-        let is_news = tenths > self.0;
+        let has_advanced = tenths > self.0;
         self.0 = self.0.max(tenths);
-        is_news.then_some(tenths * 10)
+        has_advanced.then_some(tenths * 10)
     }
 }
 
-/// What shows it on stderr, until it is dropped.
+/// A progress display on stderr, cleared on drop.
 pub(crate) struct Gauge {
     bar: Option<ProgressBar>,
     done: &'static str,
@@ -28,7 +28,7 @@ pub(crate) struct Gauge {
 }
 
 impl Gauge {
-    /// One whose bar looks like `template`; `done` is the word for what was done, such as "replayed".
+    /// Creates a display whose bar uses `template`. `done` labels the progress lines, such as "replayed".
     pub(crate) fn new(template: &str, done: &'static str) -> Self {
         let bar = io::stderr().is_terminal().then(|| {
             let plain = ProgressStyle::default_bar();
@@ -42,21 +42,21 @@ impl Gauge {
         }
     }
 
-    /// So much of the total is done.
+    /// Shows that `done` of `total` is complete.
     pub(crate) fn show(&mut self, done: u64, total: u64) {
         if let Some(bar) = &self.bar {
             bar.set_length(total);
             bar.set_position(done);
         } else if let Some(percent) = self.tenths.reached(done, total) {
-            output::note(&format!("{} {percent} %", self.done));
+            output::message(&format!("{} {percent} %", self.done));
         }
     }
 
-    /// Writes a line that the bar does not tear.
-    pub(crate) fn note(&self, text: &str) {
+    /// Writes a line without corrupting the bar.
+    pub(crate) fn println(&self, text: &str) {
         match &self.bar {
-            Some(bar) => bar.suspend(|| output::note(text)),
-            None => output::note(text),
+            Some(bar) => bar.suspend(|| output::message(text)),
+            None => output::message(text),
         }
     }
 }
@@ -74,9 +74,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_tenth_is_told_once_and_none_again_when_less_is_done() {
+    fn each_tenth_is_reported_once_even_if_progress_goes_back() {
         let mut tenths = Tenths::default();
-        let told = [0, 9, 10, 19, 55, 12, 59, 100, 100].map(|done| tenths.reached(done, 100));
+        let reported = [0, 9, 10, 19, 55, 12, 59, 100, 100].map(|done| tenths.reached(done, 100));
         let expected = [
             None,
             None,
@@ -88,7 +88,7 @@ mod tests {
             Some(100),
             None,
         ];
-        assert_eq!(told, expected);
+        assert_eq!(reported, expected);
         assert_eq!(Tenths::default().reached(0, 0), None);
     }
 }

@@ -68,9 +68,9 @@ fn name_from_certificate(loaded: &mut Loaded) {
     }
 }
 
-/// Prints what is wrong. Warnings would bury it; their number says where to look.
+/// Prints the problems, and returns a usage failure. Warnings are only counted, since they would bury the problems.
 pub(crate) fn refuse(error: &ConfigError) -> Failure {
-    output::note(&error.to_string());
+    output::message(&error.to_string());
     let problems = match error.problems.len() {
         1 => "1 problem".to_owned(),
         count => format!("{count} problems"),
@@ -79,11 +79,11 @@ pub(crate) fn refuse(error: &ConfigError) -> Failure {
         0 => String::new(),
         count => format!("; `ultrakv config check` shows {count} warnings as well"),
     };
-    output::note(&format!("{problems}{warnings}"));
-    Failure::told(Status::Usage)
+    output::message(&format!("{problems}{warnings}"));
+    Failure::reported(Status::Usage)
 }
 
-/// What was typed, and the process's variables.
+/// Collects the settings sources from the command line and the environment.
 pub(crate) fn sources(arguments: &SettingsArguments) -> Result<Sources, Failure> {
     let env = variables(std::env::vars_os())?;
     Ok(Sources {
@@ -95,7 +95,7 @@ pub(crate) fn sources(arguments: &SettingsArguments) -> Result<Sources, Failure>
     })
 }
 
-/// The variables that are text. Others belong to other programs, unless the name says that we are meant.
+/// Returns the environment variables that are valid UTF-8. Others are ignored, unless their name has our prefix.
 fn variables(
     all: impl Iterator<Item = (OsString, OsString)>,
 ) -> Result<Vec<(String, String)>, Failure> {
@@ -129,7 +129,7 @@ fn flags(arguments: &SettingsArguments) -> Result<Vec<FlagValue>, Failure> {
     let join = (!arguments.join.is_empty()).then(|| arguments.join.join(","));
     let found = arguments.found.then(|| "true".to_owned());
     let services = arguments.services.then(|| "true".to_owned());
-    // The named flags come last: of two flags for one setting, the one with a name of its own counts.
+    // The named flags come last, so that they override a `--set` of the same setting.
     let named = [
         ("http.bind", &arguments.http, "--http"),
         ("admin.bind", &arguments.admin, "--admin"),

@@ -13,31 +13,31 @@ use tokio::sync::oneshot;
 use crate::boot::Running;
 use crate::exit::{Failure, Status};
 
-/// How long the actors may take once no request is left: they only have to write their last figures.
+/// The timeout for stopping the actors once no request is left: they only have to write their final stats.
 const ACTORS_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long each part of the way down may take.
+/// The durations of the shutdown phases.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grace {
-    /// Serving on, at least, while `/readyz` says no.
+    /// The minimum time to keep serving while `/readyz` reports not ready.
     pub(crate) notice: Duration,
-    /// Handing slots over to other members.
+    /// The timeout for handing slots over to other members.
     pub(crate) hand_over: Duration,
-    /// Finishing the requests that have begun, and writing memory to disk.
+    /// The timeout for finishing requests in progress and writing memory to disk.
     pub(crate) finish: Duration,
 }
 
-/// SIGTERM and SIGINT, listened for from now on.
+/// Handlers for SIGTERM and SIGINT.
 pub(crate) struct Interrupts {
     terminate: Signal,
     interrupt: Signal,
 }
 
 impl Interrupts {
-    /// Takes both signals over from the system's default.
+    /// Replaces the default handlers of both signals.
     ///
     /// # Errors
-    /// When the system refuses, which it does only for signals that cannot be caught.
+    /// If the system refuses, which it does only for signals that cannot be caught.
     pub(crate) fn listen() -> Result<Self, Failure> {
         let on = |kind, name: &str| {
             signal(kind).map_err(|error| Failure::caused(&format!("listening for {name}"), &error))
@@ -48,7 +48,7 @@ impl Interrupts {
         })
     }
 
-    /// Waits for the next of them, and names it.
+    /// Waits for the next signal, and returns its name.
     pub(crate) async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
@@ -57,10 +57,10 @@ impl Interrupts {
     }
 }
 
-/// Waits until stdin closes: whoever started this process is gone, or wants it gone.
+/// Waits until stdin closes, which means that the parent process has exited or wants this one to stop.
 pub(crate) async fn stdin_closed() {
     let (closed, wait) = oneshot::channel::<()>();
-    // A thread of its own, since reading cannot be cancelled: the runtime would wait for it on the way down.
+    // A dedicated thread, since the read cannot be cancelled: the runtime would wait for it during shutdown.
     let reader = std::thread::Builder::new()
         .name("stdin".to_owned())
         .spawn(move || {
@@ -76,10 +76,10 @@ pub(crate) async fn stdin_closed() {
     }
 }
 
-/// Closes the rooms in order; a second signal ends the process at once.
+/// Shuts the components down in order; a second signal ends the process at once.
 ///
 /// # Errors
-/// When requests or actors had to be dropped at the deadline.
+/// If requests or actors had to be dropped at the deadline.
 pub(crate) async fn close(
     running: Running,
     grace: Grace,
@@ -89,7 +89,7 @@ pub(crate) async fn close(
         outcome = close_in_order(running, grace) => outcome,
         name = interrupts.next() => {
             tracing::warn!(signal = name, "received a second signal: exiting now");
-            Err(Failure::told(Status::Failed))
+            Err(Failure::reported(Status::Failed))
         }
     }
 }
@@ -127,7 +127,7 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
             "no other member is up to take this node's slots: entries that only it holds {fate}"
         );
     }
-    // Whoever spreads requests sends them here until it has looked at `/readyz` again.
+    // Load balancers keep sending requests here until they have polled `/readyz` again.
     notice.await;
     let deadline = clock.deadline(grace.finish);
     let finished = gateway.shutdown(deadline).await;
@@ -147,5 +147,5 @@ async fn close_in_order(running: Running, grace: Grace) -> Result<(), Failure> {
         clean,
         "stopped, but requests or actors were dropped at the deadline"
     );
-    Err(Failure::told(Status::Failed))
+    Err(Failure::reported(Status::Failed))
 }

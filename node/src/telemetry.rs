@@ -36,15 +36,15 @@ const BYTES: [f64; 8] = [
     67_108_864.0,
 ];
 
-/// Libraries whose own information is not the operator's. Consensus' library calls every lost vote an error; what an operator must
-/// know of it, ours tells.
+/// Filter directives that quiet the libraries. `openraft` logs every lost vote as an error; our own code logs what an operator
+/// needs to know about Raft.
 const QUIET: &str = "ractor=warn,ractor_cluster=warn,hyper=warn,hyper_util=warn,h2=warn,tokenizers=warn,\
                      openraft=off,quinn=warn,sled=warn,rustls=warn";
 
-/// Starts the log. Panics are logged too, since a line that is not JSON would break whoever reads the log.
+/// Starts logging. Panics are logged too, since a line that is not JSON would break log parsers.
 ///
 /// # Errors
-/// Wrong directives in `log.level`.
+/// If `log.level` has invalid directives.
 pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
     let level = settings.level.as_str();
     // Directives that name a target are the operator's own choice; a bare level is not meant for libraries.
@@ -90,13 +90,13 @@ pub(crate) fn start_log(settings: &LogSettings) -> Result<(), Failure> {
             .location()
             .map(ToString::to_string)
             .unwrap_or_default();
-        let said = panic.payload_as_str().unwrap_or("no message");
-        tracing::error!(place, "panicked: {said}");
+        let payload = panic.payload_as_str().unwrap_or("no message");
+        tracing::error!(place, "panicked: {payload}");
     }));
     Ok(())
 }
 
-/// Starts the recorder of metrics; the gateway sweeps it.
+/// Installs the metrics recorder; the gateway runs its upkeep.
 pub(crate) fn start_metrics() -> Result<PrometheusHandle, Failure> {
     let suffixed = |builder: PrometheusBuilder, suffix: &str, bounds: &[f64]| {
         builder.set_buckets_for_metric(Matcher::Suffix(suffix.to_owned()), bounds)

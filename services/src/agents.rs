@@ -2,11 +2,11 @@
 //! itself.
 //!
 //! ```
-//! use ultrakv_services::agents::{Tongue, agent, prompt};
+//! use ultrakv_services::agents::{OutputLanguage, agent, prompt};
 //!
 //! let inputs = serde_json::json!({ "product": "Café de altura", "target_audience": "oficinas", "budget": "2 000 €" });
 //! let capability = agent("marketing_001").and_then(|agent| agent.capability("campaign_planning")).expect("it is in the catalogue");
-//! let prompt = prompt(capability, inputs.as_object().expect("an object"), Tongue::Spanish)?;
+//! let prompt = prompt(capability, inputs.as_object().expect("an object"), OutputLanguage::Spanish)?;
 //! assert!(prompt.text.contains("Café de altura"));
 //! # Ok::<(), ultrakv_services::agents::AgentError>(())
 //! ```
@@ -16,11 +16,14 @@ mod prompt;
 
 use serde::Serialize;
 
-pub use crate::analysis::Tongue;
+pub use crate::analysis::OutputLanguage;
 pub use catalogue::{AGENTS, AREAS};
 pub use prompt::{AgentError, INPUT_CHARACTERS_MAX, Prompt, prompt};
 
-/// An agent.
+// Earlier names, which released programs use.
+pub use self::OutputLanguage as Tongue;
+
+/// A business agent in the catalogue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Agent {
     /// Its identifier in routes: `marketing_001`.
@@ -31,45 +34,45 @@ pub struct Agent {
     pub name_en: &'static str,
     /// The area of business it works in.
     pub business_area: &'static str,
-    /// What it is, as the model is told; the same for all its capabilities, so that their prompts share a prefix.
+    /// The role description that begins the prompt. It is the same for all capabilities, so that their prompts share a prefix.
     pub role: &'static str,
-    /// What it can do.
+    /// The agent's capabilities.
     pub capabilities: &'static [Capability],
 }
 
-/// Something an agent can do.
+/// A task that an agent can perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Capability {
     /// Its name in routes: `campaign_planning`.
     pub name: &'static str,
-    /// What it does, in Spanish.
+    /// A description in Spanish.
     pub description_es: &'static str,
-    /// What it does, in English.
+    /// A description in English.
     pub description_en: &'static str,
-    /// What it needs.
+    /// The inputs that it accepts.
     pub inputs: &'static [Input],
-    /// What the model is asked to do.
+    /// The task instruction for the model.
     #[serde(skip)]
     pub task: &'static str,
-    /// The parts of the answer, in order.
+    /// The section headings of the model's answer, in order.
     pub sections: &'static [&'static str],
     /// The agent it belongs to.
     #[serde(skip)]
     pub agent: &'static str,
 }
 
-/// Something a capability needs.
+/// An input of a capability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Input {
     /// Its name.
     pub name: &'static str,
-    /// What it is.
+    /// A description of the input.
     pub description: &'static str,
-    /// Whether it must be there.
+    /// Whether the input is required.
     pub required: bool,
 }
 
-/// The agent of an identifier.
+/// Returns the agent with this identifier.
 #[must_use]
 pub fn agent(id: &str) -> Option<&'static Agent> {
     AGENTS.iter().find(|agent| agent.id == id)

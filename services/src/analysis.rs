@@ -37,8 +37,8 @@ pub use copies::{Containment, containment};
 pub use label::named_label;
 pub use language::Language;
 pub(crate) use language::language_tag;
-pub use message::Tongue;
-pub use minhash::{Estimate, SIGNATURE_PLACES, Signature};
+pub use message::OutputLanguage;
+pub use minhash::{Estimate, SIGNATURE_LEN, Signature};
 pub use quality::{Rating, Suggestion};
 pub use readability::{Level, Readability};
 pub use report::{
@@ -50,8 +50,11 @@ pub use text::{AnalysisError, TEXT_CHARACTERS_MAX, TEXT_CHARACTERS_MIN, Text};
 pub(crate) use vocabulary::unaccented;
 pub use work::Work;
 
-/// Most steps that [`analyze`] or [`quality`] takes for a byte of text: some ten passes, the tables' probes, and the looks into six lists
-/// of words.
+// Earlier names, which released programs use.
+pub use self::{OutputLanguage as Tongue, SIGNATURE_LEN as SIGNATURE_PLACES};
+
+/// The most steps that [`analyze`] or [`quality`] takes per byte of text: about ten passes, hash table probes, and lookups in six
+/// word lists.
 pub const STEPS_PER_BYTE_MAX: u64 = 64;
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ mod xml;
 
 use serde::{Deserialize, Serialize};
 
-pub use block::{Align, Block, Look, Span, Table};
+pub use block::{Align, Block, Span, Table, TextStyle};
 pub use document::{
     Branding, CONTENT_BYTES_MAX, Colour, Document, DocumentType, METADATA_MAX, NAME_CHARACTERS_MAX,
     SECTIONS_MAX, Section, SectionSource, Source, TITLE_CHARACTERS_MAX, VALUE_CHARACTERS_MAX,
@@ -46,7 +46,10 @@ pub use pdf::PAGES_MAX;
 pub use score::{Fault, Scores, blocks, validate};
 pub use stamp::Stamp;
 
-/// What a document can be written as.
+// Earlier names, which released programs use.
+pub use self::TextStyle as Look;
+
+/// An output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
@@ -62,14 +65,14 @@ pub enum Format {
     Rtf,
     /// Plain text.
     Txt,
-    /// The model itself.
+    /// The document model as JSON.
     Json,
-    /// The model itself.
+    /// The document model as XML.
     Xml,
 }
 
 impl Format {
-    /// All of them, in the order of the original's list.
+    /// All formats, in the order in which the original service lists them.
     pub const ALL: [Self; 8] = [
         Self::Pdf,
         Self::Docx,
@@ -81,7 +84,7 @@ impl Format {
         Self::Xml,
     ];
 
-    /// The format of a name, in any case; `md` and `text` too.
+    /// Parses a format name, ignoring case; `md` and `text` are also accepted.
     ///
     /// # Errors
     /// [`ExportError::UnknownFormat`].
@@ -94,7 +97,7 @@ impl Format {
         named
             .or_else(aliased)
             .ok_or_else(|| ExportError::UnknownFormat {
-                name: ExportError::cut(name),
+                name: ExportError::truncate(name),
             })
     }
 
@@ -104,7 +107,7 @@ impl Format {
         self.row().0
     }
 
-    /// The ending of its files.
+    /// The file extension.
     #[must_use]
     pub const fn extension(self) -> &'static str {
         self.row().1
@@ -134,7 +137,7 @@ impl Format {
     }
 }
 
-/// A file of a document.
+/// A rendered document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
     /// Its bytes.

@@ -31,7 +31,7 @@ mod definition;
 mod expression;
 mod problem;
 mod run;
-mod turn;
+mod transition;
 
 pub use check::{
     DEFINITION_BYTES_MAX, Problems, RETRIES_MAX, ROUNDS_DEFAULT, ROUNDS_MAX, STEPS_MAX, StepType,
@@ -41,9 +41,12 @@ pub use definition::{Condition, Definition, RETRIES_DEFAULT, StepSource, TIMEOUT
 pub use expression::{EXPRESSION_BYTES_MAX, RESULT_BYTES_MAX};
 pub use problem::{Problem, ProblemKind};
 pub use run::{
-    EXECUTIONS_MAX, Effect, Event, InputsTooLarge, OUTPUTS_BYTES_MAX, Record, Run, RunError,
-    STRANDS_MAX, Start, Status,
+    BRANCHES_MAX, EXECUTIONS_MAX, Effect, Event, InputsTooLarge, OUTPUTS_BYTES_MAX, Record, Run,
+    RunError, Start, Status,
 };
+
+// Earlier names, which released programs use.
+pub use self::BRANCHES_MAX as STRANDS_MAX;
 
 #[cfg(test)]
 mod tests;

@@ -11,8 +11,8 @@ use std::process::{Command, Stdio};
 
 use ultrakv_services::export::{Document, Format, SectionSource, Source, render};
 
-/// What must be found in every file, in this order.
-const SAID: &[&str] = &[
+/// Text that every exported file must contain, in this order.
+const EXPECTED: &[&str] = &[
     "Pingüino",
     "Capítulo",
     "acción",
@@ -52,7 +52,7 @@ fn document() -> Document {
     Document::read(&source).expect("it is within bounds")
 }
 
-/// The document in a file of its own folder, and the folder, which must live as long.
+/// Writes the document to a temporary folder. Returns the folder's guard and the file's path.
 fn file(format: Format) -> (tempfile::TempDir, String) {
     let file = render(&document(), format).expect("it can be written");
     let folder = tempfile::tempdir().expect("a folder");
@@ -64,7 +64,7 @@ fn file(format: Format) -> (tempfile::TempDir, String) {
     (folder, path)
 }
 
-/// A program, if it answers; otherwise the test says aloud that it does not run.
+/// Returns a program's command if it runs. Otherwise prints a skip notice, or fails under `CI`.
 fn program(name: &str, probe: &[&str]) -> Option<String> {
     let named = std::env::var(format!("ULTRAKV_{}", name.to_uppercase()));
     let program = named.unwrap_or_else(|_| {
@@ -109,14 +109,14 @@ fn output(program: &str, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn assert_says(text: &str) {
+fn assert_has_content(text: &str) {
     let joined = text.split_whitespace().collect::<Vec<_>>().join(" ");
     let mut rest = joined.as_str();
-    for said in SAID {
-        let at = rest.find(said);
+    for expected in EXPECTED {
+        let at = rest.find(expected);
         assert!(
             at.is_some(),
-            "{said} is missing, or out of order, in: {joined}"
+            "{expected} is missing, or out of order, in: {joined}"
         );
         rest = &rest[at.unwrap_or(0)..];
     }
@@ -132,17 +132,14 @@ fn poppler_reads_the_pdf() {
         return;
     };
     let (_folder, path) = file(Format::Pdf);
-    assert_says(&output(&program, &["-layout", &path, "-"]));
-    let facts = output("pdfinfo", &[&path]);
-    assert!(
-        facts.contains("Ana Núñez") && facts.contains("A4"),
-        "{facts}"
-    );
-    let pages = facts
+    assert_has_content(&output(&program, &["-layout", &path, "-"]));
+    let info = output("pdfinfo", &[&path]);
+    assert!(info.contains("Ana Núñez") && info.contains("A4"), "{info}");
+    let pages = info
         .lines()
         .find_map(|line| line.strip_prefix("Pages:"))
         .and_then(|pages| pages.trim().parse::<u32>().ok());
-    assert!(pages.is_some_and(|pages| pages >= 2), "{facts}");
+    assert!(pages.is_some_and(|pages| pages >= 2), "{info}");
     let fonts = output("pdffonts", &[&path]);
     for font in fonts.lines().skip(2) {
         assert!(
@@ -158,7 +155,7 @@ fn pdf_tables_keep_words_whole_and_missing_characters_are_replaced() {
         return;
     };
     let remark = "Entrega prevista cuando termine la obra del almacén y llegue la nueva maquinaria";
-    // They fit as they are, in a smaller font, and only as several tables.
+    // The tables fit unchanged, only in a smaller font, and only as several tables, respectively.
     for columns in [3, 7, 31] {
         let head = Vec::from_iter((0..columns).map(|at| format!("Almacén{at}")));
         let cells = Vec::from_iter((0..columns).map(|at| format!("2027-01-{at:02}")));
@@ -201,22 +198,22 @@ fn unrtf_reads_the_rtf() {
         return;
     };
     let (_folder, path) = file(Format::Rtf);
-    // It dresses each group of letters by itself, so tags stand within words.
+    // `unrtf` wraps each group of letters in its own tags, so tags occur within words.
     let html = output(&program, &["--html", &path]);
     let pieces = html
         .split('<')
         .map(|piece| piece.split_once('>').map_or(piece, |(_, text)| text));
     let text: String = pieces.collect();
-    for said in ["acción", "página", "Final", "Capítulo"] {
-        let entities = said
+    for expected in ["acción", "página", "Final", "Capítulo"] {
+        let entities = expected
             .replace('ó', "&oacute;")
             .replace('í', "&iacute;")
             .replace('á', "&aacute;");
-        assert!(text.contains(&entities), "{said}: {text}");
+        assert!(text.contains(&entities), "{expected}: {text}");
     }
 }
 
-/// Runs a script with the path of a file; it prints what it read.
+/// Runs a Python script on an exported file, and returns what it prints.
 fn python(module: &str, format: Format, script: &str) -> Option<String> {
     let python = program("python", &["-c", &format!("import {module}")])?;
     let (folder, path) = file(format);
@@ -248,7 +245,7 @@ assert [r.bold for p in d.paragraphs for r in p.runs if r.text == 'acción'] == 
 assert [h.address for p in d.paragraphs for h in p.hyperlinks] == ['https://example.com/a']
 ";
     if let Some(text) = python("docx", Format::Docx, script) {
-        assert_says(&text);
+        assert_has_content(&text);
     }
 }
 
@@ -265,7 +262,7 @@ links = [a.get_object()['/A']['/URI'] for p in r.pages for a in p.get('/Annots',
 assert links == ['https://example.com/a'], links
 ";
     if let Some(text) = python("pypdf", Format::Pdf, script) {
-        assert_says(&text);
+        assert_has_content(&text);
     }
 }
 
@@ -277,7 +274,7 @@ from striprtf.striprtf import rtf_to_text
 print(rtf_to_text(open(sys.argv[1], encoding='ascii').read()))
 ";
     if let Some(text) = python("striprtf", Format::Rtf, script) {
-        assert_says(&text);
+        assert_has_content(&text);
     }
 }
 
@@ -316,7 +313,7 @@ print('\n'.join(tree.parse(sys.argv[1]).getroot().itertext()))
         (Format::Xml, xml),
     ] {
         if let Some(text) = python("sys", format, script) {
-            assert_says(&text);
+            assert_has_content(&text);
         }
     }
 }

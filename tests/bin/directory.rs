@@ -22,8 +22,8 @@ use ultrakv_cache::{
 };
 use ultrakv_cluster::NodeId;
 use ultrakv_cluster::directory::{
-    Accept, BATCH_RECORDS_MAX, BatchBuilder, Change, Directory, Form, Life, Place, Prefix, Section,
-    Tier, decode,
+    Accept, BATCH_RECORDS_MAX, BatchBuilder, Change, Directory, DirectoryIncarnation, Form, Prefix,
+    RecordLocation, Section, Tier, decode,
 };
 
 /// Fills a directory, asks it for long prefixes while a writer is at work, and prints one JSON object.
@@ -46,14 +46,14 @@ struct Arguments {
 /// The nodes whose shards hold the blocks.
 const NODES: u64 = 3;
 
-/// A chain as it would be after hashing: keys that are spread like digests, runs of neighbours.
+/// Returns a chain as it would be after hashing: uniformly distributed keys, grouped into runs.
 fn chain(number: u64, blocks: u64) -> Vec<BlockAddress> {
     let mut chain = Vec::new();
     chain_into(&mut chain, number, blocks);
     chain
 }
 
-/// The same in the memory of a former one: what allocators give back to the system, other threads wait for.
+/// Like [`chain`], but reuses a buffer: other threads stall while the allocator returns memory to the system.
 fn chain_into(chain: &mut Vec<BlockAddress>, number: u64, blocks: u64) {
     let key = |block: u64| {
         let mut seed = [0; 32];
@@ -72,15 +72,15 @@ fn chain_into(chain: &mut Vec<BlockAddress>, number: u64, blocks: u64) {
     }
 }
 
-/// One shard's numbered reports.
+/// A shard's boot id and report sequence number.
 struct Shard {
     boot: BootId,
     sequence: u64,
 }
 
-/// Tells a directory of changes as the log would, in whole batches; gives how many records were told.
-fn tell(directory: &Directory, shard: &mut Shard, changes: Vec<Change>) -> Result<u64> {
-    let told = u64::try_from(changes.len())?;
+/// Applies changes to a directory in whole batches, as the Raft log would, and returns the number of records.
+fn apply_changes(directory: &Directory, shard: &mut Shard, changes: Vec<Change>) -> Result<u64> {
+    let records = u64::try_from(changes.len())?;
     let mut left = changes.as_slice();
     while !left.is_empty() {
         let (now, later) = left.split_at(left.len().min(BATCH_RECORDS_MAX - 1));
@@ -96,12 +96,12 @@ fn tell(directory: &Directory, shard: &mut Shard, changes: Vec<Change>) -> Resul
         directory.apply(&sections);
         left = later;
     }
-    Ok(told)
+    Ok(records)
 }
 
 fn add(address: &BlockAddress) -> Result<Change> {
     Ok(Change::Add {
-        place: Place::of(address),
+        place: RecordLocation::of(address),
         form: Form::new(Tier::Host, 0).context("invalid block form")?,
     })
 }
@@ -111,13 +111,13 @@ fn shards(directory: &Directory) -> Result<Vec<Shard>> {
     for number in 1..=u128::from(NODES) {
         let boot = BootId::from_u128(number);
         let mut batch = BatchBuilder::new();
-        let life = Life {
+        let incarnation = DirectoryIncarnation {
             node: NodeId::from_u128(number),
             shard: 0,
             boot,
         };
         ensure!(
-            batch.push(&Section::Open(life)),
+            batch.push(&Section::Open(incarnation)),
             "the shard's incarnation does not fit in the batch"
         );
         directory.apply(&decode(&batch.finish()).context("cannot decode a generated batch")?);
@@ -126,7 +126,7 @@ fn shards(directory: &Directory) -> Result<Vec<Shard>> {
     Ok(shards)
 }
 
-/// Memory by the fill: the tables' bytes a record, looked at all the way up from a tenth, and the worst of it.
+/// The tables' bytes per record, sampled from a tenth of the fill to its end: the worst and the last value.
 struct Fill {
     worst_bytes: f64,
     end_bytes: f64,
@@ -139,7 +139,7 @@ struct Fill {
 )]
 fn fill(directory: &Directory, shards: &mut [Shard], arguments: &Arguments) -> Result<Fill> {
     let chains = arguments.records / arguments.chain;
-    let mut told = Fill {
+    let mut usage = Fill {
         worst_bytes: 0.0,
         end_bytes: 0.0,
     };
@@ -149,69 +149,74 @@ fn fill(directory: &Directory, shards: &mut [Shard], arguments: &Arguments) -> R
         let blocks = chain(number, arguments.chain);
         let changes = blocks.iter().map(add).collect::<Result<Vec<_>>>()?;
         let shard = shards.get_mut(holder).context("no such shard")?;
-        records += tell(directory, shard, changes)?;
+        records += apply_changes(directory, shard, changes)?;
         if number % (chains / 200).max(1) == 0 && records * 10 >= arguments.records {
-            told.end_bytes = directory.table_bytes() as f64 / records as f64;
-            told.worst_bytes = told.worst_bytes.max(told.end_bytes);
+            usage.end_bytes = directory.table_bytes() as f64 / records as f64;
+            usage.worst_bytes = usage.worst_bytes.max(usage.end_bytes);
         }
     }
-    Ok(told)
+    Ok(usage)
 }
 
-/// Adds and removes other chains until it is told to stop, at a rate or as fast as it can.
+/// Adds and removes other chains until `stop` is set, at a given rate or as fast as possible.
 fn write(
     directory: &Directory,
     mut shard: Shard,
     stop: &AtomicBool,
-    told: &AtomicU64,
+    written_records: &AtomicU64,
     per_second: u64,
 ) -> Result<()> {
     let mut number = 1 << 40;
     let began = Instant::now();
     while !stop.load(Ordering::Relaxed) {
-        if let Some(due_us) = (told.load(Ordering::Relaxed) * 1_000_000).checked_div(per_second) {
+        if let Some(due_us) =
+            (written_records.load(Ordering::Relaxed) * 1_000_000).checked_div(per_second)
+        {
             let due = Duration::from_micros(due_us);
             thread::sleep(due.saturating_sub(began.elapsed()));
         }
         let blocks = chain(number, 650);
         let mut changes = blocks.iter().map(add).collect::<Result<Vec<_>>>()?;
         changes.extend(blocks.iter().map(|address| Change::Remove {
-            place: Place::of(address),
+            place: RecordLocation::of(address),
         }));
-        told.fetch_add(tell(directory, &mut shard, changes)?, Ordering::Relaxed);
+        written_records.fetch_add(
+            apply_changes(directory, &mut shard, changes)?,
+            Ordering::Relaxed,
+        );
         number += 1;
     }
     Ok(())
 }
 
-fn ask(directory: &Directory, arguments: &Arguments) -> Result<Histogram<u64>> {
+fn measure_lookups(directory: &Directory, arguments: &Arguments) -> Result<Histogram<u64>> {
     let chains = arguments.records / arguments.chain;
     let mut latencies = Histogram::<u64>::new_with_max(1_000_000_000, 3)?;
     let mut found = Prefix::default();
     let expected = usize::try_from(arguments.chain)?;
     let warm_up = arguments.questions / 20;
     let mut blocks = Vec::new();
-    for question in 0..arguments.questions + warm_up {
-        // A stride that visits chains far apart, so that no answer is still in a core's cache from the one before.
-        let number = question.wrapping_mul(0x9E37_79B9_7F4A_7C15) % chains;
+    for lookup in 0..arguments.questions + warm_up {
+        // The stride visits chains far apart, so that the previous lookup leaves nothing useful in the CPU cache.
+        let number = lookup.wrapping_mul(0x9E37_79B9_7F4A_7C15) % chains;
         chain_into(&mut blocks, number, arguments.chain);
-        let asked = Instant::now();
+        let started = Instant::now();
         directory.longest_prefix(&blocks, Accept::ALL, &mut found);
-        let took = asked.elapsed();
+        let took = started.elapsed();
         ensure!(
             found.blocks() == expected,
             "{} of {expected} found",
             found.blocks()
         );
-        if question >= warm_up {
+        if lookup >= warm_up {
             latencies.record(u64::try_from(took.as_nanos())?)?;
         }
     }
     Ok(latencies)
 }
 
-/// What the machine itself takes for as much: for each block of a chain, two neighbouring lines of a plain array as large as the
-/// tables, anywhere in it. Nothing is compared and nothing is locked.
+/// Measures the hardware baseline: for each block of a chain, reads two adjacent cache lines at a random position in a plain array
+/// as large as the tables, without comparisons or locks.
 fn plain_reads(bytes: usize, arguments: &Arguments) -> Result<Histogram<u64>> {
     const LINE_WORDS: usize = 8;
     let words = vec![1_u64; bytes / size_of::<u64>()];
@@ -219,7 +224,7 @@ fn plain_reads(bytes: usize, arguments: &Arguments) -> Result<Histogram<u64>> {
     let mut latencies = Histogram::<u64>::new_with_max(1_000_000_000, 3)?;
     let (mut draw, mut sum) = (0x9E37_79B9_7F4A_7C15_u64, 0_u64);
     for _ in 0..arguments.questions {
-        let asked = Instant::now();
+        let started = Instant::now();
         for _ in 0..arguments.chain {
             draw = draw
                 .wrapping_mul(0x5851_F42D_4C95_7F2D)
@@ -228,13 +233,14 @@ fn plain_reads(bytes: usize, arguments: &Arguments) -> Result<Histogram<u64>> {
             let word = |line: usize| words.get(line * LINE_WORDS).copied().unwrap_or(0);
             sum = sum.wrapping_add(word(line)).wrapping_add(word(line + 1));
         }
-        latencies.record(u64::try_from(asked.elapsed().as_nanos())?)?;
+        latencies.record(u64::try_from(started.elapsed().as_nanos())?)?;
     }
     black_box(sum);
     Ok(latencies)
 }
 
-/// What hashing the same chain from tokens costs: told apart, since it is done once a request whoever is asked.
+/// Measures hashing the same chain from tokens. It is reported separately, since it is done once per request, whichever index is
+/// queried.
 fn hashing(blocks: u64) -> Result<Duration> {
     let inputs = KeyInputs {
         weights: [1; 32],
@@ -279,15 +285,15 @@ fn main() -> Result<()> {
     let filled = fill(&directory, &mut holders, &arguments)?;
 
     let stop = AtomicBool::new(false);
-    let told = AtomicU64::new(0);
+    let written_records = AtomicU64::new(0);
     let writer_shard = holders.pop().context("no shard to write with")?;
     let (latencies, seconds) = thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let rate = arguments.written_per_second;
-            write(&directory, writer_shard, &stop, &told, rate)
+            write(&directory, writer_shard, &stop, &written_records, rate)
         });
         let began = Instant::now();
-        let latencies = ask(&directory, &arguments);
+        let latencies = measure_lookups(&directory, &arguments);
         let seconds = began.elapsed().as_secs_f64();
         stop.store(true, Ordering::Relaxed);
         let written = writer
@@ -308,7 +314,7 @@ fn main() -> Result<()> {
             "p999_us": microseconds(0.999),
             "plain_p50_us": plain_us(0.5),
             "plain_p99_us": plain_us(0.99),
-            "written_per_second": told.load(Ordering::Relaxed) as f64 / seconds,
+            "written_per_second": written_records.load(Ordering::Relaxed) as f64 / seconds,
             "bytes_a_record_worst": filled.worst_bytes,
             "bytes_a_record": filled.end_bytes,
             "hashing_us": hashing(arguments.chain)?.as_secs_f64() * 1e6,

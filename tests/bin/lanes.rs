@@ -29,20 +29,21 @@ use ultrakv_actors::{BootId, Entropy};
 use ultrakv_cluster::NodeId;
 use ultrakv_cluster::lane::tls::{Authority, ClusterName, Credentials, Identity, Subject};
 use ultrakv_cluster::lane::{
-    AddressBook, BulkLane, BulkLimits, BulkPlan, BulkSecurity, QuicLane, QuicLimits, QuicPlan,
+    AddressBook, BulkLimits, BulkPlan, BulkSecurity, BulkTransport, QuicLimits, QuicPlan,
+    QuicTransport,
 };
-use ultrakv_cluster::peer::{Callers, Parcel, ParcelStream, Refused, Responder};
+use ultrakv_cluster::peer::{Callers, MessageStream, PeerMessage, Refused, Responder};
 use ultrakv_cluster::wire::Kind;
 
 type Failed = Box<dyn Error + Send + Sync>;
 
-/// A small question and its answer, without any envelope.
+/// The size of a small request and of its response, without any envelope.
 const SMALL_BYTES: usize = 64;
-/// How long each figure is measured, and how often: the figures of both sides take turns. Short turns, so that what else runs
-/// on the machine meets both sides alike.
+/// The duration and number of measurement rounds. The transport and the baseline alternate in short rounds, so that other load on
+/// the machine affects both alike.
 const MEASURE: Duration = Duration::from_millis(500);
 const ROUNDS: usize = 15;
-/// Callers that ask at once.
+/// The number of concurrent callers.
 const SMALL_CALLERS: usize = 64;
 const BULK_CALLERS: usize = 4;
 
@@ -60,40 +61,44 @@ fn main() -> Result<(), Failed> {
     })
 }
 
-/// Answers everything with the same bytes.
-struct Same(Bytes);
+/// Responds to every request with the same bytes.
+struct FixedResponder(Bytes);
 
-impl Responder for Same {
-    fn answer(&self, _peer: NodeId, ask: Parcel) -> BoxFuture<'_, Result<Parcel, Refused>> {
-        let answer = Parcel {
+impl Responder for FixedResponder {
+    fn answer(
+        &self,
+        _peer: NodeId,
+        request: PeerMessage,
+    ) -> BoxFuture<'_, Result<PeerMessage, Refused>> {
+        let response = PeerMessage {
             kind: Kind::Answer,
-            header: ask.header,
+            header: request.header,
             payload: self.0.clone(),
         };
-        std::future::ready(Ok(answer)).boxed()
+        std::future::ready(Ok(response)).boxed()
     }
 
-    fn take(&self, _peer: NodeId, _parcel: Parcel) {}
+    fn take(&self, _peer: NodeId, _message: PeerMessage) {}
 
     fn stream(
         &self,
         _peer: NodeId,
-        _first: Parcel,
-        _stream: Box<dyn ParcelStream>,
+        _first: PeerMessage,
+        _stream: Box<dyn MessageStream>,
     ) -> BoxFuture<'_, ()> {
         std::future::ready(()).boxed()
     }
 }
 
-struct Book(BTreeMap<NodeId, SocketAddr>);
+struct StaticAddresses(BTreeMap<NodeId, SocketAddr>);
 
-impl AddressBook for Book {
+impl AddressBook for StaticAddresses {
     fn addresses(&self, node: NodeId) -> Vec<SocketAddr> {
         self.0.get(&node).copied().into_iter().collect()
     }
 }
 
-/// Two certificates of one cluster.
+/// Creates two node identities of one cluster.
 fn identities() -> Result<[Identity; 2], Failed> {
     let now = Clock::machine().unix();
     let cluster = ClusterName::parse("lanes").ok_or("a good name")?;
@@ -116,28 +121,29 @@ fn loopback() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
-/// What one caller does again and again.
-type Turn = Box<dyn FnMut() -> Pin<Box<dyn Future<Output = Result<(), Failed>> + Send>> + Send>;
+/// The operation that one caller repeats.
+type Operation =
+    Box<dyn FnMut() -> Pin<Box<dyn Future<Output = Result<(), Failed>> + Send>> + Send>;
 
-/// How many turns a second all callers make together.
-async fn rate(turns: &mut Vec<Turn>) -> Result<f64, Failed> {
+/// Measures the total operations per second of all callers.
+async fn rate(operations: &mut Vec<Operation>) -> Result<f64, Failed> {
     let clock = Clock::machine();
     let stopwatch = clock.stopwatch();
     let done = Arc::new(AtomicU64::new(0));
-    let callers = turns.drain(..).map(|mut turn| {
+    let callers = operations.drain(..).map(|mut operation| {
         let done = Arc::clone(&done);
         tokio::spawn(async move {
             while stopwatch.elapsed() < MEASURE {
-                turn().await?;
+                operation().await?;
                 done.fetch_add(1, Ordering::Relaxed);
             }
-            Ok::<Turn, Failed>(turn)
+            Ok::<Operation, Failed>(operation)
         })
     });
     let back = try_join_all(callers).await?;
     let seconds = stopwatch.elapsed().as_secs_f64();
-    for turn in back {
-        turns.push(turn?);
+    for operation in back {
+        operations.push(operation?);
     }
     let done = u32::try_from(done.load(Ordering::Relaxed))?;
     Ok(f64::from(done) / seconds)
@@ -148,64 +154,73 @@ fn median(mut rates: Vec<f64>) -> f64 {
     rates.get(rates.len() / 2).copied().unwrap_or_default()
 }
 
-/// Measures two ways in turns, so that a busy machine is busy for both; answers both medians and that of the ratios.
-async fn beside(lane: &mut Vec<Turn>, raw: &mut Vec<Turn>) -> Result<(f64, f64, f64), Failed> {
-    let (mut of_lane, mut of_raw, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
-    // The first turn of each warms connections and windows.
-    rate(lane).await?;
+/// Measures the transport and the baseline alternately, so that a busy machine affects both. Returns both medians and the median of
+/// the ratios.
+async fn compare(
+    transport: &mut Vec<Operation>,
+    raw: &mut Vec<Operation>,
+) -> Result<(f64, f64, f64), Failed> {
+    let (mut transport_rates, mut raw_rates, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
+    // The first round of each warms up connections and congestion windows.
+    rate(transport).await?;
     rate(raw).await?;
     for _ in 0..ROUNDS {
-        let (lane, raw) = (rate(lane).await?, rate(raw).await?);
-        of_lane.push(lane);
-        of_raw.push(raw);
-        ratios.push(lane / raw);
+        let (transport, raw) = (rate(transport).await?, rate(raw).await?);
+        transport_rates.push(transport);
+        raw_rates.push(raw);
+        ratios.push(transport / raw);
     }
-    Ok((median(of_lane), median(of_raw), median(ratios)))
+    Ok((median(transport_rates), median(raw_rates), median(ratios)))
 }
 
-fn lane_turns(lane: &Callers, to: NodeId, clock: &Clock, callers: usize) -> Vec<Turn> {
-    let turn = |_| -> Turn {
-        let (lane, clock) = (Arc::clone(lane), clock.clone());
+fn transport_operations(
+    transport: &Callers,
+    to: NodeId,
+    clock: &Clock,
+    callers: usize,
+) -> Vec<Operation> {
+    let operation = |_| -> Operation {
+        let (transport, clock) = (Arc::clone(transport), clock.clone());
         Box::new(move || {
-            let (lane, clock) = (Arc::clone(&lane), clock.clone());
+            let (transport, clock) = (Arc::clone(&transport), clock.clone());
             Box::pin(async move {
-                let ask = Parcel::new(Kind::BlockRead, &"x", Bytes::new())?;
+                let request = PeerMessage::new(Kind::BlockRead, &"x", Bytes::new())?;
                 let deadline = clock.deadline(Duration::from_secs(10));
-                lane.call(to, ask, deadline).await?;
+                transport.call(to, request, deadline).await?;
                 Ok(())
             })
         })
     };
-    (0..callers).map(turn).collect()
+    (0..callers).map(operation).collect()
 }
 
 trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
-/// Questions of a fixed length, answers of another, on connections of their own.
-async fn raw_turns(
+/// Creates baseline callers that exchange fixed-size requests and responses, each on its own connection.
+async fn raw_operations(
     identities: Option<&[Identity; 2]>,
-    answer: Bytes,
+    response: Bytes,
     callers: usize,
-) -> Result<Vec<Turn>, Failed> {
+) -> Result<Vec<Operation>, Failed> {
     let listener = TcpListener::bind(loopback()).await?;
     let address = listener.local_addr()?;
     let server = identities.map(|[_, server]| TlsAcceptor::from(server.server_config()));
-    let length = answer.len();
+    let length = response.len();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            let (answer, server) = (answer.clone(), server.clone());
+            let (response, server) = (response.clone(), server.clone());
             tokio::spawn(async move {
                 socket.set_nodelay(true)?;
                 let mut socket: Box<dyn Socket> = match server {
                     Some(server) => Box::new(server.accept(socket).await?),
                     None => Box::new(socket),
                 };
-                let mut ask = [0; SMALL_BYTES];
+                let mut request = [0; SMALL_BYTES];
                 loop {
-                    socket.read_exact(&mut ask).await?;
-                    socket.write_all(&answer).await?;
+                    socket.read_exact(&mut request).await?;
+                    socket.write_all(&response).await?;
                     socket.flush().await?;
                 }
                 #[expect(unreachable_code, reason = "it gives the block its type")]
@@ -213,7 +228,7 @@ async fn raw_turns(
             });
         }
     });
-    let mut turns = Vec::new();
+    let mut operations = Vec::new();
     for _ in 0..callers {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
@@ -228,29 +243,29 @@ async fn raw_turns(
             }
             None => Box::new(socket),
         };
-        let place = Arc::new(tokio::sync::Mutex::new((socket, vec![0; length])));
-        let turn: Turn = Box::new(move || {
-            let place = Arc::clone(&place);
+        let connection = Arc::new(tokio::sync::Mutex::new((socket, vec![0; length])));
+        let operation: Operation = Box::new(move || {
+            let connection = Arc::clone(&connection);
             Box::pin(async move {
-                let mut place = place.lock().await;
-                let (socket, buffer) = &mut *place;
+                let mut connection = connection.lock().await;
+                let (socket, buffer) = &mut *connection;
                 socket.write_all(&[7; SMALL_BYTES]).await?;
                 socket.flush().await?;
                 socket.read_exact(buffer).await?;
                 Ok(())
             })
         });
-        turns.push(turn);
+        operations.push(operation);
     }
-    Ok(turns)
+    Ok(operations)
 }
 
 async fn small() -> Result<(), Failed> {
     let [one, two] = identities()?;
     let clock = Clock::machine();
-    let answer = Bytes::from(vec![7; SMALL_BYTES]);
+    let response = Bytes::from(vec![7; SMALL_BYTES]);
     let (from, to) = (one.node(), two.node());
-    let start = |identity, book: BTreeMap<NodeId, SocketAddr>| -> Result<QuicLane, Failed> {
+    let start = |identity, book: BTreeMap<NodeId, SocketAddr>| -> Result<QuicTransport, Failed> {
         let plan = QuicPlan {
             identity,
             boot: boot()?,
@@ -258,21 +273,25 @@ async fn small() -> Result<(), Failed> {
             limits: QuicLimits::default(),
             clock: clock.clone(),
         };
-        let responder = Arc::new(Same(answer.clone()));
-        Ok(QuicLane::start(plan, responder, Arc::new(Book(book)))?)
+        let responder = Arc::new(FixedResponder(response.clone()));
+        Ok(QuicTransport::start(
+            plan,
+            responder,
+            Arc::new(StaticAddresses(book)),
+        )?)
     };
     let two = start(two, BTreeMap::new())?;
     let one = start(one, BTreeMap::from([(to, two.local_addr()?)]))?;
-    let lane: Callers = Arc::new(one);
-    let mut of_lane = lane_turns(&lane, to, &clock, SMALL_CALLERS);
-    let mut raw = raw_turns(None, answer.clone(), SMALL_CALLERS).await?;
-    let (quic, tcp, ratio) = beside(&mut of_lane, &mut raw).await?;
+    let transport: Callers = Arc::new(one);
+    let mut transport_ops = transport_operations(&transport, to, &clock, SMALL_CALLERS);
+    let mut raw = raw_operations(None, response.clone(), SMALL_CALLERS).await?;
+    let (quic, tcp, ratio) = compare(&mut transport_ops, &mut raw).await?;
     println!(
         "{{\"what\": \"small\", \"callers\": {SMALL_CALLERS}, \"quic\": {quic:.0}, \"tcp\": {tcp:.0}, \"ratio\": {ratio:.3}}}"
     );
-    let mut one = lane_turns(&lane, to, &clock, 1);
-    let mut raw = raw_turns(None, answer, 1).await?;
-    let (quic, tcp, ratio) = beside(&mut one, &mut raw).await?;
+    let mut one = transport_operations(&transport, to, &clock, 1);
+    let mut raw = raw_operations(None, response, 1).await?;
+    let (quic, tcp, ratio) = compare(&mut one, &mut raw).await?;
     println!(
         "{{\"what\": \"small\", \"callers\": 1, \"quic\": {quic:.0}, \"tcp\": {tcp:.0}, \"ratio\": {ratio:.3}}}"
     );
@@ -293,7 +312,7 @@ async fn bulk_of(mebibytes: usize, secure: bool) -> Result<(), Failed> {
     let both = identities()?;
     let clock = Clock::machine();
     let block = Bytes::from(vec![7; mebibytes << 20]);
-    let start = |identity: &Identity, book| -> Result<BulkLane, Failed> {
+    let start = |identity: &Identity, book| -> Result<BulkTransport, Failed> {
         let security = if secure {
             BulkSecurity::Tls(identity.clone())
         } else {
@@ -308,21 +327,25 @@ async fn bulk_of(mebibytes: usize, secure: bool) -> Result<(), Failed> {
             limits: BulkLimits::default(),
             clock: clock.clone(),
         };
-        let responder = Arc::new(Same(block.clone()));
-        Ok(BulkLane::start(plan, responder, Arc::new(Book(book)))?)
+        let responder = Arc::new(FixedResponder(block.clone()));
+        Ok(BulkTransport::start(
+            plan,
+            responder,
+            Arc::new(StaticAddresses(book)),
+        )?)
     };
     let [one, two] = &both;
     let to = two.node();
     let two = start(two, BTreeMap::new())?;
     let one = start(one, BTreeMap::from([(to, two.local_addr())]))?;
-    let lane: Callers = Arc::new(one);
-    let mut of_lane = lane_turns(&lane, to, &clock, BULK_CALLERS);
-    let mut raw = raw_turns(secure.then_some(&both), block.clone(), BULK_CALLERS).await?;
-    let (lane, raw, ratio) = beside(&mut of_lane, &mut raw).await?;
+    let transport: Callers = Arc::new(one);
+    let mut transport_ops = transport_operations(&transport, to, &clock, BULK_CALLERS);
+    let mut raw = raw_operations(secure.then_some(&both), block.clone(), BULK_CALLERS).await?;
+    let (transport, raw, ratio) = compare(&mut transport_ops, &mut raw).await?;
     let gigabytes = f64::from(u32::try_from(block.len())?) / 1e9;
-    let (lane, raw) = (lane * gigabytes, raw * gigabytes);
+    let (transport, raw) = (transport * gigabytes, raw * gigabytes);
     println!(
-        "{{\"what\": \"bulk\", \"tls\": {secure}, \"mebibytes\": {mebibytes}, \"lane_gbs\": {lane:.3}, \"raw_gbs\": {raw:.3}, \"ratio\": {ratio:.3}}}"
+        "{{\"what\": \"bulk\", \"tls\": {secure}, \"mebibytes\": {mebibytes}, \"lane_gbs\": {transport:.3}, \"raw_gbs\": {raw:.3}, \"ratio\": {ratio:.3}}}"
     );
     Ok(())
 }

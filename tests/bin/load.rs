@@ -63,16 +63,16 @@ async fn client(
             request = request.header("cache-control", "no-cache");
         }
         let began = Instant::now();
-        let answer = request.body(body).send().await?;
-        let status = answer.status();
-        let text = answer.text().await?;
+        let response = request.body(body).send().await?;
+        let status = response.status();
+        let text = response.text().await?;
         latencies.saturating_record(u64::try_from(began.elapsed().as_micros())?);
         if !status.is_success() {
             bail!("request {number} returned {status}: {text}");
         }
         if let Some(expected) = &arguments.expect {
-            let said: serde_json::Value = serde_json::from_str(&text)?;
-            let cache = said
+            let json: serde_json::Value = serde_json::from_str(&text)?;
+            let cache = json
                 .pointer("/metadata/cache")
                 .and_then(serde_json::Value::as_str);
             if cache != Some(expected) {

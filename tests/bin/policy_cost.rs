@@ -13,23 +13,24 @@
 )]
 
 use rustix::time::{ClockId, clock_gettime};
-use ultrakv_cache::policy::victim_sparing;
+use ultrakv_cache::policy::victim_excluding;
 use ultrakv_cache::{
-    BlockId, BlockKey, Facts, Forest, Inserted, Newcomer, Now, Policy, PolicyKind, Rank, Setup,
+    BlockId, BlockInfo, BlockKey, Forest, IncomingBlock, Inserted, Now, Policy, PolicyKind, Rank,
+    Setup,
 };
 
-/// Blocks of a chain, of which the first are shared by all: a prompt, then a conversation's turns.
+/// The blocks per chain, and how many of its first blocks all chains share: a system prompt, followed by a conversation's turns.
 const CHAIN: usize = 24;
 const SHARED: usize = 4;
 
-/// Requests that are served at a time.
-const ABREAST: usize = 8;
+/// The number of interleaved requests.
+const CONCURRENT_REQUESTS: usize = 8;
 
-/// Measured: so many groups of requests that store, at most so many that only hit.
+/// The number of measured groups of storing requests, and the maximum number of measured requests that only hit.
 const GROUPS: usize = 1_250;
 const USES_MAX: usize = 20_000;
 
-/// Chains found before they are used: what the forest holds of them fits the processor's second cache.
+/// The number of chains that are looked up before they are touched: their forest nodes fit in the L2 cache.
 const FOUND: usize = 64;
 
 /// Each second chain is used again this many groups after it was stored.
@@ -60,28 +61,28 @@ fn key_of(chain: u64, depth: usize) -> BlockKey {
     key(number.wrapping_add(depth as u64))
 }
 
-struct Full {
+struct FullCache {
     forest: Forest,
     policy: Box<dyn Policy>,
     capacity: usize,
     /// Chains begun.
     chains: u64,
-    /// Blocks that came when there was no room.
+    /// The number of blocks that arrived while the cache was full.
     decided: u64,
     now: Now,
 }
 
-impl Full {
+impl FullCache {
     fn begin(&mut self) {
         self.now = self.now.add_ms(10);
         self.policy.begin(self.now);
     }
 
-    /// Serves new conversations, block by block in turns.
+    /// Serves a group of new conversations, with their blocks interleaved.
     fn group(&mut self) {
-        let mut is_over = [false; ABREAST];
+        let mut is_over = [false; CONCURRENT_REQUESTS];
         let first = self.chains;
-        self.chains += ABREAST as u64;
+        self.chains += CONCURRENT_REQUESTS as u64;
         for depth in 0..CHAIN {
             for (chain, is_over) in (first..).zip(&mut is_over) {
                 if depth == 0 || depth == SHARED {
@@ -90,14 +91,14 @@ impl Full {
                 *is_over = *is_over || self.block(chain, depth).is_none();
             }
         }
-        if let Some(chain) = first.checked_sub((AGAIN_AFTER * ABREAST) as u64) {
-            (0..ABREAST as u64)
+        if let Some(chain) = first.checked_sub((AGAIN_AFTER * CONCURRENT_REQUESTS) as u64) {
+            (0..CONCURRENT_REQUESTS as u64)
                 .step_by(2)
                 .for_each(|at| self.again(chain + at));
         }
     }
 
-    /// Uses what is left of a chain.
+    /// Touches the cached prefix of a chain.
     fn again(&mut self, chain: u64) {
         self.begin();
         let found = (0..CHAIN).map_while(|depth| self.forest.find(&key_of(chain, depth)));
@@ -106,7 +107,7 @@ impl Full {
         }
     }
 
-    /// A block of a chain, found or stored; none when it is not admitted, or the block before it had to go.
+    /// Finds or stores a block of a chain. Returns `None` if it is not admitted or its parent was evicted.
     fn block(&mut self, chain: u64, depth: usize) -> Option<BlockId> {
         let key = &key_of(chain, depth);
         if let Some(known) = self.forest.find(key) {
@@ -116,34 +117,34 @@ impl Full {
             Some(before) => Some(self.forest.find(&key_of(chain, before))?),
             None => None,
         };
-        let facts = Facts {
+        let attributes = BlockInfo {
             bytes: 2 << 20,
             depth: depth as u32,
             cost: 512.0,
         };
         if self.forest.len() >= self.capacity {
             self.decided += 1;
-            let newcomer = Newcomer {
+            let candidate = IncomingBlock {
                 key,
                 parent,
                 is_orphan: false,
-                facts,
+                facts: attributes,
             };
             let policy = self.policy.as_mut();
-            let victim = victim_sparing(policy, &self.forest, Some(&newcomer), parent, || {
+            let victim = victim_excluding(policy, &self.forest, Some(&candidate), parent, || {
                 Rank::Normal
             })?;
-            if !self.policy.admits(&self.forest, &newcomer, victim) {
+            if !self.policy.admits(&self.forest, &candidate, victim) {
                 return None;
             }
-            let heir = self.forest.parent(victim);
-            self.policy.evict(&self.forest, victim, heir);
+            let victim_parent = self.forest.parent(victim);
+            self.policy.evict(&self.forest, victim, victim_parent);
             self.forest.remove(victim);
         }
         let parent = parent.map(|id| *self.forest.key(id));
         match self.forest.insert(key, parent.as_ref()) {
             Inserted::New(id) => {
-                self.policy.admit(&self.forest, id, &facts);
+                self.policy.admit(&self.forest, id, &attributes);
                 Some(id)
             }
             Inserted::Known(id) => Some(id),
@@ -151,14 +152,14 @@ impl Full {
     }
 }
 
-/// Processor time of this thread: others on the machine do not count.
+/// The CPU time of this thread, which excludes other load on the machine.
 fn cpu_ns() -> f64 {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     time.tv_sec as f64 * 1e9 + time.tv_nsec as f64
 }
 
 fn measure(kind: PolicyKind, blocks: usize) -> (f64, f64) {
-    let mut full = Full {
+    let mut full = FullCache {
         forest: Forest::new(),
         policy: kind.make(&Setup::default()),
         capacity: blocks,
@@ -166,8 +167,8 @@ fn measure(kind: PolicyKind, blocks: usize) -> (f64, f64) {
         decided: 0,
         now: Now(0),
     };
-    let turned = (blocks * 6).min(300_000.max(blocks / 10)) as u64;
-    while full.decided < turned {
+    let warm_up_blocks = (blocks * 6).min(300_000.max(blocks / 10)) as u64;
+    while full.decided < warm_up_blocks {
         full.group();
     }
     let ends: Vec<BlockId> = (0..full.chains)
@@ -180,9 +181,9 @@ fn measure(kind: PolicyKind, blocks: usize) -> (f64, f64) {
     (hit, (cpu_ns() - began) / decided as f64)
 }
 
-/// Hits on chains in no order, each used about twice. A request has found its blocks before it uses them, so the forest's part
-/// of each chain is at hand; the policy's is not.
-fn hit_ns(full: &mut Full, ends: &[BlockId]) -> f64 {
+/// Measures hits on chains in scattered order, each used about twice. A request looks its blocks up before it touches them, so the
+/// forest's data for each chain is in the CPU cache; the policy's is not.
+fn hit_ns(full: &mut FullCache, ends: &[BlockId]) -> f64 {
     let uses = ends.len().min(USES_MAX);
     let order: Vec<BlockId> = (0..uses)
         .map(|number| ends[number * 7_919 % ends.len()])

@@ -6,17 +6,17 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 
+use crate::endpoint::{BULK_PORT, CLUSTER_PORT, NodeEndpoint};
 use crate::process::Process;
-use crate::seat::{BULK_PORT, CLUSTER_PORT, Seat};
 use crate::ultrakv;
 
 /// How long a command that makes certificates may take.
 const COMMAND_WITHIN: Duration = Duration::from_secs(120);
 
-/// Opens the doors of the business services.
-const SERVICE_DOORS: &str = "service_doors.open=true";
+/// The setting that enables the listeners of the business services.
+const SERVICE_LISTENERS: &str = "service_doors.open=true";
 
-/// How a cluster is made.
+/// The configuration of a test cluster.
 #[derive(Debug, Clone)]
 pub struct Options {
     /// The cluster's name in its certificates.
@@ -25,14 +25,14 @@ pub struct Options {
     pub settings: Vec<String>,
     /// The model's folder; without one, the built-in model.
     pub model: Option<PathBuf>,
-    /// Where the nodes sit, in order; loopback addresses when there are no more.
-    pub seats: Vec<Seat>,
-    /// Copies of entries that a whole cluster has, if it has so many nodes.
+    /// The nodes' network endpoints, in order; further nodes get loopback addresses.
+    pub seats: Vec<NodeEndpoint>,
+    /// The number of copies of each entry in a healthy cluster that has enough nodes.
     pub copies: usize,
 }
 
 impl Default for Options {
-    /// Small nodes that start in a moment: the smallest fixture as the model, a few megabytes, two shards.
+    /// Small nodes that start quickly: the smallest fixture as the model, a few megabytes, two shards.
     fn default() -> Self {
         let settings = [
             "cache.bytes_max=64MiB",
@@ -55,8 +55,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// With clocks that a loaded machine and unoptimised nodes keep: there a pause of half a second is no failure. What fails
-    /// over does so within five seconds, and who stops has the time to hand over all that it owns.
+    /// Uses timeouts that suit a loaded machine and unoptimised nodes, where a pause of half a second is not a failure. Failover
+    /// takes at most five seconds, and a stopping node has time to hand over all its slots.
     #[must_use]
     pub fn patient(self) -> Self {
         self.set("cluster.heartbeat_ms=250")
@@ -65,18 +65,20 @@ impl Options {
             .set("limits.drain_timeout=90s")
     }
 
-    /// With the doors of the business services.
+    /// Enables the listeners of the business services.
     #[must_use]
     pub fn with_services(self) -> Self {
-        self.set(SERVICE_DOORS)
+        self.set(SERVICE_LISTENERS)
     }
 
-    /// Whether the business services have doors.
+    /// Whether the listeners of the business services are enabled.
     pub(super) fn serves_business(&self) -> bool {
-        self.settings.iter().any(|setting| setting == SERVICE_DOORS)
+        self.settings
+            .iter()
+            .any(|setting| setting == SERVICE_LISTENERS)
     }
 
-    /// With one setting more; a later one of the same key wins. `{address}` stands for each node's IP address.
+    /// Adds a setting; a later one with the same key wins. `{address}` stands for each node's IP address.
     #[must_use]
     pub fn set(mut self, setting: &str) -> Self {
         self.settings.push(setting.to_owned());
@@ -84,23 +86,23 @@ impl Options {
     }
 }
 
-/// The folder of a model that has real weights, 512 tokens of context and no size.
+/// The folder of a tiny model with real weights and 512 tokens of context.
 #[must_use]
 pub fn fixture() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixtures/llama")
 }
 
-/// An authority of certificates in a folder.
+/// A certificate authority in a folder.
 #[derive(Debug, Clone)]
 pub struct Authority {
     folder: PathBuf,
 }
 
 impl Authority {
-    /// Makes one with `ultrakv certs init`.
+    /// Creates a CA with `ultrakv certs init`.
     ///
     /// # Errors
-    /// When the command fails.
+    /// If the command fails.
     pub fn create(folder: PathBuf, cluster: &str) -> Result<Self> {
         certs(&[
             "init",
@@ -112,10 +114,10 @@ impl Authority {
         Ok(Self { folder })
     }
 
-    /// Makes a node's folder with `ultrakv certs node`, with this id or a drawn one, and tells the id.
+    /// Issues a node's certificates with `ultrakv certs node`, for this id or a random one, and returns the id.
     ///
     /// # Errors
-    /// When the command fails.
+    /// If the command fails.
     pub fn node(&self, folder: &Path, id: Option<&str>) -> Result<String> {
         let (ca, out) = (self.folder.to_string_lossy(), folder.to_string_lossy());
         let mut arguments = vec!["node", "--ca", &*ca, "--out", &*out, "--force"];
@@ -127,7 +129,7 @@ impl Authority {
             .to_owned())
     }
 
-    /// Where it lies.
+    /// The CA's folder.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder
@@ -136,32 +138,32 @@ impl Authority {
 
 fn certs(arguments: &[&str]) -> Result<Value> {
     let all = [&["certs"], arguments, &["-o", "json"]].concat();
-    let said = ultrakv(&all, &[], COMMAND_WITHIN)?;
-    if said.code != Some(0) {
-        bail!("ultrakv {}: {}", all.join(" "), said.err);
+    let output = ultrakv(&all, &[], COMMAND_WITHIN)?;
+    if output.code != Some(0) {
+        bail!("ultrakv {}: {}", all.join(" "), output.err);
     }
-    serde_json::from_str(&said.out).with_context(|| format!("ultrakv {}", all.join(" ")))
+    serde_json::from_str(&output.out).with_context(|| format!("ultrakv {}", all.join(" ")))
 }
 
-/// What a node is started with, beyond doors and tokens.
+/// Returns a node's command line, except for its HTTP listeners and tokens.
 pub(super) fn arguments(
     options: &Options,
     process: &Process,
-    founds: bool,
+    is_founder: bool,
     seeds: &[String],
 ) -> Vec<String> {
-    let seat = process.seat();
+    let endpoint = process.seat();
     let mut own = vec![
         format!("node.name={}", process.name()),
         format!("node.data={}", process.data().display()),
         format!("cluster.certs={}", process.folder().join("certs").display()),
-        format!("service_doors.host={}", seat.address),
-        format!("cluster.bind={}", seat.door(CLUSTER_PORT)),
-        format!("cluster.bulk_bind={}", seat.door(BULK_PORT)),
-        format!("cluster.advertise={}", seat.cluster),
-        format!("cluster.bulk_advertise={}", seat.bulk),
+        format!("service_doors.host={}", endpoint.address),
+        format!("cluster.bind={}", endpoint.door(CLUSTER_PORT)),
+        format!("cluster.bulk_bind={}", endpoint.door(BULK_PORT)),
+        format!("cluster.advertise={}", endpoint.cluster),
+        format!("cluster.bulk_advertise={}", endpoint.bulk),
     ];
-    if founds {
+    if is_founder {
         own.push("cluster.found=true".to_owned());
     }
     if !seeds.is_empty() {
@@ -172,7 +174,7 @@ pub(super) fn arguments(
     }
     let (all, address) = (
         own.iter().chain(&options.settings),
-        seat.address.to_string(),
+        endpoint.address.to_string(),
     );
     all.flat_map(|setting| ["--set".to_owned(), setting.replace("{address}", &address)])
         .collect()
@@ -183,11 +185,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_told_where_it_stands_and_whom_to_join() {
+    fn arguments_include_the_nodes_addresses_and_seeds() {
         let folder = tempfile::tempdir().unwrap();
-        let mut seat = Seat::loopback().unwrap();
-        seat.cluster = "10.1.2.3:9".parse().unwrap();
-        let process = Process::new("n2", folder.path().join("n2"), seat.clone()).unwrap();
+        let mut endpoint = NodeEndpoint::loopback().unwrap();
+        endpoint.cluster = "10.1.2.3:9".parse().unwrap();
+        let process = Process::new("n2", folder.path().join("n2"), endpoint.clone()).unwrap();
         let options = Options::default().set("cache.bytes_max=1MiB");
         let seeds = ["10.0.0.1:7802", "10.0.0.2:7802"].map(str::to_owned);
         let all = arguments(&options, &process, false, &seeds).join(" ");
@@ -195,7 +197,7 @@ mod tests {
             "--set cluster.join=10.0.0.1:7802,10.0.0.2:7802 --set model.folder=",
             "--set node.name=n2 ",
             "--set cluster.advertise=10.1.2.3:9 ",
-            &format!("--set cluster.bind={}:7802 ", seat.address),
+            &format!("--set cluster.bind={}:7802 ", endpoint.address),
             &format!(
                 "--set node.data={} ",
                 folder.path().join("n2/data").display()
@@ -218,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn an_authority_gives_every_node_an_id_of_its_own_or_the_one_that_was_asked_for() {
+    fn authority_issues_a_unique_or_the_requested_node_id() {
         let folder = tempfile::tempdir().unwrap();
         let authority = Authority::create(folder.path().join("ca"), "blue").unwrap();
         let one = authority.node(&folder.path().join("one"), None).unwrap();

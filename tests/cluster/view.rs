@@ -6,16 +6,16 @@ use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 pub use ultrakv_cache::SLOT_COUNT;
 
-/// What `/v1/cluster/status` tells.
+/// The response of `/v1/cluster/status`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
-    /// The node that answered.
+    /// The node that responded.
     pub node: String,
-    /// Grows with every change.
+    /// The metadata revision, which increases with every change.
     pub revision: u64,
-    /// The leader that it follows; none while it knows none.
+    /// The current leader, if this node knows one.
     pub leader: Option<String>,
-    /// The leader's term, where it is told.
+    /// The leader's term, if reported.
     pub term: Option<u64>,
     /// Every member that did not leave.
     pub members: Vec<Member>,
@@ -28,7 +28,7 @@ pub struct View {
 pub struct Member {
     /// Its id.
     pub id: String,
-    /// Its present life.
+    /// The boot id of its current incarnation.
     pub boot: String,
     /// The name it was configured with.
     pub name: String,
@@ -36,16 +36,16 @@ pub struct Member {
     pub state: String,
 }
 
-/// Neighbouring slots with the same record.
+/// Consecutive slots with the same ownership record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Range {
     /// The first of them.
     pub first: u16,
     /// The last of them.
     pub last: u16,
-    /// Who orders their entries; nobody while all copies are lost.
+    /// The node that orders writes to their entries; `None` while all copies are lost.
     pub owner: Option<String>,
-    /// Who holds every answered write.
+    /// The nodes that hold every acknowledged write.
     pub in_sync: Vec<String>,
     /// The version of the record.
     pub epoch: u64,
@@ -60,22 +60,22 @@ pub struct LayoutLine {
     pub quota: u64,
     /// Slots that it owns.
     pub owned: u64,
-    /// Slots that the plan wants it to own.
+    /// The slots that it owns in the target plan.
     pub target_owned: u64,
 }
 
-/// What `/v1/cluster/layout` tells.
+/// The response of `/v1/cluster/layout`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
     /// The number of the plan.
     pub plan: u64,
-    /// Slots that are not yet as it wants them.
+    /// The slots that do not match the plan yet.
     pub unsettled: u64,
     /// A line for each node.
     pub nodes: Vec<LayoutLine>,
 }
 
-/// A job, as far as it has come.
+/// A job and its progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
     /// Its id.
@@ -84,17 +84,17 @@ pub struct Job {
     pub kind: String,
     /// `running`, `cancelling`, `done`, `cancelled` or `failed`.
     pub state: String,
-    /// Why it stands so.
+    /// The reason for its state.
     pub reason: String,
     /// Slots that are settled.
     pub done: u64,
 }
 
 impl View {
-    /// Reads the answer.
+    /// Parses the status response.
     ///
     /// # Errors
-    /// When something is missing, or not every slot is told exactly once.
+    /// If a field is missing, or not every slot is listed exactly once.
     pub fn read(status: &Value) -> Result<Self> {
         let view = Self {
             node: text(status, "node_id")?,
@@ -133,7 +133,7 @@ impl View {
         self.ranges.get(at).filter(|range| range.first <= slot)
     }
 
-    /// Who owns the slot of an entry's name.
+    /// Returns the owner of the slot of an entry's name.
     #[must_use]
     pub fn owner_of(&self, name: &str) -> Option<&str> {
         self.record(ultrakv_cache::entry_slot(name.as_bytes()))?
@@ -167,8 +167,8 @@ impl View {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// What is not as it shall be when all is well: exactly these members, all up, a leader among them, and every slot held in
-    /// sync by `copies` of them.
+    /// Returns the first deviation from a healthy cluster, which has exactly these members, all up, a leader among them, and
+    /// `copies` in-sync copies of every slot.
     #[must_use]
     pub fn blemish(&self, ids: &BTreeSet<String>, copies: usize) -> Option<String> {
         let present = self.members.iter().filter(|member| member.state != "left");
@@ -178,12 +178,12 @@ impl View {
             .map(|member| member.id.clone())
             .collect();
         if present.count() != ids.len() || up != *ids {
-            let told: Vec<String> = self
+            let states: Vec<String> = self
                 .members
                 .iter()
                 .map(|member| format!("{} {}", member.name, member.state))
                 .collect();
-            return Some(format!("members: {}", told.join(", ")));
+            return Some(format!("members: {}", states.join(", ")));
         }
         if !self
             .leader
@@ -193,16 +193,16 @@ impl View {
             return Some(format!("leader: {:?}", self.leader));
         }
         let copies = copies.min(ids.len());
-        let unfit = |range: &&Range| {
+        let unhealthy = |range: &&Range| {
             !range
                 .owner
                 .as_ref()
                 .is_some_and(|owner| ids.contains(owner))
                 || range.in_sync.len() != copies
         };
-        let unfit: Vec<&Range> = self.ranges.iter().filter(unfit).collect();
-        let slots: u64 = unfit.iter().map(|range| range.slots()).sum();
-        unfit
+        let unhealthy: Vec<&Range> = self.ranges.iter().filter(unhealthy).collect();
+        let slots: u64 = unhealthy.iter().map(|range| range.slots()).sum();
+        unhealthy
             .first()
             .map(|range| format!("{slots} slots, the first of them: {range:?}"))
     }
@@ -246,10 +246,10 @@ impl Range {
 }
 
 impl Layout {
-    /// Reads the answer.
+    /// Parses the layout response.
     ///
     /// # Errors
-    /// When something is missing.
+    /// If a field is missing.
     pub fn read(value: &Value) -> Result<Self> {
         let line = |node: &Value| {
             Ok(LayoutLine {
@@ -291,7 +291,7 @@ impl Job {
         })
     }
 
-    /// Whether nothing will change any more.
+    /// Whether the job has reached a final state.
     #[must_use]
     pub fn is_over(&self) -> bool {
         matches!(self.state.as_str(), "done" | "cancelled" | "failed")
@@ -310,7 +310,7 @@ fn number(value: &Value, name: &str) -> Result<u64> {
     found.with_context(|| format!("no {name} in {value}"))
 }
 
-/// A list; its own name may be left out when the answer is nothing else.
+/// Returns the array `name` of a response, or the response itself if it is a bare array.
 pub(super) fn list<'a>(value: &'a Value, name: &str) -> Result<&'a Vec<Value>> {
     let found = value.get(name).unwrap_or(value).as_array();
     found.with_context(|| format!("no {name} in {value}"))
@@ -357,11 +357,11 @@ mod tests {
     }
 
     #[test]
-    fn a_status_that_leaves_slots_out_or_tells_them_twice_is_refused() {
+    fn status_with_missing_or_duplicate_slots_is_refused() {
         for (first, last) in [(101, 199), (100, 198), (99, 199), (100, 200)] {
-            let told =
+            let range =
                 json!({"first": first, "last": last, "owner": "a", "in_sync": [], "epoch": 1});
-            assert!(View::read(&status(told)).is_err(), "{first} to {last}");
+            assert!(View::read(&status(range)).is_err(), "{first} to {last}");
         }
         let mut short =
             status(json!({"first": 100, "last": 199, "owner": "a", "in_sync": [], "epoch": 1}));
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_well_is_named() {
+    fn health_problems_are_named() {
         let ids = |names: &[&str]| {
             names
                 .iter()
@@ -391,10 +391,10 @@ mod tests {
             ),
             (view("a".into()).blemish(&ids(&["a"]), 1), "members: a up"),
         ];
-        for (found, words) in rows {
+        for (found, expected) in rows {
             assert!(
-                found.clone().is_some_and(|found| found.contains(words)),
-                "{words}: {found:?}"
+                found.clone().is_some_and(|found| found.contains(expected)),
+                "{expected}: {found:?}"
             );
         }
         let mut leaderless = view("a".into());

@@ -3,26 +3,26 @@
 
 use std::process::Command;
 
-use ultrakv_tests::{Node, binary, peer, without_own_variables};
+use ultrakv_tests::{Node, binary, external_program, without_own_variables};
 
 #[test]
 fn the_openai_client_finds_what_it_expects() {
-    let Some(python) = peer("python", &["-c", "import openai"]) else {
+    let Some(python) = external_program("python", &["-c", "import openai"]) else {
         return;
     };
     let node = Node::start("", &[]).expect("a node");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/openai_contract.py");
-    let said = Command::new(python)
+    let output = Command::new(python)
         .arg(script)
         .arg(node.http("/v1"))
         .output()
         .expect("python runs");
     let (out, err) = (
-        String::from_utf8_lossy(&said.stdout),
-        String::from_utf8_lossy(&said.stderr),
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
     );
     assert!(
-        said.status.success(),
+        output.status.success(),
         "{out}{err}\n{}",
         node.log().unwrap_or_default()
     );
@@ -30,10 +30,10 @@ fn the_openai_client_finds_what_it_expects() {
 }
 
 #[test]
-fn our_python_module_has_the_documented_names_and_says_what_the_node_says() {
+fn python_module_has_the_documented_names_and_matches_the_node() {
     const TOKEN: &str = "a-token-of-the-tests-0001";
     let modern = "import sys; assert sys.version_info >= (3, 10)";
-    let Some(python) = peer("python", &["-c", modern]) else {
+    let Some(python) = external_program("python", &["-c", modern]) else {
         return;
     };
     let folder = tempfile::tempdir().expect("a folder");
@@ -43,7 +43,7 @@ fn our_python_module_has_the_documented_names_and_says_what_the_node_says() {
     let node = Node::start(&config, &[]).expect("a node");
     let mut command = Command::new(python);
     without_own_variables(&mut command);
-    let said = command
+    let output = command
         .arg(concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/clients/engine_contract.py"
@@ -58,16 +58,16 @@ fn our_python_module_has_the_documented_names_and_says_what_the_node_says() {
         .output()
         .expect("python runs");
     let (out, err) = (
-        String::from_utf8_lossy(&said.stdout),
-        String::from_utf8_lossy(&said.stderr),
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
     );
-    assert!(said.status.success(), "{out}{err}");
+    assert!(output.status.success(), "{out}{err}");
     assert!(out.contains("checks held"), "{out}");
 }
 
 #[test]
 fn promtool_accepts_our_metrics() {
-    let Some(promtool) = peer("promtool", &["--version"]) else {
+    let Some(promtool) = external_program("promtool", &["--version"]) else {
         return;
     };
     let node = Node::start("", &[]).expect("a node");
@@ -80,7 +80,7 @@ fn promtool_accepts_our_metrics() {
         String::from_utf8_lossy(&fetched.stdout),
         String::from_utf8_lossy(&fetched.stderr),
     );
-    // Lint remarks (exit 3) concern the documented names, which are not ours to better.
+    // Lint warnings (exit 3) concern the documented metric names, which cannot be changed.
     assert_ne!(fetched.status.code(), Some(1), "{out}{err}");
 }
 

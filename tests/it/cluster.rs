@@ -25,61 +25,64 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use ultrakv_tests::cluster::{Authority, Options, SETTLES_WITHIN, SLOT_COUNT, TestCluster};
-use ultrakv_tests::http::{Answer, Door};
+use ultrakv_tests::http::{HttpClient, HttpResponse};
 use ultrakv_tests::ultrakv;
 
-/// The floor of what entries may take to answer again; measurements hold the tight figures.
+/// A generous timeout for entries to become available again; the benchmarks check the tight bounds.
 const FAILS_OVER_WITHIN: Duration = Duration::from_secs(180);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PROCESS: &str = "/api/v1/kv-cache/process";
 /// What a node logs when it starts in a cluster that cannot fail over.
 const NO_FAILOVER: &str = "failover is not guaranteed";
 
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
-pub(crate) fn alone() -> MutexGuard<'static, ()> {
-    // Another test's failure is not this one's.
+pub(crate) fn cluster_lock() -> MutexGuard<'static, ()> {
+    // A lock poisoned by another test's failure is ignored.
     ONE_AT_A_TIME
         .lock()
         .unwrap_or_else(std::sync::PoisonError::into_inner)
 }
 
-/// A node's main door, asked by who waits as long as a node does for another owner of an entry.
-fn door(cluster: &TestCluster, at: usize) -> Door {
-    Door {
+/// Returns a client for a node's main listener, with a timeout that covers the node's wait for a new slot owner.
+fn client_for(cluster: &TestCluster, at: usize) -> HttpClient {
+    HttpClient {
         within: FAILS_OVER_WITHIN,
         ..cluster.process(at).expect("a node").http()
     }
 }
 
-fn call(door: &Door, method: &str, path: &str, body: &[u8]) -> Answer {
-    let answer = door.call(method, path, &[], body);
-    answer.unwrap_or_else(|error| panic!("{method} {path} at {}: {error}", door.address))
+fn call(client: &HttpClient, method: &str, path: &str, body: &[u8]) -> HttpResponse {
+    let response = client.call(method, path, &[], body);
+    response.unwrap_or_else(|error| panic!("{method} {path} at {}: {error}", client.address))
 }
 
-/// Stores something, and asks again while the answer is "not now".
-fn put(door: &Door, path: &str, body: &[u8]) {
+/// Sends a PUT, and retries while it fails temporarily.
+fn put(client: &HttpClient, path: &str, body: &[u8]) {
     eventually(path, || {
-        let answer = door.call("PUT", path, &[], body).ok()?;
-        if matches!(answer.status, 429 | 503 | 504) {
+        let response = client.call("PUT", path, &[], body).ok()?;
+        if matches!(response.status, 429 | 503 | 504) {
             return None;
         }
-        let text = String::from_utf8_lossy(&answer.body).into_owned();
+        let text = String::from_utf8_lossy(&response.body).into_owned();
         assert!(
-            (200..300).contains(&answer.status),
+            (200..300).contains(&response.status),
             "{path}: {} {text}",
-            answer.status
+            response.status
         );
         Some(())
     });
 }
 
-fn get(door: &Door, path: &str) -> Option<Vec<u8>> {
-    let answer = call(door, "GET", path, b"");
-    match answer.status {
-        200 => Some(answer.body),
+fn get(client: &HttpClient, path: &str) -> Option<Vec<u8>> {
+    let response = call(client, "GET", path, b"");
+    match response.status {
+        200 => Some(response.body),
         404 => None,
-        other => panic!("{path}: {other} {}", String::from_utf8_lossy(&answer.body)),
+        other => panic!(
+            "{path}: {other} {}",
+            String::from_utf8_lossy(&response.body)
+        ),
     }
 }
 
@@ -91,76 +94,76 @@ fn block(name: &str) -> String {
     format!("/v1/kv/blocks/{name}")
 }
 
-fn process(door: &Door, text: &str, headers: &[(&str, &str)]) -> Value {
+fn process(client: &HttpClient, text: &str, headers: &[(&str, &str)]) -> Value {
     let body = json!({"text": text, "max_length": 4, "temperature": 0}).to_string();
     let headers = [&[("content-type", "application/json")], headers].concat();
-    let answer = door
+    let response = client
         .call("POST", PROCESS, &headers, body.as_bytes())
         .expect("an answer");
-    let told = String::from_utf8_lossy(&answer.body).into_owned();
-    assert_eq!(answer.status, 200, "{told}");
-    serde_json::from_str(&told).expect("JSON")
+    let response_text = String::from_utf8_lossy(&response.body).into_owned();
+    assert_eq!(response.status, 200, "{response_text}");
+    serde_json::from_str(&response_text).expect("JSON")
 }
 
-/// Asks until it is as wished; entries may be away for a moment after a death, and never wrong.
-fn eventually<T>(what: &str, mut wish: impl FnMut() -> Option<T>) -> T {
+/// Polls until `condition` returns a value. After a node dies, entries may be unavailable for a moment, but never wrong.
+fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let began = std::time::Instant::now();
     loop {
-        if let Some(found) = wish() {
+        if let Some(found) = condition() {
             return found;
         }
         assert!(
             began.elapsed() < FAILS_OVER_WITHIN,
             "{what}: not within {FAILS_OVER_WITHIN:?}"
         );
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// An entry as a door gives it: `None` while it says "not now"; "absent" is an answer.
-fn entry_at(door: &Door, name: &str) -> Option<Option<Vec<u8>>> {
-    let answer = door.call("GET", &entry(name), &[], b"").ok()?;
-    match answer.status {
-        200 => Some(Some(answer.body)),
+/// Reads an entry: `None` if it is temporarily unavailable, `Some(None)` if it is absent.
+fn entry_at(client: &HttpClient, name: &str) -> Option<Option<Vec<u8>>> {
+    let response = client.call("GET", &entry(name), &[], b"").ok()?;
+    match response.status {
+        200 => Some(Some(response.body)),
         404 => Some(None),
         _ => None,
     }
 }
 
-/// Writes so many entries through all doors in turn, and remembers them.
+/// Writes `count` entries, rotating over all running nodes, and returns them.
 fn write_entries(cluster: &TestCluster, prefix: &str, count: usize) -> BTreeMap<String, Vec<u8>> {
-    let doors: Vec<Door> = cluster
+    let clients: Vec<HttpClient> = cluster
         .running()
         .into_iter()
-        .map(|at| door(cluster, at))
+        .map(|at| client_for(cluster, at))
         .collect();
     let mut written = BTreeMap::new();
-    for (number, door) in (0..count).zip(doors.iter().cycle()) {
+    for (number, client) in (0..count).zip(clients.iter().cycle()) {
         let (name, value) = (
             format!("{prefix}-{number}"),
             format!("value {number} of {prefix}").into_bytes(),
         );
-        put(door, &entry(&name), &value);
+        put(client, &entry(&name), &value);
         written.insert(name, value);
     }
     written
 }
 
-/// Every entry at every running node's door.
+/// Asserts that every entry can be read at every running node.
 fn assert_all_there(cluster: &TestCluster, written: &BTreeMap<String, Vec<u8>>) {
     for at in cluster.running() {
-        let door = door(cluster, at);
+        let client = client_for(cluster, at);
         for (name, value) in written {
-            let found = eventually(name, || entry_at(&door, name));
+            let found = eventually(name, || entry_at(&client, name));
             assert_eq!(found.as_ref(), Some(value), "{name} at node {at}");
         }
     }
 }
 
-/// One cluster for all that leaves it as it was: to found one takes longer than any of this.
+/// All checks that leave the cluster unchanged share one cluster, since starting it takes longer than any of them.
 #[test]
-fn a_cluster_answers_as_one_node_and_keeps_strangers_outside() {
-    let _alone = alone();
+fn cluster_responds_as_one_node_and_rejects_untrusted_nodes() {
+    let _lock = cluster_lock();
     let options = Options::default().patient().set(traces::LOG_LEVEL);
     let cluster = TestCluster::start(3, options).expect("a cluster");
     let jobs = cluster.jobs(0).expect("jobs");
@@ -168,13 +171,13 @@ fn a_cluster_answers_as_one_node_and_keeps_strangers_outside() {
         jobs.is_empty(),
         "the first plan includes every node: {jobs:?}"
     );
-    any_node_answers_any_request(&cluster);
+    any_node_serves_any_request(&cluster);
     traces::the_owner_of_a_slot_logs_the_trace_of_the_request_that_another_node_took(&cluster);
-    strangers_stay_outside_and_harm_nobody(&cluster);
+    untrusted_nodes_are_rejected_without_harm(&cluster);
 }
 
-fn any_node_answers_any_request(cluster: &TestCluster) {
-    let doors = [0, 1, 2].map(|at| door(cluster, at));
+fn any_node_serves_any_request(cluster: &TestCluster) {
+    let clients = [0, 1, 2].map(|at| client_for(cluster, at));
     let owned = cluster.wait("every node owns a part", SETTLES_WITHIN, |cluster| {
         let view = cluster.any_view()?;
         anyhow::ensure!(view.owned().len() == 3, "{:?}", view.owned());
@@ -184,43 +187,47 @@ fn any_node_answers_any_request(cluster: &TestCluster) {
 
     let written = write_entries(cluster, "any", 12);
     assert_all_there(cluster, &written);
-    // A version that one node gave is a condition at another.
-    let answer = call(&doors[0], "GET", &entry("any-0"), b"");
-    let tag = answer.header("etag").expect("a version").to_owned();
+    // A version from one node works as a precondition at another.
+    let response = call(&clients[0], "GET", &entry("any-0"), b"");
+    let tag = response.header("etag").expect("a version").to_owned();
     let condition = [("if-match", tag.as_str())];
-    let over = |door: &Door| {
-        door.call("PUT", &entry("any-0"), &condition, b"newer")
+    let overwrite = |client: &HttpClient| {
+        client
+            .call("PUT", &entry("any-0"), &condition, b"newer")
             .expect("an answer")
             .status
     };
-    assert_eq!((over(&doors[1]), over(&doors[2])), (200, 412));
-    assert_eq!(get(&doors[2], &entry("any-0")), Some(b"newer".to_vec()));
+    assert_eq!((overwrite(&clients[1]), overwrite(&clients[2])), (200, 412));
+    assert_eq!(get(&clients[2], &entry("any-0")), Some(b"newer".to_vec()));
 
     let bytes: Vec<u8> = (0..60_000_u32).flat_map(u32::to_le_bytes).collect();
-    put(&doors[0], &block("far"), &bytes);
+    put(&clients[0], &block("far"), &bytes);
     let exists = eventually("the block is told of at another node", || {
-        let told = doors[2]
+        let body = clients[2]
             .ask(
                 "POST",
                 "/v1/kv/exists",
                 &json!({"keys": ["far", "farther"]}),
             )
             .expect("an answer");
-        (told["present"][0] == true).then_some(told)
+        (body["present"][0] == true).then_some(body)
     });
     assert_eq!(exists["present"], json!([true, false]), "{exists}");
-    for (at, door) in doors.iter().enumerate() {
-        assert_held_where_it_lies(door, "far");
+    for (at, client) in clients.iter().enumerate() {
+        assert_lease_works(client, "far");
         let fetched = metric(cluster, at, "ultrakv_remote_blocks_fetched_total");
         assert_eq!(fetched, 0, "whether a block exists moves none");
-        assert_eq!(get(door, &block("far")).as_deref(), Some(bytes.as_slice()));
+        assert_eq!(
+            get(client, &block("far")).as_deref(),
+            Some(bytes.as_slice())
+        );
     }
 
     let text = "The same long beginning, sentence after sentence. ".repeat(4);
-    let first = process(&doors[0], &text, &[]);
+    let first = process(&clients[0], &text, &[]);
     assert_eq!(first["metadata"]["cache"], "none", "{first}");
     let again = eventually("another node reuses the prefix", || {
-        let again = process(&doors[1], &text, &[("cache-control", "no-cache")]);
+        let again = process(&clients[1], &text, &[("cache-control", "no-cache")]);
         (again["metadata"]["cache"] == "prefix").then_some(again)
     });
     assert!(
@@ -229,33 +236,33 @@ fn any_node_answers_any_request(cluster: &TestCluster) {
     );
     assert_eq!(again["result"], first["result"], "reuse changes no answer");
     let hit = eventually("a third node has the whole answer", || {
-        let hit = process(&doors[2], &text, &[]);
+        let hit = process(&clients[2], &text, &[]);
         (hit["metadata"]["cache"] == "response").then_some(hit)
     });
     assert_eq!(hit["result"], first["result"]);
 }
 
-/// Has a block held for the time of a lease, wherever it is, and ends the lease.
-fn assert_held_where_it_lies(door: &Door, name: &str) {
-    let asked = json!({"keys": [name, "nowhere"], "lease_ms": 30_000});
-    let told = door
-        .ask("POST", "/v1/kv/exists", &asked)
+/// Leases a block, whichever node holds it, and releases the lease.
+fn assert_lease_works(client: &HttpClient, name: &str) {
+    let request = json!({"keys": [name, "nowhere"], "lease_ms": 30_000});
+    let body = client
+        .ask("POST", "/v1/kv/exists", &request)
         .expect("an answer");
-    assert_eq!(told["present"], json!([true, false]), "{told}");
-    assert_eq!(told["prefix_blocks"], 1);
-    let lease = told["lease"]["id"].as_str().expect("a lease").to_owned();
+    assert_eq!(body["present"], json!([true, false]), "{body}");
+    assert_eq!(body["prefix_blocks"], 1);
+    let lease = body["lease"]["id"].as_str().expect("a lease").to_owned();
     for released in [true, false] {
-        let answer = call(door, "DELETE", &format!("/v1/kv/leases/{lease}"), b"");
-        let told: Value = serde_json::from_slice(&answer.body).expect("JSON");
-        assert_eq!(told["released"], released, "{told}");
+        let response = call(client, "DELETE", &format!("/v1/kv/leases/{lease}"), b"");
+        let body: Value = serde_json::from_slice(&response.body).expect("JSON");
+        assert_eq!(body["released"], released, "{body}");
     }
 }
 
-/// The sum of a metric's series at a node's admin door; 0 while it has none.
+/// Returns the sum of a metric's series from a node's admin listener, or 0 if it has none.
 fn metric(cluster: &TestCluster, at: usize, name: &str) -> u64 {
-    let door = cluster.process(at).expect("a node").admin();
-    let answer = call(&door, "GET", "/metrics", b"");
-    let text = String::from_utf8(answer.body).expect("text");
+    let client = cluster.process(at).expect("a node").admin();
+    let response = call(&client, "GET", "/metrics", b"");
+    let text = String::from_utf8(response.body).expect("text");
     let series = text.lines().filter_map(|line| {
         let (series, value) = line.rsplit_once(' ')?;
         let found = series.split('{').next() == Some(name);
@@ -265,35 +272,40 @@ fn metric(cluster: &TestCluster, at: usize, name: &str) -> u64 {
 }
 
 #[test]
-fn a_put_is_answered_when_as_much_is_done_as_was_asked() {
-    let _alone = alone();
+fn put_returns_once_its_ack_level_is_reached() {
+    let _lock = cluster_lock();
     let options = Options::default().set("cluster.block_copies=2");
     let cluster = TestCluster::start(3, options).expect("a cluster");
-    let doors = [0, 1, 2].map(|at| door(&cluster, at));
+    let clients = [0, 1, 2].map(|at| client_for(&cluster, at));
     for number in 0..9 {
-        let (name, door) = (format!("all-{number}"), &doors[number % 3]);
-        let answer = call(door, "PUT", &format!("{}?ack=all", block(&name)), b"bytes");
-        let told: Value = serde_json::from_slice(&answer.body).expect("JSON");
-        assert_eq!(told["copies"], 2, "{told}");
+        let (name, client) = (format!("all-{number}"), &clients[number % 3]);
+        let response = call(
+            client,
+            "PUT",
+            &format!("{}?ack=all", block(&name)),
+            b"bytes",
+        );
+        let body: Value = serde_json::from_slice(&response.body).expect("JSON");
+        assert_eq!(body["copies"], 2, "{body}");
 
         let name = format!("committed-{number}");
-        put(door, &format!("{}?ack=committed", block(&name)), b"bytes");
-        // The directory has it. Another node applies that a moment later than the one that was asked.
-        let other = &doors[(number + 1) % 3];
+        put(client, &format!("{}?ack=committed", block(&name)), b"bytes");
+        // The directory has committed it. Other nodes apply that a moment later than the node that took the request.
+        let other = &clients[(number + 1) % 3];
         eventually("it is found elsewhere", || {
-            let asked = json!({"keys": [name]});
-            let told = other.ask("POST", "/v1/kv/exists", &asked).ok()?;
-            (told["present"][0] == true).then_some(())
+            let request = json!({"keys": [name]});
+            let body = other.ask("POST", "/v1/kv/exists", &request).ok()?;
+            (body["present"][0] == true).then_some(())
         });
     }
-    let refused = call(&doors[0], "PUT", &format!("{}?ack=two", block("a")), b"x");
+    let refused = call(&clients[0], "PUT", &format!("{}?ack=two", block("a")), b"x");
     assert_eq!(refused.status, 400);
 }
 
-/// One cluster for both: it is as whole after the one as before.
+/// Both checks share one cluster, which is healthy again after the first.
 #[test]
 fn restarts_fail_no_request_and_deaths_lose_no_acknowledged_entry() {
-    let _alone = alone();
+    let _lock = cluster_lock();
     let mut cluster = TestCluster::start(3, Options::default().patient()).expect("a cluster");
     a_rolling_restart_fails_no_request(&mut cluster);
     a_killed_node_takes_no_acknowledged_entry_with_it(&mut cluster);
@@ -324,12 +336,12 @@ fn a_killed_node_takes_no_acknowledged_entry_with_it(cluster: &mut TestCluster) 
         let other = cluster
             .running()
             .first()
-            .map(|at| door(cluster, *at))
+            .map(|at| client_for(cluster, *at))
             .expect("a survivor");
         let value = name.clone().into_bytes();
         eventually("its slots take writes again", || {
-            let answer = other.call("PUT", &entry(&name), &[], &value).ok()?;
-            (answer.status == 200).then_some(())
+            let response = other.call("PUT", &entry(&name), &[], &value).ok()?;
+            (response.status == 200).then_some(())
         });
         written.insert(name, value);
         assert_all_there(cluster, &written);
@@ -345,7 +357,7 @@ fn a_killed_node_takes_no_acknowledged_entry_with_it(cluster: &mut TestCluster) 
     }
 }
 
-/// The cluster once no slot has to change its owner any more: it is whole sooner.
+/// Waits until no slot has to change its owner any more, which is later than the cluster becomes healthy.
 fn settled(cluster: &TestCluster) -> ultrakv_tests::cluster::View {
     let settled = cluster.wait("the slots are settled", SETTLES_WITHIN, |cluster| {
         let (layout, view) = (cluster.layout(0)?, cluster.view(0)?);
@@ -357,7 +369,7 @@ fn settled(cluster: &TestCluster) -> ultrakv_tests::cluster::View {
 
 #[test]
 fn a_fourth_node_takes_its_share_and_gives_it_back() {
-    let _alone = alone();
+    let _lock = cluster_lock();
     let mut cluster = TestCluster::start(3, Options::default().patient()).expect("a cluster");
     let mut written = write_entries(&cluster, "early", 40);
     let before = settled(&cluster);
@@ -421,25 +433,25 @@ struct Served {
 }
 
 impl Served {
-    /// One write and one read of this client's own entry, through a door that is told to be open.
-    fn ask(&self, door: &Door, name: &str, number: u64) {
+    /// Writes and reads back this client's own entry, through a node that is marked as available.
+    fn write_and_read(&self, client: &HttpClient, name: &str, number: u64) {
         let value = number.to_string().into_bytes();
-        let wrote = door.call("PUT", &entry(name), &[], &value);
-        let read = door.call("GET", &entry(name), &[], b"");
-        let told = match (&wrote, &read) {
+        let wrote = client.call("PUT", &entry(name), &[], &value);
+        let read = client.call("GET", &entry(name), &[], b"");
+        let failure = match (&wrote, &read) {
             (Ok(wrote), Ok(read))
                 if wrote.status == 200 && read.status == 200 && read.body == value =>
             {
                 self.served.fetch_add(1, Ordering::Relaxed);
                 return;
             }
-            (wrote, read) => format!("{name} {number} at {}: {wrote:?}, {read:?}", door.address),
+            (wrote, read) => format!("{name} {number} at {}: {wrote:?}, {read:?}", client.address),
         };
-        self.failed.lock().expect("a lock").push(told);
+        self.failed.lock().expect("a lock").push(failure);
     }
 }
 
-/// Ends whoever looks at the flag, however the story ends: a scope waits for all its threads.
+/// Sets the stop flag on drop, so that the threads end even if the test panics: a scope waits for all its threads.
 struct EndWhenDropped<'story>(&'story AtomicBool);
 
 impl Drop for EndWhenDropped<'_> {
@@ -448,17 +460,17 @@ impl Drop for EndWhenDropped<'_> {
     }
 }
 
-/// Of the leader as well: until another is elected nobody's tenure is renewed, and requests wait for that.
+/// Restarts the leader as well: until another is elected no tenure is renewed, and requests wait for that.
 fn a_rolling_restart_fails_no_request(cluster: &mut TestCluster) {
-    let doors = [0, 1, 2].map(|at| door(cluster, at));
-    // Clients use doors that are open, as a load balancer does that asks /readyz; there they must never fail.
+    let clients = [0, 1, 2].map(|at| client_for(cluster, at));
+    // Clients use only available nodes, like a load balancer that polls `/readyz`; those requests must never fail.
     let open = [0, 1, 2].map(|_| AtomicBool::new(true));
     let busy = [0, 1, 2].map(|_| AtomicU64::new(0));
     let (served, stop) = (Served::default(), AtomicBool::new(false));
     thread::scope(|scope| {
         let _ends = EndWhenDropped(&stop);
         for client in 0..3_usize {
-            let (doors, open, busy, served, stop) = (&doors, &open, &busy, &served, &stop);
+            let (clients, open, busy, served, stop) = (&clients, &open, &busy, &served, &stop);
             scope.spawn(move || {
                 for number in 0.. {
                     if stop.load(Ordering::Relaxed) {
@@ -467,7 +479,7 @@ fn a_rolling_restart_fails_no_request(cluster: &mut TestCluster) {
                     let at = (client + usize::try_from(number).expect("small")) % 3;
                     busy[at].fetch_add(1, Ordering::SeqCst);
                     if open[at].load(Ordering::SeqCst) {
-                        served.ask(&doors[at], &format!("rolling-{client}"), number);
+                        served.write_and_read(&clients[at], &format!("rolling-{client}"), number);
                     }
                     busy[at].fetch_sub(1, Ordering::SeqCst);
                     thread::sleep(Duration::from_millis(5));
@@ -504,10 +516,10 @@ fn a_rolling_restart_fails_no_request(cluster: &mut TestCluster) {
     );
 }
 
-/// What a node logs whose certificate nobody believes.
-const STRANGE: &[&str] = &["UnknownCA", "UnknownIssuer", "DecryptError", "BadSignature"];
+/// The errors that a node logs when its certificate is not trusted.
+const UNTRUSTED_ERRORS: &[&str] = &["UnknownCA", "UnknownIssuer", "DecryptError", "BadSignature"];
 
-fn strangers_stay_outside_and_harm_nobody(cluster: &TestCluster) {
+fn untrusted_nodes_are_rejected_without_harm(cluster: &TestCluster) {
     let written = write_entries(cluster, "inside", 6);
     let before = cluster.any_view().expect("a view");
     let root = cluster.root().expect("a folder");
@@ -519,7 +531,7 @@ fn strangers_stay_outside_and_harm_nobody(cluster: &TestCluster) {
             .expect("certificates");
         root.join(format!("{name}-certs"))
     };
-    // Its own certificate with another's key never leaves its machine.
+    // A node whose key does not match its certificate fails before it connects.
     let mixed = root.join("mixed-certs");
     cluster
         .authority()
@@ -530,9 +542,9 @@ fn strangers_stay_outside_and_harm_nobody(cluster: &TestCluster) {
         mixed.join("node.key"),
     )
     .expect("copied");
-    for (name, folder, words, ends) in [
-        ("strange", certs("strange", "test"), STRANGE, false),
-        ("other", certs("other", "another"), STRANGE, false),
+    for (name, folder, errors, ends) in [
+        ("strange", certs("strange", "test"), UNTRUSTED_ERRORS, false),
+        ("other", certs("other", "another"), UNTRUSTED_ERRORS, false),
         (
             "mixed",
             mixed,
@@ -540,18 +552,18 @@ fn strangers_stay_outside_and_harm_nobody(cluster: &TestCluster) {
             true,
         ),
     ] {
-        let mut stranger = cluster.stranger(name, &folder).expect("a process");
-        stranger.spawn().expect("it starts");
+        let mut foreign = cluster.stranger(name, &folder).expect("a process");
+        foreign.spawn().expect("it starts");
         eventually("a stranger is sent away", || {
-            let ended = stranger.ended().expect("a status");
-            let log = stranger.log();
-            assert!(!stranger.is_ready(), "{name} was let in:\n{log}");
-            let is_told = words.iter().any(|word| log.contains(word));
+            let ended = foreign.ended().expect("a status");
+            let log = foreign.log();
+            assert!(!foreign.is_ready(), "{name} was let in:\n{log}");
+            let is_logged = errors.iter().any(|error| log.contains(error));
             assert!(
-                ended.is_none_or(|ended| is_told && !ended.success()),
+                ended.is_none_or(|ended| is_logged && !ended.success()),
                 "{name}: {ended:?}\n{log}"
             );
-            (is_told && (ended.is_some() || !ends)).then_some(())
+            (is_logged && (ended.is_some() || !ends)).then_some(())
         });
     }
     let after = cluster

@@ -20,13 +20,13 @@ use std::time::Duration;
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use ultrakv_actors::Clock;
-use ultrakv_tests::{binary, peer, skip};
+use ultrakv_tests::{binary, external_program, skip};
 
-/// From `compose up` until every health check has succeeded once, on a machine that does other things as well.
-const TOLD_WITHIN: Duration = Duration::from_secs(600);
-/// How the names of projects and images begin; the maker's process id follows.
+/// The timeout from `compose up` until every health check has succeeded once, on a loaded machine.
+const EVENT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The prefix of project and image names; the test process's id follows.
 const PREFIX: &str = "ultrakv-test-";
-/// What is told of an event: what happened, to which service, and with which status it ended, if it did.
+/// The output format of a Docker event: its status, its service and any exit code.
 const EVENT: &str = "{{.Status}} {{index .Actor.Attributes \"com.docker.compose.service\"}} {{index .Actor.Attributes \"exitCode\"}}";
 /// Nodes of our largest compose file.
 const NODES_MAX: usize = 5;
@@ -39,39 +39,43 @@ const ADMIN_TOKEN: &str = "an-admin-token-of-the-tests-0002";
 
 /// Runs a program to its end and returns what it wrote to standard output.
 fn out(program: &mut Command) -> String {
-    let said = program.stdin(Stdio::null()).output().expect("it runs");
-    let err = String::from_utf8_lossy(&said.stderr);
-    assert!(said.status.success(), "{program:?}: {}\n{err}", said.status);
-    String::from_utf8_lossy(&said.stdout).trim().to_owned()
+    let output = program.stdin(Stdio::null()).output().expect("it runs");
+    let err = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success(),
+        "{program:?}: {}\n{err}",
+        output.status
+    );
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
 fn docker(arguments: &[&str]) -> String {
     out(Command::new("docker").args(arguments))
 }
 
-/// `docker compose`, or `docker-compose` where that is what there is.
+/// Returns `docker compose`, or `docker-compose` if only that is installed.
 fn compose_program() -> Option<Vec<String>> {
     let plugin = Command::new("docker")
         .args(["compose", "version"])
         .output()
-        .is_ok_and(|said| said.status.success());
+        .is_ok_and(|output| output.status.success());
     if plugin {
         return Some(vec!["docker".to_owned(), "compose".to_owned()]);
     }
-    peer("docker-compose", &["version"]).map(|program| vec![program])
+    external_program("docker-compose", &["version"]).map(|program| vec![program])
 }
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// The base image of the tests, made by whoever asks first.
+/// The base image of the tests, built on first use.
 fn base_image() -> &'static str {
     static BASE: OnceLock<String> = OnceLock::new();
     BASE.get_or_init(|| out(&mut Command::new(root().join("tests/base-image"))))
 }
 
-/// Removes what runs left that were killed: their containers start again by themselves, for ever.
+/// Removes the leftovers of killed test runs, whose containers would otherwise restart forever.
 fn reap() {
     let label = "{{.Label \"com.docker.compose.project\"}}";
     let rows: [(&[&str], String, &[&str]); 4] = [
@@ -106,7 +110,7 @@ fn reap() {
     }
 }
 
-/// Whether a project's name says that it is a test's and that its maker is gone.
+/// Whether a project belongs to a test process that no longer exists.
 fn is_left_behind(project: &str) -> bool {
     let maker = project
         .strip_prefix(PREFIX)
@@ -115,7 +119,7 @@ fn is_left_behind(project: &str) -> bool {
     maker.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())
 }
 
-/// A project of compose with an image of its own; both vanish with it.
+/// A compose project with its own image; both are removed on drop.
 struct Project {
     compose: Vec<String>,
     /// Which of our compose files.
@@ -166,18 +170,18 @@ impl Project {
         let (program, before) = self.compose.split_first().expect("a program");
         let mut command = Command::new(program);
         command.args(before).args(arguments);
-        self.surround(&mut command);
+        self.set_env(&mut command);
         command
     }
 
-    /// Has a program, and whatever compose it runs, work on this project.
-    fn surround(&self, command: &mut Command) {
+    /// Sets the environment variables that make a command, and any compose that it runs, use this project.
+    fn set_env(&self, command: &mut Command) {
         let file = format!("docker/{}.yaml", self.file);
         command.env("COMPOSE_FILE", root().join(file));
         command.env("COMPOSE_PROJECT_NAME", &self.name);
         command.env("ULTRAKV_IMAGE", &self.image);
         command.env("ULTRAKV_TOKENS", self.tokens());
-        // Nodes are not optimised here, and consensus cannot go ahead of other threads in a container without rights.
+        // The nodes are not optimised, and an unprivileged container cannot raise the priority of the Raft threads.
         command.envs([
             ("ULTRAKV_CLUSTER__HEARTBEAT_MS", "250"),
             ("ULTRAKV_CLUSTER__ELECTION_MS_MIN", "800"),
@@ -186,8 +190,8 @@ impl Project {
         // Port 0 is any free one.
         command.envs([("ULTRAKV_HTTP_PORT", "0"), ("ULTRAKV_ADMIN_PORT", "0")]);
         for node in 1..=NODES_MAX {
-            for door in ["HTTP", "ADMIN"] {
-                command.env(format!("ULTRAKV_{door}_PORT_{node}"), "0");
+            for listener in ["HTTP", "ADMIN"] {
+                command.env(format!("ULTRAKV_{listener}_PORT_{node}"), "0");
             }
         }
         for port in SERVICE_PORTS {
@@ -195,7 +199,7 @@ impl Project {
         }
     }
 
-    /// What the engine tells of the project's containers, as they happen.
+    /// Subscribes to the Docker events of the project's containers.
     fn events(&self) -> Events {
         let project = format!("label=com.docker.compose.project={}", self.name);
         let mut child = Command::new("docker")
@@ -218,12 +222,13 @@ impl Project {
     }
 
     fn logs(&self) -> String {
-        let said = self.command(&["logs", "--no-color"]).output();
-        said.map(|said| String::from_utf8_lossy(&said.stdout).into_owned())
+        let output = self.command(&["logs", "--no-color"]).output();
+        output
+            .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
             .unwrap_or_default()
     }
 
-    /// Where a door of a node is reached from the host.
+    /// Returns the URL at which the host reaches a node's listener.
     fn url(&self, node: &str, port: &str, path: &str) -> String {
         let address = out(&mut self.command(&["port", node, port]));
         assert!(address.starts_with("127.0.0.1:"), "{address}");
@@ -247,21 +252,22 @@ struct Events {
 }
 
 impl Events {
-    /// Hears the engine until this is told, within [`TOLD_WITHIN`]: it tells of every look at every node's health too.
-    fn until(&self, what: &str, project: &Project, mut is_it: impl FnMut(&str) -> bool) {
+    /// Reads events until `matches` accepts one. [`EVENT_TIMEOUT`] limits the whole wait, since every health check also produces
+    /// events.
+    fn until(&self, what: &str, project: &Project, mut matches: impl FnMut(&str) -> bool) {
         let clock = Clock::machine();
-        let deadline = clock.deadline(TOLD_WITHIN);
+        let deadline = clock.deadline(EVENT_TIMEOUT);
         loop {
             let line = self.lines.recv_timeout(clock.remaining(deadline));
             assert!(line.is_ok(), "never {what}:\n{}", project.logs());
-            if line.is_ok_and(|line| is_it(&line)) {
+            if line.is_ok_and(|line| matches(&line)) {
                 return;
             }
         }
     }
 
-    /// Waits until each of these nodes is healthy. One that ends meanwhile is a failure; whatever makes certificates ends with
-    /// success.
+    /// Waits until each of these nodes is healthy. Fails if a container exits meanwhile, except for a successful exit of the
+    /// `certs` container.
     fn wait_healthy(&self, nodes: &[String], project: &Project) {
         let mut missing: BTreeSet<&str> = nodes.iter().map(String::as_str).collect();
         self.until(&format!("healthy: {nodes:?}"), project, |line| {
@@ -274,7 +280,7 @@ impl Events {
         });
     }
 
-    /// Waits until this node has ended, which from then on is no failure.
+    /// Waits until this node has exited, and consumes the event so that later waits do not treat it as a failure.
     fn wait_ended(&self, node: &str, project: &Project) {
         let ended = format!("die {node} ");
         self.until(&format!("ended: {node}"), project, |line| {
@@ -290,22 +296,22 @@ impl Drop for Events {
     }
 }
 
-/// Asks every kind of door, as a client on the host does.
+/// Sends requests to each kind of listener from the host.
 async fn drive(project: &Project) {
     let client = reqwest::Client::new();
     let url = project.url("node-1", "7800", "/api/v1/kv-cache/process");
     let body = json!({"text": "Is anybody in there?", "max_length": 4, "temperature": 0});
-    let nobody = client.post(&url).json(&body).send().await.expect("sent");
-    assert_eq!(nobody.status(), StatusCode::UNAUTHORIZED);
-    // A look-up that a busy machine gives up is a miss.
+    let anonymous = client.post(&url).json(&body).send().await.expect("sent");
+    assert_eq!(anonymous.status(), StatusCode::UNAUTHORIZED);
+    // A lookup that is abandoned on a busy machine is a miss.
     let mut hits: Vec<Option<bool>> = Vec::new();
     while hits.last() != Some(&Some(true)) {
         assert!(hits.len() < 60, "an equal request is never a hit");
         let request = client.post(&url).bearer_auth(TOKEN).json(&body);
-        let answer = request.send().await.expect("sent");
-        assert_eq!(answer.status(), StatusCode::OK);
-        let said: Value = answer.json().await.expect("JSON");
-        hits.push(said.get("cache_hit").and_then(Value::as_bool));
+        let response = request.send().await.expect("sent");
+        assert_eq!(response.status(), StatusCode::OK);
+        let output: Value = response.json().await.expect("JSON");
+        hits.push(output.get("cache_hit").and_then(Value::as_bool));
     }
     assert_eq!(hits.first(), Some(&Some(false)));
     let block = project.url("node-1", "7800", "/v1/kv/blocks/a-name");
@@ -319,13 +325,13 @@ async fn drive(project: &Project) {
     assert_eq!(status.expect("sent").status(), StatusCode::OK);
 }
 
-/// What compose is called, where everything is there that these tests need; the base image is made on the way.
-fn able() -> Option<Vec<String>> {
+/// Returns the compose command if all prerequisites of these tests are met, and builds the base image.
+fn prerequisites() -> Option<Vec<String>> {
     let engine = ["version", "--format", "{{.Server.Version}}"];
     let peers = [
-        peer("docker", &engine),
-        peer("debootstrap", &["--version"]),
-        peer("tar", &["--version"]),
+        external_program("docker", &engine),
+        external_program("debootstrap", &["--version"]),
+        external_program("tar", &["--version"]),
     ];
     let compose = compose_program()?;
     if peers.iter().any(Option::is_none) {
@@ -341,8 +347,8 @@ fn able() -> Option<Vec<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_in_a_container_serves_the_host_as_nobody_special_and_stops_cleanly() {
-    let Some(compose) = able() else {
+async fn containerized_node_serves_the_host_unprivileged_and_stops_cleanly() {
+    let Some(compose) = prerequisites() else {
         return;
     };
     let project = Project::new(compose, "compose");
@@ -351,9 +357,9 @@ async fn a_node_in_a_container_serves_the_host_as_nobody_special_and_stops_clean
         .args(["run", "--rm", "--network", "none", &project.image])
         .output()
         .expect("docker runs");
-    let said = String::from_utf8_lossy(&open.stderr);
-    assert_eq!(open.status.code(), Some(2), "{said}");
-    assert!(said.contains("auth.token_file"), "{said}");
+    let output = String::from_utf8_lossy(&open.stderr);
+    assert_eq!(open.status.code(), Some(2), "{output}");
+    assert!(output.contains("auth.token_file"), "{output}");
 
     let events = project.events();
     out(&mut project.command(&["up", "--detach", "--no-build"]));

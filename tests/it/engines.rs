@@ -4,14 +4,14 @@
 use std::io::Write as _;
 use std::process::Command;
 
-use ultrakv_tests::{binary, peer, without_own_variables};
+use ultrakv_tests::{binary, external_program, without_own_variables};
 
 #[test]
 fn the_python_client_and_the_vllm_connector_pass_their_tests() {
     let packages = "import hatchling, langchain_openai, numpy, pytest, redis, xxhash, yaml";
     let peers = [
-        peer("python", &["-c", packages]),
-        peer("openssl", &["version"]),
+        external_program("python", &["-c", packages]),
+        external_program("openssl", &["version"]),
     ];
     let [Some(python), Some(_)] = peers else {
         return;

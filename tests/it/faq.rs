@@ -10,13 +10,13 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use ultrakv_tests::{Node, binary, peer, without_own_variables};
+use ultrakv_tests::{Node, binary, external_program, without_own_variables};
 
 /// The page, and the page in Spanish.
 const PAGES: [&str; 2] = ["faq.md", "faq.es.md"];
-/// Questions of the original.
+/// The number of questions in the original FAQ.
 const QUESTIONS: usize = 29;
-/// The services, as their documented ports follow each other.
+/// The services, in the order of their documented ports.
 const SERVICES: [&str; 6] = [
     "integration_system",
     "content_redundancy",
@@ -25,19 +25,19 @@ const SERVICES: [&str; 6] = [
     "business_agents",
     "export_ia",
 ];
-/// The port of the first.
+/// The port of the first service.
 const FIRST_PORT: u16 = 8000;
-/// What the commands use of the tree.
+/// The repository folders that the commands use.
 const USED: [&str; 3] = ["bulk", "config", "python"];
-/// Seconds that a block may take.
+/// The timeout of a block, in seconds.
 const WITHIN: &str = "180";
-/// What stands for anything.
-const ANYTHING: &str = "...";
+/// The wildcard in expected output.
+const WILDCARD: &str = "...";
 
 /// One fenced block of a page.
 #[derive(Debug)]
 struct Block {
-    /// Where it begins.
+    /// The line on which the block begins.
     line: usize,
     language: String,
     text: String,
@@ -75,14 +75,14 @@ fn blocks(page: &str) -> Vec<Block> {
     blocks
 }
 
-/// The lines of commands in which these words stand.
-pub(crate) fn commands_with(words: &str) -> Vec<String> {
+/// Returns the FAQ's shell command lines that contain `needle`.
+pub(crate) fn commands_with(needle: &str) -> Vec<String> {
     let [english, _] = PAGES;
     let blocks = blocks(&page(english)).into_iter();
     let shell = blocks.filter(|block| block.language == "sh");
     let lines = shell.flat_map(|block| block.text.lines().map(str::to_owned).collect::<Vec<_>>());
-    let found: Vec<String> = lines.filter(|line| line.contains(words)).collect();
-    assert!(!found.is_empty(), "no command of the FAQ has {words:?}");
+    let found: Vec<String> = lines.filter(|line| line.contains(needle)).collect();
+    assert!(!found.is_empty(), "no command of the FAQ has {needle:?}");
     found
 }
 
@@ -128,13 +128,13 @@ fn both_languages_link_the_same_pages_and_each_exists() {
 fn every_command_and_snippet_of_the_faq_does_what_it_shows() {
     let packages = "import hatchling, pytest, pytest_asyncio";
     let peers = [
-        peer("python", &["-c", packages]),
-        peer("curl", &["--version"]),
+        external_program("python", &["-c", packages]),
+        external_program("curl", &["--version"]),
     ];
     let [Some(python), Some(_)] = peers else {
         return;
     };
-    let desk = Desk::new(python);
+    let fixture = FaqFixture::new(python);
     let [english, _] = PAGES.map(page);
     let blocks = blocks(&english);
     let mut run = 0;
@@ -142,14 +142,15 @@ fn every_command_and_snippet_of_the_faq_does_what_it_shows() {
         if block.language == "text" {
             continue;
         }
-        let said = desk.run(block);
-        run += usize::from(said.is_some());
+        let actual = fixture.run(block);
+        run += usize::from(actual.is_some());
         let shown = blocks.get(at + 1).filter(|next| next.language == "text");
-        if let (Some(said), Some(shown)) = (said, shown) {
-            let (shown, told) = (lines(&desk.placed(&shown.text)), lines(&said));
+        if let (Some(actual), Some(shown)) = (actual, shown) {
+            let (shown, actual_lines) =
+                (lines(&fixture.with_addresses(&shown.text)), lines(&actual));
             assert!(
-                is_shown(&shown, &told),
-                "line {}: {}\nshown: {shown:#?}\nsaid: {told:#?}",
+                output_matches(&shown, &actual_lines),
+                "line {}: {}\nshown: {shown:#?}\nsaid: {actual_lines:#?}",
                 block.line,
                 block.text
             );
@@ -158,14 +159,14 @@ fn every_command_and_snippet_of_the_faq_does_what_it_shows() {
     assert!(run >= 25, "only {run} blocks were run");
 }
 
-/// Where the commands are run: a folder with what they use of the tree, and a node beside it.
-struct Desk {
+/// The test fixture: a working folder with copies of the repository folders that the commands use, and a running node.
+struct FaqFixture {
     folder: tempfile::TempDir,
     node: Node,
     python: String,
 }
 
-impl Desk {
+impl FaqFixture {
     fn new(python: String) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         // A copy, because the commands write into it.
@@ -188,32 +189,32 @@ impl Desk {
         }
     }
 
-    fn doors(&self) -> [String; 6] {
-        let doors = self.node.services();
-        SERVICES.map(|name| doors[name].to_string())
+    fn service_addresses(&self) -> [String; 6] {
+        let addresses = self.node.services();
+        SERVICES.map(|name| addresses[name].to_string())
     }
 
-    /// A text with the addresses of this node in place of the documented ones.
-    fn placed(&self, text: &str) -> String {
+    /// Replaces the documented addresses in a text with those of this node.
+    fn with_addresses(&self, text: &str) -> String {
         let main = [
             (7800, self.node.http_address().to_string()),
             (7801, self.node.admin_address().to_string()),
         ];
-        let services = (FIRST_PORT..).zip(self.doors());
-        let doors = main.into_iter().chain(services);
-        doors.fold(text.to_owned(), |text, (port, door)| {
-            text.replace(&format!("127.0.0.1:{port}"), &door)
+        let services = (FIRST_PORT..).zip(self.service_addresses());
+        let addresses = main.into_iter().chain(services);
+        addresses.fold(text.to_owned(), |text, (port, address)| {
+            text.replace(&format!("127.0.0.1:{port}"), &address)
         })
     }
 
-    /// What a block says when it is run; nothing where that is not for here.
+    /// Runs a block and returns its stdout, or `None` if other tests cover it.
     fn run(&self, block: &Block) -> Option<String> {
         let text = &block.text;
         let mut command = Command::new("timeout");
         without_own_variables(&mut command);
         command.arg(WITHIN);
         if block.language == "sh" {
-            if is_for_others(text) {
+            if is_covered_elsewhere(text) {
                 return None;
             }
             command.args(["sh", "-euc", self.script(text).as_str()]);
@@ -221,14 +222,14 @@ impl Desk {
             assert_eq!(block.language, "python", "line {}", block.line);
             let is_test = text.contains("def test_");
             let name = if is_test { "test_faq.py" } else { "snippet.py" };
-            fs::write(self.folder.path().join(name), self.placed(text)).expect("written");
+            fs::write(self.folder.path().join(name), self.with_addresses(text)).expect("written");
             let pytest = is_test.then_some(["-m", "pytest", "--quiet"]);
             command.arg(&self.python);
             command.args(pytest.into_iter().flatten()).arg(name);
         }
         let path = std::env::var("PATH").unwrap_or_default();
         let own = self.folder.path().join("bin");
-        let said = command
+        let output = command
             .env("PATH", format!("{}:{path}", own.display()))
             .env("PYTHONPATH", self.folder.path().join("site"))
             .env("PYTHONDONTWRITEBYTECODE", "1")
@@ -238,25 +239,25 @@ impl Desk {
             .stdin(Stdio::null())
             .output()
             .expect("it runs");
-        let out = String::from_utf8_lossy(&said.stdout).into_owned();
-        let err = String::from_utf8_lossy(&said.stderr);
+        let out = String::from_utf8_lossy(&output.stdout).into_owned();
+        let err = String::from_utf8_lossy(&output.stderr);
         assert!(
-            said.status.success(),
+            output.status.success(),
             "line {}: {text}\n{}\n{out}{err}",
             block.line,
-            said.status
+            output.status
         );
         Some(out)
     }
 
-    /// Commands as they are run here.
+    /// Adapts a block's shell commands to the fixture.
     fn script(&self, text: &str) -> String {
-        // The package comes from the tree and needs nothing from elsewhere.
+        // The package is installed from the repository, without any downloads.
         let install = format!(
             "'{}' -m pip install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation --target site",
             self.python
         );
-        self.placed(text)
+        self.with_addresses(text)
             .replace("ultrakv start", "ultrakv config check")
             .replace("pip install", &install)
             .replace("python bulk/", &format!("'{}' bulk/", self.python))
@@ -264,8 +265,8 @@ impl Desk {
     }
 }
 
-/// Whether other tests run a block: those with a container engine, and cargo itself. Whatever it names must be there.
-fn is_for_others(text: &str) -> bool {
+/// Whether a block is left to other tests, because it needs a container engine or cargo. Asserts that the files it names exist.
+fn is_covered_elsewhere(text: &str) -> bool {
     let words = || text.split(['=', ' ', '\n']);
     let is_script = |word: &&str| word.starts_with("./scripts/");
     let in_containers = words().any(|word| word.starts_with("docker") || is_script(&word));
@@ -281,7 +282,7 @@ fn is_for_others(text: &str) -> bool {
     in_containers || is_cargo
 }
 
-/// A text line by line, whatever its columns are filled with.
+/// Splits a text into lines with normalized white space.
 fn lines(text: &str) -> Vec<String> {
     let lines = text.trim_end().lines();
     lines
@@ -289,37 +290,39 @@ fn lines(text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Whether what was said is what is shown.
-fn is_shown(shown: &[String], said: &[String]) -> bool {
-    match (shown.split_first(), said.split_first()) {
-        (None, _) => said.is_empty(),
-        (Some((first, rest)), _) if first == ANYTHING => {
-            is_shown(rest, said)
-                || said
+/// Whether the actual output matches the expected lines.
+fn output_matches(shown: &[String], actual: &[String]) -> bool {
+    match (shown.split_first(), actual.split_first()) {
+        (None, _) => actual.is_empty(),
+        (Some((first, rest)), _) if first == WILDCARD => {
+            output_matches(rest, actual)
+                || actual
                     .split_first()
-                    .is_some_and(|(_, more)| is_shown(shown, more))
+                    .is_some_and(|(_, more)| output_matches(shown, more))
         }
-        (Some((first, rest)), Some((line, more))) => is_like(first, line) && is_shown(rest, more),
+        (Some((first, rest)), Some((line, more))) => {
+            line_matches(first, line) && output_matches(rest, more)
+        }
         (Some(_), None) => false,
     }
 }
 
-/// The same for one line.
-fn is_like(shown: &str, said: &str) -> bool {
-    let Some((before, after)) = shown.split_once(ANYTHING) else {
-        return shown == said;
+/// Whether one line of output matches its expected pattern.
+fn line_matches(shown: &str, actual: &str) -> bool {
+    let Some((before, after)) = shown.split_once(WILDCARD) else {
+        return shown == actual;
     };
-    let Some(rest) = said.strip_prefix(before) else {
+    let Some(rest) = actual.strip_prefix(before) else {
         return false;
     };
     let ends = rest.char_indices().map(|(at, _)| at).chain([rest.len()]);
     let mut ends = ends.filter_map(|at| rest.get(at..));
-    ends.any(|rest| is_like(after, rest))
+    ends.any(|rest| line_matches(after, rest))
 }
 
 #[test]
-fn what_is_shown_is_told_from_what_is_not() {
-    let check = |shown: &str, said: &str| is_shown(&lines(shown), &lines(said));
+fn expected_output_patterns_match_correctly() {
+    let check = |shown: &str, actual: &str| output_matches(&lines(shown), &lines(actual));
     assert!(check("a  b\nc", " a b \nc\n"));
     assert!(!check("a\nc", "a\nb\nc"));
     assert!(check("a\n...\nc", "a\nb\nb\nc"));

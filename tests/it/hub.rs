@@ -10,16 +10,18 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use ultrakv_tests::{Node, Said, binary, peer, say_skipped, ultrakv, without_own_variables};
+use ultrakv_tests::{
+    CommandOutput, Node, binary, external_program, report_skipped, ultrakv, without_own_variables,
+};
 
-use self::server::{COMMIT, Cut, Hub, MODEL, Served};
+use self::server::{COMMIT, Cut, Hub, MODEL, MockFile};
 
 const COMMAND_WITHIN: Duration = Duration::from_secs(120);
 const WEIGHTS: &str = "model.safetensors";
 const TOKEN: &str = "hf_S3CRET0123456789";
-/// Where nobody listens.
+/// An address with no listener.
 const NOWHERE: &str = "http://127.0.0.1:1";
-/// What a command ends with when nobody answers it.
+/// The exit code of a command that cannot connect.
 const UNREACHABLE: i32 = 3;
 
 fn fixture(name: &str) -> PathBuf {
@@ -27,19 +29,19 @@ fn fixture(name: &str) -> PathBuf {
     models.join(name)
 }
 
-/// Variables, of which the later ones count.
+/// Concatenates two lists of variables; later ones override earlier ones.
 fn with<'a>(own: &'a [(&str, String)], more: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
     let own = own.iter().map(|(name, value)| (*name, value.as_str()));
     own.chain(more.iter().copied()).collect()
 }
 
-/// A hub, and a machine that has nothing of it yet.
-struct Desk {
+/// The test fixture: a mock hub and an empty local cache.
+struct HubFixture {
     hub: Hub,
     home: TempDir,
 }
 
-impl Desk {
+impl HubFixture {
     fn new(model: &str) -> Self {
         Self {
             hub: Hub::of(&fixture(model)),
@@ -47,7 +49,7 @@ impl Desk {
         }
     }
 
-    /// What a process of this machine is told. An empty variable stands for none, whatever this process was told itself.
+    /// The environment of a process under test. An empty variable counts as unset, and overrides any inherited value.
     fn variables(&self) -> Vec<(&'static str, String)> {
         let unset = [
             "HF_HUB_CACHE",
@@ -64,20 +66,20 @@ impl Desk {
         variables
     }
 
-    fn pull(&self, name: &str, more: &[(&str, &str)]) -> Said {
+    fn pull(&self, name: &str, more: &[(&str, &str)]) -> CommandOutput {
         let own = self.variables();
-        let said = ultrakv(&["model", "pull", name], &with(&own, more), COMMAND_WITHIN);
-        said.expect("it runs")
+        let output = ultrakv(&["model", "pull", name], &with(&own, more), COMMAND_WITHIN);
+        output.expect("it runs")
     }
 
-    /// Pulls the model, which must succeed, and gives its folder.
+    /// Pulls the model, which must succeed, and returns its folder.
     fn pulled(&self) -> PathBuf {
-        let said = self.pull(MODEL, &[]);
-        assert_eq!(said.code, Some(0), "{}", said.err);
-        PathBuf::from(said.out.trim())
+        let output = self.pull(MODEL, &[]);
+        assert_eq!(output.code, Some(0), "{}", output.err);
+        PathBuf::from(output.out.trim())
     }
 
-    /// A node that is told of the model by its name.
+    /// Starts a node that is configured with the model's name.
     fn node(&self, log: &str, more: &[(&str, &str)]) -> Node {
         let config = format!("model: {{folder: {MODEL}}}\nlog: {{level: '{log}'}}\n");
         Node::start(&config, &with(&self.variables(), more)).expect("a node")
@@ -87,7 +89,7 @@ impl Desk {
         self.home.path().join("hub/models--acme--tiny")
     }
 
-    /// How much of a file has arrived that is not whole.
+    /// The length of the incomplete download, if there is one.
     fn partial_bytes(&self) -> Option<u64> {
         let mut blobs = fs::read_dir(self.cache().join("blobs")).ok()?.flatten();
         let partial = blobs.find(|blob| {
@@ -97,41 +99,41 @@ impl Desk {
         Some(partial?.metadata().ok()?.len())
     }
 
-    /// From which byte on weights were asked for, each time since the last look.
+    /// Returns the `Range` header of each request for weights since the last call.
     fn ranges(&self) -> Vec<Option<String>> {
-        let asked = self.hub.asked().into_iter();
-        let bytes = asked.filter(|asked| !asked.path.contains("/resolve/"));
+        let requests = self.hub.take_requests().into_iter();
+        let bytes = requests.filter(|requests| !requests.path.contains("/resolve/"));
         bytes
-            .map(|mut asked| asked.headers.remove("range"))
+            .map(|mut requests| requests.headers.remove("range"))
             .collect()
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_model_is_fetched_by_its_name_and_served_under_it() {
-    let desk = Desk::new("llama");
-    let folder = desk.pulled();
-    assert_eq!(folder, desk.cache().join("snapshots").join(COMMIT));
+    let setup = HubFixture::new("llama");
+    let folder = setup.pulled();
+    assert_eq!(folder, setup.cache().join("snapshots").join(COMMIT));
     for file in fs::read_dir(fixture("llama")).expect("the fixture") {
         let file = file.expect("a file");
         let fetched = fs::read(folder.join(file.file_name())).ok();
-        // Of all files there, only this one is nothing to an engine.
+        // This is the only file of the fixture that an engine does not read.
         let expected = (file.file_name() != "expected.json")
             .then(|| fs::read(file.path()).expect("its bytes"));
         assert!(fetched == expected, "{}", file.path().display());
     }
-    desk.hub.asked();
-    desk.pulled();
-    let again: Vec<String> = desk
+    setup.hub.take_requests();
+    setup.pulled();
+    let again: Vec<String> = setup
         .hub
-        .asked()
+        .take_requests()
         .into_iter()
-        .map(|asked| asked.path)
+        .map(|recorded| recorded.path)
         .collect();
     assert_eq!(again, [format!("/{MODEL}/resolve/main/config.json")]);
 
-    // Whoever has a model needs no hub.
-    let node = desk.node("info", &[("HF_ENDPOINT", NOWHERE)]);
+    // A cached model needs no hub.
+    let node = setup.node("info", &[("HF_ENDPOINT", NOWHERE)]);
     let log = node.log().expect("its log");
     assert!(log.contains("using the cached copy of"), "{log}");
     let models = reqwest::get(node.http("/v1/models")).await;
@@ -139,150 +141,152 @@ async fn a_model_is_fetched_by_its_name_and_served_under_it() {
     assert_eq!(models["data"][0]["id"], MODEL);
     let body = json!({"model": MODEL, "prompt": "Once", "max_tokens": 4, "temperature": 0});
     let request = reqwest::Client::new().post(node.http("/v1/completions"));
-    let answer = request.json(&body).send().await.expect("an answer");
-    let (status, answer) = (answer.status(), answer.text().await);
-    assert_eq!(status, 200, "{answer:?}");
+    let response = request.json(&body).send().await.expect("an answer");
+    let (status, response) = (response.status(), response.text().await);
+    assert_eq!(status, 200, "{response:?}");
 }
 
 #[test]
-fn pythons_client_and_ours_find_what_the_other_fetched() {
+fn cache_is_shared_with_the_python_client() {
     const FETCH: &str = "import sys, huggingface_hub as hub\n\
         for name in sys.argv[2:]: hub.hf_hub_download(sys.argv[1], name)";
-    let Some(python) = peer("python", &["-c", "import huggingface_hub"]) else {
+    let Some(python) = external_program("python", &["-c", "import huggingface_hub"]) else {
         return;
     };
     let files = fs::read_dir(fixture("mistral")).expect("the fixture");
     let files = files.map(|file| file.expect("a file").file_name());
     let files: Vec<_> = files.filter(|name| name != "expected.json").collect();
-    let fetch = |desk: &Desk, offline: &str| {
+    let fetch = |setup: &HubFixture, offline: &str| {
         let mut command = Command::new(&python);
         command.args(["-c", FETCH, MODEL]).args(&files);
-        for (name, value) in desk.variables() {
+        for (name, value) in setup.variables() {
             if value.is_empty() {
                 command.env_remove(name);
             } else {
                 command.env(name, value);
             }
         }
-        let said = command.env("HF_HUB_OFFLINE", offline).output();
-        let said = said.expect("python runs");
-        let err = String::from_utf8_lossy(&said.stderr);
-        assert!(said.status.success(), "{err}");
+        let output = command.env("HF_HUB_OFFLINE", offline).output();
+        let output = output.expect("python runs");
+        let err = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{err}");
     };
-    let theirs = Desk::new("mistral");
+    let theirs = HubFixture::new("mistral");
     fetch(&theirs, "0");
-    let said = theirs.pull(MODEL, &[("HF_HUB_OFFLINE", "1")]);
-    assert_eq!(said.code, Some(0), "{}", said.err);
+    let output = theirs.pull(MODEL, &[("HF_HUB_OFFLINE", "1")]);
+    assert_eq!(output.code, Some(0), "{}", output.err);
 
-    let ours = Desk::new("mistral");
+    let ours = HubFixture::new("mistral");
     ours.pulled();
     fetch(&ours, "1");
 }
 
 #[test]
 fn a_download_that_breaks_off_goes_on_where_it_stopped() {
-    let desk = Desk::new("mistral");
-    desk.hub.cut(Cut::Close(50_000));
-    let folder = desk.pulled();
-    assert_eq!(desk.ranges(), [None, Some("bytes=50000-".to_owned())]);
+    let setup = HubFixture::new("mistral");
+    setup.hub.cut(Cut::Close(50_000));
+    let folder = setup.pulled();
+    assert_eq!(setup.ranges(), [None, Some("bytes=50000-".to_owned())]);
     let (fetched, whole) = (folder.join(WEIGHTS), fixture("mistral").join(WEIGHTS));
     assert!(fs::read(fetched).expect("weights") == fs::read(whole).expect("weights"));
 }
 
 #[test]
 fn a_killed_download_leaves_nothing_that_is_taken_for_whole() {
-    let desk = Desk::new("mistral");
-    desk.hub.cut(Cut::Hang(50_000));
+    let setup = HubFixture::new("mistral");
+    setup.hub.cut(Cut::Hang(50_000));
     let mut command = Command::new(binary().expect("a binary"));
     without_own_variables(&mut command);
     command
         .args(["model", "pull", MODEL])
-        .envs(desk.variables());
+        .envs(setup.variables());
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = command.spawn().expect("it runs");
-    let mut looks = 0;
-    while desk.partial_bytes() != Some(50_000) {
-        looks += 1;
-        assert!(looks < 6_000, "half of the weights arrive within a minute");
+    let mut polls = 0;
+    while setup.partial_bytes() != Some(50_000) {
+        polls += 1;
+        assert!(polls < 6_000, "half of the weights arrive within a minute");
         thread::sleep(Duration::from_millis(10));
     }
     child.kill().expect("killed");
     child.wait().expect("gone");
 
-    let snapshot = desk.cache().join("snapshots").join(COMMIT);
+    let snapshot = setup.cache().join("snapshots").join(COMMIT);
     assert!(snapshot.join("config.json").exists() && !snapshot.join(WEIGHTS).exists());
-    let said = desk.pull(MODEL, &[("HF_HUB_OFFLINE", "1")]);
-    assert!(said.err.contains("error[hub_offline]"), "{}", said.err);
-    desk.hub.asked();
-    assert!(desk.pulled().join(WEIGHTS).exists());
-    assert_eq!(desk.ranges(), [Some("bytes=50000-".to_owned())]);
-    assert_eq!(desk.partial_bytes(), None);
+    let output = setup.pull(MODEL, &[("HF_HUB_OFFLINE", "1")]);
+    assert!(output.err.contains("error[hub_offline]"), "{}", output.err);
+    setup.hub.take_requests();
+    assert!(setup.pulled().join(WEIGHTS).exists());
+    assert_eq!(setup.ranges(), [Some("bytes=50000-".to_owned())]);
+    assert_eq!(setup.partial_bytes(), None);
 }
 
 #[test]
-fn what_is_wrong_is_told_with_a_code_and_before_weights_are_fetched() {
-    let check = |desk: &Desk, name: &str, more: &[(&str, &str)], code: i32, error: &str| {
-        let said = desk.pull(name, more);
-        let told = said.err.contains(&format!("error[{error}]")) && said.err.contains("hint: ");
+fn errors_have_a_code_and_precede_the_download_of_weights() {
+    let check = |setup: &HubFixture, name: &str, more: &[(&str, &str)], code: i32, error: &str| {
+        let output = setup.pull(name, more);
+        let is_reported =
+            output.err.contains(&format!("error[{error}]")) && output.err.contains("hint: ");
         assert!(
-            told && said.code == Some(code),
+            is_reported && output.code == Some(code),
             "{error}: {:?} {}",
-            said.code,
-            said.err
+            output.code,
+            output.err
         );
-        assert!(desk.ranges().is_empty(), "{error}");
+        assert!(setup.ranges().is_empty(), "{error}");
     };
-    let desk = Desk::new("mistral");
-    check(&desk, "acme/huge", &[], 1, "hub_unknown_model");
-    check(&desk, "acme/tiny@v9", &[], 1, "hub_unknown_revision");
+    let setup = HubFixture::new("mistral");
+    check(&setup, "acme/huge", &[], 1, "hub_unknown_model");
+    check(&setup, "acme/tiny@v9", &[], 1, "hub_unknown_revision");
     check(
-        &desk,
+        &setup,
         MODEL,
         &[("HF_ENDPOINT", NOWHERE)],
         UNREACHABLE,
         "hub_unreachable",
     );
-    check(&desk, MODEL, &[("HF_ENDPOINT", "acme")], 2, "hub_endpoint");
-    check(&desk, MODEL, &[("HF_HUB_OFFLINE", "1")], 1, "hub_offline");
-    check(&desk, MODEL, &[("HF_HOME", "/dev/null")], 1, "hub_cache");
-    desk.hub.change(WEIGHTS, |file| file.size = 1 << 60);
-    check(&desk, MODEL, &[], 1, "hub_no_space");
+    check(&setup, MODEL, &[("HF_ENDPOINT", "acme")], 2, "hub_endpoint");
+    check(&setup, MODEL, &[("HF_HUB_OFFLINE", "1")], 1, "hub_offline");
+    check(&setup, MODEL, &[("HF_HOME", "/dev/null")], 1, "hub_cache");
+    setup.hub.change(WEIGHTS, |file| file.size = 1 << 60);
+    check(&setup, MODEL, &[], 1, "hub_no_space");
 
-    let desk = Desk::new("mistral");
+    let setup = HubFixture::new("mistral");
     let other = br#"{"model_type": "gpt2"}"#.to_vec();
-    desk.hub
-        .change("config.json", |file| *file = Served::honest(other));
-    check(&desk, MODEL, &[], 1, "model_unsupported_architecture");
+    setup
+        .hub
+        .change("config.json", |file| *file = MockFile::new(other));
+    check(&setup, MODEL, &[], 1, "model_unsupported_architecture");
 }
 
 #[test]
 fn a_bare_404_does_not_spoil_the_cache() {
     for (file, code) in [(WEIGHTS, 1), ("chat_template.jinja", 0)] {
-        let desk = Desk::new("mistral");
-        desk.hub.hide(Some(file));
-        let said = desk.pull(MODEL, &[]);
+        let setup = HubFixture::new("mistral");
+        setup.hub.hide(Some(file));
+        let output = setup.pull(MODEL, &[]);
         assert!(
-            said.code == Some(code) && said.err.contains(file),
+            output.code == Some(code) && output.err.contains(file),
             "{}",
-            said.err
+            output.err
         );
         assert!(
-            !desk
+            !setup
                 .cache()
                 .join(".no_exist")
                 .join(COMMIT)
                 .join(file)
                 .exists()
         );
-        desk.hub.hide(None);
-        assert!(desk.pulled().join(file).exists());
+        setup.hub.hide(None);
+        assert!(setup.pulled().join(file).exists());
     }
 }
 
 #[test]
 fn a_file_is_fetched_despite_an_unconfirmed_absence() {
-    let desk = Desk::new("mistral");
-    let marks = desk.cache().join(".no_exist").join(COMMIT);
+    let setup = HubFixture::new("mistral");
+    let marks = setup.cache().join(".no_exist").join(COMMIT);
     fs::create_dir_all(&marks).expect("a folder");
     for file in [
         WEIGHTS,
@@ -292,52 +296,57 @@ fn a_file_is_fetched_despite_an_unconfirmed_absence() {
     ] {
         fs::write(marks.join(file), "").expect("written");
     }
-    let folder = desk.pulled();
+    let folder = setup.pulled();
     assert!(folder.join(WEIGHTS).exists() && folder.join("chat_template.jinja").exists());
 }
 
 #[test]
 fn damaged_weights_are_thrown_away() {
-    let desk = Desk::new("mistral");
-    desk.hub.change(WEIGHTS, |file| file.bytes.reverse());
-    let said = desk.pull(MODEL, &[]);
-    assert!(said.err.contains("error[hub_damaged]"), "{}", said.err);
-    assert_eq!(desk.partial_bytes(), None);
-    desk.hub.change(WEIGHTS, |file| file.bytes.reverse());
-    assert!(desk.pulled().join(WEIGHTS).exists());
+    let setup = HubFixture::new("mistral");
+    setup.hub.change(WEIGHTS, |file| file.bytes.reverse());
+    let output = setup.pull(MODEL, &[]);
+    assert!(output.err.contains("error[hub_damaged]"), "{}", output.err);
+    assert_eq!(setup.partial_bytes(), None);
+    setup.hub.change(WEIGHTS, |file| file.bytes.reverse());
+    assert!(setup.pulled().join(WEIGHTS).exists());
 }
 
 #[test]
-fn a_token_opens_the_hub_and_is_shown_to_nobody_else() {
-    let desk = Desk::new("mistral");
-    desk.hub.guard(TOKEN);
-    let said = desk.pull(MODEL, &[]);
-    assert_eq!(said.code, Some(4), "{}", said.err);
-    assert!(said.err.contains("error[hub_refused]"), "{}", said.err);
-    desk.hub.asked();
+fn token_is_sent_only_to_the_hub_and_never_logged() {
+    let setup = HubFixture::new("mistral");
+    setup.hub.require_token(TOKEN);
+    let output = setup.pull(MODEL, &[]);
+    assert_eq!(output.code, Some(4), "{}", output.err);
+    assert!(output.err.contains("error[hub_refused]"), "{}", output.err);
+    setup.hub.take_requests();
 
     let log = "debug,reqwest=trace,hyper=trace,hyper_util=trace";
-    let node = desk.node(log, &[("HF_TOKEN", TOKEN)]);
+    let node = setup.node(log, &[("HF_TOKEN", TOKEN)]);
     assert!(!node.log().expect("its log").contains("S3CRET"));
-    for asked in desk.hub.asked() {
-        let shows = asked.headers.contains_key("authorization");
-        assert_eq!(shows, asked.path.contains("/resolve/"), "{}", asked.path);
+    for request in setup.hub.take_requests() {
+        let shows = request.headers.contains_key("authorization");
+        assert_eq!(
+            shows,
+            request.path.contains("/resolve/"),
+            "{}",
+            request.path
+        );
     }
 }
 
-/// Needs the hub itself, which is nobody's to start: where it does not answer, that is said, also under CI.
+/// Needs the public hub, which the tests cannot start: if it is unreachable, the test reports that it is skipped, also under CI.
 #[test]
 fn the_public_hub_is_understood() {
     const MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
     let config = format!("https://huggingface.co/{MODEL}/resolve/main/config.json");
-    let asked = async {
+    let probe = async {
         let client = reqwest::Client::builder().timeout(Duration::from_secs(10));
-        let answer = client.build()?.get(config).send().await?;
-        answer.error_for_status().map(drop)
+        let response = client.build()?.get(config).send().await?;
+        response.error_for_status().map(drop)
     };
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    if let Err(error) = runtime.block_on(asked) {
-        say_skipped(&format!("the public hub does not answer: {error}"));
+    if let Err(error) = runtime.block_on(probe) {
+        report_skipped(&format!("the public hub does not answer: {error}"));
         return;
     }
     let home = tempfile::tempdir().expect("a folder");
@@ -348,12 +357,12 @@ fn the_public_hub_is_understood() {
         ("HF_ENDPOINT", ""),
     ];
     let plan = ["config", "plan", "--model-dir", MODEL, "-o", "json"];
-    let said = ultrakv(&plan, &variables, COMMAND_WITHIN).expect("it runs");
-    if said.code == Some(UNREACHABLE) {
-        say_skipped(&format!("the public hub answers no more: {}", said.err));
+    let output = ultrakv(&plan, &variables, COMMAND_WITHIN).expect("it runs");
+    if output.code == Some(UNREACHABLE) {
+        report_skipped(&format!("the public hub answers no more: {}", output.err));
         return;
     }
-    assert_eq!(said.code, Some(0), "{}", said.err);
-    let plan: Value = serde_json::from_str(&said.out).expect("JSON");
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    let plan: Value = serde_json::from_str(&output.out).expect("JSON");
     assert_eq!(plan["shape"]["layers"], 30, "{plan}");
 }

@@ -1,7 +1,7 @@
 //! The workspace's integration test binary:
 //!
 //! - [`tidy`]: repository lints over manifests and sources;
-//! - [`doors`]: requests to a real process: reuse, isolation, invalid input, shutdown;
+//! - [`end_to_end`]: requests to a real process: reuse, isolation, invalid input, shutdown;
 //! - [`secrets`]: no secret appears in logs or displayed settings;
 //! - [`cluster`]: clusters of real processes: routing, failures, joins, leaves, rolling restarts, untrusted nodes;
 //! - [`hub`]: model downloads from a mock hub, and the cache shared with Python's client;
@@ -19,7 +19,7 @@
 mod clients;
 mod cluster;
 mod docker;
-mod doors;
+mod end_to_end;
 mod engines;
 mod faq;
 mod hub;

@@ -12,11 +12,11 @@ const TOKEN: &str = "default-token-S3CRET-0123456789";
 const ADMIN: &str = "admin-token-S3CRET-0123456789";
 const SIGNING: &str = "signing-S3CRET-0123456789abcdef0123456789";
 
-/// What a command says on stdout and on stderr, when it did what it was asked.
-fn said(arguments: &[&str]) -> (String, String) {
-    let said = ultrakv(arguments, &[], COMMAND_WITHIN).expect("the command runs");
-    assert_eq!(said.code, Some(0), "{arguments:?}: {}", said.err);
-    (said.out.trim().to_owned(), said.err.trim().to_owned())
+/// Runs a command that must succeed, and returns its stdout and stderr.
+fn run_ok(arguments: &[&str]) -> (String, String) {
+    let output = ultrakv(arguments, &[], COMMAND_WITHIN).expect("the command runs");
+    assert_eq!(output.code, Some(0), "{arguments:?}: {}", output.err);
+    (output.out.trim().to_owned(), output.err.trim().to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -27,8 +27,10 @@ async fn no_secret_is_in_the_log_or_in_the_settings_that_are_shown() {
         fs::write(&path, text).expect("written");
         path.display().to_string()
     };
-    let (line, told) = said(&["token", "user", "ana", "--scope", "default:write"]);
-    let password = told.strip_prefix("password: ").expect("the drawn password");
+    let (line, stderr) = run_ok(&["token", "user", "ana", "--scope", "default:write"]);
+    let password = stderr
+        .strip_prefix("password: ")
+        .expect("the drawn password");
     let tokens = file("tokens", &format!("default {TOKEN}\nadmin {ADMIN}\n"));
     let users = file("users", &line);
     let signers = file("signers", &format!("robot default:write {SIGNING}\n"));
@@ -50,24 +52,24 @@ async fn no_secret_is_in_the_log_or_in_the_settings_that_are_shown() {
     let admin = node.admin("");
     let reach = ["--admin", &admin, "--token-file", &tokens];
     let create = ["token", "create", "ci", "--scope", "default:write"];
-    let (made, _) = said(&[&create[..], &reach[..]].concat());
+    let (created, _) = run_ok(&[&create[..], &reach[..]].concat());
     for (token, status) in [
         (TOKEN, 200),
         (session, 200),
-        (&made, 200),
+        (&created, 200),
         ("wrong-S3CRET-0123456789", 401),
     ] {
         let request = client.post(node.http("/api/v1/kv-cache/process"));
         let sent = json!({"text": "prompt-S3CRET-0123456789", "max_length": 1});
-        let answer = request.json(&sent).bearer_auth(token).send().await;
-        assert_eq!(answer.expect("an answer").status(), status, "{token}");
+        let response = request.json(&sent).bearer_auth(token).send().await;
+        assert_eq!(response.expect("an answer").status(), status, "{token}");
     }
 
     let log = node.log().expect("its log");
     assert!(log.contains("request answered"), "requests are logged");
-    let shown = said(&["config", "show", "--config", &file("node.yaml", &config)]).0;
+    let shown = run_ok(&["config", "show", "--config", &file("node.yaml", &config)]).0;
     assert!(shown.contains("token_file"), "{shown}");
-    for secret in ["S3CRET", password, session, &made] {
+    for secret in ["S3CRET", password, session, &created] {
         assert!(!log.contains(secret), "{secret} is in the log");
         assert!(!shown.contains(secret), "{secret} is shown");
     }

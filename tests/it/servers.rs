@@ -5,16 +5,16 @@ use std::time::Duration;
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use ultrakv_tests::Node;
+use ultrakv_tests::endpoint::{HTTP_PORT, NodeEndpoint};
 use ultrakv_tests::process::Process;
-use ultrakv_tests::seat::{HTTP_PORT, Seat};
 
 /// Longer than a process takes to start and be noticed, on the busiest machine.
 const BACK_WITHIN: Duration = Duration::from_secs(180);
 
-/// A process that answers for the model, always at the same address.
+/// Starts a node that acts as a model server, and keeps its address across restarts.
 fn server(name: &str, folder: &std::path::Path) -> Process {
-    let seat = Seat::loopback().expect("a seat");
-    let mut server = Process::new(name, folder.join(name), seat).expect("a server");
+    let endpoint = NodeEndpoint::loopback().expect("a seat");
+    let mut server = Process::new(name, folder.join(name), endpoint).expect("a server");
     let settings = [
         "--set",
         "model.name=shared",
@@ -45,36 +45,37 @@ fn settings(servers: &[&Process]) -> String {
     )
 }
 
-async fn ask(url: String, token: Option<&str>, text: &str) -> (StatusCode, Value) {
+async fn send(url: String, token: Option<&str>, text: &str) -> (StatusCode, Value) {
     let body = json!({"text": text, "max_length": 8, "temperature": 0});
     let mut request = reqwest::Client::new().post(url).json(&body);
     if let Some(token) = token {
         request = request.bearer_auth(token);
     }
-    let answer = request.send().await.expect("an answer");
-    (answer.status(), answer.json().await.expect("JSON"))
+    let response = request.send().await.expect("an answer");
+    (response.status(), response.json().await.expect("JSON"))
 }
 
 async fn process(node: &Node, text: &str) -> (StatusCode, Value) {
-    ask(node.http("/api/v1/kv-cache/process"), None, text).await
+    send(node.http("/api/v1/kv-cache/process"), None, text).await
 }
 
-/// The answer that the node has kept. A look-up that a busy machine gives up is a miss, so it is asked for until it comes.
-async fn kept(node: &Node, text: &str) -> Value {
-    let kept = async {
+/// Returns the node's cached response. A lookup that is abandoned on a busy machine is a miss, so the request is repeated until it
+/// hits.
+async fn cached_response(node: &Node, text: &str) -> Value {
+    let cached = async {
         loop {
-            let (_, answer) = process(node, text).await;
-            if answer.pointer("/metadata/cache") == Some(&json!("response")) {
-                return answer;
+            let (_, response) = process(node, text).await;
+            if response.pointer("/metadata/cache") == Some(&json!("response")) {
+                return response;
             }
         }
     };
-    let kept = tokio::time::timeout(BACK_WITHIN, kept).await;
-    kept.expect("an answer from the cache")
+    let cached = tokio::time::timeout(BACK_WITHIN, cached).await;
+    cached.expect("an answer from the cache")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn callers_are_answered_while_one_of_the_models_servers_is_there() {
+async fn requests_succeed_while_one_model_server_is_up() {
     let folder = tempfile::tempdir().expect("a folder");
     let (mut left, mut right) = (
         server("left", folder.path()),
@@ -84,35 +85,35 @@ async fn callers_are_answered_while_one_of_the_models_servers_is_there() {
 
     let direct = format!("http://{}/api/v1/kv-cache/process", left.address(HTTP_PORT));
     let token = Some(ultrakv_tests::process::TOKEN);
-    let (_, direct) = ask(direct, token, "Who answers?").await;
+    let (_, direct) = send(direct, token, "Who answers?").await;
     let (status, through) = process(&node, "Who answers?").await;
     assert_eq!(status, StatusCode::OK, "{through}");
     assert_eq!(through["result"], direct["result"]);
-    for figure in [
+    for field in [
         "prompt_tokens",
         "completion_tokens",
         "finish_reason",
         "model",
     ] {
         assert_eq!(
-            through["metadata"][figure], direct["metadata"][figure],
-            "{figure}"
+            through["metadata"][field], direct["metadata"][field],
+            "{field}"
         );
     }
 
-    kept(&node, "Who answers?").await;
+    cached_response(&node, "Who answers?").await;
 
     left.kill().expect("killed");
     for number in 0..6 {
-        let (status, answer) = process(&node, &format!("{number}: is anybody there?")).await;
-        assert_eq!(status, StatusCode::OK, "{answer}");
+        let (status, response) = process(&node, &format!("{number}: is anybody there?")).await;
+        assert_eq!(status, StatusCode::OK, "{response}");
     }
     right.kill().expect("killed");
     let (status, problem) = process(&node, "And now?").await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{problem}");
     assert_eq!(problem["code"], "model_unreachable");
-    let kept = kept(&node, "Who answers?").await;
-    assert_eq!(kept["result"], direct["result"]);
+    let cached = cached_response(&node, "Who answers?").await;
+    assert_eq!(cached["result"], direct["result"]);
 
     left.start().expect("it starts again");
     let back = async {

@@ -1,4 +1,4 @@
-//! The workspace's structural rules as tests: allowed dependencies, one home for each framework, crates without I/O, module
+//! The workspace's structural rules as tests: allowed dependencies, the crates that may use each framework, crates without I/O, module
 //! comments, sizes and dead files. They read manifests and sources as text.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ const LINES_MAX: usize = 700;
 const CRATE_LINES_MAX: usize = 25_000;
 
 /// Each crate's folder, and the workspace crates that it may depend on.
-const ARROWS: &[(&str, &str)] = &[
+const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("cache", ""),
     ("config", ""),
     ("model", "cache"),
@@ -69,7 +69,7 @@ const HTTP: &[&str] = &[
 ];
 
 /// The crates that may depend on each framework.
-const HOMES: &[(&str, &[&str])] = &[
+const FRAMEWORK_CRATES: &[(&str, &[&str])] = &[
     (
         "ractor",
         &[
@@ -166,7 +166,7 @@ const PURE: &[Pure] = &[
             "xxhash-rust",
             "zip",
         ],
-        // A package of parts is written through `std::io`'s traits, into memory.
+        // A ZIP package is written through `std::io`'s traits, into memory.
         banned: &["std::io::stdin", "std::io::stdout", "std::io::stderr"],
     },
 ];
@@ -239,7 +239,7 @@ fn assert_none(what: &str, found: &[String]) {
 }
 
 #[test]
-fn every_crate_is_in_the_arrow_table() {
+fn every_crate_is_in_the_dependency_table() {
     let text = fs::read_to_string(root().join("Cargo.toml")).expect("the root manifest");
     let table: toml::Table = text.parse().expect("the root manifest parses");
     let members: BTreeSet<&str> = table["workspace"]["members"]
@@ -248,14 +248,17 @@ fn every_crate_is_in_the_arrow_table() {
         .iter()
         .filter_map(toml::Value::as_str)
         .collect();
-    let listed: BTreeSet<&str> = ARROWS.iter().map(|(member, _)| *member).collect();
+    let listed: BTreeSet<&str> = ALLOWED_DEPENDENCIES
+        .iter()
+        .map(|(member, _)| *member)
+        .collect();
     assert_eq!(members, listed);
 }
 
 #[test]
 fn crates_import_only_crates_below_them() {
     let mut found = Vec::new();
-    for (member, below) in ARROWS {
+    for (member, below) in ALLOWED_DEPENDENCIES {
         for name in keys(&manifest(member), "dependencies") {
             if let Some(target) = name.strip_prefix("ultrakv-")
                 && !below.split(' ').any(|allowed| allowed == target)
@@ -268,11 +271,13 @@ fn crates_import_only_crates_below_them() {
 }
 
 #[test]
-fn frameworks_live_in_their_homes_only() {
+fn frameworks_are_used_only_by_their_crates() {
     let mut found = Vec::new();
-    for (member, _) in ARROWS {
+    for (member, _) in ALLOWED_DEPENDENCIES {
         for name in keys(&manifest(member), "dependencies") {
-            if let Some((_, homes)) = HOMES.iter().find(|(framework, _)| *framework == name)
+            if let Some((_, homes)) = FRAMEWORK_CRATES
+                .iter()
+                .find(|(framework, _)| *framework == name)
                 && !homes.contains(member)
             {
                 found.push(format!("{name} in {member}; its homes are {homes:?}"));
@@ -315,7 +320,7 @@ fn pure_crates_name_nothing_that_does_io() {
 }
 
 #[test]
-fn every_file_says_what_it_is_responsible_for() {
+fn every_file_has_a_module_comment() {
     let found: Vec<String> = files("rs")
         .into_iter()
         .filter(|path| {
@@ -329,7 +334,7 @@ fn every_file_says_what_it_is_responsible_for() {
 }
 
 #[test]
-fn no_file_is_crowded() {
+fn no_file_is_too_long() {
     let found: Vec<String> = files("rs")
         .into_iter()
         .filter_map(|path| {
@@ -347,7 +352,7 @@ fn no_file_is_crowded() {
 fn no_crate_is_too_large() {
     let sources = files("rs");
     let mut found = Vec::new();
-    for (member, _) in ARROWS {
+    for (member, _) in ALLOWED_DEPENDENCIES {
         let folder = root().join(member).join("src");
         let is_product =
             |path: &&PathBuf| path.starts_with(&folder) && !shown(path).contains("/tests");
@@ -449,7 +454,7 @@ fn nothing_is_left_open_or_silenced() {
     for path in files("rs") {
         let text = fs::read_to_string(&path).expect("the source is readable");
         for (number, line) in text.lines().enumerate() {
-            if banned.iter().any(|word| line.contains(word.as_str())) {
+            if banned.iter().any(|pattern| line.contains(pattern.as_str())) {
                 found.push(format!("{}:{}: {}", shown(&path), number + 1, line.trim()));
             }
         }
@@ -462,7 +467,7 @@ fn nothing_is_left_open_or_silenced() {
 
 #[test]
 fn every_crate_holds_the_root_lints() {
-    let found: Vec<String> = ARROWS
+    let found: Vec<String> = ALLOWED_DEPENDENCIES
         .iter()
         .filter(|(member, _)| {
             let inherits = manifest(member)
@@ -480,7 +485,7 @@ fn every_crate_holds_the_root_lints() {
 #[test]
 fn every_example_in_the_docs_is_run() {
     let (sources, mut found) = (files("rs"), Vec::new());
-    for (member, _) in ARROWS {
+    for (member, _) in ALLOWED_DEPENDENCIES {
         let table = manifest(member);
         let runs = table.get("lib").and_then(|lib| lib.get("doctest"));
         if runs.and_then(toml::Value::as_bool) != Some(false) {
@@ -510,7 +515,7 @@ fn every_example_in_the_docs_is_run() {
 fn the_book_maps_every_crate_and_the_readme_tests_the_whole_workspace() {
     let map = fs::read_to_string(root().join("docs/architecture.md")).expect("the page");
     let readme = fs::read_to_string(root().join("README.md")).expect("README.md");
-    let found: Vec<String> = ARROWS
+    let found: Vec<String> = ALLOWED_DEPENDENCIES
         .iter()
         .filter(|(member, _)| !map.contains(&format!("`{member}/`")))
         .map(|(member, _)| (*member).to_owned())

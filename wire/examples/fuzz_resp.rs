@@ -34,10 +34,10 @@ impl Random {
 }
 
 /// An array of bulk strings is encoded alike as a command and as a reply.
-fn encode(words: &[Bytes]) -> Vec<u8> {
+fn encode(args: &[Bytes]) -> Vec<u8> {
     let mut output = Output::default();
-    let words = words.iter().cloned().map(Reply::Bulk).collect();
-    output.push(Reply::Array(words), false);
+    let args = args.iter().cloned().map(Reply::Bulk).collect();
+    output.push(Reply::Array(args), false);
     let mut slices = [std::io::IoSlice::new(&[])];
     output.slices(&mut slices);
     let [slice] = slices;
@@ -66,12 +66,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     let seed = arguments.next().ok_or("usage: INPUTS SEED")?.parse()?;
     let (mut random, mut refused) = (Random { seed, drawn: 0 }, 0);
     for _ in 0..inputs {
-        let mut words = vec![Bytes::from_static(b"SET")];
+        let mut args = vec![Bytes::from_static(b"SET")];
         for _ in 0..random.below(4) {
-            words.push(Bytes::from(random.text(12)));
+            args.push(Bytes::from(random.text(12)));
         }
-        let mut input = encode(&words);
-        let intact = (vec![Frame::Command(words)], None);
+        let mut input = encode(&args);
+        let intact = (vec![Frame::Command(args)], None);
         assert_eq!(parse(&input, 1 + random.below(64)), intact);
         input.extend(random.text(120));
         for _ in 0..random.below(4) {

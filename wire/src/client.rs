@@ -6,9 +6,9 @@
 use bytes::{Buf as _, BufMut as _};
 use thiserror::Error;
 
-/// The first version, which every build speaks.
+/// The first version, which every build supports.
 pub const VERSION: u32 = 1;
-/// The latest version that this build speaks.
+/// The latest version that this build supports.
 pub const VERSION_MAX: u32 = 2;
 /// The first byte of every frame. No HTTP request and no TLS record begins with it.
 pub const MAGIC: u8 = 0xB5;
@@ -24,17 +24,17 @@ pub const JSON_BYTES_MAX: usize = 16 << 10;
 pub const KEYS_MAX: usize = 65_536;
 /// The longest key.
 pub const KEY_BYTES_MAX: usize = 512;
-/// The bit of a placement that says that the block is cached.
+/// The flag in a placement that marks the block as cached.
 pub const CACHED: u16 = 1 << 15;
 
 /// The most tensors, and the most allocations, of one set of GPU pages.
 pub const GPU_TENSORS_MAX: usize = 512;
 
 const ITEM_BYTES: usize = 24;
-/// The longest `REGISTER`; the most GPU pages fit.
+/// The longest `REGISTER`. It fits the largest set of GPU pages.
 const REGISTER_BYTES_MAX: usize = 64 << 10;
 
-/// What a frame is for.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// Opens a connection.
@@ -43,7 +43,7 @@ pub enum Kind {
     Register,
     /// Ends a registration.
     Unregister,
-    /// Asks where the blocks of a chain are.
+    /// Looks up the locations of a chain's blocks.
     Locate,
     /// Reads blocks.
     Load,
@@ -100,7 +100,7 @@ impl Kind {
     }
 }
 
-/// Why bytes are not a request.
+/// Why a request cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum Malformed {
@@ -189,7 +189,7 @@ pub struct Item {
     pub region: u32,
     /// Where they begin in the region.
     pub offset: u64,
-    /// Its length, or for a load the room for it.
+    /// Its length or, for a load, the size of the buffer for it.
     pub length: u64,
 }
 

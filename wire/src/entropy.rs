@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::hex_id;
 
-/// The machine refused to give random bytes.
+/// The operating system failed to provide random bytes.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot get random bytes from the operating system: {reason}")]
 pub struct EntropyError {
@@ -40,7 +40,7 @@ impl Entropy {
         Self::default()
     }
 
-    /// A sequence that the seed fixes. Anybody can guess it: tests and simulations only.
+    /// A deterministic sequence from a seed. It is predictable, so use it only in tests and simulations.
     #[must_use]
     pub fn seeded(seed: u64) -> Self {
         Self {
@@ -51,10 +51,10 @@ impl Entropy {
         }
     }
 
-    /// Draws `N` bytes that no earlier draw returned.
+    /// Draws `N` fresh random bytes.
     ///
     /// # Errors
-    /// When the operating system has no randomness to give; the caller must not start without.
+    /// If the operating system cannot provide randomness. The caller must not start without it.
     pub fn draw<const N: usize>(&self) -> Result<[u8; N], EntropyError> {
         let mut bytes = [0; N];
         match &self.source {
@@ -63,8 +63,8 @@ impl Entropy {
             })?,
             Source::Seeded { seed, drawn } => {
                 for chunk in bytes.chunks_mut(size_of::<u64>()) {
-                    let turn = drawn.fetch_add(1, Ordering::Relaxed);
-                    let word = xxh3_64_with_seed(&turn.to_le_bytes(), *seed).to_le_bytes();
+                    let counter = drawn.fetch_add(1, Ordering::Relaxed);
+                    let word = xxh3_64_with_seed(&counter.to_le_bytes(), *seed).to_le_bytes();
                     for (to, from) in chunk.iter_mut().zip(word) {
                         *to = from;
                     }
@@ -75,12 +75,12 @@ impl Entropy {
     }
 }
 
-/// One life of a node, a shard or another actor: drawn at its start, never used again.
+/// Identifies one incarnation of a node, a shard or another actor. Drawn at its start and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BootId(u128);
 
 impl BootId {
-    /// Draws the id of a life that begins now.
+    /// Draws the id of a new incarnation.
     ///
     /// # Errors
     /// As [`Entropy::draw`].
@@ -88,7 +88,7 @@ impl BootId {
         entropy.draw().map(|bytes| Self(u128::from_le_bytes(bytes)))
     }
 
-    /// The id as it stands in frames and records.
+    /// The id as stored in frames and records.
     #[must_use]
     pub const fn to_u128(self) -> u128 {
         self.0

@@ -38,45 +38,45 @@ pub const VERSION: u16 = 1;
 
 /// What a frame begins with.
 const MAGIC: [u8; 4] = *b"UKVf";
-/// Everything before the prelude's own check.
+/// Length of the prelude before its own checksum.
 const CHECKED_PRELUDE_BYTES: usize = 40;
-/// Everything before the header.
+/// Length of the prelude: everything before the header.
 const PRELUDE_BYTES: usize = 48;
-/// The check at the end.
+/// Length of the trailing checksum.
 const TRAILER_BYTES: usize = 8;
 
-/// What a frame takes beyond its header and payload.
+/// Bytes of a frame besides its header and payload.
 pub const OVERHEAD_BYTES: usize = PRELUDE_BYTES + TRAILER_BYTES;
 
-/// What the last eight bytes of a frame check. It belongs to the lane, so both ends know it.
+/// The part of a frame that its trailing checksum covers. It is fixed per transport, so both ends know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cover {
-    /// Everything before them.
+    /// Everything before the checksum.
     Whole,
     /// Everything before the payload: for block bytes, which TLS protects on the way and whose own checksum is compared
     /// on arrival. A second hash over them at each end would cost as much as moving them.
     Head,
 }
 
-/// The longest parts that a reader makes room for, and what is checked.
+/// A reader's size limits for frames, and the checksum's coverage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The longest header.
     pub header_bytes_max: u32,
     /// The longest payload.
     pub payload_bytes_max: u32,
-    /// What the check at the end covers.
+    /// The part that the trailing checksum covers.
     pub cover: Cover,
 }
 
 impl Limits {
-    /// For lanes of small messages: a Raft entry is at most 64 KiB, an append some of them.
+    /// Limits for transports of small messages. A Raft entry is at most 64 KiB, and an append carries several.
     pub const SMALL: Self = Self {
         header_bytes_max: 256 * 1024,
         payload_bytes_max: 4 * 1024 * 1024,
         cover: Cover::Whole,
     };
-    /// For block bytes: the largest block in one payload. Nodes of the first release take 64 MiB, and refuse more.
+    /// Limits for block transfers, with the largest block in one payload. Nodes of the first release accept at most 64 MiB.
     pub const BULK: Self = Self {
         header_bytes_max: 256 * 1024,
         payload_bytes_max: 256 * 1024 * 1024,

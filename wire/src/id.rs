@@ -6,7 +6,7 @@ use std::fmt;
 
 use crate::{BootId, Entropy, EntropyError, hex_id};
 
-/// The id of a node and the data it holds; a node that lost its data comes back under another one.
+/// The id of a node and the data it holds. A node that loses its data restarts with a new id.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(u128);
 
@@ -14,12 +14,12 @@ impl NodeId {
     /// Draws the id of a new node.
     ///
     /// # Errors
-    /// When the operating system has no randomness to give.
+    /// If the operating system cannot provide randomness.
     pub fn draw(entropy: &Entropy) -> Result<Self, EntropyError> {
         entropy.draw().map(|bytes| Self(u128::from_le_bytes(bytes)))
     }
 
-    /// The id as it stands in frames.
+    /// The id as stored in frames.
     #[must_use]
     pub const fn to_u128(self) -> u128 {
         self.0
@@ -62,19 +62,18 @@ impl<'de> serde::Deserialize<'de> for NodeId {
     }
 }
 
-/// One life of a node, or of the shard of it that is meant: what was granted to one life is nothing to the next.
+/// One run of a node or of one of its shards. What was granted to one incarnation is not valid for the next.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
 pub struct Incarnation {
     /// The node.
     pub node: NodeId,
-    /// Which of its lives.
+    /// The boot id of this run.
     pub boot: BootId,
 }
 
-/// The name of a domain's generation among nodes: tells nothing of its secret, and is the same on each of them, which arenas
-/// are not.
+/// Identifies a domain's generation between nodes. It reveals nothing of the secret and, unlike an arena id, is the same on every node.
 #[derive(
     Clone,
     Copy,
@@ -97,16 +96,25 @@ mod tests {
     #[test]
     fn ids_are_digits_for_people_and_bytes_for_machines() {
         let entropy = Entropy::seeded(3);
-        let life = Incarnation {
+        let incarnation = Incarnation {
             node: NodeId::draw(&entropy).unwrap(),
             boot: BootId::draw(&entropy).unwrap(),
         };
-        let text = serde_json::to_string(&life).unwrap();
-        assert!(text.contains(&format!("\"{}\"", life.node)), "{text}");
-        assert_eq!(serde_json::from_str::<Incarnation>(&text).unwrap(), life);
-        let bytes = rmp_serde::to_vec(&life).unwrap();
+        let text = serde_json::to_string(&incarnation).unwrap();
+        assert!(
+            text.contains(&format!("\"{}\"", incarnation.node)),
+            "{text}"
+        );
+        assert_eq!(
+            serde_json::from_str::<Incarnation>(&text).unwrap(),
+            incarnation
+        );
+        let bytes = rmp_serde::to_vec(&incarnation).unwrap();
         assert!(bytes.len() <= 2 * 18 + 1, "{} bytes", bytes.len());
-        assert_eq!(rmp_serde::from_slice::<Incarnation>(&bytes).unwrap(), life);
+        assert_eq!(
+            rmp_serde::from_slice::<Incarnation>(&bytes).unwrap(),
+            incarnation
+        );
         for wrong in ["\"\"", "\"0\"", "7", "\"000000000000000000000000000000zz\""] {
             assert!(serde_json::from_str::<NodeId>(wrong).is_err(), "{wrong}");
         }

@@ -2,40 +2,40 @@
 
 use ultrakv_cache::codec::Contract;
 use ultrakv_cache::{BlockHeader, Codec};
-use ultrakv_config::{BlockEncoding, Rung};
+use ultrakv_config::{BlockEncoding, CodecLevel};
 
-/// The first version of how a contract is spelled in keys.
+/// Version of a quality contract's byte form in key derivation.
 const TERMS_VERSION: u8 = 1;
 
 /// How blocks are stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Encoding {
-    /// As they came.
+    /// Unencoded.
     #[default]
     Raw,
-    /// Smaller where that pays, with every bit kept.
+    /// Compressed losslessly, if that saves space.
     Exact {
-        /// The rung furthest down that is wanted: [`Codec::Exponent`] or [`Codec::Planes`].
+        /// The coarsest codec to use: [`Codec::Exponent`] or [`Codec::Planes`].
         coarsest: Codec,
     },
-    /// With as much error as a contract accepts.
+    /// Quantized within a contract's error bound.
     Lossy(Quality),
-    /// As they came while there is room, and then in fewer bytes before they would go: with as much error as a contract accepts, or
-    /// with every bit kept.
+    /// Unencoded until memory runs short, then encoded before eviction: within the contract's error bound, or losslessly if there
+    /// is none.
     Late(Option<Quality>),
 }
 
-/// What a service accepts.
+/// A service's quality contract.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Quality {
     /// Largest relative error of a layer's attention output, in millionths: 10 000 for one percent.
     pub error_ppm: u32,
-    /// The rung furthest down that is wanted: nothing is lost for more than the size that was asked for.
+    /// The coarsest codec to use, so that no precision is lost to go below the requested size.
     pub coarsest: Codec,
 }
 
 impl Quality {
-    /// The contract as the ladder knows it.
+    /// Converts to the codec chooser's [`Contract`].
     #[must_use]
     pub fn contract(&self) -> Contract {
         #[expect(
@@ -53,7 +53,7 @@ impl Quality {
 }
 
 impl Encoding {
-    /// What the settings ask for.
+    /// Converts from the configured block encoding.
     #[must_use]
     pub fn from_settings(settings: &BlockEncoding) -> Self {
         match *settings {
@@ -78,19 +78,19 @@ impl Encoding {
         }
     }
 
-    /// What becomes of a block that was stored as it came, once there is no room for it as it is.
+    /// Returns the encoding that applies to an unencoded block under memory pressure.
     #[must_use]
-    pub(crate) const fn pressed(self) -> Self {
+    pub(crate) const fn under_pressure(self) -> Self {
         match self {
             Self::Late(Some(quality)) => Self::Lossy(quality),
             Self::Late(None) => Self::Exact {
                 coarsest: Codec::Planes,
             },
-            now => now,
+            unchanged => unchanged,
         }
     }
 
-    /// In six bytes, for other nodes.
+    /// Serializes to six bytes, for other nodes.
     #[must_use]
     pub fn pack(&self) -> [u8; 6] {
         let (kind, error_ppm, coarsest) = match *self {
@@ -104,7 +104,7 @@ impl Encoding {
         [kind, a, b, c, d, coarsest.code()]
     }
 
-    /// What was packed; none of any other bytes.
+    /// Reverses [`Self::pack`]; returns `None` for bytes that it cannot have produced.
     #[must_use]
     pub fn unpack(bytes: [u8; 6]) -> Option<Self> {
         let [kind, a, b, c, d, coarsest] = bytes;
@@ -125,7 +125,7 @@ impl Encoding {
         (encoding.pack() == bytes).then_some(encoding)
     }
 
-    /// The same without loss: for bytes of which nobody knows what an error would do.
+    /// Returns the lossless counterpart, for opaque bytes on which the effect of an error is unknown.
     #[must_use]
     pub const fn exact(self) -> Self {
         match self {
@@ -137,20 +137,21 @@ impl Encoding {
         }
     }
 
-    /// Whether a reader takes this block. Who accepts no error takes only what never lost a bit.
+    /// Returns whether a reader accepts this block. A lossless reader accepts only blocks that were never approximated.
     #[must_use]
     pub fn takes(&self, header: &BlockHeader) -> bool {
         self.takes_loss() || header.is_exact()
     }
 
-    /// Whether a reader takes numbers that are not those that were computed.
+    /// Returns whether a reader accepts approximated values.
     #[must_use]
     pub const fn takes_loss(&self) -> bool {
         matches!(self, Self::Lossy(_) | Self::Late(Some(_)))
     }
 
-    /// On what terms values are interchangeable; none where they are exact. The rung is no part of it: whatever a contract's
-    /// readers take keeps the contract.
+    /// Returns the contract's bytes for key derivation, or `None` if values are exact. Values under equal terms are
+    /// interchangeable. The codec level is not included, because any block that the contract's readers accept satisfies the
+    /// contract.
     pub(crate) fn terms(&self) -> Option<[u8; 6]> {
         let (Self::Lossy(quality) | Self::Late(Some(quality))) = self else {
             return None;
@@ -161,13 +162,13 @@ impl Encoding {
     }
 }
 
-const fn codec(rung: Rung) -> Codec {
-    match rung {
-        Rung::Exponent => Codec::Exponent,
-        Rung::Planes => Codec::Planes,
-        Rung::Int8 => Codec::Int8,
-        Rung::Int4 => Codec::Int4,
-        Rung::Entropy => Codec::Entropy,
+const fn codec(level: CodecLevel) -> Codec {
+    match level {
+        CodecLevel::Exponent => Codec::Exponent,
+        CodecLevel::Planes => Codec::Planes,
+        CodecLevel::Int8 => Codec::Int8,
+        CodecLevel::Int4 => Codec::Int4,
+        CodecLevel::Entropy => Codec::Entropy,
     }
 }
 

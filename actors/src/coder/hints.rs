@@ -11,13 +11,13 @@ use ultrakv_cache::{BlockLayout, Codec};
 
 use super::encoding::Encoding;
 
-/// Blocks from one comparison of the two exact rungs to the next: it costs a sixteenth of an encoding.
-const LOOK_EVERY: u32 = 16;
-/// Shapes and wishes remembered. A node has a model or a few, and as many wishes as its services have contracts; what is more begins at the
-/// bottom each time.
+/// The two lossless codecs are compared once per this many blocks, which costs a sixteenth of an encoding per block.
+const COMPARE_EVERY: u32 = 16;
+/// Most pairs of layout and encoding that are remembered. A node has few models, and one encoding per contract; further pairs
+/// always search from the coarsest codec.
 const KNOWN_MAX: usize = 256;
 
-/// The rungs below [`Codec::Planes`], in order.
+/// The codecs coarser than [`Codec::Planes`], from finest to coarsest.
 const LOSSY: [Codec; 5] = [
     Codec::Int8,
     Codec::Fp8,
@@ -26,40 +26,40 @@ const LOSSY: [Codec; 5] = [
     Codec::Archive,
 ];
 
-/// What was learned.
+/// The codec last chosen for each layout and encoding.
 #[derive(Debug, Default)]
 pub(super) struct Hints(BTreeMap<(BlockLayout, Encoding), Hint>);
 
 #[derive(Debug)]
 struct Hint {
-    taken: Codec,
+    chosen: Codec,
     blocks: u32,
 }
 
 impl Hints {
-    /// Where to begin; none to begin at the bottom, knowing nothing.
+    /// Returns the codec to start the search with, or `None` for a full search.
     pub(super) fn begin(&mut self, layout: BlockLayout, encoding: Encoding) -> Option<Codec> {
         let hint = self.0.get_mut(&(layout, encoding))?;
         hint.blocks = hint.blocks.wrapping_add(1);
-        let looks = hint.blocks.is_multiple_of(LOOK_EVERY);
+        let should_compare = hint.blocks.is_multiple_of(COMPARE_EVERY);
         match encoding {
-            // Two exact rungs only: a look compares them.
+            // There are only two lossless codecs; `None` makes the worker compare them.
             Encoding::Raw | Encoding::Late(_) | Encoding::Exact { .. } => {
-                (!looks).then_some(hint.taken)
+                (!should_compare).then_some(hint.chosen)
             }
             Encoding::Lossy(_) => {
-                let mut further = LOSSY.into_iter().filter(|codec| *codec > hint.taken);
-                Some(further.next().unwrap_or(hint.taken))
+                let mut further = LOSSY.into_iter().filter(|codec| *codec > hint.chosen);
+                Some(further.next().unwrap_or(hint.chosen))
             }
         }
     }
 
-    /// What a block became.
-    pub(super) fn learn(&mut self, layout: BlockLayout, encoding: Encoding, taken: Codec) {
+    /// Records the codec that was chosen for a block.
+    pub(super) fn learn(&mut self, layout: BlockLayout, encoding: Encoding, chosen: Codec) {
         if let Some(hint) = self.0.get_mut(&(layout, encoding)) {
-            hint.taken = taken;
+            hint.chosen = chosen;
         } else if self.0.len() < KNOWN_MAX {
-            let hint = Hint { taken, blocks: 0 };
+            let hint = Hint { chosen, blocks: 0 };
             self.0.insert((layout, encoding), hint);
         }
     }
@@ -81,7 +81,7 @@ mod tests {
     };
 
     #[test]
-    fn a_block_begins_one_rung_below_the_last_and_exact_rungs_are_compared_now_and_then() {
+    fn search_starts_one_level_coarser_and_lossless_codecs_are_compared_periodically() {
         let lossy = Encoding::Lossy(Quality {
             error_ppm: 10_000,
             coarsest: Codec::Entropy,
@@ -98,12 +98,12 @@ mod tests {
         };
         assert_eq!(hints.begin(LAYOUT, exact), None, "another wish");
         hints.learn(LAYOUT, exact, Codec::Exponent);
-        let begun = (0..LOOK_EVERY).map(|_| hints.begin(LAYOUT, exact));
+        let begun = (0..COMPARE_EVERY).map(|_| hints.begin(LAYOUT, exact));
         assert_eq!(begun.filter(Option::is_none).count(), 1);
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn hints_are_bounded() {
         let mut hints = Hints::default();
         for error_ppm in 0..1_000 {
             let lossy = Encoding::Lossy(Quality {

@@ -9,7 +9,7 @@ use ultrakv_cache::Codec;
 use super::worker::Reason;
 use crate::telemetry;
 
-/// The coder's figures.
+/// The coder's metrics.
 pub(super) struct Meters {
     encode: Side,
     decode: Side,
@@ -35,10 +35,10 @@ impl Side {
         }
     }
 
-    fn note(&self, plain: u64, stored: u64, took: Duration) {
+    fn record(&self, plain: u64, stored: u64, elapsed: Duration) {
         self.plain.increment(plain);
         self.stored.increment(stored);
-        self.seconds.record(took);
+        self.seconds.record(elapsed);
     }
 }
 
@@ -54,15 +54,15 @@ impl Meters {
         }
     }
 
-    /// A block went in.
+    /// Counts a block by the chosen codec and the reason.
     pub(super) fn chosen(&self, codec: Codec, reason: Reason) {
         counter!(telemetry::CODEC_BLOCKS, "codec" => codec.name(), "reason" => reason.name())
             .increment(1);
     }
 
-    /// A block was looked at, and so many bytes of it are stored.
-    pub(super) fn encoded(&self, plain: u64, stored: u64, took: Duration) {
-        self.encode.note(plain, stored, took);
+    /// Records an encoding attempt: original bytes, stored bytes and duration.
+    pub(super) fn encoded(&self, plain: u64, stored: u64, elapsed: Duration) {
+        self.encode.record(plain, stored, elapsed);
         let plain = self.plain_bytes.fetch_add(plain, Ordering::Relaxed) + plain;
         let stored = self.stored_bytes.fetch_add(stored, Ordering::Relaxed) + stored;
         #[expect(
@@ -73,17 +73,17 @@ impl Meters {
         self.ratio.set(stored as f64 / plain.max(1) as f64);
     }
 
-    /// Blocks were decoded.
-    pub(super) fn decoded(&self, plain: u64, stored: u64, took: Duration) {
-        self.decode.note(plain, stored, took);
+    /// Records a decoding: decoded bytes, stored bytes and duration.
+    pub(super) fn decoded(&self, plain: u64, stored: u64, elapsed: Duration) {
+        self.decode.record(plain, stored, elapsed);
     }
 
-    /// A block was coarser than its reader takes.
+    /// Counts a block that was coarser than its reader accepts.
     pub(super) fn refused(&self) {
         self.refused.increment(1);
     }
 
-    /// A block could not be decoded.
+    /// Counts a block that could not be decoded.
     pub(super) fn failed(&self, code: &'static str) {
         counter!(telemetry::CODEC_FAILURES, "code" => code).increment(1);
     }

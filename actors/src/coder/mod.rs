@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Blocks stored unencoded may be encoded later, under memory pressure. Each carries the index of the encoding settings that
-//! apply then ([`Leeway`]).
+//! apply then ([`ContractId`]).
 
 mod encoding;
 mod hints;
@@ -28,7 +28,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_cache::codec::Frame;
-use ultrakv_cache::{BlockAddress, BlockKey, Codec, Leeway};
+use ultrakv_cache::{BlockAddress, BlockKey, Codec, ContractId};
 
 use crate::Domain;
 use crate::clock::{Clock, Deadline};
@@ -37,21 +37,21 @@ use crate::shard::LeasedBlock;
 use hints::Hints;
 use meters::Meters;
 use pace::Pace;
-use worker::{Coded, Reason, Unreadable, Wish, Worker};
+use worker::{Coded, EncodeRequest, Reason, Unreadable, Worker};
 
 pub use encoding::{Encoding, Quality};
 
-/// How long a block waits for its turn to be encoded. Longer, and it is stored raw: a full cache is no reason to make writers
-/// wait, and every contract accepts raw numbers.
+/// How long a block waits for a thread permit before it is stored raw. Writers should not wait because the cache is full, and every
+/// contract accepts raw values.
 const ENCODE_WAIT: Duration = Duration::from_millis(250);
-/// How long a block waits for its turn to be made smaller; meanwhile it takes up room that is short.
+/// How long a block waits for a thread permit to be shrunk; meanwhile it occupies scarce memory.
 const SHRINK_WAIT: Duration = Duration::from_secs(2);
-/// Threads that encode and decode at most: beyond, memory is the limit.
-const TURNS_MAX: usize = 8;
-/// Decoded blocks that readers hold at one time, in KiB: a gibibyte. What does not fit is a miss.
+/// Most threads that encode and decode; with more, memory is the bottleneck.
+const THREADS_MAX: usize = 8;
+/// Limit on the decoded blocks that readers hold at one time, in KiB (1 GiB). A block that does not fit is a miss.
 const DECODED_KIB_MAX: u64 = 1 << 20;
 
-/// Encodes and decodes; clones are the same one.
+/// Encodes and decodes blocks. Clones share their state.
 #[derive(Clone)]
 pub struct Coder {
     inner: Arc<Inner>,
@@ -60,13 +60,14 @@ pub struct Coder {
 struct Inner {
     page_bytes: u64,
     clock: Clock,
-    turns: Arc<Semaphore>,
-    turns_max: usize,
-    /// As many as there are turns, at most.
+    thread_permits: Arc<Semaphore>,
+    threads_max: usize,
+    /// Idle workers; at most one per thread permit.
     idle: Mutex<Vec<Worker>>,
-    room: Arc<Semaphore>,
+    memory: Arc<Semaphore>,
     hints: Mutex<Hints>,
-    /// Terms that blocks may be encoded under later; their leeway is one more than the place here. The first lose nothing.
+    /// Encodings that blocks may be shrunk with later. A block's [`ContractId`] is its index here plus one. The first entry is
+    /// lossless.
     terms: Mutex<Vec<Encoding>>,
     pace: Pace,
     meters: Meters,
@@ -74,17 +75,17 @@ struct Inner {
 
 /// One block to be decoded.
 struct Job {
-    place: usize,
+    index: usize,
     key: BlockKey,
     block: LeasedBlock,
-    /// What its numbers take, in KiB.
+    /// Decoded size in KiB.
     kib: u32,
 }
 
-/// Numbers, counted until their reader is done.
+/// Decoded bytes that count against the memory limit until their reader drops them.
 struct Decoded {
     plain: Vec<u8>,
-    _room: Option<OwnedSemaphorePermit>,
+    _memory: Option<OwnedSemaphorePermit>,
 }
 
 impl AsRef<[u8]> for Decoded {
@@ -94,31 +95,31 @@ impl AsRef<[u8]> for Decoded {
 }
 
 impl Coder {
-    /// A coder for shards with pages of this size: a block that saves none is better left raw. It takes half of the machine's
-    /// cores at most, since others compute too.
+    /// Creates a coder for shards with this page size; a block that would save no page stays raw. It uses at most half of the
+    /// cores, leaving the rest for other work.
     #[must_use]
     pub fn new(page_bytes: u32, clock: Clock) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let turns_max = (cores / 2).clamp(1, TURNS_MAX);
-        let room = usize::try_from(DECODED_KIB_MAX).unwrap_or(Semaphore::MAX_PERMITS);
+        let threads_max = (cores / 2).clamp(1, THREADS_MAX);
+        let memory = usize::try_from(DECODED_KIB_MAX).unwrap_or(Semaphore::MAX_PERMITS);
         Self {
             inner: Arc::new(Inner {
                 page_bytes: u64::from(page_bytes),
                 clock,
-                turns: Arc::new(Semaphore::new(turns_max)),
-                turns_max,
+                thread_permits: Arc::new(Semaphore::new(threads_max)),
+                threads_max,
                 idle: Mutex::default(),
-                room: Arc::new(Semaphore::new(room)),
+                memory: Arc::new(Semaphore::new(memory)),
                 hints: Mutex::default(),
-                terms: Mutex::new(vec![Encoding::Late(None).pressed()]),
+                terms: Mutex::new(vec![Encoding::Late(None).under_pressure()]),
                 pace: Pace::default(),
                 meters: Meters::new(),
             }),
         }
     }
 
-    /// The block as it is to be stored: as small as its domain's encoding allows, or as it came. Never fails, since every
-    /// encoding allows what is exact.
+    /// Encodes a block as compactly as its domain's encoding allows, or returns it unchanged. Never fails, because every encoding
+    /// allows exact data.
     pub async fn encode(&self, domain: &Domain, put: BlockPut, deadline: Deadline) -> BlockPut {
         let encoding = domain.encoding();
         let is_plain = put.header.codec == Codec::Raw && put.header.is_exact();
@@ -131,28 +132,28 @@ impl Coder {
         put
     }
 
-    /// A block that was stored as it came, in fewer bytes as its leeway allows; none where that does not help, or no thread is free for
-    /// too long.
-    pub(crate) async fn shrink(&self, leeway: Leeway, put: BlockPut) -> Option<BlockPut> {
-        let place = usize::from(leeway.number()).checked_sub(1)?;
-        let encoding = self.inner.terms.lock().get(place).copied()?;
+    /// Encodes a block that was stored raw, under the contract that `contract_id` identifies. Returns `None` if that saves nothing,
+    /// or no thread becomes free in time.
+    pub(crate) async fn shrink(&self, contract_id: ContractId, put: BlockPut) -> Option<BlockPut> {
+        let index = usize::from(contract_id.number()).checked_sub(1)?;
+        let encoding = self.inner.terms.lock().get(index).copied()?;
         let (put, _) = self.encode_as(encoding, put, SHRINK_WAIT).await;
         (put.header.codec != Codec::Raw).then_some(put)
     }
 
-    /// Under which terms blocks of an encoding may be made smaller later. There is room for so many terms; blocks of further ones are
-    /// made smaller without loss, which every contract accepts.
-    pub(crate) fn leeway(&self, encoding: Encoding) -> Leeway {
-        let pressed = encoding.pressed();
-        if pressed == Encoding::Raw {
-            return Leeway::NONE;
+    /// Returns the id of the contract under which blocks of this encoding may be shrunk later. The number of ids is limited; blocks
+    /// of further contracts shrink losslessly, which every contract accepts.
+    pub(crate) fn contract_id(&self, encoding: Encoding) -> ContractId {
+        let under_pressure = encoding.under_pressure();
+        if under_pressure == Encoding::Raw {
+            return ContractId::NONE;
         }
         let mut terms = self.inner.terms.lock();
-        let place = match terms.iter().position(|known| *known == pressed) {
-            Some(place) => place,
-            None if terms.len() < usize::from(Leeway::TERMS_MAX) => {
-                terms.push(pressed);
-                if terms.len() == usize::from(Leeway::TERMS_MAX) {
+        let index = match terms.iter().position(|known| *known == under_pressure) {
+            Some(index) => index,
+            None if terms.len() < usize::from(ContractId::TERMS_MAX) => {
+                terms.push(under_pressure);
+                if terms.len() == usize::from(ContractId::TERMS_MAX) {
                     tracing::warn!(
                         "too many distinct quality contracts; until a restart, blocks under new ones shrink only losslessly"
                     );
@@ -161,22 +162,22 @@ impl Coder {
             }
             None => 0,
         };
-        u8::try_from(place + 1).map_or(Leeway::NONE, Leeway::numbered)
+        u8::try_from(index + 1).map_or(ContractId::NONE, ContractId::numbered)
     }
 
-    /// So many tokens behind so many others were computed in so long.
+    /// Records that `tokens` tokens after a prefix of `before` tokens took `elapsed` to compute.
     pub(crate) fn computed(&self, tokens: u32, before: u64, elapsed: Duration) {
         self.inner.pace.computed(tokens, before, elapsed);
     }
 
-    /// What decoding a byte costs, in the unit of the cache's prices.
-    pub(crate) fn cost_a_byte(&self) -> f32 {
-        self.inner.pace.cost_a_byte()
+    /// Returns the cost of decoding one byte, in the unit of the cache's prices.
+    pub(crate) fn cost_per_byte(&self) -> f32 {
+        self.inner.pace.cost_per_byte()
     }
 
-    /// Threads that encode and decode at most.
-    pub(crate) fn turns_max(&self) -> usize {
-        self.inner.turns_max
+    /// Returns the most threads that encode and decode at a time.
+    pub(crate) fn threads_max(&self) -> usize {
+        self.inner.threads_max
     }
 
     async fn encode_as(
@@ -189,35 +190,39 @@ impl Coder {
         if put.header.payload_bytes <= inner.page_bytes {
             return (put, Reason::Pages);
         }
-        let Some(turn) = inner.turn(wait).await else {
+        let Some(permit) = inner.permit(wait).await else {
             return (put, Reason::Busy);
         };
         let layout = put.header.layout;
-        let wish = Wish {
+        let request = EncodeRequest {
             encoding,
             begin: inner.hints.lock().begin(layout, encoding),
             page_bytes: inner.page_bytes,
         };
         let (inner, kept) = (Arc::clone(inner), put.clone());
         let coded = tokio::task::spawn_blocking(move || {
-            let coded = inner.encode(&wish, put);
-            drop(turn);
+            let coded = inner.encode(&request, put);
+            drop(permit);
             coded
         });
-        // A coder that panicked, or a runtime that stops: the block is none the worse for it.
+        // The task panicked or the runtime is stopping; the block is stored unencoded.
         let coded = coded.await.unwrap_or_else(|error| {
             tracing::error!(%error, "a coder ended in the middle of a block");
-            Coded::as_it_came(kept, Reason::Unfit)
+            Coded::unchanged(kept, Reason::Unfit)
         });
-        let Coded { put, reason, taken } = coded;
+        let Coded {
+            put,
+            reason,
+            chosen_codec: taken,
+        } = coded;
         if let Some(taken) = taken {
             self.inner.hints.lock().learn(layout, encoding, taken);
         }
         (put, reason)
     }
 
-    /// The numbers of each block that is there, in order. What its reader does not take, what is damaged, and what finds no room
-    /// or no turn in time is a miss.
+    /// Decodes each block that is present, in order. A block becomes a miss if its reader does not accept it, if it is damaged, or
+    /// if memory or a thread is not available in time.
     pub async fn decode(
         &self,
         domain: &Domain,
@@ -225,37 +230,38 @@ impl Coder {
         mut blocks: Vec<Option<LeasedBlock>>,
         deadline: Deadline,
     ) -> Vec<Option<LeasedBlock>> {
-        let jobs = self.inner.sort(domain, addresses, &mut blocks);
+        let jobs = self.inner.take_jobs(domain, addresses, &mut blocks);
         if jobs.is_empty() {
             return blocks;
         }
-        let Some((turns, mut room)) = self.enter(&jobs, deadline).await else {
+        let Some((thread_permits, mut memory)) = self.acquire_for_decode(&jobs, deadline).await
+        else {
             return blocks;
         };
-        let each = jobs.len().div_ceil(turns.len());
+        let each = jobs.len().div_ceil(thread_permits.len());
         let mut jobs = jobs.into_iter();
-        let mut parts = Vec::with_capacity(turns.len());
-        for turn in turns {
+        let mut parts = Vec::with_capacity(thread_permits.len());
+        for permit in thread_permits {
             let part: Vec<_> = jobs
                 .by_ref()
                 .take(each)
                 .map(|job| {
                     let kib = usize::try_from(job.kib).unwrap_or(usize::MAX);
-                    (job, room.split(kib))
+                    (job, memory.split(kib))
                 })
                 .collect();
             let inner = Arc::clone(&self.inner);
             parts.push(tokio::task::spawn_blocking(move || {
                 let decoded = inner.decode(part);
-                drop(turn);
+                drop(permit);
                 decoded
             }));
         }
         for part in join_all(parts).await {
             match part {
                 Ok(decoded) => {
-                    for (place, block) in decoded {
-                        if let Some(to) = blocks.get_mut(place) {
+                    for (index, block) in decoded {
+                        if let Some(to) = blocks.get_mut(index) {
                             *to = block;
                         }
                     }
@@ -266,33 +272,33 @@ impl Coder {
         blocks
     }
 
-    /// Turns for as many threads as are free and of use, at least one, and room for all numbers.
-    async fn enter(
+    /// Acquires memory for all decoded blocks, and permits for as many threads as are free and useful, at least one.
+    async fn acquire_for_decode(
         &self,
         jobs: &[Job],
         deadline: Deadline,
     ) -> Option<(Vec<OwnedSemaphorePermit>, OwnedSemaphorePermit)> {
         let inner = &self.inner;
         let kib = jobs.iter().map(|job| job.kib).sum();
-        let room = Arc::clone(&inner.room).acquire_many_owned(kib);
+        let memory = Arc::clone(&inner.memory).acquire_many_owned(kib);
         let wait = inner.clock.remaining(deadline);
-        let room = tokio::time::timeout(wait, room).await.ok()?.ok()?;
-        let first = inner.turn(inner.clock.remaining(deadline)).await?;
-        let mut turns = vec![first];
-        while turns.len() < jobs.len().min(inner.turns_max)
-            && let Ok(turn) = Arc::clone(&inner.turns).try_acquire_owned()
+        let memory = tokio::time::timeout(wait, memory).await.ok()?.ok()?;
+        let first = inner.permit(inner.clock.remaining(deadline)).await?;
+        let mut thread_permits = vec![first];
+        while thread_permits.len() < jobs.len().min(inner.threads_max)
+            && let Ok(permit) = Arc::clone(&inner.thread_permits).try_acquire_owned()
         {
-            turns.push(turn);
+            thread_permits.push(permit);
         }
-        Some((turns, room))
+        Some((thread_permits, memory))
     }
 }
 
 impl Inner {
-    /// A turn, unless all are taken for this long.
-    async fn turn(&self, wait: Duration) -> Option<OwnedSemaphorePermit> {
-        let turn = Arc::clone(&self.turns).acquire_owned();
-        tokio::time::timeout(wait, turn).await.ok()?.ok()
+    /// Acquires a thread permit, waiting at most `wait`.
+    async fn permit(&self, wait: Duration) -> Option<OwnedSemaphorePermit> {
+        let acquire = Arc::clone(&self.thread_permits).acquire_owned();
+        tokio::time::timeout(wait, acquire).await.ok()?.ok()
     }
 
     fn with<R>(&self, work: impl FnOnce(&mut Worker) -> R) -> R {
@@ -303,17 +309,18 @@ impl Inner {
         result
     }
 
-    fn encode(&self, wish: &Wish, put: BlockPut) -> Coded {
+    fn encode(&self, request: &EncodeRequest, put: BlockPut) -> Coded {
         let watch = self.clock.stopwatch();
         let plain = put.header.payload_bytes;
-        let coded = self.with(|worker| worker.encode(wish, put));
+        let coded = self.with(|worker| worker.encode(request, put));
         let stored = coded.put.header.payload_bytes;
         self.meters.encoded(plain, stored, watch.elapsed());
         coded
     }
 
-    /// Takes out what cannot be handed on as it is: what the reader does not take, and what is to be decoded.
-    fn sort(
+    /// Removes the blocks that cannot be returned as they are: drops those that the reader does not accept, and returns the encoded
+    /// ones as jobs.
+    fn take_jobs(
         &self,
         domain: &Domain,
         addresses: &[BlockAddress],
@@ -321,7 +328,7 @@ impl Inner {
     ) -> Vec<Job> {
         let mut jobs = Vec::new();
         let mut left = DECODED_KIB_MAX;
-        for (place, (slot, address)) in blocks.iter_mut().zip(addresses).enumerate() {
+        for (index, (slot, address)) in blocks.iter_mut().zip(addresses).enumerate() {
             let encoding = domain.encoding();
             let is_ready = |block: &LeasedBlock| {
                 block.header.codec == Codec::Raw && encoding.takes(&block.header)
@@ -345,7 +352,7 @@ impl Inner {
             };
             left = rest;
             jobs.push(Job {
-                place,
+                index,
                 key: address.key,
                 block,
                 kib: u32::try_from(kib).unwrap_or(u32::MAX),
@@ -361,12 +368,15 @@ impl Inner {
         let watch = self.clock.stopwatch();
         let (mut plain_bytes, mut stored_bytes) = (0, 0);
         let decoded = self.with(|worker| {
-            let decode = |(job, room): (Job, Option<OwnedSemaphorePermit>)| {
+            let decode = |(job, memory): (Job, Option<OwnedSemaphorePermit>)| {
                 let block = match worker.decode(&job.key, &job.block) {
                     Ok((header, plain)) => {
                         plain_bytes += header.payload_bytes;
                         stored_bytes += job.block.header.payload_bytes;
-                        let payload = Bytes::from_owner(Decoded { plain, _room: room });
+                        let payload = Bytes::from_owner(Decoded {
+                            plain,
+                            _memory: memory,
+                        });
                         Some(LeasedBlock {
                             header,
                             payload,
@@ -378,17 +388,17 @@ impl Inner {
                         None
                     }
                 };
-                (job.place, block)
+                (job.index, block)
             };
             jobs.into_iter().map(decode).collect()
         });
-        let took = watch.elapsed();
-        self.pace.decoded(plain_bytes, took);
-        self.meters.decoded(plain_bytes, stored_bytes, took);
+        let elapsed = watch.elapsed();
+        self.pace.decoded(plain_bytes, elapsed);
+        self.meters.decoded(plain_bytes, stored_bytes, elapsed);
         decoded
     }
 
-    /// A miss to the reader, a line and a figure to the operator.
+    /// Logs and counts a decoding failure; the reader sees a miss.
     fn fail(&self, error: &Unreadable) {
         tracing::warn!(%error, code = error.code(), "failed to decode a stored block");
         self.meters.failed(error.code());
@@ -398,7 +408,7 @@ impl Inner {
 impl std::fmt::Debug for Coder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Coder")
-            .field("turns", &self.inner.turns_max)
+            .field("turns", &self.inner.threads_max)
             .finish_non_exhaustive()
     }
 }

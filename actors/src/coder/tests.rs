@@ -58,7 +58,7 @@ fn chain(domain: &Domain, blocks: u32) -> Vec<BlockAddress> {
     KeySpace::new(&domain.effective, &inputs).chain(&tokens)
 }
 
-/// Numbers near a bell curve, as keys and values are: sums of twelve uniform ones, from a seed.
+/// Returns seeded, roughly normal numbers, like keys and values: each is a sum of twelve uniform ones.
 fn numbers(seed: u64, count: usize) -> Vec<f32> {
     let mut state = seed.wrapping_mul(2) + 1;
     let mut uniform = move || {
@@ -132,7 +132,7 @@ fn floats(bytes: &[u8]) -> Vec<f32> {
 }
 
 #[tokio::test]
-async fn without_loss_every_bit_comes_back_from_less() {
+async fn lossless_encoding_is_smaller_and_round_trips() {
     let (coder, domain) = (coder(), plain_domain().for_numbers(EXACT));
     let mut puts = Vec::new();
     for (seed, address) in (0..).zip(&chain(&domain, 5)) {
@@ -153,7 +153,7 @@ async fn without_loss_every_bit_comes_back_from_less() {
 }
 
 #[tokio::test]
-async fn with_loss_a_block_is_as_small_as_its_rung_and_within_the_bound_that_it_states() {
+async fn lossy_block_has_its_codecs_size_and_stays_within_its_bound() {
     let coder = coder();
     for (encoding, codec, ratio) in [
         (lossy(20_000, Codec::Int8), Codec::Int8, 58),
@@ -178,7 +178,7 @@ async fn with_loss_a_block_is_as_small_as_its_rung_and_within_the_bound_that_it_
 }
 
 #[tokio::test]
-async fn a_stricter_contract_takes_a_finer_rung_and_the_strictest_keeps_every_bit() {
+async fn stricter_contract_selects_a_finer_codec_and_the_strictest_is_lossless() {
     let coder = coder();
     let mut last = usize::MAX;
     for error_ppm in [1, 10_000, 150_000, 500_000] {
@@ -196,7 +196,7 @@ async fn a_stricter_contract_takes_a_finer_rung_and_the_strictest_keeps_every_bi
 }
 
 #[tokio::test]
-async fn a_block_gets_its_smallest_rung_whatever_the_one_before_became() {
+async fn block_gets_its_smallest_codec_regardless_of_the_previous_block() {
     let encoding = lossy(500_000, Codec::Entropy);
     let (coder, domain) = (coder(), plain_domain().for_numbers(encoding));
     let addresses = chain(&domain, 2);
@@ -209,7 +209,7 @@ async fn a_block_gets_its_smallest_rung_whatever_the_one_before_became() {
 }
 
 #[tokio::test]
-async fn the_dearer_exact_rung_is_taken_where_it_alone_saves_a_page() {
+async fn slower_lossless_codec_is_chosen_if_only_it_saves_a_page() {
     // Single precision in seven pages: the exponent code leaves seven eighths, and planes a little less than six sevenths.
     let layout = BlockLayout {
         dtype: Dtype::F32,
@@ -232,19 +232,20 @@ async fn the_dearer_exact_rung_is_taken_where_it_alone_saves_a_page() {
 }
 
 #[tokio::test]
-async fn who_accepts_no_error_gets_no_lossy_block_whatever_lies_under_the_key() {
+async fn lossless_reader_never_gets_a_lossy_block() {
     let coder = coder();
     let theirs = plain_domain().for_numbers(lossy(200_000, Codec::Int4));
     let put = block(&chain(&theirs, 1)[0], None, 3);
     let coded = coder.encode(&theirs, put, deadline(&coder)).await;
     assert!(!coded.header.is_exact());
-    // By its keys an exact reader cannot even ask for it; should the bytes come under a key of its own, they are a miss.
+    // A lossless reader derives other keys, so it cannot request the block. If the bytes appear under one of its keys anyway, they
+    // are a miss.
     for reader in [Encoding::Raw, EXACT] {
         let ours = plain_domain().for_numbers(reader);
         assert_ne!(chain(&ours, 1)[0].key, coded.address.key);
         let found = decoded(&coder, &ours, std::slice::from_ref(&coded)).await;
         assert!(found[0].is_none(), "{reader:?}");
-        // Numbers that were lossy once and lie raw are no better.
+        // Values that were once approximated are refused even if they are now stored raw.
         let mut raw = decoded(&coder, &theirs, std::slice::from_ref(&coded)).await;
         let block = raw.remove(0);
         assert!(block.is_some());
@@ -283,14 +284,14 @@ async fn opaque_bytes_are_returned_as_they_were_put_and_never_approximated() {
 }
 
 #[tokio::test]
-async fn what_saves_no_page_stays_raw() {
+async fn block_stays_raw_if_encoding_saves_no_page() {
     let (coder, domain) = (coder(), plain_domain().for_bytes(EXACT));
     for bytes in [1, 100, 4_096] {
         let put = opaque(&domain, b"small", vec![7; bytes].into());
         let coded = coder.encode(&domain, put, deadline(&coder)).await;
         assert_eq!(coded.header.codec, Codec::Raw);
     }
-    // Two pages that would be two pages.
+    // The block takes two pages whether or not it is encoded.
     let hardly: Vec<u8> = numbers(1, 2_000)
         .iter()
         .flat_map(|number| number.to_bits().to_le_bytes())
@@ -301,7 +302,7 @@ async fn what_saves_no_page_stays_raw() {
 }
 
 #[tokio::test]
-async fn damage_is_a_miss_and_bytes_that_were_wrong_before_are_not_blessed() {
+async fn damage_is_a_miss_and_corrupt_input_gets_no_valid_checksum() {
     let (coder, domain) = (coder(), plain_domain().for_numbers(EXACT));
     let addresses = chain(&domain, 2);
     let good = block(&addresses[0], None, 1);
@@ -328,12 +329,17 @@ async fn damage_is_a_miss_and_bytes_that_were_wrong_before_are_not_blessed() {
 }
 
 #[tokio::test]
-async fn while_all_turns_are_taken_blocks_are_stored_raw_and_reads_miss_at_their_deadline() {
+async fn busy_coder_stores_blocks_raw_and_reads_miss_at_their_deadline() {
     let (coder, domain) = (coder(), plain_domain().for_numbers(EXACT));
     let put = block(&chain(&domain, 1)[0], None, 1);
     let coded = coder.encode(&domain, put.clone(), deadline(&coder)).await;
-    let turns = u32::try_from(coder.inner.turns_max).unwrap();
-    let taken = coder.inner.turns.acquire_many(turns).await.unwrap();
+    let threads = u32::try_from(coder.inner.threads_max).unwrap();
+    let taken = coder
+        .inner
+        .thread_permits
+        .acquire_many(threads)
+        .await
+        .unwrap();
     let soon = || coder.inner.clock.deadline(Duration::from_millis(20));
     let raw = coder.encode(&domain, put.clone(), soon()).await;
     assert_eq!((raw.header, &raw.payload), (put.header, &put.payload));
@@ -350,21 +356,21 @@ async fn numbers_are_counted_until_their_reader_is_done() {
     let put = block(&chain(&domain, 1)[0], None, 1);
     let kib = put.payload.len() / 1024;
     let coded = coder.encode(&domain, put, deadline(&coder)).await;
-    let before = coder.inner.room.available_permits();
+    let before = coder.inner.memory.available_permits();
     let found = decoded(&coder, &domain, &[coded.clone(), coded]).await;
-    assert_eq!(coder.inner.room.available_permits(), before - 2 * kib);
+    assert_eq!(coder.inner.memory.available_permits(), before - 2 * kib);
     drop(found);
-    assert_eq!(coder.inner.room.available_permits(), before);
+    assert_eq!(coder.inner.memory.available_permits(), before);
 }
 
 #[tokio::test]
 async fn blocks_of_more_contracts_than_there_are_terms_shrink_without_loss() {
     let coder = coder();
     let address = chain(&plain_domain(), 1)[0];
-    for number in 1..=Leeway::TERMS_MAX + 1 {
-        let leeway = coder.leeway(lossy(500_000 + u32::from(number), Codec::Int8));
-        let small = coder.shrink(leeway, block(&address, None, 1)).await;
+    for number in 1..=ContractId::TERMS_MAX + 1 {
+        let contract_id = coder.contract_id(lossy(500_000 + u32::from(number), Codec::Int8));
+        let small = coder.shrink(contract_id, block(&address, None, 1)).await;
         let is_exact = small.expect("it is smaller").header.is_exact();
-        assert_eq!(is_exact, number >= Leeway::TERMS_MAX, "{number}");
+        assert_eq!(is_exact, number >= ContractId::TERMS_MAX, "{number}");
     }
 }

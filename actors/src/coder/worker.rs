@@ -11,32 +11,31 @@ use super::encoding::{Encoding, Quality};
 use crate::handle::BlockPut;
 use crate::shard::LeasedBlock;
 
-/// Leading tokens of a sequence that a lossy rung keeps as they are: attention leans on them.
+/// Leading tokens of a sequence that a lossy codec keeps exact, because they attract much of the attention.
 ///
 /// # Source
 /// Attention sinks (StreamingLLM, arXiv 2309.17453); kept exact by KVQuant (2401.18079).
 const SINK_TOKENS: u16 = 4;
 
-/// The dearer of the two exact rungs must save a page or this share over the cheaper one, in percent: it takes three times as long to
-/// decode.
+/// The slower lossless codec must save a page, or this percentage, over the faster one: it takes three times as long to decode.
 const PLANES_SAVE_PERCENT_MIN: usize = 5;
 
-/// Why a block is stored as it is.
+/// Why a block got its codec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// Exactness was asked for.
+    /// The encoding is lossless.
     Exact,
-    /// No query of ordinary length can see more error than is accepted.
+    /// The error bound for any query of ordinary length is within the accepted error.
     Bound,
-    /// Probes and a margin see no more error than is accepted.
+    /// The probed error plus a margin is within the accepted error.
     Promise,
-    /// A contract would accept an error, but no lossy rung keeps it, or none suits the block: kept exactly.
+    /// The contract allows loss, but no lossy codec meets it or suits the block, so the block is exact.
     Contract,
-    /// It takes as many pages encoded as raw.
+    /// Encoding would not save a page.
     Pages,
-    /// Every coder was busy for too long: kept raw.
+    /// No coder thread became free in time, so the block stays raw.
     Busy,
-    /// It cannot be encoded: as it came.
+    /// The block cannot be encoded, so it stays raw.
     Unfit,
 }
 
@@ -54,54 +53,54 @@ impl Reason {
     }
 }
 
-/// What is wanted of a block.
+/// The parameters for encoding one block.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wish {
+pub(super) struct EncodeRequest {
     pub(super) encoding: Encoding,
-    /// Where to begin on the ladder, when something is known of blocks like it.
+    /// The codec to start the search with, if similar blocks were encoded before.
     pub(super) begin: Option<Codec>,
     pub(super) page_bytes: u64,
 }
 
-impl Wish {
+impl EncodeRequest {
     fn pages(&self, payload: &[u8]) -> u64 {
         let bytes = u64::try_from(payload.len()).unwrap_or(u64::MAX);
         bytes.div_ceil(self.page_bytes.max(1))
     }
 }
 
-/// What became of a block.
+/// The result of encoding a block.
 #[derive(Debug)]
 pub(super) struct Coded {
     pub(super) put: BlockPut,
     pub(super) reason: Reason,
-    /// The rung that the ladder ended at, whether or not it saved a page.
-    pub(super) taken: Option<Codec>,
+    /// The codec that the search chose, whether or not it saved a page.
+    pub(super) chosen_codec: Option<Codec>,
 }
 
 impl Coded {
-    pub(super) const fn as_it_came(put: BlockPut, reason: Reason) -> Self {
+    pub(super) const fn unchanged(put: BlockPut, reason: Reason) -> Self {
         Self {
             put,
             reason,
-            taken: None,
+            chosen_codec: None,
         }
     }
 }
 
-/// Why a stored payload gives no numbers.
+/// Why a stored payload cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unreadable {
     /// The bytes are not those that were stored under this key.
     #[error("the stored bytes do not match the checksum for this key")]
     Checksum,
-    /// Header and frame say different things.
+    /// The header and the frame disagree.
     #[error("the block's header and its frame disagree")]
     Disagree,
-    /// No frame.
+    /// The frame is invalid.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// Damaged.
+    /// The encoded data is damaged.
     #[error(transparent)]
     Decode(#[from] DecodeError),
 }
@@ -124,52 +123,57 @@ pub(super) struct Worker {
     encoder: Encoder,
     decoder: Decoder,
     coded: Vec<u8>,
-    cheaper: Vec<u8>,
+    faster: Vec<u8>,
 }
 
 impl Worker {
-    /// The smallest payload that the wish allows, or the block as it came.
-    pub(super) fn encode(&mut self, wish: &Wish, put: BlockPut) -> Coded {
-        // A payload that is not what its header says must not get a header that it does agree with.
+    /// Returns the smallest payload that the request allows, or the block unchanged.
+    pub(super) fn encode(&mut self, request: &EncodeRequest, put: BlockPut) -> Coded {
+        // A payload that does not match its header must not get a new, valid checksum.
         if !put.header.verify(&put.address.key, &put.payload) {
-            return Coded::as_it_came(put, Reason::Unfit);
+            return Coded::unchanged(put, Reason::Unfit);
         }
-        let chosen = match wish.encoding {
-            Encoding::Raw | Encoding::Late(_) => return Coded::as_it_came(put, Reason::Exact),
-            Encoding::Exact { coarsest } => self.exact(wish, coarsest, &put),
-            Encoding::Lossy(quality) => self.lossy(wish, quality, &put),
+        let chosen = match request.encoding {
+            Encoding::Raw | Encoding::Late(_) => return Coded::unchanged(put, Reason::Exact),
+            Encoding::Exact { coarsest } => self.exact(request, coarsest, &put),
+            Encoding::Lossy(quality) => self.lossy(request, quality, &put),
         };
         let (encoded, reason) = match chosen {
             Ok(chosen) => chosen,
             Err(error) => {
                 tracing::debug!(%error, "encoding failed; storing the block unencoded");
-                return Coded::as_it_came(put, Reason::Unfit);
+                return Coded::unchanged(put, Reason::Unfit);
             }
         };
-        let taken = Some(encoded.codec);
-        if encoded.codec == Codec::Raw || wish.pages(&self.coded) >= wish.pages(&put.payload) {
+        let chosen_codec = Some(encoded.codec);
+        if encoded.codec == Codec::Raw || request.pages(&self.coded) >= request.pages(&put.payload)
+        {
             return Coded {
-                taken,
-                ..Coded::as_it_came(put, Reason::Pages)
+                chosen_codec,
+                ..Coded::unchanged(put, Reason::Pages)
             };
         }
         let BlockHeader { layout, tokens, .. } = put.header;
         let key = &put.address.key;
         let header = BlockHeader::seal_encoded(layout, tokens, &encoded, key, &self.coded);
         if !header.is_consistent() {
-            return Coded::as_it_came(put, Reason::Unfit);
+            return Coded::unchanged(put, Reason::Unfit);
         }
         let put = BlockPut {
             header,
             payload: Bytes::copy_from_slice(&self.coded),
             ..put
         };
-        Coded { put, reason, taken }
+        Coded {
+            put,
+            reason,
+            chosen_codec,
+        }
     }
 
     fn exact(
         &mut self,
-        wish: &Wish,
+        request: &EncodeRequest,
         coarsest: Codec,
         put: &BlockPut,
     ) -> Result<(Encoded, Reason), EncodeError> {
@@ -177,35 +181,36 @@ impl Worker {
         let only = match (put.header.layout.kind, coarsest) {
             (BlockKind::Opaque, _) => Some(Codec::Planes),
             (_, Codec::Exponent) => Some(Codec::Exponent),
-            _ => wish.begin,
+            _ => request.begin,
         };
-        // Raw where blocks like it did not become smaller: until the next look.
+        // The hint may be `Raw` if similar blocks did not shrink; it holds until the next comparison.
         if let Some(codec) = only.filter(|codec| codec.is_exact()) {
             let encoded = self.encoder.encode(codec, &block, &mut self.coded)?;
             return Ok((encoded, Reason::Exact));
         }
-        let cheaper = self
+        let faster = self
             .encoder
-            .encode(Codec::Exponent, &block, &mut self.cheaper)?;
-        let dearer = self
+            .encode(Codec::Exponent, &block, &mut self.faster)?;
+        let slower = self
             .encoder
             .encode(Codec::Planes, &block, &mut self.coded)?;
-        let worth = self.cheaper.len() * (100 - PLANES_SAVE_PERCENT_MIN) / 100;
-        if self.coded.len() <= worth || wish.pages(&self.coded) < wish.pages(&self.cheaper) {
-            return Ok((dearer, Reason::Exact));
+        let threshold = self.faster.len() * (100 - PLANES_SAVE_PERCENT_MIN) / 100;
+        if self.coded.len() <= threshold || request.pages(&self.coded) < request.pages(&self.faster)
+        {
+            return Ok((slower, Reason::Exact));
         }
-        std::mem::swap(&mut self.coded, &mut self.cheaper);
-        Ok((cheaper, Reason::Exact))
+        std::mem::swap(&mut self.coded, &mut self.faster);
+        Ok((faster, Reason::Exact))
     }
 
     fn lossy(
         &mut self,
-        wish: &Wish,
+        request: &EncodeRequest,
         quality: Quality,
         put: &BlockPut,
     ) -> Result<(Encoded, Reason), EncodeError> {
         let contract = quality.contract();
-        let begin = wish.begin.unwrap_or(contract.coarsest);
+        let begin = request.begin.unwrap_or(contract.coarsest);
         let nearby = Contract {
             coarsest: begin.min(contract.coarsest),
             ..contract
@@ -220,7 +225,7 @@ impl Worker {
         let seed = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
         let mut choose = |contract| self.chooser.choose(&block, contract, seed, &mut self.coded);
         let mut chosen = choose(&nearby)?;
-        // It bears more than its neighbours did, and perhaps more still.
+        // The block tolerates a coarser codec than its neighbours did, so search the whole range.
         if chosen.0.codec == begin && begin < contract.coarsest {
             chosen = choose(&contract)?;
         }
@@ -233,7 +238,7 @@ impl Worker {
         Ok((encoded, reason))
     }
 
-    /// The numbers of an encoded block, with a header that names them exactly as they are.
+    /// Decodes a block, and returns its values with a header that is sealed over them.
     pub(super) fn decode(
         &mut self,
         key: &BlockKey,
@@ -244,8 +249,8 @@ impl Worker {
             return Err(Unreadable::Checksum);
         }
         let frame = Frame::parse(&block.payload)?;
-        let told = (frame.codec, frame.layout, frame.tokens, frame.error_max);
-        if told != (header.codec, header.layout, header.tokens, header.error_max) {
+        let from_frame = (frame.codec, frame.layout, frame.tokens, frame.error_max);
+        if from_frame != (header.codec, header.layout, header.tokens, header.error_max) {
             return Err(Unreadable::Disagree);
         }
         let bytes = usize::try_from(frame.plain_bytes).map_err(|_| DecodeError::Output)?;

@@ -10,7 +10,7 @@ const SIZE: u64 = 256 * PAGE;
 fn each_device(check: impl Fn(&dyn Device, Arc<dyn Memory>)) {
     let devices: [Box<dyn Device>; 3] = [
         Box::new(HostDevice::new(4096)),
-        // Pages of whole huge pages: the path that asks the kernel for them.
+        // Pages that are whole huge pages, to cover the path that requests them from the kernel.
         Box::new(HostDevice::new(2 << 20)),
         Box::new(FakeDevice::default()),
     ];
@@ -43,7 +43,7 @@ fn a_fresh_memory_is_zero_and_takes_up_nothing() {
 }
 
 #[test]
-fn what_is_written_is_read_and_nothing_else_changes() {
+fn written_bytes_are_read_back_and_nothing_else_changes() {
     each_device(|device, memory| {
         let (offset, bytes) = (3 * PAGE + 17, pattern(5 * PAGE));
         memory.write(offset, &bytes).unwrap();
@@ -54,13 +54,13 @@ fn what_is_written_is_read_and_nothing_else_changes() {
 }
 
 #[test]
-fn a_discarded_range_reads_as_zero_and_gives_its_room_back() {
+fn discarded_range_reads_as_zero_and_is_released() {
     each_device(|device, memory| {
         memory.write(0, &pattern(8 * PAGE)).unwrap();
         let full = memory.resident_bytes().unwrap();
         assert!(full >= 8 * PAGE, "{device:?}");
         memory.discard(2 * PAGE, 4 * PAGE).unwrap();
-        // Asked before the range is read, since a device may give it room again for that.
+        // Checked before the read, which may make the range resident again.
         assert_eq!(
             memory.resident_bytes().unwrap(),
             full - 4 * PAGE,
@@ -115,7 +115,7 @@ fn bytes_that_were_read_outlive_the_memory_they_came_from() {
 }
 
 #[test]
-fn memories_of_one_device_are_apart() {
+fn memories_of_one_device_are_independent() {
     each_device(|device, memory| {
         let other = device.open("other", SIZE).unwrap();
         memory.write(0, &pattern(PAGE)).unwrap();
@@ -127,7 +127,7 @@ fn memories_of_one_device_are_apart() {
 }
 
 #[test]
-fn a_machine_that_cannot_map_says_so() {
+fn failed_mapping_returns_an_error() {
     // More than an address space.
     let error = HostDevice::new(4096)
         .open("too-large", 1 << 62)

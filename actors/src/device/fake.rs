@@ -9,10 +9,10 @@ use parking_lot::Mutex;
 
 use super::{Device, Memory, TierError, check_range};
 
-/// The fake's own page: what a write makes resident.
+/// The fake's page size: the unit that a write makes resident.
 const FAKE_PAGE_BYTES: u64 = 4096;
 
-/// Makes memories on the heap, until it is told to fail.
+/// A device that allocates on the heap and can inject failures.
 #[derive(Clone, Debug, Default)]
 pub struct FakeDevice {
     faults: Arc<Faults>,
@@ -50,7 +50,7 @@ impl Device for FakeDevice {
 
     fn open(&self, _label: &str, size_bytes: u64) -> Result<Arc<dyn Memory>, TierError> {
         if self.faults.open.load(Ordering::SeqCst) {
-            return Err(told_to_fail("open"));
+            return Err(injected_error("open"));
         }
         self.faults.opened.fetch_add(1, Ordering::SeqCst);
         Ok(Arc::new(FakeMemory {
@@ -69,7 +69,7 @@ struct FakeMemory {
 }
 
 impl FakeMemory {
-    /// Calls `visit` with every byte's page and place in it.
+    /// Calls `visit` with each byte's page and its offset in that page.
     fn each(offset: u64, len: u64, mut visit: impl FnMut(u64, usize)) {
         for at in offset..offset + len {
             let within = usize::try_from(at % FAKE_PAGE_BYTES).unwrap_or(0);
@@ -96,7 +96,7 @@ impl Memory for FakeMemory {
 
     fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), TierError> {
         if self.faults.write.load(Ordering::SeqCst) {
-            return Err(told_to_fail("write"));
+            return Err(injected_error("write"));
         }
         let len = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
         check_range(offset, len, self.size_bytes)?;
@@ -130,7 +130,7 @@ impl Memory for FakeMemory {
     }
 }
 
-fn told_to_fail(action: &'static str) -> TierError {
+fn injected_error(action: &'static str) -> TierError {
     TierError::Io {
         action,
         source: std::io::Error::other("the fake device was told to fail"),

@@ -16,10 +16,10 @@ use super::mapping::{HUGE_PAGE_BYTES, MappedSlice, Mapping, system_page_bytes};
 use super::{Device, Memory, TierError};
 use crate::plan::GROWTH_MAX;
 
-/// An arena's first bytes have small pages, so that its unused part of a huge page is at most a sixteenth of it.
+/// An arena's first bytes use small pages, so that the unused part of a huge page is at most a sixteenth of the arena.
 const SMALL_PAGES_BYTES: usize = 16 * HUGE_PAGE_BYTES;
 
-/// Makes memories of the machine's own memory.
+/// A device backed by host memory.
 #[derive(Clone, Copy, Debug)]
 pub struct HostDevice {
     page_bytes: u32,
@@ -47,7 +47,7 @@ impl Device for HostDevice {
             .is_ok_and(|bytes| bytes.is_multiple_of(HUGE_PAGE_BYTES));
         let first = if is_paged_huge { 0 } else { SMALL_PAGES_BYTES };
         let mut huge = first..budget - budget % HUGE_PAGE_BYTES;
-        // Some kernels give huge pages unasked.
+        // Some kernels use huge pages by default.
         mapping.advise_huge(all, false);
         if huge.is_empty() || !mapping.advise_huge(huge.clone(), true) {
             huge = 0..0;
@@ -74,13 +74,13 @@ impl Device for HostDevice {
 #[derive(Debug)]
 struct HostMemory {
     mapping: Arc<Mapping>,
-    /// Of the operating system's pages.
+    /// The operating system's page size.
     page_bytes: usize,
     residency: Arc<Mutex<Residency>>,
     pins: HostArena,
 }
 
-/// Which of the system's pages are resident. Asking the kernel would take time in proportion to the arena.
+/// Tracks which system pages are resident. Querying the kernel would take time proportional to the arena's size.
 #[derive(Debug, Default)]
 struct Residency {
     /// One bit for each page, up to the last that was written.
@@ -134,7 +134,7 @@ impl Residency {
 }
 
 impl HostMemory {
-    fn note_written(&self, mut range: Range<usize>) {
+    fn mark_written(&self, mut range: Range<usize>) {
         let mut residency = self.residency.lock();
         if residency.huge.contains(&range.start) {
             range.start -= range.start % HUGE_PAGE_BYTES;
@@ -153,7 +153,7 @@ impl HostMemory {
 
     fn zero(&self, range: Range<usize>) {
         self.mapping.write_with(range, |bytes| {
-            // A page that is absent stays so.
+            // Zero bytes are skipped, so that a non-resident page stays non-resident.
             bytes
                 .iter_mut()
                 .filter(|byte| **byte != 0)
@@ -191,7 +191,7 @@ impl Memory for HostMemory {
             .range(offset, u64::try_from(len).unwrap_or(u64::MAX))?;
         let written = self.mapping.write_with(range.clone(), fill).min(len);
         if written > 0 {
-            self.note_written(range.start..range.start + written);
+            self.mark_written(range.start..range.start + written);
         }
         Ok(())
     }
@@ -199,7 +199,7 @@ impl Memory for HostMemory {
     fn lend(&self, offset: u64, len: u64) -> Result<Box<dyn AsMut<[u8]> + Send>, TierError> {
         let range = self.mapping.range(offset, len)?;
         if !range.is_empty() {
-            self.note_written(range);
+            self.mark_written(range);
         }
         Ok(Box::new(MappedSlice::new(
             Arc::clone(&self.mapping),

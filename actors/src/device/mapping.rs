@@ -74,7 +74,7 @@ impl Mapping {
         start..start + self.map.len() - HUGE_PAGE_BYTES
     }
 
-    /// Asks for huge pages in a range, or asks for none. Those that it has stay. Returns whether the memory can have them.
+    /// Enables or disables huge pages for a range; existing ones stay. Returns whether the memory supports them.
     pub(super) fn advise_huge(&self, range: Range<usize>, huge: bool) -> bool {
         let advice = match huge && !self.is_file {
             true => Advice::HugePage,
@@ -137,7 +137,7 @@ impl AsRef<[u8]> for MappedSlice {
         let Mapping { map, start, .. } = &*self.mapping;
         let from = map.as_ptr().wrapping_add(start + self.range.start);
         // SAFETY: the range was checked when `self` was made, and `self` keeps the mapping alive, so every byte is mapped and
-        // initialised. Nobody writes to it meanwhile: claims admit either readers or one writer, and only committed pages are read.
+        // initialised. It is not written meanwhile: claims admit either readers or one writer, and only committed pages are read.
         unsafe { std::slice::from_raw_parts(from, self.range.len()) }
     }
 }

@@ -20,15 +20,15 @@ pub use fake::FakeDevice;
 pub use host::HostDevice;
 pub(crate) use region::{Claim, Pages, Region};
 
-/// A device could not give or take memory.
+/// A memory operation on a device failed.
 ///
-/// A reader sees a miss, a writer an object that was not admitted; operators see the metric.
+/// A reader sees a miss, and a writer a block that was not admitted; operators see the metric.
 #[derive(Debug, thiserror::Error)]
 pub enum TierError {
     /// The operating system refused an operation.
     #[error("{action} failed: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
         /// Why it failed.
         source: std::io::Error,
@@ -38,15 +38,15 @@ pub enum TierError {
     OutOfRange {
         /// First byte.
         offset: u64,
-        /// Bytes asked for.
+        /// Requested length.
         len: u64,
-        /// Bytes there are.
+        /// Size of the memory.
         size: u64,
     },
 }
 
 impl TierError {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -55,7 +55,7 @@ impl TierError {
         }
     }
 
-    /// What an operator can do about it.
+    /// Returns a suggested fix for the operator.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -67,32 +67,30 @@ impl TierError {
     }
 }
 
-/// A maker of memories, shared by all lives of the shard that uses it.
+/// Allocates arena memory. All incarnations of a shard share one device.
 pub trait Device: Send + Sync + fmt::Debug {
-    /// The tier that its memory is, as metrics and answers name it.
+    /// Returns the tier's name in metrics and responses.
     fn tier(&self) -> &'static str;
 
-    /// Opens a memory of `size_bytes` zero bytes that takes up no room until it is written.
+    /// Opens a zeroed memory of `size_bytes` bytes that is not resident until it is written.
     ///
     /// # Errors
-    /// When the machine refuses; the caller answers as if there were no room.
+    /// If the system refuses; the caller treats that as a lack of capacity.
     fn open(&self, label: &str, size_bytes: u64) -> Result<Arc<dyn Memory>, TierError>;
 }
 
-/// One arena's bytes. They live until the last [`Arc`] or [`Bytes`] over them is gone, whatever
-/// happens to the shard that asked for them.
+/// One arena's bytes. They stay valid until the last [`Arc`] or [`Bytes`] over them is dropped, even if their shard stops.
 ///
-/// Nothing here is locked: a caller must not write or discard what another one reads or writes,
-/// which `Region` asserts.
+/// There is no locking: a caller must not write or discard bytes that another reads or writes, which `Region` asserts.
 pub trait Memory: Send + Sync + fmt::Debug {
-    /// Its size, most of which may take up no room.
+    /// Returns the memory's size, most of which may not be resident.
     ///
     /// # Units
     /// Bytes.
     fn size_bytes(&self) -> u64;
 
     /// The bytes at `offset`, without copying where the device can. Bytes that were never written
-    /// read as zero, and may take up room from then on: read only what was written.
+    /// read as zero, and may become resident: read only what was written.
     ///
     /// # Errors
     /// Outside the memory.
@@ -132,16 +130,16 @@ pub trait Memory: Send + Sync + fmt::Debug {
         })
     }
 
-    /// Gives the room of these bytes back; they read as zero from now on.
+    /// Releases the memory of these bytes; they read as zero from now on.
     ///
     /// # Errors
     /// Outside the memory, or when the device refuses.
     fn discard(&self, offset: u64, len: u64) -> Result<(), TierError>;
 
-    /// The room it really takes up.
+    /// Returns the resident size in bytes.
     ///
     /// # Errors
-    /// When the device cannot say.
+    /// If the device cannot determine it.
     fn resident_bytes(&self) -> Result<u64, TierError>;
 }
 

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::{Memory, TierError};
 
-/// The claim of a writer, which excludes everybody.
+/// The reader count that marks a writer's exclusive claim.
 const WRITER: u32 = u32::MAX;
 
 /// Page ranges of one object, in the order of its bytes.
@@ -60,23 +60,23 @@ impl Region {
         self.claims.lock().pages * u64::from(self.page_bytes)
     }
 
-    /// The room the memory really takes up.
+    /// Returns the resident size of the memory.
     pub(crate) fn resident_bytes(&self) -> Result<u64, TierError> {
         self.memory.resident_bytes()
     }
 
-    /// Gives pages back that the cache no longer counts.
+    /// Releases pages that the cache has freed.
     ///
     /// # Panics
-    /// When one of them is claimed: the cache broke its promise, and going on would show a reader
-    /// zeros. The supervisor restarts the shard empty.
+    /// If one of them is claimed: the cache violated its invariant, and continuing would show a reader zeros. The supervisor
+    /// restarts the shard empty.
     pub(crate) fn discard(&self, pages: Range<u32>) -> Result<(), TierError> {
         let is_claimed = self.claims.lock().overlaps(&pages);
         assert!(!is_claimed, "pages {pages:?} are discarded while claimed");
         self.discard_unchecked(pages)
     }
 
-    /// Ends the arena: nothing new will be claimed, and pages go as soon as nobody uses them.
+    /// Retires the arena: nothing new will be claimed, and each page is released once it is unclaimed.
     pub(crate) fn retire(&self) {
         let mut claims = self.claims.lock();
         claims.is_retired = true;
@@ -122,18 +122,18 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Claims pages beside other readers.
+    /// Claims pages for shared reading.
     ///
     /// # Panics
-    /// When somebody writes to one of them: the cache showed a block that was not committed.
+    /// If one of them has a writer: the cache exposed an uncommitted block.
     pub(crate) fn read(region: &Arc<Region>, pages: Pages) -> Self {
         Self::new(region, pages, false)
     }
 
-    /// Claims pages for writing, alone.
+    /// Claims pages for exclusive writing.
     ///
     /// # Panics
-    /// When anybody uses one of them: the cache reused a leased page.
+    /// If one of them is already claimed: the cache reused a leased page.
     pub(crate) fn write(region: &Arc<Region>, pages: Pages) -> Self {
         Self::new(region, pages, true)
     }
@@ -199,12 +199,12 @@ impl Claim {
         debug_assert!(self.exclusive, "only a writer fills pages");
         let mut skip = position;
         for extent in &self.pages {
-            let (offset, room) = self.region.byte_range(extent);
-            if skip < room {
-                let len = len.min(usize::try_from(room - skip).unwrap_or(usize::MAX));
+            let (offset, extent_bytes) = self.region.byte_range(extent);
+            if skip < extent_bytes {
+                let len = len.min(usize::try_from(extent_bytes - skip).unwrap_or(usize::MAX));
                 return self.region.memory.write_with(offset + skip, len, fill);
             }
-            skip -= room;
+            skip -= extent_bytes;
         }
         super::check_range(position, 1, position - skip)
     }
@@ -217,8 +217,8 @@ impl Claim {
     ) -> Result<(), TierError> {
         let mut left = len;
         for extent in &self.pages {
-            let (offset, room) = self.region.byte_range(extent);
-            let piece = left.min(room);
+            let (offset, extent_bytes) = self.region.byte_range(extent);
+            let piece = left.min(extent_bytes);
             if piece > 0 {
                 visit(offset, piece)?;
                 left -= piece;

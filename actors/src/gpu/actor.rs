@@ -33,8 +33,8 @@ pub(crate) struct GpuActor(pub(crate) Arc<GpuShard>);
 #[derive(Default)]
 pub(crate) struct Promotions {
     tasks: JoinSet<()>,
-    /// They take turns, so that none takes the room that another has made.
-    turn: Arc<Mutex<()>>,
+    /// Serializes promotions, so that none takes the space that another has freed.
+    serial: Arc<Mutex<()>>,
 }
 
 impl Actor for GpuActor {
@@ -45,9 +45,9 @@ impl Actor for GpuActor {
     async fn pre_start(
         &self,
         myself: ActorRef<GpuMsg>,
-        life: BootId,
+        incarnation: BootId,
     ) -> Result<Promotions, ActorProcessingErr> {
-        self.0.begin(life, myself.clone());
+        self.0.begin(incarnation, myself.clone());
         myself.send_message(GpuMsg::Tick)?;
         Ok(Promotions::default())
     }
@@ -65,9 +65,9 @@ impl Actor for GpuActor {
         let shard = Arc::clone(&self.0);
         match message {
             GpuMsg::Promote(promotion, permit) => {
-                let turn = Arc::clone(&promotions.turn);
+                let serial = Arc::clone(&promotions.serial);
                 promotions.tasks.spawn(async move {
-                    let _turn = turn.lock().await;
+                    let _guard = serial.lock().await;
                     let (domain, addresses) = (&promotion.domain, &promotion.addresses);
                     promotion.cache.upload_all(&shard, domain, addresses).await;
                     drop(permit);

@@ -58,12 +58,12 @@ pub(super) struct Index {
     /// The least recently used block comes first.
     order: BTreeMap<u64, BlockKey>,
     uses: u64,
-    /// In whole pages.
+    /// Bytes of all blocks, rounded up to whole pages.
     pub(super) bytes: u64,
     /// Changes with every deletion. A promotion that began under another value may carry a deleted block.
     pub(super) epoch: u64,
     /// The actor's incarnation; none before its first start.
-    pub(super) life: Option<BootId>,
+    pub(super) incarnation: Option<BootId>,
     pub(super) watcher: Option<Arc<dyn BlockWatcher>>,
 }
 
@@ -115,10 +115,13 @@ impl Index {
         }
     }
 
-    /// Returns how many it removed.
-    pub(super) fn remove_where(&mut self, is_gone: impl Fn(&GpuBlock) -> bool) -> u64 {
-        let gone = self.blocks.iter().filter(|(_, (_, block))| is_gone(block));
-        let keys: Vec<BlockKey> = gone.map(|(key, _)| *key).collect();
+    /// Removes the matching blocks, and returns how many there were.
+    pub(super) fn remove_where(&mut self, should_remove: impl Fn(&GpuBlock) -> bool) -> u64 {
+        let matching = self
+            .blocks
+            .iter()
+            .filter(|(_, (_, block))| should_remove(block));
+        let keys: Vec<BlockKey> = matching.map(|(key, _)| *key).collect();
         keys.iter().for_each(|key| self.remove(key));
         u64::try_from(keys.len()).unwrap_or(u64::MAX)
     }
@@ -135,12 +138,12 @@ impl Index {
     pub(super) fn page(&self, from: u32, blocks_max: u32) -> (Vec<GpuBlock>, Option<u32>) {
         let mut first = [0; 32];
         first.split_at_mut(4).0.copy_from_slice(&from.to_be_bytes());
-        let room = usize::try_from(blocks_max).unwrap_or(usize::MAX);
+        let limit = usize::try_from(blocks_max).unwrap_or(usize::MAX);
         let (mut page, mut last) = (Vec::new(), from);
         for (key, (_, block)) in self.blocks.range(BlockKey::from_bytes(first)..) {
             let [a, b, c, d, ..] = *key.as_bytes();
             let cursor = u32::from_be_bytes([a, b, c, d]);
-            if page.len() >= room && cursor != last {
+            if page.len() >= limit && cursor != last {
                 return (page, Some(cursor));
             }
             page.push(block.clone());

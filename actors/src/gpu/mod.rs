@@ -7,7 +7,7 @@
 //!            or the disk has the block
 //! ```
 //!
-//! A shard's index is behind a lock, so that a host shard can remove a block from every tier in one turn. Its actor runs the
+//! A shard's index is behind a lock, so that a host shard can remove a block from every tier in one step. Its actor runs the
 //! promotions and demotions; reads do not pass through it.
 
 mod actor;
@@ -78,7 +78,7 @@ impl GpuTier {
         }
     }
 
-    /// Notes a read, and returns whether the block was read before.
+    /// Records a read, and returns whether the block was read before.
     pub(crate) fn is_reused(&self, read: Read) -> bool {
         let [young, old] = &mut *self.recent.lock();
         if young.len() == RECENT_KEYS_MAX {

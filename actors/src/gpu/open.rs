@@ -6,17 +6,17 @@ use tokio::sync::OnceCell;
 use ultrakv_config::{CacheSettings, Devices};
 use ultrakv_gpu::{Gpu, GpuInfo, Unavailable};
 
-/// Why a node does not use a GPU, or any.
+/// Why a node does not use one GPU, or any GPU.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct GpuProblem {
-    /// A stable name for machines.
+    /// Stable, machine-readable code.
     pub code: &'static str,
     /// What happened.
     pub detail: String,
-    /// What the operator can do about it.
+    /// Suggested fix for the operator.
     pub hint: &'static str,
-    /// Whether it deserves a warning: CUDA was asked for, or it is there and failed.
+    /// Whether to log a warning: CUDA was requested, or is present but failed.
     #[serde(skip)]
     pub is_warning: bool,
 }
@@ -28,8 +28,8 @@ pub(crate) struct SelectedGpu {
     pub(super) budget: u64,
     pin_memory: bool,
     is_exclusive: bool,
-    /// Whether the settings ask for it. Otherwise only an engine on it makes the node open it.
-    is_asked: bool,
+    /// Whether the settings request this GPU explicitly. Otherwise the node opens it only for an engine that runs on it.
+    is_requested: bool,
     opened: OnceCell<Gpu>,
     /// Why the last attempt to open it failed.
     pub(super) problem: Mutex<Option<GpuProblem>>,
@@ -40,9 +40,10 @@ impl SelectedGpu {
         self.opened.get()
     }
 
-    /// Whether it is open, or may be opened for blocks alone.
+    /// Returns whether the GPU is open, or may be opened just to store blocks.
     pub(crate) fn takes_blocks(&self) -> bool {
-        self.get().is_some() || self.is_asked && !self.is_exclusive && self.problem.lock().is_none()
+        self.get().is_some()
+            || self.is_requested && !self.is_exclusive && self.problem.lock().is_none()
     }
 
     /// Opens and tests it, unless it is open. A failure is tried again at the next call.
@@ -86,9 +87,9 @@ impl Gpus {
     /// Finds the selected GPUs, and creates no context. What fails becomes a problem, and the node runs without it.
     pub async fn open(settings: &CacheSettings) -> Self {
         let device = settings.device.to_ascii_lowercase();
-        let is_asked = settings.use_cuda == Some(true) || device != "auto";
+        let is_requested = settings.use_cuda == Some(true) || device != "auto";
         let is_off = !settings.enabled || settings.use_cuda == Some(false) || device == "cpu";
-        if is_off || !is_asked && settings.devices != Devices::Auto {
+        if is_off || !is_requested && settings.devices != Devices::Auto {
             return Self::none(GpuProblem {
                 code: "gpu_disabled",
                 detail: "the settings select host memory only".to_owned(),
@@ -100,7 +101,7 @@ impl Gpus {
         let found = found.unwrap_or_else(|error| Err(Unavailable::InitFailed(error.to_string())));
         let mut selected = match found {
             Ok(found) => found,
-            Err(why) => return Self::none(problem(&why, why.to_string(), is_asked)),
+            Err(why) => return Self::none(problem(&why, why.to_string(), is_requested)),
         };
         selected.retain(|info| selects(&device, info));
         if selected.is_empty() {
@@ -116,7 +117,7 @@ impl Gpus {
             info,
             budget: settings.gpu_bytes_max,
             pin_memory: settings.pin_memory,
-            is_asked,
+            is_requested,
             opened: OnceCell::new(),
             problem: Mutex::default(),
         };
@@ -133,20 +134,20 @@ impl Gpus {
         }
     }
 
-    /// How many were selected.
+    /// Returns the number of selected GPUs.
     #[must_use]
     pub fn count(&self) -> usize {
         self.selected.len()
     }
 
-    /// Why others were not.
+    /// Returns the reasons why GPUs were not selected.
     #[must_use]
     pub fn problems(&self) -> &[GpuProblem] {
         &self.problems
     }
 }
 
-fn problem(why: &Unavailable, detail: String, is_asked: bool) -> GpuProblem {
+fn problem(why: &Unavailable, detail: String, is_requested: bool) -> GpuProblem {
     let is_absent = matches!(
         why,
         Unavailable::NoDriver | Unavailable::Stub | Unavailable::NoDevice
@@ -155,7 +156,7 @@ fn problem(why: &Unavailable, detail: String, is_asked: bool) -> GpuProblem {
         code: why.code(),
         detail,
         hint: why.hint(),
-        is_warning: is_asked || !is_absent,
+        is_warning: is_requested || !is_absent,
     }
 }
 

@@ -1,4 +1,4 @@
-//! What operators see of the GPU tier.
+//! Status reports of the GPU tier.
 
 use serde::Serialize;
 

@@ -1,4 +1,4 @@
-//! One GPU as a shard: its index, its counters and the way to its actor.
+//! One GPU as a shard: its index, its counters and the handle of its actor.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ use crate::clock::Clock;
 use crate::shard::Arenas;
 use crate::{BlockPage, BootId, NodePlan, RequestError};
 
-/// Uses whose blocks wait to be promoted. The blocks of further uses stay on the host.
+/// Most queued promotion requests. The blocks of further requests stay on the host.
 const PROMOTIONS_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -52,14 +52,14 @@ impl GpuShard {
         }
     }
 
-    /// Starts an incarnation, which is empty as that of a host shard is.
-    pub(super) fn begin(&self, life: BootId, actor: ActorRef<GpuMsg>) {
+    /// Starts a new incarnation, which is empty like that of a host shard.
+    pub(super) fn begin(&self, incarnation: BootId, actor: ActorRef<GpuMsg>) {
         let mut index = self.index.lock();
         index.remove_where(|_| true);
         index.epoch += 1;
-        index.life = Some(life);
+        index.incarnation = Some(incarnation);
         if let Some(watcher) = &index.watcher {
-            watcher.began(self.part, life);
+            watcher.began(self.part, incarnation);
         }
         self.actor.store(Some(Arc::new(actor)));
     }
@@ -131,15 +131,15 @@ impl GpuShard {
         index.remove(key);
     }
 
-    pub(super) fn remove_where(&self, is_gone: impl Fn(&GpuBlock) -> bool) -> u64 {
-        self.index.lock().remove_where(is_gone)
+    pub(super) fn remove_where(&self, should_remove: impl Fn(&GpuBlock) -> bool) -> u64 {
+        self.index.lock().remove_where(should_remove)
     }
 
     pub(crate) fn count(&self, change: impl FnOnce(&mut GpuShardReport)) {
         change(&mut self.counts.lock());
     }
 
-    /// Has the actor promote blocks, unless too many wait already.
+    /// Queues a promotion for the actor, unless too many are already queued.
     pub(crate) fn promote_later(&self, promotion: Promotion) {
         if let Ok(permit) = Arc::clone(&self.promotions).try_acquire_owned()
             && let Some(actor) = self.actor.load_full()
@@ -202,7 +202,8 @@ impl GpuShard {
         self.index.lock().page(from, blocks_max)
     }
 
-    /// One page of blocks as a host shard lists it. With `is_announced` the watcher is told of them, in order with their changes.
+    /// Lists one page of blocks, as a host shard does. With `is_announced`, it also reports them to the watcher, in order with
+    /// their changes.
     pub(crate) fn list(
         &self,
         from: u32,
@@ -218,8 +219,12 @@ impl GpuShard {
                 watcher.listed(self.part, &block.key, block.slot, block.codec);
             }
         }
-        let life = index.life.ok_or(RequestError::Stopped)?;
-        Ok(BlockPage { life, blocks, next })
+        let incarnation = index.incarnation.ok_or(RequestError::Stopped)?;
+        Ok(BlockPage {
+            life: incarnation,
+            blocks,
+            next,
+        })
     }
 
     pub(super) fn report(&self) -> GpuShardReport {

@@ -4,15 +4,14 @@ use ultrakv_cache::{BlockAddress, BlockKey, Pin, PinOutcome, Tips};
 
 use super::CacheHandle;
 use crate::clock::Deadline;
-use crate::shard::{BlockLease, BlockPage, LeasedBlock, LentBlock, ShardMsg, ShardPort, Wanted};
+use crate::shard::{BlockLease, BlockPage, GetBlocks, LeasedBlock, LentBlock, ShardMsg, ShardPort};
 use crate::{Domain, RequestError};
 
 impl CacheHandle {
-    /// How many leading blocks of a chain are here. A hint: without a lease they may go at once.
+    /// Returns how many leading blocks of a chain are on this node. This is only a hint: without a lease they may be evicted at once.
     ///
     /// # Errors
-    /// When a shard is busy, did not answer in time, or stopped; the caller computes the blocks as
-    /// if none were here.
+    /// If a shard is busy, timed out or stopped; the caller then computes the blocks as on a miss.
     pub async fn match_prefix(
         &self,
         _domain: &Domain,
@@ -25,16 +24,16 @@ impl CacheHandle {
         }
         let watch = self.block_shard().clock.stopwatch();
         let held = self
-            .ask_blocks(keys(chain), deadline, ShardMsg::Match)
+            .call_block_shard(keys(chain), deadline, ShardMsg::Match)
             .await?;
         self.inner.seconds.match_prefix.record(watch.elapsed());
         Ok(held)
     }
 
-    /// Each of these blocks, where it is here, in order.
+    /// Leases these blocks, in order; `None` for each that is missing.
     ///
     /// # Errors
-    /// When a shard is busy, did not answer in time, or stopped; the caller treats all as missing.
+    /// If a shard is busy, timed out or stopped; the caller then treats all as missing.
     pub async fn get(
         &self,
         domain: &Domain,
@@ -46,7 +45,7 @@ impl CacheHandle {
             .map(whole)
     }
 
-    /// Those of these blocks that are in memory, for whoever only wants to know of them or to keep them: it counts as no use.
+    /// Leases those of these blocks that are in memory, to inspect or retain them. It does not count as a use.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
@@ -61,7 +60,7 @@ impl CacheHandle {
             .map(whole)
     }
 
-    /// As [`CacheHandle::get`], for copying blocks elsewhere: it counts as no use, and promotes nothing.
+    /// As [`CacheHandle::get`], for copying blocks elsewhere: it does not count as a use, and promotes nothing.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
@@ -77,7 +76,7 @@ impl CacheHandle {
         Ok(whole(leases))
     }
 
-    /// Which of these blocks are here, in any tier. It leases nothing and counts as no use.
+    /// Returns which of these blocks are in any tier of this node. It leases nothing and does not count as a use.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
@@ -102,7 +101,7 @@ impl CacheHandle {
         Ok(is_here)
     }
 
-    /// Which of these blocks are in host memory. It counts as no use.
+    /// Returns which of these blocks are in host memory. It does not count as a use.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
@@ -111,12 +110,12 @@ impl CacheHandle {
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<bool>, RequestError> {
-        self.ask_blocks(keys(addresses), deadline, ShardMsg::Contains)
+        self.call_block_shard(keys(addresses), deadline, ShardMsg::Contains)
             .await
     }
 
-    /// As [`CacheHandle::get`], without copying blocks that lie in several extents. Unless `is_use`, the policy in memory does not
-    /// hear of it.
+    /// As [`CacheHandle::get`], without copying blocks that lie in several extents. Unless `is_use`, the read is not reported to
+    /// the eviction policy.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].
@@ -152,21 +151,23 @@ impl CacheHandle {
     ) -> Result<Vec<Option<BlockLease>>, RequestError> {
         let shard = self.block_shard();
         let watch = shard.clock.stopwatch();
-        let wanted = Wanted {
+        let wanted = GetBlocks {
             arena: domain.arena,
             keys: keys(addresses),
             is_use,
         };
-        let lent = self.ask_blocks(wanted, deadline, ShardMsg::Get).await?;
+        let lent = self
+            .call_block_shard(wanted, deadline, ShardMsg::Get)
+            .await?;
         self.inner.seconds.get.record(watch.elapsed());
         Ok(lent.into_iter().map(|lent| open(shard, lent?)).collect())
     }
 
-    /// Which of these blocks are here. Each that is stays for `ms` milliseconds, at most for as long as the node allows,
-    /// whatever becomes of the caller.
+    /// Returns which of these blocks are present, and keeps each of those for `ms` milliseconds (at most the node's limit), even if
+    /// the caller goes away.
     ///
     /// # Errors
-    /// As [`CacheHandle::get`]; some blocks may stay all the same.
+    /// As [`CacheHandle::get`]; some blocks may still be leased.
     pub async fn lease(
         &self,
         domain: &Domain,
@@ -175,7 +176,9 @@ impl CacheHandle {
         deadline: Deadline,
     ) -> Result<Vec<bool>, RequestError> {
         let wanted = (domain.arena, keys(addresses), ms);
-        let mut held = self.ask_blocks(wanted, deadline, ShardMsg::Lease).await?;
+        let mut held = self
+            .call_block_shard(wanted, deadline, ShardMsg::Lease)
+            .await?;
         if self.has_other_tiers() {
             for (is_held, address) in held.iter_mut().zip(addresses) {
                 *is_held = *is_held || self.holds_outside(domain, &address.key, true);
@@ -184,13 +187,13 @@ impl CacheHandle {
         Ok(held)
     }
 
-    /// Blocks that a shard holds, from a number on (0, then what the last page said), at most `blocks_max`. An order.
-    /// [`CacheHandle::next_part`] gives the numbers of the other tiers.
+    /// Lists at most `blocks_max` of a shard's blocks from a cursor (0, then the previous page's). It is admitted even when clients
+    /// hold all permits. [`CacheHandle::next_part`] returns the numbers of the other tiers.
     ///
-    /// Whoever goes from the first page to the last sees every block that was there all the while, once.
+    /// Paging from the first page to the last yields every block that was present throughout exactly once.
     ///
     /// # Errors
-    /// When the shard is busy, did not answer in time, or stopped.
+    /// If the shard is busy, timed out or stopped.
     pub async fn list_blocks(
         &self,
         shard: usize,
@@ -206,12 +209,12 @@ impl CacheHandle {
         }
         let shard = self.shard(shard)?;
         let permit = shard.gate.order()?;
-        let page = shard.ask(&permit, (from, blocks_max), deadline, ShardMsg::List);
+        let page = shard.call(&permit, (from, blocks_max), deadline, ShardMsg::List);
         page.await
     }
 
-    /// Has a shard tell its watcher of the blocks that it holds, as [`CacheHandle::list_blocks`] would list them: in its
-    /// turn, so that what the watcher hears of them before and after stays in order.
+    /// Makes a shard report its blocks to its watcher, paged as in [`CacheHandle::list_blocks`]. This runs within a shard step, so
+    /// it stays in order with the watcher's other events.
     ///
     /// # Errors
     /// As [`CacheHandle::list_blocks`].
@@ -230,14 +233,14 @@ impl CacheHandle {
         }
         let shard = self.shard(shard)?;
         let permit = shard.gate.order()?;
-        let page = shard.ask(&permit, (from, blocks_max), deadline, ShardMsg::Tell);
+        let page = shard.call(&permit, (from, blocks_max), deadline, ShardMsg::Announce);
         page.await
     }
 
-    /// Changes the pins of blocks. Gives what became of each, in order.
+    /// Changes the pins of blocks, and returns each outcome in order.
     ///
     /// # Errors
-    /// When a shard is busy, did not answer in time, or stopped; some pins may have changed.
+    /// If a shard is busy, timed out or stopped; some pins may have changed.
     pub async fn pin(
         &self,
         domain: &Domain,
@@ -265,15 +268,15 @@ impl CacheHandle {
         pin: Pin,
         deadline: Deadline,
     ) -> Result<Vec<PinOutcome>, RequestError> {
-        self.ask_blocks((keys(addresses), pin), deadline, ShardMsg::Pin)
+        self.call_block_shard((keys(addresses), pin), deadline, ShardMsg::Pin)
             .await
     }
 
-    /// Says that a chain is expected to be used in about so many milliseconds. A hint: its last block that is here is
-    /// remembered, and what leads to it stays with it.
+    /// Hints that a chain will be used in about `ms` milliseconds. The hint is recorded on the chain's last present block, which
+    /// also keeps its ancestors.
     ///
     /// # Errors
-    /// When a shard is busy, did not answer in time, or stopped; some may have heard of it.
+    /// If a shard is busy, timed out or stopped; the hint may still have been recorded.
     pub async fn expect(
         &self,
         _domain: &Domain,
@@ -281,14 +284,14 @@ impl CacheHandle {
         ms: u64,
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        self.ask_blocks((keys(addresses), ms), deadline, ShardMsg::Expect)
+        self.call_block_shard((keys(addresses), ms), deadline, ShardMsg::Expect)
             .await
     }
 
-    /// Drops blocks, whatever their pins, from every tier. Gives how many there were.
+    /// Removes blocks from every tier, even if pinned, and returns how many there were.
     ///
     /// # Errors
-    /// When a shard is busy, did not answer in time, or stopped; some blocks may be gone.
+    /// If a shard is busy, timed out or stopped; some blocks may have been removed.
     pub async fn remove(
         &self,
         _domain: &Domain,
@@ -311,7 +314,7 @@ impl CacheHandle {
         let shard = self.block_shard();
         let permit = shard.gate.order()?;
         shard
-            .ask(&permit, keys.to_vec(), deadline, ShardMsg::EvictChosen)
+            .call(&permit, keys.to_vec(), deadline, ShardMsg::EvictChosen)
             .await
     }
 
@@ -330,7 +333,7 @@ impl CacheHandle {
         // A block that was removed must not look evicted to its successors.
         *self.inner.tips.lock() = Tips::default();
         let removed = self
-            .ask_blocks(keys(addresses), deadline, ShardMsg::Remove)
+            .call_block_shard(keys(addresses), deadline, ShardMsg::Remove)
             .await?;
         if let Some(disk) = self.disk() {
             disk.erase(keys(addresses), deadline).await?;
@@ -343,13 +346,13 @@ fn keys(addresses: &[BlockAddress]) -> Vec<BlockKey> {
     addresses.iter().map(|address| address.key).collect()
 }
 
-/// Each block in one piece.
+/// Converts each lease to a block with a contiguous payload.
 fn whole(leases: Vec<Option<BlockLease>>) -> Vec<Option<LeasedBlock>> {
     let leases = leases.into_iter();
     leases.map(|lease| lease.map(LeasedBlock::from)).collect()
 }
 
-/// A lent block as its reader sees it; a device that fails makes it a miss.
+/// Opens a lent block for its reader; a device failure makes it a miss.
 fn open(shard: &ShardPort, lent: LentBlock) -> Option<BlockLease> {
     match lent.open() {
         Ok(block) => block,

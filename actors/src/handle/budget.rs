@@ -13,14 +13,14 @@ use crate::clock::Deadline;
 use crate::plan::{BLOCK_BYTES_MAX, GROWTH_MAX, budgets};
 use crate::shard::ShardMsg;
 
-/// The whole node's limits, and how they are cut over its shards.
+/// The node's limits, and how they are divided among its shards.
 #[derive(Debug)]
 pub(crate) struct NodeLimits {
     budget: Mutex<Budget>,
     weights: Vec<u32>,
     page_bytes: u32,
     bytes_at_start: u64,
-    /// Locked while a change is under way, so that two of them do not mix.
+    /// Serializes changes of the budget and the policy.
     changing: tokio::sync::Mutex<()>,
 }
 
@@ -36,50 +36,50 @@ impl NodeLimits {
     }
 }
 
-/// The node's limits stay as they were.
+/// Why a budget change failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BudgetError {
     /// Less than a page for each shard.
     #[error("a budget of {bytes} bytes is below the minimum of {bytes_min}, one page per shard")]
     TooSmall {
-        /// What was asked for.
+        /// The requested budget.
         bytes: u64,
-        /// The least there can be.
+        /// The smallest possible budget.
         bytes_min: u64,
     },
-    /// More than the arenas that were made at the start can take.
+    /// More than the arenas that were created at startup can hold.
     #[error(
         "a budget of {bytes} bytes exceeds {bytes_max}, the most this node can grow to without a restart"
     )]
     TooLarge {
-        /// What was asked for.
+        /// The requested budget.
         bytes: u64,
-        /// The most there can be.
+        /// The largest possible budget.
         bytes_max: u64,
     },
-    /// Entries are a part of all bytes.
+    /// The entry budget exceeds the total budget.
     #[error("an entry budget of {entry_bytes} bytes exceeds the total budget of {bytes}")]
     Entries {
-        /// What was asked for entries.
+        /// The requested entry budget.
         entry_bytes: u64,
-        /// What was asked for in all.
+        /// The requested total budget.
         bytes: u64,
     },
-    /// What never goes to make room would have to.
+    /// Data that cannot be evicted exceeds the requested budget.
     #[error(
         "hard-pinned blocks, their ancestors or kept entries exceed the requested budget on shard {shard}"
     )]
     Pinned {
-        /// The first shard that has too many.
+        /// The first shard on which it does.
         shard: usize,
     },
-    /// No answer came; the limits follow all the same if they were taken.
+    /// A shard did not reply. If the new limits were already accepted, they still take effect.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
 impl BudgetError {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -91,7 +91,7 @@ impl BudgetError {
         }
     }
 
-    /// What the caller can do about it.
+    /// Returns a suggested fix for the caller.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -109,7 +109,7 @@ impl BudgetError {
 }
 
 impl CacheHandle {
-    /// The node's limits, as they were last ordered. Shards may be on their way there.
+    /// Returns the limits that were last set. Shards may still be converging to them.
     #[must_use]
     pub fn budget(&self) -> Budget {
         *self.inner.limits.budget.lock()
@@ -133,17 +133,18 @@ impl CacheHandle {
         self.bytes_max()
     }
 
-    /// The node's budget in tokens; none when bytes alone bind.
+    /// Returns the node's token budget; `None` if only bytes are limited.
     #[must_use]
     pub fn tokens_max(&self) -> Option<u64> {
         self.budget().tokens_max
     }
 
-    /// Gives the node other limits of bytes, tokens and entries, for as long as it runs. Each shard evicts what no longer fits, and
-    /// no more; where readers hold more than that, it goes on as they leave. Gives whether all is done.
+    /// Sets the node's limits on bytes, tokens and entries until the process ends. Each shard evicts only what no longer fits; if
+    /// readers hold too much, it continues as they release it. Returns whether all shards already fit.
     ///
     /// # Errors
-    /// When the limits cannot be had; nothing has changed then. When a shard did not answer in time, they follow all the same.
+    /// If the limits are not possible, in which case nothing has changed. If a shard times out after they were accepted, they still
+    /// take effect.
     pub async fn set_budget(
         &self,
         budget: Budget,
@@ -154,29 +155,29 @@ impl CacheHandle {
         limits.check(&budget)?;
         let parts = budgets(&budget, &limits.weights, limits.page_bytes);
         let shards = || self.inner.shards.iter();
-        // Asked of all before any of them lets a block go.
-        let asks = shards().zip(&parts).map(|(shard, part)| async move {
+        // Check all shards before any of them evicts a block.
+        let requests = shards().zip(&parts).map(|(shard, part)| async move {
             let permit = shard.gate.order()?;
-            let may = shard.ask(&permit, *part, deadline, ShardMsg::MayShrinkTo);
-            match may.await {
+            let may_shrink = shard.call(&permit, *part, deadline, ShardMsg::MayShrinkTo);
+            match may_shrink.await {
                 Ok(true) | Err(RequestError::Stopped) => Ok(()),
                 Ok(false) => Err(BudgetError::Pinned { shard: shard.index }),
                 Err(error) => Err(error.into()),
             }
         });
-        try_join_all(asks).await?;
+        try_join_all(requests).await?;
 
         *limits.budget.lock() = budget;
         for (shard, part) in shards().zip(parts) {
-            shard.order(|orders| orders.budget = part);
+            shard.update_settings(|orders| orders.budget = part);
         }
         let mut is_done = true;
         // The block shard last, since it gets what the others leave.
         for shard in shards().rev() {
             let permit = shard.gate.order()?;
-            match shard.ask(&permit, (), deadline, ShardMsg::Resize).await {
+            match shard.call(&permit, (), deadline, ShardMsg::Resize).await {
                 Ok(fit) => is_done &= fit == Fit::Whole,
-                // The next life begins with the new limits.
+                // The next incarnation starts with the new limits.
                 Err(RequestError::Stopped) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -184,18 +185,18 @@ impl CacheHandle {
         Ok(is_done)
     }
 
-    /// The order of eviction, as it was last ordered.
+    /// Returns the eviction policy that was last set.
     #[must_use]
     pub fn policy(&self) -> PolicyKind {
         let first = self.inner.shards.first();
-        first.map_or(PolicyKind::LRU, |shard| shard.orders().policy)
+        first.map_or(PolicyKind::LRU, |shard| shard.settings().policy)
     }
 
-    /// Gives every shard another order of eviction, for as long as the node runs. The new policy is told of every block that is
-    /// there, the one that would go first earliest; what the old one had counted is gone. Gives how many blocks it was told of.
+    /// Sets every shard's eviction policy until the process ends. The new policy receives all cached blocks, next victim first; the
+    /// old policy's statistics are discarded. Returns the number of blocks handed over.
     ///
     /// # Errors
-    /// When a shard did not answer in time; it follows all the same.
+    /// If a shard times out; it still switches.
     pub async fn set_policy(
         &self,
         policy: PolicyKind,
@@ -203,17 +204,17 @@ impl CacheHandle {
     ) -> Result<u64, RequestError> {
         let _changing = self.inner.limits.changing.lock().await;
         let shards = || self.inner.shards.iter();
-        shards().for_each(|shard| shard.order(|orders| orders.policy = policy));
-        let asks = shards().map(|shard| async move {
+        shards().for_each(|shard| shard.update_settings(|orders| orders.policy = policy));
+        let requests = shards().map(|shard| async move {
             let permit = shard.gate.order()?;
-            match shard.ask(&permit, (), deadline, ShardMsg::Adopt).await {
-                // The next life begins with it, and without a block.
+            match shard.call(&permit, (), deadline, ShardMsg::Adopt).await {
+                // The next incarnation starts empty, with the new policy.
                 Err(RequestError::Stopped) => Ok(0),
-                told => told,
+                adopted => adopted,
             }
         });
-        let told = try_join_all(asks).await?;
-        Ok(told.into_iter().sum())
+        let adopted = try_join_all(requests).await?;
+        Ok(adopted.into_iter().sum())
     }
 }
 

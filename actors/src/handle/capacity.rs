@@ -1,4 +1,4 @@
-//! What a node can hold of one domain, and what it knows of single blocks, for placing chains.
+//! Queries for chain placement: a domain's capacity on this node, and the metadata of single blocks.
 
 use ultrakv_cache::{BlockKey, Listed};
 
@@ -11,17 +11,18 @@ impl CacheHandle {
     /// How much the node can hold of a domain's blocks.
     ///
     /// # Errors
-    /// When the shard is busy, did not answer in time, or stopped.
+    /// If the shard is busy, timed out or stopped.
     pub async fn capacity(
         &self,
         domain: &Domain,
         deadline: Deadline,
     ) -> Result<Capacity, RequestError> {
-        self.ask_blocks(domain.arena, deadline, ShardMsg::Capacity)
+        self.call_block_shard(domain.arena, deadline, ShardMsg::Capacity)
             .await
     }
 
-    /// A block's place in its chain, if any tier holds it, and the number of its children in host memory. It counts as no use.
+    /// Returns a block's position in its chain, if any tier holds it, and the number of its children in host memory. It does not
+    /// count as a use.
     ///
     /// # Errors
     /// As [`CacheHandle::capacity`].
@@ -31,7 +32,10 @@ impl CacheHandle {
         deadline: Deadline,
     ) -> Result<Option<(Listed, u32)>, RequestError> {
         let on_gpu = self.inner.gpus.find(&key);
-        if let Some(found) = self.ask_blocks(key, deadline, ShardMsg::Describe).await? {
+        if let Some(found) = self
+            .call_block_shard(key, deadline, ShardMsg::Describe)
+            .await?
+        {
             return Ok(Some(found));
         }
         let listed = match (on_gpu, self.disk().filter(|disk| disk.find(&key).is_some())) {

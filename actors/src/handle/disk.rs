@@ -15,10 +15,10 @@ use crate::{Disk, Domain, RequestError};
 /// Reads whose blocks wait to be promoted. The blocks of further reads stay on disk only.
 const PROMOTIONS_MAX: usize = 4;
 const PROMOTE_WITHIN: Duration = Duration::from_secs(10);
-/// Prefetches that wait or run, and the bytes that one reads at a time.
+/// Most prefetches that are queued or running.
 const PREFETCHES_MAX: usize = 64;
 const PREFETCH_WINDOW_BYTES: u64 = 16 << 20;
-/// Blocks that a shard hands to the disk in one turn before a stop.
+/// Blocks that a shard hands to the disk in one step before a shutdown.
 const PERSIST_BLOCKS: u32 = 256;
 
 /// The disk tier of a handle.
@@ -30,7 +30,7 @@ pub(crate) struct DiskTier {
     prefetches: Arc<Semaphore>,
     /// Prefetches run one at a time, so the request that was queued first is ready first.
     prefetch_order: Arc<Mutex<()>>,
-    /// Promotions take turns, so that each block of a chain finds its parent.
+    /// Serializes promotions, so that each block of a chain finds its parent.
     order: Arc<Mutex<()>>,
 }
 
@@ -189,7 +189,7 @@ impl CacheHandle {
             tier.disk.deadline(PROMOTE_WITHIN),
         );
         tokio::spawn(async move {
-            let _turn = order.lock().await;
+            let _guard = order.lock().await;
             cache.promote(&domain, puts, deadline).await;
             drop(permit);
         });
@@ -242,7 +242,7 @@ impl CacheHandle {
             while let Some(from) = next {
                 let (permit, page) = (shard.gate.order()?, (from, PERSIST_BLOCKS));
                 let page: BlockPage = shard
-                    .ask(&permit, page, deadline, ShardMsg::Persist)
+                    .call(&permit, page, deadline, ShardMsg::Persist)
                     .await?;
                 disk.flush(false, deadline).await?;
                 next = page.next;

@@ -12,20 +12,20 @@ use crate::RequestError;
 use crate::plan::GateLimits;
 use crate::telemetry;
 
-/// The grain of the byte permits, so that a semaphore's 32-bit count spans 4 TiB.
+/// Bytes per payload permit, so that a semaphore's 32-bit count spans 4 TiB.
 const GRAIN_BYTES: u64 = 1024;
 
-/// Orders of operators and of the node itself that may be in flight at one shard, beside requests:
-/// they must get in when clients fill the gate, and must not pile up at a shard that is stuck.
+/// Most control commands, from operators or the node itself, in flight at one shard. They have their own limit, because they must
+/// be admitted when clients fill the gate but must not pile up at a stuck shard.
 const ORDERS_IN_FLIGHT_MAX: usize = 64;
 
-/// What other nodes' guests may have in flight at one shard: a window of writes of some hundred slots.
-const NOTES_MAX: GateLimits = GateLimits {
+/// In-flight limits per shard for replication messages from other nodes: one window of writes for a few hundred slots.
+const REPLICATION_LIMITS: GateLimits = GateLimits {
     requests_in_flight_max: 4_096,
     payload_in_flight_bytes_max: 64 << 20,
 };
 
-/// A shard's gate.
+/// A shard's admission gate.
 #[derive(Debug)]
 pub(crate) struct Gate {
     requests: Arc<Semaphore>,
@@ -36,13 +36,13 @@ pub(crate) struct Gate {
     busy: Busy,
 }
 
-/// The counter of callers turned away.
+/// The counter of rejected callers.
 struct Busy(Counter);
 
-/// The right to have one request in flight; gives it back when its last clone is dropped.
+/// The permit for one request to be in flight; released when its last clone is dropped.
 ///
-/// One clone stays with the caller and one travels with the message, so that a caller who gives up
-/// does not make room while its message still waits.
+/// One clone stays with the caller and one travels with the message, so that a caller that gives up does not free the permit while
+/// its message is still queued.
 #[derive(Clone, Debug)]
 pub(crate) struct Permit {
     _held: Arc<Held>,
@@ -61,10 +61,10 @@ impl Gate {
         Self::counting(busy, limits)
     }
 
-    /// The gate of what other nodes' guests say.
-    pub(crate) fn of_notes(shard: usize) -> Self {
-        let lost = counter!(telemetry::NOTES_LOST, "shard" => shard.to_string());
-        Self::counting(lost, &NOTES_MAX)
+    /// Creates the gate for replication messages from other nodes.
+    pub(crate) fn for_replication(shard: usize) -> Self {
+        let lost = counter!(telemetry::REPLICATION_MESSAGES_DROPPED, "shard" => shard.to_string());
+        Self::counting(lost, &REPLICATION_LIMITS)
     }
 
     fn counting(busy: Counter, limits: &GateLimits) -> Self {
@@ -92,7 +92,7 @@ impl Gate {
     }
 
     /// A permit for a request that carries this payload. A payload larger than the limit counts as
-    /// the limit, so that it enters alone rather than never.
+    /// the limit, so that it is admitted alone rather than never.
     pub(crate) fn enter_with(&self, payload_bytes: u64) -> Result<Permit, RequestError> {
         let entry = self.take(&self.requests, 1)?;
         let grains = usize::try_from(payload_bytes.div_ceil(GRAIN_BYTES)).unwrap_or(usize::MAX);
@@ -101,7 +101,7 @@ impl Gate {
         Ok(Permit::new(entry, Some(grains)))
     }
 
-    /// A permit for an order, which does not compete with requests.
+    /// Returns a permit for a control command, which does not compete with requests.
     pub(crate) fn order(&self) -> Result<Permit, RequestError> {
         let entry = self.take(&self.orders, 1)?;
         Ok(Permit::new(entry, None))
@@ -125,7 +125,7 @@ impl Gate {
             .saturating_sub(self.requests.available_permits())
     }
 
-    /// Payload bytes in flight, to the grain.
+    /// Returns the payload permits in use, in units of `GRAIN_BYTES`.
     #[cfg(test)]
     pub(crate) fn grains_used(&self) -> usize {
         self.grains_max - self.grains.available_permits()

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ultrakv_cache::{BlockAddress, BlockKey, Codec, Pin};
-use ultrakv_gpu::{Buffer, Gpu, GpuError, PAGE_BYTES, Place, Uuid};
+use ultrakv_gpu::{Buffer, DeviceRanges, Gpu, GpuError, PAGE_BYTES, Uuid};
 
 use super::{Admission, BlockPut, CacheHandle, Stored};
 use crate::clock::Deadline;
@@ -103,7 +103,7 @@ impl CacheHandle {
         domain: &Domain,
         key: &BlockKey,
         gpu: Uuid,
-        to: Place,
+        to: DeviceRanges,
     ) -> Result<bool, GpuError> {
         let Some(shard) = self.inner.gpus.named(gpu) else {
             return Ok(false);
@@ -161,8 +161,10 @@ impl CacheHandle {
         rest?;
         if let Some(victim) = shard.victim(header.payload_bytes) {
             let score = async |key| {
-                let standing = self.ask_blocks(key, deadline, ShardMsg::Explain).await;
-                Some(standing.ok()??.explanation.score)
+                let status = self
+                    .call_block_shard(key, deadline, ShardMsg::Explain)
+                    .await;
+                Some(status.ok()??.explanation.score)
             };
             // A victim that the host has evicted has no score.
             if score(victim.address.key).await > score(key).await {
@@ -170,7 +172,9 @@ impl CacheHandle {
                 return None;
             }
         }
-        let listed = self.ask_blocks(key, deadline, ShardMsg::Describe).await;
+        let listed = self
+            .call_block_shard(key, deadline, ShardMsg::Describe)
+            .await;
         let (listed, _) = listed.ok()??;
         // A copy from the GPU to an engine cannot be verified, so its source is.
         if !shard.verify(&key, &header, &lease.extents).await {

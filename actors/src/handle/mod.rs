@@ -7,9 +7,9 @@ mod blocks;
 mod budget;
 mod capacity;
 mod disk;
+mod extensions;
 mod gate;
 mod gpu;
-mod guests;
 mod policy;
 mod put;
 mod quotas;
@@ -35,11 +35,13 @@ pub use writer::{BlockWriter, LentPages};
 use crate::RequestError;
 use crate::clock::Deadline;
 use crate::coder::Coder;
+use crate::extension::ExtensionFactory;
 use crate::gpu::GpuTier;
-use crate::guest::GuestFactory;
 use crate::placement::Placement;
 use crate::prefetch::PrefetchHandle;
-use crate::shard::{ArenaPurge, Arenas, Ask, BLOCK_SHARD, ShardMsg, ShardPort, ShardReport};
+use crate::shard::{
+    ArenaPurge, Arenas, BLOCK_SHARD, ShardMsg, ShardPort, ShardReport, ShardRequest,
+};
 use crate::telemetry;
 
 /// The cache of this node.
@@ -54,7 +56,7 @@ struct Inner {
     limits: NodeLimits,
     coder: Coder,
     arenas: Arc<Arenas>,
-    guests: Arc<OnceLock<Arc<dyn GuestFactory>>>,
+    extensions: Arc<OnceLock<Arc<dyn ExtensionFactory>>>,
     prefetch: PrefetchHandle,
     disk: Option<DiskTier>,
     gpus: Arc<GpuTier>,
@@ -63,7 +65,7 @@ struct Inner {
     tips: Mutex<Tips<()>>,
 }
 
-/// Time from call to answer, by operation.
+/// Request latency histograms, by operation.
 struct Seconds {
     match_prefix: Histogram,
     get: Histogram,
@@ -75,7 +77,7 @@ impl CacheHandle {
         shards: Arc<[Arc<ShardPort>]>,
         (placement, limits): (Placement, NodeLimits),
         coder: Coder,
-        (arenas, guests): (Arc<Arenas>, Arc<OnceLock<Arc<dyn GuestFactory>>>),
+        (arenas, extensions): (Arc<Arenas>, Arc<OnceLock<Arc<dyn ExtensionFactory>>>),
         prefetch: PrefetchHandle,
         (disk, gpus): (Option<DiskTier>, Arc<GpuTier>),
     ) -> Self {
@@ -92,7 +94,7 @@ impl CacheHandle {
                 limits,
                 coder,
                 arenas,
-                guests,
+                extensions,
                 prefetch,
                 disk,
                 gpus,
@@ -113,27 +115,28 @@ impl CacheHandle {
         self.inner.shards.len()
     }
 
-    /// Who encodes and decodes this node's blocks.
+    /// Returns the node's block encoder and decoder.
     #[must_use]
     pub fn coder(&self) -> &Coder {
         &self.inner.coder
     }
 
-    /// So many tokens behind so many others were computed in so long: what a block is worth that saves them.
+    /// Records that `tokens` tokens after a prefix of `before` tokens took `elapsed` to compute. This calibrates the value of a
+    /// cached block.
     pub fn computed(&self, tokens: u32, before: u64, elapsed: Duration) {
         self.inner.coder.computed(tokens, before, elapsed);
         let elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-        // What the prefetch actor has no room for is measured again.
+        // If the prefetch actor is busy, the sample is dropped; later ones replace it.
         let _busy = self.inner.prefetch.computed(tokens, before, elapsed_us);
     }
 
-    /// What is fetched from elsewhere before it is asked for.
+    /// Returns the handle of the prefetcher.
     #[must_use]
     pub fn prefetch(&self) -> &PrefetchHandle {
         &self.inner.prefetch
     }
 
-    /// Bytes of a page, in which shards give room.
+    /// Returns the page size, which is the shards' allocation unit.
     #[must_use]
     pub fn page_bytes(&self) -> u32 {
         let first = self.inner.shards.first();
@@ -146,13 +149,11 @@ impl CacheHandle {
         self.inner.arenas.open()
     }
 
-    /// Closes an arena for good and frees what it holds; pages that are being read go when their
-    /// readers are done. An order: it gets in when clients fill
-    /// the gate.
+    /// Closes an arena permanently and frees its blocks; pages that are being read are freed when their readers finish. It is
+    /// admitted even when clients fill the gate.
     ///
     /// # Errors
-    /// When a shard did not confirm in time. The arena is closed all the same, and asking again is
-    /// harmless.
+    /// If a shard did not confirm in time. The arena is still closed, and retrying is safe.
     pub async fn purge(
         &self,
         arena: ArenaId,
@@ -163,10 +164,9 @@ impl CacheHandle {
         let on_gpus = self.inner.gpus.purge(arena);
         let purges = self.inner.shards.iter().map(|shard| async move {
             let permit = shard.gate.order()?;
-            match shard.ask(&permit, arena, deadline, ShardMsg::Purge).await {
+            match shard.call(&permit, arena, deadline, ShardMsg::Purge).await {
                 Ok(purged) => Ok(purged),
-                // A life that ended took what it held along, and the next one finds the arena
-                // closed.
+                // An incarnation that ended has lost its blocks, and the next one finds the arena closed.
                 Err(RequestError::Stopped) => Ok(ArenaPurge::default()),
                 Err(cause) => Err(cause),
             }
@@ -182,16 +182,16 @@ impl CacheHandle {
         Ok(sum)
     }
 
-    /// Every shard's figures, in order. An order: operators look when clients fill the gate.
+    /// Returns every shard's statistics, in order. It is admitted even when clients fill the gate.
     ///
     /// # Errors
-    /// When a shard did not answer.
+    /// If a shard did not reply.
     pub async fn stats(&self, deadline: Deadline) -> Result<Vec<ShardReport>, RequestError> {
         let mut reports = Vec::with_capacity(self.shards());
         // The block shard last, since its budget is what the others leave.
         for shard in self.inner.shards.iter().rev() {
             let permit = shard.gate.order()?;
-            reports.push(shard.ask(&permit, (), deadline, ShardMsg::Stats).await?);
+            reports.push(shard.call(&permit, (), deadline, ShardMsg::Stats).await?);
         }
         reports.reverse();
         Ok(reports)
@@ -204,15 +204,15 @@ impl CacheHandle {
     }
 
     /// Sends a client's request to the block shard.
-    async fn ask_blocks<Q, A>(
+    async fn call_block_shard<Q, A>(
         &self,
-        question: Q,
+        request: Q,
         deadline: Deadline,
-        message: impl FnOnce(Ask<Q, A>) -> ShardMsg,
+        message: impl FnOnce(ShardRequest<Q, A>) -> ShardMsg,
     ) -> Result<A, RequestError> {
         let shard = self.block_shard();
         let permit = shard.gate.enter()?;
-        shard.ask(&permit, question, deadline, message).await
+        shard.call(&permit, request, deadline, message).await
     }
 
     pub(crate) fn shard(&self, index: usize) -> Result<&Arc<ShardPort>, RequestError> {
@@ -230,7 +230,7 @@ impl std::fmt::Debug for CacheHandle {
 
 #[cfg(any(test, feature = "chaos"))]
 impl CacheHandle {
-    /// Holds a shard up from when this returns until the guard is dropped.
+    /// Stalls a shard from when this returns until the guard is dropped.
     ///
     /// # Errors
     /// When the shard is not running.
@@ -241,7 +241,7 @@ impl CacheHandle {
         let (begun, begins) = tokio::sync::oneshot::channel();
         let (guard, until) = tokio::sync::oneshot::channel();
         self.shard(index)?
-            .life()?
+            .incarnation()?
             .send(ShardMsg::Stall(begun, until))?;
         begins.await.map_err(|_| RequestError::Stopped)?;
         Ok(guard)

@@ -3,63 +3,64 @@
 //! These queries are read-only, and are admitted even when clients hold all permits.
 
 use futures::future::try_join_all;
-use ultrakv_cache::{BlockKey, Paging, Standing};
+use ultrakv_cache::{BlockKey, BlockStatus, Paging};
 
 use super::CacheHandle;
 use crate::RequestError;
 use crate::clock::Deadline;
 use crate::shard::{PolicyReport, ShardMsg, WriteCounts};
 
-/// Blocks that would go next, of one shard, that anybody is told of: what an operator reads, and some tens of kilobytes.
+/// Most upcoming victims that are reported per shard: as many as an operator can read, and a few tens of kilobytes.
 pub const NEXT_MAX: usize = 256;
 
 impl CacheHandle {
-    /// How a block stands in the order of eviction, and which shard holds it; none where no shard of this node does.
+    /// Returns the shard that holds a block and the block's rank in the eviction order; `None` if no shard of this node holds it.
     ///
-    /// It counts as no use of the block.
+    /// It does not count as a use of the block.
     ///
     /// # Errors
-    /// When a shard is busy, did not answer in time, or stopped.
+    /// If a shard is busy, timed out or stopped.
     pub async fn explain(
         &self,
         key: BlockKey,
         deadline: Deadline,
-    ) -> Result<Option<(usize, Standing)>, RequestError> {
+    ) -> Result<Option<(usize, BlockStatus)>, RequestError> {
         let shard = self.block_shard();
         let permit = shard.gate.order()?;
-        let found = shard.ask(&permit, key, deadline, ShardMsg::Explain).await?;
-        Ok(found.map(|standing| (shard.index, standing)))
+        let found = shard
+            .call(&permit, key, deadline, ShardMsg::Explain)
+            .await?;
+        Ok(found.map(|status| (shard.index, status)))
     }
 
-    /// How blocks lie in the pages of every shard, in order, and what sequences share there.
+    /// Returns each shard's page usage and sharing between sequences, in order.
     ///
     /// # Errors
-    /// When a shard is busy, did not answer in time, or stopped.
+    /// If a shard is busy, timed out or stopped.
     pub async fn pagings(&self, deadline: Deadline) -> Result<Vec<Paging>, RequestError> {
-        let looks = self.inner.shards.iter().map(|shard| async move {
+        let requests = self.inner.shards.iter().map(|shard| async move {
             let permit = shard.gate.order()?;
-            shard.ask(&permit, (), deadline, ShardMsg::Paging).await
+            shard.call(&permit, (), deadline, ShardMsg::Paging).await
         });
-        try_join_all(looks).await
+        try_join_all(requests).await
     }
 
     /// The writes of every shard, in order, and how many were the first of their key.
     ///
     /// # Errors
-    /// When a shard is busy, did not answer in time, or stopped.
+    /// If a shard is busy, timed out or stopped.
     pub async fn write_counts(&self, deadline: Deadline) -> Result<Vec<WriteCounts>, RequestError> {
         let counts = self.inner.shards.iter().map(|shard| async move {
             let permit = shard.gate.order()?;
-            shard.ask(&permit, (), deadline, ShardMsg::Writes).await
+            shard.call(&permit, (), deadline, ShardMsg::Writes).await
         });
         try_join_all(counts).await
     }
 
-    /// What the policy of every shard does, in order, and which blocks would go next: of each shard so many, [`NEXT_MAX`] at
-    /// most.
+    /// Returns each shard's policy report, in order, with its next `next_max` victims (at most [`NEXT_MAX`]).
     ///
     /// # Errors
-    /// When a shard is busy, did not answer in time, or stopped.
+    /// If a shard is busy, timed out or stopped.
     pub async fn policies(
         &self,
         next_max: usize,
@@ -68,7 +69,7 @@ impl CacheHandle {
         let next_max = next_max.min(NEXT_MAX);
         let reports = self.inner.shards.iter().map(|shard| async move {
             let permit = shard.gate.order()?;
-            let report = shard.ask(&permit, next_max, deadline, ShardMsg::Policy);
+            let report = shard.call(&permit, next_max, deadline, ShardMsg::Policy);
             report.await
         });
         try_join_all(reports).await

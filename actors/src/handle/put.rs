@@ -20,46 +20,46 @@ const GATE_BYTES_MAX: u64 = 64 << 20;
 /// A block to store.
 #[derive(Clone, Debug)]
 pub struct BlockPut {
-    /// Its key, and its run's.
+    /// The block's key and the key of its run.
     pub address: BlockAddress,
     /// The block before it in its chain; none for the first.
     pub parent: Option<BlockKey>,
-    /// Blocks before it in its chain, as far as its writer knows; 0 when it does not. A node that lacks the parent cannot tell.
+    /// The number of blocks before it in its chain, or 0 if the writer does not know. A node that lacks the parent cannot derive it.
     pub depth: u32,
-    /// What the payload is; made by [`BlockHeader::seal`].
+    /// The payload's header, made by [`BlockHeader::seal`].
     pub header: BlockHeader,
-    /// Its bytes, as many as the header says.
+    /// The payload, of the length that the header specifies.
     pub payload: Bytes,
     /// Whether it may be evicted.
     pub pin: Pin,
-    /// Milliseconds after which it is gone; none for no such limit.
+    /// Time to live in milliseconds; `None` for no expiry.
     pub ttl_ms: Option<u64>,
 }
 
-/// What became of a block that was to be stored. All of them are successes.
+/// The outcome of a block write. Every variant is a success.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stored {
-    /// It is stored, in so many copies.
+    /// The block is stored, in this many copies.
     Copies(u32),
-    /// It was there already; the first commit's bytes stay.
+    /// The block was already stored; the first commit's bytes stay.
     Known,
-    /// It was not wanted now, or the device failed; nothing is lost but time.
+    /// The cache declined the block, or the device failed. The only cost is recomputation.
     NotAdmitted,
 }
 
 /// A block was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PutError {
-    /// It was refused.
+    /// The shard refused the block.
     #[error(transparent)]
     Refused(#[from] PutRefusal),
-    /// No answer came; it may be stored or not, and storing it again is harmless.
+    /// The shard did not reply. The block may or may not be stored, and retrying is safe.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
 impl PutError {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -68,7 +68,7 @@ impl PutError {
         }
     }
 
-    /// What the caller can do about it.
+    /// Returns a suggested fix for the caller.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -78,7 +78,7 @@ impl PutError {
     }
 }
 
-/// What a shard made of a request for pages.
+/// A shard's response to a request for pages.
 #[derive(Debug)]
 pub enum Admission {
     /// Pages to fill.
@@ -88,11 +88,11 @@ pub enum Admission {
 }
 
 impl CacheHandle {
-    /// Stores a block. When this returns it can be found; before, it could not. When the caller
-    /// gives up in between, the pages are given back.
+    /// Stores a block. It becomes visible only once it is complete, and is visible when this returns. If the caller cancels, the
+    /// pages are released.
     ///
     /// # Errors
-    /// When the block was refused, or when no answer came.
+    /// If the block was refused, or the shard did not reply.
     pub async fn put(
         &self,
         domain: &Domain,
@@ -112,7 +112,7 @@ impl CacheHandle {
     /// Reserves pages for a block whose bytes are still to come. The payload and the checksum of `put` are ignored.
     ///
     /// # Errors
-    /// When the block was refused, or when no answer came.
+    /// When the block was refused, or the shard did not reply.
     pub async fn reserve(
         &self,
         domain: &Domain,
@@ -175,11 +175,11 @@ impl CacheHandle {
     }
 
     /// Reserves pages for consecutive blocks of a chain at once, for [`BlockWriter::commit_run`]. Returns the outcomes of the
-    /// leading ones, at least of the first: ask again for the rest, unless the last was not admitted. With `needs_parent`, a full
+    /// leading ones, at least of the first: call again for the rest, unless the last was not admitted. With `needs_parent`, a full
     /// cache takes none if the first one's parent has been evicted.
     ///
     /// # Errors
-    /// When the first block was refused, or when no answer came.
+    /// When the first block was refused, or the shard did not reply.
     pub async fn reserve_run(
         &self,
         domain: &Domain,
@@ -208,7 +208,7 @@ impl CacheHandle {
         let permit = shard
             .gate
             .enter_with(bytes.fold(0, u64::saturating_add).min(GATE_BYTES_MAX))?;
-        let leeway = self.inner.coder.leeway(domain.encoding());
+        let contract_id = self.inner.coder.contract_id(domain.encoding());
         let blocks = run.iter().map(|put| ReserveBlock {
             key: put.address.key,
             run: put.address.run,
@@ -219,9 +219,9 @@ impl CacheHandle {
             retain: Retain {
                 pin: put.pin,
                 ttl_ms: put.ttl_ms,
-                leeway,
+                leeway: contract_id,
             },
-            // The guard ends it, whatever happens here.
+            // The reservation's guard always ends the term.
             term: Term::Held,
         });
         let blocks: Vec<ReserveBlock> = blocks.collect();
@@ -251,7 +251,7 @@ impl CacheHandle {
     /// Prepares for storing the block after `prefix` by itself: a full cache then declines it if the prefix is evicted meanwhile.
     ///
     /// # Errors
-    /// When no answer came.
+    /// If the shard did not reply.
     pub async fn continue_after(
         &self,
         prefix: &[BlockAddress],
@@ -268,7 +268,7 @@ impl CacheHandle {
     }
 }
 
-/// A block's place in its chain, until it is known whether the block is stored.
+/// A block's position in its chain, held until it is known whether the block is stored.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
     cache: CacheHandle,

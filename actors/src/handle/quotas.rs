@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::try_join_all;
-use ultrakv_cache::{DomainPlace, DomainUse, Quota};
+use ultrakv_cache::{DomainLocation, DomainUse, Quota};
 
 use super::CacheHandle;
 use crate::RequestError;
@@ -11,29 +11,31 @@ use crate::clock::Deadline;
 use crate::shard::ShardMsg;
 
 impl CacheHandle {
-    /// What each domain may use of this node from now on; who is not named may use everything.
-    pub fn set_quotas(&self, quotas: &[(DomainPlace, Quota)]) {
+    /// Sets each domain's quota on this node. Domains that are not listed are unlimited.
+    pub fn set_quotas(&self, quotas: &[(DomainLocation, Quota)]) {
         self.inner.arenas.set_quotas(quotas.to_vec());
     }
 
-    /// What these domains use of this node, in order. An order: operators look when clients fill the gate.
+    /// Returns these domains' usage on this node, in order. It is admitted even when clients fill the gate.
     ///
     /// # Errors
-    /// When a shard did not answer.
+    /// If a shard did not reply.
     pub async fn uses(
         &self,
-        places: &[DomainPlace],
+        domains: &[DomainLocation],
         deadline: Deadline,
     ) -> Result<Vec<DomainUse>, RequestError> {
-        let asked: Arc<[DomainPlace]> = places.into();
+        let requested: Arc<[DomainLocation]> = domains.into();
         let uses = self.inner.shards.iter().map(|shard| {
-            let asked = Arc::clone(&asked);
+            let requested = Arc::clone(&requested);
             async move {
                 let permit = shard.gate.order()?;
-                shard.ask(&permit, asked, deadline, ShardMsg::Uses).await
+                shard
+                    .call(&permit, requested, deadline, ShardMsg::Uses)
+                    .await
             }
         });
-        let mut sums = vec![DomainUse::default(); places.len()];
+        let mut sums = vec![DomainUse::default(); domains.len()];
         for uses in try_join_all(uses).await? {
             for (sum, part) in sums.iter_mut().zip(uses) {
                 sum.block_bytes += part.block_bytes;
@@ -48,18 +50,18 @@ impl CacheHandle {
     /// The bytes of these domains' `kept` entries on this node.
     ///
     /// # Errors
-    /// When a shard did not answer.
+    /// If a shard did not reply.
     pub async fn kept_bytes(
         &self,
-        places: Arc<[DomainPlace]>,
+        domains: Arc<[DomainLocation]>,
         deadline: Deadline,
     ) -> Result<u64, RequestError> {
         let parts = self.inner.shards.iter().map(|shard| {
-            let places = Arc::clone(&places);
+            let domains = Arc::clone(&domains);
             async move {
                 let permit = shard.gate.order()?;
                 shard
-                    .ask(&permit, places, deadline, ShardMsg::KeptBytes)
+                    .call(&permit, domains, deadline, ShardMsg::KeptBytes)
                     .await
             }
         });

@@ -1,6 +1,7 @@
-//! The tiers outside the host shards, GPUs and disk, as one.
+//! Combined access to the tiers outside the host shards: GPUs and disk.
 //!
-//! Blocks move from a GPU to the host, and from there to disk. Whoever must not miss one that moves looks in that order.
+//! Blocks move from a GPU to the host, and from there to disk. A lookup that must not miss a moving block checks the tiers in that
+//! order.
 
 use futures::future::join_all;
 use ultrakv_cache::{BlockAddress, BlockKey};

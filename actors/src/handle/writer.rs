@@ -44,7 +44,7 @@ impl Target for LentPages {
 }
 
 impl LentPages {
-    /// Takes what the pages hold now as the block.
+    /// Marks the pages as completely written, and hashes their contents.
     pub async fn filled(self) -> Box<BlockWriter> {
         let Self {
             mut parts,
@@ -149,7 +149,7 @@ impl BlockWriter {
     /// outcome: a shard handles its messages in order.
     ///
     /// # Errors
-    /// When bytes are missing, when the shard refuses, or when no answer came.
+    /// When bytes are missing, when the shard refuses, or when it did not reply.
     pub async fn commit(self, deadline: Deadline) -> Result<Stored, PutError> {
         let mut outcomes = Self::commit_run(vec![self], deadline).await?;
         outcomes
@@ -161,7 +161,7 @@ impl BlockWriter {
     /// Makes blocks that were reserved together visible, in order and in one step of the shard. Returns the outcome of each.
     ///
     /// # Errors
-    /// When bytes are missing, or when no answer came.
+    /// When bytes are missing, or when the shard did not reply.
     ///
     /// # Panics
     /// When the shard has restarted between their reservations.
@@ -176,16 +176,18 @@ impl BlockWriter {
         let Some(last) = run.last_mut() else {
             return Ok(Vec::new());
         };
-        let (shard, life) = (Arc::clone(&last.shard), last.reservation.life());
+        let (shard, incarnation) = (Arc::clone(&last.shard), last.reservation.incarnation());
         let (permit, timer, link) = (last.permit.clone(), last.timer.take(), last.link.take());
         let run = run
             .into_iter()
             .map(|it| (it.reservation, it.checksum.finish(), it.condition));
-        let answer = Reservation::commit(&life, run, permit)?;
+        let reply = Reservation::commit(&incarnation, run, permit)?;
         if let Some(link) = link.clone() {
             link.settle(true);
         }
-        let committed = shard.answer(&life, answer, deadline).await?;
+        let committed = shard
+            .wait_for_response(&incarnation, reply, deadline)
+            .await?;
         if let Some((watch, seconds)) = timer {
             seconds.record_many(watch.elapsed(), count);
         }

@@ -14,9 +14,9 @@ use super::{Disk, meters};
 const TICK: Duration = Duration::from_secs(1);
 
 pub(crate) enum PersistenceMsg {
-    /// Blocks are queued. At most one at a time.
+    /// Blocks are queued for writing. At most one such message is pending.
     Write,
-    /// A job; each holds a permit.
+    /// Runs a blocking job. Each job holds a permit.
     Run(Box<dyn FnOnce(&Store) + Send>),
     Tick,
 }

@@ -38,7 +38,7 @@ const AVAILABLE_PERCENT: u64 = 80;
 /// Jobs in the actor's mailbox.
 const JOBS_MAX: usize = 256;
 
-/// A node's disk tier; clones are the same one. It holds nothing and accepts nothing until [`Disk::load`] has finished.
+/// A handle to a node's disk tier; clones share it. The tier is empty and accepts nothing until [`Disk::load`] has finished.
 #[derive(Clone, Debug)]
 pub struct Disk {
     inner: Arc<Inner>,
@@ -52,7 +52,7 @@ struct Inner {
     domains: ArcSwap<BTreeMap<ArenaId, DomainTag>>,
     announcer: ArcSwapOption<Announcer>,
     actor: ArcSwapOption<ActorRef<PersistenceMsg>>,
-    /// Set while a `Write` message is on its way.
+    /// Set while a `Write` message is pending.
     is_woken: AtomicBool,
     is_loaded: watch::Sender<bool>,
     jobs: Arc<Semaphore>,
@@ -65,7 +65,7 @@ struct Announcer {
     /// None on a node without a cluster.
     watcher: Option<Arc<dyn BlockWatcher>>,
     shard: usize,
-    life: BootId,
+    incarnation: BootId,
 }
 
 impl Observer for Announcer {
@@ -83,7 +83,7 @@ impl Observer for Announcer {
 }
 
 impl Disk {
-    /// Opens the folder and checks its format. Without `bytes_max`, the budget follows from `memory_bytes`. Blocks.
+    /// Opens the folder and checks its format. Without `bytes_max`, the budget is derived from `memory_bytes`. Does blocking I/O.
     ///
     /// # Errors
     /// If the folder cannot be used, or has a newer format.
@@ -93,7 +93,7 @@ impl Disk {
         memory_bytes: u64,
         clock: Clock,
     ) -> Result<Self, OpenError> {
-        // If the folder cannot be used, these stay: the tier is not ready.
+        // If the folder cannot be used, these values remain and show the tier as not ready.
         meters::describe();
         meters::publish(&Report::default());
         Self::on(
@@ -130,22 +130,22 @@ impl Disk {
         })
     }
 
-    /// Tells it of its node, once.
+    /// Sets the node's incarnation, shard count and block watcher. Called once.
     pub(crate) fn attach(
         &self,
-        life: BootId,
+        incarnation: BootId,
         shards: usize,
         watcher: Option<Arc<dyn BlockWatcher>>,
     ) {
         let announcer = Announcer {
             watcher,
             shard: shards,
-            life,
+            incarnation,
         };
         self.inner.announcer.store(Some(Arc::new(announcer)));
     }
 
-    /// Names the domain of every open arena. Blocks of other domains are not stored or loaded.
+    /// Sets the domain of every open arena. Blocks of other domains are not stored or loaded.
     pub fn set_domains(&self, domains: BTreeMap<ArenaId, DomainTag>) {
         self.inner.domains.store(Arc::new(domains));
     }
@@ -185,7 +185,7 @@ impl Disk {
         if let Some(announcer) = announcer
             && let Some(watcher) = &announcer.watcher
         {
-            watcher.began(announcer.shard, announcer.life);
+            watcher.began(announcer.shard, announcer.incarnation);
         }
         self.inner.is_loaded.send_replace(true);
     }
@@ -218,13 +218,13 @@ impl Disk {
         self.inner.store.journal()
     }
 
-    /// What [`Disk::save_state`] saved in an earlier run. Blocks.
+    /// Returns the state that [`Disk::save_state`] saved in an earlier run. Does blocking I/O.
     #[must_use]
     pub fn saved_state(&self) -> Option<Vec<u8>> {
         self.inner.store.saved_state()
     }
 
-    /// Saves a few bytes for the next run, and returns whether that run is safe from reading older ones.
+    /// Saves a small state for the next run. Returns whether that run is guaranteed not to read an older state.
     pub async fn save_state(&self, state: Vec<u8>, deadline: Deadline) -> bool {
         let save = move |store: &Store| store.save_state(&state).is_ok();
         self.run(deadline, save).await == Ok(true)
@@ -235,13 +235,13 @@ impl Disk {
         self.run(deadline, Store::clear).await == Ok(true)
     }
 
-    /// The current figures.
+    /// Returns the current statistics.
     #[must_use]
     pub fn report(&self) -> Report {
         self.inner.store.report()
     }
 
-    /// Whether a block of this domain is here. With `is_use`, it survives the next reclamation of its segment.
+    /// Whether this block of the domain is on disk. With `is_use`, it survives the next reclamation of its segment.
     #[must_use]
     pub fn holds(&self, domain: &Domain, key: &BlockKey, is_use: bool) -> bool {
         let is_here = self.find(key).is_some_and(|found| found.is_in(&domain.tag));
@@ -251,7 +251,7 @@ impl Disk {
         is_here
     }
 
-    /// The length of a block's payload, if it is here.
+    /// The length of a block's payload, if the block is on disk.
     #[must_use]
     pub fn payload_bytes(&self, key: &BlockKey) -> Option<u64> {
         self.find(key).map(|found| found.length.into())
@@ -265,7 +265,7 @@ impl Disk {
         &self.inner.store
     }
 
-    /// Takes a block from a shard, and keeps its lease until it is written. It never waits.
+    /// Queues a shard's block for writing, and holds its lease until it is written. Never waits.
     pub(crate) fn demote(&self, block: &Listed, lease: BlockLease) {
         let Some(domain) = self.inner.domains.load().get(&block.arena).copied() else {
             return;
@@ -285,7 +285,7 @@ impl Disk {
         self.wake();
     }
 
-    /// Makes a block unreadable; [`Disk::erase`] makes that last.
+    /// Makes a block unreadable; [`Disk::erase`] makes the removal durable.
     pub(crate) fn forget(&self, key: &BlockKey) {
         self.inner.store.forget(key, self.now());
     }
@@ -319,22 +319,25 @@ impl Disk {
     }
 
     /// The disk's incarnation in the directory, which is the node's.
-    fn life(&self) -> Result<BootId, RequestError> {
+    fn incarnation(&self) -> Result<BootId, RequestError> {
         let announcer = self.inner.announcer.load_full();
-        Ok(announcer.ok_or(RequestError::Stopped)?.life)
+        Ok(announcer.ok_or(RequestError::Stopped)?.incarnation)
     }
 
-    /// Tells the watcher of one page of blocks, which the result does not repeat.
+    /// Reports one page of blocks to the watcher. The result has the next cursor but no blocks.
     pub(crate) fn announce(&self, from: u32, blocks_max: u32) -> Result<BlockPage, RequestError> {
-        let (life, next) = (self.life()?, self.inner.store.announce(from, blocks_max));
+        let (incarnation, next) = (
+            self.incarnation()?,
+            self.inner.store.announce(from, blocks_max),
+        );
         Ok(BlockPage {
-            life,
+            life: incarnation,
             blocks: Vec::new(),
             next,
         })
     }
 
-    /// One page of blocks.
+    /// Lists up to `blocks_max` blocks, starting at cursor `from`.
     pub(crate) async fn list(
         &self,
         from: u32,
@@ -347,13 +350,13 @@ impl Disk {
             .await?;
         let listed = records.iter().filter_map(|record| self.listed(record));
         Ok(BlockPage {
-            life: self.life()?,
+            life: self.incarnation()?,
             blocks: listed.collect(),
             next,
         })
     }
 
-    /// One block as it is listed, if it is here.
+    /// Returns the listing of one block, if it is on disk.
     pub(crate) async fn describe(
         &self,
         key: BlockKey,
@@ -402,21 +405,21 @@ impl Disk {
         outcome.map_err(|_| RequestError::Deadline)
     }
 
-    /// Has the actor run a blocking job between two writes.
+    /// Runs a blocking job in the actor, between two writes.
     async fn run<T: Send + 'static>(
         &self,
         deadline: Deadline,
         job: impl FnOnce(&Store) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         let permit = Arc::clone(&self.inner.jobs).try_acquire_owned();
-        let (permit, (reply, answer)) =
+        let (permit, (reply, response)) =
             (permit.map_err(|_| RequestError::Busy)?, oneshot::channel());
         self.send(PersistenceMsg::Run(Box::new(move |store| {
             // The caller may have given up.
             let _ = reply.send(job(store));
             drop(permit);
         })));
-        self.until(deadline, answer)
+        self.until(deadline, response)
             .await?
             .map_err(|_| RequestError::Stopped)
     }
@@ -429,7 +432,7 @@ impl Disk {
 
     fn send(&self, message: PersistenceMsg) {
         if let Some(actor) = &*self.inner.actor.load() {
-            // A dropped job answers `Stopped`, and a restarted actor looks at the queue by itself.
+            // The caller of a dropped job gets `Stopped`, and a restarted actor checks the queue on startup.
             let _ = actor.send_message(message);
         }
     }

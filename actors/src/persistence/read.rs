@@ -15,11 +15,11 @@ use super::Disk;
 use crate::clock::Deadline;
 use crate::{Domain, RequestError};
 
-/// The bytes of all buffers that readers hold, and of those of one call. A call's further blocks are misses.
+/// Limits on the buffer bytes held by all readers, and by one call. Blocks beyond a call's limit are misses.
 const BUFFER_BYTES_MAX: usize = 1 << 30;
 const CALL_BYTES_MAX: u32 = 1 << 29;
 const THREADS_MAX: usize = 16;
-/// What one hint reads ahead, and how many hints are followed at once.
+/// Limits on the bytes that one hint reads ahead, and on concurrent read-aheads.
 const READ_AHEAD_BYTES_MAX: u64 = 64 << 20;
 const READ_AHEADS_MAX: usize = 2;
 
@@ -64,7 +64,7 @@ impl AsRef<[u8]> for Buffer {
 }
 
 impl Disk {
-    /// Those of the blocks that are on disk, each with the tag that its key came with.
+    /// Reads the wanted blocks that are on disk, and returns each with the caller's tag for its key.
     pub(crate) async fn read<T>(
         &self,
         domain: &Domain,

@@ -17,23 +17,24 @@ use crate::{BlockWatcher, Entropy};
 
 pub use split::split;
 
-/// `auto` makes one shard for at least so many bytes of the budget.
+/// The minimum budget per shard when the shard count is `auto`.
 pub const SHARD_BYTES_MIN: u64 = 64 << 20;
 
 /// The share of the budget that hard pins may take: half, so that a shard can always serve.
 const PIN_SHARE_DIVISOR: u64 = 2;
 
-/// Budget for each block that the tables may describe, where pages are smaller: the tables lie outside the budget.
+/// The minimum bytes of budget per block when computing the block limit. It matters for small pages, since block tables are not
+/// charged to the budget.
 const BLOCK_SHARE_BYTES_MIN: u32 = 4 << 10;
 
-/// The longest lease by time when nobody says otherwise: a minute.
+/// The default limit on the duration of a timed lease.
 const LEASE_MS_MAX: u32 = 60_000;
 
-/// The free bytes for each shard at which demotion starts, and the most of the budget that they may be.
+/// The free bytes per shard at which demotion starts, and their limit as a share of the budget.
 const DEMOTION_BYTES: u64 = 64 << 20;
 const DEMOTION_PER_MILLE_MAX: u64 = 60;
 
-/// How many times the bytes that a node began with its budget may have later. Arenas have one size for as long as they live, which
+/// The factor by which a node's budget may grow over its initial size. Arenas cannot be resized, so they reserve this much, which
 /// costs only address space.
 pub const GROWTH_MAX: u64 = 2;
 
@@ -43,9 +44,9 @@ pub const BLOCK_BYTES_MAX: u64 = 256 << 20;
 /// How many requests and payload bytes may be in flight at one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GateLimits {
-    /// Requests; the next one is told `Busy`.
+    /// Limit on requests. Further requests fail with `Busy`.
     pub requests_in_flight_max: usize,
-    /// Payload bytes of writes on their way into the shard.
+    /// Limit on the payload bytes of writes in flight.
     pub payload_in_flight_bytes_max: u64,
 }
 
@@ -70,13 +71,13 @@ impl GateLimits {
     }
 }
 
-/// How the eviction actor works.
+/// Settings of the eviction actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EvictionPlan {
-    /// Time between looks at every shard.
+    /// Interval between checks of all shards.
     pub tick_ms: u64,
-    /// Victims in one turn of a shard, which bounds how long its other requests wait: a victim
-    /// costs about a microsecond, and its pages a system call when they are given back.
+    /// Victims per shard step, which bounds how long the shard's other requests wait. A victim costs about a microsecond, plus a
+    /// system call when its pages are released.
     pub batch_blocks_max: u32,
 }
 
@@ -89,17 +90,17 @@ impl Default for EvictionPlan {
     }
 }
 
-/// How the prefetch actor works.
+/// Settings of the prefetch actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefetchPlan {
     /// Limits, and which sources are on.
     pub config: PrefetchConfig,
-    /// What a block is taken to need before one has come.
+    /// The assumed size of a block until one has been fetched.
     pub block_bytes: u64,
 }
 
 impl PrefetchPlan {
-    /// All that a cache of so many bytes prefetches, a block taken for one in 256 of it until one has come.
+    /// The default plan for a cache of `bytes_max` bytes, with an assumed block size of 1/256 of that.
     #[must_use]
     pub const fn of_bytes(bytes_max: u64) -> Self {
         Self {
@@ -109,16 +110,16 @@ impl PrefetchPlan {
     }
 }
 
-/// One device that a shard lives on.
+/// The device of one shard.
 #[derive(Clone, Debug)]
 pub struct DevicePlan {
-    /// Its share of the entries, against the other devices' weights.
+    /// The shard's share of the entries, relative to the other devices' weights.
     pub weight: u32,
-    /// What gives it memory.
+    /// The device that provides the shard's memory.
     pub device: Arc<dyn Device>,
 }
 
-/// Everything a node's cache is told.
+/// The startup configuration of a node's cache.
 #[derive(Clone, Debug)]
 pub struct NodePlan {
     /// The whole node's limits.
@@ -131,38 +132,38 @@ pub struct NodePlan {
     pub devices: Vec<DevicePlan>,
     /// Limits of each shard's gate. The one that holds the blocks has those of all shards together.
     pub gate: GateLimits,
-    /// The longest lease by time that a shard grants; readers of pages hold theirs without one.
+    /// The longest timed lease that a shard grants. Leases of page readers have no time limit.
     pub lease_ms_max: u32,
-    /// How eviction works.
+    /// Settings of the eviction actor.
     pub eviction: EvictionPlan,
-    /// Each supervisor's patience.
+    /// The restart limit of each supervisor.
     pub restarts: RestartLimit,
-    /// The time.
+    /// The node's clock.
     pub clock: Clock,
-    /// Where boot ids and secrets are drawn.
+    /// The entropy source for boot ids and secrets.
     pub entropy: Entropy,
-    /// What is fetched before it is asked for.
+    /// Settings of the prefetch actor.
     pub prefetch: PrefetchPlan,
-    /// Who is told which blocks come and go; nobody on a node without peers.
+    /// Notified when blocks are added or removed. `None` on a node without peers.
     pub watcher: Option<Arc<dyn BlockWatcher>>,
 }
 
-/// The settings name a policy that nobody registered.
+/// The settings name a policy that is not registered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("there is no policy named {name:?}")]
 pub struct UnknownPolicy {
-    /// What they name.
+    /// The policy name in the settings.
     pub name: String,
 }
 
 impl UnknownPolicy {
-    /// A stable name for machines.
+    /// A stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         "unknown_policy"
     }
 
-    /// What the operator can do about it.
+    /// A suggested fix for the operator.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         "run `ultrakv config check` to list the valid values of cache.policy"
@@ -201,7 +202,7 @@ impl NodePlan {
         }
     }
 
-    /// The plan that the settings ask for, when nobody knows how large a block will be.
+    /// Builds the plan from the settings, for an unknown block size.
     ///
     /// # Errors
     /// As [`NodePlan::for_blocks`].
@@ -209,10 +210,10 @@ impl NodePlan {
         Self::for_blocks(settings, 0)
     }
 
-    /// The plan that the settings ask for, for a model whose blocks have this many bytes.
+    /// Builds the plan from the settings, for a model with blocks of `block_bytes` bytes.
     ///
     /// # Errors
-    /// When no registered policy has the name that the settings say.
+    /// If the settings name a policy that is not registered.
     pub fn for_blocks(settings: &CacheSettings, block_bytes: u64) -> Result<Self, UnknownPolicy> {
         let name = settings.policy_name();
         let policy = PolicyKind::named(name).ok_or_else(|| UnknownPolicy {
@@ -252,12 +253,12 @@ impl NodePlan {
     }
 
     /// Lowers the watermarks, so that writers fill free pages while evicted ones are being written to disk.
-    pub(crate) fn leave_room_for_demotion(&mut self) {
+    pub(crate) fn reserve_demotion_headroom(&mut self) {
         let shards = u64::try_from(self.devices.len()).unwrap_or(1);
         let per_mille = DEMOTION_BYTES * shards * 1_000 / self.budget.bytes_max.max(1);
-        let room = u16::try_from(per_mille.min(DEMOTION_PER_MILLE_MAX)).unwrap_or(0);
-        self.budget.watermark_high = self.budget.watermark_high.min(1_000 - room);
-        self.budget.watermark_low = self.budget.watermark_low.min(1_000 - room * 3 / 2);
+        let headroom = u16::try_from(per_mille.min(DEMOTION_PER_MILLE_MAX)).unwrap_or(0);
+        self.budget.watermark_high = self.budget.watermark_high.min(1_000 - headroom);
+        self.budget.watermark_low = self.budget.watermark_low.min(1_000 - headroom * 3 / 2);
     }
 
     /// The devices' weights, in order.
@@ -286,7 +287,7 @@ impl NodePlan {
     }
 }
 
-/// The limits of each shard: its part of the entries, and for the block shard all else.
+/// Returns each shard's limits. The entry budget is split by weight, and the block shard gets all other limits.
 pub(crate) fn budgets(node: &Budget, weights: &[u32], page_bytes: u32) -> Vec<Budget> {
     let blocks_max = node.bytes_max / u64::from(page_bytes.max(BLOCK_SHARE_BYTES_MIN));
     let budget = |(index, entry_bytes_max): (usize, u64)| match index {
@@ -311,16 +312,16 @@ pub(crate) fn budgets(node: &Budget, weights: &[u32], page_bytes: u32) -> Vec<Bu
     entry_bytes.into_iter().enumerate().map(budget).collect()
 }
 
-/// One shard a core, but fewer for a small budget.
+/// One shard per core, or fewer for a small budget.
 fn auto_shards(settings: &CacheSettings) -> u32 {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let shards = (settings.bytes_max / SHARD_BYTES_MIN).clamp(1, u64::try_from(cores).unwrap_or(1));
     u32::try_from(shards).unwrap_or(1)
 }
 
-/// A share in `0.0..=1.0` as the cache counts it.
+/// Converts a share in `0.0..=1.0` to thousandths.
 fn per_mille(share: f64) -> u16 {
-    // Found by comparing rather than by casting, which would have to be excused.
+    // A search avoids a cast, which would need a lint exception.
     let steps = share.clamp(0.0, 1.0) * 1000.0;
     (0..=1000_u16)
         .find(|step| f64::from(*step) + 0.5 > steps)
@@ -358,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn auto_makes_no_shard_smaller_than_it_is_worth() {
+    fn auto_respects_the_minimum_shard_size() {
         let cores = std::thread::available_parallelism().unwrap().get();
         let cores = u32::try_from(cores).unwrap();
         let check = |bytes_max, expected: u32| {

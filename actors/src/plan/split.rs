@@ -3,7 +3,7 @@
 /// Splits `total` over `weights` by largest remainder: the sum is exactly `total`, and no part is
 /// more than one away from its proportional share.
 ///
-/// Weights that are all zero count as equal. No weights, no parts.
+/// Weights that are all zero count as equal. The result is empty if `weights` is.
 #[must_use]
 pub fn split(total: u64, weights: &[u32]) -> Vec<u64> {
     let even = weights.iter().all(|weight| *weight == 0);
@@ -22,8 +22,8 @@ pub fn split(total: u64, weights: &[u32]) -> Vec<u64> {
         remainders.push((share % weight_sum, index));
     }
 
-    // Fewer than one unit a part is missing: the largest remainders get one each, ties to the
-    // lowest index, so that the result depends on nothing but the arguments.
+    // Less than one unit per part is missing. The largest remainders get one each; ties go to the lowest index, so that the result
+    // is deterministic.
     let missing = total - parts.iter().sum::<u64>();
     remainders.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.cmp(&b.1)));
     for (_, index) in remainders

@@ -9,39 +9,41 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use ultrakv_cache::prefetch::{Held, Landing, PrefetchEffect, PrefetchEvent, Prefetcher, Wanted};
+use ultrakv_cache::prefetch::{
+    BlockLocation, FetchOutcome, PrefetchEffect, PrefetchEvent, Prefetcher, Wanted,
+};
 use ultrakv_cache::{ArenaId, BlockAddress, Ticket};
 
-use super::handle::{PrefetchPort, WordPermit};
+use super::handle::{EventPermit, PrefetchPort};
 use super::meters::PrefetchMeters;
 use super::report::PrefetchReport;
-use super::sink::Whereabouts;
+use super::sink::PrefetchLocation;
 use crate::Domain;
 use crate::clock::Clock;
 use crate::plan::PrefetchPlan;
 
-/// Time between looks at the clock: conversations fall due by it, and figures are published.
+/// Interval of the tick, which checks for sessions that are due and publishes statistics.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Time for a fetch; the prefetcher gives up some time later.
+/// Timeout of a fetch. The prefetcher's own timeout is longer.
 const FETCH_WITHIN: Duration = Duration::from_secs(10);
 
-/// Domains remembered; the oldest arena gives way.
+/// Limit on remembered domains. The oldest arena is dropped first.
 const DOMAINS_MAX: usize = 4_096;
 
-/// What the prefetch actor is told.
+/// A message to the prefetch actor.
 pub(crate) enum PrefetchMsg {
-    /// Something happened, in this domain.
-    Word {
+    /// An event for the prefetcher, with its domain if it has one.
+    Event {
         domain: Option<Domain>,
         event: PrefetchEvent,
-        permit: WordPermit,
+        permit: EventPermit,
     },
-    /// Blocks went; they are in the port. At most one until it was looked at.
-    Gone,
-    /// What the prefetcher asked is answered; blocks of this domain turned out to take so much.
-    Answer(PrefetchEvent, Option<(ArenaId, u64)>),
-    /// Time has passed.
+    /// Keys of removed blocks are queued in the port. At most one such message is pending.
+    BlocksRemoved,
+    /// The result of a location query or a fetch, with the arena and size of a fetched block, if any.
+    Completed(PrefetchEvent, Option<(ArenaId, u64)>),
+    /// The periodic tick.
     Tick,
     /// Panic, in the middle of handling a message.
     #[cfg(any(test, feature = "chaos"))]
@@ -50,7 +52,7 @@ pub(crate) enum PrefetchMsg {
 
 impl ractor::Message for PrefetchMsg {}
 
-/// The actor, with what all its lives are given.
+/// The prefetch actor. Its fields are shared by all incarnations.
 #[derive(Clone)]
 pub(crate) struct PrefetchActor {
     pub(crate) port: Arc<PrefetchPort>,
@@ -58,11 +60,11 @@ pub(crate) struct PrefetchActor {
     pub(crate) plan: PrefetchPlan,
 }
 
-/// One life.
+/// The state of one incarnation of the actor.
 pub(crate) struct PrefetchState {
     prefetcher: Prefetcher,
     domains: BTreeMap<ArenaId, Domain>,
-    /// What a block of each domain took when one last came.
+    /// The size of the most recently fetched block of each domain.
     block_bytes: BTreeMap<ArenaId, u64>,
     effects: Vec<PrefetchEffect>,
     meters: PrefetchMeters,
@@ -79,8 +81,8 @@ impl Actor for PrefetchActor {
         (): (),
     ) -> Result<PrefetchState, ActorProcessingErr> {
         self.port.begin(myself.clone());
-        // What went before this life is nothing to it.
-        drop(self.port.take_gone());
+        // Removals from before this incarnation are irrelevant to it.
+        drop(self.port.take_removed());
         myself.send_after(TICK, || PrefetchMsg::Tick);
         Ok(PrefetchState {
             prefetcher: Prefetcher::new(self.plan.config),
@@ -98,25 +100,25 @@ impl Actor for PrefetchActor {
         state: &mut PrefetchState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            PrefetchMsg::Word {
+            PrefetchMsg::Event {
                 domain,
                 event,
                 permit,
             } => {
-                state.know(domain, &event);
+                state.track_domain(domain, &event);
                 self.feed(&myself, state, event);
                 drop(permit);
             }
-            PrefetchMsg::Gone => {
-                for key in self.port.take_gone() {
+            PrefetchMsg::BlocksRemoved => {
+                for key in self.port.take_removed() {
                     let bytes = self.plan.block_bytes;
                     self.feed(&myself, state, PrefetchEvent::Evicted { key, bytes });
                 }
             }
-            PrefetchMsg::Answer(event, took) => {
-                // Of domains that are gone meanwhile nothing is remembered.
-                let took = took.filter(|(arena, _)| state.domains.contains_key(arena));
-                state.block_bytes.extend(took);
+            PrefetchMsg::Completed(event, block_size) => {
+                // Do not record the size for a domain that has been dropped in the meantime.
+                let block_size = block_size.filter(|(arena, _)| state.domains.contains_key(arena));
+                state.block_bytes.extend(block_size);
                 self.feed(&myself, state, event);
             }
             PrefetchMsg::Tick => {
@@ -133,8 +135,8 @@ impl Actor for PrefetchActor {
 }
 
 impl PrefetchState {
-    /// Remembers whose blocks an event is about.
-    fn know(&mut self, domain: Option<Domain>, event: &PrefetchEvent) {
+    /// Records the domain of an event, or forgets a purged one.
+    fn track_domain(&mut self, domain: Option<Domain>, event: &PrefetchEvent) {
         if let PrefetchEvent::Purged { arena } = event {
             self.domains.remove(arena);
             self.block_bytes.remove(arena);
@@ -176,12 +178,14 @@ impl PrefetchActor {
             }
         }
         state.effects = effects;
-        let is_curious = state.prefetcher.is_curious();
-        self.port.is_curious.store(is_curious, Ordering::Relaxed);
+        let needs_demand_events = state.prefetcher.is_curious();
+        self.port
+            .needs_demand_events
+            .store(needs_demand_events, Ordering::Relaxed);
     }
 
-    /// Finds out where blocks are. The sink's memory of this node may be some milliseconds old: what it is wrong about is
-    /// found out when it is fetched, or asked for.
+    /// Locates blocks through the sink. Its local view may be a few milliseconds stale; errors surface when a block is fetched or
+    /// requested.
     fn locate(
         &self,
         myself: &ActorRef<PrefetchMsg>,
@@ -191,15 +195,15 @@ impl PrefetchActor {
     ) {
         let bytes = state.block_bytes.get(&arena).copied();
         let bytes = bytes.unwrap_or(self.plan.block_bytes);
-        let places = self.port.sink.get().map(|sink| sink.locate(blocks));
-        let places = places.unwrap_or_default().into_iter();
-        let held = places.map(|place| match place {
-            Whereabouts::Here => Held::Here,
-            Whereabouts::There(link) => Held::There { link, bytes },
-            Whereabouts::Nowhere => Held::Nowhere,
+        let locations = self.port.sink.get().map(|sink| sink.locate(blocks));
+        let locations = locations.unwrap_or_default().into_iter();
+        let held = locations.map(|location| match location {
+            PrefetchLocation::Here => BlockLocation::Here,
+            PrefetchLocation::There(link) => BlockLocation::There { link, bytes },
+            PrefetchLocation::Nowhere => BlockLocation::Nowhere,
         });
         let held = held.collect();
-        answer(myself, PrefetchEvent::Located { ticket, held }, None);
+        send_result(myself, PrefetchEvent::Located { ticket, held }, None);
     }
 
     fn fetch(
@@ -218,38 +222,42 @@ impl PrefetchActor {
                 landings: Vec::new(),
                 elapsed_us: 0,
             };
-            return answer(myself, landed, None);
+            return send_result(myself, landed, None);
         };
         let (clock, actor) = (self.clock.clone(), myself.clone());
         let deadline = clock.deadline(FETCH_WITHIN);
         // Bounded by the permit and by its deadline.
         tokio::spawn(async move {
             let watch = clock.stopwatch();
-            let landings = sink.fetch(domain, blocks, deadline).await;
+            let outcomes = sink.fetch(domain, blocks, deadline).await;
             let elapsed_us = u64::try_from(watch.elapsed().as_micros()).unwrap_or(u64::MAX);
             drop(permit);
-            let took = landings.iter().find_map(|landing| match landing {
-                Landing::Stored { bytes } => Some((arena, *bytes)),
-                Landing::Known | Landing::Failed => None,
+            let block_size = outcomes.iter().find_map(|outcome| match outcome {
+                FetchOutcome::Stored { bytes } => Some((arena, *bytes)),
+                FetchOutcome::Known | FetchOutcome::Failed => None,
             });
             let landed = PrefetchEvent::Landed {
                 ticket,
-                landings,
+                landings: outcomes,
                 elapsed_us,
             };
-            answer(&actor, landed, took);
+            send_result(&actor, landed, block_size);
         });
     }
 
     fn publish(&self, state: &mut PrefetchState) {
-        let unheard = self.port.unheard.load(Ordering::Relaxed);
-        let report = PrefetchReport::of(&state.prefetcher, unheard);
+        let dropped_events = self.port.dropped_events.load(Ordering::Relaxed);
+        let report = PrefetchReport::of(&state.prefetcher, dropped_events);
         self.port.report.send_replace(report);
         state.meters.publish(report);
     }
 }
 
-/// Answers through the mailbox, in its turn. A life that ended hears nothing any more.
-fn answer(actor: &ActorRef<PrefetchMsg>, event: PrefetchEvent, took: Option<(ArenaId, u64)>) {
-    let _ = actor.send_message(PrefetchMsg::Answer(event, took));
+/// Sends a result to the actor's mailbox. The result is dropped if the incarnation has ended.
+fn send_result(
+    actor: &ActorRef<PrefetchMsg>,
+    event: PrefetchEvent,
+    block_size: Option<(ArenaId, u64)>,
+) {
+    let _ = actor.send_message(PrefetchMsg::Completed(event, block_size));
 }

@@ -10,7 +10,9 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use ractor::ActorRef;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use ultrakv_cache::prefetch::{Arrival, Demand, Held, PrefetchEvent, SessionHint, SessionName};
+use ultrakv_cache::prefetch::{
+    Arrival, BlockLocation, Demand, PrefetchEvent, SessionHint, SessionName,
+};
 use ultrakv_cache::{ArenaId, BlockAddress, BlockKey};
 
 use super::actor::PrefetchMsg;
@@ -18,27 +20,26 @@ use super::report::PrefetchReport;
 use super::sink::PrefetchSink;
 use crate::{Domain, RequestError};
 
-/// Words on their way to the actor. A thousand chains of a hundred blocks are 6 MiB, and some milliseconds of its work.
-const WORDS_MAX: usize = 1_024;
+/// Limit on events queued for the actor. A thousand chains of a hundred blocks take 6 MiB and a few milliseconds to process.
+const EVENTS_MAX: usize = 1_024;
 
-/// Blocks that went and that the actor has not heard of: 512 KiB. Those that find no room are found out when they are asked
-/// for.
-const GONE_MAX: usize = 16_384;
+/// Limit on queued keys of removed blocks (512 KiB). A removal that is dropped is noticed when the block is requested.
+const REMOVED_MAX: usize = 16_384;
 
-/// Fetches under way, of all lives of the actor: the prefetcher's own budgets are those of one life.
+/// Limit on concurrent fetches across all incarnations of the actor. The prefetcher's own budgets cover only one incarnation.
 const FETCHES_MAX: usize = 64;
 
-/// What all lives of the actor share.
+/// State shared by all incarnations of the prefetch actor.
 #[derive(Debug)]
 pub(crate) struct PrefetchPort {
     actor: ArcSwapOption<ActorRef<PrefetchMsg>>,
-    words: Arc<Semaphore>,
+    event_permits: Arc<Semaphore>,
     pub(super) fetches: Arc<Semaphore>,
-    gone: Mutex<VecDeque<BlockKey>>,
-    is_gone_told: AtomicBool,
-    /// Whether single blocks that are asked for are of any interest: set by the actor.
-    pub(super) is_curious: AtomicBool,
-    pub(super) unheard: AtomicU64,
+    removed: Mutex<VecDeque<BlockKey>>,
+    is_removal_signaled: AtomicBool,
+    /// Whether the prefetcher needs events for single-block requests. Set by the actor.
+    pub(super) needs_demand_events: AtomicBool,
+    pub(super) dropped_events: AtomicU64,
     pub(super) sink: OnceLock<Arc<dyn PrefetchSink>>,
     pub(super) report: watch::Sender<PrefetchReport>,
 }
@@ -47,59 +48,59 @@ impl Default for PrefetchPort {
     fn default() -> Self {
         Self {
             actor: ArcSwapOption::empty(),
-            words: Arc::new(Semaphore::new(WORDS_MAX)),
+            event_permits: Arc::new(Semaphore::new(EVENTS_MAX)),
             fetches: Arc::new(Semaphore::new(FETCHES_MAX)),
-            gone: Mutex::default(),
-            is_gone_told: AtomicBool::new(false),
-            is_curious: AtomicBool::new(false),
-            unheard: AtomicU64::new(0),
+            removed: Mutex::default(),
+            is_removal_signaled: AtomicBool::new(false),
+            needs_demand_events: AtomicBool::new(false),
+            dropped_events: AtomicU64::new(0),
             sink: OnceLock::new(),
             report: watch::Sender::default(),
         }
     }
 }
 
-/// The right to have one word on its way.
-pub(crate) type WordPermit = OwnedSemaphorePermit;
+/// A permit to queue one event.
+pub(crate) type EventPermit = OwnedSemaphorePermit;
 
 impl PrefetchPort {
-    /// A life of the actor begins.
+    /// Registers a new incarnation of the actor.
     pub(super) fn begin(&self, actor: ActorRef<PrefetchMsg>) {
         self.actor.store(Some(Arc::new(actor)));
     }
 
-    /// A block went from a shard; said from within the shard's turn.
+    /// Records that a shard removed a block. Called during the shard's step.
     pub(crate) fn vanished(&self, key: &BlockKey) {
-        // Alone, nothing was fetched and nothing is missed.
+        // Without a sink there is no prefetching, so removals do not matter.
         if self.sink.get().is_none() {
             return;
         }
-        let mut gone = self.gone.lock();
-        if gone.len() >= GONE_MAX {
-            gone.pop_front();
+        let mut removed = self.removed.lock();
+        if removed.len() >= REMOVED_MAX {
+            removed.pop_front();
         }
-        gone.push_back(*key);
-        drop(gone);
-        if !self.is_gone_told.swap(true, Ordering::SeqCst) {
-            self.send(PrefetchMsg::Gone);
+        removed.push_back(*key);
+        drop(removed);
+        if !self.is_removal_signaled.swap(true, Ordering::SeqCst) {
+            self.send(PrefetchMsg::BlocksRemoved);
         }
     }
 
-    /// The blocks that went since the last call.
-    pub(super) fn take_gone(&self) -> VecDeque<BlockKey> {
-        self.is_gone_told.store(false, Ordering::SeqCst);
-        std::mem::take(&mut self.gone.lock())
+    /// Takes the keys of the blocks removed since the last call.
+    pub(super) fn take_removed(&self) -> VecDeque<BlockKey> {
+        self.is_removal_signaled.store(false, Ordering::SeqCst);
+        std::mem::take(&mut self.removed.lock())
     }
 
     fn send(&self, message: PrefetchMsg) {
         if let Some(actor) = &*self.actor.load() {
-            // A life that has just ended is told in vain; the next one begins anew.
+            // A message to an incarnation that has just ended is lost; the next one starts with fresh state.
             let _ = actor.send_message(message);
         }
     }
 }
 
-/// The node's prefetching; clones are the same one.
+/// A handle to the node's prefetch actor. Clones share the actor.
 #[derive(Clone, Debug)]
 pub struct PrefetchHandle {
     pub(super) port: Arc<PrefetchPort>,
@@ -110,23 +111,23 @@ impl PrefetchHandle {
         Self { port }
     }
 
-    /// Gives the actor a way to other nodes; the first one stays.
+    /// Sets the sink through which remote blocks are fetched. Later calls are ignored.
     pub fn connect(&self, sink: Arc<dyn PrefetchSink>) {
         if self.port.sink.set(sink).is_err() {
             tracing::warn!("the prefetcher already has a sink; ignoring the new one");
         }
     }
 
-    /// Whether anything can be fetched at all: a node alone has nowhere to fetch from.
+    /// Whether a sink is set. A standalone node has none, and cannot prefetch.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.port.sink.get().is_some()
     }
 
-    /// A request has come and will ask for this chain.
+    /// Reports that a request has arrived and will read this chain.
     ///
     /// # Errors
-    /// `Busy` when too much waits for the actor; nothing need be done about it.
+    /// `Busy` if the actor's queue is full. The error can be ignored.
     pub fn arrived(
         &self,
         domain: &Domain,
@@ -140,10 +141,10 @@ impl PrefetchHandle {
             block_tokens,
             session,
         };
-        self.tell(Some(*domain), PrefetchEvent::Arrived(arrival))
+        self.notify(Some(*domain), PrefetchEvent::Arrived(arrival))
     }
 
-    /// A client named these blocks in the order of their chain.
+    /// Reports that a client listed these blocks in chain order.
     ///
     /// # Errors
     /// As [`PrefetchHandle::arrived`].
@@ -152,17 +153,17 @@ impl PrefetchHandle {
             return Ok(());
         }
         let (arena, chain) = (domain.arena, chain.to_vec());
-        self.tell(Some(*domain), PrefetchEvent::Listed { arena, chain })
+        self.notify(Some(*domain), PrefetchEvent::Listed { arena, chain })
     }
 
-    /// Whether [`PrefetchHandle::demanded`] would be of use for a request of so many blocks. Reads of single blocks are many,
-    /// and mostly of no interest.
+    /// Whether [`PrefetchHandle::demanded`] is worth calling for a request of this many blocks. Single-block reads are frequent and
+    /// usually irrelevant.
     #[must_use]
     pub fn wants_demand(&self, blocks: usize) -> bool {
-        self.is_connected() && (blocks > 1 || self.port.is_curious.load(Ordering::Relaxed))
+        self.is_connected() && (blocks > 1 || self.port.needs_demand_events.load(Ordering::Relaxed))
     }
 
-    /// A request asks for blocks, and found them so.
+    /// Reports the blocks that a request needs, and where each was found.
     ///
     /// # Errors
     /// As [`PrefetchHandle::arrived`].
@@ -170,7 +171,7 @@ impl PrefetchHandle {
         &self,
         domain: &Domain,
         blocks: Vec<BlockAddress>,
-        found: Vec<Held>,
+        found: Vec<BlockLocation>,
         is_whole: bool,
     ) -> Result<(), RequestError> {
         let demand = Demand {
@@ -180,10 +181,10 @@ impl PrefetchHandle {
             is_whole,
             read_ahead_blocks_max: domain.read_ahead_blocks_max,
         };
-        self.tell(Some(*domain), PrefetchEvent::Demanded(demand))
+        self.notify(Some(*domain), PrefetchEvent::Demanded(demand))
     }
 
-    /// So many tokens behind so many others were computed in so long.
+    /// Reports that computing `tokens` tokens after a prefix of `before` tokens took `elapsed_us` microseconds.
     ///
     /// # Errors
     /// As [`PrefetchHandle::arrived`].
@@ -193,10 +194,10 @@ impl PrefetchHandle {
             before,
             elapsed_us,
         };
-        self.tell(None, event)
+        self.notify(None, event)
     }
 
-    /// A client says something of its conversation.
+    /// Reports a client's hint about its session.
     ///
     /// # Errors
     /// As [`PrefetchHandle::arrived`].
@@ -211,36 +212,37 @@ impl PrefetchHandle {
             session,
             hint,
         };
-        self.tell(Some(*domain), event)
+        self.notify(Some(*domain), event)
     }
 
-    /// A domain is gone for good. Lost when too much waits: what is fetched for it then finds its arena closed.
+    /// Reports that a domain was purged. The event is lost if the queue is full; blocks fetched for the domain then find its arena
+    /// closed.
     pub(crate) fn purged(&self, arena: ArenaId) {
-        let _ = self.tell(None, PrefetchEvent::Purged { arena });
+        let _ = self.notify(None, PrefetchEvent::Purged { arena });
     }
 
-    /// What prefetching did, some hundred milliseconds old at most.
+    /// Returns the prefetch statistics, at most a few hundred milliseconds old.
     #[must_use]
     pub fn report(&self) -> PrefetchReport {
         *self.port.report.borrow()
     }
 
-    /// Learns of new reports.
+    /// Subscribes to new reports.
     #[must_use]
     pub fn reports(&self) -> watch::Receiver<PrefetchReport> {
         self.port.report.subscribe()
     }
 
-    fn tell(&self, domain: Option<Domain>, event: PrefetchEvent) -> Result<(), RequestError> {
+    fn notify(&self, domain: Option<Domain>, event: PrefetchEvent) -> Result<(), RequestError> {
         if !self.is_connected() {
             return Ok(());
         }
-        let permit = Arc::clone(&self.port.words).try_acquire_owned();
+        let permit = Arc::clone(&self.port.event_permits).try_acquire_owned();
         let Ok(permit) = permit else {
-            self.port.unheard.fetch_add(1, Ordering::Relaxed);
+            self.port.dropped_events.fetch_add(1, Ordering::Relaxed);
             return Err(RequestError::Busy);
         };
-        self.port.send(PrefetchMsg::Word {
+        self.port.send(PrefetchMsg::Event {
             domain,
             event,
             permit,

@@ -9,7 +9,7 @@ use crate::telemetry;
 /// Reads one count of a report.
 type Read = fn(&SourceReport) -> u64;
 
-/// What can become of a block, and how its count is read.
+/// Each `outcome` label of a prefetched block, with the accessor of its count.
 const OUTCOMES: [(&str, Read); 10] = [
     ("asked", |of| of.asked_blocks),
     ("stored", |of| of.stored_blocks),
@@ -24,7 +24,7 @@ const OUTCOMES: [(&str, Read); 10] = [
 ];
 
 /// Handles of one source's metrics.
-struct OfSource {
+struct SourceMeters {
     outcomes: [Counter; OUTCOMES.len()],
     stored_bytes: Counter,
     wasted_bytes: Counter,
@@ -36,7 +36,7 @@ struct OfSource {
     allowance: Gauge,
 }
 
-impl OfSource {
+impl SourceMeters {
     fn new(source: Source) -> Self {
         let source = source.name();
         let level = |name: &'static str| gauge!(name, "source" => source);
@@ -74,10 +74,10 @@ impl OfSource {
     }
 }
 
-/// Handles of one life's metrics.
+/// Metric handles of one incarnation of the actor.
 pub(super) struct PrefetchMeters {
     last: PrefetchReport,
-    sources: BySource<OfSource>,
+    sources: BySource<SourceMeters>,
     missed: Counter,
     in_flight: Gauge,
 }
@@ -86,13 +86,13 @@ impl PrefetchMeters {
     pub(super) fn new() -> Self {
         Self {
             last: PrefetchReport::default(),
-            sources: BySource::make(OfSource::new),
+            sources: BySource::make(SourceMeters::new),
             missed: counter!(telemetry::PREFETCH_MISSED),
             in_flight: gauge!(telemetry::PREFETCH_IN_FLIGHT_BYTES),
         }
     }
 
-    /// Moves every metric to what the report says.
+    /// Updates every metric from the report.
     pub(super) fn publish(&mut self, report: PrefetchReport) {
         let last = std::mem::replace(&mut self.last, report);
         for source in Source::ALL {
@@ -105,7 +105,7 @@ impl PrefetchMeters {
     }
 }
 
-/// A count as a gauge takes it; exact up to 2^53.
+/// Converts a count to a gauge value; exact up to 2^53.
 #[expect(
     clippy::as_conversions,
     clippy::cast_precision_loss,

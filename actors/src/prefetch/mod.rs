@@ -22,4 +22,4 @@ pub(crate) use actor::PrefetchMsg;
 pub use handle::PrefetchHandle;
 pub(crate) use handle::PrefetchPort;
 pub use report::{PrefetchReport, SourceReport};
-pub use sink::{PrefetchSink, Whereabouts};
+pub use sink::{PrefetchLocation, PrefetchSink};

@@ -2,61 +2,61 @@
 
 use ultrakv_cache::prefetch::{BySource, Prefetcher, Source, Tally};
 
-/// What one source did and may do.
+/// Statistics and the current allowance of one prefetch source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize)]
 pub struct SourceReport {
-    /// Blocks asked for.
+    /// Blocks requested.
     pub asked_blocks: u64,
-    /// Blocks that came and were stored.
+    /// Blocks that were fetched and stored.
     pub stored_blocks: u64,
-    /// Bytes of those.
+    /// Bytes of the stored blocks.
     pub stored_bytes: u64,
-    /// Blocks that came and were here already.
+    /// Blocks that were fetched but already present.
     pub known_blocks: u64,
-    /// Blocks that did not come, or found no room.
+    /// Blocks that could not be fetched or stored.
     pub failed_blocks: u64,
-    /// Blocks that were here before a request asked for them.
+    /// Blocks that arrived before a request needed them.
     pub timely_blocks: u64,
-    /// Blocks that a request asked for while they were on their way.
+    /// Blocks that a request needed while they were in flight.
     pub late_blocks: u64,
-    /// Blocks that went unused, to make room.
+    /// Blocks that were evicted unused.
     pub evicted_blocks: u64,
-    /// Blocks that nobody asked for in the time given.
+    /// Blocks that were not requested within the time limit.
     pub lapsed_blocks: u64,
-    /// Blocks pushed out while this source's lay unused, and asked for again.
+    /// Blocks that were evicted while this source's blocks were unused, and were then requested again.
     pub polluted_blocks: u64,
     /// Blocks that were cheaper to compute than to fetch.
     pub declined_blocks: u64,
-    /// Blocks that found no room in a budget, or were held back by the throttle.
+    /// Blocks that were not fetched because of a budget or the throttle.
     pub held_back_blocks: u64,
-    /// Bytes that came for nothing.
+    /// Bytes that were fetched needlessly.
     pub wasted_bytes: u64,
-    /// Used for each whose fate is known.
+    /// Used blocks as a share of the blocks whose outcome is known.
     pub accuracy_ratio: f64,
-    /// Of the blocks that were elsewhere when needed, how many it had fetched.
+    /// The share of needed remote blocks that this source prefetched.
     pub coverage_ratio: f64,
-    /// Here in time for each used.
+    /// The share of used blocks that arrived in time.
     pub timeliness_ratio: f64,
-    /// Bytes on their way or lying here unused.
+    /// Bytes in flight, or stored and not yet used.
     pub at_risk_bytes: u64,
-    /// Bytes that may be; 0 when the source is closed and only probed.
+    /// The limit on `at_risk_bytes`; 0 while the source is throttled to probes only.
     pub allowance_bytes: u64,
 }
 
-/// What prefetching did on this node since its actor's present life began.
+/// Prefetch statistics of this node since the prefetch actor last started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize)]
 pub struct PrefetchReport {
-    /// Blocks of requests that had come.
+    /// Prefetches for requests that have arrived.
     pub arrival: SourceReport,
-    /// Blocks that follow what was read.
+    /// Prefetches of the blocks that follow a read.
     pub read_ahead: SourceReport,
-    /// Blocks of conversations that were likely to go on.
+    /// Prefetches for sessions that were likely to continue.
     pub session: SourceReport,
-    /// Blocks that requests asked for, that were elsewhere, and that nobody had fetched ahead.
+    /// Remote blocks that requests needed and that were not prefetched.
     pub missed_blocks: u64,
-    /// Bytes on their way here.
+    /// Bytes being fetched.
     pub in_flight_bytes: u64,
-    /// Words to the actor that found no room.
+    /// Events dropped because the actor's queue was full.
     pub unheard_total: u64,
 }
 
@@ -77,7 +77,7 @@ impl PrefetchReport {
         }
     }
 
-    /// That of one source.
+    /// Returns the report of one source.
     #[must_use]
     pub const fn of_source(&self, source: Source) -> &SourceReport {
         match source {
@@ -89,8 +89,8 @@ impl PrefetchReport {
 }
 
 fn source_report(prefetcher: &Prefetcher, source: Source) -> SourceReport {
-    let figures = prefetcher.figures();
-    let tally = figures.by_source.of(source);
+    let stats = prefetcher.figures();
+    let tally = stats.by_source.of(source);
     let Tally {
         asked_blocks,
         stored_blocks,
@@ -122,7 +122,7 @@ fn source_report(prefetcher: &Prefetcher, source: Source) -> SourceReport {
         held_back_blocks,
         wasted_bytes,
         accuracy_ratio: tally.accuracy(),
-        coverage_ratio: figures.coverage(source),
+        coverage_ratio: stats.coverage(source),
         timeliness_ratio: tally.timeliness(),
         at_risk_bytes: prefetcher.at_risk_bytes(source),
         allowance_bytes: prefetcher.allowance_bytes(source),

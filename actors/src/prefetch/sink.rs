@@ -4,33 +4,32 @@ use std::fmt;
 
 use futures::future::BoxFuture;
 use ultrakv_cache::BlockAddress;
-use ultrakv_cache::prefetch::{Landing, LinkId, Wanted};
+use ultrakv_cache::prefetch::{FetchOutcome, LinkId, Wanted};
 
 use crate::Domain;
 use crate::clock::Deadline;
 
 /// Where a block is, as far as the sink knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whereabouts {
+pub enum PrefetchLocation {
     /// On this node.
     Here,
-    /// Elsewhere; it would come this way.
+    /// On another node, reachable over this link.
     There(LinkId),
-    /// Nowhere that is known.
+    /// No location is known.
     Nowhere,
 }
 
-/// Other places that blocks are fetched from: other nodes' memories.
+/// A source of remote blocks: the memory of other nodes.
 pub trait PrefetchSink: fmt::Debug + Send + Sync + 'static {
-    /// Where each of these blocks is, from this node's own memory: at once, without a hop.
-    fn locate(&self, blocks: &[BlockAddress]) -> Vec<Whereabouts>;
+    /// Returns the location of each block from local state, without a network round trip.
+    fn locate(&self, blocks: &[BlockAddress]) -> Vec<PrefetchLocation>;
 
-    /// Fetches blocks and stores them on this node as copies that may be evicted; says what became of each, in order, no
-    /// later than the deadline.
+    /// Fetches blocks and stores them on this node as evictable copies. Returns the outcome of each, in order, by the deadline.
     fn fetch(
         &self,
         domain: Domain,
         blocks: Vec<Wanted>,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Vec<Landing>>;
+    ) -> BoxFuture<'static, Vec<FetchOutcome>>;
 }

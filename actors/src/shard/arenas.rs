@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use parking_lot::RwLock;
-use ultrakv_cache::{ArenaId, DomainPlace, Quota};
+use ultrakv_cache::{ArenaId, DomainLocation, Quota};
 
-/// What domains may use of a node, or of one shard.
-pub(crate) type ShardQuotas = Vec<(DomainPlace, Quota)>;
+/// The quota of each domain, on a node or on one shard.
+pub(crate) type ShardQuotas = Vec<(DomainLocation, Quota)>;
 
-/// Open arenas. As many as there are sharings, since each purge opens one and closes one.
+/// The registry of open arenas. There is one per sharing scope, since each purge opens one arena and closes another.
 #[derive(Debug, Default)]
 pub(crate) struct Arenas {
     numbers: RwLock<Numbers>,
-    /// Every life of a shard looks here before its next event, so that a new one knows them too.
+    /// Each shard checks this before every event, so a restarted shard also gets the quotas.
     quotas: ArcSwap<ShardQuotas>,
 }
 
@@ -31,7 +31,7 @@ impl Arenas {
     /// Opens an arena under a number that was never used.
     ///
     /// # Panics
-    /// After four thousand million purges, which is a reason to start again.
+    /// After about four billion purges, when the numbers are exhausted.
     pub(crate) fn open(&self) -> ArenaId {
         let mut numbers = self.numbers.write();
         let next = numbers.last.checked_add(1);
@@ -42,25 +42,25 @@ impl Arenas {
         ArenaId(number)
     }
 
-    /// What domains may use of the node from now on.
+    /// Sets the node's domain quotas.
     pub(crate) fn set_quotas(&self, quotas: ShardQuotas) {
         if **self.quotas.load() != quotas {
             self.quotas.store(Arc::new(quotas));
         }
     }
 
-    /// What domains may use of the node, where that is not what is `known`.
+    /// Returns the node's domain quotas if they have been replaced since `known`.
     pub(crate) fn new_quotas(&self, known: &Arc<ShardQuotas>) -> Option<Arc<ShardQuotas>> {
         let quotas = self.quotas.load();
         (!Arc::ptr_eq(&quotas, known)).then(|| Arc::clone(&quotas))
     }
 
-    /// Closes an arena for good.
+    /// Closes an arena permanently.
     pub(crate) fn close(&self, arena: ArenaId) {
         self.numbers.write().open.remove(&arena.0);
     }
 
-    /// Whether objects may be stored in it.
+    /// Whether the arena accepts writes.
     pub(crate) fn is_open(&self, arena: ArenaId) -> bool {
         self.numbers.read().open.contains(&arena.0)
     }

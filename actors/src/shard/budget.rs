@@ -3,7 +3,7 @@
 
 use ultrakv_cache::{Budget, Usage};
 
-/// What is left of a budget while this many bytes are still held by readers of an earlier life.
+/// Returns the budget minus the bytes that readers of an earlier incarnation still hold.
 pub(crate) fn less_residue(budget: Budget, residue_bytes: u64) -> Budget {
     let bytes_max = budget.bytes_max.saturating_sub(residue_bytes);
     Budget {
@@ -22,7 +22,7 @@ pub(crate) struct Excess {
 }
 
 impl Excess {
-    /// What is used above this part of the limits.
+    /// Returns the usage above `per_mille` thousandths of the budget.
     pub(crate) fn above(usage: &Usage, budget: &Budget, per_mille: u16) -> Self {
         let level = |limit: u64| {
             let level = u128::from(limit) * u128::from(per_mille) / 1000;
@@ -35,7 +35,7 @@ impl Excess {
         }
     }
 
-    /// Whether the level is kept.
+    /// Whether neither limit is exceeded.
     pub(crate) fn is_none(self) -> bool {
         self.bytes == 0 && self.tokens == 0
     }

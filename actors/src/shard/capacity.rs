@@ -1,6 +1,6 @@
 //! How much a node can hold of one domain's blocks.
 
-use ultrakv_cache::{ArenaId, DomainPlace, EntryOwner, Quota};
+use ultrakv_cache::{ArenaId, DomainLocation, EntryOwner, Quota};
 
 use super::budget::Excess;
 use super::state::ShardState;
@@ -20,20 +20,20 @@ pub struct Capacity {
     pub is_quota: bool,
     /// Whether new blocks evict others from memory.
     pub is_full: bool,
-    /// The mean size of its blocks; 0 while there are none.
+    /// The mean size of the domain's blocks; 0 while there are none.
     pub block_bytes: u64,
 }
 
 impl ShardState {
     pub(super) fn capacity(&mut self, arena: ArenaId) -> Capacity {
-        self.learn_quotas();
-        let unlimited = DomainPlace {
+        self.refresh_quotas();
+        let unlimited = DomainLocation {
             arena,
             owner: EntryOwner::default(),
         };
-        let own = self.quotas.iter().find(|(place, _)| place.arena == arena);
-        let (place, quota) = own.copied().unwrap_or((unlimited, Quota::NONE));
-        let used = self.shard.use_of(&place);
+        let own = self.quotas.iter().find(|(domain, _)| domain.arena == arena);
+        let (domain, quota) = own.copied().unwrap_or((unlimited, Quota::NONE));
+        let used = self.shard.use_of(&domain);
         let token_bytes = used.block_bytes.checked_div(used.tokens);
         let in_bytes = |bytes: u64, tokens: Option<u64>| {
             let by_tokens = tokens

@@ -12,11 +12,11 @@ use crate::RequestError;
 use crate::clock::Deadline;
 use crate::handle::Permit;
 
-/// How long a writer waits for the disk, and at most half of the time that it has. After that, victims are dropped.
+/// The longest time that a writer waits for the disk; also capped at half its remaining time. After that, victims are dropped.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(2);
 
 impl ShardPort {
-    /// Asks for the pages of at least one block, and again each time that the disk tier has released some.
+    /// Requests pages for at least one block, and retries each time that the disk tier releases pages.
     pub(crate) async fn reserve(
         &self,
         permit: &Permit,
@@ -28,16 +28,16 @@ impl ShardPort {
         loop {
             let released = self.released.notified();
             let may_wait = !has_timed_out && !self.is_disk_stalled.load(Ordering::Relaxed);
-            let question = Reserve {
+            let request = Reserve {
                 blocks: blocks.to_vec(),
                 condition,
                 may_wait,
             };
-            let answer = self
-                .ask(permit, question, deadline, ShardMsg::Reserve)
+            let response = self
+                .call(permit, request, deadline, ShardMsg::Reserve)
                 .await?;
-            if !answer.is_empty() {
-                return Ok(answer);
+            if !response.is_empty() {
+                return Ok(response);
             }
             let left = self.clock.remaining(until);
             has_timed_out = left.is_zero() || tokio::time::timeout(left, released).await.is_err();
@@ -49,7 +49,7 @@ impl ShardPort {
 }
 
 impl ShardState {
-    /// Has the next event's victims demoted, if the disk tier accepts blocks.
+    /// Sets the demotion mode for the next event's victims, or `Off` if the disk tier is not writable. Returns the mode set.
     pub(super) fn set_demotion(&mut self, mode: Demotion) -> Demotion {
         let disk = self.link.disk.as_ref();
         let is_writable = disk.is_some_and(|disk| disk.store().is_writable());
@@ -59,7 +59,7 @@ impl ShardState {
     }
 
     /// Lends the disk tier the blocks that the last event demoted.
-    pub(super) fn hand_down(&mut self) {
+    pub(super) fn lend_demoted(&mut self) {
         let Some(disk) = &self.link.disk else {
             return;
         };
@@ -81,11 +81,11 @@ impl ShardState {
         }
     }
 
-    /// Lends the disk tier one page of blocks, which also stay here.
+    /// Lends one page of the block list to the disk tier. The blocks also stay in memory.
     pub(super) fn persist(&mut self, from: u32, blocks_max: u32) -> BlockPage {
         let page = self.list(from, blocks_max);
         let keys = page.blocks.iter().map(|block| block.key).collect();
-        let effect = self.ask(|ticket| Event::Get {
+        let effect = self.call(|ticket| Event::Get {
             ticket,
             keys,
             is_use: false,
@@ -101,10 +101,10 @@ impl ShardState {
         page
     }
 
-    /// Ends the leases whose readers are done, and wakes the writers that wait for the disk tier's.
+    /// Ends the leases whose readers are done, and wakes waiting writers if the disk tier released pages.
     pub(super) fn release_leases(&mut self) {
         let demoting_bytes = self.shard.demoting_bytes();
-        for lease in self.life.take_released() {
+        for lease in self.incarnation.take_released() {
             self.feed(Event::Release { lease });
         }
         if self.shard.demoting_bytes() < demoting_bytes {

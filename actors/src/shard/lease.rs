@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use ultrakv_cache::{BlockHeader, LeaseId, ReservationId};
 
 use super::message::{Commit, Committed, Condition, ShardMsg};
-use super::port::Life;
+use super::port::Incarnation;
 use crate::RequestError;
 use crate::device::{Claim, TierError};
 use crate::handle::Permit;
@@ -17,27 +17,27 @@ use crate::handle::Permit;
 /// A lease and the claim on its pages, which end together when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Loan {
-    /// Taken at the drop only.
+    /// `None` only during the drop.
     claim: Option<Claim>,
     lease: LeaseId,
-    life: Arc<Life>,
+    incarnation: Arc<Incarnation>,
 }
 
 impl Loan {
-    pub(crate) fn new(lease: LeaseId, life: Arc<Life>, claim: Claim) -> Self {
+    pub(crate) fn new(lease: LeaseId, incarnation: Arc<Incarnation>, claim: Claim) -> Self {
         Self {
             claim: Some(claim),
             lease,
-            life,
+            incarnation,
         }
     }
 }
 
 impl Drop for Loan {
     fn drop(&mut self) {
-        // The claim first: once the shard hears of the lease's end it may write to the pages.
+        // Drop the claim first: once the lease has ended, the shard may write to the pages.
         self.claim = None;
-        self.life.release(self.lease);
+        self.incarnation.release(self.lease);
     }
 }
 
@@ -58,7 +58,7 @@ impl LentBlock {
         }
     }
 
-    /// The block as its reader sees it. The loan lasts until the last clone of an extent is dropped.
+    /// Opens the block for reading. The loan lasts until the last clone of an extent is dropped.
     pub(crate) fn open(self) -> Result<Option<BlockLease>, TierError> {
         let Some(claim) = &self.loan.claim else {
             return Ok(None);
@@ -79,7 +79,7 @@ impl LentBlock {
     }
 }
 
-/// What the payload's bytes keep alive.
+/// The owner of an extent's bytes, which keeps the loan alive.
 struct OnLoan {
     bytes: Bytes,
     _loan: Arc<Loan>,
@@ -91,18 +91,17 @@ impl AsRef<[u8]> for OnLoan {
     }
 }
 
-/// A block that its holder may read for as long as it keeps the payload or a clone of it.
+/// A block that can be read for as long as its payload or a clone of it is held.
 ///
-/// The bytes are the shard's own pages, which the lease keeps from being reused, also over a
-/// restart of the shard. Dropping the last clone releases the lease, without waiting. Whoever
-/// stores them for long keeps room from the cache: copy instead.
+/// The bytes are the shard's own pages, which the lease protects from reuse, even across a restart of the shard. Dropping the last
+/// clone releases the lease without waiting. Holding them takes capacity from the cache, so copy them for long-term storage.
 #[derive(Clone, Debug)]
 pub struct LeasedBlock {
-    /// What the payload is.
+    /// The header that describes the payload.
     pub header: BlockHeader,
     /// The block's bytes: `[layer][K, V][head][token][dim]`, little-endian.
     pub payload: Bytes,
-    /// Milliseconds it had left when it was lent; none for no limit. A copy of it must not outlive it.
+    /// The block's remaining time to live when it was leased, in milliseconds; `None` for no limit. A copy must not outlive the block.
     pub ttl_ms: Option<u64>,
 }
 
@@ -115,11 +114,11 @@ impl AsRef<[u8]> for LeasedBlock {
 /// A leased block in the pieces in which it is stored. Unlike [`LeasedBlock`], it never costs a copy.
 #[derive(Clone, Debug)]
 pub struct BlockLease {
-    /// What the payload is.
+    /// The header that describes the payload.
     pub header: BlockHeader,
     /// The payload, in order. The lease ends when the last clone of the last piece is dropped.
     pub extents: Vec<Bytes>,
-    /// Milliseconds it had left when it was lent; none for no limit.
+    /// The block's remaining time to live when it was leased, in milliseconds; `None` for no limit.
     pub ttl_ms: Option<u64>,
 }
 
@@ -148,21 +147,21 @@ impl From<BlockLease> for LeasedBlock {
     }
 }
 
-/// Pages on loan to a writer, who fills and commits them, or drops this.
+/// Pages on loan to a writer, which fills and commits them. Dropping the reservation aborts it.
 #[derive(Debug)]
 pub(crate) struct Reservation {
     claim: Option<Claim>,
     id: ReservationId,
-    life: Arc<Life>,
+    incarnation: Arc<Incarnation>,
     committed: bool,
 }
 
 impl Reservation {
-    pub(crate) fn new(id: ReservationId, claim: Claim, life: Arc<Life>) -> Self {
+    pub(crate) fn new(id: ReservationId, claim: Claim, incarnation: Arc<Incarnation>) -> Self {
         Self {
             claim: Some(claim),
             id,
-            life,
+            incarnation,
             committed: false,
         }
     }
@@ -177,21 +176,21 @@ impl Reservation {
         self.id
     }
 
-    /// The life of the shard that gave the pages.
-    pub(crate) fn life(&self) -> Arc<Life> {
-        Arc::clone(&self.life)
+    /// The shard incarnation that reserved the pages.
+    pub(crate) fn incarnation(&self) -> Arc<Incarnation> {
+        Arc::clone(&self.incarnation)
     }
 
-    /// Asks to make blocks that were reserved together visible, each with its checksum; gives where the answer will come.
+    /// Commits blocks that were reserved together, each with its checksum, to make them visible. Returns the receiver of the outcomes.
     pub(crate) fn commit(
-        life: &Life,
+        incarnation: &Incarnation,
         run: impl Iterator<Item = (Self, u64, Condition)>,
         permit: Permit,
     ) -> Result<oneshot::Receiver<Vec<Committed>>, RequestError> {
         // Each writer's claim ends here, before the shard may lend the pages to a reader.
         let run = run.map(|(mut reservation, checksum, condition)| {
             assert!(
-                std::ptr::eq(&*reservation.life, life),
+                std::ptr::eq(&*reservation.incarnation, incarnation),
                 "reserved in another life"
             );
             reservation.committed = true;
@@ -201,19 +200,19 @@ impl Reservation {
                 condition,
             }
         });
-        let (run, (reply, answer)) = (run.collect(), oneshot::channel());
-        life.run_or_send(ShardMsg::Commit { run, permit, reply })?;
-        Ok(answer)
+        let (run, (reply, response)) = (run.collect(), oneshot::channel());
+        incarnation.run_or_send(ShardMsg::Commit { run, permit, reply })?;
+        Ok(response)
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        // The claim first: once the shard hears of the end it may give the pages to another writer.
+        // Drop the claim first: after the abort, the shard may give the pages to another writer.
         self.claim = None;
         if !self.committed {
-            // A life that is over has nothing left to abort.
-            let _ = self.life.send(ShardMsg::Abort {
+            // An incarnation that has ended has nothing to abort.
+            let _ = self.incarnation.send(ShardMsg::Abort {
                 reservation: self.id,
             });
         }

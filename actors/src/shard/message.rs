@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use ultrakv_cache::{
-    ArenaId, BlockKey, Budget, DomainPlace, DomainUse, Fit, Leeway, Listed, Paging, Pin,
-    PinOutcome, PutRefusal, Recast, ReservationId, ReserveBlock, Shrink, Standing,
+    ArenaId, BlockKey, BlockStatus, Budget, ContractId, DomainLocation, DomainUse, Fit, Listed,
+    Paging, Pin, PinOutcome, PutRefusal, Recast, ReservationId, ReserveBlock, Shrink,
 };
 
 use super::capacity::Capacity;
@@ -18,92 +18,90 @@ use crate::clock::Deadline;
 use crate::handle::Permit;
 use crate::{BootId, RequestError};
 
-/// A question, until when it is worth answering, where to, and the right to wait.
-pub(crate) struct Ask<Q, A> {
-    pub(crate) question: Q,
+/// A request to a shard, with its deadline, admission permit and reply channel.
+pub(crate) struct ShardRequest<Q, A> {
+    pub(crate) payload: Q,
     pub(crate) deadline: Deadline,
     pub(crate) permit: Permit,
     pub(crate) reply: oneshot::Sender<Result<A, RequestError>>,
 }
 
-/// What a shard is told. Questions come through the gate, whose permit they carry; the rest is
-/// bounded as is noted.
+/// A message to the shard actor. Requests carry a permit from the gate; the other messages are bounded as noted.
 pub(crate) enum ShardMsg {
-    /// How many leading blocks are here?
-    Match(Ask<Vec<BlockKey>, usize>),
-    /// Which of these blocks are here?
-    Contains(Ask<Vec<BlockKey>, Vec<bool>>),
-    /// Where is this block in its chain, and how many children has it, if it is here?
-    Describe(Ask<BlockKey, Option<(Listed, u32)>>),
-    /// How much fits of this arena's blocks?
-    Capacity(Ask<ArenaId, Capacity>),
-    /// Lend blocks.
-    Get(Ask<Wanted, Vec<Option<LentBlock>>>),
-    /// Keep blocks until a time is over; which are there?
-    Lease(Ask<(ArenaId, Vec<BlockKey>, u32), Vec<bool>>),
-    /// What is here, from a number on, so many at most?
-    List(Ask<(u32, u32), BlockPage>),
-    /// Tell the watcher what is here, from a number on, so many at most.
-    Tell(Ask<(u32, u32), BlockPage>),
-    /// Lend the disk tier what is here, from a number on, so many at most.
-    Persist(Ask<(u32, u32), BlockPage>),
-    /// Give pages to fill. The answer is empty if the writer is to wait for the disk tier to release some.
-    Reserve(Ask<Reserve, Vec<Reserved>>),
-    /// Give pages for another form of a block, if they are free.
-    Recast(Ask<Box<Recast>, Reserved>),
-    /// Leave a block as it is that could not be made smaller.
-    KeepRaw(Ask<BlockKey, ()>),
-    /// The pages are filled. Without a deadline of its own: the work is done.
+    /// Counts the leading blocks of a chain that are present.
+    Match(ShardRequest<Vec<BlockKey>, usize>),
+    /// Checks which of these blocks are present.
+    Contains(ShardRequest<Vec<BlockKey>, Vec<bool>>),
+    /// Returns a block's position in its chain and its number of children, if it is present.
+    Describe(ShardRequest<BlockKey, Option<(Listed, u32)>>),
+    /// Returns the capacity for this arena's blocks.
+    Capacity(ShardRequest<ArenaId, Capacity>),
+    /// Leases blocks for reading.
+    Get(ShardRequest<GetBlocks, Vec<Option<LentBlock>>>),
+    /// Leases blocks for a number of milliseconds, and returns which are present.
+    Lease(ShardRequest<(ArenaId, Vec<BlockKey>, u32), Vec<bool>>),
+    /// Lists one page of blocks, given a cursor and a limit.
+    List(ShardRequest<(u32, u32), BlockPage>),
+    /// Reports one page of blocks to the watcher, given a cursor and a limit.
+    Announce(ShardRequest<(u32, u32), BlockPage>),
+    /// Lends one page of blocks to the disk tier, given a cursor and a limit.
+    Persist(ShardRequest<(u32, u32), BlockPage>),
+    /// Reserves pages for a writer. The response is empty if the writer must wait for the disk tier to release pages.
+    Reserve(ShardRequest<Reserve, Vec<Reserved>>),
+    /// Reserves pages for another encoding of a block, if they are free.
+    Recast(ShardRequest<Box<Recast>, Reserved>),
+    /// Keeps a block raw because it could not be shrunk.
+    KeepRaw(ShardRequest<BlockKey, ()>),
+    /// Commits filled pages. It has no deadline, since the work is already done.
     Commit {
         run: Vec<Commit>,
         permit: Permit,
         reply: oneshot::Sender<Vec<Committed>>,
     },
-    /// The pages will not be filled. At most one for each open reservation, whose
-    /// number the cache limits.
+    /// Aborts a reservation. At most one per open reservation, and the cache limits those.
     Abort { reservation: ReservationId },
-    /// Some readers are done. At most one at a time.
+    /// Readers have released leases. At most one such message is pending.
     Released,
-    /// Blocks are expected to be used in so many milliseconds.
-    Expect(Ask<(Vec<BlockKey>, u64), ()>),
-    /// Change pins.
-    Pin(Ask<(Vec<BlockKey>, Pin), Vec<PinOutcome>>),
-    /// Drop blocks.
-    Remove(Ask<Vec<BlockKey>, u32>),
-    /// Drop those of these blocks from memory that the policy may evict; answers which.
-    EvictChosen(Ask<Vec<BlockKey>, Vec<BlockKey>>),
-    /// Drop a domain. From the membership actor, which asks for one at a time.
-    Purge(Ask<ArenaId, ArenaPurge>),
-    /// There is something in the guest's inbox, or to look at. At most one at a time.
-    Guest,
-    /// A restless guest's time has passed. At most one at a time.
-    GuestTick,
-    /// Let time pass, and free some room. From the eviction actor, which waits for the answer.
-    Evict(Ask<Turn, Relief>),
-    /// Could the shard do with these limits, if readers left?
-    MayShrinkTo(Ask<Budget, bool>),
-    /// Take the limits that its port has now.
-    Resize(Ask<(), Fit>),
-    /// Take the policy that its port has now; how many blocks was it told of?
-    Adopt(Ask<(), u64>),
-    /// How do blocks lie in their pages?
-    Paging(Ask<(), Paging>),
-    /// How many writes were the first of their key?
-    Writes(Ask<(), WriteCounts>),
-    /// Report.
-    Stats(Ask<(), ShardReport>),
-    /// What do these domains use?
-    Uses(Ask<Arc<[DomainPlace]>, Vec<DomainUse>>),
-    /// The bytes of these domains' `kept` entries.
-    KeptBytes(Ask<Arc<[DomainPlace]>, u64>),
-    /// How does a block stand, if it is here?
-    Explain(Ask<BlockKey, Option<Standing>>),
-    /// What does the policy do, and which blocks, so many at most, would go next?
-    Policy(Ask<usize, PolicyReport>),
+    /// Hints that blocks will be used in this many milliseconds.
+    Expect(ShardRequest<(Vec<BlockKey>, u64), ()>),
+    /// Changes the pins of blocks.
+    Pin(ShardRequest<(Vec<BlockKey>, Pin), Vec<PinOutcome>>),
+    /// Removes blocks.
+    Remove(ShardRequest<Vec<BlockKey>, u32>),
+    /// Drops from memory those of these blocks that the policy may evict, and returns their keys.
+    EvictChosen(ShardRequest<Vec<BlockKey>, Vec<BlockKey>>),
+    /// Purges a domain. Sent by the membership actor, one at a time.
+    Purge(ShardRequest<ArenaId, ArenaPurge>),
+    /// Wakes the shard extension to handle its inbox or other pending work. At most one such message is pending.
+    WakeExtension,
+    /// A fast tick for the shard extension. At most one such message is pending.
+    ExtensionTick,
+    /// Advances time and evicts one batch. Sent by the eviction actor, which waits for the response.
+    Evict(ShardRequest<EvictionStep, EvictionOutcome>),
+    /// Checks whether the shard would fit this budget once readers release their leases.
+    MayShrinkTo(ShardRequest<Budget, bool>),
+    /// Applies the budget that is set in the shard's port.
+    Resize(ShardRequest<(), Fit>),
+    /// Switches to the policy that is set in the shard's port, and returns the number of blocks handed to it.
+    Adopt(ShardRequest<(), u64>),
+    /// Returns statistics on the layout of blocks in pages.
+    Paging(ShardRequest<(), Paging>),
+    /// Returns the write counts, including how many writes were the first of their key.
+    Writes(ShardRequest<(), WriteCounts>),
+    /// Returns the shard's statistics.
+    Stats(ShardRequest<(), ShardReport>),
+    /// Returns the usage of these domains.
+    Uses(ShardRequest<Arc<[DomainLocation]>, Vec<DomainUse>>),
+    /// Returns the bytes of these domains' `kept` entries.
+    KeptBytes(ShardRequest<Arc<[DomainLocation]>, u64>),
+    /// Returns a block's eviction status, if it is present.
+    Explain(ShardRequest<BlockKey, Option<BlockStatus>>),
+    /// Returns the policy's statistics and up to this many of its next victims.
+    Policy(ShardRequest<usize, PolicyReport>),
     /// Panic, in the middle of handling a message.
     #[cfg(any(test, feature = "chaos"))]
     Panic,
-    /// Take this long to handle a message; the sender learns when it begins.
+    /// Stalls the shard: signals on the sender when the stall begins, and waits for the receiver.
     #[cfg(any(test, feature = "chaos"))]
     Stall(oneshot::Sender<()>, oneshot::Receiver<()>),
 }
@@ -127,32 +125,32 @@ impl ShardMsg {
     }
 }
 
-/// Some of the blocks of one life of a shard.
+/// One page of the block list of a shard incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockPage {
-    /// The life that was asked.
+    /// The incarnation that listed the blocks.
     pub life: BootId,
     /// Blocks that can be read.
     pub blocks: Vec<Listed>,
-    /// Where to go on, none at the end.
+    /// The cursor of the next page; `None` after the last.
     pub next: Option<u32>,
 }
 
 /// Blocks that a reader wants.
-pub(crate) struct Wanted {
-    /// Where the reader's blocks lie: a block in any other arena is none of its business.
+pub(crate) struct GetBlocks {
+    /// The reader's arena. Blocks in any other arena are treated as absent.
     pub(crate) arena: ArenaId,
     pub(crate) keys: Vec<BlockKey>,
-    /// Whether they are read, and not only held.
+    /// Whether the policy counts this as a use, and not only as a hold.
     pub(crate) is_use: bool,
 }
 
 /// A request for the pages of consecutive blocks of a chain.
 pub(crate) struct Reserve {
     pub(crate) blocks: Vec<ReserveBlock>,
-    /// Of the first block.
+    /// The condition on the first block.
     pub(crate) condition: Condition,
-    /// Whether the writer would rather wait for the disk than have victims dropped.
+    /// Whether the writer prefers waiting for the disk to having victims dropped.
     pub(crate) may_wait: bool,
 }
 
@@ -167,7 +165,7 @@ pub(crate) struct Commit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Condition {
     None,
-    /// This ancestor is here, or there is room to spare. Without it the block is of no use.
+    /// This ancestor is present, or there is spare capacity. The block is useless without the ancestor.
     After(BlockKey),
     /// The block is being promoted, and is still on disk with this checksum. Otherwise it was deleted meanwhile.
     OnDisk(BlockKey, u64),
@@ -175,62 +173,63 @@ pub(crate) enum Condition {
     OnGpu(BlockKey, u64),
 }
 
-/// The answer to a reservation.
+/// The outcome of a reservation.
 pub(crate) enum Reserved {
-    /// Fill these pages.
+    /// The pages to fill.
     Pages(Reservation),
-    /// The block is here already.
+    /// The block is already present.
     Known,
-    /// Not wanted, or the device failed.
+    /// The block was not admitted, or the device failed.
     NotAdmitted,
-    /// Cannot be stored.
+    /// The block cannot be stored.
     Refused(PutRefusal),
 }
 
-/// The answer to a commit.
+/// The outcome of a commit.
 pub(crate) enum Committed {
-    /// Visible.
+    /// The block is now visible.
     Stored,
-    /// Somebody was first.
+    /// Another writer stored the block first.
     Known,
-    /// Not stored after all.
+    /// The block was not stored.
     Refused(PutRefusal),
 }
 
-/// What a purge dropped.
+/// The result of purging an arena.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ArenaPurge {
-    /// Blocks that were visible.
+    /// The number of visible blocks that were dropped.
     pub blocks: u64,
 }
 
-/// One turn of eviction.
+/// The parameters of one eviction step.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Turn {
-    /// Victims at most.
+pub(crate) struct EvictionStep {
+    /// The maximum number of victims.
     pub(crate) batch_blocks_max: u32,
-    /// Whether earlier turns began: then down to the low watermark, else only from the high one.
-    pub(crate) begun: bool,
-    /// Blocks that may be made smaller instead.
+    /// Whether this step continues earlier ones. If so, it evicts down to the low watermark; otherwise it starts only above the
+    /// high one.
+    pub(crate) is_continuation: bool,
+    /// Limits on shrinking blocks instead of evicting them.
     pub(crate) shrink: Shrink,
 }
 
-/// A block that is to be put into other pages: in fewer bytes, or one that lies in pieces as it is.
+/// A block to move to other pages: either to shrink it, or to make a scattered block contiguous.
 #[derive(Debug)]
 pub(crate) struct Candidate {
     pub(crate) key: BlockKey,
-    /// Whether it begins its chain.
+    /// Whether the block is the first of its chain.
     pub(crate) is_first: bool,
-    /// None for one that is only moved.
-    pub(crate) leeway: Leeway,
+    /// The quality contract to encode under; `NONE` if the block is only moved.
+    pub(crate) contract_id: ContractId,
     pub(crate) block: LentBlock,
 }
 
-/// What a turn of eviction did.
+/// The outcome of an eviction step.
 #[derive(Debug, Default)]
-pub(crate) struct Relief {
-    /// Whether the shard is still above its low watermark and another turn may help.
+pub(crate) struct EvictionOutcome {
+    /// Whether the shard is still above its low watermark and another step may help.
     pub(crate) more: bool,
-    /// Blocks that stay until they are in other pages, or cannot be.
+    /// Blocks to shrink or compact. They stay leased until the move succeeds or fails.
     pub(crate) candidates: Vec<Candidate>,
 }

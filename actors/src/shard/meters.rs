@@ -7,7 +7,7 @@ use metrics::{Counter, Gauge, counter, gauge};
 use super::report::ShardReport;
 use crate::telemetry::{self, float};
 
-/// Counts writes that were not stored; touched by callers, not by the shard.
+/// Counts writes that were not stored. Incremented by callers, not by the shard.
 pub(crate) struct NotAdmitted(Counter);
 
 impl NotAdmitted {
@@ -27,7 +27,7 @@ impl std::fmt::Debug for NotAdmitted {
     }
 }
 
-/// Handles of one life's metrics.
+/// Metric handles of one shard incarnation.
 pub(crate) struct Meters {
     last: Option<ShardReport>,
     hits: Counter,
@@ -80,29 +80,29 @@ impl Meters {
         }
     }
 
-    /// Moves every metric to what the report says.
+    /// Updates every metric from the report.
     pub(crate) fn publish(&mut self, report: ShardReport) {
         let (now, last) = (
             report.stats,
             self.last.replace(report).map(|last| last.stats),
         );
         let last = last.unwrap_or_default();
-        let grown = |counter: &Counter, now: u64, last: u64| {
+        let add_delta = |counter: &Counter, now: u64, last: u64| {
             counter.increment(now.saturating_sub(last));
         };
-        grown(&self.hits, now.hits, last.hits);
-        grown(
+        add_delta(&self.hits, now.hits, last.hits);
+        add_delta(
             &self.misses,
             now.lookups.saturating_sub(now.hits),
             last.lookups.saturating_sub(last.hits),
         );
-        grown(&self.stored, now.stored, last.stored);
-        grown(&self.evicted, now.evicted, last.evicted);
-        grown(&self.shrunk, now.shrunk, last.shrunk);
-        grown(&self.shrunk_bytes, now.shrunk_bytes, last.shrunk_bytes);
-        grown(&self.expired, now.expired, last.expired);
-        grown(&self.entry_hits, now.entry_hits, last.entry_hits);
-        grown(
+        add_delta(&self.stored, now.stored, last.stored);
+        add_delta(&self.evicted, now.evicted, last.evicted);
+        add_delta(&self.shrunk, now.shrunk, last.shrunk);
+        add_delta(&self.shrunk_bytes, now.shrunk_bytes, last.shrunk_bytes);
+        add_delta(&self.expired, now.expired, last.expired);
+        add_delta(&self.entry_hits, now.entry_hits, last.entry_hits);
+        add_delta(
             &self.entry_misses,
             now.entry_lookups.saturating_sub(now.entry_hits),
             last.entry_lookups.saturating_sub(last.entry_hits),
@@ -137,9 +137,9 @@ mod tests {
 
     /// Keeps every counter and gauge by its name.
     #[derive(Default)]
-    struct Ledger(Mutex<BTreeMap<String, Arc<AtomicU64>>>);
+    struct TestRecorder(Mutex<BTreeMap<String, Arc<AtomicU64>>>);
 
-    impl Ledger {
+    impl TestRecorder {
         fn cell(&self, key: &Key) -> Arc<AtomicU64> {
             let mut cells = self.0.lock();
             Arc::clone(cells.entry(key.name().to_owned()).or_default())
@@ -154,7 +154,7 @@ mod tests {
         }
     }
 
-    impl Recorder for Ledger {
+    impl Recorder for TestRecorder {
         fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
         fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
         fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
@@ -170,8 +170,8 @@ mod tests {
     }
 
     #[test]
-    fn counters_grow_over_lives_and_gauges_follow_the_last_report() {
-        let ledger = Ledger::default();
+    fn counters_accumulate_across_restarts_and_gauges_follow_the_last_report() {
+        let recorder = TestRecorder::default();
         let report = |lookups, hits, entries| ShardReport {
             shard: 0,
             tier: "host",
@@ -187,15 +187,15 @@ mod tests {
             claimed_bytes: 0,
             permits_used: 3,
         };
-        metrics::with_local_recorder(&ledger, || {
+        metrics::with_local_recorder(&recorder, || {
             let mut first = Meters::new(0, "host");
             first.publish(report(10, 4, 2));
             first.publish(report(15, 5, 1));
-            // The next life counts from zero, on the same counters.
+            // The next incarnation counts from zero, on the same counters.
             Meters::new(0, "host").publish(report(3, 3, 9));
         });
-        assert_eq!(ledger.counter(telemetry::BLOCK_HITS), 8);
-        assert_eq!(ledger.counter(telemetry::BLOCK_MISSES), 10);
+        assert_eq!(recorder.counter(telemetry::BLOCK_HITS), 8);
+        assert_eq!(recorder.counter(telemetry::BLOCK_MISSES), 10);
         let gauges = [
             (telemetry::ENTRIES, 9.0),
             (telemetry::BYTES_BUDGET, 1000.0),
@@ -203,7 +203,7 @@ mod tests {
             (telemetry::PERMITS_USED, 3.0),
         ];
         for (name, expected) in gauges {
-            let found = ledger.gauge(name);
+            let found = recorder.gauge(name);
             assert!((found - expected).abs() < f64::EPSILON, "{name}: {found}");
         }
     }

@@ -1,7 +1,7 @@
 //! A shard at run time: the actor that drives one [`ultrakv_cache::Shard`] on one device.
 //!
 //! ```text
-//!   handle ──ask──► ShardMsg ──► ShardActor ──event──► cache::Shard
+//!   handle ──call─► ShardMsg ──► ShardActor ──event──► cache::Shard
 //!     ▲                              │  ◄──effects──────────┘
 //!     └── lent pages ◄── claims ─────┴── discard, open, close ──► Device
 //! ```
@@ -31,7 +31,8 @@ pub use lease::{BlockLease, LeasedBlock};
 pub(crate) use lease::{LentBlock, Reservation};
 pub use message::{ArenaPurge, BlockPage};
 pub(crate) use message::{
-    Ask, Candidate, Committed, Condition, Relief, Reserved, ShardMsg, Turn, Wanted,
+    Candidate, Committed, Condition, EvictionOutcome, EvictionStep, GetBlocks, Reserved, ShardMsg,
+    ShardRequest,
 };
 pub(crate) use port::ShardPort;
 pub use report::{PolicyReport, ShardReport};

@@ -1,6 +1,6 @@
 //! The state that survives a shard's restarts: its admission gate, its device, and the address of its current incarnation.
 //!
-//! Handles and the eviction actor reach a shard only through its port. Each restart installs a new [`Life`] in it.
+//! Handles and the eviction actor reach a shard only through its port. Each restart installs a new [`Incarnation`] in it.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,80 +14,80 @@ use tokio::sync::{Notify, oneshot, watch};
 use tracing::{Level, Span};
 use ultrakv_cache::{Budget, LeaseId, PolicyKind};
 
-use super::message::{Ask, ShardMsg};
+use super::message::{ShardMsg, ShardRequest};
 use super::meters::NotAdmitted;
 use super::share::EntryShare;
 use super::state::ShardState;
 use crate::clock::{Clock, Deadline};
 use crate::device::{Device, Region, TierError};
-use crate::guest::{GuestMessage, GuestWorld, ShardGuest};
+use crate::extension::{ExtensionContext, ExtensionMessage, ShardExtension};
 use crate::handle::{Gate, Permit};
 use crate::plan::ShardPlan;
 use crate::telemetry;
 use crate::telemetry::ROUTE;
 use crate::{BootId, RequestError};
 
-/// How often a caller tries for a busy shard before it uses the mailbox. That takes a few microseconds, as does a window of requests.
+/// Attempts to lock a busy shard before a caller falls back to the mailbox. They take a few microseconds, as does a window of requests.
 const TRIES_MAX: u32 = 256;
 
-/// What an operator may change while the node runs; every life begins with it.
+/// Shard settings that an operator may change at run time. Every incarnation starts with the current values.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Orders {
+pub(crate) struct ShardSettings {
     pub(crate) budget: Budget,
     pub(crate) policy: PolicyKind,
 }
 
-/// The fixed place of one shard in the node.
+/// The stable address of one shard, and the state that survives its restarts.
 #[derive(Debug)]
 pub(crate) struct ShardPort {
     pub(crate) index: usize,
     pub(crate) plan: ShardPlan,
     pub(crate) device: Arc<dyn Device>,
     pub(crate) gate: Gate,
-    /// The gate of what other nodes' guests say.
-    pub(crate) notes: Gate,
+    /// The gate for replication messages from other nodes' shard extensions.
+    pub(crate) replication_gate: Gate,
     pub(crate) clock: Clock,
-    /// Whoever holds this owns the shard's memory: a new life waits until the last one's arenas
-    /// are given back, so that two lives never fill one budget.
+    /// The lock on the shard's memory. A new incarnation waits until the previous one has released its arenas, so that two never
+    /// fill the same budget.
     pub(crate) memory: Arc<tokio::sync::Mutex<()>>,
-    /// Counts writes that were not wanted, or that the device failed.
+    /// Counts writes that were not admitted, or that the device failed.
     pub(crate) not_admitted: NotAdmitted,
-    /// Set while the eviction actor was told of pressure and has not looked yet.
-    pub(crate) pressed: AtomicBool,
-    /// Set while blocks of it are made smaller: until then it is not known how much room that makes.
+    /// Set from a pressure notification until the eviction actor handles it.
+    pub(crate) is_pressure_signaled: AtomicBool,
+    /// Set while blocks are being shrunk, when the space that this frees is not yet known.
     pub(crate) shrinking: AtomicBool,
     /// Notified when the disk tier has released pages.
     pub(super) released: Notify,
-    /// Set when a writer waited for that in vain, until it happens. Meanwhile writers do not wait.
+    /// Set when a writer timed out waiting for the disk tier, until the tier releases pages. Writers do not wait while it is set.
     pub(super) is_disk_stalled: AtomicBool,
-    /// What its entries take, unless it is the block shard.
+    /// The memory used by this shard's entries. Unused on the block shard.
     pub(super) entries: EntryShare,
     /// Set on the block shard when other shards' entries have changed what is left of a quota.
     pub(super) are_quotas_stale: AtomicBool,
     /// Set on the block shard while hard pins take bytes that other shards' entries need too.
     pub(super) is_pinned_over: AtomicBool,
-    /// Turns of eviction it was given.
+    /// The number of eviction steps run.
     #[cfg(test)]
-    pub(crate) turns: std::sync::atomic::AtomicU64,
-    orders: Mutex<Orders>,
-    life: ArcSwapOption<Life>,
+    pub(crate) eviction_steps: std::sync::atomic::AtomicU64,
+    settings: Mutex<ShardSettings>,
+    incarnation: ArcSwapOption<Incarnation>,
     retired: Mutex<Vec<Weak<Region>>>,
 }
 
-/// One life of a shard, as its callers see it.
+/// One incarnation of a shard, as its callers see it.
 #[derive(Debug)]
-pub(crate) struct Life {
+pub(crate) struct Incarnation {
     pub(crate) boot_id: BootId,
     actor: ActorRef<ShardMsg>,
     state: Weak<tokio::sync::Mutex<ShardState>>,
-    /// Closes when the life's state is dropped.
-    over: watch::Receiver<()>,
-    /// Leases whose readers are done. At most one message says that there are some, so the mailbox
-    /// grows by one; the list is as long as the leases that were handed out, at most.
+    /// Closes when the incarnation's state is dropped.
+    ended: watch::Receiver<()>,
+    /// Leases whose readers are done. At most one `Released` message is pending for them, and the list is bounded by the number of
+    /// leases granted.
     released: Mutex<Vec<LeaseId>>,
-    /// What waits for the guest, as much as permits allow; none once the life is over.
-    inbox: Mutex<Option<Vec<GuestMessage>>>,
-    /// A wake is on its way to the guest.
+    /// Messages queued for the shard extension, bounded by permits. `None` once the incarnation has ended.
+    inbox: Mutex<Option<Vec<ExtensionMessage>>>,
+    /// Set while a wake-up of the shard extension is pending.
     is_woken: AtomicBool,
     /// Messages of the block path in the mailbox.
     pub(super) queued: AtomicUsize,
@@ -103,13 +103,13 @@ impl ShardPort {
         Self {
             index,
             gate: Gate::new(index, &plan.gate),
-            notes: Gate::of_notes(index),
+            replication_gate: Gate::for_replication(index),
             plan,
             device,
             clock,
             memory: Arc::default(),
             not_admitted: NotAdmitted::new(index),
-            pressed: AtomicBool::new(false),
+            is_pressure_signaled: AtomicBool::new(false),
             shrinking: AtomicBool::new(false),
             released: Notify::new(),
             is_disk_stalled: AtomicBool::new(false),
@@ -117,53 +117,56 @@ impl ShardPort {
             are_quotas_stale: AtomicBool::new(false),
             is_pinned_over: AtomicBool::new(false),
             #[cfg(test)]
-            turns: std::sync::atomic::AtomicU64::new(0),
-            orders: Mutex::new(Orders {
+            eviction_steps: std::sync::atomic::AtomicU64::new(0),
+            settings: Mutex::new(ShardSettings {
                 budget: plan.config.budget,
                 policy: plan.config.policy,
             }),
-            life: ArcSwapOption::empty(),
+            incarnation: ArcSwapOption::empty(),
             retired: Mutex::default(),
         }
     }
 
-    /// What holds now.
-    pub(crate) fn orders(&self) -> Orders {
-        *self.orders.lock()
+    /// Returns the current settings.
+    pub(crate) fn settings(&self) -> ShardSettings {
+        *self.settings.lock()
     }
 
-    /// Gives new orders, for the present life once it is told, and for all that follow.
-    pub(crate) fn order(&self, change: impl FnOnce(&mut Orders)) {
-        change(&mut self.orders.lock());
+    /// Changes the settings. They apply to the current incarnation once it is notified, and to all later ones.
+    pub(crate) fn update_settings(&self, change: impl FnOnce(&mut ShardSettings)) {
+        change(&mut self.settings.lock());
     }
 
-    /// The present life; none before the first one, and after the node has stopped.
-    pub(crate) fn life(&self) -> Result<Arc<Life>, RequestError> {
-        self.life.load_full().ok_or(RequestError::Stopped)
+    /// Returns the current incarnation. Fails before the first one starts and after the node has stopped.
+    pub(crate) fn incarnation(&self) -> Result<Arc<Incarnation>, RequestError> {
+        self.incarnation.load_full().ok_or(RequestError::Stopped)
     }
 
     /// Runs the shard extension on this thread, unless the shard is busy or has stopped.
-    pub(crate) fn try_step(&self, step: impl FnOnce(&mut dyn ShardGuest, &mut GuestWorld<'_>)) {
-        if let Some(life) = &*self.life.load() {
-            life.try_step(|state| {
-                state.visit(step);
+    pub(crate) fn try_step(
+        &self,
+        step: impl FnOnce(&mut dyn ShardExtension, &mut ExtensionContext<'_>),
+    ) {
+        if let Some(incarnation) = &*self.incarnation.load() {
+            incarnation.try_step(|state| {
+                state.step_extension(step);
             });
         }
     }
 
-    /// Makes a life the present one.
-    pub(crate) fn begin(&self, life: Arc<Life>) {
-        self.pressed.store(false, Ordering::SeqCst);
+    /// Installs a new current incarnation.
+    pub(crate) fn begin(&self, incarnation: Arc<Incarnation>) {
+        self.is_pressure_signaled.store(false, Ordering::SeqCst);
         self.is_disk_stalled.store(false, Ordering::Relaxed);
-        self.life.store(Some(life));
+        self.incarnation.store(Some(incarnation));
     }
 
     /// Refuses all further requests. A shard that was killed would serve them on the caller's thread until its task has noticed.
     pub(crate) fn close(&self) {
-        self.life.store(None);
+        self.incarnation.store(None);
     }
 
-    /// Remembers a region that ended while it may still be read.
+    /// Retires a region, and tracks it while readers still hold its pages.
     pub(crate) fn retire(&self, region: &Arc<Region>) {
         region.retire();
         if region.claimed_bytes() > 0 {
@@ -171,7 +174,7 @@ impl ShardPort {
         }
     }
 
-    /// Bytes of ended regions that readers still hold: taken off the present life's budget.
+    /// Bytes of retired regions that readers still hold. They are deducted from the current incarnation's budget.
     pub(crate) fn residue_bytes(&self) -> u64 {
         let mut retired = self.retired.lock();
         let mut residue = 0;
@@ -183,87 +186,88 @@ impl ShardPort {
         residue
     }
 
-    /// Notes a failure of the device: a miss to the caller, a line and a metric to the operator.
-    pub(crate) fn tier_failed(&self, what: &str, error: &TierError) {
-        tracing::warn!(shard = self.index, %error, "{what}");
+    /// Logs and counts a device failure. The caller sees only a miss.
+    pub(crate) fn tier_failed(&self, context: &str, error: &TierError) {
+        tracing::warn!(shard = self.index, %error, "{context}");
         telemetry::tier_failed(self.index, error.code());
     }
 
-    /// Asks the present life and waits for the answer.
-    pub(crate) async fn ask<Q, A>(
+    /// Sends a request to the current incarnation and waits for the response.
+    pub(crate) async fn call<Q, A>(
         &self,
         permit: &Permit,
-        question: Q,
+        payload: Q,
         deadline: Deadline,
-        message: impl FnOnce(Ask<Q, A>) -> ShardMsg,
+        message: impl FnOnce(ShardRequest<Q, A>) -> ShardMsg,
     ) -> Result<A, RequestError> {
-        let life = self.life()?;
+        let incarnation = self.incarnation()?;
         if deadline.passed(self.clock.now()) {
             return Err(RequestError::Deadline);
         }
-        // What the node asks by itself is asked within no span.
+        // The node's internal requests have no span and are not traced.
         if tracing::enabled!(target: ROUTE, Level::DEBUG) && !Span::current().is_none() {
             tracing::debug!(target: ROUTE, shard = self.index, "a shard is asked");
         }
-        let (reply, answer) = oneshot::channel();
-        let ask = Ask {
-            question,
+        let (reply, response) = oneshot::channel();
+        let request = ShardRequest {
+            payload,
             deadline,
             permit: permit.clone(),
             reply,
         };
-        life.run_or_send(message(ask))?;
-        self.answer(&life, answer, deadline).await?
+        incarnation.run_or_send(message(request))?;
+        self.wait_for_response(&incarnation, response, deadline)
+            .await?
     }
 
-    /// Waits for an answer, the end of the life that owes it, or the deadline: whichever is first.
-    pub(crate) async fn answer<A>(
+    /// Waits for the response, the end of the incarnation, or the deadline, whichever comes first.
+    pub(crate) async fn wait_for_response<A>(
         &self,
-        life: &Life,
-        mut answer: oneshot::Receiver<A>,
+        incarnation: &Incarnation,
+        mut response: oneshot::Receiver<A>,
         deadline: Deadline,
     ) -> Result<A, RequestError> {
-        match answer.try_recv() {
-            Ok(answer) => {
-                // A task that is always answered at once must still let others run.
+        match response.try_recv() {
+            Ok(response) => {
+                // A task whose responses are always immediate must still yield to others.
                 tokio::task::consume_budget().await;
-                return Ok(answer);
+                return Ok(response);
             }
             Err(oneshot::error::TryRecvError::Closed) => return Err(RequestError::Stopped),
             Err(oneshot::error::TryRecvError::Empty) => {}
         }
-        let mut over = life.over.clone();
+        let mut ended = incarnation.ended.clone();
         tokio::select! {
-            // An answer that was given counts, even when the life ended right after.
+            // Prefer a response that was sent, even if the incarnation ended right after.
             biased;
-            answer = answer => answer.map_err(|_| RequestError::Stopped),
-            // A message that is sent while the mailbox closes can be left in it for good, with its
-            // reply port: the end of the life is an answer of its own.
-            _ = over.changed() => Err(RequestError::Stopped),
+            response = response => response.map_err(|_| RequestError::Stopped),
+            // A message sent while the mailbox closes can stay in it forever with its reply channel, so also watch for the end of
+            // the incarnation.
+            _ = ended.changed() => Err(RequestError::Stopped),
             () = tokio::time::sleep(self.clock.remaining(deadline)) => Err(RequestError::Deadline),
         }
     }
 }
 
-impl Life {
-    /// A life and the thing whose drop ends it.
+impl Incarnation {
+    /// Creates an incarnation, and the sender whose drop signals its end.
     pub(crate) fn new(
         boot_id: BootId,
         actor: ActorRef<ShardMsg>,
         state: Weak<tokio::sync::Mutex<ShardState>>,
     ) -> (Arc<Self>, watch::Sender<()>) {
-        let (end, over) = watch::channel(());
-        let life = Self {
+        let (end, ended) = watch::channel(());
+        let incarnation = Self {
             boot_id,
             actor,
             state,
-            over,
+            ended,
             released: Mutex::default(),
             inbox: Mutex::new(Some(Vec::new())),
             is_woken: AtomicBool::new(false),
             queued: AtomicUsize::new(0),
         };
-        (Arc::new(life), end)
+        (Arc::new(incarnation), end)
     }
 
     /// Runs a step on this thread, unless the shard is busy or has stopped.
@@ -282,7 +286,7 @@ impl Life {
         match catch_unwind(AssertUnwindSafe(|| step(&mut state))) {
             Ok(()) => state.is_in_step = false,
             // The actor fails at its next message, and is restarted.
-            Err(_) => self.wake_guest(),
+            Err(_) => self.wake_extension(),
         }
     }
 
@@ -301,7 +305,7 @@ impl Life {
         unhandled.map_or(Ok(()), |message| self.send(message))
     }
 
-    /// Sends a message, or says that this life is over.
+    /// Sends a message, or fails if this incarnation has ended.
     pub(crate) fn send(&self, message: ShardMsg) -> Result<(), RequestError> {
         if message.is_on_block_path() {
             self.queued.fetch_add(1, Ordering::SeqCst);
@@ -311,58 +315,58 @@ impl Life {
             .map_err(|_| RequestError::Stopped)
     }
 
-    /// Sends a message to itself after a while.
+    /// Sends a message to this incarnation after a delay.
     pub(crate) fn send_after(&self, after: Duration, message: fn() -> ShardMsg) {
         // The timer ends by itself, at the latest when it finds the actor gone.
         drop(self.actor.send_after(after, message));
     }
 
-    /// Puts a message into the guest's inbox, and wakes it.
-    pub(crate) fn put_in(&self, message: GuestMessage) -> Result<(), RequestError> {
+    /// Queues a message for the shard extension, and wakes it.
+    pub(crate) fn push_inbox(&self, message: ExtensionMessage) -> Result<(), RequestError> {
         match &mut *self.inbox.lock() {
             Some(inbox) => inbox.push(message),
             None => return Err(RequestError::Stopped),
         }
-        self.wake_guest();
+        self.wake_extension();
         Ok(())
     }
 
     /// Has the extension handle a message on this thread if the shard is idle and no earlier message waits. Queues it otherwise.
-    pub(crate) fn run_or_put_in(&self, message: GuestMessage) -> Result<(), RequestError> {
+    pub(crate) fn run_or_enqueue(&self, message: ExtensionMessage) -> Result<(), RequestError> {
         let mut unhandled = Some(message);
         if self.inbox.lock().as_ref().is_some_and(Vec::is_empty) {
             self.try_step(|state| {
                 let messages = unhandled.take().into_iter().collect();
-                state.visit(|guest, world| guest.handle(messages, world));
+                state.step_extension(|extension, world| extension.handle(messages, world));
             });
         }
-        unhandled.map_or(Ok(()), |message| self.put_in(message))
+        unhandled.map_or(Ok(()), |message| self.push_inbox(message))
     }
 
-    /// Has the guest take a turn.
-    pub(crate) fn wake_guest(&self) {
+    /// Schedules a step of the shard extension.
+    pub(crate) fn wake_extension(&self) {
         if !self.is_woken.swap(true, Ordering::SeqCst) {
-            // A life that is over has no guest to wake.
-            let _ = self.send(ShardMsg::Guest);
+            // An incarnation that has ended has no extension to wake.
+            let _ = self.send(ShardMsg::WakeExtension);
         }
     }
 
-    /// Takes what waits for the guest. From here on another wake may come.
-    pub(crate) fn take_inbox(&self) -> Vec<GuestMessage> {
+    /// Takes the shard extension's queued messages, and allows the next wake-up.
+    pub(crate) fn take_inbox(&self) -> Vec<ExtensionMessage> {
         self.is_woken.store(false, Ordering::SeqCst);
         let mut inbox = self.inbox.lock();
         inbox.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Ends the inbox, and drops what is in it: its senders learn that nobody will answer.
+    /// Closes the inbox and drops its messages, so that their senders stop waiting for a response.
     pub(crate) fn close_inbox(&self) {
-        // Taken out first: what is dropped may be anything, and must not find the lock held.
+        // Drop the messages outside the lock, since their destructors may run arbitrary code.
         let left = self.inbox.lock().take();
         drop(left);
     }
 
-    /// Notes that a reader is done. Never waits and is never lost: the list is drained by the
-    /// message that the first note sends. After the life's end nobody reads it, rightly so.
+    /// Queues the release of a reader's lease. It never waits and is never lost: the first lease in the list sends the message that
+    /// drains it. The list is ignored once the incarnation has ended.
     pub(crate) fn release(&self, lease: LeaseId) {
         let first = {
             let mut released = self.released.lock();
@@ -370,7 +374,7 @@ impl Life {
             released.len() == 1
         };
         if first {
-            // A life that is over has nothing left to release.
+            // An incarnation that has ended has nothing to release.
             let _ = self.send(ShardMsg::Released);
         }
     }

@@ -2,24 +2,24 @@
 
 use std::ops::Deref;
 
-use ultrakv_cache::{Budget, Figures, PolicyKind, ShardStats, Standing};
+use ultrakv_cache::{BlockStatus, Budget, PolicyKind, PolicyStats, ShardStats};
 
 use crate::BootId;
 
-/// One shard's figures at one moment. Dereferences to the cache's own [`ShardStats`].
+/// A snapshot of one shard's statistics. Dereferences to the cache's [`ShardStats`].
 #[derive(Clone, Copy, Debug)]
 pub struct ShardReport {
-    /// Which shard.
+    /// The shard's index.
     pub shard: usize,
-    /// The tier that its memory is.
+    /// The tier of the shard's memory.
     pub tier: &'static str,
-    /// Its present life; the counters began with it.
+    /// The shard's current incarnation. The counters start at zero in each.
     pub boot_id: BootId,
-    /// Its limits, less what readers still hold of an earlier life.
+    /// The shard's limits, minus the bytes that readers still hold from an earlier incarnation.
     pub budget: Budget,
-    /// What its state machine counted.
+    /// The state machine's counters.
     pub stats: ShardStats,
-    /// Memory that its arenas really take up, as the operating system says.
+    /// The resident memory of the shard's arenas, as reported by the operating system.
     pub memory_bytes: u64,
     /// Memory that readers and writers hold at this moment.
     pub claimed_bytes: u64,
@@ -27,17 +27,17 @@ pub struct ShardReport {
     pub permits_used: usize,
 }
 
-/// What the policy of one shard does at one moment.
+/// A snapshot of one shard's eviction policy.
 #[derive(Clone, Debug)]
 pub struct PolicyReport {
-    /// Which shard, and its figures.
+    /// The shard's statistics.
     pub report: ShardReport,
-    /// Which policy runs on it.
+    /// The policy in use.
     pub policy: PolicyKind,
-    /// How the policy is doing.
-    pub figures: Figures,
-    /// Blocks that would go next if nothing changed, the first to go first.
-    pub next: Vec<Standing>,
+    /// The policy's statistics.
+    pub figures: PolicyStats,
+    /// The next victims if nothing changes, in eviction order.
+    pub next: Vec<BlockStatus>,
 }
 
 impl Deref for ShardReport {

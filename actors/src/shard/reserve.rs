@@ -2,14 +2,14 @@
 
 use ultrakv_cache::{Demotion, Effect, Event, PutRefusal, ReserveBlock, Ticket};
 
-use super::actor::not_an_answer;
+use super::actor::unexpected_effect;
 use super::budget::Excess;
 use super::lease::Reservation;
 use super::message::{Commit, Committed, Condition, Reserve, Reserved};
 use super::state::{ShardState, pages};
 use crate::device::Claim;
 
-fn holds(state: &ShardState, condition: Condition) -> bool {
+fn is_satisfied(state: &ShardState, condition: Condition) -> bool {
     match condition {
         Condition::None => true,
         Condition::After(ancestor) => {
@@ -39,7 +39,8 @@ pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
             .is_none_or(|parent| state.shard.children(&parent) > 0)
     };
     if is_write && run.blocks.first().is_some_and(begins_branch) {
-        // Policies count time in requests. One that loads nothing would pass unseen, and blocks that were hot once would stay.
+        // Policies count time in requests. Without this, a request that loads nothing would not be counted, and formerly hot blocks
+        // would stay.
         state.feed(Event::Touch { keys: Vec::new() });
     }
     let mut outcomes = Vec::with_capacity(run.blocks.len());
@@ -88,7 +89,8 @@ fn try_admit(
 ) -> Option<Reserved> {
     let key = block.key;
     let is_resident = || state.shard.contains(&key, state.link.port.clock.now());
-    if !state.link.arenas.is_open(block.arena) || !holds(state, condition) && !is_resident() {
+    if !state.link.arenas.is_open(block.arena) || !is_satisfied(state, condition) && !is_resident()
+    {
         return Some(Reserved::NotAdmitted);
     }
     let mut block = Box::new(block);
@@ -100,7 +102,7 @@ fn try_admit(
             disk.store().touch(&key);
             return Some(Reserved::Known);
         }
-        // The time that a promotion waited must not prolong the block's life.
+        // The time that a promotion waited must not extend the block's time to live.
         block.retain.ttl_ms = disk.ttl_ms(found.expires_unix_ms);
     }
     if let Some(found) = state.link.gpus.find(&key)
@@ -123,7 +125,7 @@ fn try_admit(
 }
 
 pub(super) fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Event) -> Reserved {
-    let (reservation, arena, extents) = match state.ask(event) {
+    let (reservation, arena, extents) = match state.call(event) {
         Effect::Reserved {
             reservation,
             arena,
@@ -133,13 +135,13 @@ pub(super) fn reserve(state: &mut ShardState, event: impl FnOnce(Ticket) -> Even
         Effect::Known { .. } => return Reserved::Known,
         Effect::NotAdmitted { .. } => return Reserved::NotAdmitted,
         Effect::Refused { why, .. } => return Reserved::Refused(why),
-        other => not_an_answer(&other),
+        other => unexpected_effect(&other),
     };
     match state.open(arena) {
         Ok(region) => {
             let claim = Claim::write(&region, pages(&extents));
-            let life = std::sync::Arc::clone(&state.life);
-            Reserved::Pages(Reservation::new(reservation, claim, life))
+            let incarnation = std::sync::Arc::clone(&state.incarnation);
+            Reserved::Pages(Reservation::new(reservation, claim, incarnation))
         }
         Err(error) => {
             state
@@ -161,11 +163,11 @@ pub(super) fn commit(state: &mut ShardState, run: Vec<Commit>) -> Vec<Committed>
                       condition,
                   }| {
         // The commit then finds no reservation.
-        if has_gap || !holds(state, condition) {
+        if has_gap || !is_satisfied(state, condition) {
             state.feed(Event::Abort { reservation });
         }
         state.shard.seal(reservation, checksum);
-        match state.ask(|ticket| Event::Commit {
+        match state.call(|ticket| Event::Commit {
             ticket,
             reservation,
         }) {
@@ -175,7 +177,7 @@ pub(super) fn commit(state: &mut ShardState, run: Vec<Commit>) -> Vec<Committed>
                 has_gap = true;
                 Committed::Refused(why)
             }
-            other => not_an_answer(&other),
+            other => unexpected_effect(&other),
         }
     };
     run.into_iter().map(commit).collect()

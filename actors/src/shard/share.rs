@@ -17,17 +17,17 @@ use super::state::ShardState;
 /// The index of the shard that holds the blocks.
 pub(crate) const BLOCK_SHARD: usize = 0;
 
-/// The spare bytes of all shards together are this part of the budget, and at most this part of the smallest quota.
+/// Divisors for the spare bytes of all shards together: one for the budget, and one for the smallest quota. The smaller result applies.
 const SPARE_OF_BUDGET: u64 = 512;
 const SPARE_OF_QUOTA: u64 = 64;
 
-/// What the entries of one shard take.
+/// The memory used by one shard's entries.
 #[derive(Debug, Default)]
 pub(super) struct EntryShare {
     used_bytes: AtomicU64,
-    /// With the spare bytes.
+    /// The used bytes plus the spare bytes.
     reserved_bytes: AtomicU64,
-    /// Of each domain that has a quota of bytes.
+    /// The bytes used by each domain that has a byte quota.
     domains: Mutex<Vec<(ArenaId, u64)>>,
 }
 
@@ -58,7 +58,7 @@ impl ShardState {
         u64::try_from(self.link.shards.len()).unwrap_or(u64::MAX)
     }
 
-    /// What this shard may use of the limits that it was given.
+    /// Returns the part of `budget` that this shard may use.
     pub(super) fn budget_left(&self, budget: Budget) -> Budget {
         let mut taken = self.link.port.residue_bytes();
         if self.holds_blocks() {
@@ -91,7 +91,7 @@ impl ShardState {
             return budget;
         }
         let staying = self.shard.usage_after_demotion().bytes;
-        self.ask(|ticket| Event::Evict {
+        self.call(|ticket| Event::Evict {
             ticket,
             bytes_goal: staying.saturating_sub(budget.bytes_max),
             tokens_goal: 0,
@@ -104,7 +104,7 @@ impl ShardState {
         }
     }
 
-    /// Its limits as they are reported. The bytes of all shards sum to the node's.
+    /// The shard's limits for reporting. The bytes of all shards sum to the node's.
     pub(super) fn budget_reported(&self) -> Budget {
         let reserved = self
             .link
@@ -133,10 +133,10 @@ impl ShardState {
             }
             bytes => bytes / self.shard_count(),
         };
-        let quotas = self.quotas.iter().map(|(place, quota)| {
-            let bytes_max = part(place.arena, quota);
+        let quotas = self.quotas.iter().map(|(domain, quota)| {
+            let bytes_max = part(domain.arena, quota);
             (
-                *place,
+                *domain,
                 Quota {
                     bytes_max,
                     ..*quota
@@ -146,7 +146,7 @@ impl ShardState {
         quotas.collect()
     }
 
-    /// Publishes what the entries take, once half of the spare bytes are used or freed, or with `is_exact` in any case.
+    /// Publishes the entries' memory use once half of the spare bytes are used or freed, or always with `is_exact`.
     pub(super) fn publish_entries(&self, is_exact: bool) {
         if self.holds_blocks() {
             return;
@@ -161,19 +161,23 @@ impl ShardState {
         let block_shard = self.link.block_shard();
         let spare = limited().map(|(_, quota)| quota.bytes_max / SPARE_OF_QUOTA);
         let spare = spare.fold(
-            block_shard.orders().budget.bytes_max / SPARE_OF_BUDGET,
+            block_shard.settings().budget.bytes_max / SPARE_OF_BUDGET,
             u64::min,
         );
         let wanted = (used + spare / self.shard_count()).min(self.budget.bytes_max);
         port.entries.used_bytes.store(used, Ordering::Relaxed);
         port.entries.reserved_bytes.store(wanted, Ordering::Relaxed);
         let domains =
-            limited().map(|(place, _)| (place.arena, self.shard.use_of(place).entry_bytes));
+            limited().map(|(domain, _)| (domain.arena, self.shard.use_of(domain).entry_bytes));
         let domains: Vec<_> = domains.collect();
         if std::mem::replace(&mut *port.entries.domains.lock(), domains.clone()) != domains {
             block_shard.are_quotas_stale.store(true, Ordering::SeqCst);
         }
-        if wanted > reserved && !block_shard.pressed.swap(true, Ordering::SeqCst) {
+        if wanted > reserved
+            && !block_shard
+                .is_pressure_signaled
+                .swap(true, Ordering::SeqCst)
+        {
             self.link.eviction.pressure(BLOCK_SHARD);
         }
     }

@@ -18,23 +18,23 @@ use super::budget::less_residue;
 use super::lease::{LentBlock, Loan};
 use super::message::{BlockPage, ShardMsg};
 use super::meters::Meters;
-use super::port::{Life, ShardPort};
+use super::port::{Incarnation, ShardPort};
 use super::report::{PolicyReport, ShardReport};
 use super::share::BLOCK_SHARD;
 use super::timed::TimedLeases;
 use super::writes::Writes;
 use crate::device::{Claim, Pages, Region, TierError};
 use crate::eviction::EvictionPort;
+use crate::extension::{ExtensionContext, ExtensionFactory, ShardExtension};
 use crate::gpu::GpuTier;
-use crate::guest::{GuestFactory, GuestWorld, ShardGuest};
 use crate::prefetch::PrefetchPort;
 use crate::{BlockWatcher, Disk};
 
-/// How often a restless guest is ticked: what it waits for are answers of other nodes, some hundred microseconds away, and it
-/// repeats what was lost no sooner than after twice this.
-const GUEST_TICK: Duration = Duration::from_millis(10);
+/// Interval of the shard extension's fast ticks. The extension waits for responses from other nodes, which take a few hundred
+/// microseconds, and retransmits no sooner than after two intervals.
+const EXTENSION_TICK: Duration = Duration::from_millis(10);
 
-/// What every life of a shard is given; outlives them all.
+/// The shared resources that every incarnation of a shard receives. They outlive all incarnations.
 #[derive(Clone)]
 pub(crate) struct ShardLink {
     pub(crate) port: Arc<ShardPort>,
@@ -46,8 +46,8 @@ pub(crate) struct ShardLink {
     pub(crate) watcher: Option<Arc<dyn BlockWatcher>>,
     pub(crate) disk: Option<Disk>,
     pub(crate) gpus: Arc<GpuTier>,
-    /// Who makes guests, once they are admitted.
-    pub(crate) guests: Arc<OnceLock<Arc<dyn GuestFactory>>>,
+    /// The factory of shard extensions, once one is installed.
+    pub(crate) extensions: Arc<OnceLock<Arc<dyn ExtensionFactory>>>,
 }
 
 impl ShardLink {
@@ -56,35 +56,34 @@ impl ShardLink {
     }
 }
 
-/// One life of a shard.
+/// The state of one shard incarnation.
 pub(crate) struct ShardState {
     pub(super) link: ShardLink,
-    pub(super) life: Arc<Life>,
+    pub(super) incarnation: Arc<Incarnation>,
     pub(super) shard: Shard,
-    /// The limits that hold: those that were ordered, less what readers hold of earlier lives.
+    /// The effective limits: the configured ones, minus what readers hold from earlier incarnations.
     pub(super) budget: Budget,
-    /// The limits that were last asked for and hold as they are; none while something is in their way.
+    /// The last requested limits if they were fully applied; `None` while something prevents that.
     settled: Option<Budget>,
-    /// How many blocks had been stored when the limits last came down.
+    /// The number of blocks stored when the limits were last lowered.
     stored_when_cut: Option<u64>,
     pub(super) meters: Meters,
     pub(super) timed: TimedLeases,
     pub(super) writes: Writes,
-    /// The eviction actor is looking at this shard: it need not be told of pressure. Were it told, a shard in which nothing
-    /// can go would have it come back at once, for ever.
-    pub(super) has_turn: bool,
-    /// A tick is on its way to the guest.
+    /// Set during an eviction step, to suppress pressure notifications. Otherwise a shard with nothing to evict would keep the
+    /// eviction actor in an endless loop.
+    pub(super) is_evicting: bool,
+    /// Set while a tick of the shard extension is pending.
     pub(super) is_ticking: bool,
     /// Set during a step, and so left set by a panic. The state is not used again after that.
     pub(super) is_in_step: bool,
-    guest: Option<Box<dyn ShardGuest>>,
-    /// The node's quotas, of which the state machine knows its part.
+    extension: Option<Box<dyn ShardExtension>>,
+    /// The node's quotas. The state machine has this shard's part of them.
     pub(super) quotas: Arc<ShardQuotas>,
     regions: BTreeMap<ArenaId, Arc<Region>>,
     effects: Vec<Effect>,
     last_ticket: u64,
-    // Dropped after the regions are retired, in this order: callers learn of the end, and the next
-    // life may begin.
+    // Dropped after the regions are retired, in this order: callers are notified of the end, and then the next incarnation may start.
     _end: watch::Sender<()>,
     _memory: OwnedMutexGuard<()>,
 }
@@ -92,23 +91,23 @@ pub(crate) struct ShardState {
 impl ShardState {
     pub(super) fn new(
         link: ShardLink,
-        life: Arc<Life>,
+        incarnation: Arc<Incarnation>,
         end: watch::Sender<()>,
         memory: OwnedMutexGuard<()>,
     ) -> Self {
         let plan = link.port.plan.config;
-        let orders = link.port.orders();
-        let budget = less_residue(orders.budget, link.port.residue_bytes());
+        let settings = link.port.settings();
+        let budget = less_residue(settings.budget, link.port.residue_bytes());
         if let Some(watcher) = &link.watcher {
-            watcher.began(link.port.index, life.boot_id);
+            watcher.began(link.port.index, incarnation.boot_id);
         }
         let meters = Meters::new(link.port.index, link.port.device.tier());
         Self {
-            life,
+            incarnation,
             // An arena keeps its full size, since the budget grows back as old readers leave.
             shard: Shard::new(ShardConfig {
                 budget,
-                policy: orders.policy,
+                policy: settings.policy,
                 ..plan
             }),
             budget,
@@ -117,10 +116,10 @@ impl ShardState {
             meters,
             timed: TimedLeases::new(),
             writes: Writes::default(),
-            has_turn: false,
+            is_evicting: false,
             is_ticking: false,
             is_in_step: true,
-            guest: None,
+            extension: None,
             quotas: Arc::default(),
             regions: BTreeMap::new(),
             effects: Vec::new(),
@@ -131,25 +130,25 @@ impl ShardState {
         }
     }
 
-    /// Feeds an event that is answered; carries out all effects and gives the answer.
+    /// Feeds a request event, applies all effects, and returns the response.
     ///
     /// # Panics
-    /// When the state machine gives no answer, against its contract: the supervisor restarts the
-    /// shard, and the caller is told that it stopped.
-    pub(super) fn ask(&mut self, event: impl FnOnce(Ticket) -> Event) -> Effect {
+    /// If the state machine violates its contract by not responding. The supervisor then restarts the shard, and the
+    /// caller gets `Stopped`.
+    pub(super) fn call(&mut self, event: impl FnOnce(Ticket) -> Event) -> Effect {
         self.last_ticket += 1;
-        let answer = self.feed(event(Ticket(self.last_ticket)));
-        answer.unwrap_or_else(|| unreachable!("a question to the shard was not answered"))
+        let response = self.feed(event(Ticket(self.last_ticket)));
+        response.unwrap_or_else(|| unreachable!("a question to the shard was not answered"))
     }
 
-    /// Feeds an event; carries out its effects and gives the one that is an answer.
+    /// Feeds an event, applies its effects, and returns the response effect, if any.
     pub(super) fn feed(&mut self, event: Event) -> Option<Effect> {
-        self.learn_quotas();
-        self.hand_in(event)
+        self.refresh_quotas();
+        self.handle_event(event)
     }
 
-    /// Quotas that changed since the last event hold before the next one.
-    pub(super) fn learn_quotas(&mut self) {
+    /// Applies quotas that have changed since the last event.
+    pub(super) fn refresh_quotas(&mut self) {
         let is_stale = &self.link.port.are_quotas_stale;
         let is_stale = is_stale.load(Ordering::Relaxed) && is_stale.swap(false, Ordering::SeqCst);
         match self.link.arenas.new_quotas(&self.quotas) {
@@ -157,71 +156,72 @@ impl ShardState {
             None if is_stale => {}
             None => return,
         }
-        self.hand_in(Event::Quotas {
+        self.handle_event(Event::Quotas {
             quotas: self.quotas_left(),
         });
         self.publish_entries(true);
     }
 
-    fn hand_in(&mut self, event: Event) -> Option<Effect> {
+    fn handle_event(&mut self, event: Event) -> Option<Effect> {
         let now = self.link.port.clock.now();
         let mut effects = std::mem::take(&mut self.effects);
         self.shard.handle(event, now, &mut effects);
-        // Before the watcher hears that they are gone from here.
-        self.hand_down();
-        self.carry_out(effects)
+        // Before the watcher is notified that the blocks left this shard.
+        self.lend_demoted();
+        self.apply_effects(effects)
     }
 
-    /// Gives the guest a turn; one that is not there yet begins, if guests are admitted. Tells whether it goes on in another
-    /// turn, which is on its way then, behind what waits in the mailbox.
-    pub(super) fn visit(
+    /// Runs a step of the shard extension, creating the extension first if a factory is installed. Returns whether it has more
+    /// work; its next step is then queued behind the messages in the mailbox.
+    pub(super) fn step_extension(
         &mut self,
-        turn: impl FnOnce(&mut dyn ShardGuest, &mut GuestWorld<'_>),
+        step: impl FnOnce(&mut dyn ShardExtension, &mut ExtensionContext<'_>),
     ) -> bool {
-        self.learn_quotas();
-        let (shard, life) = (self.link.port.index, self.life.boot_id);
-        if self.guest.is_none() {
-            let factory = self.link.guests.get();
-            self.guest = factory.map(|factory| factory.begin(shard, life));
+        self.refresh_quotas();
+        let (shard, incarnation) = (self.link.port.index, self.incarnation.boot_id);
+        if self.extension.is_none() {
+            let factory = self.link.extensions.get();
+            self.extension = factory.map(|factory| factory.begin(shard, incarnation));
         }
-        let Some(guest) = &mut self.guest else {
+        let Some(extension) = &mut self.extension else {
             return false;
         };
         let mut effects = std::mem::take(&mut self.effects);
-        let mut world = GuestWorld {
+        let mut context = ExtensionContext {
             now: self.link.port.clock.now(),
             shard,
-            life,
+            life: incarnation,
             entries: self.shard.entries(&mut effects),
         };
-        turn(&mut **guest, &mut world);
-        if guest.is_restless() && !self.is_ticking {
+        step(&mut **extension, &mut context);
+        if extension.is_restless() && !self.is_ticking {
             self.is_ticking = true;
-            self.life.send_after(GUEST_TICK, || ShardMsg::GuestTick);
+            self.incarnation
+                .send_after(EXTENSION_TICK, || ShardMsg::ExtensionTick);
         }
-        let goes_on = guest.goes_on();
-        if goes_on {
-            self.life.wake_guest();
+        let has_more_work = extension.goes_on();
+        if has_more_work {
+            self.incarnation.wake_extension();
         }
-        self.carry_out(effects);
+        self.apply_effects(effects);
         self.publish_entries(false);
-        goes_on
+        has_more_work
     }
 
-    /// Carries effects out, in order, and gives the one that is an answer.
-    fn carry_out(&mut self, mut effects: Vec<Effect>) -> Option<Effect> {
-        let mut answer = None;
+    /// Applies effects in order, and returns the response effect, if any.
+    fn apply_effects(&mut self, mut effects: Vec<Effect>) -> Option<Effect> {
+        let mut response = None;
         for effect in effects.drain(..) {
             match effect {
                 Effect::Discard { arena, pages } => self.discard(arena, pages),
                 Effect::ArenaClosed { arena } => self.close(arena),
-                Effect::Pressure { .. } => self.press(),
+                Effect::Pressure { .. } => self.signal_pressure(),
                 Effect::Appeared { key, run, codec } => {
                     if let Some(watcher) = &self.link.watcher {
                         watcher.appeared(self.link.port.index, &key, &run, codec);
                     }
                 }
-                // As a list would tell it: the block was there, and is in this form now.
+                // Reported as a listing: the block was already present and has a new encoding.
                 Effect::Recast { key, slot, codec } => {
                     if let Some(watcher) = &self.link.watcher {
                         watcher.listed(self.link.port.index, &key, slot, codec);
@@ -247,11 +247,11 @@ impl ShardState {
                 | Effect::Listed { .. }
                 | Effect::Scattered { .. }
                 | Effect::Resized { .. }
-                | Effect::Adopted { .. } => answer = Some(effect),
+                | Effect::Adopted { .. } => response = Some(effect),
             }
         }
         self.effects = effects;
-        answer
+        response
     }
 
     fn discard(&self, arena: ArenaId, pages: PageRange) {
@@ -271,24 +271,24 @@ impl ShardState {
         }
     }
 
-    /// Tells the eviction actor, once until it has looked.
-    fn press(&self) {
+    /// Notifies the eviction actor of pressure, unless a notification is pending.
+    fn signal_pressure(&self) {
         let port = &self.link.port;
-        if !self.has_turn && !port.pressed.swap(true, Ordering::SeqCst) {
+        if !self.is_evicting && !port.is_pressure_signaled.swap(true, Ordering::SeqCst) {
             self.link.eviction.pressure(port.index);
         }
     }
 
-    /// The region of an arena that has blocks.
+    /// Returns the region of an arena that has blocks.
     ///
     /// # Panics
-    /// When it was never opened: the state machine lends what was not reserved.
+    /// If the arena was never opened, which means that the state machine lent pages that it had not reserved.
     fn region(&self, arena: ArenaId) -> &Arc<Region> {
         let region = self.regions.get(&arena);
         region.unwrap_or_else(|| unreachable!("{arena:?} was never opened"))
     }
 
-    /// The region of an arena, opened if need be.
+    /// Returns the region of an arena, opening it if necessary.
     pub(super) fn open(&mut self, arena: ArenaId) -> Result<Arc<Region>, TierError> {
         if let Some(region) = self.regions.get(&arena) {
             return Ok(Arc::clone(region));
@@ -302,19 +302,19 @@ impl ShardState {
         Ok(region)
     }
 
-    /// Hands a lent block out, or takes it back when it is not the reader's.
+    /// Wraps a leased block for a reader, or releases it if it is not in the reader's arena.
     pub(super) fn lend(&self, lent: Lent, reader: ArenaId) -> Option<LentBlock> {
         if lent.arena != reader {
-            self.life.release(lent.lease);
+            self.incarnation.release(lent.lease);
             return None;
         }
         let claim = Claim::read(self.region(lent.arena), pages(&lent.extents));
-        let loan = Loan::new(lent.lease, Arc::clone(&self.life), claim);
+        let loan = Loan::new(lent.lease, Arc::clone(&self.incarnation), claim);
         Some(LentBlock::new(lent.header, lent.ttl_ms, loan))
     }
 
-    /// Tells the watcher of blocks from a number on, within this turn: nothing that it is told later can come before.
-    pub(super) fn tell(&mut self, from: u32, blocks_max: u32) -> BlockPage {
+    /// Reports one page of blocks to the watcher within this step, so that no later notification can overtake them.
+    pub(super) fn announce(&mut self, from: u32, blocks_max: u32) -> BlockPage {
         let page = self.list(from, blocks_max);
         if let Some(watcher) = &self.link.watcher {
             for block in &page.blocks {
@@ -324,12 +324,12 @@ impl ShardState {
         page
     }
 
-    /// Blocks from a number on.
+    /// Lists up to `blocks_max` blocks, starting at cursor `from`.
     ///
     /// # Panics
-    /// As [`ShardState::ask`].
+    /// As [`ShardState::call`].
     pub(super) fn list(&mut self, from: u32, blocks_max: u32) -> BlockPage {
-        let effect = self.ask(|ticket| Event::List {
+        let effect = self.call(|ticket| Event::List {
             ticket,
             page: ListPage { from, blocks_max },
         });
@@ -337,19 +337,19 @@ impl ShardState {
             unreachable!("{effect:?} is no list of blocks")
         };
         BlockPage {
-            life: self.life.boot_id,
+            life: self.incarnation.boot_id,
             blocks,
             next,
         }
     }
 
-    /// Brings the limits to where they should be: where they were ordered to, less what other shards and readers of earlier lives
-    /// hold. What is in the way now may be gone at the next call.
+    /// Applies the configured limits, minus what other shards and readers of earlier incarnations hold. If they cannot be met now,
+    /// a later call may succeed.
     ///
     /// # Panics
-    /// As [`ShardState::ask`].
+    /// As [`ShardState::call`].
     pub(super) fn settle_budget(&mut self) -> Fit {
-        let budget = self.demote_from_spare(self.budget_left(self.link.port.orders().budget));
+        let budget = self.demote_from_spare(self.budget_left(self.link.port.settings().budget));
         if self.settled == Some(budget) {
             self.link
                 .port
@@ -358,7 +358,7 @@ impl ShardState {
             self.publish_entries(true);
             return Fit::Whole;
         }
-        let effect = self.ask(|ticket| Event::Resize { ticket, budget });
+        let effect = self.call(|ticket| Event::Resize { ticket, budget });
         let Effect::Resized { fit, .. } = effect else {
             unreachable!("{effect:?} says nothing of limits")
         };
@@ -375,18 +375,19 @@ impl ShardState {
         fit
     }
 
-    /// Whether room is to be kept free. It is for writers: limits that came down cost no more than they must until one comes.
+    /// Whether to keep headroom for writers. After the limits are lowered, none is kept until the next write, so that no more is
+    /// evicted than necessary.
     pub(super) fn wants_headroom(&self) -> bool {
         self.stored_when_cut != Some(self.shard.stats().stored)
     }
 
-    /// Takes the policy that was ordered; answers how many blocks it was told of.
+    /// Switches to the configured policy, and returns the number of blocks handed to it.
     ///
     /// # Panics
-    /// As [`ShardState::ask`].
+    /// As [`ShardState::call`].
     pub(super) fn adopt(&mut self) -> u64 {
-        let policy = self.link.port.orders().policy;
-        match self.ask(|ticket| Event::Adopt { ticket, policy }) {
+        let policy = self.link.port.settings().policy;
+        match self.call(|ticket| Event::Adopt { ticket, policy }) {
             Effect::Adopted { blocks, .. } => blocks,
             effect => unreachable!("{effect:?} says nothing of a policy"),
         }
@@ -398,7 +399,7 @@ impl ShardState {
         ShardReport {
             shard: port.index,
             tier: port.device.tier(),
-            boot_id: self.life.boot_id,
+            boot_id: self.incarnation.boot_id,
             budget: self.budget_reported(),
             stats: self.shard.stats(),
             memory_bytes: memory.map(Result::unwrap_or_default).sum(),
@@ -413,11 +414,11 @@ impl ShardState {
 }
 
 impl ShardState {
-    /// What the policy does, and so many at most of the blocks that would go next.
+    /// Returns the policy's statistics and up to `next_max` of its next victims.
     pub(super) fn policy(&self, next_max: usize) -> PolicyReport {
         PolicyReport {
             report: self.report(),
-            policy: self.link.port.orders().policy,
+            policy: self.link.port.settings().policy,
             figures: self.shard.policy_figures(),
             next: self.shard.outlook(next_max),
         }
@@ -425,16 +426,16 @@ impl ShardState {
 }
 
 impl Drop for ShardState {
-    /// However this life ends, its guest hears no more, and its pages go, save those that are being read.
+    /// Closes the shard extension's inbox and releases all pages except those being read, however the incarnation ends.
     fn drop(&mut self) {
-        self.life.close_inbox();
+        self.incarnation.close_inbox();
         for region in std::mem::take(&mut self.regions).into_values() {
             self.link.port.retire(&region);
         }
     }
 }
 
-/// The cache's extents as claims count them.
+/// Converts the cache's extents to the page ranges of a claim.
 pub(super) fn pages(extents: &Extents) -> Pages {
     let ranges = extents.as_slice().iter();
     ranges.map(|range| range.first..range.end()).collect()

@@ -13,16 +13,16 @@ const TIMED_MAX: usize = 1 << 16;
 pub(super) type TimedLeases = BTreeMap<BlockKey, (LeaseId, Now)>;
 
 impl ShardState {
-    /// Leases blocks of an arena for a time, whatever becomes of the caller. Returns which are present.
+    /// Leases blocks of an arena for `ms` milliseconds, even if the caller goes away. Returns which are present.
     pub(super) fn lease(&mut self, arena: ArenaId, keys: Vec<BlockKey>, ms: u32) -> Vec<bool> {
         let port = &self.link.port;
         let ms = ms.min(port.plan.config.lease_ms_max);
         let until = port.clock.now().add_ms(u64::from(ms));
-        let effect = self.ask(|ticket| Event::Get {
+        let effect = self.call(|ticket| Event::Get {
             ticket,
             keys: keys.clone(),
             is_use: false,
-            // Nobody touches the pages through such a lease, so time may end it.
+            // The pages are never accessed through this lease, so it may expire.
             term: Term::Timed { ms },
         });
         let Effect::Lent { blocks, .. } = effect else {

@@ -17,7 +17,7 @@ const HASHES_MAX: u16 = 2048;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WriteCounts {
-    /// All of them.
+    /// The number of such writes.
     pub total: u64,
     /// Those that were not admitted.
     pub rejected: u64,

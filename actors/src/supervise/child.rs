@@ -8,7 +8,7 @@ use ractor::{Actor, ActorCell, ActorProcessingErr};
 
 use crate::BootId;
 
-/// Starts one life of an actor under a supervisor.
+/// Starts one incarnation of an actor under a supervisor.
 pub type StartChild = Arc<
     dyn Fn(ActorCell, BootId) -> BoxFuture<'static, Result<ActorCell, ActorProcessingErr>>
         + Send
@@ -30,8 +30,8 @@ pub(crate) enum Role {
 }
 
 impl ChildSpec {
-    /// An actor. `make` is called for each of its lives and must give the same actor each time;
-    /// what a life learnt and the next one must know lives in what `make` captures.
+    /// Specifies an actor. `make` is called for each incarnation and must return an equivalent actor each time. State that must
+    /// survive a restart belongs in what `make` captures.
     pub fn actor<A, F>(name: impl Into<String>, kind: &'static str, make: F) -> Self
     where
         A: Actor,

@@ -4,24 +4,24 @@ use std::collections::VecDeque;
 
 use crate::clock::Now;
 
-/// At most this many restarts ...
+/// The default limit on restarts within [`RESTART_WINDOW_MS`].
 pub const RESTARTS_MAX: usize = 10;
-/// ... within this time. Ten in ten seconds is a fault that restarting does not cure.
+/// The default restart window. Ten restarts in ten seconds indicate a fault that restarting does not fix.
 pub const RESTART_WINDOW_MS: u64 = 10_000;
-/// The root's window is so many times as long. What it restarts are branches, which give up only after as many restarts of their
-/// own and the waits between them: within the common window a fault that stays would never reach its limit.
+/// The factor by which the root's window is longer. The root restarts branches, which fail only after their own restarts and
+/// backoffs, so with the normal window a persistent fault would never reach the root's limit.
 const ROOT_WINDOWS: u64 = 6;
 /// The wait before the second restart within a window; the first one is immediate.
 pub const RESTART_BACKOFF_MS: u64 = 10;
 /// The longest wait before a restart.
 pub const RESTART_BACKOFF_MS_MAX: u64 = 500;
 
-/// A supervisor's patience.
+/// A supervisor's restart limit and maximum backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestartLimit {
     /// Restarts accepted within the window.
     pub restarts_max: usize,
-    /// The window.
+    /// The length of the sliding window.
     pub window_ms: u64,
     /// The longest wait before a restart.
     pub backoff_ms_max: u64,
@@ -38,7 +38,7 @@ impl Default for RestartLimit {
 }
 
 impl RestartLimit {
-    /// The same patience with branches.
+    /// Returns the root supervisor's limit, which has a longer window.
     #[must_use]
     pub(crate) const fn of_root(self) -> Self {
         Self {
@@ -76,7 +76,7 @@ impl Intensity {
         self.limit
     }
 
-    /// Counts one death and says what to do about it.
+    /// Records a child's death and decides whether to restart it.
     pub(crate) fn died(&mut self, now: Now) -> Verdict {
         let horizon = now.0.saturating_sub(self.limit.window_ms);
         while self.recent.front().is_some_and(|at| at.0 < horizon) {
@@ -93,7 +93,7 @@ impl Intensity {
     }
 }
 
-/// None for the first death in a window, then doubling up to a limit.
+/// Returns the wait before a restart: zero for the first death in a window, then doubling up to a limit.
 fn backoff_ms(earlier: usize, backoff_ms_max: u64) -> u64 {
     let Some(doublings) = earlier.checked_sub(1) else {
         return 0;
@@ -135,13 +135,13 @@ mod tests {
         }
     }
 
-    /// When a supervisor gives up whose child lives for `life_ms` each time; none when it never does.
-    fn gives_up_at(limit: RestartLimit, life_ms: u64) -> Option<u64> {
+    /// Returns the time at which a supervisor gives up if its child always dies after `uptime_ms`; `None` if it never does.
+    fn gives_up_at(limit: RestartLimit, uptime_ms: u64) -> Option<u64> {
         let mut intensity = Intensity::new(limit);
-        let mut now = life_ms;
+        let mut now = uptime_ms;
         for _ in 0..1_000 {
             match intensity.died(Now(now)) {
-                Verdict::Restart { after_ms } => now += after_ms + life_ms,
+                Verdict::Restart { after_ms } => now += after_ms + uptime_ms,
                 Verdict::Escalate => return Some(now),
             }
         }
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_that_stays_within_a_branch_ends_the_node() {
+    fn persistent_fault_in_a_branch_stops_the_node() {
         let limit = RestartLimit::default();
         let branch = gives_up_at(limit, 0).unwrap();
         assert_eq!(gives_up_at(limit, branch), None, "in the common window");

@@ -15,6 +15,6 @@ pub use child::{ChildSpec, StartChild};
 pub use intensity::{
     RESTART_BACKOFF_MS, RESTART_BACKOFF_MS_MAX, RESTART_WINDOW_MS, RESTARTS_MAX, RestartLimit,
 };
-pub(crate) use supervisor::{Family, Supervisor, SupervisorMsg, Upbringing};
+pub(crate) use supervisor::{Supervisor, SupervisorArgs, SupervisorContext, SupervisorMsg};
 pub(crate) use tree::Tree;
 pub use tree::{ActorInfo, ActorState};

@@ -18,9 +18,9 @@ use crate::clock::Clock;
 use crate::telemetry;
 use crate::{BootId, Entropy};
 
-/// What all supervisors of a node share.
+/// The context shared by all supervisors of a node.
 #[derive(Clone)]
-pub(crate) struct Family {
+pub(crate) struct SupervisorContext {
     pub(crate) tree: Tree,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
@@ -30,19 +30,18 @@ pub(crate) struct Family {
 /// A supervisor of any children.
 pub(crate) struct Supervisor;
 
-/// What a supervisor is told when it starts.
-pub(crate) struct Upbringing {
+/// The startup arguments of a supervisor.
+pub(crate) struct SupervisorArgs {
     pub(crate) path: String,
     pub(crate) children: Vec<ChildSpec>,
-    pub(crate) family: Family,
+    pub(crate) context: SupervisorContext,
 }
 
-/// What a supervisor is asked.
+/// A message to a supervisor.
 pub(crate) enum SupervisorMsg {
     /// The wait before a restart is over.
     Restart { name: String },
-    /// Start one more child, and keep it alive like the others. For the root, which has no second
-    /// life that could forget it.
+    /// Starts and supervises one more child. Only for the root, since a restarted supervisor would forget the child.
     Attach {
         spec: ChildSpec,
         reply: oneshot::Sender<Result<(), String>>,
@@ -54,54 +53,54 @@ pub(crate) enum SupervisorMsg {
 
 impl ractor::Message for SupervisorMsg {}
 
-/// The supervisor's own memory.
-pub(crate) struct Household {
-    upbringing: Upbringing,
+/// The state of a running supervisor.
+pub(crate) struct SupervisorState {
+    args: SupervisorArgs,
     intensity: Intensity,
     alive: Vec<(ActorId, String)>,
 }
 
-impl Household {
+impl SupervisorState {
     fn path_of(&self, name: &str) -> String {
-        format!("{}/{name}", self.upbringing.path)
+        format!("{}/{name}", self.args.path)
     }
 
     fn spec(&self, name: &str) -> Option<ChildSpec> {
-        let mut children = self.upbringing.children.iter();
+        let mut children = self.args.children.iter();
         children.find(|spec| spec.name == name).cloned()
     }
 
-    /// Starts one life of a child and notes it.
+    /// Starts one incarnation of a child and records it.
     async fn start(
         &mut self,
         myself: &ActorCell,
         spec: &ChildSpec,
     ) -> Result<(), ActorProcessingErr> {
-        let family = &self.upbringing.family;
-        let boot_id = BootId::draw(&family.entropy)?;
+        let context = &self.args.context;
+        let boot_id = BootId::draw(&context.entropy)?;
         let path = self.path_of(&spec.name);
         let cell = match &spec.role {
             Role::Worker(start) => start(myself.clone(), boot_id).await?,
             Role::Supervisor(children) => {
-                let upbringing = Upbringing {
+                let args = SupervisorArgs {
                     path: path.clone(),
                     children: children.to_vec(),
-                    family: family.clone(),
+                    context: context.clone(),
                 };
-                // Boxed, since a supervisor's start contains its children's, without end.
-                let spawn = Supervisor::spawn_linked(None, Supervisor, upbringing, myself.clone());
+                // Boxed because the future is recursive: it contains the starts of the children.
+                let spawn = Supervisor::spawn_linked(None, Supervisor, args, myself.clone());
                 let spawn: futures::future::BoxFuture<'_, _> = Box::pin(spawn);
                 spawn.await?.0.get_cell()
             }
         };
         self.alive.push((cell.get_id(), spec.name.clone()));
         tracing::debug!(actor = path, kind = spec.kind, boot_id = %boot_id, "actor started");
-        family.tree.started(&path, spec.kind, boot_id, cell);
+        context.tree.started(&path, spec.kind, boot_id, cell);
         Ok(())
     }
 
-    /// Counts a death and starts the child again, now or later, or gives up.
-    async fn bury(
+    /// Records a child's death, and restarts it now or after a delay, or gives up.
+    async fn handle_exit(
         &mut self,
         myself: &ActorRef<SupervisorMsg>,
         name: &str,
@@ -113,21 +112,21 @@ impl Household {
         };
         let mut reason = reason.to_owned();
         loop {
-            let family = &self.upbringing.family;
-            match self.intensity.died(family.clock.now()) {
+            let context = &self.args.context;
+            match self.intensity.died(context.clock.now()) {
                 Verdict::Escalate => {
-                    family.tree.ended(&path, ActorState::Stopped, &reason);
+                    context.tree.ended(&path, ActorState::Stopped, &reason);
                     let limit = self.intensity.limit();
                     let reason = format!(
                         "{path} died more than {} times within {} ms; last failure: {reason}",
                         limit.restarts_max, limit.window_ms
                     );
-                    family.tree.gave_up(&self.upbringing.path, &reason);
+                    context.tree.gave_up(&self.args.path, &reason);
                     return Err(reason.into());
                 }
                 Verdict::Restart { after_ms: 0 } => {
                     tracing::warn!(actor = path, reason, "actor died; restarting it");
-                    family.tree.ended(&path, ActorState::Restarting, &reason);
+                    context.tree.ended(&path, ActorState::Restarting, &reason);
                     telemetry::restarted(spec.kind);
                     let cell = myself.get_cell();
                     let Err(error) = self.start(&cell, &spec).await else {
@@ -142,7 +141,7 @@ impl Household {
                         after_ms,
                         "actor died; restarting it after a delay"
                     );
-                    family.tree.ended(&path, ActorState::Restarting, &reason);
+                    context.tree.ended(&path, ActorState::Restarting, &reason);
                     telemetry::restarted(spec.kind);
                     let name = name.to_owned();
                     let wait = Duration::from_millis(after_ms);
@@ -162,58 +161,58 @@ impl Household {
             return Err(format!("there is already a child named {}", spec.name).into());
         }
         self.start(myself, &spec).await?;
-        self.upbringing.children.push(spec);
+        self.args.children.push(spec);
         Ok(())
     }
 }
 
 impl Actor for Supervisor {
     type Msg = SupervisorMsg;
-    type State = Household;
-    type Arguments = Upbringing;
+    type State = SupervisorState;
+    type Arguments = SupervisorArgs;
 
     async fn pre_start(
         &self,
         myself: ActorRef<Self::Msg>,
-        upbringing: Upbringing,
-    ) -> Result<Household, ActorProcessingErr> {
-        let specs = upbringing.children.clone();
-        let limit = upbringing.family.limit;
-        let is_root = !upbringing.path.contains('/');
+        args: SupervisorArgs,
+    ) -> Result<SupervisorState, ActorProcessingErr> {
+        let specs = args.children.clone();
+        let limit = args.context.limit;
+        let is_root = !args.path.contains('/');
         let intensity = Intensity::new(if is_root { limit.of_root() } else { limit });
-        let mut household = Household {
-            upbringing,
+        let mut state = SupervisorState {
+            args,
             intensity,
             alive: Vec::with_capacity(specs.len()),
         };
         let cell = myself.get_cell();
         for spec in &specs {
-            let started = household.start(&cell, spec).await;
-            started.map_err(|error| format!("{}: {error}", household.path_of(&spec.name)))?;
+            let started = state.start(&cell, spec).await;
+            started.map_err(|error| format!("{}: {error}", state.path_of(&spec.name)))?;
         }
-        Ok(household)
+        Ok(state)
     }
 
     async fn handle(
         &self,
         myself: ActorRef<Self::Msg>,
         message: SupervisorMsg,
-        household: &mut Household,
+        state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
             SupervisorMsg::Restart { name } => {
                 let cell = myself.get_cell();
-                let Some(spec) = household.spec(&name) else {
+                let Some(spec) = state.spec(&name) else {
                     return Ok(());
                 };
-                match household.start(&cell, &spec).await {
+                match state.start(&cell, &spec).await {
                     Ok(()) => Ok(()),
-                    Err(error) => household.bury(&myself, &name, &error.to_string()).await,
+                    Err(error) => state.handle_exit(&myself, &name, &error.to_string()).await,
                 }
             }
             SupervisorMsg::Attach { spec, reply } => {
-                let attached = household.attach(&myself.get_cell(), spec).await;
-                // Nobody waiting for the answer is no reason to undo it.
+                let attached = state.attach(&myself.get_cell(), spec).await;
+                // The child stays attached even if the caller has gone.
                 let _ = reply.send(attached.map_err(|error| error.to_string()));
                 Ok(())
             }
@@ -227,38 +226,37 @@ impl Actor for Supervisor {
         &self,
         myself: ActorRef<Self::Msg>,
         event: SupervisionEvent,
-        household: &mut Household,
+        state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
-        let (who, reason) = match event {
-            // The last state is dropped here, before the next life starts: it may own memory that
-            // the next life waits for.
-            SupervisionEvent::ActorTerminated(who, state, reason) => {
-                drop(state);
-                (who, reason.unwrap_or_else(|| "stopped".to_owned()))
+        let (child, reason) = match event {
+            // Drop the last state before the next incarnation starts: it may own memory that the next one waits for.
+            SupervisionEvent::ActorTerminated(child, last_state, reason) => {
+                drop(last_state);
+                (child, reason.unwrap_or_else(|| "stopped".to_owned()))
             }
-            SupervisionEvent::ActorFailed(who, error) => (who, error.to_string()),
+            SupervisionEvent::ActorFailed(child, error) => (child, error.to_string()),
             SupervisionEvent::ActorStarted(_)
             | SupervisionEvent::ProcessGroupChanged(_)
             | SupervisionEvent::PidLifecycleEvent(_) => return Ok(()),
         };
-        let id = who.get_id();
-        let Some(at) = household.alive.iter().position(|(alive, _)| *alive == id) else {
+        let id = child.get_id();
+        let Some(at) = state.alive.iter().position(|(alive, _)| *alive == id) else {
             return Ok(());
         };
-        let (_, name) = household.alive.swap_remove(at);
-        household.bury(&myself, &name, &reason).await
+        let (_, name) = state.alive.swap_remove(at);
+        state.handle_exit(&myself, &name, &reason).await
     }
 
     async fn post_stop(
         &self,
         myself: ActorRef<Self::Msg>,
-        household: &mut Household,
+        state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
-        // Last started, first stopped: doors before what they need. No time limit here: whoever
-        // stops the node has one, and kills at its end.
-        let specs = household.upbringing.children.clone();
+        // Stop in reverse start order, so that listeners stop before their dependencies. There is no timeout here: the caller that
+        // stops the node has one, and kills the rest when it expires.
+        let specs = state.args.children.clone();
         for spec in specs.iter().rev() {
-            let alive = household.alive.iter().find(|(_, name)| *name == spec.name);
+            let alive = state.alive.iter().find(|(_, name)| *name == spec.name);
             let Some((id, _)) = alive else { continue };
             let child = myself
                 .get_children()
@@ -272,8 +270,8 @@ impl Actor for Supervisor {
                     tracing::debug!(actor = spec.name, "actor was already stopping");
                 }
             }
-            let path = household.path_of(&spec.name);
-            household.upbringing.family.tree.stopped(&path);
+            let path = state.path_of(&spec.name);
+            state.args.context.tree.stopped(&path);
         }
         Ok(())
     }

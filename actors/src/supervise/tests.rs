@@ -10,58 +10,58 @@ use tokio::sync::mpsc;
 use super::*;
 use crate::{BootId, Clock, Entropy};
 
-/// How long anything may take on a busy machine.
-const WITHIN: Duration = Duration::from_secs(60);
+/// A timeout that is generous enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How a test tells a victim to end.
-enum Order {
+/// The way in which a test makes an actor exit.
+enum ExitCommand {
     Panic,
     Fail,
     Stop,
 }
 
-impl ractor::Message for Order {}
+impl ractor::Message for ExitCommand {}
 
-/// Reports its start, then does as it is told.
+/// A test actor that reports its start and exits on command.
 struct Victim {
     name: &'static str,
-    births: mpsc::UnboundedSender<(&'static str, BootId, ActorRef<Order>)>,
-    /// How many of its starts fail before one works.
-    stillborn: Arc<AtomicUsize>,
+    starts: mpsc::UnboundedSender<(&'static str, BootId, ActorRef<ExitCommand>)>,
+    /// The number of starts that fail before one succeeds.
+    failing_starts: Arc<AtomicUsize>,
 }
 
 impl Actor for Victim {
-    type Msg = Order;
+    type Msg = ExitCommand;
     type State = ();
     type Arguments = BootId;
 
     async fn pre_start(
         &self,
-        myself: ActorRef<Order>,
+        myself: ActorRef<ExitCommand>,
         boot_id: BootId,
     ) -> Result<(), ActorProcessingErr> {
         let left = self
-            .stillborn
+            .failing_starts
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                 left.checked_sub(1)
             });
         if left.is_ok() {
             return Err("stillborn".into());
         }
-        let _ = self.births.send((self.name, boot_id, myself));
+        let _ = self.starts.send((self.name, boot_id, myself));
         Ok(())
     }
 
     async fn handle(
         &self,
-        myself: ActorRef<Order>,
-        order: Order,
+        myself: ActorRef<ExitCommand>,
+        command: ExitCommand,
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
-        match order {
-            Order::Panic => panic!("told to panic"),
-            Order::Fail => Err("told to fail".into()),
-            Order::Stop => {
+        match command {
+            ExitCommand::Panic => panic!("told to panic"),
+            ExitCommand::Fail => Err("told to fail".into()),
+            ExitCommand::Stop => {
                 myself.stop(None);
                 Ok(())
             }
@@ -69,40 +69,40 @@ impl Actor for Victim {
     }
 }
 
-type Births = mpsc::UnboundedReceiver<(&'static str, BootId, ActorRef<Order>)>;
+type StartEvents = mpsc::UnboundedReceiver<(&'static str, BootId, ActorRef<ExitCommand>)>;
 
-struct Nursery {
-    sender: mpsc::UnboundedSender<(&'static str, BootId, ActorRef<Order>)>,
-    births: Births,
-    stillborn: Arc<AtomicUsize>,
+struct ActorFactory {
+    sender: mpsc::UnboundedSender<(&'static str, BootId, ActorRef<ExitCommand>)>,
+    starts: StartEvents,
+    failing_starts: Arc<AtomicUsize>,
 }
 
-impl Nursery {
+impl ActorFactory {
     fn new() -> Self {
-        let (sender, births) = mpsc::unbounded_channel();
+        let (sender, starts) = mpsc::unbounded_channel();
         Self {
             sender,
-            births,
-            stillborn: Arc::default(),
+            starts,
+            failing_starts: Arc::default(),
         }
     }
 
     fn victim(&self, name: &'static str) -> ChildSpec {
-        let births = self.sender.clone();
-        let stillborn = Arc::clone(&self.stillborn);
+        let starts = self.sender.clone();
+        let failing_starts = Arc::clone(&self.failing_starts);
         ChildSpec::actor(name, "Victim", move |boot_id| {
             let victim = Victim {
                 name,
-                births: births.clone(),
-                stillborn: Arc::clone(&stillborn),
+                starts: starts.clone(),
+                failing_starts: Arc::clone(&failing_starts),
             };
             (victim, boot_id)
         })
     }
 
-    async fn born(&mut self) -> (&'static str, BootId, ActorRef<Order>) {
-        let born = tokio::time::timeout(WITHIN, self.births.recv()).await;
-        born.expect("nobody was born in time").unwrap()
+    async fn next_start(&mut self) -> (&'static str, BootId, ActorRef<ExitCommand>) {
+        let next_start = tokio::time::timeout(TIMEOUT, self.starts.recv()).await;
+        next_start.expect("nobody was born in time").unwrap()
     }
 }
 
@@ -112,20 +112,18 @@ async fn root(
 ) -> (ActorRef<SupervisorMsg>, tokio::task::JoinHandle<()>, Tree) {
     let clock = Clock::machine();
     let tree = Tree::new(clock.clone());
-    let family = Family {
+    let context = SupervisorContext {
         tree: tree.clone(),
         clock,
         entropy: Entropy::seeded(1),
         limit,
     };
-    let upbringing = Upbringing {
+    let args = SupervisorArgs {
         path: "root".to_owned(),
         children,
-        family,
+        context,
     };
-    let (root, task) = Supervisor::spawn(None, Supervisor, upbringing)
-        .await
-        .unwrap();
+    let (root, task) = Supervisor::spawn(None, Supervisor, args).await.unwrap();
     (root, task, tree)
 }
 
@@ -139,34 +137,34 @@ fn info(tree: &Tree, path: &str) -> ActorInfo {
 async fn until(tree: &Tree, holds: impl Fn() -> bool) {
     let mut changes = tree.changes();
     while !holds() {
-        let changed = tokio::time::timeout(WITHIN, changes.changed()).await;
+        let changed = tokio::time::timeout(TIMEOUT, changes.changed()).await;
         changed.expect("the tree did not change in time").unwrap();
     }
 }
 
 #[tokio::test]
-async fn whatever_way_a_child_ends_it_comes_back_alone_with_a_new_boot_id() {
-    let mut nursery = Nursery::new();
-    let children = vec![nursery.victim("a"), nursery.victim("b")];
+async fn child_is_restarted_alone_with_a_new_boot_id_after_any_exit() {
+    let mut factory = ActorFactory::new();
+    let children = vec![factory.victim("a"), factory.victim("b")];
     let (_root, _task, tree) = root(children, RestartLimit::default()).await;
-    let (_, mut boot_id, mut actor) = nursery.born().await;
-    let (_, other_boot_id, _) = nursery.born().await;
+    let (_, mut boot_id, mut actor) = factory.next_start().await;
+    let (_, other_boot_id, _) = factory.next_start().await;
 
-    for (turn, order) in [Order::Panic, Order::Fail, Order::Stop]
+    for (round, command) in [ExitCommand::Panic, ExitCommand::Fail, ExitCommand::Stop]
         .into_iter()
         .enumerate()
     {
-        actor.send_message(order).unwrap();
-        let (name, next_boot_id, next) = nursery.born().await;
+        actor.send_message(command).unwrap();
+        let (name, next_boot_id, next) = factory.next_start().await;
         assert_eq!(name, "a");
         assert_ne!(boot_id, next_boot_id);
         (boot_id, actor) = (next_boot_id, next);
         // The supervisor writes the table right after the start that was just seen.
-        let restarts = u64::try_from(turn).unwrap() + 1;
+        let restarts = u64::try_from(round).unwrap() + 1;
         until(&tree, || info(&tree, "root/a").restarts == restarts).await;
     }
     actor.kill();
-    nursery.born().await;
+    factory.next_start().await;
     let other = info(&tree, "root/b");
     assert_eq!((other.restarts, other.boot_id), (0, other_boot_id));
     assert_eq!(other.last_failure, None);
@@ -174,12 +172,12 @@ async fn whatever_way_a_child_ends_it_comes_back_alone_with_a_new_boot_id() {
 
 #[tokio::test]
 async fn a_child_whose_start_fails_is_tried_again() {
-    let mut nursery = Nursery::new();
-    let (_root, _task, tree) = root(vec![nursery.victim("a")], RestartLimit::default()).await;
-    let (_, _, actor) = nursery.born().await;
-    nursery.stillborn.store(3, Ordering::SeqCst);
-    actor.send_message(Order::Panic).unwrap();
-    nursery.born().await;
+    let mut factory = ActorFactory::new();
+    let (_root, _task, tree) = root(vec![factory.victim("a")], RestartLimit::default()).await;
+    let (_, _, actor) = factory.next_start().await;
+    factory.failing_starts.store(3, Ordering::SeqCst);
+    actor.send_message(ExitCommand::Panic).unwrap();
+    factory.next_start().await;
     until(&tree, || {
         info(&tree, "root/a").status == ActorState::Running
     })
@@ -192,40 +190,38 @@ async fn a_child_whose_start_fails_is_tried_again() {
 
 #[tokio::test]
 async fn a_child_that_cannot_start_at_first_fails_its_supervisors_start() {
-    let nursery = Nursery::new();
-    nursery.stillborn.store(1, Ordering::SeqCst);
+    let factory = ActorFactory::new();
+    factory.failing_starts.store(1, Ordering::SeqCst);
     let clock = Clock::machine();
-    let upbringing = Upbringing {
+    let args = SupervisorArgs {
         path: "root".to_owned(),
-        children: vec![nursery.victim("a")],
-        family: Family {
+        children: vec![factory.victim("a")],
+        context: SupervisorContext {
             tree: Tree::new(clock.clone()),
             clock,
             entropy: Entropy::seeded(1),
             limit: RestartLimit::default(),
         },
     };
-    let error = Supervisor::spawn(None, Supervisor, upbringing)
-        .await
-        .unwrap_err();
+    let error = Supervisor::spawn(None, Supervisor, args).await.unwrap_err();
     assert!(error.to_string().contains("root/a"), "{error}");
 }
 
 #[tokio::test]
 async fn a_branch_that_does_not_start_leaves_no_orphans() {
-    let (mut first, second) = (Nursery::new(), Nursery::new());
-    second.stillborn.store(1, Ordering::SeqCst);
+    let (mut first, second) = (ActorFactory::new(), ActorFactory::new());
+    second.failing_starts.store(1, Ordering::SeqCst);
     let (root, task, _tree) = root(Vec::new(), RestartLimit::default()).await;
     let children = vec![first.victim("first"), second.victim("second")];
     let spec = ChildSpec::supervisor("branch", "Supervisor", children);
-    let (reply, answer) = tokio::sync::oneshot::channel();
+    let (reply, response) = tokio::sync::oneshot::channel();
     let attach = SupervisorMsg::Attach { spec, reply };
     root.send_message(attach).unwrap();
-    answer.await.unwrap().unwrap_err();
-    let (_, _, orphan) = first.born().await;
-    let gone = orphan.wait(Some(WITHIN)).await;
+    response.await.unwrap().unwrap_err();
+    let (_, _, orphan) = first.next_start().await;
+    let exited = orphan.wait(Some(TIMEOUT)).await;
     assert!(
-        gone.is_ok(),
+        exited.is_ok(),
         "the first child lives on without a supervisor"
     );
     root.stop(None);
@@ -234,7 +230,7 @@ async fn a_branch_that_does_not_start_leaves_no_orphans() {
 
 #[tokio::test]
 async fn a_supervisor_that_gives_up_is_started_again_by_its_own_and_the_root_ends_with_a_reason() {
-    let mut nursery = Nursery::new();
+    let mut factory = ActorFactory::new();
     let limit = RestartLimit {
         restarts_max: 2,
         window_ms: 60_000,
@@ -243,25 +239,25 @@ async fn a_supervisor_that_gives_up_is_started_again_by_its_own_and_the_root_end
     let branch = ChildSpec::supervisor(
         "branch",
         "Branch",
-        vec![nursery.victim("a"), nursery.victim("b")],
+        vec![factory.victim("a"), factory.victim("b")],
     );
     let (_root, task, tree) = root(vec![branch], limit).await;
 
-    // Three lives of the branch, each with three lives of `a`, until the root gives up too.
-    for life in 0..3 {
-        let (_, _, mut actor) = nursery.born().await;
-        let (name, _, bystander) = nursery.born().await;
-        assert_eq!(name, "b", "life {life}");
+    // Three incarnations of the branch, each with three incarnations of `a`, until the root gives up too.
+    for incarnation in 0..3 {
+        let (_, _, mut actor) = factory.next_start().await;
+        let (name, _, bystander) = factory.next_start().await;
+        assert_eq!(name, "b", "life {incarnation}");
         for _ in 0..2 {
-            actor.send_message(Order::Panic).unwrap();
-            let (name, _, next) = nursery.born().await;
+            actor.send_message(ExitCommand::Panic).unwrap();
+            let (name, _, next) = factory.next_start().await;
             assert_eq!(name, "a");
             actor = next;
         }
-        actor.send_message(Order::Panic).unwrap();
-        bystander.wait(Some(WITHIN)).await.unwrap();
+        actor.send_message(ExitCommand::Panic).unwrap();
+        bystander.wait(Some(TIMEOUT)).await.unwrap();
     }
-    tokio::time::timeout(WITHIN, task).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, task).await.unwrap().unwrap();
     let reason = tree.fatal().unwrap();
     assert!(
         reason.starts_with("root/branch died more than 2 times"),
@@ -272,13 +268,13 @@ async fn a_supervisor_that_gives_up_is_started_again_by_its_own_and_the_root_end
 
 #[tokio::test]
 async fn a_stop_ends_children_last_first_and_waits_for_them() {
-    let mut nursery = Nursery::new();
-    let children = vec![nursery.victim("a"), nursery.victim("b")];
+    let mut factory = ActorFactory::new();
+    let children = vec![factory.victim("a"), factory.victim("b")];
     let (root, task, tree) = root(children, RestartLimit::default()).await;
-    let (_, _, a) = nursery.born().await;
-    let (_, _, b) = nursery.born().await;
+    let (_, _, a) = factory.next_start().await;
+    let (_, _, b) = factory.next_start().await;
     root.stop(None);
-    tokio::time::timeout(WITHIN, task).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, task).await.unwrap().unwrap();
     for child in [a, b] {
         assert_eq!(child.get_status(), ractor::ActorStatus::Stopped);
     }
@@ -287,23 +283,23 @@ async fn a_stop_ends_children_last_first_and_waits_for_them() {
             .iter()
             .all(|actor| actor.status == ActorState::Stopped)
     );
-    assert!(nursery.births.is_empty());
+    assert!(factory.starts.is_empty());
 }
 
 #[tokio::test]
 async fn an_attached_child_is_kept_alive_like_the_others_and_names_are_taken_once() {
-    let mut nursery = Nursery::new();
+    let mut factory = ActorFactory::new();
     let (root, _task, _tree) = root(vec![], RestartLimit::default()).await;
     let attach = async |spec| {
-        let (reply, answer) = tokio::sync::oneshot::channel();
+        let (reply, response) = tokio::sync::oneshot::channel();
         root.send_message(SupervisorMsg::Attach { spec, reply })
             .unwrap();
-        answer.await.unwrap()
+        response.await.unwrap()
     };
-    attach(nursery.victim("a")).await.unwrap();
-    let (_, _, actor) = nursery.born().await;
-    actor.send_message(Order::Panic).unwrap();
-    nursery.born().await;
-    let error = attach(nursery.victim("a")).await.unwrap_err();
+    attach(factory.victim("a")).await.unwrap();
+    let (_, _, actor) = factory.next_start().await;
+    actor.send_message(ExitCommand::Panic).unwrap();
+    factory.next_start().await;
+    let error = attach(factory.victim("a")).await.unwrap_err();
     assert!(error.contains("already"), "{error}");
 }

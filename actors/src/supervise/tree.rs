@@ -12,34 +12,34 @@ use tokio::sync::watch;
 use crate::BootId;
 use crate::clock::{Clock, UnixMs};
 
-/// What an actor is doing.
+/// The lifecycle state of an actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ActorState {
-    /// Answering.
+    /// Running and handling messages.
     Running,
-    /// Dead; its supervisor starts it again in a moment.
+    /// Exited; its supervisor restarts it shortly.
     Restarting,
-    /// Stopped for good, together with its supervisor or on purpose.
+    /// Stopped permanently, on purpose or together with its supervisor.
     Stopped,
 }
 
 /// One actor of the tree.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct ActorInfo {
-    /// Where it hangs, from the root: `node/cache/shard-0`.
+    /// The actor's path from the root, such as `node/cache/shard-0`.
     pub path: String,
-    /// What it is: `ShardActor`.
+    /// The actor's type, such as `ShardActor`.
     pub kind: &'static str,
-    /// What it is doing.
+    /// The actor's lifecycle state.
     pub status: ActorState,
-    /// How often it was started again since its supervisor's place in the tree exists.
+    /// The number of restarts at this path, including those caused by a restart of its supervisor.
     pub restarts: u64,
-    /// The id of its present life, or of the last one.
+    /// The id of the current or most recent incarnation.
     pub boot_id: BootId,
-    /// When that life began.
+    /// When that incarnation started.
     pub started_unix_ms: UnixMs,
-    /// Why the life before ended.
+    /// Why the previous incarnation ended.
     pub last_failure: Option<String>,
 }
 
@@ -52,7 +52,7 @@ struct Record {
     cell: ActorCell,
 }
 
-/// The table; clones share it.
+/// The status table of all actors. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Tree {
     records: Arc<Mutex<BTreeMap<String, Record>>>,
@@ -78,7 +78,7 @@ impl Tree {
         records.values().map(|record| record.info.clone()).collect()
     }
 
-    /// Learns of changes.
+    /// Subscribes to changes of the table.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }
@@ -87,7 +87,7 @@ impl Tree {
         self.revision.send_modify(|revision| *revision += 1);
     }
 
-    /// Notes that a supervisor gives up, and why. The root's reason is the node's.
+    /// Logs that a supervisor gave up. The root's reason is recorded as the node's stop reason.
     pub(crate) fn gave_up(&self, path: &str, reason: &str) {
         tracing::error!(
             supervisor = path,
@@ -105,7 +105,7 @@ impl Tree {
         self.fatal.lock().clone()
     }
 
-    /// Notes a life that has begun.
+    /// Records the start of an incarnation.
     pub(crate) fn started(&self, path: &str, kind: &'static str, boot_id: BootId, cell: ActorCell) {
         let started_unix_ms = self.clock.unix();
         let mut records = self.records.lock();
@@ -127,7 +127,7 @@ impl Tree {
         self.changed();
     }
 
-    /// Notes a life that has ended, and what comes next.
+    /// Records the end of an incarnation, and the actor's new state.
     pub(crate) fn ended(&self, path: &str, status: ActorState, reason: &str) {
         if let Some(record) = self.records.lock().get_mut(path) {
             record.info.status = status;
@@ -136,7 +136,7 @@ impl Tree {
         self.changed();
     }
 
-    /// Notes that an actor and everything below it stopped on purpose.
+    /// Records that an actor and all its descendants were stopped on purpose.
     pub(crate) fn stopped(&self, path: &str) {
         let below = format!("{path}/");
         for (at, record) in self.records.lock().iter_mut() {
@@ -150,7 +150,7 @@ impl Tree {
 
 #[cfg(any(test, feature = "chaos"))]
 impl Tree {
-    /// The actor at a path, to be hurt.
+    /// Returns the actor at a path, for fault injection.
     pub(crate) fn cell(&self, path: &str) -> Option<ActorCell> {
         let records = self.records.lock();
         records.get(path).map(|record| record.cell.clone())

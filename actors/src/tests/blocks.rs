@@ -12,7 +12,7 @@ use crate::plan::DevicePlan;
 const MIB: u64 = 1 << 20;
 
 #[tokio::test]
-async fn what_is_put_is_got_and_a_second_put_is_known() {
+async fn stored_block_is_read_back_and_a_second_put_is_known() {
     let rig = Rig::start(plan(4 * MIB, 1)).await;
     let chain = rig.chain(1, 3);
     rig.put_chain(&chain).await;
@@ -21,7 +21,7 @@ async fn what_is_put_is_got_and_a_second_put_is_known() {
     for (address, block) in chain.iter().zip(blocks) {
         assert!(is_right(address, &block.unwrap()));
     }
-    rig.until_at_rest().await;
+    rig.until_idle().await;
 }
 
 #[tokio::test]
@@ -66,7 +66,7 @@ async fn a_prefix_is_on_one_shard_and_is_found_up_to_its_first_gap() {
             .unwrap();
         assert_eq!(prefix.iter().position(Option::is_none), Some(gap));
     }
-    rig.until_at_rest().await;
+    rig.until_idle().await;
 }
 
 #[tokio::test]
@@ -89,7 +89,7 @@ async fn a_reader_keeps_its_bytes_when_the_block_is_dropped_under_it() {
     assert_eq!(part, payload(&chain[0])[100..200]);
     assert_eq!(rig.stats().await[0].leases, 1);
     drop(part);
-    rig.until_at_rest().await;
+    rig.until_idle().await;
 }
 
 #[tokio::test]
@@ -109,10 +109,10 @@ async fn pins_hold_blocks_over_a_flood() {
     let rig = Rig::start(plan(MIB, 2)).await;
     let chain = rig.chain(1, 2);
     rig.put_chain(&chain).await;
-    let asked = [chain[0], rig.chain(9, 1)[0], chain[1]];
+    let requested = [chain[0], rig.chain(9, 1)[0], chain[1]];
     let outcomes = rig
         .cache
-        .pin(&rig.domain, &asked, Pin::Hard, rig.deadline())
+        .pin(&rig.domain, &requested, Pin::Hard, rig.deadline())
         .await;
     let expected = vec![PinOutcome::Done, PinOutcome::Absent, PinOutcome::Done];
     assert_eq!(outcomes, Ok(expected));
@@ -123,7 +123,7 @@ async fn pins_hold_blocks_over_a_flood() {
 }
 
 #[tokio::test]
-async fn a_payload_that_is_not_its_headers_is_refused_and_leaves_nothing() {
+async fn payload_that_mismatches_its_header_is_refused_and_not_stored() {
     let rig = Rig::start(plan(MIB, 1)).await;
     let address = rig.chain(1, 1)[0];
     let good = block(&address, None);
@@ -138,7 +138,7 @@ async fn a_payload_that_is_not_its_headers_is_refused_and_leaves_nothing() {
         assert_eq!(stored, Err(PutRefusal::Malformed.into()));
     }
     assert_eq!(rig.matched(&[address]).await, 0);
-    rig.until_at_rest().await;
+    rig.until_idle().await;
     assert_eq!(rig.stats().await[0].usage.bytes, 0);
 }
 
@@ -172,7 +172,7 @@ async fn a_purged_domain_is_empty_and_takes_nothing_more() {
     assert_eq!(rig.put(&chain[3]).await, Ok(Stored::NotAdmitted));
     assert!(is_right(&chain[0], &reader));
     drop(reader);
-    rig.until_at_rest().await;
+    rig.until_idle().await;
 
     let found = rig
         .cache
@@ -198,7 +198,7 @@ async fn a_key_of_another_domains_block_is_a_miss() {
     rig.put_chain(&chain).await;
     let found = rig.cache.get(&thief, &chain, rig.deadline()).await.unwrap();
     assert!(found[0].is_none());
-    rig.until_at_rest().await;
+    rig.until_idle().await;
 }
 
 #[tokio::test]
@@ -223,6 +223,6 @@ async fn a_device_that_fails_makes_misses_and_no_errors() {
         &chain[0],
         rig.get(&chain).await[0].as_ref().unwrap()
     ));
-    rig.until_at_rest().await;
+    rig.until_idle().await;
     assert_eq!(device.opened(), 1);
 }

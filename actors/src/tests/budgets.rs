@@ -19,26 +19,26 @@ fn smaps_bytes() -> u64 {
     sum
 }
 
-/// Whether this process runs only the test `name`. If not, it runs it so, in a process of its own, and that one's verdict is
-/// the test's: what the kernel says of a process is about every test in it.
-fn alone(name: &str) -> bool {
+/// Whether this process runs only the test `name`. If not, reruns the test in its own process and asserts that it passes, because
+/// the kernel's memory statistics cover all tests in a process.
+fn is_isolated(name: &str) -> bool {
     const ALONE: &str = "ULTRAKV_TEST_ALONE";
     if std::env::var_os(ALONE).is_some() {
         return true;
     }
-    let said = std::process::Command::new(std::env::current_exe().unwrap())
+    let output = std::process::Command::new(std::env::current_exe().unwrap())
         .args(["--exact", &format!("tests::budgets::{name}"), "--nocapture"])
         .env(ALONE, "1")
         .output()
         .unwrap();
-    let out = String::from_utf8_lossy(&said.stdout);
-    let err = String::from_utf8_lossy(&said.stderr);
-    assert!(said.status.success(), "{out}{err}");
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{out}{err}");
     assert!(out.contains("1 passed"), "no such test: {out}");
     false
 }
 
-/// Stores different chains of two domains from several tasks, and reads some back, until told.
+/// Stores distinct chains from several tasks and reads them back. Returns the number of blocks verified.
 async fn load(rig: &Arc<Rig>, tasks: u32, rounds: u32) -> u64 {
     let verified = Arc::new(AtomicU64::new(0));
     let workers = (0..tasks).map(|task| {
@@ -69,7 +69,7 @@ async fn load(rig: &Arc<Rig>, tasks: u32, rounds: u32) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn used_and_resident_memory_stay_within_the_budget_under_load() {
-    if !alone("used_and_resident_memory_stay_within_the_budget_under_load") {
+    if !is_isolated("used_and_resident_memory_stay_within_the_budget_under_load") {
         return;
     }
     const BUDGET: u64 = 2 << 20;
@@ -78,7 +78,7 @@ async fn used_and_resident_memory_stay_within_the_budget_under_load() {
     let watcher = tokio::spawn({
         let (rig, done) = (Arc::clone(&rig), Arc::clone(&done));
         async move {
-            let mut looks = 0_u32;
+            let mut checks = 0_u32;
             while !done.load(Ordering::Relaxed) {
                 let stats = rig.stats().await;
                 for report in &stats {
@@ -88,24 +88,24 @@ async fn used_and_resident_memory_stay_within_the_budget_under_load() {
                 let budget: u64 = stats.iter().map(|report| report.budget.bytes_max).sum();
                 assert_eq!(budget, BUDGET);
                 assert!(smaps_bytes() <= BUDGET);
-                looks += 1;
+                checks += 1;
             }
-            looks
+            checks
         }
     });
     let verified = load(&rig, 4, 60).await;
     done.store(true, Ordering::Relaxed);
-    let looks = watcher.await.unwrap();
+    let checks = watcher.await.unwrap();
     assert!(
-        verified > 100 && looks > 0,
-        "{verified} verified, {looks} looks"
+        verified > 100 && checks > 0,
+        "{verified} verified, {checks} looks"
     );
 
-    rig.until_at_rest().await;
+    rig.until_idle().await;
     assert!(rig.node.tree().iter().all(|actor| actor.restarts == 0));
     let evicted: u64 = rig.stats().await.iter().map(|report| report.evicted).sum();
     assert!(evicted > 0);
-    // The eviction actor makes headroom without being asked.
+    // The eviction actor creates headroom on its own.
     rig.until("below the high watermark", |report| {
         report.usage.bytes * 1000
             <= report.budget.bytes_max * u64::from(report.budget.watermark_high)
@@ -132,7 +132,7 @@ async fn tokens_bind_when_they_are_reached_first() {
 }
 
 #[tokio::test]
-async fn a_second_domain_takes_room_from_the_first_and_not_beside_it() {
+async fn second_domain_shares_the_budget_with_the_first() {
     const BUDGET: u64 = 1 << 20;
     let rig = Rig::start(plan(BUDGET, 1)).await;
     let second = new_domain(&rig.cache, 2);
@@ -155,9 +155,8 @@ async fn a_second_domain_takes_room_from_the_first_and_not_beside_it() {
 }
 
 #[tokio::test]
-async fn what_readers_hold_of_a_dead_life_comes_off_the_next_ones_budget_until_they_are_done() {
-    if !alone("what_readers_hold_of_a_dead_life_comes_off_the_next_ones_budget_until_they_are_done")
-    {
+async fn pages_leased_before_a_restart_reduce_the_budget_until_released() {
+    if !is_isolated("pages_leased_before_a_restart_reduce_the_budget_until_released") {
         return;
     }
     const BUDGET: u64 = 64 * BLOCK_BYTES;
@@ -189,7 +188,7 @@ async fn what_readers_hold_of_a_dead_life_comes_off_the_next_ones_budget_until_t
 }
 
 #[tokio::test]
-async fn a_shard_that_can_evict_nothing_is_not_asked_over_and_over() {
+async fn shard_with_nothing_to_evict_is_not_polled_in_a_loop() {
     let mut plan = plan(4 * BLOCK_BYTES, 1);
     plan.eviction.tick_ms = 60_000;
     (plan.budget.watermark_high, plan.budget.watermark_low) = (400, 300);
@@ -204,13 +203,18 @@ async fn a_shard_that_can_evict_nothing_is_not_asked_over_and_over() {
             .await
             .unwrap();
     }
-    // Each turn of this goes through the shard's mailbox, and so would each turn of eviction.
+    // Each iteration goes through the shard's mailbox, as would each eviction step.
     for _ in 0..500 {
         assert_eq!(rig.stats().await[0].usage.bytes, 2 * BLOCK_BYTES);
         tokio::task::yield_now().await;
     }
-    let turns = rig.cache.shard(0).unwrap().turns.load(Ordering::SeqCst);
-    assert!(turns < 10, "{turns} turns for nothing");
+    let steps = rig
+        .cache
+        .shard(0)
+        .unwrap()
+        .eviction_steps
+        .load(Ordering::SeqCst);
+    assert!(steps < 10, "{steps} turns for nothing");
 }
 
 #[tokio::test]
@@ -243,7 +247,7 @@ async fn entries_on_other_shards_displace_blocks() {
     }
     for number in 0..150_u8 {
         let key = [1 + number % 3, number];
-        let stored = rig.shelve(&key, Bytes::from(vec![number; 1_000])).await;
+        let stored = rig.put_entry(&key, Bytes::from(vec![number; 1_000])).await;
         assert_eq!(stored, Ok(true));
     }
     let deadline = rig.deadline();

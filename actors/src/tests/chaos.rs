@@ -8,14 +8,14 @@ use crate::{ActorInfo, ActorState, RequestError, StopReason};
 
 const BUDGET: u64 = 4 << 20;
 
-/// A request that has not ended by then hangs: its own deadline is long past.
+/// A request that takes this long counts as hung, since its deadline is long past.
 const HANGS_AFTER: Duration = Duration::from_secs(90);
 
-/// Clients that store and read back until they are told to stop.
+/// Clients that store and read back blocks until they are stopped.
 struct Load {
     rig: Arc<Rig>,
     done: Arc<AtomicBool>,
-    answered: Arc<AtomicU64>,
+    succeeded: Arc<AtomicU64>,
     failed: Arc<AtomicU64>,
     clients: Vec<tokio::task::JoinHandle<()>>,
 }
@@ -25,21 +25,21 @@ impl Load {
         let mut load = Self {
             rig: Arc::clone(rig),
             done: Arc::default(),
-            answered: Arc::default(),
+            succeeded: Arc::default(),
             failed: Arc::default(),
             clients: Vec::new(),
         };
         for client in 0..clients {
             let rig = Arc::clone(rig);
-            let (done, answered) = (Arc::clone(&load.done), Arc::clone(&load.answered));
+            let (done, succeeded) = (Arc::clone(&load.done), Arc::clone(&load.succeeded));
             let failed = Arc::clone(&load.failed);
             load.clients.push(tokio::spawn(async move {
                 let mut round = 0;
                 while !done.load(Ordering::Relaxed) {
                     let chain = rig.chain(client * 100 + round % 50, 20);
-                    let turn = tokio::time::timeout(HANGS_AFTER, turn(&rig, &chain)).await;
-                    match turn.expect("a request hangs") {
-                        Ok(()) => answered.fetch_add(1, Ordering::Relaxed),
+                    let outcome = tokio::time::timeout(HANGS_AFTER, run_round(&rig, &chain)).await;
+                    match outcome.expect("a request hangs") {
+                        Ok(()) => succeeded.fetch_add(1, Ordering::Relaxed),
                         Err(RequestError::Stopped | RequestError::Busy) => {
                             tokio::task::yield_now().await;
                             failed.fetch_add(1, Ordering::Relaxed)
@@ -53,16 +53,16 @@ impl Load {
         load
     }
 
-    /// Waits until so many more turns were answered.
-    async fn answered(&self, more: u64) {
-        let goal = self.answered.load(Ordering::Relaxed) + more;
-        let goes_on = async {
-            while self.answered.load(Ordering::Relaxed) < goal {
+    /// Waits until `more` further rounds have succeeded.
+    async fn succeeded(&self, more: u64) {
+        let goal = self.succeeded.load(Ordering::Relaxed) + more;
+        let progress = async {
+            while self.succeeded.load(Ordering::Relaxed) < goal {
                 tokio::task::yield_now().await;
             }
         };
-        let went_on = tokio::time::timeout(HANGS_AFTER, goes_on).await;
-        went_on.expect("the load does not go on");
+        let progressed = tokio::time::timeout(HANGS_AFTER, progress).await;
+        progressed.expect("the load does not go on");
     }
 
     async fn stop(self) -> (u64, u64) {
@@ -70,16 +70,16 @@ impl Load {
         for client in self.clients {
             client.await.unwrap();
         }
-        self.rig.until_at_rest().await;
+        self.rig.until_idle().await;
         (
-            self.answered.load(Ordering::Relaxed),
+            self.succeeded.load(Ordering::Relaxed),
             self.failed.load(Ordering::Relaxed),
         )
     }
 }
 
-/// One client's turn: store a chain, read what is there, check every byte; an entry beside it.
-async fn turn(rig: &Rig, chain: &[BlockAddress]) -> Result<(), RequestError> {
+/// One client round: stores a chain and an entry, reads them back, and verifies every byte.
+async fn run_round(rig: &Rig, chain: &[BlockAddress]) -> Result<(), RequestError> {
     let mut parent = None;
     for address in chain {
         match rig
@@ -104,8 +104,8 @@ async fn turn(rig: &Rig, chain: &[BlockAddress]) -> Result<(), RequestError> {
         .await?;
 
     let key = chain[0].key.as_bytes();
-    rig.shelve(key, Bytes::copy_from_slice(key)).await?;
-    let found = rig.shelved(key).await?;
+    rig.put_entry(key, Bytes::copy_from_slice(key)).await?;
+    let found = rig.get_entry(key).await?;
     assert!(found.is_none_or(|value| *value == *key), "wrong bytes");
     Ok(())
 }
@@ -115,24 +115,28 @@ fn restarts(tree: &[ActorInfo], path: &str) -> u64 {
     actor.map_or(0, |actor| actor.restarts)
 }
 
-/// Hurts every actor below the root, one after the other, and waits each time until all are back.
-async fn hurt_each(rig: &Rig, load: &Load, hurt: impl Fn(&Node, &str) -> bool) {
+/// Injects a fault into each actor below the root, one at a time, and waits for all to recover after each.
+async fn inject_into_each(rig: &Rig, load: &Load, inject: impl Fn(&Node, &str) -> bool) {
     for actor in rig
         .node
         .tree()
         .into_iter()
         .filter(|actor| actor.path != "node")
     {
-        load.answered(3).await;
+        load.succeeded(3).await;
         let before = restarts(&rig.node.tree(), &actor.path);
-        assert!(hurt(&rig.node, &actor.path), "{} is not there", actor.path);
+        assert!(
+            inject(&rig.node, &actor.path),
+            "{} is not there",
+            actor.path
+        );
         let back = rig.node.wait_for_tree(|tree| {
             restarts(tree, &actor.path) > before
                 && tree.iter().all(|actor| actor.status == ActorState::Running)
         });
         let back = tokio::time::timeout(HANGS_AFTER, back).await;
         back.unwrap_or_else(|_| panic!("{} did not come back", actor.path));
-        load.answered(3).await;
+        load.succeeded(3).await;
         for report in rig.cache.stats(rig.deadline()).await.unwrap_or_default() {
             assert!(report.usage.bytes <= report.budget.bytes_max, "{report:?}");
             assert!(report.memory_bytes <= report.budget.bytes_max, "{report:?}");
@@ -140,23 +144,23 @@ async fn hurt_each(rig: &Rig, load: &Load, hurt: impl Fn(&Node, &str) -> bool) {
     }
 }
 
-/// Nobody died of anything but what the test did: an invariant that broke on the way would show.
-fn assert_only_died_as_told(rig: &Rig) {
+/// Asserts that actors died only of injected faults, and not of a broken invariant.
+fn assert_only_injected_failures(rig: &Rig) {
     for actor in rig.node.tree() {
         let failure = actor.last_failure.as_deref();
-        let told = matches!(failure, None | Some("killed" | "told to panic"));
-        assert!(told, "{actor:?}");
+        let is_injected = matches!(failure, None | Some("killed" | "told to panic"));
+        assert!(is_injected, "{actor:?}");
     }
 }
 
-async fn chaos(hurt: impl Fn(&Node, &str) -> bool) {
+async fn chaos(inject: impl Fn(&Node, &str) -> bool) {
     let rig = Arc::new(Rig::start(plan(BUDGET, 2)).await);
     let load = Load::start(&rig, 4);
-    hurt_each(&rig, &load, hurt).await;
-    let (answered, failed) = load.stop().await;
-    assert!(answered > 0);
-    assert_only_died_as_told(&rig);
-    println!("{answered} turns answered, {failed} told that they failed");
+    inject_into_each(&rig, &load, inject).await;
+    let (succeeded, failed) = load.stop().await;
+    assert!(succeeded > 0);
+    assert_only_injected_failures(&rig);
+    println!("{succeeded} turns answered, {failed} told that they failed");
     // No permit, lease or page was lost on the way, so the node is as good as new.
     let stats = rig.stats().await;
     let budgets = stats.iter().map(|report| report.budget.bytes_max);
@@ -167,32 +171,32 @@ async fn chaos(hurt: impl Fn(&Node, &str) -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn each_actor_is_killed_under_load_and_nobody_hangs() {
+async fn killing_each_actor_under_load_hangs_no_request() {
     chaos(Node::kill).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn each_actor_panics_under_load_and_nobody_hangs() {
+async fn panic_in_each_actor_under_load_hangs_no_request() {
     chaos(Node::panic).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_shard_that_dies_while_it_is_asked_ends_its_requests_at_once() {
+async fn shard_death_fails_pending_requests_immediately() {
     let rig = Rig::start(plan(BUDGET, 1)).await;
     let chain = rig.chain(1, 1);
     let _stall = rig.cache.stall_shard(0).await.unwrap();
     let (cache, domain, deadline) = (rig.cache.clone(), rig.domain, rig.deadline());
-    let asked = tokio::spawn({
+    let request = tokio::spawn({
         let chain = chain.clone();
         async move { cache.match_prefix(&domain, &chain, deadline).await }
     });
     tokio::task::yield_now().await;
     assert!(rig.node.kill("node/cache/shard-0"));
-    let answer = asked.await.unwrap();
-    // Either it was sent to the life that ended, or it met the next one, which is empty.
+    let response = request.await.unwrap();
+    // The request reached either the incarnation that ended, or the next one, which is empty.
     assert!(
-        matches!(answer, Err(RequestError::Stopped) | Ok(0)),
-        "{answer:?}"
+        matches!(response, Err(RequestError::Stopped) | Ok(0)),
+        "{response:?}"
     );
 }
 
@@ -203,7 +207,7 @@ async fn a_shard_that_dies_again_and_again_stops_the_node_with_a_reason() {
     plan.restarts.window_ms = 600_000;
     let rig = Rig::start(plan).await;
     let path = "node/cache/shard-1";
-    // Three deaths end a life of its supervisor, three of those end the node.
+    // Three deaths of the shard fail its supervisor, and three such failures stop the node.
     for death in 1..=8 {
         assert!(rig.node.panic(path));
         let back = rig.node.wait_for_tree(|tree| {
@@ -228,18 +232,18 @@ async fn a_shard_that_dies_again_and_again_stops_the_node_with_a_reason() {
         "{reason}"
     );
     let chain = rig.chain(1, 1);
-    let asked = rig
+    let request = rig
         .cache
         .match_prefix(&rig.domain, &chain, rig.deadline())
         .await;
-    assert_eq!(asked, Err(RequestError::Stopped));
+    assert_eq!(request, Err(RequestError::Stopped));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
 async fn killing_the_root_ends_the_node_and_all_its_requests() {
     let rig = Arc::new(Rig::start(plan(BUDGET, 2)).await);
     let load = Load::start(&rig, 2);
-    load.answered(3).await;
+    load.succeeded(3).await;
     assert!(rig.node.kill("node"));
     let reason = tokio::time::timeout(HANGS_AFTER, rig.node.stopped())
         .await

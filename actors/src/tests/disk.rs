@@ -47,7 +47,7 @@ async fn a_chain_of_ten_times_the_memory_is_whole_and_stays_so_after_a_restart()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_block_is_read_once_for_all_who_wait_and_then_served_from_memory() {
+async fn block_is_read_once_for_all_waiters_and_then_served_from_memory() {
     let storage = Arc::default();
     let (rig, _) = start(&storage, 1).await;
     let chain = rig.chain(1, 1);
@@ -133,12 +133,12 @@ async fn blocks_on_disk_are_pinned_purged_and_outlive_the_actors() {
     assert_eq!(pinned.await, Ok(vec![PinOutcome::Done]));
     assert_eq!(rig.stats().await[0].usage.pin_bytes, BLOCK_BYTES);
 
-    let stranger = new_domain(&rig.cache, 2);
-    let found = rig.cache.get(&stranger, &blocks, rig.deadline()).await;
+    let other_domain = new_domain(&rig.cache, 2);
+    let found = rig.cache.get(&other_domain, &blocks, rig.deadline()).await;
     assert!(found.unwrap().iter().all(Option::is_none));
     assert_all_right(&rig, &blocks).await;
 
-    disk.set_domains([(stranger.arena, stranger.tag)].into());
+    disk.set_domains([(other_domain.arena, other_domain.tag)].into());
     rig.cache
         .purge(rig.domain.arena, rig.deadline())
         .await

@@ -13,7 +13,7 @@ const EXACT: Encoding = Encoding::Exact {
     coarsest: Codec::Planes,
 };
 
-/// Smooth numbers that only this block has: they shrink to about two thirds.
+/// A smooth payload unique to this block, which compresses to about two thirds.
 fn smooth(address: &BlockAddress) -> Bytes {
     let seed = address.key.as_bytes();
     let count = u64::from(MANY_TOKENS) * BLOCK_BYTES / u64::from(BLOCK_TOKENS) / 4;
@@ -39,8 +39,8 @@ fn smooth_block(address: &BlockAddress, parent: Option<ultrakv_cache::BlockKey>)
     }
 }
 
-/// Stores a chain and reads it back; gives how many blocks came back right. A wrong one ends the test.
-async fn turn(rig: &Rig, coder: &Coder, seed: u32) -> Result<usize, RequestError> {
+/// Stores a chain and reads it back. Returns the number of blocks read, and panics if one is wrong.
+async fn round_trip(rig: &Rig, coder: &Coder, seed: u32) -> Result<usize, RequestError> {
     let domain = rig.domain.for_numbers(EXACT);
     let chain = rig.chain(seed, 6);
     let mut parent = None;
@@ -81,12 +81,12 @@ async fn budgets_count_stored_bytes_and_are_never_exceeded() {
     assert_eq!(used, pages * u64::from(PAGE));
     // Several times what fits.
     for seed in 1..60 {
-        turn(&rig, &coder, seed).await.unwrap();
+        round_trip(&rig, &coder, seed).await.unwrap();
         for report in rig.stats().await {
             assert!(report.usage.bytes <= report.budget.bytes_max);
         }
     }
-    rig.until_at_rest().await;
+    rig.until_idle().await;
     let blocks: u64 = rig.stats().await.iter().map(|it| it.blocks_visible).sum();
     let raw_blocks = (1 << 20) / (16 * u64::from(PAGE));
     assert!(
@@ -101,13 +101,13 @@ async fn a_shard_that_dies_in_the_middle_costs_misses_and_never_wrong_bytes() {
     let coder = Coder::new(PAGE, rig.node.clock().clone());
     let (mut right, mut failed) = (0, 0);
     for round in 0..ROUNDS {
-        let dies = async {
+        let kill_shard = async {
             if round % 4 == 1 {
                 assert!(rig.node.kill("node/cache/shard-0"));
             }
         };
-        let (turned, ()) = tokio::join!(turn(&rig, &coder, round), dies);
-        match turned {
+        let (outcome, ()) = tokio::join!(round_trip(&rig, &coder, round), kill_shard);
+        match outcome {
             Ok(blocks) => right += blocks,
             Err(RequestError::Stopped | RequestError::Busy) => failed += 1,
             Err(RequestError::Deadline) => panic!("waited for its deadline"),
@@ -131,5 +131,5 @@ async fn a_shard_that_dies_in_the_middle_costs_misses_and_never_wrong_bytes() {
         right > 0 && failed < ROUNDS,
         "{right} right, {failed} failed"
     );
-    rig.until_at_rest().await;
+    rig.until_idle().await;
 }

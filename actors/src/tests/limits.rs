@@ -9,7 +9,7 @@ use super::*;
 use crate::RequestError;
 
 #[tokio::test]
-async fn the_request_over_the_limit_is_busy_at_once_and_nobody_waits_for_good() {
+async fn request_over_the_limit_is_busy_at_once_and_none_hangs() {
     let mut plan = plan(1 << 20, 1);
     plan.gate.requests_in_flight_max = 4;
     let rig = Rig::start(plan).await;
@@ -35,8 +35,8 @@ async fn the_request_over_the_limit_is_busy_at_once_and_nobody_waits_for_good() 
     let put = rig.put(&chain[0]).await;
     assert_eq!(put, Err(PutError::Request(RequestError::Busy)));
 
-    // A caller that gives up makes no room, since its message still waits: the mailbox never holds
-    // more messages than there are permits.
+    // A caller that gives up frees no permit, since its message is still queued. The mailbox thus never holds more messages than
+    // there are permits.
     waiting[0].abort();
     while !waiting[0].is_finished() {
         tokio::task::yield_now().await;
@@ -44,10 +44,10 @@ async fn the_request_over_the_limit_is_busy_at_once_and_nobody_waits_for_good() 
     assert_eq!(gate.used(), 4);
 
     drop(stall);
-    for answer in join_all(waiting).await.into_iter().skip(1) {
-        assert_eq!(answer.unwrap(), Ok(0));
+    for response in join_all(waiting).await.into_iter().skip(1) {
+        assert_eq!(response.unwrap(), Ok(0));
     }
-    rig.until_at_rest().await;
+    rig.until_idle().await;
 }
 
 #[tokio::test]
@@ -70,7 +70,7 @@ async fn a_deadline_ends_every_kind_of_request_and_leaves_nothing_behind() {
     assert_eq!(put, Err(PutError::Request(late)));
 
     drop(stall);
-    rig.until_at_rest().await;
+    rig.until_idle().await;
     assert_eq!(rig.matched(&chain).await, 1);
 }
 
@@ -96,14 +96,14 @@ async fn callers_that_leave_give_back_what_they_were_lent_or_had_reserved() {
     assert!(got.await.unwrap_err().is_cancelled());
     assert!(put.await.unwrap_err().is_cancelled());
     drop(stall);
-    rig.until_at_rest().await;
+    rig.until_idle().await;
     assert_eq!(rig.stats().await[0].usage.bytes, BLOCK_BYTES);
 }
 
 #[tokio::test]
-async fn everything_leased_is_no_room_and_room_again_when_the_readers_are_done() {
+async fn fully_leased_shard_refuses_writes_until_the_readers_are_done() {
     let mut plan = plan(4 * BLOCK_BYTES, 1);
-    // Else the eviction actor may make room before the readers come.
+    // Otherwise the eviction actor may evict blocks before they are read.
     plan.budget.watermark_high = 1000;
     let rig = Rig::start(plan).await;
     let chain = rig.chain(1, 4);
@@ -113,12 +113,12 @@ async fn everything_leased_is_no_room_and_room_again_when_the_readers_are_done()
     let refused = rig.put(&rig.chain(2, 1)[0]).await;
     assert_eq!(refused, Err(PutError::Refused(PutRefusal::NoRoom)));
     drop(readers);
-    rig.until_at_rest().await;
+    rig.until_idle().await;
     assert_eq!(rig.put(&rig.chain(3, 1)[0]).await, Ok(Stored::Copies(1)));
 }
 
 #[tokio::test]
-async fn after_the_stop_every_request_is_told_so_at_once() {
+async fn requests_fail_immediately_after_the_stop() {
     let rig = Rig::start(plan(1 << 20, 2)).await;
     let chain = rig.chain(1, 1);
     rig.put_chain(&chain).await;
@@ -157,11 +157,11 @@ async fn a_shard_that_is_stuck_is_killed_at_the_stops_deadline() {
     let chain = rig.chain(1, 40);
     let matched = rig.cache.match_prefix(&rig.domain, &chain, rig.deadline());
     assert_eq!(matched.await, Err(RequestError::Stopped));
-    // Asked again, it is stopped already.
+    // A second stop finds the node already stopped.
     assert!(rig.node.stop(rig.deadline()).await);
 }
 
-/// Polls a future at most so often, then drops it; whether it ended before.
+/// Polls a future at most `polls` times, then drops it. Returns whether it completed.
 async fn drop_after(polls: u32, future: impl Future<Output = bool>) -> bool {
     let mut future = std::pin::pin!(future);
     let mut left = polls;
@@ -181,7 +181,7 @@ async fn requests_dropped_at_any_await_leave_nothing_behind() {
     let rig = Rig::start(plan(1 << 20, 2)).await;
     let chain = rig.chain(1, 40);
     rig.put_chain(&chain[..20]).await;
-    let (mut asked, mut ended) = (0, [0; 7]);
+    let (mut sent, mut ended) = (0, [0; 7]);
     for round in 0..200_u32 {
         // An idle shard runs a request in its first poll, and a stalled one never causes a second.
         let (_stall, polls_max) = match round % 4 {
@@ -189,13 +189,13 @@ async fn requests_dropped_at_any_await_leave_nothing_behind() {
             _ => (None, 5),
         };
         for polls in 1..=polls_max {
-            asked += 1;
+            sent += 1;
             let (cache, domain, deadline) = (&rig.cache, &rig.domain, rig.deadline());
             let name = round.to_le_bytes();
             let new = rig.chain(1000 + round * 10 + polls, 1);
             let value = Bytes::from_static(b"value");
-            // The answers do not matter here, nor does that they are answers.
-            let ask: [futures::future::BoxFuture<'_, bool>; 7] = [
+            // The results do not matter here, nor whether they are errors.
+            let requests: [futures::future::BoxFuture<'_, bool>; 7] = [
                 Box::pin(async { cache.match_prefix(domain, &chain, deadline).await.is_ok() }),
                 Box::pin(async { cache.get(domain, &chain, deadline).await.is_ok() }),
                 Box::pin(async {
@@ -206,23 +206,23 @@ async fn requests_dropped_at_any_await_leave_nothing_behind() {
                 }),
                 Box::pin(async { cache.pin(domain, &chain, Pin::Soft, deadline).await.is_ok() }),
                 Box::pin(async { cache.remove(domain, &new, deadline).await.is_ok() }),
-                Box::pin(async { rig.shelve(&name, value).await.is_ok() }),
-                Box::pin(async { rig.shelved(&name).await.is_ok() }),
+                Box::pin(async { rig.put_entry(&name, value).await.is_ok() }),
+                Box::pin(async { rig.get_entry(&name).await.is_ok() }),
             ];
-            for (request, ended) in ask.into_iter().zip(&mut ended) {
+            for (request, ended) in requests.into_iter().zip(&mut ended) {
                 *ended += u32::from(drop_after(polls, request).await);
             }
         }
     }
-    rig.until_at_rest().await;
+    rig.until_idle().await;
     assert!(
-        ended.iter().all(|ended| (1..asked).contains(ended)),
+        ended.iter().all(|ended| (1..sent).contains(ended)),
         "some end and some are dropped: {ended:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_gets_at_once_are_answered_or_told_to_come_back() {
+async fn ten_thousand_concurrent_gets_succeed_or_are_busy() {
     let rig = std::sync::Arc::new(Rig::start(plan(1 << 20, 2)).await);
     let chain = rig.chain(1, 8);
     rig.put_chain(&chain).await;
@@ -244,10 +244,10 @@ async fn ten_thousand_gets_at_once_are_answered_or_told_to_come_back() {
         })
     });
     let gets: Vec<_> = gets.collect();
-    let mut answered = 0;
+    let mut succeeded = 0;
     for get in gets {
-        answered += u32::from(get.await.unwrap());
+        succeeded += u32::from(get.await.unwrap());
     }
-    assert!(answered > 0);
-    rig.until_at_rest().await;
+    assert!(succeeded > 0);
+    rig.until_idle().await;
 }

@@ -5,12 +5,12 @@ mod budgets;
 mod chaos;
 mod disk;
 mod encoded;
-mod guests;
+mod extensions;
 mod limits;
-mod orders;
 mod policies;
 mod prefetch;
 mod quotas;
+mod reconfigure;
 mod shrinking;
 mod watcher;
 
@@ -39,16 +39,16 @@ const LAYOUT: BlockLayout = BlockLayout {
 };
 const BLOCK_BYTES: u64 = 8192;
 
-/// A node with one domain, and what is needed to make its blocks.
+/// A node with one domain, and the key space of its blocks.
 struct Rig {
     node: Node,
     cache: CacheHandle,
-    shelves: std::sync::Arc<guests::Shelves>,
+    extension_stats: std::sync::Arc<extensions::ExtensionStats>,
     domain: Domain,
     space: KeySpace,
 }
 
-/// A node of these many shards over so many bytes; restarts without end unless a test asks.
+/// The plan of a test node, with a restart limit that is practically never reached.
 fn plan(bytes_max: u64, shards: u32) -> NodePlan {
     let mut plan = NodePlan::host(Budget::of_bytes(bytes_max), PAGE, shards);
     plan.restarts.restarts_max = 10_000;
@@ -67,7 +67,7 @@ impl Rig {
         let domain = new_domain(&cache, 1);
         Self {
             space: space(&domain),
-            shelves: guests::admit(&cache),
+            extension_stats: extensions::admit(&cache),
             cache,
             domain,
             node,
@@ -119,24 +119,24 @@ impl Rig {
         self.cache.stats(self.deadline()).await.unwrap()
     }
 
-    /// Asks for the figures until they are like this; each turn is a round trip through every
-    /// shard, behind whatever was sent before.
-    async fn until(&self, what: &str, like: impl Fn(&ShardReport) -> bool) {
+    /// Polls the statistics until every shard's satisfy the predicate. Each poll is a round trip through every shard, behind all
+    /// earlier messages.
+    async fn until(&self, description: &str, predicate: impl Fn(&ShardReport) -> bool) {
         let deadline = self.deadline();
         loop {
             let stats = self.stats().await;
-            if stats.iter().all(&like) {
+            if stats.iter().all(&predicate) {
                 return;
             }
             assert!(
                 !deadline.passed(self.node.clock().now()),
-                "never {what}: {stats:?}"
+                "never {description}: {stats:?}"
             );
         }
     }
 
-    /// Nothing is on loan, reserved or in flight any more.
-    async fn until_at_rest(&self) {
+    /// Waits until no lease, reservation or request is outstanding.
+    async fn until_idle(&self) {
         self.until("at rest", |report| {
             let loans = report.leases + report.reservations + report.claimed_bytes;
             loans == 0 && report.permits_used == 0
@@ -165,7 +165,7 @@ fn space(domain: &Domain) -> KeySpace {
     KeySpace::new(domain, &inputs)
 }
 
-/// Bytes that only this block has.
+/// A payload unique to this block.
 fn payload(address: &BlockAddress) -> Bytes {
     let seed = address.key.as_bytes();
     let len = usize::try_from(BLOCK_BYTES).unwrap();

@@ -12,18 +12,18 @@ async fn a_block_is_explained_by_the_shard_that_holds_it() {
     rig.put_chain(&chain).await;
     for address in &chain {
         let found = rig.cache.explain(address.key, rig.deadline()).await;
-        let (shard, standing) = found.unwrap().expect("it is here");
-        assert_eq!(standing.key, address.key);
-        assert_eq!(standing.arena, rig.domain.arena);
+        let (shard, status) = found.unwrap().expect("it is here");
+        assert_eq!(status.key, address.key);
+        assert_eq!(status.arena, rig.domain.arena);
         assert_eq!(shard, 0);
     }
     let absent = rig.chain(2, 1)[0].key;
     assert_eq!(rig.cache.explain(absent, rig.deadline()).await, Ok(None));
-    rig.until_at_rest().await;
+    rig.until_idle().await;
 }
 
 #[tokio::test]
-async fn every_policy_tells_who_goes_next_on_each_shard() {
+async fn every_policy_reports_its_next_victims_on_each_shard() {
     for policy in PolicyKind::all() {
         let mut plan = plan(64 << 20, 2);
         plan.policy = policy;
@@ -32,19 +32,19 @@ async fn every_policy_tells_who_goes_next_on_each_shard() {
         for chain in &chains {
             rig.put_chain(chain).await;
         }
-        let told = rig
+        let reports = rig
             .cache
             .policies(usize::MAX, rig.deadline())
             .await
             .unwrap();
-        assert_eq!(told.len(), 2);
-        let leaves: Vec<_> = told.iter().flat_map(|shard| &shard.next).collect();
+        assert_eq!(reports.len(), 2);
+        let leaves: Vec<_> = reports.iter().flat_map(|shard| &shard.next).collect();
         assert_eq!(leaves.len(), chains.len(), "{policy}");
         for leaf in leaves {
             assert!(leaf.explanation.can_go, "{policy}: {leaf:?}");
             assert!(chains.iter().any(|chain| chain[1].key == leaf.key));
         }
-        for shard in &told {
+        for shard in &reports {
             assert_eq!(shard.policy, policy);
             assert_eq!(
                 shard.report.blocks_visible,
@@ -56,9 +56,9 @@ async fn every_policy_tells_who_goes_next_on_each_shard() {
     }
 }
 
-/// A shard that cannot answer is not waited for beyond the deadline, and orders get in where requests do not.
+/// A stuck shard is not awaited beyond the deadline, and administrative calls are admitted even when requests are not.
 #[tokio::test]
-async fn a_stuck_shard_is_told_by_the_deadline() {
+async fn stuck_shard_is_reported_by_the_deadline() {
     let rig = Rig::start(plan(1 << 20, 1)).await;
     let guard = rig.cache.stall_shard(0).await.unwrap();
     let soon = rig.node.clock().deadline(Duration::from_millis(20));
@@ -73,25 +73,25 @@ async fn a_stuck_shard_is_told_by_the_deadline() {
 
 /// A block whose parent is on another node has only the depth that its writer gives.
 #[tokio::test]
-async fn a_writer_can_say_how_deep_a_block_lies() {
+async fn writer_can_set_the_depth_of_a_block() {
     let rig = Rig::start(plan(64 << 20, 1)).await;
     let chain = rig.chain(1, 20);
-    let put = |place: usize, depth| BlockPut {
+    let put = |index: usize, depth| BlockPut {
         depth,
         ..block(
-            &chain[place],
-            place.checked_sub(1).map(|before| chain[before].key),
+            &chain[index],
+            index.checked_sub(1).map(|before| chain[before].key),
         )
     };
-    for (place, told, expected) in [(16, 16, 16), (17, 0, 17), (3, 3, 3), (5, 0, 0)] {
+    for (index, given_depth, expected) in [(16, 16, 16), (17, 0, 17), (3, 3, 3), (5, 0, 0)] {
         let stored = rig
             .cache
-            .put(&rig.domain, put(place, told), rig.deadline())
+            .put(&rig.domain, put(index, given_depth), rig.deadline())
             .await;
         assert_eq!(stored, Ok(Stored::Copies(1)));
-        let found = rig.cache.explain(chain[place].key, rig.deadline()).await;
-        let (_, standing) = found.unwrap().expect("it is here");
-        assert_eq!(standing.depth, expected, "block {place}");
+        let found = rig.cache.explain(chain[index].key, rig.deadline()).await;
+        let (_, status) = found.unwrap().expect("it is here");
+        assert_eq!(status.depth, expected, "block {index}");
     }
 }
 

@@ -8,24 +8,24 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use ultrakv_cache::prefetch::{Held, Landing, LinkId, Wanted};
+use ultrakv_cache::prefetch::{BlockLocation, FetchOutcome, LinkId, Wanted};
 use ultrakv_cache::{BlockKey, Codec};
 
 use super::*;
 use crate::{
-    ActorState, BlockWatcher, BootId, PrefetchReport, PrefetchSink, RequestError, Whereabouts,
+    ActorState, BlockWatcher, BootId, PrefetchLocation, PrefetchReport, PrefetchSink, RequestError,
 };
 
 const ACTOR: &str = "node/cache/prefetch";
 
-/// What a node holds, as its shards tell it.
+/// The keys that a node holds, as reported by its shards.
 #[derive(Debug, Default)]
-struct Shelf {
+struct KeyWatcher {
     keys: Mutex<BTreeSet<BlockKey>>,
     count: watch::Sender<usize>,
 }
 
-impl Shelf {
+impl KeyWatcher {
     fn change(&self, change: impl FnOnce(&mut BTreeSet<BlockKey>)) {
         let mut keys = self.keys.lock();
         change(&mut keys);
@@ -36,7 +36,7 @@ impl Shelf {
         self.keys.lock().contains(key)
     }
 
-    /// Waits until so many blocks are there.
+    /// Waits until the node holds at least this many blocks.
     async fn until(&self, blocks: usize) {
         let mut count = self.count.subscribe();
         let there = count.wait_for(|count| *count >= blocks);
@@ -45,9 +45,9 @@ impl Shelf {
     }
 }
 
-impl BlockWatcher for Shelf {
-    // One shard a node in these tests.
-    fn began(&self, _shard: usize, _life: BootId) {
+impl BlockWatcher for KeyWatcher {
+    // Each node has one shard in these tests.
+    fn began(&self, _shard: usize, _incarnation: BootId) {
         self.change(BTreeSet::clear);
     }
 
@@ -69,8 +69,8 @@ impl BlockWatcher for Shelf {
 /// The other node, as the prefetch actor of this one reaches it.
 #[derive(Debug)]
 struct Neighbour {
-    mine: (CacheHandle, Arc<Shelf>),
-    theirs: (CacheHandle, Arc<Shelf>),
+    mine: (CacheHandle, Arc<KeyWatcher>),
+    theirs: (CacheHandle, Arc<KeyWatcher>),
     their_domain: Domain,
     fetched: AtomicU64,
     /// Fetches wait while this is true.
@@ -79,7 +79,7 @@ struct Neighbour {
 }
 
 impl Neighbour {
-    /// One block of the other node, checked.
+    /// Reads and verifies one block of the other node.
     async fn read(&self, address: &BlockAddress) -> Option<LeasedBlock> {
         let (cache, _) = &self.theirs;
         let deadline = self.clock.deadline(Duration::from_secs(60));
@@ -90,22 +90,22 @@ impl Neighbour {
     }
 }
 
-/// A way to the neighbour that many may share.
+/// A shareable sink that fetches from the neighbour.
 #[derive(Clone, Debug)]
-struct Way(Arc<Neighbour>);
+struct NeighbourSink(Arc<Neighbour>);
 
-impl PrefetchSink for Way {
-    fn locate(&self, blocks: &[BlockAddress]) -> Vec<Whereabouts> {
-        let place = |block: &BlockAddress| {
+impl PrefetchSink for NeighbourSink {
+    fn locate(&self, blocks: &[BlockAddress]) -> Vec<PrefetchLocation> {
+        let locate_one = |block: &BlockAddress| {
             if self.0.mine.1.holds(&block.key) {
-                Whereabouts::Here
+                PrefetchLocation::Here
             } else if self.0.theirs.1.holds(&block.key) {
-                Whereabouts::There(LinkId(1))
+                PrefetchLocation::There(LinkId(1))
             } else {
-                Whereabouts::Nowhere
+                PrefetchLocation::Nowhere
             }
         };
-        blocks.iter().map(place).collect()
+        blocks.iter().map(locate_one).collect()
     }
 
     fn fetch(
@@ -113,15 +113,15 @@ impl PrefetchSink for Way {
         domain: Domain,
         blocks: Vec<Wanted>,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Vec<Landing>> {
+    ) -> BoxFuture<'static, Vec<FetchOutcome>> {
         let neighbour = Arc::clone(&self.0);
         async move {
             let mut held = neighbour.held.subscribe();
             let _ = held.wait_for(|held| !held).await;
-            let mut landings = Vec::new();
+            let mut outcomes = Vec::new();
             for wanted in blocks {
                 let Some(found) = neighbour.read(&wanted.address).await else {
-                    landings.push(Landing::Failed);
+                    outcomes.push(FetchOutcome::Failed);
                     continue;
                 };
                 neighbour.fetched.fetch_add(1, Ordering::SeqCst);
@@ -130,13 +130,13 @@ impl PrefetchSink for Way {
                     ..block(&wanted.address, wanted.parent)
                 };
                 let bytes = put.header.payload_bytes;
-                landings.push(match neighbour.mine.0.put(&domain, put, deadline).await {
-                    Ok(Stored::Copies(_)) => Landing::Stored { bytes },
-                    Ok(Stored::Known) => Landing::Known,
-                    _ => Landing::Failed,
+                outcomes.push(match neighbour.mine.0.put(&domain, put, deadline).await {
+                    Ok(Stored::Copies(_)) => FetchOutcome::Stored { bytes },
+                    Ok(Stored::Known) => FetchOutcome::Known,
+                    _ => FetchOutcome::Failed,
                 });
             }
-            landings
+            outcomes
         }
         .boxed()
     }
@@ -149,42 +149,45 @@ fn assume_slow_model(cache: &CacheHandle) {
     }
 }
 
-/// Two nodes: blocks are asked for at the first and held by the second.
+/// Two nodes: blocks are requested at the first and held by the second.
 struct Pair {
     here: Rig,
     there: Rig,
-    shelf: Arc<Shelf>,
+    watcher: Arc<KeyWatcher>,
     neighbour: Arc<Neighbour>,
 }
 
 impl Pair {
     async fn start(bytes_max: u64) -> Self {
-        let shelves = [Arc::new(Shelf::default()), Arc::new(Shelf::default())];
+        let watchers = [
+            Arc::new(KeyWatcher::default()),
+            Arc::new(KeyWatcher::default()),
+        ];
         let mut rigs = Vec::new();
-        for (shelf, bytes) in shelves.iter().zip([bytes_max, 16 << 20]) {
+        for (watcher, bytes) in watchers.iter().zip([bytes_max, 16 << 20]) {
             let mut plan = plan(bytes, 1);
-            plan.watcher = Some(Arc::<Shelf>::clone(shelf));
+            plan.watcher = Some(Arc::<KeyWatcher>::clone(watcher));
             rigs.push(Rig::start(plan).await);
         }
         let there = rigs.pop().unwrap();
         let here = rigs.pop().unwrap();
-        let [shelf, their_shelf] = shelves;
+        let [watcher, their_watcher] = watchers;
         let neighbour = Arc::new(Neighbour {
-            mine: (here.cache.clone(), Arc::clone(&shelf)),
-            theirs: (there.cache.clone(), their_shelf),
+            mine: (here.cache.clone(), Arc::clone(&watcher)),
+            theirs: (there.cache.clone(), their_watcher),
             their_domain: there.domain,
             fetched: AtomicU64::new(0),
             held: watch::Sender::new(false),
             clock: here.node.clock().clone(),
         });
-        let way = Way(Arc::clone(&neighbour));
+        let sink = NeighbourSink(Arc::clone(&neighbour));
         let prefetch = here.cache.prefetch();
-        prefetch.connect(Arc::new(way));
+        prefetch.connect(Arc::new(sink));
         assume_slow_model(&here.cache);
         Self {
             here,
             there,
-            shelf,
+            watcher,
             neighbour,
         }
     }
@@ -194,22 +197,26 @@ impl Pair {
         prefetch.arrived(&self.here.domain, chain.to_vec(), BLOCK_TOKENS, None)
     }
 
-    /// A request's own way: what is here from here, the rest from the neighbour; tells what it asks for, as the cluster does.
-    async fn ask(&self, chain: &[BlockAddress]) -> Result<usize, RequestError> {
+    /// Reads a chain as a request would: local blocks first, the rest from the neighbour. Reports the demand to the prefetcher, as
+    /// the cluster does.
+    async fn request(&self, chain: &[BlockAddress]) -> Result<usize, RequestError> {
         let (cache, domain) = (&self.here.cache, &self.here.domain);
         let found = cache.get(domain, chain, self.here.deadline()).await?;
         let held = found.iter().zip(chain).map(|(block, address)| match block {
             Some(block) => {
                 assert!(is_right(address, block));
-                Held::Here
+                BlockLocation::Here
             }
-            None => Held::There {
+            None => BlockLocation::There {
                 link: LinkId(1),
                 bytes: BLOCK_BYTES,
             },
         });
-        let held: Vec<Held> = held.collect();
-        let here = held.iter().filter(|held| **held == Held::Here).count();
+        let held: Vec<BlockLocation> = held.collect();
+        let here = held
+            .iter()
+            .filter(|held| **held == BlockLocation::Here)
+            .count();
         let _ = cache
             .prefetch()
             .demanded(domain, chain.to_vec(), held, true);
@@ -222,11 +229,14 @@ impl Pair {
         Ok(here)
     }
 
-    /// Waits for a report like this.
-    async fn report(&self, like: impl Fn(&PrefetchReport) -> bool) -> PrefetchReport {
+    /// Waits for a report that satisfies the predicate.
+    async fn report(&self, predicate: impl Fn(&PrefetchReport) -> bool) -> PrefetchReport {
         let mut reports = self.here.cache.prefetch().reports();
-        let told = tokio::time::timeout(Duration::from_secs(60), reports.wait_for(|it| like(it)));
-        match told.await {
+        let matching = tokio::time::timeout(
+            Duration::from_secs(60),
+            reports.wait_for(|it| predicate(it)),
+        );
+        match matching.await {
             Ok(report) => *report.unwrap(),
             Err(_) => panic!("never so: {:?}", self.here.cache.prefetch().report()),
         }
@@ -234,18 +244,18 @@ impl Pair {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn a_chain_that_another_node_holds_is_here_before_it_is_asked_for() {
+async fn remote_chain_is_prefetched_before_it_is_requested() {
     let pair = Pair::start(4 << 20).await;
     let chain = pair.here.chain(1, 12);
     pair.there.put_chain(&chain).await;
     assert_eq!(pair.here.matched(&chain).await, 0);
     pair.arrive(&chain).unwrap();
-    pair.shelf.until(12).await;
+    pair.watcher.until(12).await;
     assert_eq!(pair.here.matched(&chain).await, 12);
-    // Who asks before the actor heard that they came finds them late.
+    // A request sent before the actor has recorded the blocks' arrival would count them as late.
     pair.report(|report| report.arrival.stored_blocks == 12)
         .await;
-    assert_eq!(pair.ask(&chain).await, Ok(12));
+    assert_eq!(pair.request(&chain).await, Ok(12));
     let report = pair
         .report(|report| report.arrival.timely_blocks == 12)
         .await;
@@ -255,7 +265,7 @@ async fn a_chain_that_another_node_holds_is_here_before_it_is_asked_for() {
         (report.arrival.wasted_bytes, report.in_flight_bytes),
         (0, 0)
     );
-    // They are copies that may go, like any other.
+    // The copies are evictable like any other block.
     for report in pair.here.stats().await {
         assert_eq!(report.usage.pin_bytes, 0);
     }
@@ -269,7 +279,7 @@ async fn a_request_that_is_sooner_than_its_blocks_finds_them_late_and_loses_noth
     pair.neighbour.held.send_replace(true);
     pair.arrive(&chain).unwrap();
     pair.report(|report| report.arrival.asked_blocks == 4).await;
-    assert_eq!(pair.ask(&chain).await, Ok(0));
+    assert_eq!(pair.request(&chain).await, Ok(0));
     pair.neighbour.held.send_replace(false);
     let report = pair.report(|report| report.arrival.late_blocks == 4).await;
     assert!(report.arrival.timeliness_ratio <= 0.0, "{report:?}");
@@ -280,29 +290,29 @@ async fn a_request_that_is_sooner_than_its_blocks_finds_them_late_and_loses_noth
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn what_is_computed_sooner_than_loaded_is_not_fetched() {
+async fn blocks_that_are_faster_to_compute_are_not_fetched() {
     let pair = Pair::start(4 << 20).await;
     let prefetch = pair.here.cache.prefetch();
     for _ in 0..500 {
         prefetch.computed(1_000, 0, 1).unwrap();
     }
-    // The first load over a link measures it, whatever is thought of it.
+    // The first load over a link is always made, to measure the link.
     for (seed, declined) in [(1, 0), (2, 4)] {
         let chain = pair.here.chain(seed, 4);
         pair.there.put_chain(&chain).await;
         pair.arrive(&chain).unwrap();
-        let told = pair.report(|report| {
+        let matching = pair.report(|report| {
             report.arrival.stored_blocks == 4 && report.arrival.declined_blocks == declined
         });
-        assert_eq!(told.await.arrival.asked_blocks, 4);
+        assert_eq!(matching.await.arrival.asked_blocks, 4);
     }
     assert_eq!(pair.neighbour.fetched.load(Ordering::SeqCst), 4);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn what_goes_unused_is_wasted_and_no_more_is_risked_than_allowed() {
+async fn unused_blocks_count_as_wasted_and_stay_within_the_allowance() {
     let pair = Pair::start(1 << 20).await;
-    // A cache of 128 blocks: sixteen may be at risk, four of them at first, two on their way. Nobody asks for what arrives.
+    // In a cache of 128 blocks, sixteen may be at risk (four at first) and two in flight. The fetched blocks are never requested.
     for seed in 0..30 {
         let chain = pair.here.chain(seed, 8);
         pair.there.put_chain(&chain).await;
@@ -310,8 +320,8 @@ async fn what_goes_unused_is_wasted_and_no_more_is_risked_than_allowed() {
         let other = pair.here.chain(100_000 + seed, 40);
         pair.here.put_chain(&other).await;
     }
-    let told = pair.report(|report| report.arrival.evicted_blocks >= 4);
-    let arrival = told.await.arrival;
+    let matching = pair.report(|report| report.arrival.evicted_blocks >= 4);
+    let arrival = matching.await.arrival;
     assert!(arrival.accuracy_ratio < 0.1, "{arrival:?}");
     assert!(arrival.wasted_bytes >= 4 * BLOCK_BYTES, "{arrival:?}");
     assert!(arrival.asked_blocks < 240 / 2, "{arrival:?}");
@@ -319,7 +329,7 @@ async fn what_goes_unused_is_wasted_and_no_more_is_risked_than_allowed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn too_many_words_are_not_heard_and_a_node_alone_takes_none() {
+async fn excess_events_are_dropped_and_a_standalone_node_ignores_all() {
     let rig = Rig::start(plan(1 << 20, 1)).await;
     let chain = rig.chain(1, 4);
     let prefetch = rig.cache.prefetch();
@@ -331,8 +341,8 @@ async fn too_many_words_are_not_heard_and_a_node_alone_takes_none() {
     }
     let pair = Pair::start(1 << 20).await;
     let long = pair.here.chain(1, 64);
-    let told = (0..100_000).map(|_| pair.arrive(&long));
-    let refused = told.filter(|told| *told == Err(RequestError::Busy));
+    let result = (0..100_000).map(|_| pair.arrive(&long));
+    let refused = result.filter(|result| *result == Err(RequestError::Busy));
     assert!(refused.take(1).count() == 1, "the mailbox has no limit");
     pair.report(|report| report.unheard_total > 0).await;
 }
@@ -345,31 +355,31 @@ async fn killing_the_actor_under_load_loses_nothing() {
         pair.there.put_chain(chain).await;
     }
     let done = Arc::new(AtomicBool::new(false));
-    let answered = Arc::new(AtomicU64::new(0));
+    let completed = Arc::new(AtomicU64::new(0));
     let clients: Vec<_> = (0..3)
         .map(|client| {
             let (pair, chains, done) = (Arc::clone(&pair), chains.clone(), Arc::clone(&done));
-            let answered = Arc::clone(&answered);
+            let completed = Arc::clone(&completed);
             tokio::spawn(async move {
-                let mut turn = client;
+                let mut round = client;
                 while !done.load(Ordering::SeqCst) {
-                    let chain = &chains[turn % chains.len()];
-                    // Busy or dead, nobody need care.
+                    let chain = &chains[round % chains.len()];
+                    // It does not matter if the actor is busy or dead.
                     let _ = pair.arrive(chain);
-                    pair.ask(chain).await.unwrap();
-                    answered.fetch_add(1, Ordering::SeqCst);
-                    turn += 3;
+                    pair.request(chain).await.unwrap();
+                    completed.fetch_add(1, Ordering::SeqCst);
+                    round += 3;
                 }
             })
         })
         .collect();
     let restart = async |kill: u64| {
-        let hurt = if kill.is_multiple_of(2) {
+        let inject = if kill.is_multiple_of(2) {
             Node::kill
         } else {
             Node::panic
         };
-        assert!(hurt(&pair.here.node, ACTOR));
+        assert!(inject(&pair.here.node, ACTOR));
         let back = pair.here.node.wait_for_tree(|tree| {
             let actor = tree.iter().find(|actor| actor.path == ACTOR);
             actor.is_some_and(|actor| {
@@ -380,8 +390,8 @@ async fn killing_the_actor_under_load_loses_nothing() {
         back.expect("the actor did not come back");
     };
     for kill in 0..11 {
-        let goal = answered.load(Ordering::SeqCst) + 20;
-        while answered.load(Ordering::SeqCst) < goal {
+        let goal = completed.load(Ordering::SeqCst) + 20;
+        while completed.load(Ordering::SeqCst) < goal {
             tokio::task::yield_now().await;
         }
         restart(kill).await;
@@ -390,19 +400,19 @@ async fn killing_the_actor_under_load_loses_nothing() {
     for client in clients {
         client.await.unwrap();
     }
-    pair.here.until_at_rest().await;
+    pair.here.until_idle().await;
     // An actor that served the clients may rightly decline: it holds unused blocks, or has measured a slow link.
     restart(11).await;
     assume_slow_model(&pair.here.cache);
     let fresh = pair.here.chain(77_777, 8);
     pair.there.put_chain(&fresh).await;
     pair.arrive(&fresh).unwrap();
-    let came = async {
+    let arrived = async {
         while pair.here.matched(&fresh).await < fresh.len() {
             tokio::task::yield_now().await;
         }
     };
-    let came = tokio::time::timeout(Duration::from_secs(60), came).await;
-    came.expect("the blocks did not come");
-    assert_eq!(pair.ask(&fresh).await, Ok(8));
+    let arrived = tokio::time::timeout(Duration::from_secs(60), arrived).await;
+    arrived.expect("the blocks did not come");
+    assert_eq!(pair.request(&fresh).await, Ok(8));
 }

@@ -17,7 +17,7 @@ const BLOCK: BlockLayout = BlockLayout {
     head_size: 64,
 };
 
-/// Sixteen-bit numbers with few exponents, as keys and values have; different for each block.
+/// A payload of 16-bit floats with few distinct exponents, like real keys and values, unique to this block.
 fn numbers(address: &BlockAddress) -> Bytes {
     let count = usize::try_from(BLOCK.payload_bytes(TOKENS).unwrap()).unwrap() / 2;
     let [a, b, c, d, ..] = *address.key.as_bytes();
@@ -33,14 +33,14 @@ fn numbers(address: &BlockAddress) -> Bytes {
     next.take(count).flat_map(u16::to_le_bytes).collect()
 }
 
-struct Scene {
+struct Fixture {
     rig: Rig,
     domain: Domain,
     space: KeySpace,
 }
 
-/// A shard with room for so many raw blocks, whose policy weighs bytes and whose model is slow.
-async fn scene(blocks: u64, encoding: Encoding) -> Scene {
+/// Starts a shard with capacity for `blocks` raw blocks, a size-aware policy and a slow model.
+async fn fixture(blocks: u64, encoding: Encoding) -> Fixture {
     let block_bytes = BLOCK.payload_bytes(TOKENS).unwrap();
     let mut plan = plan(blocks * block_bytes, 1);
     plan.policy = PolicyKind::named("adaptive").unwrap();
@@ -57,14 +57,14 @@ async fn scene(blocks: u64, encoding: Encoding) -> Scene {
         layout: BLOCK,
         block_tokens: TOKENS,
     };
-    Scene {
+    Fixture {
         space: KeySpace::new(&domain, &inputs),
         domain,
         rig,
     }
 }
 
-impl Scene {
+impl Fixture {
     fn addresses(&self, count: u32) -> Vec<BlockAddress> {
         let first = |seed: u32| {
             self.space
@@ -106,30 +106,30 @@ impl Scene {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_shard_keeps_more_blocks_in_fewer_bytes_and_every_bit_of_them() {
-    let scene = scene(40, Encoding::Late(None)).await;
-    let addresses = scene.addresses(30);
+    let fixture = fixture(40, Encoding::Late(None)).await;
+    let addresses = fixture.addresses(30);
     for address in &addresses {
-        assert_eq!(scene.put(address).await, Stored::Copies(1));
+        assert_eq!(fixture.put(address).await, Stored::Copies(1));
     }
-    scene
+    fixture
         .rig
         .until("below its low watermark", |report| {
             report.usage.bytes * 1000 <= report.budget.bytes_max * 700 && report.shrunk > 0
         })
         .await;
-    scene.rig.until_at_rest().await;
-    let report = scene.rig.stats().await.remove(0);
+    fixture.rig.until_idle().await;
+    let report = fixture.rig.stats().await.remove(0);
     assert!(
         report.shrunk_bytes >= report.shrunk * u64::from(PAGE),
         "{report:?}"
     );
 
     let mut smaller = 0;
-    let stored = scene.stored(&addresses).await;
+    let stored = fixture.stored(&addresses).await;
     for ((address, stored), plain) in addresses
         .iter()
         .zip(stored)
-        .zip(scene.decoded(&addresses).await)
+        .zip(fixture.decoded(&addresses).await)
     {
         let Some(stored) = stored else {
             continue;
@@ -142,31 +142,34 @@ async fn a_full_shard_keeps_more_blocks_in_fewer_bytes_and_every_bit_of_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_service_accepts_is_lost_when_room_is_short_and_no_sooner() {
+async fn lossy_encoding_is_applied_only_under_memory_pressure() {
     let encoding = Encoding::Late(Some(Quality {
         error_ppm: 50_000,
         coarsest: Codec::Int8,
     }));
-    let scene = scene(40, encoding).await;
-    let addresses = scene.addresses(30);
-    assert_eq!(scene.put(&addresses[0]).await, Stored::Copies(1));
-    let first = scene.stored(&addresses[..1]).await.remove(0).unwrap();
+    let fixture = fixture(40, encoding).await;
+    let addresses = fixture.addresses(30);
+    assert_eq!(fixture.put(&addresses[0]).await, Stored::Copies(1));
+    let first = fixture.stored(&addresses[..1]).await.remove(0).unwrap();
     assert!(first.header.is_exact() && first.header.codec == Codec::Raw);
-    // A reader of what is made smaller meanwhile keeps what it has.
+    // A reader keeps its bytes even if the block is shrunk in the meantime.
     for address in &addresses[1..] {
-        assert_eq!(scene.put(address).await, Stored::Copies(1));
+        assert_eq!(fixture.put(address).await, Stored::Copies(1));
     }
-    scene.rig.until("smaller", |report| report.shrunk > 0).await;
+    fixture
+        .rig
+        .until("smaller", |report| report.shrunk > 0)
+        .await;
     assert_eq!(first.payload, numbers(&addresses[0]));
     drop(first);
-    scene.rig.until_at_rest().await;
-    let stored = scene.stored(&addresses).await;
+    fixture.rig.until_idle().await;
+    let stored = fixture.stored(&addresses).await;
     let lossy = stored
         .iter()
         .flatten()
         .filter(|block| !block.header.is_exact());
     assert!(lossy.count() > 0);
-    let plain = scene.decoded(&addresses).await;
+    let plain = fixture.decoded(&addresses).await;
     assert_eq!(
         plain.iter().flatten().count(),
         stored.iter().flatten().count()
@@ -174,40 +177,40 @@ async fn what_a_service_accepts_is_lost_when_room_is_short_and_no_sooner() {
 }
 
 #[tokio::test]
-async fn bytes_that_do_not_get_smaller_go() {
-    let scene = scene(40, Encoding::Late(None)).await;
+async fn incompressible_blocks_are_evicted() {
+    let fixture = fixture(40, Encoding::Late(None)).await;
     let noise = |address: &BlockAddress| -> Bytes {
         let len = usize::try_from(BLOCK.payload_bytes(TOKENS).unwrap()).unwrap();
         let mut bytes = vec![0; len];
         fill(address, &mut bytes);
         bytes.into()
     };
-    for address in scene.addresses(30) {
+    for address in fixture.addresses(30) {
         let payload = noise(&address);
         let put = BlockPut {
             header: BlockHeader::seal(BLOCK, TOKENS, &address.key, &payload),
             payload,
             ..block(&address, None)
         };
-        let deadline = scene.rig.deadline();
-        scene
+        let deadline = fixture.rig.deadline();
+        fixture
             .rig
             .cache
-            .put(&scene.domain, put, deadline)
+            .put(&fixture.domain, put, deadline)
             .await
             .unwrap();
     }
-    scene
+    fixture
         .rig
         .until("below its high watermark", |report| {
             report.usage.bytes * 1000 <= report.budget.bytes_max * 700
         })
         .await;
-    let report = scene.rig.stats().await.remove(0);
+    let report = fixture.rig.stats().await.remove(0);
     assert!(report.evicted > 0 && report.shrunk == 0, "{report:?}");
 }
 
-/// Bytes without any order in them.
+/// Fills a buffer with incompressible bytes.
 fn fill(address: &BlockAddress, bytes: &mut [u8]) {
     let [a, b, c, d, e, f, g, h, ..] = *address.key.as_bytes();
     let mut state = u64::from_le_bytes([a, b, c, d, e, f, g, h]) | 1;

@@ -9,22 +9,22 @@ use super::*;
 use crate::{ActorState, BlockWatcher, BootId};
 
 #[derive(Debug, Default)]
-struct Told {
-    lives: Vec<BootId>,
-    /// Shard and run of every block that is there.
+struct Observed {
+    incarnations: Vec<BootId>,
+    /// The shard and run of every block that is present.
     blocks: BTreeMap<ultrakv_cache::BlockKey, (usize, ultrakv_cache::BlockKey)>,
     vanished: u64,
     listed: std::collections::BTreeSet<ultrakv_cache::BlockKey>,
 }
 
 #[derive(Debug, Default)]
-struct Watcher(Mutex<Told>);
+struct Watcher(Mutex<Observed>);
 
 impl BlockWatcher for Watcher {
-    fn began(&self, shard: usize, life: BootId) {
-        let mut told = self.0.lock().unwrap();
-        told.blocks.retain(|_, (at, _)| *at != shard);
-        told.lives.push(life);
+    fn began(&self, shard: usize, incarnation: BootId) {
+        let mut observed = self.0.lock().unwrap();
+        observed.blocks.retain(|_, (at, _)| *at != shard);
+        observed.incarnations.push(incarnation);
     }
 
     fn appeared(
@@ -40,29 +40,29 @@ impl BlockWatcher for Watcher {
     }
 
     fn vanished(&self, shard: usize, key: &ultrakv_cache::BlockKey, slot: u16) {
-        let mut told = self.0.lock().unwrap();
-        let (at, of) = told.blocks.remove(key).unwrap();
+        let mut observed = self.0.lock().unwrap();
+        let (at, of) = observed.blocks.remove(key).unwrap();
         assert_eq!(at, shard);
         assert_eq!(slot, of.slot());
-        told.vanished += 1;
+        observed.vanished += 1;
     }
 
     fn listed(&self, shard: usize, key: &ultrakv_cache::BlockKey, slot: u16, codec: Codec) {
         assert_eq!(codec, Codec::Raw);
-        let mut told = self.0.lock().unwrap();
-        let (at, of) = told.blocks[key];
+        let mut observed = self.0.lock().unwrap();
+        let (at, of) = observed.blocks[key];
         assert_eq!((at, slot), (shard, of.slot()));
-        assert!(told.listed.insert(*key), "listed twice");
+        assert!(observed.listed.insert(*key), "listed twice");
     }
 }
 
-async fn agrees(rig: &Rig, watcher: &Watcher, chains: &[Vec<BlockAddress>]) {
-    rig.stats().await; // Behind whatever was sent before.
+async fn assert_consistent(rig: &Rig, watcher: &Watcher, chains: &[Vec<BlockAddress>]) {
+    rig.stats().await; // The round trip above waits for all earlier messages.
     for address in chains.iter().flatten() {
         let is_held = rig.get(std::slice::from_ref(address)).await[0].is_some();
-        let told = watcher.0.lock().unwrap().blocks.get(&address.key).copied();
-        assert_eq!(told.is_some(), is_held);
-        assert!(told.is_none_or(|(_, run)| run == address.run));
+        let observed = watcher.0.lock().unwrap().blocks.get(&address.key).copied();
+        assert_eq!(observed.is_some(), is_held);
+        assert!(observed.is_none_or(|(_, run)| run == address.run));
     }
 }
 
@@ -72,13 +72,13 @@ async fn a_watcher_knows_what_the_shards_hold() {
     let mut plan = plan(64 * BLOCK_BYTES, 2);
     plan.watcher = Some(Arc::<Watcher>::clone(&watcher));
     let rig = Rig::start(plan).await;
-    assert_eq!(watcher.0.lock().unwrap().lives.len(), 2);
+    assert_eq!(watcher.0.lock().unwrap().incarnations.len(), 2);
 
     let chains: Vec<_> = (0..8).map(|seed| rig.chain(seed, 20)).collect();
     for chain in &chains {
         rig.put_chain(chain).await;
     }
-    agrees(&rig, &watcher, &chains).await;
+    assert_consistent(&rig, &watcher, &chains).await;
     assert!(
         watcher.0.lock().unwrap().vanished > 0,
         "nothing was evicted"
@@ -96,8 +96,8 @@ async fn a_watcher_knows_what_the_shards_hold() {
         }
     }
     {
-        let told = watcher.0.lock().unwrap();
-        assert!(told.listed.iter().eq(told.blocks.keys()));
+        let observed = watcher.0.lock().unwrap();
+        assert!(observed.listed.iter().eq(observed.blocks.keys()));
     }
 
     let removed = [chains[7][3], chains[7][19]];
@@ -106,17 +106,22 @@ async fn a_watcher_knows_what_the_shards_hold() {
         .remove(&rig.domain, &removed, rig.deadline())
         .await;
     assert_eq!(removed, Ok(2));
-    agrees(&rig, &watcher, &chains).await;
+    assert_consistent(&rig, &watcher, &chains).await;
 
-    let before = watcher.0.lock().unwrap().lives.clone();
+    let before = watcher.0.lock().unwrap().incarnations.clone();
     assert!(rig.node.kill("node/cache/shard-0"));
-    let life = |actor: &crate::ActorInfo| actor.path.ends_with("shard-0") && actor.restarts > 0;
+    let is_restarted =
+        |actor: &crate::ActorInfo| actor.path.ends_with("shard-0") && actor.restarts > 0;
     rig.node
         .wait_for_tree(|tree| {
-            tree.iter().any(life) && tree.iter().all(|actor| actor.status == ActorState::Running)
+            tree.iter().any(is_restarted)
+                && tree.iter().all(|actor| actor.status == ActorState::Running)
         })
         .await;
-    let lives = watcher.0.lock().unwrap().lives.clone();
-    assert_eq!((lives.len(), before.contains(&lives[2])), (3, false));
-    agrees(&rig, &watcher, &chains).await;
+    let incarnations = watcher.0.lock().unwrap().incarnations.clone();
+    assert_eq!(
+        (incarnations.len(), before.contains(&incarnations[2])),
+        (3, false)
+    );
+    assert_consistent(&rig, &watcher, &chains).await;
 }

@@ -25,7 +25,7 @@ impl Ranges {
         self.by_first.len()
     }
 
-    /// The shortest range of at least `pages`, the lowest of equals.
+    /// Returns the shortest range of at least `pages` pages; on a tie, the lowest.
     pub(crate) fn best_fit(&self, pages: u32) -> Option<PageRange> {
         let (pages, first) = *self.by_length.range((pages, 0)..).next()?;
         Some(PageRange { first, pages })
@@ -73,7 +73,7 @@ impl Ranges {
         self.put_range(whole);
     }
 
-    /// Takes out whichever of these pages are in the set; answers how many were.
+    /// Removes the pages of `range` that are in the set, and returns their number.
     pub(crate) fn remove(&mut self, range: PageRange) -> u32 {
         let mut removed = 0;
         while let Some(found) = self.last_overlapping(range) {

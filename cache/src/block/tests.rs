@@ -47,7 +47,7 @@ fn fails_the_right_bytes_under_a_wrong_key_and_any_flipped_bit() {
     let header = BlockHeader::seal(layout(), 2, &key(7), &payload);
     assert!(header.verify(&key(7), &payload));
     assert!(!header.verify(&key(8), &payload));
-    // A key that shares the seed's bytes is told apart by the rest of it.
+    // A key with the same seed bytes is distinguished by its other bytes.
     let mut near = [7; 32];
     near[0] = 8;
     assert!(!header.verify(&BlockKey::from_bytes(near), &payload));
@@ -70,7 +70,7 @@ fn fails_the_right_bytes_under_a_wrong_key_and_any_flipped_bit() {
 }
 
 #[test]
-fn names_what_is_wrong_with_foreign_bytes() {
+fn decode_reports_why_a_header_is_invalid() {
     let good = BlockHeader::seal(layout(), 2, &key(7), &[0; 128]).encode();
     let check = |at: usize, byte: u8, want: HeaderError| {
         let mut bytes = good;

@@ -15,7 +15,7 @@ const SCRAMBLE_AT: usize = 128;
 /// How many stripes ahead the source is prefetched. The processor's own prefetcher stops at each page.
 const PREFETCH_STRIPES: usize = 32;
 
-/// Defines `add` for vectors of which `$lanes` make a stripe.
+/// Defines `add` for a vector type. One stripe is `$lanes` vectors.
 macro_rules! kernel {
     ($name:ident, $feature:literal, $vector:ident, $lanes:literal,
      $load:ident, $store:ident, $stream:ident, $xor:ident, $add:ident, $multiply:ident,
@@ -81,7 +81,7 @@ macro_rules! kernel {
                     (sums.stripes, count) = (sums.stripes + length, count - length);
                     let keys = vectors(sums.key(SCRAMBLE_AT));
                     for ((sum, plain), key) in words.iter_mut().zip(plain).zip(keys) {
-                        // Each word is added to its neighbour's sum. Once for all stripes keeps the shuffle out of the loop.
+                        // Each word is added to its neighbour's sum. Doing this once for all stripes keeps the shuffle out of the loop.
                         *sum = $add(*sum, $shuffle::<0b0100_1110>(plain));
                         if sums.stripes.is_multiple_of(ROUND_STRIPES) {
                             let mixed = $xor($xor(*sum, $right::<47>(*sum)), key);
@@ -92,7 +92,7 @@ macro_rules! kernel {
                     }
                 }
                 if MODE == STREAM {
-                    // Non-temporal stores are ordered with nothing else.
+                    // Non-temporal stores are weakly ordered and need a fence.
                     _mm_sfence();
                 }
                 // SAFETY: both types are 64 bytes of any value.

@@ -62,7 +62,7 @@ pub(super) struct Hasher {
     seed: u64,
     sums: Sums,
     length: usize,
-    /// The end of the input, aligned to the right. Of a long input only the last stripe counts.
+    /// The last bytes of the input, right-aligned. For a long input, only the last stripe is used.
     tail: [u8; SHORT_BYTES_MAX],
 }
 
@@ -88,20 +88,20 @@ impl Hasher {
     pub(super) fn update(&mut self, bytes: &[u8]) {
         let (first, rest) = bytes.split_at(self.missing().min(bytes.len()));
         self.append(first);
-        if let Some((_, followed)) = rest.split_last() {
-            let stripes: &[Stripe] = followed.as_chunks().0;
+        if let Some((_, leading)) = rest.split_last() {
+            let stripes: &[Stripe] = leading.as_chunks().0;
             // SAFETY: the slice has that many stripes, and nothing is written.
             unsafe { self.add::<HASH>(stripes.as_ptr(), std::ptr::null_mut(), stripes.len()) };
             self.append(rest);
         }
     }
 
-    /// Bytes that complete the last stripe, or the first.
+    /// Bytes needed to complete the current stripe. A whole stripe if the input is empty.
     pub(super) fn missing(&self) -> usize {
         self.length.max(1).next_multiple_of(STRIPE_BYTES) - self.length
     }
 
-    /// Copies and hashes `count` stripes, and returns how many bytes that are. No byte may be [missing](Self::missing).
+    /// Copies and hashes `count` stripes, and returns the number of bytes. [`Self::missing`] must be 0.
     ///
     /// # Safety
     /// As for [`super::Checksum::copy_raw`]. `count` is at least four.
@@ -111,23 +111,23 @@ impl Hasher {
         count: usize,
         is_streamed: bool,
     ) -> usize {
-        let followed = count - 1;
+        let leading = count - 1;
         if is_streamed && to.addr().is_multiple_of(STRIPE_BYTES) {
             // SAFETY: the caller's ranges, and `to` is aligned.
-            unsafe { self.add::<STREAM>(from, to, followed) };
+            unsafe { self.add::<STREAM>(from, to, leading) };
         } else {
             // SAFETY: the caller's ranges.
-            unsafe { self.add::<COPY>(from, to, followed) };
+            unsafe { self.add::<COPY>(from, to, leading) };
         }
-        self.length += followed * STRIPE_BYTES;
+        self.length += leading * STRIPE_BYTES;
         // SAFETY: the last stripe of the caller's range. Volatile, so that it is read once.
         let last = unsafe {
-            from.wrapping_add(followed)
+            from.wrapping_add(leading)
                 .cast::<Unaligned>()
                 .read_volatile()
         };
         // SAFETY: the last stripe of the caller's range.
-        unsafe { to.wrapping_add(followed).cast::<Unaligned>().write(last) };
+        unsafe { to.wrapping_add(leading).cast::<Unaligned>().write(last) };
         self.append(bytemuck::cast_slice(&{ last.0 }));
         count * STRIPE_BYTES
     }

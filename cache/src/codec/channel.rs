@@ -12,23 +12,23 @@ use super::decode::DecodeError;
 use super::element::Element;
 use super::isa::{LANES, Simd};
 use super::range::{self, RANGE_BYTES, Unit, code, lanes, largest, put};
-use super::room::Room;
 use super::scratch::{Scratch, sized};
 use super::shape::{LOSSY_DIMS_MAX, Tensor};
+use super::writer::PayloadWriter;
 
-/// Tokens that share a scale at most.
+/// Maximum number of tokens that share a scale.
 pub(super) const fn segment_max(bits: usize) -> usize {
     if bits == 8 { 128 } else { 64 }
 }
 
-/// Appends a tile's codes and answers the bound of its error; `None`, with nothing to be kept of what was appended, when it
-/// holds NaN, infinities or magnitudes at the ends of the range.
+/// Appends a tile's codes and returns its error bound. Returns `None` if the tile has NaN, infinities or extreme magnitudes; the
+/// caller must then discard the appended bytes.
 #[inline(always)]
 pub(super) fn encode<E: Element, const BITS: usize>(
     tensor: &Tensor,
     tile: &[E::Bytes],
     scratch: &mut Scratch,
-    out: &mut Room<'_>,
+    out: &mut PayloadWriter<'_>,
 ) -> Option<f32> {
     let dims = tensor.dims;
     let count = dims * tensor.segments(segment_max(BITS)).count();
@@ -43,8 +43,8 @@ pub(super) fn encode<E: Element, const BITS: usize>(
             return None;
         }
     }
-    let most = largest(low).max(largest(high));
-    let unit = Unit::of(most, 0)?;
+    let max_magnitude = largest(low).max(largest(high));
+    let unit = Unit::of(max_magnitude, 0)?;
     out.push(unit.code());
     let mut scale_max = 0.0_f32;
     let mut rest = tile;
@@ -66,10 +66,10 @@ pub(super) fn encode<E: Element, const BITS: usize>(
             }
         }
     }
-    Some(range::bound::<E>(most, scale_max))
+    Some(range::bound::<E>(max_magnitude, scale_max))
 }
 
-/// Least and greatest number of each channel; whether all are finite.
+/// Computes each channel's minimum and maximum. Returns whether all values are finite.
 #[inline(always)]
 fn measure<E: Element>(rows: &[E::Bytes], low: &mut [f32], high: &mut [f32]) -> bool {
     let dims = low.len();
@@ -95,33 +95,33 @@ fn measure<E: Element>(rows: &[E::Bytes], low: &mut [f32], high: &mut [f32]) -> 
         low.iter_mut().zip(high).zip(least.iter().zip(&greatest))
     {
         finite &= E::are_finite(*least, *greatest);
-        *low = E::of_key(*least);
-        *high = E::of_key(*greatest);
+        *low = E::from_key(*least);
+        *high = E::from_key(*greatest);
     }
     finite
 }
 
-/// Codes of one token, a byte each.
+/// Quantizes one token to one code per byte.
 #[inline(always)]
-fn bytes<E: Element>(row: &[E::Bytes], zeros: &[f32], inverses: &[f32], places: &mut [u8]) {
+fn bytes<E: Element>(row: &[E::Bytes], zeros: &[f32], inverses: &[f32], out: &mut [u8]) {
     let ranges = zeros.iter().zip(inverses);
-    for ((number, (zero, inverse)), place) in row.iter().zip(ranges).zip(places) {
-        *place = code(E::load(*number), *zero, *inverse);
+    for ((number, (zero, inverse)), dest) in row.iter().zip(ranges).zip(out) {
+        *dest = code(E::load(*number), *zero, *inverse);
     }
 }
 
-/// Codes of one token, two a byte.
+/// Quantizes one token to two codes per byte.
 #[inline(always)]
-fn nibbles<E: Element>(row: &[E::Bytes], zeros: &[f32], inverses: &[f32], places: &mut [u8]) {
-    let (row_low, row_high) = row.split_at(places.len());
-    let (zeros_low, zeros_high) = zeros.split_at(places.len());
-    let (inverses_low, inverses_high) = inverses.split_at(places.len());
+fn nibbles<E: Element>(row: &[E::Bytes], zeros: &[f32], inverses: &[f32], out: &mut [u8]) {
+    let (row_low, row_high) = row.split_at(out.len());
+    let (zeros_low, zeros_high) = zeros.split_at(out.len());
+    let (inverses_low, inverses_high) = inverses.split_at(out.len());
     let low = row_low.iter().zip(zeros_low.iter().zip(inverses_low));
     let high = row_high.iter().zip(zeros_high.iter().zip(inverses_high));
-    for (((a, (zero_a, inverse_a)), (b, (zero_b, inverse_b))), place) in low.zip(high).zip(places) {
+    for (((a, (zero_a, inverse_a)), (b, (zero_b, inverse_b))), dest) in low.zip(high).zip(out) {
         let low = code(E::load(*a), *zero_a, *inverse_a);
         let high = code(E::load(*b), *zero_b, *inverse_b);
-        *place = low | high << 4;
+        *dest = low | high << 4;
     }
 }
 
@@ -152,7 +152,7 @@ pub(super) fn decode<E: Element, S: Simd, const BITS: usize>(
             }
             continue;
         }
-        // A few tokens at a time: what was written of them is still near when the next channels' turn comes.
+        // A few tokens at a time, so that their output is still in the processor's cache when the next channels are written.
         let parts = rows.chunks_mut(LANES * 2 * dims);
         for (rows, codes) in parts.zip(codes.chunks(LANES * dims)) {
             expand_nibbles::<E, S>(codes, zeros, scales, rows);
@@ -161,17 +161,17 @@ pub(super) fn decode<E: Element, S: Simd, const BITS: usize>(
     Ok(())
 }
 
-/// The numbers of one token's codes, a byte each.
+/// Dequantizes one token with one code per byte.
 #[inline(always)]
-fn expand_bytes<E: Element>(codes: &[u8], zeros: &[f32], scales: &[f32], places: &mut [E::Bytes]) {
+fn expand_bytes<E: Element>(codes: &[u8], zeros: &[f32], scales: &[f32], out: &mut [E::Bytes]) {
     let ranges = zeros.iter().zip(scales);
-    for ((place, code), (zero, scale)) in places.iter_mut().zip(codes).zip(ranges) {
-        *place = E::store(f32::from(*code) * *scale + *zero);
+    for ((dest, code), (zero, scale)) in out.iter_mut().zip(codes).zip(ranges) {
+        *dest = E::store(f32::from(*code) * *scale + *zero);
     }
 }
 
-/// The numbers of some tokens' codes, two a byte: sixteen bytes of every token, then the next sixteen, so that the ranges of their
-/// channels are read once.
+/// Dequantizes several tokens with two codes per byte. Handles sixteen bytes of every token, then the next sixteen, so that each
+/// channel's range is read once.
 #[inline(always)]
 fn expand_nibbles<E: Element, S: Simd>(
     codes: &[u8],

@@ -11,36 +11,36 @@
 use super::element::{Bf16, Element, F16, F32};
 use super::frame::Frame;
 use super::isa::Isa;
-use super::probe::{Probes, Seeded, head_of};
+use super::probe::{Probes, SplitMix64, head_of};
 use super::shape::Shape;
 use super::{Codec, Decoder, EncodeError, Encoded, Encoder, RawBlock};
 use crate::layout::Dtype;
 
-/// What the part of the error that keys make is multiplied by. Probes see how a block's keys, once changed, shift weights within the
-/// block; queries over a whole sequence also see weights shift between blocks. The codec lab measures up to 1.9 times,
-/// and 1 for the values' part.
+/// Safety factor for the part of the error that keys cause. Probes only see attention weights shift within the block, while queries
+/// over a whole sequence also see them shift between blocks. The codec lab measures a factor of up to 1.9 for keys, and 1 for
+/// values.
 pub const KEY_MARGIN: f32 = 2.0;
 
-/// Probes a head. Errors are sums over all heads of a layer, so few a head are many a layer.
+/// Probes per head. Errors are summed over all heads of a layer, so a few per head are enough.
 const PROBES: usize = 8;
 
-/// What a service accepts.
+/// The quality that a service requires.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Contract {
-    /// Largest relative error of a layer's attention output, `sqrt(Σ‖o' − o‖² / Σ‖o‖²)` over its heads: 0.01 for one percent. 0 keeps
-    /// every bit.
+    /// Largest relative error of a layer's attention output, `sqrt(Σ‖o' − o‖² / Σ‖o‖²)` over its heads: 0.01 for one percent. 0
+    /// means lossless.
     pub output_error_max: f32,
-    /// Standard deviation of the logits of one query over a block's tokens: how sharp the service's attention is. An error of a key
-    /// costs in proportion.
+    /// Standard deviation of one query's logits over a block's tokens: the sharpness of the service's attention. The effect of key
+    /// errors is proportional to it.
     pub logit_deviation: f32,
-    /// Whether the owner asked for archives, whose error is told but large.
+    /// Whether [`Codec::Archive`] is allowed. Its error is reported, but large.
     pub archive: bool,
-    /// The rung furthest down that may be taken, however much error is accepted: where a size is wanted, nothing is lost beyond it.
+    /// The coarsest codec allowed, however much error is accepted. With a target size, it prevents more loss than that size needs.
     pub coarsest: Codec,
 }
 
 impl Contract {
-    /// Accepts this error, from attention of ordinary sharpness, without archives.
+    /// A contract with this error limit, typical attention sharpness and no archive codec.
     pub const fn accepting(output_error_max: f32) -> Self {
         Self {
             output_error_max,
@@ -50,36 +50,36 @@ impl Contract {
         }
     }
 
-    /// The rungs that may keep it, smallest first; exact ones come after.
-    fn rungs(&self) -> impl Iterator<Item = Codec> + use<> {
+    /// The lossy codecs to try, smallest output first. Exact codecs are the fallback.
+    fn candidates(&self) -> impl Iterator<Item = Codec> + use<> {
         let (accepts, archive, coarsest) = (
             self.output_error_max > 0.0,
             self.archive,
             self.coarsest.code(),
         );
-        let down = [
+        let smallest_first = [
             Codec::Archive,
             Codec::Entropy,
             Codec::Int4,
             Codec::Fp8,
             Codec::Int8,
         ];
-        down.into_iter().filter(move |codec| {
+        smallest_first.into_iter().filter(move |codec| {
             accepts && codec.code() <= coarsest && (archive || *codec != Codec::Archive)
         })
     }
 }
 
-/// Why a rung was taken.
+/// The measurements that justify a choice of codec.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Evidence {
-    /// Relative error of the worst layer's output under the probes; 0 for exact rungs.
+    /// Relative error of the worst layer's output under the probes; 0 for exact codecs.
     pub probed: f32,
-    /// The same with [`KEY_MARGIN`]: what queries over a whole sequence are promised not to exceed.
+    /// The probed error with [`KEY_MARGIN`] applied: the limit promised for queries over a whole sequence.
     pub promised: f32,
-    /// What no query of the probes' length can exceed, over the probes' mean output; the worst head's.
+    /// Worst-case error for any query with the probes' norm, relative to the probes' mean output, in the worst head.
     pub bound: f32,
-    /// Rungs that were tried before.
+    /// Number of codecs that were tried and rejected first.
     pub refused: u8,
 }
 
@@ -91,12 +91,12 @@ impl Evidence {
         refused: 0,
     };
 
-    fn keeps(&self, contract: &Contract) -> bool {
+    fn meets(&self, contract: &Contract) -> bool {
         self.bound <= contract.output_error_max || self.promised <= contract.output_error_max
     }
 }
 
-/// Chooses rungs; keeps its buffers from block to block.
+/// Chooses a codec for each block. Reuses its buffers between blocks.
 #[derive(Default)]
 pub struct Chooser {
     encoder: Encoder,
@@ -105,7 +105,7 @@ pub struct Chooser {
 }
 
 impl Chooser {
-    /// A chooser that works with these instructions.
+    /// A chooser that uses the instruction set `isa`.
     pub fn new(isa: Isa) -> Self {
         Self {
             encoder: Encoder::new(isa),
@@ -114,11 +114,11 @@ impl Chooser {
         }
     }
 
-    /// Replaces what is in `out` by the smallest payload of `block` that keeps the contract, and says why. Blocks that went through a
-    /// loss before, and opaque ones, are not judged: they are kept as exactly as they are.
+    /// Replaces the contents of `out` with the smallest encoding of `block` that meets the contract, and returns the evidence.
+    /// Opaque blocks and blocks that are already lossy are not evaluated, and are stored without further loss.
     ///
     /// # Errors
-    /// [`EncodeError`] when the numbers are not what the layout says.
+    /// [`EncodeError`] if the data does not match the layout.
     pub fn choose(
         &mut self,
         block: &RawBlock<'_>,
@@ -136,11 +136,11 @@ impl Chooser {
         if let Some(shape) = Shape::of(&block.layout, block.tokens, block.exact_tokens)
             && shape.suits_lossy()
         {
-            let mut judge = None;
-            for codec in contract.rungs() {
+            let mut evaluator = None;
+            for codec in contract.candidates() {
                 let encoded = self.encoder.encode(codec, block, out)?;
                 if encoded.codec != codec {
-                    // Not one tile suits a lossy rung, so none suits another.
+                    // No tile suits this lossy codec, so none suits another.
                     return Ok((
                         encoded,
                         Evidence {
@@ -149,12 +149,13 @@ impl Chooser {
                         },
                     ));
                 }
-                let judge = judge.get_or_insert_with(|| Judge::new(block, &shape, contract, seed));
+                let evaluator =
+                    evaluator.get_or_insert_with(|| Evaluator::new(block, &shape, contract, seed));
                 let evidence = self
                     .decoded(out, block.plain.len())
-                    .map(|coded| judge.judge(coded));
+                    .map(|coded| evaluator.evaluate(coded));
                 match evidence {
-                    Some(evidence) if evidence.keeps(contract) => {
+                    Some(evidence) if evidence.meets(contract) => {
                         return Ok((
                             encoded,
                             Evidence {
@@ -177,7 +178,7 @@ impl Chooser {
         ))
     }
 
-    /// What a payload that was just made decodes to; `None` should it not.
+    /// Decodes a payload that was just encoded. Returns `None` if that fails.
     fn decoded(&mut self, payload: &[u8], bytes: usize) -> Option<&[u8]> {
         let frame = Frame::parse(payload).ok()?;
         self.coded.resize(bytes, 0);
@@ -186,17 +187,17 @@ impl Chooser {
     }
 }
 
-/// A block's probes, and its own answers to them.
-struct Judge<'a> {
+/// A block's probe queries, with their exact attention outputs.
+struct Evaluator<'a> {
     block: &'a RawBlock<'a>,
     shape: &'a Shape,
-    /// A head's, layer by layer.
+    /// One entry per head, layer by layer.
     probes: Vec<Probes>,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> Evaluator<'a> {
     fn new(block: &'a RawBlock<'a>, shape: &'a Shape, contract: &Contract, seed: u64) -> Self {
-        let mut seeded = Seeded::new(seed);
+        let mut seeded = SplitMix64::new(seed);
         let mut probes = Vec::with_capacity(shape.layers * shape.first.heads);
         for layer in block.plain.chunks_exact(shape.layer_bytes) {
             let numbers = numbers(block.layout.dtype, layer);
@@ -217,7 +218,7 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn judge(&self, coded: &[u8]) -> Evidence {
+    fn evaluate(&self, coded: &[u8]) -> Evidence {
         let (dtype, tensor) = (self.block.layout.dtype, self.shape.first);
         let mut worst = Evidence::EXACT;
         let layers = self.block.plain.chunks_exact(self.shape.layer_bytes);
@@ -234,7 +235,7 @@ impl<'a> Judge<'a> {
                     head_of(&coded, &tensor, head),
                 );
                 if are_same(exact.keys, coded.keys) && are_same(exact.values, coded.values) {
-                    // Nothing moves; a head that is kept exactly because it holds NaN has no norm to add.
+                    // The head is unchanged. One that is stored exactly because it has NaN adds no norm.
                     norm += Some(probes.norm())
                         .filter(|norm| norm.is_finite())
                         .unwrap_or(0.0);
@@ -253,18 +254,18 @@ impl<'a> Judge<'a> {
     }
 }
 
-/// Root of the share; an output that is not a number convicts the rung.
+/// Returns `sqrt(error / norm)`. NaN becomes infinity, which rejects the codec.
 fn relative(error: f32, norm: f32) -> f32 {
     let share = (error / norm).sqrt();
     if share.is_nan() { f32::INFINITY } else { share }
 }
 
-/// Bit by bit: NaN is the same as itself.
+/// Compares bitwise, so NaN equals itself.
 fn are_same(a: &[f32], b: &[f32]) -> bool {
     a.iter().zip(b).all(|(a, b)| a.to_bits() == b.to_bits())
 }
 
-/// Bytes as numbers.
+/// Converts elements of `dtype` to `f32`.
 fn numbers(dtype: Dtype, bytes: &[u8]) -> Vec<f32> {
     fn all<E: Element>(bytes: &[u8]) -> Vec<f32> {
         E::split(bytes)

@@ -2,7 +2,7 @@
 
 use super::decode::DecodeError;
 
-/// What is left to read.
+/// The unread bytes.
 pub(super) struct Cursor<'a>(&'a [u8]);
 
 impl<'a> Cursor<'a> {
@@ -34,7 +34,7 @@ impl<'a> Cursor<'a> {
         usize::try_from(length).map_err(|_| DecodeError::Short)
     }
 
-    /// That nothing is left.
+    /// Fails if any bytes are left.
     pub(super) const fn finish(&self) -> Result<(), DecodeError> {
         if self.0.is_empty() {
             Ok(())

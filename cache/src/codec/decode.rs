@@ -16,7 +16,7 @@ use super::tiles;
 use super::{Codec, entropy, exponent};
 use crate::layout::Dtype;
 
-/// Decodes payloads; keeps its buffers from one to the next.
+/// Decodes payloads. Reuses its buffers between calls.
 pub struct Decoder {
     isa: Isa,
     scratch: Scratch,
@@ -30,7 +30,7 @@ impl Default for Decoder {
 }
 
 impl Decoder {
-    /// A decoder that works with these instructions.
+    /// A decoder that uses the instruction set `isa`.
     pub fn new(isa: Isa) -> Self {
         Self {
             isa,
@@ -39,11 +39,11 @@ impl Decoder {
         }
     }
 
-    /// Decodes a whole framed payload into `plain`, which must have [`Frame::plain_bytes`]. Checksums are not looked at: that
-    /// is for whoever took the bytes from outside ([`Frame::verify_body`], [`Frame::verify_plain`]).
+    /// Decodes a whole framed payload into `plain`, which must have [`Frame::plain_bytes`]. Checksums are not verified: a caller
+    /// that received the bytes from outside must do that ([`Frame::verify_body`], [`Frame::verify_plain`]).
     ///
     /// # Errors
-    /// [`DecodeError`] when the payload is damaged; `plain` then holds no block.
+    /// [`DecodeError`] when the payload is damaged; the contents of `plain` are then unspecified.
     pub fn decode(
         &mut self,
         frame: &Frame,
@@ -65,19 +65,19 @@ impl Decoder {
                 .body(layer)
                 .and_then(|range| payload.get(range))
                 .ok_or(DecodeError::Short)?;
-            let place = frame
+            let dest = frame
                 .plain(layer)
                 .and_then(|range| plain.get_mut(range))
                 .ok_or(DecodeError::Output)?;
-            self.decode_layer(frame, body, place)?;
+            self.decode_layer(frame, body, dest)?;
         }
         Ok(())
     }
 
-    /// Decodes one layer's `body` into `plain`, which must have as many bytes as [`Frame::plain`] says.
+    /// Decodes one layer's `body` into `plain`, which must have the length of [`Frame::plain`].
     ///
     /// # Errors
-    /// [`DecodeError`] when the body is damaged; `plain` then holds no layer.
+    /// [`DecodeError`] when the body is damaged; the contents of `plain` are then unspecified.
     pub fn decode_layer(
         &mut self,
         frame: &Frame,
@@ -136,11 +136,11 @@ impl Decoder {
         Ok(())
     }
 
-    /// Encodes a framed payload again as the rung `to`, replacing what is in `out`. Exact payloads may become anything; lossy ones only a
-    /// coarser rung, and the bound of their error grows by the new one.
+    /// Re-encodes a framed payload with the codec `to`, replacing the contents of `out`. An exact payload may use any codec. A
+    /// lossy one may only use a coarser codec, and the error bounds add up.
     ///
     /// # Errors
-    /// [`RecodeError`] when the payload is damaged or `to` is not further down.
+    /// [`RecodeError`] if the payload is damaged, or is lossy and `to` is not coarser.
     pub fn recode(
         &mut self,
         encoder: &mut Encoder,
@@ -171,31 +171,31 @@ impl Decoder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// Ends too early.
+    /// The payload is truncated.
     #[error("the encoded payload is truncated")]
     Short,
-    /// Goes on after its end.
+    /// The payload has trailing bytes.
     #[error("the encoded payload has trailing bytes")]
     Long,
-    /// The caller's buffer is not what the frame decodes to.
+    /// The output buffer's length differs from the frame's decoded length.
     #[error("the buffer's length differs from the frame's decoded length")]
     Output,
-    /// The rung does not take this shape.
+    /// The codec does not support this shape.
     #[error("the frame's codec does not support the frame's shape")]
     Shape,
     /// A tile's tag is not known.
     #[error("a tile has an unknown tag")]
     Tag,
-    /// A unit that no encoder writes.
+    /// A tile's scale unit is invalid.
     #[error("a tile has an invalid scale unit")]
     Scale,
-    /// An exception names a number that is not there.
+    /// An escaped exponent's position is outside the tensor.
     #[error("an escaped exponent lies outside its tensor")]
     Escape,
     /// A compressed plane is damaged.
     #[error("a compressed plane is corrupt")]
     Plane,
-    /// Frequencies that no encoder writes.
+    /// A frequency table is invalid.
     #[error("a frequency table is invalid")]
     Table,
     /// A coded stream is damaged.
@@ -204,7 +204,7 @@ pub enum DecodeError {
 }
 
 impl DecodeError {
-    /// A stable code for logs and answers.
+    /// A stable error code for logs and responses.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Short => "decode_short",
@@ -220,7 +220,7 @@ impl DecodeError {
         }
     }
 
-    /// What to do about it.
+    /// A hint on how to resolve the error.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Output => "pass a buffer of `plain_bytes` bytes, or of one layer's share of them",
@@ -233,13 +233,13 @@ impl DecodeError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum RecodeError {
-    /// No frame.
+    /// The payload has no valid frame.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// Damaged.
+    /// The payload is damaged.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// Not possible.
+    /// The block cannot be encoded with the target codec.
     #[error(transparent)]
     Encode(#[from] EncodeError),
 }

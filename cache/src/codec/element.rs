@@ -5,11 +5,11 @@
 
 use super::isa::{LANES, Simd};
 
-/// One number of a tensor.
+/// A tensor's element type.
 pub(super) trait Element: Copy {
-    /// Its bytes, little-endian.
+    /// An element's bytes, little-endian.
     type Bytes: Copy + Default;
-    /// Integers in the order of the numbers, with NaN beyond the infinities.
+    /// An integer that sorts like the value, with NaN beyond the infinities.
     type Key: Copy + Ord;
     /// Bytes of one number.
     const BYTES: usize;
@@ -17,42 +17,42 @@ pub(super) trait Element: Copy {
     const EPSILON: f32;
     /// Largest absolute error of [`Element::store`] below the normal range.
     const TINY: f32;
-    /// Below every key: the start of a maximum.
+    /// Below every key: the initial value for computing a maximum.
     const LOWEST: Self::Key;
-    /// Above every key: the start of a minimum.
+    /// Above every key: the initial value for computing a minimum.
     const HIGHEST: Self::Key;
 
-    /// Bytes as numbers; what does not fill a number at the end is left out.
+    /// Views bytes as elements, ignoring an incomplete one at the end.
     fn split(raw: &[u8]) -> &[Self::Bytes];
-    /// Bytes as numbers, to write to.
+    /// Views bytes as mutable elements.
     fn split_mut(raw: &mut [u8]) -> &mut [Self::Bytes];
-    /// The key of a number.
+    /// Returns an element's sort key.
     fn key(bytes: Self::Bytes) -> Self::Key;
-    /// The number of a finite key.
-    fn of_key(key: Self::Key) -> f32;
+    /// Returns the value of a finite key.
+    fn from_key(key: Self::Key) -> f32;
     /// Whether all numbers between two keys are finite.
     fn are_finite(low: Self::Key, high: Self::Key) -> bool;
-    /// The number; what comes for NaN and infinities is some number.
+    /// Converts to `f32`. The result for NaN and infinities is unspecified.
     fn load(bytes: Self::Bytes) -> f32;
-    /// A finite number, rounded.
+    /// Rounds a finite value to this type.
     fn store(value: f32) -> Self::Bytes;
-    /// Sixteen finite numbers, rounded alike.
+    /// Rounds sixteen finite values, as [`Element::store`] does.
     #[inline(always)]
     fn store_all<S: Simd>(values: &[f32; LANES]) -> [Self::Bytes; LANES] {
         let mut line = [Self::Bytes::default(); LANES];
-        for (place, value) in line.iter_mut().zip(values) {
-            *place = Self::store(*value);
+        for (dest, value) in line.iter_mut().zip(values) {
+            *dest = Self::store(*value);
         }
         line
     }
     /// The bytes as one or two halves of 16 bits, low first; the second is 0 for 16-bit types.
     fn halves(bytes: Self::Bytes) -> (u16, u16);
-    /// The number of such halves.
-    fn of_halves(low: u16, high: u16) -> Self::Bytes;
-    /// The bits turned left by one, in the lowest bytes: the sign comes last.
-    fn turned(bytes: Self::Bytes) -> u32;
-    /// The number of bits so turned.
-    fn of_turned(bits: u32) -> Self::Bytes;
+    /// Inverse of [`Element::halves`].
+    fn from_halves(low: u16, high: u16) -> Self::Bytes;
+    /// Returns the element's bits rotated left by one, in the low bytes. The sign becomes the lowest bit.
+    fn rotated_bits(bytes: Self::Bytes) -> u32;
+    /// Inverse of [`Element::rotated_bits`].
+    fn from_rotated_bits(bits: u32) -> Self::Bytes;
 }
 
 /// The upper half of an `f32`.
@@ -67,7 +67,7 @@ pub(super) struct F16;
 #[derive(Clone, Copy)]
 pub(super) struct F32;
 
-/// Negative numbers fall as their magnitude grows; flipping their magnitude bits makes the integers follow.
+/// Flips the magnitude bits of negative values, so that the integers sort like the values.
 #[inline(always)]
 const fn key16(bits: u16) -> i16 {
     let bits = bits.cast_signed();
@@ -103,7 +103,7 @@ macro_rules! sixteen_bits {
         }
 
         #[inline(always)]
-        fn of_key(key: i16) -> f32 {
+        fn from_key(key: i16) -> f32 {
             Self::load(bits16(key).to_le_bytes())
         }
 
@@ -118,17 +118,17 @@ macro_rules! sixteen_bits {
         }
 
         #[inline(always)]
-        fn of_halves(low: u16, _: u16) -> [u8; 2] {
+        fn from_halves(low: u16, _: u16) -> [u8; 2] {
             low.to_le_bytes()
         }
 
         #[inline(always)]
-        fn turned(bytes: [u8; 2]) -> u32 {
+        fn rotated_bits(bytes: [u8; 2]) -> u32 {
             u32::from(u16::from_le_bytes(bytes).rotate_left(1))
         }
 
         #[inline(always)]
-        fn of_turned(bits: u32) -> [u8; 2] {
+        fn from_rotated_bits(bits: u32) -> [u8; 2] {
             let [low, high, ..] = bits.to_le_bytes();
             u16::from_le_bytes([low, high])
                 .rotate_right(1)
@@ -149,7 +149,8 @@ impl Element for Bf16 {
 
     #[inline(always)]
     fn store(value: f32) -> [u8; 2] {
-        // Half a unit added to the magnitude rounds ties away from zero: as near as ties to even, and two operations less.
+        // Adding half a unit to the magnitude rounds ties away from zero. That is as accurate as ties to even, and saves two
+        // operations.
         let [_, _, low, high] = value.to_bits().wrapping_add(0x8000).to_le_bytes();
         [low, high]
     }
@@ -202,7 +203,7 @@ impl Element for F32 {
     }
 
     #[inline(always)]
-    fn of_key(key: i32) -> f32 {
+    fn from_key(key: i32) -> f32 {
         f32::from_bits((key ^ ((key >> 31) & 0x7fff_ffff)).cast_unsigned())
     }
 
@@ -229,18 +230,18 @@ impl Element for F32 {
     }
 
     #[inline(always)]
-    fn of_halves(low: u16, high: u16) -> [u8; 4] {
+    fn from_halves(low: u16, high: u16) -> [u8; 4] {
         let ([a, b], [c, d]) = (low.to_le_bytes(), high.to_le_bytes());
         [a, b, c, d]
     }
 
     #[inline(always)]
-    fn turned(bytes: [u8; 4]) -> u32 {
+    fn rotated_bits(bytes: [u8; 4]) -> u32 {
         u32::from_le_bytes(bytes).rotate_left(1)
     }
 
     #[inline(always)]
-    fn of_turned(bits: u32) -> [u8; 4] {
+    fn from_rotated_bits(bits: u32) -> [u8; 4] {
         bits.rotate_right(1).to_le_bytes()
     }
 }
@@ -257,7 +258,7 @@ mod tests {
                 if !E::are_finite(key, key) {
                     continue;
                 }
-                let value = E::of_key(key);
+                let value = E::from_key(key);
                 assert!(last <= value, "{last} before {value}");
                 last = value;
                 assert_eq!(E::key(E::store(value)), key, "{value}");

@@ -7,40 +7,40 @@ use super::fp8::Fp8;
 use super::frame::{Frame, ScaleLayout};
 use super::isa::Isa;
 use super::planes::Pack;
-use super::room::Room;
 use super::scratch::Scratch;
 use super::shape::{Role, Shape, TENSOR_BYTES_MAX, Tensor};
 use super::steps::Steps;
 use super::tiles::{self, Outcome};
+use super::writer::PayloadWriter;
 use super::{Codec, entropy, exponent};
 use crate::layout::{BlockKind, BlockLayout, Dtype};
 
-/// A step of keys in standard deviations. Half a deviation, as CacheGen's middle level.
+/// Quantization step for keys, in standard deviations. Matches CacheGen's middle level.
 const KEY_STEP: f32 = 0.5;
-/// A step of values under [`Codec::Entropy`]: a little more than of keys, whose errors the softmax makes larger.
+/// Quantization step for values under [`Codec::Entropy`]. Slightly larger than for keys, whose errors the softmax amplifies.
 const VALUE_STEP: f32 = 0.57;
-/// A step of values under [`Codec::Archive`]: values forgive more than keys.
+/// Quantization step for values under [`Codec::Archive`]. Values tolerate more error than keys.
 const ARCHIVE_VALUE_STEP: f32 = 1.0;
 
-/// A block's numbers as they are now.
+/// An unencoded block: the encoder's input.
 #[derive(Clone, Copy, Debug)]
 pub struct RawBlock<'a> {
-    /// What the numbers are.
+    /// Shape and element type of the data.
     pub layout: BlockLayout,
     /// Tokens of the block.
     pub tokens: u32,
-    /// Leading tokens that a lossy rung keeps as they are: the first four of a sequence, which attention leans on.
+    /// Leading tokens that a lossy codec stores exactly: the first four of a sequence, which are attention sinks.
     pub exact_tokens: u16,
-    /// The numbers, as the layout orders them.
+    /// The values, in layout order.
     pub plain: &'a [u8],
-    /// How many lossy encodings they went through: [`Frame::generation`] of the payload they came from.
+    /// Number of earlier lossy encodings: [`Frame::generation`] of the source payload.
     pub generation: u8,
-    /// Bound of the error that these left: [`Frame::error_max`].
+    /// Error bound of those earlier encodings: [`Frame::error_max`].
     pub error_max: f32,
 }
 
 impl<'a> RawBlock<'a> {
-    /// Exact numbers, all of which may be encoded.
+    /// A block of exact values, with no leading tokens exempt from lossy encoding.
     pub const fn new(layout: BlockLayout, tokens: u32, plain: &'a [u8]) -> Self {
         Self {
             layout,
@@ -53,18 +53,18 @@ impl<'a> RawBlock<'a> {
     }
 }
 
-/// What became of a block.
+/// Result of encoding a block.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Encoded {
-    /// The rung that was taken: the wanted one, or an exact one where it does not suit the numbers.
+    /// The codec used: the requested one, or an exact one if that does not suit the data.
     pub codec: Codec,
     /// Guaranteed bound of the absolute error of any element, earlier encodings included; 0 means exact.
     pub error_max: f32,
-    /// Tiles of a lossy rung that were kept exactly.
+    /// Number of tiles that a lossy codec stored exactly.
     pub kept_tiles: usize,
 }
 
-/// Encodes blocks; keeps its buffers from one to the next.
+/// Encodes blocks. Reuses its buffers between calls.
 pub struct Encoder {
     isa: Isa,
     scratch: Scratch,
@@ -78,7 +78,7 @@ impl Default for Encoder {
 }
 
 impl Encoder {
-    /// An encoder that works with these instructions.
+    /// An encoder that uses the instruction set `isa`.
     pub fn new(isa: Isa) -> Self {
         Self {
             isa,
@@ -87,14 +87,14 @@ impl Encoder {
         }
     }
 
-    /// Replaces what is in `out` by the payload of `block` in the rung `codec`.
+    /// Replaces the contents of `out` with `block` encoded as `codec`.
     ///
-    /// A lossy rung that does not suit the block, because of its shape or its numbers, becomes [`Codec::Planes`]; an exact rung that does
-    /// not make it smaller becomes [`Codec::Raw`], and so do numbers that were lossy before where no lossy rung takes them. Equal inputs
-    /// give equal bytes on every machine.
+    /// A lossy codec that does not suit the block's shape or values falls back to [`Codec::Planes`]. An exact codec that does not
+    /// shrink the block falls back to [`Codec::Raw`], as does already lossy data that no lossy codec supports. Equal inputs give
+    /// equal bytes on every machine.
     ///
     /// # Errors
-    /// [`EncodeError`] when the numbers are not what the layout says, or the rung would undo a loss in name only.
+    /// [`EncodeError`] if the data does not match the layout, or the codec would label lossy data as exact.
     pub fn encode(
         &mut self,
         codec: Codec,
@@ -107,7 +107,7 @@ impl Encoder {
         }
         let shape = Shape::of(&block.layout, block.tokens, block.exact_tokens);
         if block.generation > 0 && !shape.is_some_and(|shape| shape.suits_lossy()) {
-            // An exact rung would say that nothing was ever lost.
+            // An exact codec would wrongly mark the data as lossless.
             return Ok(raw(block, out));
         }
         let encoded = match shape {
@@ -124,8 +124,8 @@ impl Encoder {
                 let encoded = self.framed(codec, block, &shape, out);
                 let tiles =
                     shape.layers * shape.tensors().map(|tensor| tensor.heads).sum::<usize>();
-                let in_vain = encoded.kept_tiles == tiles || out.len() >= block.plain.len();
-                if in_vain && block.generation == 0 {
+                let no_gain = encoded.kept_tiles == tiles || out.len() >= block.plain.len();
+                if no_gain && block.generation == 0 {
                     self.framed(Codec::Planes, block, &shape, out)
                 } else {
                     encoded
@@ -142,12 +142,12 @@ impl Encoder {
         let plain_bytes = u64::try_from(block.plain.len()).unwrap_or(u64::MAX);
         let mut frame = Frame::begin(Codec::Planes, block.layout, block.tokens, plain_bytes);
         let head = frame.head_bytes();
-        let mut room = Room::new(out);
-        room.take(head);
+        let mut writer = PayloadWriter::new(out);
+        writer.take(head);
         self.pack
-            .plane(block.plain, &mut self.scratch.packed, &mut room);
-        seal(&mut frame, head, block.plain, &room);
-        frame.write(room.written_mut());
+            .plane(block.plain, &mut self.scratch.packed, &mut writer);
+        seal(&mut frame, head, block.plain, &writer);
+        frame.write(writer.written_mut());
         Encoded {
             codec: Codec::Planes,
             error_max: 0.0,
@@ -162,7 +162,7 @@ impl Encoder {
         shape: &Shape,
         out: &mut Vec<u8>,
     ) -> Encoded {
-        // The exponent of binary16 has five bits: four of them in a code would save one bit in sixteen, so its planes serve.
+        // The exponent of binary16 has five bits, so a four-bit code would save only one bit in sixteen. Use planes instead.
         let codec = match (codec, block.layout.dtype) {
             (Codec::Exponent, Dtype::F16) => Codec::Planes,
             _ => codec,
@@ -170,24 +170,24 @@ impl Encoder {
         let plain_bytes = u64::try_from(block.plain.len()).unwrap_or(u64::MAX);
         let mut frame = Frame::begin(codec, block.layout, block.tokens, plain_bytes);
         let head = frame.head_bytes();
-        let mut room = Room::new(out);
-        room.take(head);
+        let mut writer = PayloadWriter::new(out);
+        writer.take(head);
         let mut total = Outcome::default();
         for plain in block.plain.chunks_exact(shape.layer_bytes) {
-            let at = room.len();
+            let at = writer.len();
             for (tensor, plain) in shape
                 .tensors()
                 .zip(plain.chunks_exact(shape.tensor_bytes()))
             {
                 let outcome = match block.layout.dtype {
-                    Dtype::Bf16 => self.tensor::<Bf16>(codec, &tensor, plain, &mut room),
-                    Dtype::F16 => self.tensor::<F16>(codec, &tensor, plain, &mut room),
-                    Dtype::F32 => self.tensor::<F32>(codec, &tensor, plain, &mut room),
+                    Dtype::Bf16 => self.tensor::<Bf16>(codec, &tensor, plain, &mut writer),
+                    Dtype::F16 => self.tensor::<F16>(codec, &tensor, plain, &mut writer),
+                    Dtype::F32 => self.tensor::<F32>(codec, &tensor, plain, &mut writer),
                 };
                 total.error_max = total.error_max.max(outcome.error_max);
                 total.kept += outcome.kept;
             }
-            seal(&mut frame, at, plain, &room);
+            seal(&mut frame, at, plain, &writer);
         }
         frame.scales = ScaleLayout::of(codec, shape);
         frame.error_max = total.error_max + block.error_max;
@@ -195,7 +195,7 @@ impl Encoder {
         if !codec.is_exact() {
             frame.generation = block.generation.saturating_add(1);
         }
-        frame.write(room.written_mut());
+        frame.write(writer.written_mut());
         Encoded {
             codec,
             error_max: frame.error_max,
@@ -208,7 +208,7 @@ impl Encoder {
         codec: Codec,
         tensor: &Tensor,
         plain: &[u8],
-        out: &mut Room<'_>,
+        out: &mut PayloadWriter<'_>,
     ) -> Outcome {
         let (isa, tools) = (self.isa, (&mut self.scratch, &mut self.pack));
         let step = match (codec, tensor.role) {
@@ -231,7 +231,7 @@ impl Encoder {
     }
 }
 
-/// The numbers as they are, which need no frame.
+/// Copies the values unchanged, without a frame.
 fn raw(block: &RawBlock<'_>, out: &mut Vec<u8>) -> Encoded {
     out.clear();
     out.extend_from_slice(block.plain);
@@ -242,8 +242,8 @@ fn raw(block: &RawBlock<'_>, out: &mut Vec<u8>) -> Encoded {
     }
 }
 
-/// Adds the row of a layer whose body begins at `at`.
-fn seal(frame: &mut Frame, at: usize, plain: &[u8], out: &Room<'_>) {
+/// Adds the layer table row for the body that begins at `at`.
+fn seal(frame: &mut Frame, at: usize, plain: &[u8], out: &PayloadWriter<'_>) {
     let body = out.written().get(at..).unwrap_or_default();
     frame.push(body, frame.codec.is_exact().then_some(plain));
 }
@@ -276,15 +276,15 @@ fn check(codec: Codec, block: &RawBlock<'_>) -> Result<(), EncodeError> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum EncodeError {
-    /// Other than the layout says.
+    /// The data's length does not match the layout.
     #[error("the layout requires {wanted} bytes, not {bytes}")]
     Length {
         /// Bytes given.
         bytes: usize,
-        /// Bytes that layout and tokens ask for.
+        /// Bytes that the layout and token count require.
         wanted: u64,
     },
-    /// A layout that no block has.
+    /// The layout is invalid.
     #[error("the block layout is invalid")]
     Layout,
     /// Too large for a frame.
@@ -296,13 +296,13 @@ pub enum EncodeError {
     /// A lossy block would be kept as if it were exact, or finer than it is.
     #[error("a lossy block must not be encoded as {codec}")]
     Upwards {
-        /// The rung that was wanted.
+        /// The requested codec.
         codec: Codec,
     },
 }
 
 impl EncodeError {
-    /// A stable code for logs and answers.
+    /// A stable error code for logs and responses.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Length { .. } => "encode_length",
@@ -312,7 +312,7 @@ impl EncodeError {
         }
     }
 
-    /// What to do about it.
+    /// A hint on how to resolve the error.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Length { .. } | Self::Layout => {

@@ -20,25 +20,25 @@ use super::isa::{Isa, Kernel, LANES, Simd};
 use super::planes::{Pack, Unpack};
 use super::range::{self, ROUND, Unit, extent};
 use super::rans::{self, Frequencies, SYMBOLS};
-use super::room::Room;
 use super::scratch::{Scratch, sized};
 use super::shape::{Role, Tensor};
-use super::tiles::{CODED, KEPT, Outcome, keep};
+use super::tiles::{CODED, KEPT, Outcome, store_exact};
+use super::writer::PayloadWriter;
 
 /// Tag of a coded tile whose means have eight bits.
 const NARROW: u8 = 2;
-/// Tokens of keys that share steps at most.
+/// Maximum number of tokens whose keys share quantization steps.
 const SEGMENT_MAX: usize = 256;
 /// The symbol of the mean.
 const MIDDLE: u32 = 64;
-/// The largest mean in steps that narrow codes hold.
+/// Largest mean, in steps, that an 8-bit code holds.
 const NARROW_MAX: f32 = 127.0;
-/// The largest mean in steps at all.
+/// Largest mean, in steps, that a 16-bit code holds.
 const WIDE_MAX: f32 = 32_767.0;
-/// The least exponent of a step code, in an `f32` of the step in units.
+/// Biased `f32` exponent of step code 0, with the step measured in scale units.
 const STEP_EXPONENT_MIN: u32 = 112;
 
-/// The code of a step width in units, and what it stands for: four bits of exponent, four of mantissa.
+/// Encodes a step width, measured in scale units, as four exponent bits and four mantissa bits.
 #[inline(always)]
 fn step_code(step: f32, unit: Unit) -> u8 {
     let rounded = (step * unit.inverse()).to_bits().wrapping_add(1 << 18) >> 19;
@@ -55,11 +55,11 @@ fn step_of(code: u8, unit: Unit) -> f32 {
 struct Encode<'a, 'b, E: Element> {
     tensor: &'a Tensor,
     tile: &'a [E::Bytes],
-    /// Steps a deviation.
+    /// Step width as a fraction of the standard deviation.
     fraction: f32,
     scratch: &'a mut Scratch,
     symbols: &'a mut [u8],
-    out: &'a mut Room<'b>,
+    out: &'a mut PayloadWriter<'b>,
 }
 
 impl<E: Element> Kernel for Encode<'_, '_, E> {
@@ -92,7 +92,7 @@ impl<E: Element> Encode<'_, '_, E> {
         let (mut step_max, mut mean_max) = (0.0_f32, 0.0_f32);
         let (mut rest, mut symbols) = (self.tile, self.symbols);
         let tag_at = self.out.len().checked_sub(2)?;
-        let mut over = 0;
+        let mut symbol_bits = 0;
         let mut means_at = Vec::new();
         for tokens in self.tensor.segments(SEGMENT_MAX) {
             let (rows, after) = rest.split_at_checked(tokens * dims)?;
@@ -104,16 +104,14 @@ impl<E: Element> Encode<'_, '_, E> {
             let inverses = sized(inverses, dims, 0.0);
             let at = self.out.len();
             let (steps, means) = self.out.take(dims * 3).split_at_mut_checked(dims)?;
-            let places = steps.iter_mut().zip(means.as_chunks_mut::<2>().0);
+            let dests = steps.iter_mut().zip(means.as_chunks_mut::<2>().0);
             let first = rows.get(..dims)?;
             let channels = sums
                 .iter_mut()
                 .zip(squares.iter())
                 .zip(first)
                 .zip(inverses.iter_mut());
-            for ((((sum, square), first), inverse), (step_place, mean_place)) in
-                channels.zip(places)
-            {
+            for ((((sum, square), first), inverse), (step_out, mean_out)) in channels.zip(dests) {
                 let offset = *sum / count;
                 let deviation = (*square / count - offset * offset).max(0.0).sqrt();
                 let code = step_code(deviation * self.fraction, unit);
@@ -124,8 +122,8 @@ impl<E: Element> Encode<'_, '_, E> {
                     .to_bits()
                     .wrapping_sub(ROUND.to_bits())
                     .to_le_bytes();
-                *step_place = code;
-                *mean_place = [low, high];
+                *step_out = code;
+                *mean_out = [low, high];
                 *sum = f32::from(i16::from_le_bytes([low, high]));
                 step_max = step_max.max(step);
                 mean_max = mean_max.max(sum.abs());
@@ -133,11 +131,11 @@ impl<E: Element> Encode<'_, '_, E> {
             means_at.push(at + dims);
             for (row, symbols) in rows.chunks_exact(dims).zip(own.chunks_exact_mut(dims)) {
                 let channels = sums.iter().zip(inverses.iter());
-                for ((number, (mean, inverse)), place) in row.iter().zip(channels).zip(symbols) {
+                for ((number, (mean, inverse)), dest) in row.iter().zip(channels).zip(symbols) {
                     let symbol = symbol_of(E::load(*number) * *inverse - *mean);
-                    over |= symbol;
+                    symbol_bits |= symbol;
                     let [low, ..] = symbol.to_le_bytes();
-                    *place = low;
+                    *dest = low;
                 }
             }
         }
@@ -145,13 +143,13 @@ impl<E: Element> Encode<'_, '_, E> {
             *self.out.written_mut().get_mut(tag_at)? = NARROW;
             narrow(self.out, &means_at, dims)?;
         }
-        (over < 128).then_some(step_max)
+        (symbol_bits < 128).then_some(step_max)
     }
 
     #[inline(always)]
     fn values(self, unit: Unit) -> Option<f32> {
         let dims = self.tensor.dims;
-        let (mut step_max, mut over) = (0.0_f32, 0);
+        let (mut step_max, mut symbol_bits) = (0.0_f32, 0);
         let rows = self
             .tile
             .chunks_exact(dims)
@@ -162,19 +160,19 @@ impl<E: Element> Encode<'_, '_, E> {
             self.out.push(code);
             step_max = step_max.max(step);
             let inverse = 1.0 / step;
-            for (number, place) in row.iter().zip(symbols) {
+            for (number, dest) in row.iter().zip(symbols) {
                 let symbol = symbol_of(E::load(*number) * inverse);
-                over |= symbol;
+                symbol_bits |= symbol;
                 let [low, ..] = symbol.to_le_bytes();
-                *place = low;
+                *dest = low;
             }
         }
-        (over < 128).then_some(step_max)
+        (symbol_bits < 128).then_some(step_max)
     }
 }
 
-/// Drops the high bytes of the means that begin at these places, and closes the gaps.
-fn narrow(out: &mut Room<'_>, means_at: &[usize], dims: usize) -> Option<()> {
+/// Drops the high bytes of the means that begin at the offsets `means_at`, and closes the gaps.
+fn narrow(out: &mut PayloadWriter<'_>, means_at: &[usize], dims: usize) -> Option<()> {
     let written = out.written_mut();
     let (end, mut to) = (written.len(), *means_at.first()?);
     for (at, next) in means_at.iter().zip(means_at.iter().skip(1).chain([&end])) {
@@ -192,7 +190,7 @@ fn narrow(out: &mut Room<'_>, means_at: &[usize], dims: usize) -> Option<()> {
     Some(())
 }
 
-/// The symbol of a distance from the mean in steps; 128 or more when there is none.
+/// Returns the symbol for a distance from the mean, in steps. A result of 128 or more means out of range.
 #[inline(always)]
 fn symbol_of(distance: f32) -> u32 {
     (distance + ROUND)
@@ -201,7 +199,8 @@ fn symbol_of(distance: f32) -> u32 {
         .wrapping_add(MIDDLE)
 }
 
-/// Sums and sums of squares of each channel's distances from its first number, and the count: small where the mean is large.
+/// Computes each channel's sum and sum of squares, and returns the token count. Values are taken relative to the channel's first
+/// value, which keeps the sums small when the mean is large.
 #[inline(always)]
 fn moments<E: Element>(rows: &[E::Bytes], sums: &mut [f32], squares: &mut [f32]) -> f32 {
     sums.fill(0.0);
@@ -224,7 +223,7 @@ fn moments<E: Element>(rows: &[E::Bytes], sums: &mut [f32], squares: &mut [f32])
     count
 }
 
-/// In sixteen lanes, whose sums are added in order: the same on every machine.
+/// Computes the root mean square in sixteen lanes that are added in a fixed order, so that every machine gets the same result.
 #[inline(always)]
 fn root_mean_square<E: Element>(row: &[E::Bytes]) -> f32 {
     let mut lanes = [0.0_f32; LANES];
@@ -241,13 +240,13 @@ fn root_mean_square<E: Element>(row: &[E::Bytes]) -> f32 {
     (lanes.into_iter().sum::<f32>() / count).sqrt()
 }
 
-/// Appends a tensor; `fraction` of a deviation a step.
+/// Encodes and appends a tensor, with a step of `fraction` standard deviations.
 pub(super) fn encode<E: Element>(
     isa: Isa,
     (tensor, fraction): (&Tensor, f32),
     plain: &[u8],
     (scratch, pack): (&mut Scratch, &mut Pack),
-    out: &mut Room<'_>,
+    out: &mut PayloadWriter<'_>,
 ) -> Outcome {
     let mut outcome = Outcome::default();
     let (each, exact_bytes) = (
@@ -262,7 +261,7 @@ pub(super) fn encode<E: Element>(
         out.extend(exact);
         let at = out.len();
         out.push(CODED);
-        let places = symbols
+        let dests = symbols
             .get_mut(coded_tiles * each..(coded_tiles + 1) * each)
             .unwrap_or_default();
         let kernel = Encode::<E> {
@@ -270,7 +269,7 @@ pub(super) fn encode<E: Element>(
             tile: E::split(coded),
             fraction,
             scratch: &mut *scratch,
-            symbols: places,
+            symbols: dests,
             out: &mut *out,
         };
         match isa.run(kernel).filter(|error| error.is_finite()) {
@@ -279,7 +278,7 @@ pub(super) fn encode<E: Element>(
                 coded_tiles += 1;
             }
             None => {
-                keep::<E>(isa, coded, at, (&mut *scratch, &mut *pack), out);
+                store_exact::<E>(isa, coded, at, (&mut *scratch, &mut *pack), out);
                 outcome.kept += 1;
             }
         }
@@ -295,7 +294,7 @@ pub(super) fn encode<E: Element>(
     outcome
 }
 
-/// How often each symbol occurs; four counters side by side, so that equal neighbours do not wait for one another.
+/// Builds the symbol histogram. Four interleaved sets of counters avoid stalls when adjacent symbols are equal.
 fn count(symbols: &[u8]) -> [u32; SYMBOLS] {
     let mut counts = [[0_u32; SYMBOLS]; 4];
     let (fours, rest) = symbols.as_chunks::<4>();
@@ -360,8 +359,8 @@ impl<E: Element> Kernel for Decode<'_, E> {
                 .zip(self.symbols.chunks_exact(dims));
             for ((row, symbols), code) in rows.zip(params.take(self.tensor.coded())?) {
                 let step = step_of(*code, unit);
-                for (place, symbol) in row.iter_mut().zip(symbols) {
-                    *place = E::store((f32::from(*symbol) - middle) * step);
+                for (dest, symbol) in row.iter_mut().zip(symbols) {
+                    *dest = E::store((f32::from(*symbol) - middle) * step);
                 }
             }
             return Ok(());
@@ -394,8 +393,8 @@ impl<E: Element> Kernel for Decode<'_, E> {
             }
             for (row, symbols) in rows.chunks_exact_mut(dims).zip(own.chunks_exact(dims)) {
                 let channels = means.iter().zip(steps.iter());
-                for ((place, symbol), (mean, step)) in row.iter_mut().zip(symbols).zip(channels) {
-                    *place = E::store((f32::from(*symbol) + *mean) * *step);
+                for ((dest, symbol), (mean, step)) in row.iter_mut().zip(symbols).zip(channels) {
+                    *dest = E::store((f32::from(*symbol) + *mean) * *step);
                 }
             }
         }

@@ -15,19 +15,19 @@ use super::cursor::Cursor;
 use super::decode::DecodeError;
 use super::element::Element;
 use super::isa::{Isa, Kernel, LOOKUPS, RANKS, Simd};
-use super::room::Room;
+use super::writer::PayloadWriter;
 
-/// Numbers that share a stretch of the stream.
+/// Values per group in the stream.
 const GROUP: usize = 64;
 const _: () = assert!(GROUP == 2 * LOOKUPS && GROUP == RANKS);
 const TABLE: usize = 16;
-/// The low halves of eight bytes.
-const LOW_HALVES: u64 = 0x0f0f_0f0f_0f0f_0f0f;
+/// Mask of the low nibbles of eight bytes.
+const LOW_NIBBLES: u64 = 0x0f0f_0f0f_0f0f_0f0f;
 /// Bytes of an escape.
 const ESCAPE_BYTES: usize = 5;
-/// Every how manieth number is counted, where there are many: odd, so that every channel is.
+/// Sampling stride for large tensors. Odd, so that every channel is sampled.
 const SAMPLE_EVERY: usize = 5;
-/// Where fewer numbers are, all are counted.
+/// Tensors with fewer values are counted in full.
 const SAMPLE_ABOVE: usize = 4096;
 
 /// The exponents that get codes, ascending; the last one repeated when there are fewer.
@@ -43,18 +43,18 @@ fn table_of<E: Element>(numbers: &[E::Bytes]) -> [u8; TABLE] {
     ranked.truncate(TABLE);
     ranked.sort_unstable_by_key(|(_, exponent)| *exponent);
     let mut table = [ranked.last().map_or(0, |(_, exponent)| *exponent); TABLE];
-    for (place, (_, exponent)) in table.iter_mut().zip(ranked) {
-        *place = exponent;
+    for (dest, (_, exponent)) in table.iter_mut().zip(ranked) {
+        *dest = exponent;
     }
     table
 }
 
-/// How often each exponent occurs, in a sample where there are many numbers; four counters side by side, so that equal
-/// exponents do not wait for one another.
+/// Builds the exponent histogram, from a sample if the tensor is large. Four interleaved sets of counters avoid stalls when
+/// adjacent exponents are equal.
 fn count<E: Element>(numbers: &[E::Bytes]) -> [u32; 256] {
     let mut counts = [[0_u32; 256]; 4];
     let one = |counts: &mut [u32; 256], number: E::Bytes| {
-        if let Some(count) = counts.get_mut(usize::from(top::<E>(number))) {
+        if let Some(count) = counts.get_mut(usize::from(exponent_of::<E>(number))) {
             *count += 1;
         }
     };
@@ -85,16 +85,16 @@ fn count<E: Element>(numbers: &[E::Bytes]) -> [u32; 256] {
 }
 
 #[inline(always)]
-fn top<E: Element>(number: E::Bytes) -> u8 {
-    let [_, b, _, d] = E::turned(number).to_le_bytes();
+fn exponent_of<E: Element>(number: E::Bytes) -> u8 {
+    let [_, b, _, d] = E::rotated_bits(number).to_le_bytes();
     if E::BYTES == 2 { b } else { d }
 }
 
-/// The number of these turned bits, with another exponent.
+/// Builds an element from its rotated bits, replacing the exponent.
 #[inline(always)]
-fn with_top<E: Element>(turned: u32, exponent: u8) -> E::Bytes {
+fn with_exponent<E: Element>(rotated: u32, exponent: u8) -> E::Bytes {
     let shift = 8 * (E::BYTES - 1);
-    E::of_turned(turned & !(255 << shift) | u32::from(exponent) << shift)
+    E::from_rotated_bits(rotated & !(255 << shift) | u32::from(exponent) << shift)
 }
 
 struct Encode<'a, E: Element> {
@@ -110,15 +110,15 @@ impl<E: Element> Kernel for Encode<'_, E> {
     #[inline(always)]
     fn run<S: Simd>(self) {
         let (groups, rest) = self.numbers.as_chunks::<GROUP>();
-        let mut places = self.groups.chunks_exact_mut(group_bytes::<E>());
-        for ((numbers, out), at) in groups.iter().zip(&mut places).zip((0..).step_by(GROUP)) {
+        let mut dests = self.groups.chunks_exact_mut(group_bytes::<E>());
+        for ((numbers, out), at) in groups.iter().zip(&mut dests).zip((0..).step_by(GROUP)) {
             group::<E, S>(numbers, &self.table, out, at, self.escapes);
         }
-        if let Some(out) = places.next() {
+        if let Some(out) = dests.next() {
             let [first, ..] = self.table;
-            let mut filled = [with_top::<E>(0, first); GROUP];
-            for (place, number) in filled.iter_mut().zip(rest) {
-                *place = *number;
+            let mut filled = [with_exponent::<E>(0, first); GROUP];
+            for (dest, number) in filled.iter_mut().zip(rest) {
+                *dest = *number;
             }
             let at = self.numbers.len() - rest.len();
             group::<E, S>(&filled, &self.table, out, at, self.escapes);
@@ -130,9 +130,9 @@ const fn group_bytes<E: Element>() -> usize {
     GROUP / 2 + GROUP * (E::BYTES - 1)
 }
 
-/// Writes a group whose first number is the tensor's number `at`.
+/// Encodes the group that starts at index `at` of the tensor.
 ///
-/// Loops are over whole groups: shorter ones would be unrolled before they could become vector code.
+/// Loops cover whole groups: shorter ones would be unrolled before they could be vectorized.
 #[inline(always)]
 fn group<E: Element, S: Simd>(
     numbers: &[E::Bytes; GROUP],
@@ -143,23 +143,23 @@ fn group<E: Element, S: Simd>(
 ) {
     let mut exponents = [0_u8; GROUP];
     for (exponent, number) in exponents.iter_mut().zip(numbers) {
-        *exponent = top::<E>(*number);
+        *exponent = exponent_of::<E>(*number);
     }
     let mut codes = exponents;
     S::rank(table, &mut codes);
-    let (places, mut rest) = out.split_at_mut(GROUP / 2);
+    let (dests, mut rest) = out.split_at_mut(GROUP / 2);
     let (low, high) = codes.split_at(LOOKUPS);
     let words = low.as_chunks().0.iter().zip(high.as_chunks().0);
-    for (place, (low, high)) in places.as_chunks_mut().0.iter_mut().zip(words) {
-        // Eight codes at once, none of which reaches its neighbour.
-        *place = (u64::from_le_bytes(*low) | u64::from_le_bytes(*high) << 4).to_le_bytes();
+    for (dest, (low, high)) in dests.as_chunks_mut().0.iter_mut().zip(words) {
+        // Packs eight pairs of codes at once. No code overflows its nibble.
+        *dest = (u64::from_le_bytes(*low) | u64::from_le_bytes(*high) << 4).to_le_bytes();
     }
     for plane in 0..E::BYTES - 1 {
-        let (places, after) = rest.split_at_mut(GROUP);
+        let (dests, after) = rest.split_at_mut(GROUP);
         rest = after;
-        for (place, number) in places.iter_mut().zip(numbers) {
-            let [byte, ..] = (E::turned(*number) >> (plane * 8)).to_le_bytes();
-            *place = byte;
+        for (dest, number) in dests.iter_mut().zip(numbers) {
+            let [byte, ..] = (E::rotated_bits(*number) >> (plane * 8)).to_le_bytes();
+            *dest = byte;
         }
     }
     let mut found = codes;
@@ -175,7 +175,7 @@ fn group<E: Element, S: Simd>(
     }
 }
 
-/// Appends the exponents that are not what their codes say.
+/// Appends an escape for each exponent that differs from the table entry of its code.
 #[cold]
 fn escape(exponents: &[u8; GROUP], found: &[u8; GROUP], at: usize, escapes: &mut Vec<u8>) {
     for (position, (exponent, found)) in (at..).zip(exponents.iter().zip(found)) {
@@ -191,7 +191,7 @@ pub(super) fn encode<E: Element>(
     isa: Isa,
     plain: &[u8],
     escapes: &mut Vec<u8>,
-    out: &mut Room<'_>,
+    out: &mut PayloadWriter<'_>,
 ) {
     let numbers = E::split(plain);
     let table = table_of::<E>(numbers);
@@ -206,8 +206,8 @@ pub(super) fn encode<E: Element>(
         escapes: &mut *escapes,
     });
     let count = u32::try_from(escapes.len() / ESCAPE_BYTES).unwrap_or(u32::MAX);
-    if let Some(place) = out.written_mut().get_mut(count_at..count_at + 4) {
-        place.copy_from_slice(&count.to_le_bytes());
+    if let Some(dest) = out.written_mut().get_mut(count_at..count_at + 4) {
+        dest.copy_from_slice(&count.to_le_bytes());
     }
     out.extend(escapes);
 }
@@ -229,10 +229,10 @@ impl<E: Element> Kernel for Decode<'_, E> {
             expand::<E, S>(bytes, self.table, numbers);
         }
         if let Some(bytes) = bytes.next() {
-            let mut numbers = [E::of_turned(0); GROUP];
+            let mut numbers = [E::from_rotated_bits(0); GROUP];
             expand::<E, S>(bytes, self.table, &mut numbers);
-            for (place, number) in rest.iter_mut().zip(&numbers) {
-                *place = *number;
+            for (dest, number) in rest.iter_mut().zip(&numbers) {
+                *dest = *number;
             }
         }
     }
@@ -247,8 +247,8 @@ fn expand<E: Element, S: Simd>(bytes: &[u8], table: &[u8; TABLE], numbers: &mut 
     let words = low.as_chunks_mut().0.iter_mut().zip(high.as_chunks_mut().0);
     for ((low, high), codes) in words.zip(codes.as_chunks().0) {
         let codes = u64::from_le_bytes(*codes);
-        *low = (codes & LOW_HALVES).to_le_bytes();
-        *high = (codes >> 4 & LOW_HALVES).to_le_bytes();
+        *low = (codes & LOW_NIBBLES).to_le_bytes();
+        *high = (codes >> 4 & LOW_NIBBLES).to_le_bytes();
     }
     for half in exponents.as_chunks_mut::<LOOKUPS>().0 {
         S::look_up(table, half);
@@ -257,14 +257,14 @@ fn expand<E: Element, S: Simd>(bytes: &[u8], table: &[u8; TABLE], numbers: &mut 
     if E::BYTES == 2 {
         let [low, ..] = planes else { return };
         for ((number, exponent), low) in numbers.iter_mut().zip(&exponents).zip(low) {
-            *number = E::of_turned(u32::from(*exponent) << 8 | u32::from(*low));
+            *number = E::from_rotated_bits(u32::from(*exponent) << 8 | u32::from(*low));
         }
         return;
     }
     let [a, b, c, ..] = planes else { return };
     let planes = a.iter().zip(b).zip(c);
     for ((number, exponent), ((a, b), c)) in numbers.iter_mut().zip(&exponents).zip(planes) {
-        *number = E::of_turned(u32::from_le_bytes([*a, *b, *c, *exponent]));
+        *number = E::from_rotated_bits(u32::from_le_bytes([*a, *b, *c, *exponent]));
     }
 }
 
@@ -289,10 +289,10 @@ pub(super) fn decode<E: Element>(
     for escape in body.take(escapes)?.as_chunks::<ESCAPE_BYTES>().0 {
         let [a, b, c, d, exponent] = *escape;
         let position = usize::try_from(u32::from_le_bytes([a, b, c, d])).ok();
-        let place = position
+        let dest = position
             .and_then(|position| numbers.get_mut(position))
             .ok_or(DecodeError::Escape)?;
-        *place = with_top::<E>(E::turned(*place), exponent);
+        *dest = with_exponent::<E>(E::rotated_bits(*dest), exponent);
     }
     Ok(())
 }

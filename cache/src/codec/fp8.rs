@@ -12,21 +12,21 @@ use super::element::Element;
 use super::half;
 use super::isa::Simd;
 use super::range::{Unit, extent, sum_channels};
-use super::room::Room;
 use super::scratch::{Scratch, sized};
 use super::shape::{Role, Tensor};
-use super::tiles::Rung;
+use super::tiles::TileCodec;
+use super::writer::PayloadWriter;
 
 /// The largest e4m3 number.
 const LARGEST: f32 = 448.0;
-/// Its code.
+/// The code of `LARGEST`.
 const LARGEST_CODE: u32 = 0x7e;
 /// Half a unit in the last place of the topmost binade.
 const HALF_STEP: f32 = 16.0;
-/// What the exponents' biases differ by, in an `f32`.
+/// Difference between the exponent biases of `f32` and e4m3, shifted to the `f32` exponent field.
 const BIAS: u32 = (127 - 7) << 23;
 
-/// The rung.
+/// The `fp8` tile codec.
 pub(super) struct Fp8;
 
 /// The code nearest to a number of at most 448, ties to even.
@@ -50,7 +50,7 @@ fn nearest(value: f32) -> u8 {
     low
 }
 
-/// The number of a code.
+/// Converts an e4m3 code to `f32`.
 #[inline(always)]
 fn number(code: u8) -> f32 {
     let code = u32::from(code);
@@ -61,25 +61,25 @@ fn number(code: u8) -> f32 {
     f32::from_bits(value.to_bits() | (code & 0x80) << 24)
 }
 
-/// Means of the channels, as 16-bit codes and what these stand for.
+/// Computes each channel's mean. Writes its 16-bit code to `codes`, and that code's value to `means`.
 #[inline(always)]
 fn center<E: Element>(tile: &[E::Bytes], unit: Unit, means: &mut [f32], codes: &mut [u8]) {
     let tokens = sum_channels::<E>(tile, means);
     let factor = unit.inverse() / tokens;
-    for (mean, place) in means.iter_mut().zip(codes.as_chunks_mut::<2>().0) {
+    for (mean, dest) in means.iter_mut().zip(codes.as_chunks_mut::<2>().0) {
         let code = half::nearest(*mean * factor);
-        *place = code.to_le_bytes();
+        *dest = code.to_le_bytes();
         *mean = half::load(code) * unit.value();
     }
 }
 
-impl Rung for Fp8 {
+impl TileCodec for Fp8 {
     #[inline(always)]
     fn encode<E: Element, S: Simd>(
         tensor: &Tensor,
         tile: &[E::Bytes],
         scratch: &mut Scratch,
-        out: &mut Room<'_>,
+        out: &mut PayloadWriter<'_>,
     ) -> Option<f32> {
         let (dims, tokens) = (tensor.dims, tensor.coded());
         let (least, greatest) = extent::<E>(tile)?;
@@ -97,19 +97,19 @@ impl Rung for Fp8 {
             .split_at_mut_checked(tokens * 2)?;
         let rows = tile.chunks_exact(dims).zip(codes.chunks_exact_mut(dims));
         let mut scale_max = 0.0_f32;
-        for ((row, codes), place) in rows.zip(scales.as_chunks_mut::<2>().0) {
+        for ((row, codes), dest) in rows.zip(scales.as_chunks_mut::<2>().0) {
             let mut peak = 0;
-            for ((number, mean), place) in row.iter().zip(means.iter()).zip(line.iter_mut()) {
-                *place = E::load(*number) - *mean;
-                peak = peak.max(place.to_bits() & 0x7fff_ffff);
+            for ((number, mean), dest) in row.iter().zip(means.iter()).zip(line.iter_mut()) {
+                *dest = E::load(*number) - *mean;
+                peak = peak.max(dest.to_bits() & 0x7fff_ffff);
             }
             let code = half::above(f32::from_bits(peak) * unit.inverse() * (1.000_001 / LARGEST));
-            *place = code.to_le_bytes();
+            *dest = code.to_le_bytes();
             let scale = half::load(code) * unit.value();
             scale_max = scale_max.max(scale);
             let inverse = if scale > 0.0 { 1.0 / scale } else { 0.0 };
-            for (number, place) in line.iter().zip(codes) {
-                *place = nearest(*number * inverse);
+            for (number, dest) in line.iter().zip(codes) {
+                *dest = nearest(*number * inverse);
             }
         }
         let rounding = (largest * 3.0 + scale_max) * (E::EPSILON * 1.01 + 2.0e-6);
@@ -140,8 +140,8 @@ impl Rung for Fp8 {
         let rows = tile.chunks_exact_mut(dims).zip(codes.chunks_exact(dims));
         for ((row, codes), scale) in rows.zip(scales) {
             let scale = half::load(u16::from_le_bytes(*scale)) * unit;
-            for ((place, code), mean) in row.iter_mut().zip(codes).zip(means.iter()) {
-                *place = E::store(number(*code) * scale + *mean);
+            for ((dest, code), mean) in row.iter_mut().zip(codes).zip(means.iter()) {
+                *dest = E::store(number(*code) * scale + *mean);
             }
         }
         Ok(())

@@ -28,14 +28,14 @@ const COVERED_BYTES: usize = 32;
 /// First byte of every frame.
 const FRAME_VERSION: u8 = 1;
 
-/// How the numbers of a key's tile share scales.
+/// How the values of a key tile share scales.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScaleLayout {
-    /// No scales: an exact rung.
+    /// No scales: the codec is exact.
     None,
-    /// One scale a channel, over the tokens of a segment.
+    /// One scale per channel, over the tokens of a segment.
     Channel,
-    /// Centred by channel, one scale a token: small blocks, and rungs that scale by token.
+    /// Centred per channel, with one scale per token. Used for small blocks and by codecs that scale by token.
     Token,
 }
 
@@ -57,7 +57,7 @@ impl ScaleLayout {
         }
     }
 
-    /// The one that a codec uses for a shape.
+    /// Returns the scale layout that `codec` uses for `shape`.
     pub(super) const fn of(codec: Codec, shape: &Shape) -> Self {
         match codec {
             Codec::Raw | Codec::Exponent | Codec::Planes => Self::None,
@@ -74,25 +74,25 @@ pub(super) struct LayerRow {
     /// Where its body ends, counted from the end of the table.
     end: usize,
     /// XXH3-64 of the body.
-    body_sum: u64,
-    /// XXH3-64 of what it decodes to; 0 for lossy rungs.
-    plain_sum: u64,
+    body_checksum: u64,
+    /// XXH3-64 of the decoded layer; 0 for lossy codecs.
+    plain_checksum: u64,
 }
 
-/// What an encoded payload says of itself.
+/// The header and layer table of an encoded payload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Frame {
     /// Encoding of the bodies; never raw.
     pub codec: Codec,
-    /// Shape of what it decodes to.
+    /// Shape of the decoded block.
     pub layout: BlockLayout,
     /// Tokens of the block.
     pub tokens: u32,
-    /// Leading tokens that are kept as they came.
+    /// Leading tokens that are stored exactly.
     pub exact_tokens: u16,
     /// How keys share scales.
     pub scales: ScaleLayout,
-    /// How many lossy encodings these numbers went through, this one included; 0 for exact numbers.
+    /// Number of lossy encodings applied to the data, including this one; 0 for exact data.
     pub generation: u8,
     /// Guaranteed bound of the absolute error of any element, earlier encodings included.
     pub error_max: f32,
@@ -102,10 +102,10 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// The frame at the start of `bytes`, which must hold the header and all rows; bodies may still be missing.
+    /// Parses the frame at the start of `bytes`, which must hold the header and all rows. Bodies may still be missing.
     ///
     /// # Errors
-    /// [`FrameError`] when the bytes are no such head. The block is then to be treated as a miss.
+    /// [`FrameError`] if the header or table is invalid. Treat the block as a miss.
     pub fn parse(bytes: &[u8]) -> Result<Self, FrameError> {
         let (header, rest) = bytes
             .split_first_chunk::<FRAME_HEADER_BYTES>()
@@ -115,7 +115,7 @@ impl Frame {
         let table = rest
             .get(..layers * LAYER_ROW_BYTES)
             .ok_or(FrameError::Short)?;
-        if sum_of(header, table).to_le_bytes() != field(header, COVERED_BYTES) {
+        if checksum_of(header, table).to_le_bytes() != field(header, COVERED_BYTES) {
             return Err(FrameError::Checksum);
         }
         frame.rows.reserve_exact(layers);
@@ -128,8 +128,8 @@ impl Frame {
                 .ok_or(FrameError::Table)?;
             frame.rows.push(LayerRow {
                 end,
-                body_sum: u64::from_le_bytes(field(row, 4)),
-                plain_sum: u64::from_le_bytes(field(row, 12)),
+                body_checksum: u64::from_le_bytes(field(row, 4)),
+                plain_checksum: u64::from_le_bytes(field(row, 12)),
             });
         }
         Ok(frame)
@@ -177,23 +177,23 @@ impl Frame {
     ///
     /// # Shape
     /// `version, codec, scales, generation, layout 8, tokens LE32, exact_tokens LE16, 2 zero, error_max LE f32, plain_bytes LE64,
-    /// checksum LE64`, then a row a layer: `body_bytes LE32, body checksum LE64, decoded checksum LE64`.
+    /// checksum LE64`, then one row per layer: `body_bytes LE32, body checksum LE64, decoded checksum LE64`.
     pub(super) fn write(&self, out: &mut [u8]) {
         let head = out.get_mut(..self.head_bytes()).unwrap_or_default();
         let Some((header, table)) = head.split_first_chunk_mut::<FRAME_HEADER_BYTES>() else {
             return;
         };
         let mut begin = 0;
-        for (row, place) in self
+        for (row, dest) in self
             .rows
             .iter()
             .zip(table.as_chunks_mut::<LAYER_ROW_BYTES>().0)
         {
             let length = u32::try_from(row.end - begin).unwrap_or(u32::MAX);
             begin = row.end;
-            put(place, 0, &length.to_le_bytes());
-            put(place, 4, &row.body_sum.to_le_bytes());
-            put(place, 12, &row.plain_sum.to_le_bytes());
+            put(dest, 0, &length.to_le_bytes());
+            put(dest, 4, &row.body_checksum.to_le_bytes());
+            put(dest, 12, &row.plain_checksum.to_le_bytes());
         }
         *header = [0; FRAME_HEADER_BYTES];
         let start = [
@@ -208,7 +208,7 @@ impl Frame {
         put(header, 16, &self.exact_tokens.to_le_bytes());
         put(header, 20, &self.error_max.to_bits().to_le_bytes());
         put(header, 24, &self.plain_bytes.to_le_bytes());
-        let sum = sum_of(header, table);
+        let sum = checksum_of(header, table);
         put(header, COVERED_BYTES, &sum.to_le_bytes());
     }
 
@@ -232,8 +232,8 @@ impl Frame {
         let begin = self.rows.last().map_or(0, |row| row.end);
         self.rows.push(LayerRow {
             end: begin + body.len(),
-            body_sum: xxh3_64(body),
-            plain_sum: plain.map_or(0, xxh3_64),
+            body_checksum: xxh3_64(body),
+            plain_checksum: plain.map_or(0, xxh3_64),
         });
     }
 
@@ -255,7 +255,7 @@ impl Frame {
         self.head_bytes() + self.rows.last().map_or(0, |row| row.end)
     }
 
-    /// Where in the payload a layer's body lies.
+    /// Byte range of a layer's body in the payload.
     pub fn body(&self, layer: usize) -> Option<Range<usize>> {
         let row = self.rows.get(layer)?;
         let begin = match layer.checked_sub(1) {
@@ -265,24 +265,24 @@ impl Frame {
         Some(self.head_bytes() + begin..self.head_bytes() + row.end)
     }
 
-    /// Where in the decoded payload a layer lies.
+    /// Byte range of a layer in the decoded payload.
     pub fn plain(&self, layer: usize) -> Option<Range<usize>> {
         let bytes = usize::try_from(self.plain_bytes).ok()?;
         let each = bytes / self.layers();
         (layer < self.layers()).then(|| layer * each..(layer + 1) * each)
     }
 
-    /// Whether `body` is the body of this layer as it was written.
+    /// Whether `body` matches this layer's body checksum.
     pub fn verify_body(&self, layer: usize, body: &[u8]) -> bool {
         self.rows
             .get(layer)
-            .is_some_and(|row| row.body_sum == xxh3_64(body))
+            .is_some_and(|row| row.body_checksum == xxh3_64(body))
     }
 
-    /// Whether `plain` is what an exact rung was given for this layer; false for lossy rungs, which cannot say.
+    /// Whether `plain` matches the checksum of this layer's original data. Always false for lossy codecs, which store no such checksum.
     pub fn verify_plain(&self, layer: usize, plain: &[u8]) -> bool {
         let row = self.rows.get(layer);
-        self.codec.is_exact() && row.is_some_and(|row| row.plain_sum == xxh3_64(plain))
+        self.codec.is_exact() && row.is_some_and(|row| row.plain_checksum == xxh3_64(plain))
     }
 
     /// The shape of the decoded payload; `None` for opaque bytes.
@@ -291,7 +291,7 @@ impl Frame {
     }
 }
 
-fn sum_of(header: &[u8; FRAME_HEADER_BYTES], table: &[u8]) -> u64 {
+fn checksum_of(header: &[u8; FRAME_HEADER_BYTES], table: &[u8]) -> u64 {
     let (covered, _) = header.split_at(COVERED_BYTES);
     xxh3_64(table) ^ xxh3_64(covered)
 }
@@ -303,12 +303,12 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 }
 
 fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
-    if let Some(place) = bytes.get_mut(at..at + value.len()) {
-        place.copy_from_slice(value);
+    if let Some(dest) = bytes.get_mut(at..at + value.len()) {
+        dest.copy_from_slice(value);
     }
 }
 
-/// Why bytes are not the head of an encoded payload.
+/// Why a frame cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum FrameError {
@@ -342,7 +342,7 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// A stable code for logs and answers.
+    /// A stable error code for logs and responses.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Short => "frame_short",
@@ -355,7 +355,7 @@ impl FrameError {
         }
     }
 
-    /// What to do about it.
+    /// A hint on how to resolve the error.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Version { .. } | Self::Codec { .. } | Self::Layout => {

@@ -5,12 +5,12 @@
 
 use super::isa::{LANES, Simd};
 
-/// What a transform adds and subtracts.
+/// A number type that the transform can add and subtract.
 pub(super) trait Term: Copy + Default {
     fn plus(self, other: Self) -> Self;
     fn minus(self, other: Self) -> Self;
     /// Multiplies four rows by the Hadamard matrix of that size.
-    fn cross<S: Simd>(rows: [&mut Row<Self>; 4]);
+    fn butterfly4<S: Simd>(rows: [&mut Row<Self>; 4]);
 }
 
 impl Term for f32 {
@@ -25,12 +25,12 @@ impl Term for f32 {
     }
 
     #[inline(always)]
-    fn cross<S: Simd>(rows: [&mut Row<Self>; 4]) {
-        S::cross_floats(rows);
+    fn butterfly4<S: Simd>(rows: [&mut Row<Self>; 4]) {
+        S::butterfly_f32(rows);
     }
 }
 
-/// Integers of either sign: their sums wrap alike.
+/// Serves signed and unsigned integers: wrapping sums are the same for both.
 impl Term for u16 {
     #[inline(always)]
     fn plus(self, other: Self) -> Self {
@@ -43,26 +43,26 @@ impl Term for u16 {
     }
 
     #[inline(always)]
-    fn cross<S: Simd>(rows: [&mut Row<Self>; 4]) {
-        S::cross_words(rows);
+    fn butterfly4<S: Simd>(rows: [&mut Row<Self>; 4]) {
+        S::butterfly_u16(rows);
     }
 }
 
 pub(super) type Row<T> = [T; LANES];
 
 #[inline(always)]
-fn both<T: Term>(a: &Row<T>, b: &Row<T>) -> (Row<T>, Row<T>) {
+fn butterfly2<T: Term>(a: &Row<T>, b: &Row<T>) -> (Row<T>, Row<T>) {
     let (mut sum, mut difference) = ([T::default(); LANES], [T::default(); LANES]);
-    for ((place, a), b) in sum.iter_mut().zip(a).zip(b) {
-        *place = a.plus(*b);
+    for ((dest, a), b) in sum.iter_mut().zip(a).zip(b) {
+        *dest = a.plus(*b);
     }
-    for ((place, a), b) in difference.iter_mut().zip(a).zip(b) {
-        *place = a.minus(*b);
+    for ((dest, a), b) in difference.iter_mut().zip(a).zip(b) {
+        *dest = a.minus(*b);
     }
     (sum, difference)
 }
 
-/// One pass of radix four, or two where four do not divide, over rows at distance `stride`; answers the next distance.
+/// Runs one radix-4 pass over rows `stride` apart, or a radix-2 pass if there are too few rows. Returns the next stride.
 #[inline(always)]
 fn pass<T: Term, S: Simd>(rows: &mut [Row<T>], stride: usize) -> usize {
     if rows.len() >= stride * 4 {
@@ -70,7 +70,7 @@ fn pass<T: Term, S: Simd>(rows: &mut [Row<T>], stride: usize) -> usize {
             let (ab, cd) = block.split_at_mut(stride * 2);
             let ((a, b), (c, d)) = (ab.split_at_mut(stride), cd.split_at_mut(stride));
             for (((a, b), c), d) in a.iter_mut().zip(b).zip(c).zip(d) {
-                T::cross::<S>([a, b, c, d]);
+                T::butterfly4::<S>([a, b, c, d]);
             }
         }
         return stride * 4;
@@ -78,21 +78,21 @@ fn pass<T: Term, S: Simd>(rows: &mut [Row<T>], stride: usize) -> usize {
     for block in rows.chunks_exact_mut(stride * 2) {
         let (a, b) = block.split_at_mut(stride);
         for (a, b) in a.iter_mut().zip(b) {
-            (*a, *b) = both(&*a, &*b);
+            (*a, *b) = butterfly2(&*a, &*b);
         }
     }
     stride * 2
 }
 
-/// Multiplies every `length` rows by the Hadamard matrix of that size, its entries plus and minus one.
+/// Multiplies each run of `length` rows by the unnormalized (±1) Hadamard matrix of that size.
 #[inline(always)]
 pub(super) fn hadamard<T: Term, S: Simd>(rows: &mut [Row<T>], length: usize) {
     for block in rows.chunks_exact_mut(length) {
         let mut stride = 1;
         if length >= 4 {
-            // Neighbours need no search for the rows that belong together, which would take as long as adding them.
+            // The first pass combines adjacent rows. The general pass would spend as long on indexing as on adding.
             for [a, b, c, d] in block.as_chunks_mut::<4>().0 {
-                T::cross::<S>([a, b, c, d]);
+                T::butterfly4::<S>([a, b, c, d]);
             }
             stride = 4;
         }

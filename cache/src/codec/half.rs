@@ -4,10 +4,10 @@
 const LARGEST: u32 = 0x477f_e000;
 /// Magnitude bits of the smallest normal binary16 as an `f32`: 2^-14.
 const SMALLEST_NORMAL: u32 = 0x3880_0000;
-/// What the exponents' biases differ by.
+/// Difference between the exponent biases of `f32` and binary16, shifted to the `f32` exponent field.
 const BIAS: u32 = (127 - 15) << 23;
 
-/// The number of a finite binary16.
+/// Converts a finite binary16 to `f32`.
 #[inline(always)]
 pub(super) fn load(bits: u16) -> f32 {
     let bits = u32::from(bits);
@@ -18,7 +18,7 @@ pub(super) fn load(bits: u16) -> f32 {
     f32::from_bits(value.to_bits() | (bits & 0x8000) << 16)
 }
 
-/// An integer below 2^23 as a number.
+/// Converts an integer below 2^23 to `f32`.
 #[inline(always)]
 pub(super) const fn small_integer(integer: u32) -> f32 {
     // 2^23 + n has n in its lowest bits; taking 2^23 away is exact.
@@ -50,22 +50,22 @@ pub(super) fn nearest(value: f32) -> u16 {
 #[inline(always)]
 pub(super) fn below(value: f32) -> u16 {
     let near = nearest(value);
-    turn(turn(near).wrapping_sub(u16::from(load(near) > value)))
+    flip_negative(flip_negative(near).wrapping_sub(u16::from(load(near) > value)))
 }
 
 /// The smallest binary16 that is not below `value`, for magnitudes up to 65504.
 #[inline(always)]
 pub(super) fn above(value: f32) -> u16 {
     let near = nearest(value);
-    turn(turn(near).wrapping_add(u16::from(load(near) < value)))
+    flip_negative(flip_negative(near).wrapping_add(u16::from(load(near) < value)))
 }
 
-/// Bits to two's complement integers in the order of the numbers, and back.
+/// Converts between binary16 bits and two's complement integers that sort like the values. It is its own inverse.
 ///
-/// The nearest number has the sign of what it is near to, so a step towards zero ends at the zero of that sign and a step away
-/// from it never begins at the other one.
+/// Rounding to nearest keeps the sign, so a step towards zero ends at the zero of that sign, and a step away from zero never starts
+/// at the other zero.
 #[inline(always)]
-const fn turn(bits: u16) -> u16 {
+const fn flip_negative(bits: u16) -> u16 {
     let negative = (bits.cast_signed() >> 15).cast_unsigned();
     bits ^ (negative & 0x7fff)
 }

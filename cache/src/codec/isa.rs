@@ -13,43 +13,43 @@ mod avx2;
 #[cfg(target_arch = "x86_64")]
 use avx2::Avx2;
 
-/// Tokens that are worked on side by side where a kernel turns a tensor on its side: lanes of a 256-bit vector of `u16`.
+/// Tokens processed in parallel by kernels that transpose a tensor: the number of `u16` lanes in a 256-bit vector.
 pub(super) const LANES: usize = 16;
 
-/// Bytes that one table lookup answers.
+/// Bytes translated by one table lookup.
 pub(super) const LOOKUPS: usize = 32;
 
-/// Bytes that are ranked together: shorter loops would be unrolled before they could become vector code.
+/// Bytes ranked per call. Shorter loops would be unrolled before they could be vectorized.
 pub(super) const RANKS: usize = 64;
 
-/// What compilers do not find by themselves.
+/// Vector operations that compilers do not auto-vectorize.
 pub(super) trait Simd: Copy {
-    /// Rows become columns.
+    /// Transposes a square in place.
     fn transpose(square: &mut [[u16; LANES]; LANES]);
-    /// Each index, of 0 to 15, becomes its entry in the table.
+    /// Replaces each index (0 to 15) with its table entry.
     fn look_up(table: &[u8; 16], indices: &mut [u8; LOOKUPS]);
-    /// Each byte becomes the number of entries after the first that it reaches: its place in an ascending table.
+    /// Replaces each byte with its index in an ascending table: the number of entries after the first that are not greater than it.
     fn rank(table: &[u8; 16], bytes: &mut [u8; RANKS]);
-    /// The low and the high halves of bytes.
+    /// Splits bytes into their low and high nibbles.
     fn nibbles(bytes: &[u8; LANES]) -> [[u16; LANES]; 2];
-    /// Four rows of integers become their product with the Hadamard matrix of that size. Sums wrap.
-    fn cross_words(rows: [&mut [u16; LANES]; 4]);
-    /// The same of numbers.
-    fn cross_floats(rows: [&mut [f32; LANES]; 4]);
-    /// A number in every lane.
-    fn spread(number: f32) -> [f32; LANES];
-    /// Steps, which are signed, times their scales, plus their offsets; both operations round.
+    /// Multiplies four rows of integers by the 4 × 4 Hadamard matrix, in place. Sums wrap.
+    fn butterfly_u16(rows: [&mut [u16; LANES]; 4]);
+    /// Multiplies four rows of floats by the 4 × 4 Hadamard matrix, in place.
+    fn butterfly_f32(rows: [&mut [f32; LANES]; 4]);
+    /// Broadcasts a value to every lane.
+    fn splat(number: f32) -> [f32; LANES];
+    /// Computes `step * scale + offset` for signed steps. Both operations round (no fused multiply-add).
     fn scaled(steps: &[u16; LANES], scales: &[f32; LANES], offsets: &[f32; LANES]) -> [f32; LANES];
-    /// The upper halves of numbers, rounded to the nearest, ties away from zero.
+    /// Returns the upper 16 bits of each value, rounded to nearest, ties away from zero.
     fn upper_halves(numbers: &[f32; LANES]) -> [[u8; 2]; LANES];
 }
 
 /// A computation that is compiled for each instruction set.
 pub(super) trait Kernel {
-    /// What it answers.
+    /// The kernel's result.
     type Output;
-    /// Runs it. Must be `#[inline(always)]`, and so must all that it calls in a loop, or it is compiled without the wide
-    /// instructions.
+    /// Runs the kernel. This function and everything it calls in a loop must be `#[inline(always)]`, or they are compiled without
+    /// the wide instructions.
     fn run<S: Simd>(self) -> Self::Output;
 }
 
@@ -74,7 +74,7 @@ impl Kind {
         Self::Avx2,
     ];
 
-    fn is_here(self) -> bool {
+    fn is_supported(self) -> bool {
         match self {
             Self::Portable => true,
             #[cfg(target_arch = "x86_64")]
@@ -84,22 +84,22 @@ impl Kind {
 }
 
 impl Isa {
-    /// The one that every machine has.
+    /// The baseline instruction set, available on every machine.
     pub const PORTABLE: Self = Self(Kind::Portable);
 
-    /// The widest that this machine has.
+    /// Returns the widest instruction set that this CPU supports.
     pub fn detect() -> Self {
-        let widest = Kind::ALL.iter().rev().find(|kind| kind.is_here());
+        let widest = Kind::ALL.iter().rev().find(|kind| kind.is_supported());
         widest.map_or(Self::PORTABLE, |kind| Self(*kind))
     }
 
-    /// All that this machine has, the widest last.
+    /// Returns all instruction sets that this CPU supports, the widest last.
     pub fn available() -> Vec<Self> {
-        let here = Kind::ALL.iter().filter(|kind| kind.is_here());
-        here.map(|kind| Self(*kind)).collect()
+        let supported = Kind::ALL.iter().filter(|kind| kind.is_supported());
+        supported.map(|kind| Self(*kind)).collect()
     }
 
-    /// What it is called.
+    /// The instruction set's name.
     pub const fn name(self) -> &'static str {
         match self.0 {
             Kind::Portable => "portable",
@@ -114,7 +114,7 @@ impl Isa {
         match self.0 {
             Kind::Portable => kernel.run::<Portable>(),
             #[cfg(target_arch = "x86_64")]
-            // SAFETY: an `Isa` of this kind is made only after the machine said that it has avx2.
+            // SAFETY: an `Isa` of this kind is created only after AVX2 was detected.
             Kind::Avx2 => unsafe { run_avx2(kernel) },
         }
     }
@@ -126,7 +126,7 @@ fn run_avx2<K: Kernel>(kernel: K) -> K::Output {
     kernel.run::<Avx2>()
 }
 
-/// Plain loops, which the compiler makes vector code of where that pays.
+/// Plain loops, left to the compiler's auto-vectorizer.
 #[derive(Clone, Copy)]
 struct Portable;
 
@@ -176,17 +176,17 @@ impl Simd for Portable {
     }
 
     #[inline(always)]
-    fn cross_words(rows: [&mut [u16; LANES]; 4]) {
-        cross(rows, u16::wrapping_add, u16::wrapping_sub);
+    fn butterfly_u16(rows: [&mut [u16; LANES]; 4]) {
+        butterfly4(rows, u16::wrapping_add, u16::wrapping_sub);
     }
 
     #[inline(always)]
-    fn cross_floats(rows: [&mut [f32; LANES]; 4]) {
-        cross(rows, |a, b| a + b, |a, b| a - b);
+    fn butterfly_f32(rows: [&mut [f32; LANES]; 4]) {
+        butterfly4(rows, |a, b| a + b, |a, b| a - b);
     }
 
     #[inline(always)]
-    fn spread(number: f32) -> [f32; LANES] {
+    fn splat(number: f32) -> [f32; LANES] {
         [number; LANES]
     }
 
@@ -211,19 +211,19 @@ impl Simd for Portable {
     }
 }
 
-/// Sums and differences of pairs, and of these. Whole rows are read before any is written, or there would be no vector code.
+/// Radix-4 butterfly. Whole rows are read before any is written, or the code would not vectorize.
 #[inline(always)]
-fn cross<T: Copy + Default>(
+fn butterfly4<T: Copy + Default>(
     [a, b, c, d]: [&mut [T; LANES]; 4],
     plus: impl Fn(T, T) -> T,
     minus: impl Fn(T, T) -> T,
 ) {
     let (sum_ab, sum_cd) = (merge(a, b, &plus), merge(c, d, &plus));
-    let (less_ab, less_cd) = (merge(a, b, &minus), merge(c, d, &minus));
+    let (diff_ab, diff_cd) = (merge(a, b, &minus), merge(c, d, &minus));
     *a = merge(&sum_ab, &sum_cd, &plus);
-    *b = merge(&less_ab, &less_cd, &plus);
+    *b = merge(&diff_ab, &diff_cd, &plus);
     *c = merge(&sum_ab, &sum_cd, &minus);
-    *d = merge(&less_ab, &less_cd, &minus);
+    *d = merge(&diff_ab, &diff_cd, &minus);
 }
 
 #[inline(always)]
@@ -233,8 +233,8 @@ fn merge<T: Copy + Default>(
     join: impl Fn(T, T) -> T,
 ) -> [T; LANES] {
     let mut row = [T::default(); LANES];
-    for ((place, a), b) in row.iter_mut().zip(a).zip(b) {
-        *place = join(*a, *b);
+    for ((dest, a), b) in row.iter_mut().zip(a).zip(b) {
+        *dest = join(*a, *b);
     }
     row
 }
@@ -243,9 +243,9 @@ fn merge<T: Copy + Default>(
 mod tests {
     use super::*;
 
-    struct Turn([[u16; LANES]; LANES]);
+    struct Transpose([[u16; LANES]; LANES]);
 
-    impl Kernel for Turn {
+    impl Kernel for Transpose {
         type Output = [[u16; LANES]; LANES];
 
         #[inline(always)]
@@ -287,7 +287,7 @@ mod tests {
         #[inline(always)]
         fn run<S: Simd>(self) -> Self::Output {
             let Self(bytes, steps, scales) = self;
-            let numbers = S::scaled(&steps, &scales, &S::spread(-0.3));
+            let numbers = S::scaled(&steps, &scales, &S::splat(-0.3));
             (S::nibbles(&bytes), numbers, S::upper_halves(&numbers))
         }
     }
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn every_instruction_set_turns_squares_and_looks_up_alike() {
+    fn every_instruction_set_transposes_and_looks_up_alike() {
         let mut number = 0;
         let square = [[0_u16; LANES]; LANES].map(|row| {
             row.map(|_| {
@@ -341,10 +341,10 @@ mod tests {
         let indices: [u8; LOOKUPS] = std::array::from_fn(|at| u8::try_from(at * 7 % 16).unwrap());
         let table: [u8; 16] = std::array::from_fn(|at| u8::try_from(200 - at * 9).unwrap());
         for isa in Isa::available() {
-            let turned = isa.run(Turn(square));
+            let transposed = isa.run(Transpose(square));
             for (row, numbers) in square.iter().enumerate() {
                 for (column, number) in numbers.iter().enumerate() {
-                    assert_eq!(turned[column][row], *number, "{}", isa.name());
+                    assert_eq!(transposed[column][row], *number, "{}", isa.name());
                 }
             }
             let found = isa.run(Find(table, indices));

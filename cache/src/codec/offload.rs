@@ -1,4 +1,4 @@
-//! Where the tiles of an `int8` or `fp8` payload lie, so that a GPU can encode or decode them in parallel.
+//! Tile offsets in an `int8` or `fp8` payload, so that a GPU can encode or decode the tiles in parallel.
 
 use std::ops::Range;
 

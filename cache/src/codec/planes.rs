@@ -16,63 +16,62 @@ use super::cursor::Cursor;
 use super::decode::DecodeError;
 use super::element::Element;
 use super::isa::{Isa, Kernel, Simd};
-use super::room::Room;
 use super::scratch::{Scratch, sized};
+use super::writer::PayloadWriter;
 
-/// The fast level: exponents gain by their frequencies, not by long matches.
+/// A fast zstd level. Exponents compress through their skewed frequencies, not through long matches.
 const LEVEL: i32 = 1;
-/// Bytes that are looked at before a plane is given to zstd, in this many pieces.
+/// Bytes sampled to decide whether to compress a plane, in `PROBE_PIECES` pieces.
 const PROBE_BYTES: usize = 4096;
 const PROBE_PIECES: usize = 8;
-/// A plane is compressed when equal bytes meet this many times as often as among random ones. At 1.15 zstd saves about
-/// two hundredths of the plane.
-const MEETINGS_MIN: f64 = 1.15;
+/// A plane is compressed if two of its bytes are equal this many times as often as two random bytes. At 1.15, zstd saves about 2 %.
+const COLLISION_RATIO_MIN: f64 = 1.15;
 
-/// One plane out of numbers.
-struct Part<'a, E: Element> {
+/// Kernel that extracts one byte plane from elements.
+struct ExtractPlane<'a, E: Element> {
     numbers: &'a [E::Bytes],
     plane: usize,
     out: &'a mut [u8],
 }
 
-impl<E: Element> Kernel for Part<'_, E> {
+impl<E: Element> Kernel for ExtractPlane<'_, E> {
     type Output = ();
 
     #[inline(always)]
     fn run<S: Simd>(self) {
         let shift = self.plane * 8;
-        for (number, place) in self.numbers.iter().zip(self.out) {
-            let [low, ..] = (E::turned(*number) >> shift).to_le_bytes();
-            *place = low;
+        for (number, dest) in self.numbers.iter().zip(self.out) {
+            let [low, ..] = (E::rotated_bits(*number) >> shift).to_le_bytes();
+            *dest = low;
         }
     }
 }
 
-/// Numbers out of two or four planes.
-struct Join<'a, E: Element> {
+/// Kernel that reassembles elements from two or four planes.
+struct JoinPlanes<'a, E: Element> {
     planes: [&'a [u8]; 4],
     numbers: &'a mut [E::Bytes],
 }
 
-impl<E: Element> Kernel for Join<'_, E> {
+impl<E: Element> Kernel for JoinPlanes<'_, E> {
     type Output = ();
 
     #[inline(always)]
     fn run<S: Simd>(self) {
         let [a, b, c, d] = self.planes;
         if E::BYTES == 2 {
-            for ((place, a), b) in self.numbers.iter_mut().zip(a).zip(b) {
-                *place = E::of_turned(u32::from(*a) | u32::from(*b) << 8);
+            for ((dest, a), b) in self.numbers.iter_mut().zip(a).zip(b) {
+                *dest = E::from_rotated_bits(u32::from(*a) | u32::from(*b) << 8);
             }
             return;
         }
-        for ((((place, a), b), c), d) in self.numbers.iter_mut().zip(a).zip(b).zip(c).zip(d) {
-            *place = E::of_turned(u32::from_le_bytes([*a, *b, *c, *d]));
+        for ((((dest, a), b), c), d) in self.numbers.iter_mut().zip(a).zip(b).zip(c).zip(d) {
+            *dest = E::from_rotated_bits(u32::from_le_bytes([*a, *b, *c, *d]));
         }
     }
 }
 
-/// Writes planes; keeps zstd's tables from block to block.
+/// Plane encoder. Reuses its zstd context between blocks.
 pub(super) struct Pack(CCtx<'static>);
 
 impl Pack {
@@ -86,12 +85,12 @@ impl Pack {
         isa: Isa,
         plain: &[u8],
         scratch: &mut Scratch,
-        out: &mut Room<'_>,
+        out: &mut PayloadWriter<'_>,
     ) {
         let numbers = E::split(plain);
         for plane in 0..E::BYTES {
             let bytes = sized(&mut scratch.plane, numbers.len(), 0);
-            isa.run(Part::<E> {
+            isa.run(ExtractPlane::<E> {
                 numbers,
                 plane,
                 out: bytes,
@@ -101,13 +100,18 @@ impl Pack {
     }
 
     /// Appends one plane of bytes.
-    pub(super) fn plane(&mut self, bytes: &[u8], packed: &mut Vec<u8>, out: &mut Room<'_>) {
+    pub(super) fn plane(
+        &mut self,
+        bytes: &[u8],
+        packed: &mut Vec<u8>,
+        out: &mut PayloadWriter<'_>,
+    ) {
         let length = |bytes: &[u8]| u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes();
-        if is_promising(bytes) {
-            // A result that is not shorter is of no use, so there need be no room for it.
-            let room = sized(packed, bytes.len(), 0);
-            if let Ok(count) = self.0.compress(room, bytes, LEVEL)
-                && let Some(packed) = room.get(..count)
+        if is_compressible(bytes) {
+            // Only a shorter result is useful, so the buffer need not be longer than the input.
+            let buffer = sized(packed, bytes.len(), 0);
+            if let Ok(count) = self.0.compress(buffer, bytes, LEVEL)
+                && let Some(packed) = buffer.get(..count)
                 && count < bytes.len()
             {
                 out.extend(&length(packed));
@@ -120,8 +124,8 @@ impl Pack {
     }
 }
 
-/// Whether a sample of the bytes says that zstd will gain: equal bytes meet more often than among random ones.
-fn is_promising(bytes: &[u8]) -> bool {
+/// Estimates from a sample whether zstd will help: bytes repeat more often than in random data.
+fn is_compressible(bytes: &[u8]) -> bool {
     if bytes.len() < PROBE_BYTES {
         return bytes.len() > 16;
     }
@@ -150,10 +154,10 @@ fn is_promising(bytes: &[u8]) -> bool {
         .map(|count| f64::from(*count) * f64::from(count.saturating_sub(1)))
         .sum();
     let seen = f64::from(seen);
-    pairs * 256.0 > MEETINGS_MIN * seen * (seen - 1.0) || f64::from(matches) * 64.0 > seen
+    pairs * 256.0 > COLLISION_RATIO_MIN * seen * (seen - 1.0) || f64::from(matches) * 64.0 > seen
 }
 
-/// Reads planes; keeps zstd's tables from block to block.
+/// Plane decoder. Reuses its zstd context between blocks.
 pub(super) struct Unpack(DCtx<'static>);
 
 impl Unpack {
@@ -171,7 +175,7 @@ impl Unpack {
     ) -> Result<(), DecodeError> {
         let numbers = E::split_mut(plain);
         let count = numbers.len();
-        let mut rooms =
+        let mut buffers =
             sized(&mut scratch.plane, count * E::BYTES, 0).chunks_exact_mut(count.max(1));
         let mut planes: [&[u8]; 4] = [&[]; 4];
         for plane in planes.iter_mut().take(E::BYTES) {
@@ -180,19 +184,19 @@ impl Unpack {
             *plane = if length == count {
                 bytes
             } else {
-                let room = rooms.next().ok_or(DecodeError::Plane)?;
-                self.plane(bytes, room)?;
-                room
+                let buffer = buffers.next().ok_or(DecodeError::Plane)?;
+                self.plane(bytes, buffer)?;
+                buffer
             };
         }
-        isa.run(Join::<E> { planes, numbers });
+        isa.run(JoinPlanes::<E> { planes, numbers });
         Ok(())
     }
 
-    /// Reads one plane that was compressed; it must fill `room`.
-    pub(super) fn plane(&mut self, bytes: &[u8], room: &mut [u8]) -> Result<(), DecodeError> {
-        match self.0.decompress(room, bytes) {
-            Ok(count) if count == room.len() => Ok(()),
+    /// Decompresses one plane, which must fill `buffer` exactly.
+    pub(super) fn plane(&mut self, bytes: &[u8], buffer: &mut [u8]) -> Result<(), DecodeError> {
+        match self.0.decompress(buffer, bytes) {
+            Ok(count) if count == buffer.len() => Ok(()),
             _ => Err(DecodeError::Plane),
         }
     }

@@ -6,18 +6,18 @@
 
 use super::shape::Tensor;
 
-/// Noise of a probe beside what it aims at.
+/// Weight of a probe's noise, relative to its target key.
 const NOISE: f32 = 2.0;
-/// Lanes of a sum, so that it becomes vector code.
+/// Independent partial sums, so that the loop vectorizes.
 const LANES: usize = 16;
 
-/// Repeatable numbers.
+/// A deterministic random number generator.
 ///
 /// # Source
 /// Steele, Lea and Flood, Fast splittable pseudorandom number generators (OOPSLA 2014): SplitMix64.
-pub(super) struct Seeded(u64);
+pub(super) struct SplitMix64(u64);
 
-impl Seeded {
+impl SplitMix64 {
     pub(super) const fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -30,8 +30,8 @@ impl Seeded {
         mixed ^ (mixed >> 31)
     }
 
-    /// Nearly normal: four uniform numbers, centred and scaled.
-    fn bell(&mut self) -> f32 {
+    /// Returns an approximately standard normal sample: four uniform samples, summed, centred and scaled.
+    fn normal(&mut self) -> f32 {
         let [a, b, c, d, e, f, g, h] = self.bits().to_le_bytes();
         let sum: f32 = [[a, b], [c, d], [e, f], [g, h]]
             .into_iter()
@@ -41,8 +41,8 @@ impl Seeded {
     }
 
     fn below(&mut self, count: usize) -> usize {
-        let most = u64::try_from(count).unwrap_or(u64::MAX).max(1);
-        usize::try_from(self.bits() % most).unwrap_or(0)
+        let max = u64::try_from(count).unwrap_or(u64::MAX).max(1);
+        usize::try_from(self.bits() % max).unwrap_or(0)
     }
 }
 
@@ -51,22 +51,22 @@ impl Seeded {
 pub(super) struct Head<'a> {
     /// `[token][dim]`.
     pub(super) keys: &'a [f32],
-    /// `[token][dim]`; the keys once more for a latent.
+    /// `[token][dim]`. For a latent, the same as `keys`.
     pub(super) values: &'a [f32],
     pub(super) dims: usize,
 }
 
 impl Head<'_> {
-    /// A weight a token for a query.
-    fn weigh(&self, query: &[f32], weights: &mut Vec<f32>) {
+    /// Computes each token's attention weight for `query`.
+    fn attention_weights(&self, query: &[f32], weights: &mut Vec<f32>) {
         let scale = 1.0 / root(self.dims);
         let keys = self.keys.chunks_exact(self.dims);
         weights.clear();
         weights.extend(keys.map(|key| dot(query, key) * scale));
-        let most = weights.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+        let max = weights.iter().copied().fold(f32::NEG_INFINITY, f32::max);
         let mut total = 0.0;
         for weight in weights.iter_mut() {
-            *weight = (*weight - most).exp();
+            *weight = (*weight - max).exp();
             total += *weight;
         }
         weights.iter_mut().for_each(|weight| *weight /= total);
@@ -82,15 +82,15 @@ impl Head<'_> {
         }
     }
 
-    /// The output for a query; `weights` is room for a number a token.
-    fn answer(&self, query: &[f32], weights: &mut Vec<f32>, output: &mut [f32]) {
-        self.weigh(query, weights);
+    /// Computes the attention output for `query`. `weights` is scratch space.
+    fn attend(&self, query: &[f32], weights: &mut Vec<f32>, output: &mut [f32]) {
+        self.attention_weights(query, weights);
         self.mix(weights, output);
     }
 
-    /// A probe whose logits over this head's tokens have `deviation`.
-    fn aim(&self, moments: &[(f32, f32)], deviation: f32, seeded: &mut Seeded) -> Vec<f32> {
-        let token = seeded.below(self.keys.len() / self.dims);
+    /// Generates a probe whose logits over this head's tokens have the standard deviation `deviation`.
+    fn aim(&self, moments: &[(f32, f32)], deviation: f32, rng: &mut SplitMix64) -> Vec<f32> {
+        let token = rng.below(self.keys.len() / self.dims);
         let key = self
             .keys
             .chunks_exact(self.dims)
@@ -105,7 +105,7 @@ impl Head<'_> {
                 } else {
                     0.0
                 };
-                aim + NOISE * seeded.bell()
+                aim + NOISE * rng.normal()
             })
             .collect();
         let logits: Vec<f32> = self
@@ -124,32 +124,32 @@ impl Head<'_> {
     }
 }
 
-/// Probes of one head and what its exact numbers answer.
+/// One head's probe queries, with their exact attention outputs.
 pub(super) struct Probes {
     queries: Vec<f32>,
     outputs: Vec<f32>,
-    /// The length of the longest query.
+    /// The largest query norm.
     length_max: f32,
 }
 
-/// What a head's other numbers change.
+/// The attention output error caused by altering a head's keys and values.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Change {
     /// `Σ‖o' − o‖²` over probes.
     pub(super) error: f32,
-    /// The part of it that the keys' change makes, with the exact values.
+    /// The error from the altered keys alone, with the exact values.
     pub(super) key_error: f32,
-    /// The part that the values' change adds.
+    /// The error that the altered values add.
     pub(super) value_error: f32,
     /// `Σ‖o‖²` over probes.
     pub(super) norm: f32,
-    /// What no query of the probes' length can exceed, over the probes' mean output.
+    /// Worst-case error for any query with the probes' norm, relative to the probes' mean output.
     pub(super) bound: f32,
 }
 
 impl Probes {
-    /// As many probes of a head.
-    pub(super) fn of(head: &Head<'_>, count: usize, deviation: f32, seeded: &mut Seeded) -> Self {
+    /// Generates `count` probes for a head.
+    pub(super) fn of(head: &Head<'_>, count: usize, deviation: f32, rng: &mut SplitMix64) -> Self {
         let dims = head.dims;
         let moments: Vec<(f32, f32)> = (0..dims)
             .map(|dim| moment(head.keys.iter().skip(dim).step_by(dims).copied()))
@@ -157,8 +157,8 @@ impl Probes {
         let (mut queries, mut weights, mut length_max) = (Vec::new(), Vec::new(), 0.0_f32);
         let mut outputs = vec![0.0; count * dims];
         for output in outputs.chunks_exact_mut(dims) {
-            let query = head.aim(&moments, deviation, seeded);
-            head.answer(&query, &mut weights, output);
+            let query = head.aim(&moments, deviation, rng);
+            head.attend(&query, &mut weights, output);
             length_max = length_max.max(length(&query));
             queries.extend(query);
         }
@@ -174,7 +174,7 @@ impl Probes {
         dot(&self.outputs, &self.outputs)
     }
 
-    /// How far answers move when `exact` becomes `coded`.
+    /// Measures how far the outputs move when `coded` replaces `exact`.
     pub(super) fn change(&self, exact: &Head<'_>, coded: &Head<'_>) -> Change {
         let dims = exact.dims;
         let (mut weights, mut after, mut between) = (Vec::new(), vec![0.0; dims], vec![0.0; dims]);
@@ -184,7 +184,7 @@ impl Probes {
             .chunks_exact(dims)
             .zip(self.outputs.chunks_exact(dims))
         {
-            coded.weigh(query, &mut weights);
+            coded.attention_weights(query, &mut weights);
             coded.mix(&weights, &mut after);
             exact.mix(&weights, &mut between);
             change.error += square_distance(before, &after);
@@ -204,7 +204,7 @@ impl Probes {
     }
 }
 
-/// What `‖o' − o‖` cannot exceed for any query of at most this length.
+/// Upper bound of `‖o' − o‖` for any query with a norm of at most `query_length`.
 ///
 /// When every logit changes by at most `d`, weights change by factors between `e^-2d` and `e^2d`, so the output moves by at most
 /// `(e^2d − 1) max‖v‖ + max‖v' − v‖`; and `d ≤ ‖q‖ max‖k' − k‖ / √dims` by Cauchy and Schwarz.
@@ -226,7 +226,7 @@ pub(super) fn bound(exact: &Head<'_>, coded: &Head<'_>, query_length: f32) -> f3
     (2.0 * logit).exp_m1() * longest + widest(exact.values, coded.values)
 }
 
-/// One head of a layer's numbers, which hold the first tensor and, when there is one, the second.
+/// Returns one head of a decoded layer. `numbers` holds the first tensor, followed by the second if there is one.
 pub(super) fn head_of<'a>(numbers: &'a [f32], tensor: &Tensor, head: usize) -> Head<'a> {
     let each = tensor.tokens * tensor.dims;
     let part = |at: usize| numbers.get(at * each..(at + 1) * each).unwrap_or_default();
@@ -255,7 +255,7 @@ fn length(vector: &[f32]) -> f32 {
     dot(vector, vector).sqrt()
 }
 
-/// Mean and deviation.
+/// Returns the mean and the standard deviation.
 fn moment(numbers: impl Iterator<Item = f32> + Clone) -> (f32, f32) {
     let (mut count, mut sum) = (0.0_f32, 0.0_f32);
     for number in numbers.clone() {
@@ -288,14 +288,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn bells(count: usize, seed: u64) -> Vec<f32> {
-        let mut seeded = Seeded::new(seed);
-        (0..count).map(|_| seeded.bell()).collect()
+    fn normals(count: usize, seed: u64) -> Vec<f32> {
+        let mut rng = SplitMix64::new(seed);
+        (0..count).map(|_| rng.normal()).collect()
     }
 
     #[test]
-    fn bells_have_mean_zero_and_deviation_one() {
-        let (mean, deviation) = moment(bells(40_000, 5).into_iter());
+    fn normal_samples_have_mean_zero_and_deviation_one() {
+        let (mean, deviation) = moment(normals(40_000, 5).into_iter());
         assert!(
             mean.abs() < 0.02 && (deviation - 1.0).abs() < 0.02,
             "{mean} {deviation}"
@@ -303,14 +303,14 @@ mod tests {
     }
 
     #[test]
-    fn probes_are_as_sharp_as_asked() {
-        let keys = bells(64 * 32, 1);
+    fn probes_have_the_requested_sharpness() {
+        let keys = normals(64 * 32, 1);
         let head = Head {
             keys: &keys,
             values: &keys,
             dims: 32,
         };
-        let probes = Probes::of(&head, 3, 2.5, &mut Seeded::new(9));
+        let probes = Probes::of(&head, 3, 2.5, &mut SplitMix64::new(9));
         for query in probes.queries.chunks_exact(32) {
             let logits: Vec<f32> = keys
                 .chunks_exact(32)
@@ -324,20 +324,20 @@ mod tests {
     proptest! {
         #[test]
         fn no_query_moves_the_output_beyond_the_bound(
-            seed: u64, tokens in 1..40_usize, size in 0.001..1.5_f32, loudness in 0.1..8.0_f32,
+            seed: u64, tokens in 1..40_usize, size in 0.001..1.5_f32, query_scale in 0.1..8.0_f32,
         ) {
             let count = tokens * 16;
-            let (keys, values) = (bells(count, seed), bells(count, seed ^ 1));
+            let (keys, values) = (normals(count, seed), normals(count, seed ^ 1));
             let moved = |numbers: &[f32], seed: u64| -> Vec<f32> {
-                numbers.iter().zip(bells(count, seed)).map(|(number, change)| number + size * change).collect()
+                numbers.iter().zip(normals(count, seed)).map(|(number, change)| number + size * change).collect()
             };
             let (near_keys, near_values) = (moved(&keys, seed ^ 2), moved(&values, seed ^ 3));
             let exact = Head { keys: &keys, values: &values, dims: 16 };
             let coded = Head { keys: &near_keys, values: &near_values, dims: 16 };
-            let query: Vec<f32> = bells(16, seed ^ 4).into_iter().map(|number| number * loudness).collect();
+            let query: Vec<f32> = normals(16, seed ^ 4).into_iter().map(|number| number * query_scale).collect();
             let (mut weights, mut before, mut after) = (Vec::new(), [0.0; 16], [0.0; 16]);
-            exact.answer(&query, &mut weights, &mut before);
-            coded.answer(&query, &mut weights, &mut after);
+            exact.attend(&query, &mut weights, &mut before);
+            coded.attend(&query, &mut weights, &mut after);
             let limit = bound(&exact, &coded, length(&query));
             prop_assert!(square_distance(&before, &after).sqrt() <= limit * 1.0001, "{limit}");
         }

@@ -15,14 +15,14 @@ pub(super) const ROUND: f32 = 12_582_912.0;
 /// Bytes of one range.
 pub(super) const RANGE_BYTES: usize = 4;
 
-/// A power of two above all magnitudes of a tile, in which its 16-bit scales are counted.
+/// A tile's scale unit: a power of two above all of its magnitudes. Its 16-bit scales are multiples of it.
 #[derive(Clone, Copy)]
 pub(super) struct Unit(u8);
 
 impl Unit {
-    /// The unit for magnitudes up to `largest`, times `2^spare`; `None` where single precision would lose its footing: then the
-    /// tile is kept exactly.
-    pub(super) fn of(largest: f32, spare: u8) -> Option<Self> {
+    /// Returns the unit for magnitudes up to `largest`, times `2^spare`. Returns `None` near the ends of the `f32` range; the tile
+    /// is then stored exactly.
+    pub(super) fn of(largest: f32, headroom_bits: u8) -> Option<Self> {
         if largest == 0.0 {
             return Some(Self(127));
         }
@@ -30,7 +30,7 @@ impl Unit {
         let exponent = high << 1 | low >> 7;
         (27..=227)
             .contains(&exponent)
-            .then(|| Self(exponent + 1 + spare))
+            .then(|| Self(exponent + 1 + headroom_bits))
     }
 
     pub(super) const fn code(self) -> u8 {
@@ -49,7 +49,7 @@ impl Unit {
         f32::from_bits(u32::from(self.0) << 23)
     }
 
-    /// One over it.
+    /// The reciprocal of the unit.
     pub(super) fn inverse(self) -> f32 {
         f32::from_bits(u32::from(254 - self.0) << 23)
     }
@@ -60,23 +60,23 @@ pub(super) const fn levels(bits: usize) -> f32 {
     if bits == 8 { 255.0 } else { 15.0 }
 }
 
-/// Sixteen ranges: their 16-bit codes and what these stand for.
+/// Sixteen quantization ranges: their 16-bit codes and the decoded values.
 pub(super) struct Ranges {
     pub(super) zero_codes: [[u8; 2]; LANES],
     pub(super) scale_codes: [[u8; 2]; LANES],
     pub(super) zeros: Row<f32>,
-    /// One over the scale; 0 where there is nothing to scale.
+    /// Reciprocals of the scales; 0 where the scale is 0.
     pub(super) inverses: Row<f32>,
     pub(super) scale_max: f32,
 }
 
 impl Ranges {
-    /// The finest that cover `low..=high`: zero is not above `low`, and `levels` steps reach `high`.
+    /// Returns the finest ranges that cover `low..=high`: the zero point is not above `low`, and `levels` steps reach `high`.
     ///
-    /// Arrays and one loop a result, because the compiler makes vectors of that, and not of one loop over many slices: it could
-    /// not know that they do not overlap.
+    /// Each result has its own array and loop, which the compiler vectorizes. It cannot vectorize one loop over many slices,
+    /// because they might overlap.
     #[inline(always)]
-    pub(super) fn over(low: &Row<f32>, high: &Row<f32>, levels: f32, unit: Unit) -> Self {
+    pub(super) fn covering(low: &Row<f32>, high: &Row<f32>, levels: f32, unit: Unit) -> Self {
         let (value, inverse) = (unit.value(), unit.inverse());
         let mut zero_codes = [0; LANES];
         for (code, low) in zero_codes.iter_mut().zip(low) {
@@ -125,15 +125,15 @@ fn stored(codes: &[u16; LANES]) -> [[u8; 2]; LANES] {
 /// The largest magnitude.
 #[inline(always)]
 pub(super) fn largest(numbers: &[f32]) -> f32 {
-    // Magnitudes are ordered as their bits are; integers have a vector maximum, numbers that may be NaN have none.
+    // Magnitudes sort like their bits. An integer maximum vectorizes, while a float maximum that must handle NaN does not.
     let bits = numbers
         .iter()
         .fold(0, |most, number| number.abs().to_bits().max(most));
     f32::from_bits(bits)
 }
 
-/// Writes the ranges from `low` to `high`; then `low` holds their zeros and `high` one over their scales. Answers the largest
-/// scale.
+/// Writes the ranges from `low` to `high` and returns the largest scale. Afterwards, `low` holds the zero points and `high` the
+/// reciprocals of the scales.
 #[inline(always)]
 pub(super) fn write(
     low: &mut [f32],
@@ -143,25 +143,25 @@ pub(super) fn write(
     out: &mut [u8],
 ) -> f32 {
     let (zero_codes, scale_codes) = out.split_at_mut(low.len() * 2);
-    let places = zero_codes
+    let dests = zero_codes
         .as_chunks_mut()
         .0
         .chunks_mut(LANES)
         .zip(scale_codes.as_chunks_mut().0.chunks_mut(LANES));
     let numbers = low.chunks_mut(LANES).zip(high.chunks_mut(LANES));
     let mut scale_max = 0.0_f32;
-    for ((low, high), (zero_places, scale_places)) in numbers.zip(places) {
-        let ranges = Ranges::over(&lanes(low), &lanes(high), levels, unit);
+    for ((low, high), (zero_out, scale_out)) in numbers.zip(dests) {
+        let ranges = Ranges::covering(&lanes(low), &lanes(high), levels, unit);
         put(low, &ranges.zeros);
         put(high, &ranges.inverses);
-        put(zero_places, &ranges.zero_codes);
-        put(scale_places, &ranges.scale_codes);
+        put(zero_out, &ranges.zero_codes);
+        put(scale_out, &ranges.scale_codes);
         scale_max = scale_max.max(ranges.scale_max);
     }
     scale_max
 }
 
-/// What 16-bit codes stand for, in numbers.
+/// Decodes 16-bit codes into `numbers`, in multiples of `unit`.
 #[inline(always)]
 pub(super) fn read(codes: &[u8], unit: f32, numbers: &mut [f32]) {
     let codes = codes.as_chunks::<2>().0.chunks(LANES);
@@ -174,51 +174,51 @@ pub(super) fn read(codes: &[u8], unit: f32, numbers: &mut [f32]) {
     }
 }
 
-/// As many as there are, up to sixteen, and nothing after them.
+/// Loads up to sixteen values into lanes, padded with zeros.
 #[inline(always)]
 pub(super) fn lanes<T: Copy + Default>(numbers: &[T]) -> [T; LANES] {
     if let Ok(whole) = <&[T; LANES]>::try_from(numbers) {
         return *whole;
     }
     let mut line = [T::default(); LANES];
-    for (place, number) in line.iter_mut().zip(numbers) {
-        *place = *number;
+    for (dest, number) in line.iter_mut().zip(numbers) {
+        *dest = *number;
     }
     line
 }
 
-/// Copies as many lanes as there are places.
+/// Copies as many lanes as fit into `dests`.
 #[inline(always)]
-pub(super) fn put<T: Copy>(places: &mut [T], line: &[T; LANES]) {
-    if let Ok(whole) = <&mut [T; LANES]>::try_from(&mut *places) {
+pub(super) fn put<T: Copy>(dests: &mut [T], line: &[T; LANES]) {
+    if let Ok(whole) = <&mut [T; LANES]>::try_from(&mut *dests) {
         *whole = *line;
         return;
     }
-    for (place, number) in places.iter_mut().zip(line) {
-        *place = *number;
+    for (dest, number) in dests.iter_mut().zip(line) {
+        *dest = *number;
     }
 }
 
-/// Codes of sixteen numbers.
+/// Quantizes sixteen values.
 #[inline(always)]
 pub(super) fn codes(numbers: &Row<f32>, zeros: &Row<f32>, inverses: &Row<f32>) -> [u8; LANES] {
     let mut line = [0; LANES];
-    for ((place, number), (zero, inverse)) in
+    for ((dest, number), (zero, inverse)) in
         line.iter_mut().zip(numbers).zip(zeros.iter().zip(inverses))
     {
-        *place = code(*number, *zero, *inverse);
+        *dest = code(*number, *zero, *inverse);
     }
     line
 }
 
-/// The code of a number: its nearest step above zero.
+/// Quantizes a value to the nearest number of steps above the zero point.
 #[inline(always)]
 pub(super) fn code(number: f32, zero: f32, inverse: f32) -> u8 {
     let [low, ..] = ((number - zero) * inverse + ROUND).to_bits().to_le_bytes();
     low
 }
 
-/// Least and greatest of at least one number; `None` when one is not finite.
+/// Returns the minimum and maximum of a non-empty slice, or `None` if a value is not finite.
 #[inline(always)]
 pub(super) fn extent<E: Element>(numbers: &[E::Bytes]) -> Option<(f32, f32)> {
     let (mut least, mut greatest) = (E::HIGHEST, E::LOWEST);
@@ -227,10 +227,10 @@ pub(super) fn extent<E: Element>(numbers: &[E::Bytes]) -> Option<(f32, f32)> {
         least = least.min(key);
         greatest = greatest.max(key);
     }
-    E::are_finite(least, greatest).then(|| (E::of_key(least), E::of_key(greatest)))
+    E::are_finite(least, greatest).then(|| (E::from_key(least), E::from_key(greatest)))
 }
 
-/// Sums the numbers of each channel into `sums`; answers how many rows there were.
+/// Sums each channel into `sums` and returns the number of rows.
 #[inline(always)]
 pub(super) fn sum_channels<E: Element>(tile: &[E::Bytes], sums: &mut [f32]) -> f32 {
     sums.fill(0.0);
@@ -244,10 +244,10 @@ pub(super) fn sum_channels<E: Element>(tile: &[E::Bytes], sums: &mut [f32]) -> f
     rows
 }
 
-/// The bound of the error of numbers up to `largest` in magnitude in steps of `scale`, stored as `E`.
+/// Returns the error bound for values of magnitude up to `largest`, quantized in steps of `scale` and stored as `E`.
 pub(super) fn bound<E: Element>(largest: f32, scale: f32) -> f32 {
-    // Rounding of codes, of the stored number, and of the few operations between, which work on numbers that are at most a
-    // few times as large as the result.
+    // Covers the rounding of codes, of the stored value and of the few operations in between, whose operands are at most a few
+    // times as large as the result.
     scale * 0.501 + (largest + scale) * (E::EPSILON * 1.01 + 2.0e-6) + E::TINY
 }
 
@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_cover_what_they_are_asked_to_with_the_finest_step() {
+    fn ranges_cover_their_input_with_the_finest_step() {
         for bits in [4, 8] {
             let mut low = [-3.0_f32; LANES];
             let mut high = [-3.0_f32; LANES];
@@ -266,7 +266,7 @@ mod tests {
                 *high = *low + f32::from(at) * 0.21;
             }
             let unit = Unit::of(16.0, 0).unwrap();
-            let ranges = Ranges::over(&low, &high, levels(bits), unit);
+            let ranges = Ranges::covering(&low, &high, levels(bits), unit);
             for at in 0..LANES {
                 let step = ranges.inverses[at].recip();
                 assert!(ranges.zeros[at] <= low[at]);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn extents_are_those_of_any_count_and_none_for_what_is_not_finite() {
+    fn extent_handles_any_length_and_rejects_non_finite_values() {
         let numbers: Vec<[u8; 4]> = (0..37_u8)
             .map(|at| F32::store(f32::from(at.wrapping_mul(101)) - 100.0))
             .collect();

@@ -12,15 +12,15 @@
 
 use super::cursor::Cursor;
 use super::decode::DecodeError;
-use super::room::Room;
+use super::writer::PayloadWriter;
 
-/// Symbols that there may be.
+/// Size of the alphabet.
 pub(super) const SYMBOLS: usize = 128;
 /// Frequencies sum up to `1 << SCALE_BITS`.
 const SCALE_BITS: u32 = 12;
 const SCALE: u32 = 1 << SCALE_BITS;
-const SCALE_PLACES: usize = 1 << SCALE_BITS;
-/// Chains side by side.
+const SLOT_COUNT: usize = 1 << SCALE_BITS;
+/// Number of interleaved coder states.
 const STATES: usize = 8;
 /// A state between symbols is at least this.
 const STATE_MIN: u32 = 1 << 16;
@@ -29,7 +29,7 @@ const STATE_MIN: u32 = 1 << 16;
 pub(super) struct Frequencies([u32; SYMBOLS]);
 
 impl Frequencies {
-    /// Scales counts; a symbol that occurs keeps a frequency of at least one.
+    /// Normalizes counts to sum to `SCALE`. A symbol that occurs keeps a frequency of at least one.
     pub(super) fn of(counts: &[u32; SYMBOLS]) -> Self {
         let total: u64 = counts.iter().map(|count| u64::from(*count)).sum();
         let mut scaled = [0_u32; SYMBOLS];
@@ -42,7 +42,8 @@ impl Frequencies {
                 .unwrap_or(SCALE)
                 .max(u32::from(*count > 0));
         }
-        // Whole shares and the ones for rare symbols miss the sum by at most the number of symbols; the most frequent make it up.
+        // Rounding and the minimum of one put the sum off by at most the number of symbols. The most frequent symbols absorb the
+        // difference.
         let mut sum: u32 = scaled.iter().sum();
         while sum != SCALE {
             let Some(most) = scaled.iter_mut().max() else {
@@ -58,7 +59,7 @@ impl Frequencies {
         Self(scaled)
     }
 
-    pub(super) fn write(&self, out: &mut Room<'_>) {
+    pub(super) fn write(&self, out: &mut PayloadWriter<'_>) {
         let first = self
             .0
             .iter()
@@ -84,18 +85,18 @@ impl Frequencies {
     pub(super) fn read(body: &mut Cursor<'_>) -> Result<Self, DecodeError> {
         let (first, count) = (usize::from(body.byte()?), usize::from(body.byte()?));
         let mut frequencies = [0; SYMBOLS];
-        let places = frequencies
+        let dests = frequencies
             .get_mut(first..first + count)
             .ok_or(DecodeError::Table)?;
         let mut sum = 0;
-        for place in places {
+        for dest in dests {
             let byte = u32::from(body.byte()?);
-            *place = if byte < 128 {
+            *dest = if byte < 128 {
                 byte
             } else {
                 (byte & 127) << 7 | u32::from(body.byte()? & 127)
             };
-            sum += *place;
+            sum += *dest;
         }
         if sum == SCALE || (sum == 0 && count <= 1) {
             Ok(Self(frequencies))
@@ -105,12 +106,12 @@ impl Frequencies {
     }
 }
 
-/// What coding one symbol needs.
+/// Precomputed encoder parameters of one symbol.
 #[derive(Clone, Copy, Default)]
 struct Step {
     frequency: u32,
     start: u32,
-    /// `2^64 / frequency`, rounded up, so that a multiplication divides.
+    /// `2^64 / frequency`, rounded up, to replace division with multiplication.
     reciprocal: u64,
 }
 
@@ -129,7 +130,7 @@ pub(super) fn encode(
     symbols: &[u8],
     frequencies: &Frequencies,
     words: &mut Vec<u16>,
-    out: &mut Room<'_>,
+    out: &mut PayloadWriter<'_>,
 ) {
     let mut steps = [Step::default(); SYMBOLS];
     let mut start = 0;
@@ -164,14 +165,14 @@ pub(super) fn encode(
     for state in states {
         out.extend(&state.to_le_bytes());
     }
-    let places = out.take(words.len() * 2).as_chunks_mut().0;
-    for (place, word) in places.iter_mut().zip(words.iter().rev()) {
-        *place = word.to_le_bytes();
+    let dests = out.take(words.len() * 2).as_chunks_mut().0;
+    for (dest, word) in dests.iter_mut().zip(words.iter().rev()) {
+        *dest = word.to_le_bytes();
     }
 }
 
-/// What a slot says: the symbol in the lowest 7 bits, its frequency less one in the next 12, the slot's distance from its start in
-/// the highest 12.
+/// A decoding table entry: the symbol in the lowest 7 bits, its frequency minus one in the next 12, and the slot's offset from the
+/// symbol's start in the next 12.
 #[derive(Clone, Copy)]
 struct Slot(u32);
 
@@ -189,7 +190,7 @@ impl Slot {
     }
 }
 
-/// Reads as many symbols as `symbols` has places.
+/// Decodes a stream, filling `symbols`.
 pub(super) fn decode(
     frequencies: &Frequencies,
     body: &mut Cursor<'_>,
@@ -206,7 +207,7 @@ pub(super) fn decode(
         .0;
     let slots = slots_of(frequencies)?;
     let mut groups = symbols.chunks_exact_mut(STATES);
-    // While eight words are left, no symbol of a group can miss its own.
+    // While at least eight words are left, no symbol of a group can run out of input.
     while let Some(next) = words.first_chunk::<STATES>()
         && let Some(group) = groups.next()
     {
@@ -244,7 +245,7 @@ pub(super) fn decode(
 }
 
 #[inline(always)]
-fn advance(slots: &[Slot; SCALE_PLACES], state: &mut u32) -> u8 {
+fn advance(slots: &[Slot; SLOT_COUNT], state: &mut u32) -> u8 {
     let [low, high, ..] = (*state & (SCALE - 1)).to_le_bytes();
     let slot = slots
         .get(usize::from(u16::from_le_bytes([low, high])))
@@ -254,8 +255,8 @@ fn advance(slots: &[Slot; SCALE_PLACES], state: &mut u32) -> u8 {
     slot.symbol()
 }
 
-fn slots_of(frequencies: &Frequencies) -> Result<Box<[Slot; SCALE_PLACES]>, DecodeError> {
-    let mut slots = vec![Slot(0); SCALE_PLACES];
+fn slots_of(frequencies: &Frequencies) -> Result<Box<[Slot; SLOT_COUNT]>, DecodeError> {
+    let mut slots = vec![Slot(0); SLOT_COUNT];
     let mut rest = slots.as_mut_slice();
     for (symbol, frequency) in (0_u32..).zip(frequencies.0) {
         let count = usize::try_from(frequency).map_err(|_| DecodeError::Table)?;
@@ -283,10 +284,10 @@ mod tests {
         }
         let frequencies = Frequencies::of(&counts);
         let mut out = Vec::new();
-        let mut room = Room::new(&mut out);
-        frequencies.write(&mut room);
-        encode(symbols, &frequencies, &mut Vec::new(), &mut room);
-        drop(room);
+        let mut writer = PayloadWriter::new(&mut out);
+        frequencies.write(&mut writer);
+        encode(symbols, &frequencies, &mut Vec::new(), &mut writer);
+        drop(writer);
         let mut body = Cursor::new(&out);
         let read = Frequencies::read(&mut body).unwrap();
         assert_eq!(read.0, frequencies.0);
@@ -298,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn takes_what_the_entropy_says() {
+    fn encoded_size_matches_the_entropy() {
         // Half of the symbols are 0, a quarter 1, and so on: 1.75 bits.
         let symbols: Vec<u8> = (0..80_000)
             .map(|at| [0, 1, 0, 2, 0, 1, 0, 3][at % 8])
@@ -309,17 +310,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn gives_back_any_symbols(symbols in prop::collection::vec(0..128_u8, 0..600)) {
+        fn round_trips_any_symbols(symbols in prop::collection::vec(0..128_u8, 0..600)) {
             round_trip(&symbols);
         }
 
         #[test]
-        fn gives_back_skewed_symbols(symbols in prop::collection::vec(prop_oneof![400 => Just(7_u8), 1 => 0..128_u8], 0..3000)) {
+        fn round_trips_skewed_symbols(symbols in prop::collection::vec(prop_oneof![400 => Just(7_u8), 1 => 0..128_u8], 0..3000)) {
             round_trip(&symbols);
         }
 
         #[test]
-        fn is_total_on_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..400), count in 0..300_usize) {
+        fn decode_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..400), count in 0..300_usize) {
             let mut body = Cursor::new(&bytes);
             if let Ok(frequencies) = Frequencies::read(&mut body) {
                 let _ = decode(&frequencies, &mut body, &mut vec![0; count]);

@@ -21,19 +21,19 @@ use super::isa::{LANES, Simd};
 use super::range::{
     self, RANGE_BYTES, ROUND, Ranges, Unit, bound, codes, extent, lanes, levels, put, sum_channels,
 };
-use super::room::Room;
 use super::scratch::{Scratch, sized};
 use super::shape::Tensor;
 use super::square;
+use super::writer::PayloadWriter;
 
-/// Longest transform: 128 codes of eight bits still sum up to 16 bits.
+/// Maximum transform length: the sum of 128 8-bit codes still fits in 16 bits.
 const TRANSFORM_MAX: usize = 128;
 const _: () = assert!(TRANSFORM_MAX * 255 <= 32_767);
 
 /// How a tensor's dimensions are transformed and scaled.
 #[derive(Clone, Copy)]
 struct Plan {
-    /// Dimensions of one transform: the largest power of two that divides them all.
+    /// Dimensions per transform: the largest power of two that divides the dimension count, up to `TRANSFORM_MAX`.
     transform: usize,
     /// Dimensions that share a scale.
     group: usize,
@@ -46,7 +46,7 @@ impl Plan {
         Self { transform, group }
     }
 
-    /// The transform's length as a number, exactly.
+    /// The transform's length as an exact `f32`.
     fn length(self) -> f32 {
         let mut length = 1.0;
         for _ in 0..self.transform.trailing_zeros() {
@@ -55,34 +55,34 @@ impl Plan {
         length
     }
 
-    /// Whether a transform begins at this dimension. A range's zero adds up there, and cancels out elsewhere.
+    /// Whether a transform begins at this dimension. A range's zero point accumulates there and cancels out elsewhere.
     const fn begins_at(self, dim: usize) -> bool {
         dim & (self.transform - 1) == 0
     }
 
-    /// One for each of sixteen dimensions at which a transform begins, where one begins at the first of them.
-    fn firsts(self) -> [u16; LANES] {
-        let mut firsts = [0; LANES];
-        for (first, dim) in firsts.iter_mut().zip(0..) {
+    /// Returns 1 for each of sixteen dimensions at which a transform begins, else 0. Assumes that one begins at the first.
+    fn start_mask(self) -> [u16; LANES] {
+        let mut start_mask = [0; LANES];
+        for (first, dim) in start_mask.iter_mut().zip(0..) {
             *first = u16::from(self.begins_at(dim));
         }
-        firsts
+        start_mask
     }
 
-    /// Powers of two by which a transform may enlarge numbers.
-    fn spare(self) -> u8 {
+    /// Base-2 logarithm of the largest factor by which a transform can enlarge values.
+    fn headroom_bits(self) -> u8 {
         u8::try_from(self.transform.trailing_zeros()).unwrap_or(0)
     }
 }
 
-/// The mean of each channel in 127ths of the unit, written to `codes`, and what these stand for.
+/// Computes each channel's mean. Writes it to `codes` in 127ths of the unit, and that code's value to `means`.
 #[inline(always)]
 fn center<E: Element>(tile: &[E::Bytes], unit: Unit, means: &mut [f32], codes: &mut [u8]) {
     let tokens = sum_channels::<E>(tile, means);
     let factor = 127.0 / tokens * unit.inverse();
-    for (mean, place) in means.iter_mut().zip(codes) {
+    for (mean, dest) in means.iter_mut().zip(codes) {
         let [low, ..] = (*mean * factor + ROUND).to_bits().to_le_bytes();
-        *place = low;
+        *dest = low;
         *mean = mean_of(low, unit);
     }
 }
@@ -92,23 +92,23 @@ fn mean_of(code: u8, unit: Unit) -> f32 {
     f32::from(code.cast_signed()) * (unit.value() * (1.0 / 127.0))
 }
 
-/// Appends a tile's codes and answers the bound of its error; `None`, with nothing to be kept of what was appended, when it
-/// holds NaN, infinities or magnitudes at the ends of the range.
+/// Appends a tile's codes and returns its error bound. Returns `None` if the tile has NaN, infinities or extreme magnitudes; the
+/// caller must then discard the appended bytes.
 #[inline(always)]
 pub(super) fn encode<E: Element, S: Simd, const BITS: usize>(
     tensor: &Tensor,
     tile: &[E::Bytes],
     centered: bool,
     scratch: &mut Scratch,
-    out: &mut Room<'_>,
+    out: &mut PayloadWriter<'_>,
 ) -> Option<f32> {
     let dims = tensor.dims;
     let plan = Plan::of(dims);
     let (least, greatest) = extent::<E>(tile)?;
     let largest = least.abs().max(greatest.abs());
-    // The mean is below the unit as all numbers are; a number less its mean is below twice the unit.
+    // The mean is below the unit, like all values, so a centred value is below twice the unit.
     let unit = Unit::of(largest, 0)?;
-    let wide = Unit::of(largest, plan.spare() + u8::from(centered))?;
+    let wide = Unit::of(largest, plan.headroom_bits() + u8::from(centered))?;
     out.push(unit.code());
     let means = sized(&mut scratch.low, dims, 0.0);
     if centered {
@@ -131,25 +131,25 @@ pub(super) fn encode<E: Element, S: Simd, const BITS: usize>(
         let (scales, codes) = out
             .take(range_bytes + dims * count * BITS / 8)
             .split_at_mut_checked(range_bytes)?;
-        let places = scales
+        let dests = scales
             .chunks_exact_mut(count * RANGE_BYTES)
             .zip(codes.chunks_exact_mut(plan.group * count * BITS / 8));
-        for (rows, (scales, codes)) in grid.chunks_exact(plan.group).zip(places) {
+        for (rows, (scales, codes)) in grid.chunks_exact(plan.group).zip(dests) {
             let widest = quantize::<BITS>(rows, wide, scales, codes, count);
             scale_max = scale_max.max(widest);
         }
     }
-    // A number is the mean of the transform's terms, so its error is at most that of one term.
+    // A decoded value is the mean of the transform's terms, so its error is at most that of one term.
     Some(bound::<E>(largest * 2.0, scale_max))
 }
 
-/// Codes of one group's rows, and the largest scale.
+/// Quantizes one group's rows and returns the largest scale.
 #[inline(always)]
 fn quantize<const BITS: usize>(
     rows: &[Row<f32>],
     unit: Unit,
     scales: &mut [u8],
-    places: &mut [u8],
+    dests: &mut [u8],
     count: usize,
 ) -> f32 {
     let (mut low, mut high) = ([f32::INFINITY; LANES], [f32::NEG_INFINITY; LANES]);
@@ -163,23 +163,23 @@ fn quantize<const BITS: usize>(
         // There is no token in this lane.
         (*low, *high) = (0.0, 0.0);
     }
-    let ranges = Ranges::over(&low, &high, levels(BITS), unit);
-    let (zero_places, scale_places) = scales.split_at_mut(count * 2);
-    put(zero_places.as_chunks_mut().0, &ranges.zero_codes);
-    put(scale_places.as_chunks_mut().0, &ranges.scale_codes);
+    let ranges = Ranges::covering(&low, &high, levels(BITS), unit);
+    let (zero_out, scale_out) = scales.split_at_mut(count * 2);
+    put(zero_out.as_chunks_mut().0, &ranges.zero_codes);
+    put(scale_out.as_chunks_mut().0, &ranges.scale_codes);
     let (zeros, inverses) = (&ranges.zeros, &ranges.inverses);
     if BITS == 8 {
-        for (row, places) in rows.iter().zip(places.chunks_exact_mut(count)) {
-            put(places, &codes(row, zeros, inverses));
+        for (row, dests) in rows.iter().zip(dests.chunks_exact_mut(count)) {
+            put(dests, &codes(row, zeros, inverses));
         }
     } else {
         let pairs = rows.as_chunks::<2>().0.iter();
-        for ([even, odd], places) in pairs.zip(places.chunks_exact_mut(count)) {
+        for ([even, odd], dests) in pairs.zip(dests.chunks_exact_mut(count)) {
             let mut line = codes(even, zeros, inverses);
             for (low, high) in line.iter_mut().zip(&codes(odd, zeros, inverses)) {
                 *low |= high << 4;
             }
-            put(places, &line);
+            put(dests, &line);
         }
     }
     ranges.scale_max
@@ -207,7 +207,7 @@ pub(super) fn decode<E: Element, S: Simd, const BITS: usize>(
     } else {
         means.fill(0.0);
     }
-    // Whole squares, whatever the last rows hold.
+    // Padded to whole squares. The contents of the padding rows do not matter.
     let codes = sized(&mut scratch.codes, dims.next_multiple_of(LANES), [0; LANES]);
     for tokens in tile.chunks_mut(LANES * dims) {
         let count = tokens.len() / dims;
@@ -240,16 +240,16 @@ pub(super) fn decode<E: Element, S: Simd, const BITS: usize>(
 
 /// Dimensions that share a scale, of up to sixteen tokens.
 struct Group<'a> {
-    /// The first of them.
+    /// The group's first dimension.
     from: usize,
     zeros: Row<f32>,
     scales: Row<f32>,
-    /// Of all channels.
+    /// The means of all channels.
     means: &'a [f32],
 }
 
 impl Group<'_> {
-    /// Writes its numbers: so many steps of the token's scale above the channel's mean.
+    /// Writes the decoded values: steps times the token's scale, plus the channel's mean.
     #[inline(always)]
     fn store<E: Element, S: Simd>(
         &self,
@@ -257,7 +257,7 @@ impl Group<'_> {
         rows: &mut [Row<u16>],
         tokens: &mut [E::Bytes],
     ) {
-        let (dims, firsts) = (self.means.len(), plan.firsts());
+        let (dims, start_mask) = (self.means.len(), plan.start_mask());
         let squares = rows.as_chunks_mut::<LANES>().0.iter_mut();
         for (square, from) in squares.zip((self.from..).step_by(LANES)) {
             S::transpose(square);
@@ -265,21 +265,21 @@ impl Group<'_> {
             let means = lanes(self.means.get(from..from + width).unwrap_or_default());
             let lines = square.iter().zip(self.zeros.iter().zip(&self.scales));
             for ((steps, (zero, scale)), at) in lines.zip((from..).step_by(dims)) {
-                let Some(places) = tokens.get_mut(at..at + width) else {
+                let Some(dests) = tokens.get_mut(at..at + width) else {
                     break;
                 };
                 let mut offsets = means;
                 if plan.begins_at(from) {
-                    offsets = S::scaled(&firsts, &S::spread(*zero), &means);
+                    offsets = S::scaled(&start_mask, &S::splat(*zero), &means);
                 }
-                let numbers = S::scaled(steps, &S::spread(*scale), &offsets);
-                put(places, &E::store_all::<S>(&numbers));
+                let numbers = S::scaled(steps, &S::splat(*scale), &offsets);
+                put(dests, &E::store_all::<S>(&numbers));
             }
         }
     }
 }
 
-/// Codes of `count` tokens as integers, a row a dimension.
+/// Unpacks the codes of `count` tokens into integers, one row per dimension.
 #[inline(always)]
 fn unpack<S: Simd, const BITS: usize>(bytes: &[u8], count: usize, codes: &mut [Row<u16>]) {
     if BITS == 8 {

@@ -5,17 +5,17 @@ use super::isa::LANES;
 /// Buffers of one encoder or decoder.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
-    /// A number a channel or token.
+    /// One value per channel or token, such as its minimum.
     pub(super) low: Vec<f32>,
-    /// A number a channel or token.
+    /// One value per channel or token, such as its maximum.
     pub(super) high: Vec<f32>,
-    /// A number a channel or token.
+    /// One factor per channel or token.
     pub(super) factor: Vec<f32>,
     /// One row of numbers.
     pub(super) row: Vec<f32>,
-    /// Sixteen tokens on their side: a row a dimension.
+    /// Sixteen tokens, transposed: one row per dimension.
     pub(super) grid: Vec<[f32; LANES]>,
-    /// The same as small integers, which are signed.
+    /// Like `grid`, as signed 16-bit integers.
     pub(super) codes: Vec<[u16; LANES]>,
     /// A tensor as symbols.
     pub(super) symbols: Vec<u8>,
@@ -29,7 +29,7 @@ pub(super) struct Scratch {
     pub(super) packed: Vec<u8>,
 }
 
-/// A buffer of exactly `count` places, whatever they hold.
+/// Returns the first `count` elements of `buffer`, growing it if needed. They may hold stale data.
 pub(super) fn sized<T: Copy>(buffer: &mut Vec<T>, count: usize, fill: T) -> &mut [T] {
     if buffer.len() < count {
         buffer.resize(count, fill);

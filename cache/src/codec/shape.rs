@@ -2,23 +2,23 @@
 
 use crate::layout::{BlockKind, BlockLayout};
 
-/// Fewest tokens that share a scale by channel: below, two 16-bit numbers a channel weigh more than they save.
+/// Minimum tokens for per-channel scales. With fewer, two 16-bit numbers per channel cost more than they save.
 const CHANNEL_TOKENS_MIN: usize = 48;
-/// Fewest tokens that a lossy rung takes at all.
+/// Minimum tokens for a lossy codec.
 const LOSSY_TOKENS_MIN: usize = 8;
-/// Fewest and most dimensions that a lossy rung takes.
+/// Minimum dimensions for a lossy codec.
 const LOSSY_DIMS_MIN: usize = 16;
-/// See [`LOSSY_DIMS_MIN`]: what the scratch of one row holds.
+/// Maximum dimensions for a lossy codec: the size of the scratch space for one row.
 pub(super) const LOSSY_DIMS_MAX: usize = 1024;
-/// Numbers that a tensor may have: their positions and lengths are 32-bit.
+/// Maximum bytes of a tensor, because positions and lengths are 32-bit.
 pub(super) const TENSOR_BYTES_MAX: usize = 1 << 31;
 
-/// What a tensor is to attention.
+/// A tensor's role in attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Keys, or a latent that serves as both: large means in few channels.
+    /// Keys, or a latent that serves as keys and values. A few channels have large means.
     Key,
-    /// Values: no such channels.
+    /// Values, which have no outlier channels.
     Value,
 }
 
@@ -29,7 +29,7 @@ pub(super) struct Tensor {
     pub(super) heads: usize,
     pub(super) tokens: usize,
     pub(super) dims: usize,
-    /// Leading tokens of each head that are kept as they came.
+    /// Leading tokens of each head that are stored exactly.
     pub(super) exact: usize,
 }
 
@@ -39,20 +39,21 @@ impl Tensor {
         self.tokens - self.exact
     }
 
-    /// Numbers of one head's encoded tokens.
+    /// Number of values in one head's encoded tokens.
     pub(super) const fn coded_numbers(&self) -> usize {
         self.coded() * self.dims
     }
 
-    /// Whether scales by channel pay.
+    /// Whether there are enough tokens for per-channel scales.
     pub(super) const fn by_channel(&self) -> bool {
         self.coded() >= CHANNEL_TOKENS_MIN
     }
 
-    /// Where to cut the encoded tokens into segments of at most `most`, as even as possible: lengths, in order.
-    pub(super) fn segments(&self, most: usize) -> impl Iterator<Item = usize> + use<> {
+    /// Splits the encoded tokens as evenly as possible into segments of at most `tokens_max` tokens, and returns their lengths in
+    /// order.
+    pub(super) fn segments(&self, tokens_max: usize) -> impl Iterator<Item = usize> + use<> {
         let tokens = self.coded();
-        let count = tokens.div_ceil(most);
+        let count = tokens.div_ceil(tokens_max);
         (0..count).map(move |at| tokens * (at + 1) / count - tokens * at / count)
     }
 }
@@ -65,12 +66,12 @@ pub(super) struct Shape {
     pub(super) layer_bytes: usize,
     /// The first tensor of a layer.
     pub(super) first: Tensor,
-    /// Whether a second one follows, of the same size: the values.
+    /// Whether a value tensor of the same size follows.
     pub(super) paired: bool,
 }
 
 impl Shape {
-    /// The shape of `tokens` tokens of this layout; `None` for opaque layouts, empty ones and those that no machine holds.
+    /// The shape of `tokens` tokens of this layout; `None` if the layout is opaque, empty or too large.
     pub(super) fn of(layout: &BlockLayout, tokens: u32, exact: u16) -> Option<Self> {
         let paired = match layout.kind {
             BlockKind::Kv => true,
@@ -98,7 +99,7 @@ impl Shape {
         })
     }
 
-    /// Whether lossy rungs take it: enough tokens and dimensions, an even number of these.
+    /// Whether lossy codecs support this shape: enough tokens, and an even number of dimensions within the limits.
     pub(super) const fn suits_lossy(&self) -> bool {
         let Tensor { dims, .. } = self.first;
         self.first.coded() >= LOSSY_TOKENS_MIN
@@ -142,9 +143,9 @@ mod tests {
             };
             let lengths: Vec<usize> = tensor.segments(128).collect();
             assert_eq!(lengths.iter().sum::<usize>(), tokens);
-            let (least, most) = (lengths.iter().min(), lengths.iter().max());
+            let (least, tokens_max) = (lengths.iter().min(), lengths.iter().max());
             assert!(
-                most <= Some(&128) && most.unwrap() - least.unwrap() <= 1,
+                tokens_max <= Some(&128) && tokens_max.unwrap() - least.unwrap() <= 1,
                 "{lengths:?}"
             );
         }

@@ -4,7 +4,7 @@ use super::element::Element;
 use super::hadamard::Row;
 use super::isa::{LANES, Simd};
 
-/// The numbers as halves of 16 bits, since those are what vectors turn; the high ones serve 32-bit types only.
+/// Splits elements into 16-bit halves, on which the vector transpose works. Only 32-bit types use the high halves.
 #[inline(always)]
 fn split<E: Element>(numbers: &[E::Bytes], low: &mut [u16; LANES], high: &mut [u16; LANES]) {
     for (number, low) in numbers.iter().zip(low) {
@@ -21,12 +21,12 @@ fn split<E: Element>(numbers: &[E::Bytes], low: &mut [u16; LANES], high: &mut [u
 fn join<E: Element>(low: &[u16; LANES], high: &[u16; LANES]) -> [E::Bytes; LANES] {
     let mut numbers = [E::Bytes::default(); LANES];
     for (number, (low, high)) in numbers.iter_mut().zip(low.iter().zip(high)) {
-        *number = E::of_halves(*low, if E::BYTES == 4 { *high } else { 0 });
+        *number = E::from_halves(*low, if E::BYTES == 4 { *high } else { 0 });
     }
     numbers
 }
 
-/// Turns up to sixteen tokens on their side, as numbers: a row of `grid` a dimension. Lanes without a token are 0.
+/// Transposes up to sixteen tokens into `grid` as `f32`, one row per dimension. Lanes without a token are 0.
 #[inline(always)]
 pub(super) fn load<E: Element, S: Simd>(tokens: &[E::Bytes], dims: usize, grid: &mut [Row<f32>]) {
     let (mut low, mut high) = ([[0; LANES]; LANES], [[0; LANES]; LANES]);

@@ -7,22 +7,22 @@ use super::cursor::Cursor;
 use super::decode::DecodeError;
 use super::element::Element;
 use super::isa::Simd;
-use super::room::Room;
 use super::scratch::Scratch;
 use super::shape::{Role, Tensor};
-use super::tiles::Rung;
+use super::tiles::TileCodec;
+use super::writer::PayloadWriter;
 use super::{channel, rotated, token};
 
-/// The rung of this many bits.
+/// The min-max tile codec with `BITS` bits per value.
 pub(super) struct Steps<const BITS: usize>;
 
-impl<const BITS: usize> Rung for Steps<BITS> {
+impl<const BITS: usize> TileCodec for Steps<BITS> {
     #[inline(always)]
     fn encode<E: Element, S: Simd>(
         tensor: &Tensor,
         tile: &[E::Bytes],
         scratch: &mut Scratch,
-        out: &mut Room<'_>,
+        out: &mut PayloadWriter<'_>,
     ) -> Option<f32> {
         match tensor.role {
             Role::Value if BITS == 8 => token::encode::<E>(tensor, tile, scratch, out),
@@ -61,7 +61,7 @@ mod tests {
     use super::super::tiles;
     use super::*;
 
-    /// A tile's bytes, read as the modules' shapes are written down: number by number.
+    /// A scalar reference decoder that follows each module's documented byte layout.
     struct Tile<'a> {
         bytes: &'a [u8],
         tokens: usize,
@@ -143,13 +143,13 @@ mod tests {
                     _ => i16::from(codes[dim / 2 * count + token] >> (dim % 2 * 4) & 15),
                 };
                 for (token, dim) in (0..count).flat_map(|at| (0..dims).map(move |dim| (at, dim))) {
-                    let place = dim % transform;
+                    let position = dim % transform;
                     let terms = (0..transform).map(|other| {
-                        let is_less = (place & other).count_ones() % 2 == 1;
-                        code(dim - place + other, token) * if is_less { -1 } else { 1 }
+                        let is_negative = (position & other).count_ones() % 2 == 1;
+                        code(dim - position + other, token) * if is_negative { -1 } else { 1 }
                     });
                     let (zeros, scales) = &ranges[dim / group];
-                    let zero = if place == 0 { zeros[token] } else { 0.0 };
+                    let zero = if position == 0 { zeros[token] } else { 0.0 };
                     let steps = f32::from(terms.sum::<i16>());
                     numbers.push(steps * scales[token] + (means[dim] + zero));
                 }
@@ -191,8 +191,8 @@ mod tests {
             _ => tile.rotated(role == Role::Key),
         };
         let mut wanted = vec![0; tokens * dims * E::BYTES];
-        for (place, number) in E::split_mut(&mut wanted).iter_mut().zip(numbers) {
-            *place = E::store(number);
+        for (dest, number) in E::split_mut(&mut wanted).iter_mut().zip(numbers) {
+            *dest = E::store(number);
         }
         for isa in Isa::available() {
             let mut plain = vec![0xee; wanted.len()];
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn every_instruction_set_decodes_what_the_shapes_say_bit_by_bit() {
+    fn every_instruction_set_matches_the_reference_decoder() {
         for role in [Role::Key, Role::Value] {
             for tokens in [8, 17, 48, 70] {
                 for dims in [16, 18, 40, 64, 96, 128, 192] {

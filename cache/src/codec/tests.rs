@@ -14,10 +14,10 @@ const LOSSY: [Codec; 5] = [
     Codec::Archive,
 ];
 
-/// A small generator of repeatable numbers.
-struct Numbers(u64);
+/// A small deterministic random number generator.
+struct SplitMix64(u64);
 
-impl Numbers {
+impl SplitMix64 {
     fn bits(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -26,9 +26,9 @@ impl Numbers {
         z ^ (z >> 31)
     }
 
-    /// Near enough to a bell for tests: twelve uniform numbers, less six.
+    /// Returns an approximately normal sample: the sum of twelve uniform samples, minus six.
     #[expect(clippy::as_conversions, reason = "16 bits are exact in an f32")]
-    fn bell(&mut self) -> f32 {
+    fn normal(&mut self) -> f32 {
         (0..12)
             .map(|_| (self.bits() & 0xffff) as f32 / 65536.0)
             .sum::<f32>()
@@ -68,23 +68,23 @@ fn load(dtype: Dtype, bytes: &[u8]) -> f32 {
     }
 }
 
-/// Numbers with large means in some channels, as keys have them, of this scale.
+/// Generates a payload of the given scale with large means in some channels, like real keys.
 fn plain(layout: &BlockLayout, tokens: u32, scale: f32, seed: u64) -> Vec<u8> {
-    let mut numbers = Numbers(seed);
+    let mut rng = SplitMix64(seed);
     let dims = usize::from(layout.head_size);
     let width = usize::try_from(layout.dtype.bytes()).unwrap();
     let count = usize::try_from(layout.payload_bytes(tokens).unwrap()).unwrap() / width;
     (0..count)
         .flat_map(|at| {
             let offset = if at % dims % 31 == 5 { 40.0 } else { 0.0 };
-            store(layout.dtype, (numbers.bell() + offset) * scale)
+            store(layout.dtype, (rng.normal() + offset) * scale)
         })
         .collect()
 }
 
 /// Encodes with every instruction set, which must agree, and decodes with every one, which must agree.
-fn there_and_back(codec: Codec, block: &RawBlock<'_>) -> (Encoded, Vec<u8>, Vec<u8>) {
-    let mut answers = Isa::available().into_iter().map(|isa| {
+fn round_trip(codec: Codec, block: &RawBlock<'_>) -> (Encoded, Vec<u8>, Vec<u8>) {
+    let mut results = Isa::available().into_iter().map(|isa| {
         let mut payload = Vec::new();
         let encoded = Encoder::new(isa)
             .encode(codec, block, &mut payload)
@@ -92,7 +92,7 @@ fn there_and_back(codec: Codec, block: &RawBlock<'_>) -> (Encoded, Vec<u8>, Vec<
         if encoded.codec == Codec::Raw {
             return (encoded, payload.clone(), payload);
         }
-        // What the buffer held before must not matter.
+        // The buffer's previous contents must not matter.
         let mut again = vec![0xee; block.plain.len() * 2];
         let same = Encoder::new(isa).encode(codec, block, &mut again).unwrap();
         assert_eq!((same, &again), (encoded, &payload), "{codec}");
@@ -112,8 +112,8 @@ fn there_and_back(codec: Codec, block: &RawBlock<'_>) -> (Encoded, Vec<u8>, Vec<
         }
         (encoded, payload, plain)
     });
-    let first = answers.next().unwrap();
-    for other in answers {
+    let first = results.next().unwrap();
+    for other in results {
         assert_eq!(first, other, "{codec}: instruction sets differ");
     }
     first
@@ -135,17 +135,17 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn exact_rungs_give_back_any_bits(
+    fn exact_codecs_round_trip_any_bits(
         dtype in dtypes(), latent: bool, shape in (1..4_u16, 1..4_u16, 1..40_u16), tokens in 1..40_u32, seed: u64, narrow: bool,
     ) {
         let kind = if latent { BlockKind::Latent } else { BlockKind::Kv };
         let layout = layout(kind, dtype, shape);
-        let mut numbers = Numbers(seed);
+        let mut rng = SplitMix64(seed);
         let bytes = usize::try_from(layout.payload_bytes(tokens).unwrap()).unwrap();
         let mask = if narrow { 0x03 } else { 0xff };
-        let plain: Vec<u8> = (0..bytes).map(|_| numbers.bits().to_le_bytes()[0] & mask).collect();
+        let plain: Vec<u8> = (0..bytes).map(|_| rng.bits().to_le_bytes()[0] & mask).collect();
         for codec in [Codec::Raw, Codec::Exponent, Codec::Planes] {
-            let (encoded, payload, decoded) = there_and_back(codec, &RawBlock::new(layout, tokens, &plain));
+            let (encoded, payload, decoded) = round_trip(codec, &RawBlock::new(layout, tokens, &plain));
             prop_assert_eq!(&decoded, &plain);
             prop_assert!(payload.len() <= plain.len());
             prop_assert!(encoded.codec.is_exact() && encoded.error_max == 0.0);
@@ -153,19 +153,19 @@ proptest! {
     }
 
     #[test]
-    fn exact_rungs_give_back_plausible_numbers_of_any_count(
+    fn exact_codecs_round_trip_realistic_values_of_any_count(
         dtype in dtypes(), heads in 1..3_u16, dims in 1..150_u16, tokens in 1..90_u32, exponent in -12..4_i32, seed: u64,
     ) {
         let layout = layout(BlockKind::Kv, dtype, (1, heads, dims));
         let plain = plain(&layout, tokens, 2.0_f32.powi(exponent), seed);
         for codec in [Codec::Exponent, Codec::Planes] {
-            let (_, _, decoded) = there_and_back(codec, &RawBlock::new(layout, tokens, &plain));
+            let (_, _, decoded) = round_trip(codec, &RawBlock::new(layout, tokens, &plain));
             prop_assert_eq!(&decoded, &plain);
         }
     }
 
     #[test]
-    fn lossy_rungs_keep_the_bound_that_they_state(
+    fn lossy_codecs_stay_within_their_error_bound(
         dtype in dtypes(), latent: bool, heads in 1..3_u16, dims in 8..150_u16, tokens in 1..300_u32, exact in 0..6_u16,
         exponent in -12..4_i32, seed: u64, pick in 0..5_usize,
     ) {
@@ -173,7 +173,7 @@ proptest! {
         let layout = layout(kind, dtype, (1, heads, dims));
         let plain = plain(&layout, tokens, 2.0_f32.powi(exponent), seed);
         let block = RawBlock { exact_tokens: exact, ..RawBlock::new(layout, tokens, &plain) };
-        let (encoded, _, decoded) = there_and_back(LOSSY[pick], &block);
+        let (encoded, _, decoded) = round_trip(LOSSY[pick], &block);
         let worst = worst_error(dtype, &plain, &decoded);
         prop_assert!(worst <= encoded.error_max, "{worst} above {}", encoded.error_max);
         if encoded.codec.is_exact() {
@@ -217,7 +217,7 @@ proptest! {
 }
 
 #[test]
-fn what_a_lossy_rung_cannot_hold_is_kept_exactly_tile_by_tile() {
+fn unrepresentable_tiles_are_stored_exactly() {
     for dtype in [Dtype::Bf16, Dtype::F16, Dtype::F32] {
         let layout = layout(BlockKind::Kv, dtype, (2, 3, 64));
         let width = usize::try_from(dtype.bytes()).unwrap();
@@ -239,8 +239,7 @@ fn what_a_lossy_rung_cannot_hold_is_kept_exactly_tile_by_tile() {
             let at = tile * 7 + width * 100;
             plain[at..at + width].copy_from_slice(&bytes);
             for codec in LOSSY {
-                let (encoded, _, decoded) =
-                    there_and_back(codec, &RawBlock::new(layout, 64, &plain));
+                let (encoded, _, decoded) = round_trip(codec, &RawBlock::new(layout, 64, &plain));
                 assert_eq!(
                     (encoded.codec, encoded.kept_tiles),
                     (codec, 1),
@@ -259,7 +258,7 @@ fn numbers_at_the_ends_of_the_range_are_kept_exactly() {
     for scale in [1.0e-42_f32, 1.0e-33, 1.0e33, 1.0e37] {
         let plain = plain(&layout, 64, scale, 9);
         for codec in LOSSY {
-            let (encoded, _, decoded) = there_and_back(codec, &RawBlock::new(layout, 64, &plain));
+            let (encoded, _, decoded) = round_trip(codec, &RawBlock::new(layout, 64, &plain));
             assert!(encoded.codec.is_exact(), "{scale} {codec}");
             assert_eq!(decoded, plain);
         }
@@ -267,7 +266,7 @@ fn numbers_at_the_ends_of_the_range_are_kept_exactly() {
     let zeros = vec![0; usize::try_from(layout.payload_bytes(64).unwrap()).unwrap()];
     for codec in LOSSY {
         assert_eq!(
-            there_and_back(codec, &RawBlock::new(layout, 64, &zeros)).2,
+            round_trip(codec, &RawBlock::new(layout, 64, &zeros)).2,
             zeros,
             "{codec}"
         );
@@ -280,8 +279,7 @@ fn odd_shapes_become_exact_planes() {
         let layout = layout(BlockKind::Kv, Dtype::Bf16, (1, 1, dims));
         let plain = plain(&layout, tokens, 1.0, 3);
         for codec in LOSSY {
-            let (encoded, _, decoded) =
-                there_and_back(codec, &RawBlock::new(layout, tokens, &plain));
+            let (encoded, _, decoded) = round_trip(codec, &RawBlock::new(layout, tokens, &plain));
             assert!(encoded.codec.is_exact(), "{dims} x {tokens}");
             assert_eq!(decoded, plain);
         }
@@ -298,7 +296,7 @@ fn numbers_that_were_lossy_before_are_never_called_exact() {
         ..RawBlock::new(layout, 64, &plain)
     };
     for codec in LOSSY {
-        let (encoded, payload, _) = there_and_back(codec, &block);
+        let (encoded, payload, _) = round_trip(codec, &block);
         assert_eq!((encoded.codec, encoded.error_max), (Codec::Raw, 0.5));
         assert_eq!(payload, plain, "{codec}");
     }
@@ -310,7 +308,7 @@ fn numbers_that_do_not_fill_the_last_group_keep_their_exponents() {
         let layout = layout(BlockKind::Kv, dtype, (1, 1, 130));
         let plain = plain(&layout, 130, 1.0, 29);
         let (encoded, _, decoded) =
-            there_and_back(Codec::Exponent, &RawBlock::new(layout, 130, &plain));
+            round_trip(Codec::Exponent, &RawBlock::new(layout, 130, &plain));
         assert_eq!(encoded.codec, Codec::Exponent);
         assert_eq!(decoded, plain);
     }
@@ -320,11 +318,11 @@ fn numbers_that_do_not_fill_the_last_group_keep_their_exponents() {
 fn opaque_bytes_are_only_ever_compressed_without_loss() {
     let text = b"the same words again and again, ".repeat(40);
     let noise: Vec<u8> = (0..999_u64)
-        .map(|at| Numbers(at).bits().to_le_bytes()[0])
+        .map(|at| SplitMix64(at).bits().to_le_bytes()[0])
         .collect();
     for codec in Codec::ALL {
         let (encoded, payload, decoded) =
-            there_and_back(codec, &RawBlock::new(BlockLayout::OPAQUE, 0, &text));
+            round_trip(codec, &RawBlock::new(BlockLayout::OPAQUE, 0, &text));
         assert_eq!(decoded, text);
         let wanted = if codec == Codec::Raw {
             Codec::Raw
@@ -334,7 +332,7 @@ fn opaque_bytes_are_only_ever_compressed_without_loss() {
         assert_eq!(encoded.codec, wanted, "{codec}");
         assert!(codec == Codec::Raw || payload.len() * 4 < text.len());
         let (encoded, _, decoded) =
-            there_and_back(codec, &RawBlock::new(BlockLayout::OPAQUE, 0, &noise));
+            round_trip(codec, &RawBlock::new(BlockLayout::OPAQUE, 0, &noise));
         assert_eq!((encoded.codec, &decoded), (Codec::Raw, &noise));
     }
 }
@@ -344,17 +342,17 @@ fn a_layer_decodes_before_the_next_one_is_there() {
     let layout = layout(BlockKind::Kv, Dtype::Bf16, (4, 2, 64));
     let plain = plain(&layout, 64, 1.0, 11);
     for codec in LOSSY.into_iter().chain([Codec::Exponent, Codec::Planes]) {
-        let (_, payload, whole) = there_and_back(codec, &RawBlock::new(layout, 64, &plain));
+        let (_, payload, whole) = round_trip(codec, &RawBlock::new(layout, 64, &plain));
         let mut decoder = Decoder::default();
         let head = Frame::parse(&payload).unwrap().head_bytes();
         let frame = Frame::parse(&payload[..head]).unwrap();
         for layer in 0..4 {
             let part = frame.plain(layer).unwrap();
-            let mut place = vec![0; part.len()];
+            let mut dest = vec![0; part.len()];
             decoder
-                .decode_layer(&frame, &payload[frame.body(layer).unwrap()], &mut place)
+                .decode_layer(&frame, &payload[frame.body(layer).unwrap()], &mut dest)
                 .unwrap();
-            assert_eq!(place, whole[part]);
+            assert_eq!(dest, whole[part]);
         }
         assert!(Frame::parse(&payload[..head - 1]).is_err());
     }
@@ -399,7 +397,7 @@ fn a_lossy_block_only_ever_becomes_coarser() {
 }
 
 #[test]
-fn takes_the_room_that_the_ladder_promises() {
+fn encoded_sizes_match_the_documented_bit_rates() {
     let layout = layout(BlockKind::Kv, Dtype::Bf16, (2, 4, 128));
     let plain = plain(&layout, 64, 1.0, 17);
     for (codec, ratio) in [
@@ -410,7 +408,7 @@ fn takes_the_room_that_the_ladder_promises() {
         (Codec::Entropy, 4.9),
         (Codec::Archive, 5.7),
     ] {
-        let (_, payload, _) = there_and_back(codec, &RawBlock::new(layout, 64, &plain));
+        let (_, payload, _) = round_trip(codec, &RawBlock::new(layout, 64, &plain));
         #[expect(
             clippy::as_conversions,
             reason = "lengths far below 2^52 become a ratio"
@@ -421,7 +419,7 @@ fn takes_the_room_that_the_ladder_promises() {
 }
 
 #[test]
-fn a_contract_gets_the_smallest_rung_that_keeps_it() {
+fn contract_selects_the_smallest_codec_that_meets_it() {
     let layout = layout(BlockKind::Kv, Dtype::Bf16, (2, 2, 64));
     let plain = plain(&layout, 64, 1.0, 19);
     let block = RawBlock::new(layout, 64, &plain);
@@ -466,7 +464,7 @@ fn a_contract_gets_the_smallest_rung_that_keeps_it() {
 }
 
 #[test]
-fn a_contract_judges_no_block_that_was_lossy_and_none_that_is_opaque() {
+fn contract_skips_lossy_and_opaque_blocks() {
     let layout = layout(BlockKind::Latent, Dtype::F16, (2, 1, 64));
     let plain = plain(&layout, 64, 0.1, 23);
     let mut out = Vec::new();

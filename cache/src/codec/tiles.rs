@@ -11,27 +11,27 @@ use super::decode::DecodeError;
 use super::element::Element;
 use super::isa::{Isa, Kernel, Simd};
 use super::planes::{Pack, Unpack};
-use super::room::Room;
 use super::scratch::Scratch;
 use super::shape::Tensor;
+use super::writer::PayloadWriter;
 
-/// Tag of a tile that is kept as it came.
+/// Tag of a tile that is stored exactly.
 pub(super) const KEPT: u8 = 0;
-/// Tag of a tile that the rung encoded.
+/// Tag of a tile that the codec encoded.
 pub(super) const CODED: u8 = 1;
 
-/// A rung that encodes tile by tile.
-pub(super) trait Rung {
-    /// Appends the tile's code and answers the bound of its error; `None`, with what was appended to be dropped, when the
-    /// tile must be kept.
+/// A lossy codec that encodes tile by tile.
+pub(super) trait TileCodec {
+    /// Appends the tile's codes and returns its error bound. Returns `None` if the tile must be stored exactly; the caller must
+    /// then discard the appended bytes.
     fn encode<E: Element, S: Simd>(
         tensor: &Tensor,
         tile: &[E::Bytes],
         scratch: &mut Scratch,
-        out: &mut Room<'_>,
+        out: &mut PayloadWriter<'_>,
     ) -> Option<f32>;
 
-    /// Reads a tile's code.
+    /// Decodes a tile.
     fn decode<E: Element, S: Simd>(
         tensor: &Tensor,
         body: &mut Cursor<'_>,
@@ -40,12 +40,12 @@ pub(super) trait Rung {
     ) -> Result<(), DecodeError>;
 }
 
-/// What became of a tensor.
+/// Result of encoding a tensor.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Outcome {
     /// Bound of the error of any number.
     pub(super) error_max: f32,
-    /// Tiles that were kept as they came.
+    /// Number of tiles that were stored exactly.
     pub(super) kept: usize,
 }
 
@@ -53,11 +53,11 @@ struct Encode<'a, 'b, E: Element, R> {
     tensor: &'a Tensor,
     tile: &'a [E::Bytes],
     scratch: &'a mut Scratch,
-    out: &'a mut Room<'b>,
-    rung: PhantomData<R>,
+    out: &'a mut PayloadWriter<'b>,
+    codec: PhantomData<R>,
 }
 
-impl<E: Element, R: Rung> Kernel for Encode<'_, '_, E, R> {
+impl<E: Element, R: TileCodec> Kernel for Encode<'_, '_, E, R> {
     type Output = Option<f32>;
 
     #[inline(always)]
@@ -71,10 +71,10 @@ struct Decode<'a, 'b, E: Element, R> {
     body: &'a mut Cursor<'b>,
     scratch: &'a mut Scratch,
     tile: &'a mut [E::Bytes],
-    rung: PhantomData<R>,
+    codec: PhantomData<R>,
 }
 
-impl<E: Element, R: Rung> Kernel for Decode<'_, '_, E, R> {
+impl<E: Element, R: TileCodec> Kernel for Decode<'_, '_, E, R> {
     type Output = Result<(), DecodeError>;
 
     #[inline(always)]
@@ -84,12 +84,12 @@ impl<E: Element, R: Rung> Kernel for Decode<'_, '_, E, R> {
 }
 
 /// Appends a tensor.
-pub(super) fn encode<E: Element, R: Rung>(
+pub(super) fn encode<E: Element, R: TileCodec>(
     isa: Isa,
     tensor: &Tensor,
     plain: &[u8],
     (scratch, pack): (&mut Scratch, &mut Pack),
-    out: &mut Room<'_>,
+    out: &mut PayloadWriter<'_>,
 ) -> Outcome {
     let mut outcome = Outcome::default();
     let exact_bytes = tensor.exact * tensor.dims * E::BYTES;
@@ -103,12 +103,12 @@ pub(super) fn encode<E: Element, R: Rung>(
             tile: E::split(coded),
             scratch: &mut *scratch,
             out: &mut *out,
-            rung: PhantomData,
+            codec: PhantomData,
         };
         match isa.run(kernel).filter(|error| error.is_finite()) {
             Some(error) => outcome.error_max = outcome.error_max.max(error),
             None => {
-                keep::<E>(isa, coded, at, (&mut *scratch, &mut *pack), out);
+                store_exact::<E>(isa, coded, at, (&mut *scratch, &mut *pack), out);
                 outcome.kept += 1;
             }
         }
@@ -116,13 +116,13 @@ pub(super) fn encode<E: Element, R: Rung>(
     outcome
 }
 
-/// Replaces what was appended since `at` by the tile as it came.
-pub(super) fn keep<E: Element>(
+/// Replaces the output from `at` on with the tile's exact byte planes.
+pub(super) fn store_exact<E: Element>(
     isa: Isa,
     coded: &[u8],
     at: usize,
     (scratch, pack): (&mut Scratch, &mut Pack),
-    out: &mut Room<'_>,
+    out: &mut PayloadWriter<'_>,
 ) {
     out.truncate(at);
     out.push(KEPT);
@@ -130,7 +130,7 @@ pub(super) fn keep<E: Element>(
 }
 
 /// Reads a tensor into `plain`.
-pub(super) fn decode<E: Element, R: Rung>(
+pub(super) fn decode<E: Element, R: TileCodec>(
     isa: Isa,
     tensor: &Tensor,
     body: &mut Cursor<'_>,
@@ -148,7 +148,7 @@ pub(super) fn decode<E: Element, R: Rung>(
                 body: &mut *body,
                 scratch: &mut *scratch,
                 tile: E::split_mut(coded),
-                rung: PhantomData,
+                codec: PhantomData,
             })?,
             _ => return Err(DecodeError::Tag),
         }

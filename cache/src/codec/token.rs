@@ -11,18 +11,18 @@ use super::cursor::Cursor;
 use super::decode::DecodeError;
 use super::element::Element;
 use super::range::{self, RANGE_BYTES, Unit, code, extent, largest};
-use super::room::Room;
 use super::scratch::{Scratch, sized};
 use super::shape::Tensor;
+use super::writer::PayloadWriter;
 
-/// Appends a tile's codes and answers the bound of its error; `None`, with nothing to be kept of what was appended, when it
-/// holds NaN, infinities or magnitudes at the ends of the range.
+/// Appends a tile's codes and returns its error bound. Returns `None` if the tile has NaN, infinities or extreme magnitudes; the
+/// caller must then discard the appended bytes.
 #[inline(always)]
 pub(super) fn encode<E: Element>(
     tensor: &Tensor,
     tile: &[E::Bytes],
     scratch: &mut Scratch,
-    out: &mut Room<'_>,
+    out: &mut PayloadWriter<'_>,
 ) -> Option<f32> {
     let (dims, tokens) = (tensor.dims, tensor.coded());
     let low = sized(&mut scratch.low, tokens, 0.0);
@@ -33,20 +33,20 @@ pub(super) fn encode<E: Element>(
     {
         (*low, *high) = extent::<E>(row)?;
     }
-    let most = largest(low).max(largest(high));
-    let unit = Unit::of(most, 0)?;
+    let max_magnitude = largest(low).max(largest(high));
+    let unit = Unit::of(max_magnitude, 0)?;
     out.push(unit.code());
-    let (scales, places) = out
+    let (scales, dests) = out
         .take(tokens * RANGE_BYTES + tile.len())
         .split_at_mut_checked(tokens * RANGE_BYTES)?;
     let scale_max = range::write(low, high, range::levels(8), unit, scales);
-    let rows = tile.chunks_exact(dims).zip(places.chunks_exact_mut(dims));
-    for ((row, places), (zero, inverse)) in rows.zip(low.iter().zip(high)) {
-        for (number, place) in row.iter().zip(places) {
-            *place = code(E::load(*number), *zero, *inverse);
+    let rows = tile.chunks_exact(dims).zip(dests.chunks_exact_mut(dims));
+    for ((row, dests), (zero, inverse)) in rows.zip(low.iter().zip(high)) {
+        for (number, dest) in row.iter().zip(dests) {
+            *dest = code(E::load(*number), *zero, *inverse);
         }
     }
-    Some(range::bound::<E>(most, scale_max))
+    Some(range::bound::<E>(max_magnitude, scale_max))
 }
 
 /// Reads a tile's codes into `tile`.
@@ -66,8 +66,8 @@ pub(super) fn decode<E: Element>(
     let codes = body.take(tile.len())?;
     let rows = tile.chunks_exact_mut(dims).zip(codes.chunks_exact(dims));
     for ((row, codes), (zero, scale)) in rows.zip(zeros.iter().zip(scales)) {
-        for (place, code) in row.iter_mut().zip(codes) {
-            *place = E::store(f32::from(*code) * *scale + *zero);
+        for (dest, code) in row.iter_mut().zip(codes) {
+            *dest = E::store(f32::from(*code) * *scale + *zero);
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What listing and counting need of one box: the number of entries in each domain, and an order that a cursor can follow.
+//! Per-box state for listing and counting: the number of entries in each domain, and an order that a cursor can follow.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,13 @@ use super::EntryId;
 /// A key begins with its domain.
 const DOMAIN_BYTES: usize = 32;
 
-/// Numbers of entries.
+/// Entry counts of a domain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EntryCount {
-    /// All of them.
+    /// All entries.
     pub entries: u64,
-    /// Those that have a TTL.
+    /// Entries that have a TTL.
     pub expiring: u64,
 }
 

@@ -25,19 +25,19 @@ use crate::slab::Slab;
 
 const PARTS: usize = 256;
 
-/// Steps in which a key's share of the parts is looked up.
+/// Size of the lookup table that maps a key to its part.
 const SHARES: usize = 4_096;
 
 const SLOTS: usize = 10;
 
-/// Entries a group holds on average before its table doubles; the two slots left make it rare that a group is full.
+/// Average entries per group at which a table doubles. The two spare slots make full groups rare.
 const LOAD_MAX: usize = 8;
 
-/// Bits of hash kept for an entry. The seventeenth bit's place marks an entry that its own group had no room for.
+/// Hash bits stored per entry. The next higher bit marks an entry that was displaced from its full home group.
 const TAG_BITS: u32 = 15;
 const DISPLACED: u16 = 1 << TAG_BITS;
 
-/// With fewer bits than this left a growing table reads its keys again, once in 128 doublings' worth of entries.
+/// When a tag is down to this many bits, a growing table rehashes its keys. That happens once per 128-fold growth.
 const TAG_BITS_MIN: u32 = 8;
 
 /// Ten entries in one cache line.
@@ -46,8 +46,8 @@ const TAG_BITS_MIN: u32 = 8;
 struct Group {
     ids: [u32; SLOTS],
     tags: [u16; SLOTS],
-    /// Entries that are further on because this group had no room. At its maximum it stays there.
-    passed: u16,
+    /// Number of entries that probed past this group because it was full. Once saturated, it is never decremented.
+    overflow: u16,
     len: u16,
 }
 
@@ -84,7 +84,7 @@ impl Group {
 /// One table.
 #[derive(Clone, Default)]
 struct Part {
-    /// None, or a power of two.
+    /// Empty, or a power of two in length.
     groups: Vec<Group>,
     len: usize,
     /// Bits of each tag that hold hash; the upper ones are zero.
@@ -101,7 +101,7 @@ impl Part {
     }
 
     #[inline]
-    fn find(&self, hash: u64, is_it: impl Fn(u32) -> bool) -> Option<(usize, usize)> {
+    fn find(&self, hash: u64, is_match: impl Fn(u32) -> bool) -> Option<(usize, usize)> {
         if self.groups.is_empty() {
             return None;
         }
@@ -111,12 +111,12 @@ impl Part {
             let mut candidates = group.candidates(tag);
             while candidates != 0 {
                 let slot = candidates.trailing_zeros() as usize;
-                if is_it(group.ids[slot]) {
+                if is_match(group.ids[slot]) {
                     return Some((at, slot));
                 }
                 candidates &= candidates - 1;
             }
-            if group.passed == 0 {
+            if group.overflow == 0 {
                 break;
             }
             at = (at + 1) & (self.groups.len() - 1);
@@ -130,14 +130,14 @@ impl Part {
         }
         self.len += 1;
         let (home, tag) = self.home(hash);
-        self.place(home, tag, id);
+        self.insert_probing(home, tag, id);
     }
 
-    /// Puts an entry into the first group with room from its home on.
-    fn place(&mut self, home: usize, tag: u16, id: u32) {
+    /// Puts an entry into the first group with a free slot, starting at its home.
+    fn insert_probing(&mut self, home: usize, tag: u16, id: u32) {
         let mut at = home;
         while self.groups[at].is_full() {
-            self.groups[at].passed = self.groups[at].passed.saturating_add(1);
+            self.groups[at].overflow = self.groups[at].overflow.saturating_add(1);
             at = (at + 1) & (self.groups.len() - 1);
         }
         let displaced = if at == home { 0 } else { DISPLACED };
@@ -150,20 +150,20 @@ impl Part {
         };
         self.groups[at].swap_remove(slot);
         self.len -= 1;
-        let (mut passed, _) = self.home(hash);
-        while passed != at {
-            let group = &mut self.groups[passed];
-            group.passed -= u16::from(group.passed < u16::MAX);
-            passed = (passed + 1) & (self.groups.len() - 1);
+        let (mut group_index, _) = self.home(hash);
+        while group_index != at {
+            let group = &mut self.groups[group_index];
+            group.overflow -= u16::from(group.overflow < u16::MAX);
+            group_index = (group_index + 1) & (self.groups.len() - 1);
         }
     }
 
-    /// Doubles. The lowest bit of a tag is the next bit of the home; displaced entries, of which the home is not known, and
-    /// all entries once too few bits are left, are looked up by their keys.
+    /// Doubles the table. A tag's lowest bit becomes the next bit of the home index. Displaced entries, whose home is unknown, are
+    /// rehashed from their keys, as are all entries once too few tag bits are left.
     fn grow(&mut self, hash_of_id: impl Fn(u32) -> u64) {
         let size = self.groups.len();
-        let is_fresh = size == 0 || self.tag_bits <= TAG_BITS_MIN;
-        self.tag_bits = if is_fresh {
+        let must_rehash = size == 0 || self.tag_bits <= TAG_BITS_MIN;
+        self.tag_bits = if must_rehash {
             TAG_BITS
         } else {
             self.tag_bits - 1
@@ -176,12 +176,12 @@ impl Part {
                 .zip(group.ids)
                 .take(usize::from(group.len))
             {
-                let (home, tag) = if is_fresh || tag & DISPLACED != 0 {
+                let (home, tag) = if must_rehash || tag & DISPLACED != 0 {
                     self.home(hash_of_id(id))
                 } else {
                     (at + size * usize::from(tag & 1), tag >> 1)
                 };
-                self.place(home, tag, id);
+                self.insert_probing(home, tag, id);
             }
         }
     }
@@ -220,12 +220,12 @@ impl Index {
         Some(part.groups[at].ids[slot])
     }
 
-    /// Asks the memory for the group where a key is looked for first, and does not wait for it.
-    pub(crate) fn ask(&self, key: &BlockKey) {
+    /// Prefetches a key's home group.
+    pub(crate) fn prefetch(&self, key: &BlockKey) {
         let part = &self.parts[self.part(key)];
         if !part.groups.is_empty() {
             let (home, _) = part.home(hash_of(key));
-            near::ask(&part.groups[home]);
+            near::prefetch(&part.groups[home]);
         }
     }
 
@@ -254,7 +254,7 @@ impl fmt::Debug for Index {
     }
 }
 
-/// Other bytes than those that choose the part: else all keys of a part would share the bits that spread them.
+/// A key's hash. Uses other bytes than those that select the part, or all keys of a part would share these bits.
 #[inline]
 fn hash_of(key: &BlockKey) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = *key.as_bytes();
@@ -269,11 +269,11 @@ mod tests {
 
     use super::*;
 
-    /// Spread like a digest, or with `few` different hashes, so that groups overflow as they never would.
-    fn key(number: u32, few: u64) -> BlockKey {
+    /// A well-distributed key. If `distinct_hashes` is not 0, there are only that many distinct hashes, to force groups to overflow.
+    fn key(number: u32, distinct_hashes: u64) -> BlockKey {
         let mut bytes = *blake3::hash(&number.to_le_bytes()).as_bytes();
-        if few > 0 {
-            let hash = hash_of(&BlockKey::from_bytes(bytes)) % few;
+        if distinct_hashes > 0 {
+            let hash = hash_of(&BlockKey::from_bytes(bytes)) % distinct_hashes;
             bytes[..8].copy_from_slice(&hash.to_le_bytes());
             bytes[8..10].fill(0);
         }
@@ -286,14 +286,14 @@ mod tests {
         #[test]
         fn finds_what_a_map_finds(
             steps in proptest::collection::vec((0..300_u32, 0..3_u8), 1..900),
-            few in prop_oneof![Just(0), 1..40_u64, Just(1 << 20)],
+            distinct_hashes in prop_oneof![Just(0), 1..40_u64, Just(1 << 20)],
         ) {
             let mut index = Index::new();
             let mut vertices = Slab::new();
-            vertices.reach(300);
+            vertices.grow_to(300);
             let mut model = BTreeMap::new();
             for (number, step) in steps {
-                let key = key(number, few);
+                let key = key(number, distinct_hashes);
                 vertices[number] = Vertex::new(key);
                 if step == 0 {
                     if model.remove(&number).is_some() {
@@ -305,13 +305,13 @@ mod tests {
                 prop_assert_eq!(index.find(&vertices, &key), model.get(&number).map(|()| number));
             }
             for number in 0..300 {
-                let found = index.find(&vertices, &key(number, few));
+                let found = index.find(&vertices, &key(number, distinct_hashes));
                 prop_assert_eq!(found, model.get(&number).map(|()| number));
             }
-            // What is empty again reads one group to say so.
-            model.keys().for_each(|number| index.remove(&key(*number, few), *number));
+            // Once the index is empty again, a miss reads only one group.
+            model.keys().for_each(|number| index.remove(&key(*number, distinct_hashes), *number));
             let groups = index.parts.iter().flat_map(|part| &part.groups);
-            prop_assert!(groups.clone().all(|group| group.len == 0 && group.passed == 0));
+            prop_assert!(groups.clone().all(|group| group.len == 0 && group.overflow == 0));
         }
     }
 
@@ -320,7 +320,7 @@ mod tests {
         let count = 300_000;
         let mut index = Index::new();
         let mut vertices = Slab::new();
-        vertices.reach(count);
+        vertices.grow_to(count);
         for number in 0..count {
             vertices[number] = Vertex::new(key(number, 0));
             index.insert(&vertices, &key(number, 0), number);

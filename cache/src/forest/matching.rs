@@ -8,26 +8,26 @@ use crate::forest::vertex::{NONE, Vertex};
 use crate::forest::{BlockId, Forest};
 use crate::key::BlockKey;
 
-/// Paths that a match enters one after another before it halves instead: a prompt, a document, some turns of a conversation.
+/// Paths that a match follows before it switches to binary search. Enough for a prompt, a document and some turns of a conversation.
 const PATHS_FOLLOWED_MAX: usize = 12;
 
 impl Forest {
-    /// How many leading blocks of `keys` are present.
+    /// Returns how many leading blocks of `keys` are present.
     ///
-    /// Exact when `keys` are blocks of one chain in their order, all of them or some (a shard may hold only some runs of a
-    /// chain), and for blocks without parents. Only a list that replaces inner blocks of a chain by as many foreign ones
-    /// can be counted too long; reading the blocks then finds out.
+    /// Exact if `keys` are blocks of one chain in order, all of them or some (a shard may hold only some runs of a chain), and for
+    /// blocks without parents. The count can only be too high for a list that replaces inner blocks of a chain with as many
+    /// unrelated ones; reading the blocks then detects that.
     #[inline]
     pub fn match_prefix(&self, keys: &[BlockKey]) -> usize {
         self.match_where(keys, |_| true).0
     }
 
-    /// As [`Forest::match_prefix`], counting only blocks for which `live` holds, and naming the last of them.
+    /// As [`Forest::match_prefix`], but counts only blocks for which `live` holds, and also returns the last of them.
     ///
     /// If `live` holds for a block then it must hold for the ancestors that were present when it was stored.
     ///
-    /// Goes along paths from the front: one lookup where a path is entered, then its members by their numbers, which are
-    /// consecutive when they were stored in one go. Where they are not, or paths are many, halves what is open.
+    /// Follows paths from the front: one lookup to enter a path, then its members by id, which are consecutive if they were stored
+    /// together. If they are not, or there are many paths, the rest is a binary search.
     pub fn match_where(
         &self,
         keys: &[BlockKey],
@@ -38,20 +38,20 @@ impl Forest {
         for _ in 0..PATHS_FOLLOWED_MAX {
             let Some(key) = keys.get(present) else { break };
             let Some(id) = self.find_live(key, &live) else {
-                return (present, some(deepest));
+                return (present, to_block_id(deepest));
             };
-            let is_same_path = deepest != NONE && self.are_path_mates(deepest, id);
+            let is_same_path = deepest != NONE && self.are_on_same_path(deepest, id);
             let (ahead, last) = self.follow(id, &keys[present + 1..], &live);
             (present, deepest) = (present + 1 + ahead, last);
             if is_same_path && ahead == 0 {
-                break; // The path goes on, but its numbers do not.
+                break; // The path continues, but its ids are not consecutive.
             }
         }
-        self.match_by_halves(keys, (present, deepest), &live)
+        self.match_by_bisection(keys, (present, deepest), &live)
     }
 
-    /// How many of `rest` follow `id` on its path, and the last of them, as far as consecutive numbers show it. Whatever
-    /// it answers is proven; it may be less than there is.
+    /// Returns how many of `rest` follow `id` on its path with consecutive ids, and the last of them. The count is proven, but may
+    /// be too low.
     #[inline]
     fn follow(&self, id: u32, rest: &[BlockKey], live: &impl Fn(BlockId) -> bool) -> (usize, u32) {
         let Vertex { path, offset, .. } = self.vertices[id];
@@ -79,7 +79,7 @@ impl Forest {
         if let Some(last) = member(end) {
             return (end, last);
         }
-        // Doubling steps, since what requests share is mostly a short prompt, near and in the cache; then halves.
+        // Exponential search first, because requests mostly share a short prompt that is nearby and cached; then binary search.
         let (mut found, mut open) = (1, end);
         while found + 1 < open {
             let next = (found * 2).min(found.midpoint(open));
@@ -92,13 +92,13 @@ impl Forest {
     }
 
     #[inline]
-    fn are_path_mates(&self, a: u32, b: u32) -> bool {
+    fn are_on_same_path(&self, a: u32, b: u32) -> bool {
         let path = self.vertices[a].path;
         path != NONE && path == self.vertices[b].path
     }
 
-    /// Finishes a match of which `matched` blocks and the last of them are known: looks at the last key, then halves.
-    fn match_by_halves(
+    /// Finishes a match, given the count and last block `matched` so far: checks the last key, then does a binary search.
+    fn match_by_bisection(
         &self,
         keys: &[BlockKey],
         matched: (usize, u32),
@@ -117,10 +117,10 @@ impl Forest {
             }
             probe = present.midpoint(absent);
         }
-        (present, some(deepest))
+        (present, to_block_id(deepest))
     }
 
-    /// Where among `keys[present..at]` the proof that starts at `id`, found at `at`, meets a block that is absent.
+    /// Walks up the proofs from `id`, found at `at`, and returns the position of an absent block in `keys[present..at]`, if any.
     fn gap_before(
         &self,
         id: u32,
@@ -131,7 +131,7 @@ impl Forest {
     ) -> Option<usize> {
         let (mut id, mut at) = (id, at);
         loop {
-            let (reach, up) = self.proof(id, at, keys);
+            let (reach, up) = self.proven_ancestors(id, at, keys);
             // The block at `at - reach` is present; what about the one before?
             let top = at.saturating_sub(reach);
             if top <= present {
@@ -153,10 +153,10 @@ impl Forest {
         }
     }
 
-    /// How many direct ancestors of the present vertex `id`, found at `at`, are proven present and lie right before it in
-    /// `keys`; and the vertex before those.
+    /// For the present vertex `id`, found at `at`, returns how many direct ancestors are proven present and precede it in `keys`,
+    /// and the vertex before those.
     #[inline]
-    fn proof(&self, id: u32, at: usize, keys: &[BlockKey]) -> (usize, u32) {
+    fn proven_ancestors(&self, id: u32, at: usize, keys: &[BlockKey]) -> (usize, u32) {
         let vertex = &self.vertices[id];
         let alone = (0, vertex.parent);
         if vertex.path == NONE {
@@ -187,6 +187,6 @@ impl Forest {
     }
 }
 
-fn some(id: u32) -> Option<BlockId> {
+fn to_block_id(id: u32) -> Option<BlockId> {
     (id != NONE).then_some(BlockId(id))
 }

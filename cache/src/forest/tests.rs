@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A key as a digest would be: all bytes spread.
+/// A well-distributed key, like a real digest.
 fn key(number: usize) -> BlockKey {
     BlockKey::from_bytes(*blake3::hash(&number.to_le_bytes()).as_bytes())
 }
@@ -113,7 +113,7 @@ fn take_step(forest: &mut Forest, present: &mut BTreeSet<BlockKey>, tree: &Tree,
     }
 }
 
-/// Every chain, the chain without its ends, and every third run of two: what a shard of several sees.
+/// Returns every chain, its second half, and the chain without every third pair of blocks, as one of several shards would see it.
 fn queries(tree: &Tree) -> Vec<Vec<BlockKey>> {
     let mut queries = Vec::new();
     for of in 0..tree.parents.len() {
@@ -131,7 +131,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn matches_what_a_scan_matches_whatever_was_stored_removed_and_in_which_order(
+    fn match_equals_a_linear_scan_after_any_inserts_and_removals(
         tree in trees(), steps in steps(),
     ) {
         let mut forest = Forest::new();
@@ -146,7 +146,7 @@ proptest! {
             prop_assert_eq!(blocks, scan(&present, query));
             prop_assert_eq!(deepest.map(|id| *forest.key(id)), blocks.checked_sub(1).map(|last| query[last]));
         }
-        // Nothing leaks: taking leaves one after another empties the forest, and then every number is free again.
+        // Nothing leaks: removing leaves one by one empties the forest and frees every id.
         while let Some(id) = pick_leaf(&forest, &present, 0) {
             present.remove(forest.key(id));
             forest.remove(id);
@@ -161,7 +161,7 @@ proptest! {
         for of in 0..tree.parents.len() {
             forest.insert(&key(of), tree.parent_key(of).as_ref());
         }
-        // What expires takes all that was stored under it along.
+        // When a block expires, so do all its descendants.
         let mut dead = BTreeSet::new();
         for of in 0..tree.parents.len() {
             let is_picked = picks.iter().any(|pick| pick % tree.parents.len() == of);
@@ -177,7 +177,7 @@ proptest! {
     }
 
     #[test]
-    fn survives_parents_that_nobody_would_derive(
+    fn survives_arbitrary_parent_links(
         links in proptest::collection::vec((0..12_usize, proptest::option::of(0..12_usize), any::<bool>()), 1..200),
     ) {
         let mut forest = Forest::new();
@@ -196,7 +196,7 @@ proptest! {
                 prop_assert_eq!(forest.find(&key(number)).is_some(), present.contains_key(&number));
             }
         }
-        // No ring: leaves exist until nothing does.
+        // No cycles: there is a leaf until the forest is empty.
         while !forest.is_empty() {
             let leaf = (0..12).filter_map(|number| forest.find(&key(number))).find(|id| forest.is_leaf(*id));
             prop_assert!(leaf.is_some(), "a ring");
@@ -220,8 +220,8 @@ fn chain(len: usize) -> Vec<BlockKey> {
     (0..len).map(key).collect()
 }
 
-/// Lookups that a match makes, counted through the filter it asks for each block it finds.
-fn found_by(forest: &Forest, keys: &[BlockKey]) -> (usize, usize) {
+/// Returns the match length and the number of blocks visited, counted through the liveness filter.
+fn match_and_count_visits(forest: &Forest, keys: &[BlockKey]) -> (usize, usize) {
     let found = std::cell::Cell::new(0);
     let (blocks, _) = forest.match_where(keys, |_| {
         found.set(found.get() + 1);
@@ -231,15 +231,15 @@ fn found_by(forest: &Forest, keys: &[BlockKey]) -> (usize, usize) {
 }
 
 #[test]
-fn looks_at_a_logarithm_of_the_chain() {
+fn match_visits_logarithmically_many_blocks() {
     let keys = chain(100_000);
     let mut forest = Forest::new();
     assert_eq!(forest.insert_chain(&keys[..70_000], 0), 70_000);
     // 70 000 blocks are two paths of at most 65 536.
-    let (blocks, found) = found_by(&forest, &keys);
+    let (blocks, found) = match_and_count_visits(&forest, &keys);
     assert_eq!(blocks, 70_000);
     assert!(found < 40, "{found} blocks looked at");
-    let (blocks, found) = found_by(&forest, &keys[..70_000]);
+    let (blocks, found) = match_and_count_visits(&forest, &keys[..70_000]);
     assert_eq!(blocks, 70_000);
     assert!(found < 10, "{found} blocks looked at");
 }

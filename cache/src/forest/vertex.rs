@@ -8,16 +8,16 @@ pub(crate) const NONE: u32 = u32::MAX;
 /// Bit of `children` that marks a ghost.
 const GHOST: u32 = 1 << 31;
 
-/// A block's place in the forest, 48 bytes.
+/// A block's node in the forest, 48 bytes.
 #[derive(Clone, Copy)]
 pub(crate) struct Vertex {
     pub(crate) key: BlockKey,
-    /// The vertex before it, or [`NONE`]; in a free vertex the next free one.
+    /// The parent vertex, or [`NONE`]. In a free vertex, the next free one.
     pub(crate) parent: u32,
     children_and_ghost: u32,
     /// The path it lies on, or [`NONE`].
     pub(crate) path: u32,
-    /// Its place on that path.
+    /// Its position on that path.
     pub(crate) offset: u16,
     /// Blocks before it in its chain, present or not.
     pub(crate) depth: u16,
@@ -35,7 +35,7 @@ impl Vertex {
         }
     }
 
-    /// Children linked to it. Ghosts have no parent, so every one of them is present.
+    /// Number of linked children. Ghosts have no parent, so every child is present.
     pub(crate) const fn children(&self) -> u32 {
         self.children_and_ghost & !GHOST
     }
@@ -67,11 +67,11 @@ impl Default for Vertex {
 /// Blocks that were stored one after another, each the first child of the one before: a chain without branches.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Path {
-    /// The vertex at offset 0, as long as that is on the path, which it is while `floor` is 0; next free path in a free one.
+    /// The vertex at offset 0; guaranteed to be on the path while `floor` is 0. In a free path, the next free one.
     pub(crate) head: u32,
-    /// Members at or above this offset have all members from it up to themselves present.
+    /// For a member at or above this offset, all members from this offset up to it are present.
     pub(crate) floor: u16,
-    /// Vertices on the path less one, so that 65 536 fit.
+    /// Number of vertices on the path minus one, so that 65 536 fit.
     pub(crate) others: u16,
 }
 

@@ -193,7 +193,7 @@ fn prints_no_secret() {
 
 #[test]
 fn finds_the_slots_that_redis_finds() {
-    // The specification's own check value for CRC-16/XMODEM, and slots as `CLUSTER KEYSLOT` answers them.
+    // The specification's check value for CRC-16/XMODEM, and slots as `CLUSTER KEYSLOT` returns them.
     assert_eq!(crc16(b"123456789"), 0x31c3);
     for (key, slot) in [
         ("foo", 12_182),
@@ -220,7 +220,7 @@ fn finds_the_slots_that_redis_finds() {
 
 proptest! {
     #[test]
-    fn slots_are_slots(key in proptest::collection::vec(any::<u8>(), 0..64), bytes in any::<[u8; 32]>()) {
+    fn slots_are_in_range(key in proptest::collection::vec(any::<u8>(), 0..64), bytes in any::<[u8; 32]>()) {
         prop_assert!(entry_slot(&key) < SLOT_COUNT);
         prop_assert!(BlockKey::from_bytes(bytes).slot() < SLOT_COUNT);
     }

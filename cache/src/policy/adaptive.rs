@@ -34,21 +34,21 @@ use std::fmt;
 
 use crate::forest::{BlockId, Forest};
 use crate::key::begins_run;
-use crate::policy::adaptive::curve::{ClassSeen, Curves};
+use crate::policy::adaptive::curve::{ClassSummary, Curves};
 use crate::policy::adaptive::hints::Hints;
 use crate::policy::adaptive::leaves::Leaves;
 use crate::policy::adaptive::pool::{Candidate, Pool};
 use crate::policy::adaptive::record::{
-    CLASSES, EXPECTED, LAST, LEAF, Life, NOWHERE, POOLED, PRESENT, QUEUED, Record, SPREAD,
+    CLASSES, EXPECTED, History, LAST, LEAF, NOWHERE, POOLED, PRESENT, QUEUED, Record, SPREAD,
     SUSPENDED,
 };
-use crate::policy::chance::Chance;
-use crate::policy::explain::{self, LOOK_MAX};
+use crate::policy::explain::{self, PREVIEW_SCAN_MAX};
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::price::as_f32;
+use crate::policy::rng::SplitMix64;
 use crate::policy::{
-    ClassFigures, Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe, Setup, as_f64,
-    count, path,
+    BlockInfo, ClassStats, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank,
+    Setup, as_f64, count, path,
 };
 use crate::slab::Slab;
 use crate::time::Now;
@@ -59,71 +59,72 @@ mod leaves;
 mod pool;
 mod record;
 
-pub(super) static RECIPE: Recipe = Recipe {
+pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "adaptive",
     summary: "Evicts the lowest expected saving per byte first, as learned from the traffic.",
     source: "prefix Gittins: original, based on Gittins 1979, LHD 2018 and miniature simulations 2017",
     make: |setup| Box::new(Adaptive::new(setup)),
 };
 
-/// Leaves of one draw, beside those that earlier draws left.
-const DRAWN: u32 = 16;
+/// Leaves sampled per draw, in addition to the pooled candidates.
+const SAMPLE_SIZE: u32 = 16;
 
-/// Records read together, so that the lines they miss in the processor's cache arrive together.
+/// Records read per batch, so that their cache misses overlap.
 const BATCH: usize = 16;
 
-/// Blocks of a path that are on their way from memory while one is counted.
+/// Blocks of a path that are prefetched ahead of the one being updated.
 const PATH_AHEAD: usize = 8;
 
-/// Leaves drawn when none are left.
-const DRAWN_FIRST: u32 = 64;
+/// Leaves sampled when the pool is empty.
+const FIRST_SAMPLE_SIZE: u32 = 64;
 
 /// Ghosts kept for each block present.
-const GHOSTS_A_BLOCK: usize = 5;
+const GHOSTS_PER_BLOCK: usize = 5;
 
 /// Ghosts kept however few blocks are present.
 const GHOSTS_MIN: usize = 1_024;
 
-/// Requests between two estimates, at least.
+/// Minimum requests between two estimates.
 const ESTIMATE_REQUESTS: u32 = 128;
 
-/// Blocks used and stored between two estimates, at least: short requests must not pay for an estimate each few blocks.
+/// Minimum blocks used and stored between two estimates, so that short requests do not pay for an estimate every few blocks.
 const ESTIMATE_BLOCKS: u32 = 2_048;
 
-/// And at least this part of the blocks present: what a large cache learned does not change sooner.
+/// Between two estimates, at least one in this many present blocks must also be used or stored: a large cache's statistics change
+/// no faster.
 const ESTIMATE_SHARE: u32 = 8;
 
-/// Lives that go on are counted from samples of this many at each estimate: of blocks, and of ghosts.
+/// Sample size for counting the open reuse intervals at each estimate, once for blocks and once for ghosts.
 const ALIVE_SAMPLE: u32 = 1_000;
 
-/// Classes that its figures show: what an operator reads.
+/// Maximum classes reported in the statistics.
 const CLASSES_SHOWN: usize = 32;
 
-/// What an observation still counts after an estimate.
-const FADE: f32 = 0.99;
+/// Decay factor applied to past observations at each estimate.
+const DECAY: f32 = 0.99;
 
-/// Blocks that count as spread after a run came whose parent is elsewhere. Of two shards, one gets so many without another such run once
-/// in 65 536 times at most.
+/// Blocks that count as spread after a run arrives whose parent is on another shard. With two shards, the probability that one gets
+/// this many without another such run is at most 1 in 65 536.
 const SPREAD_BLOCKS: u32 = 256;
 
-/// See the module.
+/// The adaptive (prefix Gittins) eviction policy. The module documentation describes the algorithm.
 pub struct Adaptive {
     records: Slab<Record>,
-    /// Numbers ever used.
+    /// One more than the largest block id seen.
     slots: u32,
     present: u32,
     leaves: [Leaves; 2],
     pools: [Pool; 2],
-    ghosts: Ghosts<Life>,
+    ghosts: Ghosts<History>,
     curves: Curves,
-    chance: Chance,
+    rng: SplitMix64,
     /// Number of the request that is being served.
     request: u32,
     /// Request of the last estimate, and blocks used and stored since.
     estimated: u32,
     work: u32,
     newest: Option<BlockId>,
-    /// Blocks to come that still count as spread.
+    /// Number of upcoming blocks that still count as spread.
     spread_left: u32,
     hints: Hints,
     now: Now,
@@ -141,7 +142,7 @@ impl fmt::Debug for Adaptive {
 }
 
 impl Adaptive {
-    /// A policy that knows no block yet.
+    /// Creates an empty policy.
     pub fn new(setup: &Setup) -> Self {
         Self {
             records: Slab::new(),
@@ -151,7 +152,7 @@ impl Adaptive {
             pools: [Pool::default(), Pool::default()],
             ghosts: Ghosts::new(),
             curves: Curves::new(),
-            chance: Chance::new(setup.seed),
+            rng: SplitMix64::new(setup.seed),
             request: 1,
             estimated: 0,
             work: 0,
@@ -162,41 +163,41 @@ impl Adaptive {
         }
     }
 
-    fn age(&self, life: &Life) -> u32 {
-        self.request.wrapping_sub(life.used)
+    fn age(&self, history: &History) -> u32 {
+        self.request.wrapping_sub(history.used)
     }
 
-    /// What a block is worth of which no client said anything.
-    fn score(&self, life: &Life, value: f32) -> f32 {
-        self.curves.index(life.class(), self.age(life)) * value
+    /// Scores a block from its history alone, without client hints.
+    fn score(&self, history: &History, value: f32) -> f32 {
+        self.curves.index(history.class(), self.age(history)) * value
     }
 
-    /// What a block that is present is worth.
+    /// Scores a present block, including its client hint.
     fn score_of(&self, id: u32, record: &Record) -> f32 {
-        let learned = self.score(&record.life(), record.value);
+        let learned = self.score(&record.history(), record.value);
         if record.has(EXPECTED) {
             return learned.max(self.hints.index(id, self.now) * record.value);
         }
         learned
     }
 
-    /// Forgets what was said of a block.
-    fn unexpect(&mut self, id: u32) {
+    /// Removes a block's client hint.
+    fn clear_hint(&mut self, id: u32) {
         if self.records[id].has(EXPECTED) {
             self.records[id].set(EXPECTED, false);
             self.hints.remove(id);
         }
     }
 
-    /// Changes the state of a block, and its list with it.
-    fn change(&mut self, id: u32, state: u32, on: bool) {
+    /// Sets or clears a state flag of a block, and moves it between the leaf lists accordingly.
+    fn set_state(&mut self, id: u32, state: u32, on: bool) {
         let before = self.records[id].list();
         self.records[id].set(state, on);
         let after = self.records[id].list();
         if before != after {
             if let Some(list) = before {
                 self.leaves[list].remove(&mut self.records, id);
-                // What the pool still holds of it is found out when it is looked at.
+                // A stale pool entry is dropped when it is next inspected.
                 self.records[id].set(POOLED, false);
             }
             if let Some(list) = after {
@@ -205,7 +206,7 @@ impl Adaptive {
         }
     }
 
-    /// Which visit the next block of a path belongs to.
+    /// Returns the conversation turn for a new child of `parent`.
     fn turn_after(&self, parent: Option<BlockId>) -> u32 {
         if self.spread_left > 0 {
             return SPREAD;
@@ -213,83 +214,91 @@ impl Adaptive {
         let Some(BlockId(parent)) = parent else {
             return 1;
         };
-        let parent = self.records[parent].life();
-        // A parent that this same request stored belongs to the same visit.
+        let parent = self.records[parent].history();
+        // A parent that this same request stored belongs to the same turn.
         parent.turn() + u32::from(parent.hits() > 0 || parent.used != self.request)
     }
 
-    /// The life that a block enters with: its old one if it is remembered.
-    fn enter(&mut self, hash: u64, parent: Option<BlockId>, depth: u32) -> Life {
+    /// Returns an admitted block's history: that of its ghost if there is one, else a new one.
+    fn history_on_admit(&mut self, hash: u64, parent: Option<BlockId>, depth: u32) -> History {
         let turn = self.turn_after(parent);
         match self.ghosts.remove(hash) {
-            Some(mut life) => {
-                self.curves.saw_use(life.class(), self.age(&life));
-                life.hit(self.request);
-                life
+            Some(mut history) => {
+                self.curves.record_use(history.class(), self.age(&history));
+                history.hit(self.request);
+                history
             }
-            None => Life::new(self.request, depth, turn),
+            None => History::new(self.request, depth, turn),
         }
     }
 
-    fn remember(&mut self, hash: u64, life: Life) {
-        self.ghosts.insert(hash, life);
+    fn add_ghost(&mut self, hash: u64, history: History) {
+        self.ghosts.insert(hash, history);
         let ghosts_max =
-            GHOSTS_MIN.max(usize::try_from(self.present).unwrap_or(usize::MAX) * GHOSTS_A_BLOCK);
+            GHOSTS_MIN.max(usize::try_from(self.present).unwrap_or(usize::MAX) * GHOSTS_PER_BLOCK);
         while self.ghosts.len() > ghosts_max {
-            if let Some((_, life)) = self.ghosts.pop_oldest() {
-                self.curves.lost_sight(life.class(), self.age(&life));
+            if let Some((_, history)) = self.ghosts.pop_oldest() {
+                self.curves
+                    .record_censored(history.class(), self.age(&history));
             }
         }
     }
 
-    fn leave(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>, is_remembered: bool) {
-        let life = self.records[id.0].life();
-        self.change(id.0, PRESENT, false);
-        self.unexpect(id.0);
+    fn remove_block(
+        &mut self,
+        forest: &Forest,
+        id: BlockId,
+        parent: Option<BlockId>,
+        keep_ghost: bool,
+    ) {
+        let history = self.records[id.0].history();
+        self.set_state(id.0, PRESENT, false);
+        self.clear_hint(id.0);
         self.records[id.0] = Record::default();
         self.present -= 1;
-        if is_remembered {
-            self.remember(hash_of(forest.key(id)), life);
+        if keep_ghost {
+            self.add_ghost(hash_of(forest.key(id)), history);
         } else {
-            self.curves.lost_sight(life.class(), self.age(&life));
+            self.curves
+                .record_censored(history.class(), self.age(&history));
         }
-        if let Some(BlockId(heir)) = heir
-            && forest.children(BlockId(heir)) == 1
+        if let Some(BlockId(parent)) = parent
+            && forest.children(BlockId(parent)) == 1
         {
             // A child that was linked late has not been counted.
-            if self.records[heir].life().is_standalone() {
-                self.change(heir, LEAF, false);
-                self.records[heir].life_mut().gain_child();
+            if self.records[parent].history().is_standalone() {
+                self.set_state(parent, LEAF, false);
+                self.records[parent].history_mut().gain_child();
             }
-            self.change(heir, LEAF, true);
-            if let Some(list) = self.records[heir].list() {
-                self.offer(list, heir, self.records[heir]);
+            self.set_state(parent, LEAF, true);
+            if let Some(list) = self.records[parent].list() {
+                self.offer(list, parent, self.records[parent]);
             }
         }
         if self.newest == Some(id) {
-            self.newest = heir;
+            self.newest = parent;
         }
     }
 
-    /// A victim of one list, as long as that has a leaf. A draw finds none only where all candidates have got children meanwhile, and
-    /// takes those off the list, so this ends.
+    /// Returns a victim from one list, if that has a leaf. The loop terminates: a draw fails only if all candidates have gained
+    /// children, and it removes those from the list.
     fn lowest(&mut self, forest: &Forest, list: usize) -> Option<BlockId> {
         let oldest = self.oldest_queued(forest, list);
         let mut drawn = None;
         while drawn.is_none() && self.leaves[list].len() > 0 {
             drawn = self.lowest_drawn(forest, list);
         }
-        let drawn = drawn.filter(|drawn| oldest.is_none_or(|oldest| drawn.goes_before(&oldest)));
+        let drawn = drawn.filter(|drawn| oldest.is_none_or(|oldest| drawn.evicts_before(&oldest)));
         drawn.or(oldest).map(|candidate| BlockId(candidate.id))
     }
 
-    /// The least recently used standalone leaf without a hint. A block with a hint leaves the queue only at its end, and competes by its
-    /// score from then on, so a hint never makes a block go sooner.
+    /// Returns the least recently used standalone leaf without a hint. A hinted block leaves the queue only on reaching its end,
+    /// and competes by score from then on, so a hint never causes an earlier eviction.
     fn oldest_queued(&mut self, forest: &Forest, list: usize) -> Option<Candidate> {
         loop {
             let BlockId(id) = self.leaves[list].queued().next()?;
             if !forest.is_leaf(BlockId(id)) {
-                self.change(id, LEAF, false);
+                self.set_state(id, LEAF, false);
             } else if self.records[id].has(EXPECTED) {
                 self.leaves[list].remove(&mut self.records, id);
                 self.leaves[list].add_sampled(&mut self.records, id);
@@ -299,42 +308,44 @@ impl Adaptive {
         }
     }
 
-    /// The lowest score among leaves of one list: the candidates, new ones where those do not suffice, and the newest.
+    /// Returns the lowest-scoring leaf of one list, among the pooled candidates, a new sample if needed, and the newest block.
     fn lowest_drawn(&mut self, forest: &Forest, list: usize) -> Option<Candidate> {
         let mut pool = std::mem::take(&mut self.pools[list]);
         pool.refresh(self.request, |id| {
             self.candidate(id, list).map(|candidate| candidate.score)
         });
         self.pools[list] = pool;
-        let mut lowest = self.lowest_known(forest, list);
-        // Few leaves are all looked at every time: which of them goes matters most there.
-        let are_few = self.leaves[list].len() <= DRAWN;
-        if are_few || !lowest.is_some_and(|lowest| self.pools[list].spares_a_draw(&lowest)) {
+        let mut lowest = self.lowest_pooled(forest, list);
+        // With few leaves, all are scored every time, because the choice matters most then.
+        let are_few = self.leaves[list].len() <= SAMPLE_SIZE;
+        if are_few || !lowest.is_some_and(|lowest| self.pools[list].try_skip_draw(&lowest)) {
             self.draw(forest, list);
-            lowest = self.lowest_known(forest, list);
-            self.pools[list].drew(lowest);
+            lowest = self.lowest_pooled(forest, list);
+            self.pools[list].record_draw(lowest);
         }
-        // Of the newest path the end only: were it kept among the candidates, each next block of its chain would make it void.
+        // The end of the newest path is checked separately. In the pool, each new block of its chain would invalidate it.
         let newest = self.newest.and_then(|BlockId(id)| self.candidate(id, list));
         let newest = newest.filter(|newest| {
-            lowest.is_none_or(|lowest| newest.goes_before(&lowest))
+            lowest.is_none_or(|lowest| newest.evicts_before(&lowest))
                 && forest.is_leaf(BlockId(newest.id))
         });
         newest.or(lowest)
     }
 
-    /// The lowest of a list's candidates, as it stands now.
-    fn lowest_known(&mut self, forest: &Forest, list: usize) -> Option<Candidate> {
+    /// Returns the lowest pooled candidate of a list, after revalidating its score.
+    fn lowest_pooled(&mut self, forest: &Forest, list: usize) -> Option<Candidate> {
         loop {
-            let (place, found) = self.pools[list].lowest()?;
+            let (position, found) = self.pools[list].lowest()?;
             match self.candidate(found.id, list) {
-                None => self.pools[list].remove(place),
+                None => self.pools[list].remove(position),
                 Some(_) if !forest.is_leaf(BlockId(found.id)) => {
                     // It was linked to a child that had been here before.
-                    self.change(found.id, LEAF, false);
-                    self.pools[list].remove(place);
+                    self.set_state(found.id, LEAF, false);
+                    self.pools[list].remove(position);
                 }
-                Some(now) if found.score < now.score => self.pools[list].rescore(place, now.score),
+                Some(now) if found.score < now.score => {
+                    self.pools[list].rescore(position, now.score)
+                }
                 Some(now) => return Some(now),
             }
         }
@@ -343,110 +354,116 @@ impl Adaptive {
     /// The block as a candidate of a list, if it is among its sampled leaves.
     fn candidate(&self, id: u32, list: usize) -> Option<Candidate> {
         let record = &self.records[id];
-        (record.list() == Some(list) && record.place != QUEUED).then(|| self.scored(id, record))
+        (record.list() == Some(list) && record.position != QUEUED).then(|| self.scored(id, record))
     }
 
     fn scored(&self, id: u32, record: &Record) -> Candidate {
-        let (score, depth) = (self.score_of(id, record), record.life().depth());
+        let (score, depth) = (self.score_of(id, record), record.history().depth());
         Candidate { score, depth, id }
     }
 
-    /// Offers leaves that are drawn by chance, or all where there are few, in steps that do not depend on one another.
+    /// Offers a random sample of leaves to the pool, or all if there are few. Reads them in batches of independent loads.
     fn draw(&mut self, forest: &Forest, list: usize) {
         let len = self.leaves[list].len();
         let is_first = self.pools[list].is_empty();
-        let draws = if is_first { DRAWN_FIRST } else { DRAWN };
+        let draws = if is_first {
+            FIRST_SAMPLE_SIZE
+        } else {
+            SAMPLE_SIZE
+        };
         for from in (0..draws.min(len)).step_by(BATCH) {
-            let mut places = [0; BATCH];
-            for (place, next) in places.iter_mut().zip(from..) {
-                *place = if len <= draws {
+            let mut positions = [0; BATCH];
+            for (position, next) in positions.iter_mut().zip(from..) {
+                *position = if len <= draws {
                     next
                 } else {
-                    self.chance.below(len)
+                    self.rng.below(len)
                 };
             }
-            let ids = places.map(|place| self.leaves[list].get(place));
+            let ids = positions.map(|position| self.leaves[list].get(position));
             let found = ids.map(|id| id.map(|id| (id, self.records[id])));
             for (id, record) in found.into_iter().flatten() {
-                // The batch may have drawn it twice, so the copy does not tell.
+                // The batch may have drawn it twice, so the copied record may be stale.
                 if !self.records[id].has(POOLED) && self.offer(list, id, record) {
-                    forest.ask(BlockId(id));
+                    forest.prefetch(BlockId(id));
                 }
             }
         }
     }
 
-    /// Makes a leaf a candidate of its list, if it is among the lowest; tells whether it is.
+    /// Adds a leaf to its list's pool if it is among the lowest. Returns whether it was added.
     fn offer(&mut self, list: usize, id: u32, record: Record) -> bool {
         let candidate = self.scored(id, &record);
-        let left = self.pools[list].add(candidate);
-        if left == Some(id) {
-            return false; // Most are not written to.
+        let displaced = self.pools[list].add(candidate);
+        if displaced == Some(id) {
+            return false; // The common case, which writes no record.
         }
         self.records[id].set(POOLED, true);
-        if let Some(left) = left {
-            self.records[left].set(POOLED, false);
+        if let Some(displaced) = displaced {
+            self.records[displaced].set(POOLED, false);
         }
         true
     }
 
-    /// The next block of a path, asked for.
-    fn ask_for_next(&self, path: &mut impl Iterator<Item = BlockId>) -> Option<BlockId> {
+    /// Returns the next block of a path and prefetches its record.
+    fn prefetch_next(&self, path: &mut impl Iterator<Item = BlockId>) -> Option<BlockId> {
         let next = path.next();
         if let Some(BlockId(id)) = next {
-            self.records.ask(id);
+            self.records.prefetch(id);
         }
         next
     }
 
     fn estimate(&mut self) {
-        self.curves.fade(FADE);
-        self.curves.forget_alive();
+        self.curves.decay(DECAY);
+        self.curves.reset_alive();
         let draws = ALIVE_SAMPLE.min(self.slots);
-        let many = as_f32(u64::from(self.slots)) / as_f32(u64::from(draws));
+        let weight = as_f32(u64::from(self.slots)) / as_f32(u64::from(draws));
         for left in batches(draws) {
-            let ids = batch(left, || self.chance.below(self.slots));
+            let ids = batch(left, || self.rng.below(self.slots));
             let records = ids.map(|id| id.map(|id| self.records[id]));
             for record in records.iter().flatten() {
                 if record.has(PRESENT) {
-                    let life = record.life();
-                    self.curves.saw_alive(life.class(), self.age(&life), many);
+                    let history = record.history();
+                    self.curves
+                        .record_alive(history.class(), self.age(&history), weight);
                 }
             }
         }
-        let places = u32::try_from(self.ghosts.places()).unwrap_or(u32::MAX);
-        let draws = places.min(ALIVE_SAMPLE);
-        let many = as_f32(u64::from(places)) / as_f32(u64::from(draws));
+        let ghost_slots = u32::try_from(self.ghosts.ring_len()).unwrap_or(u32::MAX);
+        let draws = ghost_slots.min(ALIVE_SAMPLE);
+        let weight = as_f32(u64::from(ghost_slots)) / as_f32(u64::from(draws));
         for left in batches(draws) {
-            let picks = batch(left, || self.chance.next());
-            let lives = picks.map(|pick| self.ghosts.pick(pick?).copied());
-            for life in lives.iter().flatten() {
-                self.curves.saw_alive(life.class(), self.age(life), many);
+            let picks = batch(left, || self.rng.next());
+            let histories = picks.map(|pick| self.ghosts.pick(pick?).copied());
+            for history in histories.iter().flatten() {
+                self.curves
+                    .record_alive(history.class(), self.age(history), weight);
             }
         }
         self.curves.rebuild();
     }
 }
 
-/// How many are left before each batch of so many.
-fn batches(many: u32) -> impl Iterator<Item = usize> {
-    (0..usize::try_from(many).unwrap_or(usize::MAX))
-        .rev()
-        .step_by(BATCH)
-        .map(|left| left + 1)
+/// Yields the number of items remaining before each batch, for `total` items in total.
+fn batches(total: u32) -> impl Iterator<Item = usize> {
+    let total = usize::try_from(total).unwrap_or(usize::MAX);
+    (0..total).rev().step_by(BATCH).map(|left| left + 1)
 }
 
-/// A batch, or the last part of one.
+/// Draws one batch, or only `left` items if that is fewer.
 fn batch<T>(left: usize, mut draw: impl FnMut() -> T) -> [Option<T>; BATCH] {
     std::array::from_fn(|at| (at < left).then(&mut draw))
 }
 
 impl Policy for Adaptive {
+    super::earlier_names!(expected_value, update_info, next_victims, stats);
+
     fn begin(&mut self, now: Now) {
         self.now = now;
         self.request = self.request.wrapping_add(1);
         self.hints.begin(now);
-        while let Some(id) = self.hints.lapsed(now) {
+        while let Some(id) = self.hints.pop_expired(now) {
             self.records[id].set(EXPECTED, false);
         }
         let requests = self.request.wrapping_sub(self.estimated);
@@ -457,29 +474,29 @@ impl Policy for Adaptive {
         }
     }
 
-    fn admit(&mut self, forest: &Forest, id: BlockId, facts: &Facts) {
+    fn admit(&mut self, forest: &Forest, id: BlockId, info: &BlockInfo) {
         let parent = forest.parent(id);
-        let depth = usize::try_from(facts.depth).unwrap_or(0);
-        let next_depth = |BlockId(id)| usize::from(self.records[id].life().depth()) + 1;
+        let depth = usize::try_from(info.depth).unwrap_or(0);
+        let next_depth = |BlockId(id)| usize::from(self.records[id].history().depth()) + 1;
         self.spread_left = if parent.map_or(0, next_depth) < depth && begins_run(depth) {
             SPREAD_BLOCKS
         } else {
             self.spread_left.saturating_sub(1)
         };
-        let mut life = self.enter(hash_of(forest.key(id)), parent, facts.depth);
-        if life.is_spread() && life.children() == 0 && begins_run(depth + 1) {
-            life.gain_child();
+        let mut history = self.history_on_admit(hash_of(forest.key(id)), parent, info.depth);
+        if history.is_spread() && history.children() == 0 && begins_run(depth + 1) {
+            history.gain_child();
         }
-        self.records.reach(id.0);
+        self.records.grow_to(id.0);
         self.slots = self.slots.max(id.0 + 1);
         self.present += 1;
         self.work += 1;
-        self.records[id.0] = Record::new(life, life.weigh(facts.value()));
-        self.change(id.0, PRESENT, true);
-        self.change(id.0, LEAF, forest.is_leaf(id));
+        self.records[id.0] = Record::new(history, history.weigh(info.value()));
+        self.set_state(id.0, PRESENT, true);
+        self.set_state(id.0, LEAF, forest.is_leaf(id));
         if let Some(BlockId(parent)) = parent {
-            self.change(parent, LEAF, false);
-            let above = self.records[parent].life_mut();
+            self.set_state(parent, LEAF, false);
+            let above = self.records[parent].history_mut();
             // The end of a spread run has its child counted already.
             if !(above.is_spread() && begins_run(depth)) {
                 above.gain_child();
@@ -491,141 +508,141 @@ impl Policy for Adaptive {
     fn touch(&mut self, forest: &Forest, id: BlockId) {
         let mut path = path(forest, id);
         let mut ahead: [Option<BlockId>; PATH_AHEAD] =
-            std::array::from_fn(|_| self.ask_for_next(&mut path));
+            std::array::from_fn(|_| self.prefetch_next(&mut path));
         let record = self.records[id.0];
-        if record.life().is_standalone() && !record.has(SUSPENDED) {
+        if record.history().is_standalone() && !record.has(SUSPENDED) {
             // Moves it to the recent end of the queue.
-            self.change(id.0, SUSPENDED, true);
-            self.change(id.0, SUSPENDED, false);
+            self.set_state(id.0, SUSPENDED, true);
+            self.set_state(id.0, SUSPENDED, false);
         }
         for at in (0..PATH_AHEAD).cycle() {
-            let next = self.ask_for_next(&mut path);
+            let next = self.prefetch_next(&mut path);
             let Some(BlockId(id)) = std::mem::replace(&mut ahead[at], next) else {
                 return;
             };
             if self.records[id].has(EXPECTED) {
-                self.unexpect(id); // It came true.
+                self.clear_hint(id); // The predicted use happened.
             }
-            let life = self.records[id].life();
-            if life.used == self.request {
-                return; // And so are all above it.
+            let history = self.records[id].history();
+            if history.used == self.request {
+                return; // This request has already counted all its ancestors too.
             }
             self.work += 1;
-            self.curves.saw_use(life.class(), self.age(&life));
-            self.records[id].life_mut().hit(self.request);
+            self.curves.record_use(history.class(), self.age(&history));
+            self.records[id].history_mut().hit(self.request);
         }
     }
 
     fn suspend(&mut self, id: BlockId) {
-        self.change(id.0, SUSPENDED, true);
+        self.set_state(id.0, SUSPENDED, true);
     }
 
     /// A standalone block becomes the most recently used, as under LRU, also if it was not suspended.
     fn resume(&mut self, id: BlockId, rank: Rank) {
-        self.change(id.0, SUSPENDED, true);
-        self.change(id.0, LAST, rank == Rank::Last);
-        self.change(id.0, SUSPENDED, false);
+        self.set_state(id.0, SUSPENDED, true);
+        self.set_state(id.0, LAST, rank == Rank::Last);
+        self.set_state(id.0, SUSPENDED, false);
     }
 
-    fn forget(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        self.leave(forest, id, heir, false);
+    fn forget(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.remove_block(forest, id, parent, false);
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        self.leave(forest, id, heir, true);
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.remove_block(forest, id, parent, true);
     }
 
-    /// What is read of the newcomer and of the victim once it is named is asked for as early as it is known.
-    fn victim(&mut self, forest: &Forest, newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
-        if let Some(newcomer) = newcomer {
-            self.ghosts.ask(hash_of(newcomer.key));
+    /// Prefetches the data of the incoming block and of the victim as soon as each is known.
+    fn victim(&mut self, forest: &Forest, incoming: Option<&IncomingBlock<'_>>) -> Option<BlockId> {
+        if let Some(incoming) = incoming {
+            self.ghosts.prefetch(hash_of(incoming.key));
         }
         let victim = (0..self.leaves.len()).find_map(|list| self.lowest(forest, list))?;
-        self.ghosts.ask(hash_of(forest.key(victim)));
-        if let Some(heir) = forest.ask_around(victim) {
-            self.records.ask(heir);
+        self.ghosts.prefetch(hash_of(forest.key(victim)));
+        if let Some(parent) = forest.prefetch_for_removal(victim) {
+            self.records.prefetch(parent);
         }
         Some(victim)
     }
 
-    fn admits(&mut self, _forest: &Forest, newcomer: &Newcomer<'_>, victim: BlockId) -> bool {
-        let is_root = newcomer.facts.depth == 0 && !newcomer.is_orphan;
-        if is_root && self.records[victim.0].place == QUEUED {
+    fn admits(&mut self, _forest: &Forest, incoming: &IncomingBlock<'_>, victim: BlockId) -> bool {
+        let is_root = incoming.facts.depth == 0 && !incoming.is_orphan;
+        if is_root && self.records[victim.0].position == QUEUED {
             return true; // LRU admits every block.
         }
-        let hash = hash_of(newcomer.key);
-        let turn = self.turn_after(newcomer.parent);
-        let mut life = match self.ghosts.get(hash).copied() {
-            Some(mut life) => {
-                life.hit(self.request);
-                life
+        let hash = hash_of(incoming.key);
+        let turn = self.turn_after(incoming.parent);
+        let mut history = match self.ghosts.get(hash).copied() {
+            Some(mut history) => {
+                history.hit(self.request);
+                history
             }
-            None => Life::new(self.request, newcomer.facts.depth, turn),
+            None => History::new(self.request, incoming.facts.depth, turn),
         };
-        life.not_before(turn);
-        if life.children() == 0 {
-            life.gain_child();
+        history.raise_turn_to(turn);
+        if history.children() == 0 {
+            history.gain_child();
         }
         let least = self.score_of(victim.0, &self.records[victim.0]);
-        let is_worth =
-            !newcomer.is_orphan && self.score(&life, life.weigh(newcomer.facts.value())) >= least;
-        if !is_worth {
+        let is_admitted = !incoming.is_orphan
+            && self.score(&history, history.weigh(incoming.facts.value())) >= least;
+        if !is_admitted {
             if let Some(old) = self.ghosts.get(hash).copied() {
-                self.curves.saw_use(old.class(), self.age(&old));
+                self.curves.record_use(old.class(), self.age(&old));
             }
-            self.remember(hash, life);
+            self.add_ghost(hash, history);
         }
-        is_worth
+        is_admitted
     }
 
-    fn worth(&self, id: BlockId) -> Option<f64> {
+    fn expected_value(&self, id: BlockId) -> Option<f64> {
         Some(self.score_of(id.0, &self.records[id.0]).into())
     }
 
-    fn revise(&mut self, id: BlockId, facts: &Facts) {
+    fn update_info(&mut self, id: BlockId, info: &BlockInfo) {
         let record = &mut self.records[id.0];
-        record.value = record.life().weigh(facts.value());
+        record.value = record.history().weigh(info.value());
     }
 
     fn expect_use(&mut self, id: BlockId, now: Now, ms: u64) {
-        let is_remembered = self.hints.add(id.0, now, ms);
-        self.records[id.0].set(EXPECTED, is_remembered);
+        let is_stored = self.hints.add(id.0, now, ms);
+        self.records[id.0].set(EXPECTED, is_stored);
     }
 
     fn explain(&self, forest: &Forest, id: BlockId) -> Explanation {
         let record = &self.records[id.0];
-        let (life, value) = (record.life(), record.value);
+        let (history, value) = (record.history(), record.value);
         Explanation {
-            class: record::words(life.class()),
+            class: record::describe_class(history.class()),
             score: f64::from(self.score_of(id.0, record)),
             because: vec![
-                ("hits", f64::from(life.hits())),
-                ("depth", f64::from(life.depth())),
-                ("children ever", f64::from(life.children())),
-                ("turn", f64::from(life.turn())),
+                ("hits", f64::from(history.hits())),
+                ("depth", f64::from(history.depth())),
+                ("children ever", f64::from(history.children())),
+                ("turn", f64::from(history.turn())),
                 (
                     "requests since its last use",
-                    as_f64(u64::from(self.age(&life))),
+                    as_f64(u64::from(self.age(&history))),
                 ),
                 ("value a byte", f64::from(value)),
                 ("expected", f64::from(u8::from(record.has(EXPECTED)))),
             ],
-            // What was linked to a child that had been here before still stands among the leaves.
-            can_go: record.place != NOWHERE && forest.is_leaf(id),
+            // A block that was linked to an older child may still be in the leaf list.
+            can_go: record.position != NOWHERE && forest.is_leaf(id),
         }
     }
 
-    /// The lowest scores of the candidates that earlier draws left and of the first [`LOOK_MAX`] leaves: of those there are, not
-    /// of those that the next draw will find. The queue is merged with them in its own order.
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
+    /// Orders the pooled candidates and the first [`PREVIEW_SCAN_MAX`] leaves by score, and merges the queue with them in its own
+    /// order. The next random draw may find other victims.
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let mut found = Vec::new();
         for (list, leaves) in self.leaves.iter().enumerate() {
-            let queued = explain::leaves(forest, leaves.queued(), LOOK_MAX);
+            let queued = explain::leaves(forest, leaves.queued(), PREVIEW_SCAN_MAX);
             let drawn = self.pools[list].ids();
-            let leaves = (0..leaves.len()).map_while(|place| leaves.get(place));
-            let looked = leaves.take(LOOK_MAX).chain(drawn);
+            let leaves = (0..leaves.len()).map_while(|position| leaves.get(position));
+            let scanned = leaves.take(PREVIEW_SCAN_MAX).chain(drawn);
             let newest = self.newest.map(|BlockId(id)| id);
-            let mut candidates: Vec<Candidate> = looked
+            let mut candidates: Vec<Candidate> = scanned
                 .chain(newest)
                 .filter(|id| forest.is_leaf(BlockId(*id)))
                 .filter_map(|id| self.candidate(id, list))
@@ -635,7 +652,7 @@ impl Policy for Adaptive {
             let mut candidates = VecDeque::from(candidates);
             for BlockId(id) in queued {
                 let oldest = self.scored(id, &self.records[id]);
-                let before = candidates.partition_point(|it| it.goes_before(&oldest));
+                let before = candidates.partition_point(|it| it.evicts_before(&oldest));
                 if self.records[id].has(EXPECTED) {
                     candidates.insert(before, oldest);
                 } else {
@@ -644,25 +661,25 @@ impl Policy for Adaptive {
             }
             found.extend(candidates);
         }
-        found.iter().take(many).map(|it| BlockId(it.id)).collect()
+        found.iter().take(limit).map(|it| BlockId(it.id)).collect()
     }
 
-    /// The classes of which most blocks are known, with what they are worth right after a use.
-    fn figures(&self) -> Figures {
-        let mut classes: Vec<(usize, ClassSeen)> = (0..CLASSES)
+    /// Reports the classes with the most tracked blocks, with their index right after a use.
+    fn stats(&self) -> PolicyStats {
+        let mut classes: Vec<(usize, ClassSummary)> = (0..CLASSES)
             .filter_map(|class| Some((class, self.curves.seen(class)?)))
             .collect();
         classes.sort_by(|a, b| b.1.alive.total_cmp(&a.1.alive).then(a.0.cmp(&b.0)));
         classes.truncate(CLASSES_SHOWN);
-        let shown = |(class, seen): (usize, ClassSeen)| ClassFigures {
-            name: record::words(class),
+        let shown = |(class, seen): (usize, ClassSummary)| ClassStats {
+            name: record::describe_class(class),
             numbers: vec![
                 ("blocks and ghosts, estimated", f64::from(seen.alive)),
                 ("uses, faded", f64::from(seen.uses)),
                 ("uses to come a request after a use", f64::from(seen.index)),
             ],
         };
-        Figures {
+        PolicyStats {
             numbers: vec![
                 ("blocks", f64::from(self.present)),
                 ("ghosts", as_f64(count(self.ghosts.len()))),

@@ -6,12 +6,13 @@
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::ghosts::{Ghosts, hash_of};
-use crate::policy::queues::{Queues, hash_of_newcomer};
+use crate::policy::queues::{Queues, hash_of_incoming};
 use crate::policy::{
-    Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe, as_f64, count, path,
+    BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
+    count, path,
 };
 
-pub(super) static RECIPE: Recipe = Recipe {
+pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "arc",
     summary: "Splits capacity between blocks used once and blocks reused, and adapts the split on ghost hits.",
     source: "Megiddo, Modha, FAST 2003",
@@ -24,15 +25,15 @@ const ONCE: u8 = 0;
 const AGAIN: u8 = 1;
 const NAMES: &[&str] = &["once", "again"];
 
-/// See the module.
+/// The ARC (adaptive replacement cache) eviction policy.
 #[derive(Debug)]
 pub struct Arc {
     queues: Queues,
     once_ghosts: Ghosts<()>,
     again_ghosts: Ghosts<()>,
-    /// Room meant for blocks used once.
+    /// Target size of the list of blocks used once.
     target: f64,
-    /// The newcomer that was a ghost: its hash, and whether of the second list.
+    /// The incoming block, if it was a ghost: its hash, and whether it was in the second ghost list.
     returning: Option<(u64, bool)>,
 }
 
@@ -43,7 +44,7 @@ impl Default for Arc {
 }
 
 impl Arc {
-    /// A policy that knows no block yet.
+    /// Creates an empty policy.
     pub fn new() -> Self {
         Self {
             queues: Queues::new(2),
@@ -54,8 +55,8 @@ impl Arc {
         }
     }
 
-    /// Adapts when `hash` is a ghost, once for each return.
-    fn greet(&mut self, hash: u64) {
+    /// Adapts the target if `hash` is a ghost, once per ghost hit.
+    fn adapt_on_ghost_hit(&mut self, hash: u64) {
         if self
             .returning
             .is_some_and(|(returning, _)| returning == hash)
@@ -66,8 +67,8 @@ impl Arc {
         let (once, again) = (len(&self.once_ghosts), len(&self.again_ghosts));
         self.returning = None;
         if self.once_ghosts.remove(hash).is_some() {
-            let room = as_f64(count(self.queues.total()));
-            self.target = (self.target + (again / once).max(1.0)).min(room);
+            let capacity = as_f64(count(self.queues.total()));
+            self.target = (self.target + (again / once).max(1.0)).min(capacity);
             self.returning = Some((hash, false));
         } else if self.again_ghosts.remove(hash).is_some() {
             self.target = (self.target - (once / again).max(1.0)).max(0.0);
@@ -75,7 +76,7 @@ impl Arc {
         }
     }
 
-    /// Which list gives way.
+    /// Whether to evict from the list of blocks used once.
     fn is_once_over(&self) -> bool {
         let once = as_f64(count(self.queues.len(ONCE)));
         let is_even = (once - self.target).abs() < f64::EPSILON;
@@ -84,21 +85,24 @@ impl Arc {
         once > 0.0 && is_over || self.queues.len(AGAIN) == 0
     }
 
-    /// Whether blocks used once, present and gone, fill the room, and none of them is gone.
+    /// Whether blocks used once fill the whole cache and have no ghosts, and the incoming block is no ghost hit.
     fn is_once_all(&self) -> bool {
         self.returning.is_none() && self.once_ghosts.len() == 0 && self.queues.len(AGAIN) == 0
     }
 }
 
 impl Policy for Arc {
-    fn admit(&mut self, forest: &Forest, id: BlockId, _facts: &Facts) {
+    super::earlier_names!(next_victims, stats);
+
+    fn admit(&mut self, forest: &Forest, id: BlockId, _info: &BlockInfo) {
         let hash = hash_of(forest.key(id));
-        self.greet(hash);
-        let is_back = self
+        self.adapt_on_ghost_hit(hash);
+        let is_ghost_hit = self
             .returning
             .take()
             .is_some_and(|(returning, _)| returning == hash);
-        self.queues.admit(id, if is_back { AGAIN } else { ONCE }, 0);
+        self.queues
+            .admit(id, if is_ghost_hit { AGAIN } else { ONCE }, 0);
     }
 
     fn touch(&mut self, forest: &Forest, id: BlockId) {
@@ -113,35 +117,35 @@ impl Policy for Arc {
         self.queues.resume(id, rank);
     }
 
-    fn forget(&mut self, _forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        self.queues.leave(id, heir);
+    fn forget(&mut self, _forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.queues.remove_and_inherit(id, parent);
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        let room = self.queues.total();
-        let is_remembered = !self.is_once_all();
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        let capacity = self.queues.total();
+        let keep_ghost = !self.is_once_all();
         if self.returning.is_none() {
-            if self.queues.len(ONCE) + self.once_ghosts.len() >= room {
+            if self.queues.len(ONCE) + self.once_ghosts.len() >= capacity {
                 self.once_ghosts.pop_oldest();
-            } else if room + self.once_ghosts.len() + self.again_ghosts.len() >= 2 * room {
+            } else if capacity + self.once_ghosts.len() + self.again_ghosts.len() >= 2 * capacity {
                 self.again_ghosts.pop_oldest();
             }
         }
         let hash = hash_of(forest.key(id));
         match self.queues.queue(id) {
-            ONCE if is_remembered => self.once_ghosts.insert(hash, ()),
+            ONCE if keep_ghost => self.once_ghosts.insert(hash, ()),
             ONCE => {}
             _ => self.again_ghosts.insert(hash, ()),
         }
-        // A cache that shrinks, or whose blocks grow, keeps to the bound as well.
-        self.once_ghosts.keep(room);
-        self.again_ghosts.keep(room);
-        self.forget(forest, id, heir);
+        // Also keeps the ghost lists bounded when the cache shrinks or its blocks grow.
+        self.once_ghosts.trim_to(capacity);
+        self.again_ghosts.trim_to(capacity);
+        self.forget(forest, id, parent);
     }
 
-    fn victim(&mut self, forest: &Forest, newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
-        match hash_of_newcomer(newcomer) {
-            Some(hash) => self.greet(hash),
+    fn victim(&mut self, forest: &Forest, incoming: Option<&IncomingBlock<'_>>) -> Option<BlockId> {
+        match hash_of_incoming(incoming) {
+            Some(hash) => self.adapt_on_ghost_hit(hash),
             None => self.returning = None,
         }
         let (first, second) = if self.is_once_over() {
@@ -163,8 +167,8 @@ impl Policy for Arc {
         explanation
     }
 
-    /// As for a newcomer that is no ghost.
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
+    /// Assumes an incoming block that is not a ghost.
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let once = as_f64(count(self.queues.len(ONCE)));
         let is_once_over = once > self.target && once > 0.0 || self.queues.len(AGAIN) == 0;
         let (first, second) = if is_once_over {
@@ -173,17 +177,17 @@ impl Policy for Arc {
             (AGAIN, ONCE)
         };
         let order = self.queues.walk(first).chain(self.queues.walk(second));
-        self.queues.outlook(forest, order, many)
+        self.queues.preview_victims(forest, order, limit)
     }
 
-    fn figures(&self) -> Figures {
-        Figures {
+    fn stats(&self) -> PolicyStats {
+        PolicyStats {
             numbers: vec![
                 ("room meant for once", self.target),
                 ("ghosts of once", as_f64(count(self.once_ghosts.len()))),
                 ("ghosts of again", as_f64(count(self.again_ghosts.len()))),
             ],
-            classes: self.queues.figures(NAMES),
+            classes: self.queues.stats(NAMES),
         }
     }
 }

@@ -4,44 +4,50 @@ use std::fmt;
 
 use crate::forest::{BlockId, Forest};
 
-/// Blocks that a look ahead goes through at most, in the order in which they would go: 4 096 are some tens of microseconds of a
-/// shard's time, and more than an operator reads.
-pub const LOOK_MAX: usize = 4_096;
+// Earlier names, which released programs use.
+pub use self::{ClassStats as ClassFigures, PREVIEW_SCAN_MAX as LOOK_MAX, PolicyStats as Figures};
 
-/// How a policy is doing, in numbers and words of its own.
+/// Maximum blocks that an eviction preview scans, in eviction order. 4 096 take some tens of microseconds of a shard's time, and
+/// are more than an operator reads.
+pub const PREVIEW_SCAN_MAX: usize = 4_096;
+
+/// A policy's statistics, as policy-specific named values.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Figures {
-    /// Of the whole: clocks, ghosts, floors.
+pub struct PolicyStats {
+    /// Policy-wide values, such as clocks, ghost counts and floors.
     pub numbers: Vec<(&'static str, f64)>,
-    /// Of each group that it counts blocks to.
-    pub classes: Vec<ClassFigures>,
+    /// Statistics per class of blocks.
+    pub classes: Vec<ClassStats>,
 }
 
-/// A group that a policy counts blocks to.
+/// Statistics of one class of blocks.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ClassFigures {
-    /// As explanations name it.
+pub struct ClassStats {
+    /// The class's name, as in explanations.
     pub name: String,
-    /// What is known of it.
+    /// The class's named values.
     pub numbers: Vec<(&'static str, f64)>,
 }
 
-/// The leaves among the first [`LOOK_MAX`] blocks of an order, `many` at most.
+/// Returns up to `limit` leaves from the first [`PREVIEW_SCAN_MAX`] blocks of `order`.
 pub(crate) fn leaves(
     forest: &Forest,
     order: impl Iterator<Item = BlockId>,
-    many: usize,
+    limit: usize,
 ) -> Vec<BlockId> {
-    let looked = order.take(LOOK_MAX);
-    looked.filter(|id| forest.is_leaf(*id)).take(many).collect()
+    let scanned = order.take(PREVIEW_SCAN_MAX);
+    scanned
+        .filter(|id| forest.is_leaf(*id))
+        .take(limit)
+        .collect()
 }
 
-/// Why a block stands where it stands.
+/// The reasons for a block's position in the eviction order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Explanation {
-    /// The group the policy counts it to: a list, a queue, a class of blocks that behave alike.
+    /// The block's group in the policy: a list, a queue, or a class of blocks that behave alike.
     pub class: String,
-    /// What it is ordered by within the policy; the lowest goes first.
+    /// The policy's sort key; the lowest is evicted first.
     pub score: f64,
     /// The numbers behind the score, as the policy names them.
     pub because: Vec<(&'static str, f64)>,

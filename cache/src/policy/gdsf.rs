@@ -7,10 +7,12 @@ use std::collections::BTreeSet;
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::leaves;
-use crate::policy::{Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe};
+use crate::policy::{
+    BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank,
+};
 use crate::slab::Slab;
 
-pub(super) static RECIPE: Recipe = Recipe {
+pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "gdsf",
     summary: "Evicts the lowest frequency times recompute cost per byte first, with an aging floor that rises on each eviction.",
     source: "Cherkasova, HP Labs 1998",
@@ -22,7 +24,7 @@ struct Record {
     /// The floor at its last use.
     floor: f64,
     value: f64,
-    /// Number of its last use; breaks ties.
+    /// Logical time of its last use; breaks ties.
     used: u64,
     uses: u32,
     is_suspended: bool,
@@ -35,13 +37,13 @@ impl Record {
         self.floor + f64::from(self.uses) * self.value
     }
 
-    /// Priorities are not negative, so their bits are in their order.
-    fn place(&self, id: u32) -> (u64, u64, u32) {
+    /// Returns the sort key. Priorities are not negative, so they sort like their bits.
+    fn sort_key(&self, id: u32) -> (u64, u64, u32) {
         (self.priority().to_bits(), self.used, id)
     }
 }
 
-/// See the module.
+/// The GDSF (Greedy-Dual-Size-Frequency) eviction policy.
 #[derive(Debug, Default)]
 pub struct Gdsf {
     records: Slab<Record>,
@@ -52,7 +54,7 @@ pub struct Gdsf {
 }
 
 impl Gdsf {
-    /// A policy that knows no block yet.
+    /// Creates an empty policy.
     pub fn new() -> Self {
         Self::default()
     }
@@ -60,13 +62,13 @@ impl Gdsf {
     fn unlist(&mut self, id: u32) {
         let record = &mut self.records[id];
         if std::mem::take(&mut record.is_listed) {
-            let place = record.place(id);
+            let sort_key = record.sort_key(id);
             let list = if record.is_last {
                 &mut self.last
             } else {
                 &mut self.normal
             };
-            list.remove(&place);
+            list.remove(&sort_key);
         }
     }
 
@@ -74,13 +76,13 @@ impl Gdsf {
         let record = &mut self.records[id];
         if !record.is_suspended {
             record.is_listed = true;
-            let place = record.place(id);
+            let sort_key = record.sort_key(id);
             let list = if record.is_last {
                 &mut self.last
             } else {
                 &mut self.normal
             };
-            list.insert(place);
+            list.insert(sort_key);
         }
     }
 
@@ -95,10 +97,12 @@ impl Gdsf {
 }
 
 impl Policy for Gdsf {
-    fn admit(&mut self, _forest: &Forest, id: BlockId, facts: &Facts) {
-        self.records.reach(id.0);
+    super::earlier_names!(expected_value, update_info, next_victims, stats);
+
+    fn admit(&mut self, _forest: &Forest, id: BlockId, info: &BlockInfo) {
+        self.records.grow_to(id.0);
         self.records[id.0] = Record {
-            value: f64::from(facts.value()).max(0.0),
+            value: f64::from(info.value()).max(0.0),
             ..Record::default()
         };
         self.use_now(id.0);
@@ -120,27 +124,31 @@ impl Policy for Gdsf {
         self.list(id.0);
     }
 
-    /// Being stored counts as one use; of a child's uses the heir gets all others.
-    fn forget(&mut self, _forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        if let Some(BlockId(heir)) = heir {
+    /// The parent inherits the child's uses, except for the one that storing counts as.
+    fn forget(&mut self, _forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        if let Some(BlockId(parent)) = parent {
             let from = self.records[id.0];
-            self.unlist(heir);
-            let to = &mut self.records[heir];
+            self.unlist(parent);
+            let to = &mut self.records[parent];
             to.uses = to.uses.saturating_add(from.uses.saturating_sub(1));
             to.floor = to.floor.max(from.floor);
             to.used = to.used.max(from.used);
-            self.list(heir);
+            self.list(parent);
         }
         self.unlist(id.0);
         self.records[id.0] = Record::default();
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
         self.floor = self.floor.max(self.records[id.0].priority());
-        self.forget(forest, id, heir);
+        self.forget(forest, id, parent);
     }
 
-    fn victim(&mut self, forest: &Forest, _newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
+    fn victim(
+        &mut self,
+        forest: &Forest,
+        _incoming: Option<&IncomingBlock<'_>>,
+    ) -> Option<BlockId> {
         for is_last in [false, true] {
             loop {
                 let list = if is_last { &self.last } else { &self.normal };
@@ -156,14 +164,14 @@ impl Policy for Gdsf {
         None
     }
 
-    fn worth(&self, id: BlockId) -> Option<f64> {
+    fn expected_value(&self, id: BlockId) -> Option<f64> {
         let record = &self.records[id.0];
         Some(f64::from(record.uses) * record.value)
     }
 
-    fn revise(&mut self, id: BlockId, facts: &Facts) {
+    fn update_info(&mut self, id: BlockId, info: &BlockInfo) {
         self.unlist(id.0);
-        self.records[id.0].value = f64::from(facts.value()).max(0.0);
+        self.records[id.0].value = f64::from(info.value()).max(0.0);
         self.list(id.0);
     }
 
@@ -182,15 +190,15 @@ impl Policy for Gdsf {
         }
     }
 
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let order = self.normal.iter().chain(&self.last);
-        leaves(forest, order.map(|(_, _, id)| BlockId(*id)), many)
+        leaves(forest, order.map(|(_, _, id)| BlockId(*id)), limit)
     }
 
-    fn figures(&self) -> Figures {
-        Figures {
+    fn stats(&self) -> PolicyStats {
+        PolicyStats {
             numbers: vec![("floor", self.floor)],
-            ..Figures::default()
+            ..PolicyStats::default()
         }
     }
 }

@@ -18,20 +18,20 @@ use std::fmt;
 use crate::key::BlockKey;
 use crate::near;
 
-/// No entry; also never the number of one.
+/// Marks an empty bucket. Never used as a sequence number.
 const NONE: u32 = u32::MAX;
 
-/// Entries that the ring grows by at the least.
-const RING_MORE_MIN: usize = 64;
+/// Minimum number of entries by which the ring grows.
+const RING_GROWTH_MIN: usize = 64;
 
 /// Marks a hole in the ring.
 const HOLE: u64 = 0;
 
-/// The hash of an entry in two words, so that it needs no more room than what is remembered with it.
+/// An entry's hash, split into two `u32` so that its alignment adds no padding to the value stored with it.
 #[derive(Clone, Copy)]
-struct Mark([u32; 2]);
+struct PackedHash([u32; 2]);
 
-impl Mark {
+impl PackedHash {
     fn new(hash: u64) -> Self {
         let [a, b, c, d, e, f, g, h] = hash.to_le_bytes();
         Self([
@@ -50,26 +50,26 @@ impl Mark {
     }
 }
 
-const _: () = assert!(size_of::<(Mark, ())>() == 8 && size_of::<(Mark, u32)>() == 12);
+const _: () = assert!(size_of::<(PackedHash, ())>() == 8 && size_of::<(PackedHash, u32)>() == 12);
 
-/// Holes that never make it worth to close them.
-const HOLES_FREE: usize = 64;
+/// Number of holes that are always tolerated without compaction.
+const HOLES_TOLERATED: usize = 64;
 
-/// Where in the ring an entry is.
+/// A hash table bucket, which points to a ring entry.
 #[derive(Clone, Copy)]
-struct Place {
-    /// The bits of its hash that choose its home in the table, and further ones.
+struct Bucket {
+    /// 32 bits of the hash. The lowest select the home bucket.
     tag: u32,
-    /// Its ring number, or [`NONE`].
+    /// The entry's sequence number in the ring, or [`NONE`].
     number: u32,
 }
 
-const FREE: Place = Place {
+const FREE: Bucket = Bucket {
     tag: 0,
     number: NONE,
 };
 
-/// What stands for a key among ghosts: digests are their own hash.
+/// Returns a key's hash for ghost lists. Keys are digests, so their bytes serve directly.
 pub(crate) fn hash_of(key: &BlockKey) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = *key.as_bytes();
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(HOLE + 1)
@@ -80,13 +80,13 @@ const fn tag_of(hash: u64) -> u32 {
     (hash >> 20) as u32
 }
 
-/// Blocks that are gone, oldest first, each with a `T`.
+/// A list of evicted blocks, oldest first, each with a `T`.
 pub(crate) struct Ghosts<T> {
-    ring: VecDeque<(Mark, T)>,
-    /// Number of the ring's first entry.
+    ring: VecDeque<(PackedHash, T)>,
+    /// Sequence number of the ring's first entry.
     first: u32,
-    /// Ring numbers by hash, none or a power of two of them.
-    table: Vec<Place>,
+    /// Maps hashes to sequence numbers. Empty, or a power of two in length.
+    table: Vec<Bucket>,
     len: usize,
 }
 
@@ -104,7 +104,7 @@ impl<T: Copy> Ghosts<T> {
         self.len
     }
 
-    /// Remembers `hash` as the latest to go, in place of what was remembered of it before.
+    /// Inserts `hash` as the newest ghost, replacing any earlier entry for it.
     pub(crate) fn insert(&mut self, hash: u64, value: T) {
         self.remove(hash);
         if self.table.len() * 3 < (self.len + 1) * 4 {
@@ -119,45 +119,45 @@ impl<T: Copy> Ghosts<T> {
         self.link(tag_of(hash), number);
     }
 
-    /// Asks the memory for where `hash` is looked for first, and does not wait for it.
-    pub(crate) fn ask(&self, hash: u64) {
+    /// Prefetches the home bucket of `hash`.
+    pub(crate) fn prefetch(&self, hash: u64) {
         if !self.table.is_empty() {
-            near::ask(&self.table[self.home(tag_of(hash))]);
+            near::prefetch(&self.table[self.home(tag_of(hash))]);
         }
     }
 
-    /// What is remembered of `hash`.
+    /// Returns the value stored for `hash`.
     pub(crate) fn get(&self, hash: u64) -> Option<&T> {
         let (_, at) = self.find(hash)?;
         self.ring.get(at).map(|(_, value)| value)
     }
 
-    /// Forgets `hash`; answers what was remembered.
+    /// Removes `hash` and returns its value.
     pub(crate) fn remove(&mut self, hash: u64) -> Option<T> {
-        let (place, at) = self.find(hash)?;
-        self.unlink(place);
-        let (mark, value) = &mut self.ring[at];
-        *mark = Mark::new(HOLE);
+        let (bucket, at) = self.find(hash)?;
+        self.unlink(bucket);
+        let (packed, value) = &mut self.ring[at];
+        *packed = PackedHash::new(HOLE);
         let value = *value;
         self.len -= 1;
         self.close_holes();
         Some(value)
     }
 
-    /// Forgets the oldest; answers it.
+    /// Removes and returns the oldest ghost.
     pub(crate) fn pop_oldest(&mut self) -> Option<(u64, T)> {
-        while let Some((mark, value)) = self.ring.front().copied() {
-            let hash = mark.hash();
+        while let Some((packed, value)) = self.ring.front().copied() {
+            let hash = packed.hash();
             if hash != HOLE {
-                let place = self.place_of(tag_of(hash), |number| number == self.first)?;
-                self.unlink(place);
+                let bucket = self.find_bucket(tag_of(hash), |number| number == self.first)?;
+                self.unlink(bucket);
                 self.len -= 1;
             }
             self.ring.pop_front();
             self.first = self.first.wrapping_add(1);
             if hash != HOLE {
                 if let Some((next, _)) = self.ring.front() {
-                    self.ask(next.hash()); // It is the next to be forgotten.
+                    self.prefetch(next.hash()); // It is the next to be removed.
                 }
                 return Some((hash, value));
             }
@@ -165,32 +165,32 @@ impl<T: Copy> Ghosts<T> {
         None
     }
 
-    /// Forgets the oldest until at most `len_max` are left.
-    pub(crate) fn keep(&mut self, len_max: usize) {
+    /// Removes the oldest ghosts until at most `len_max` are left.
+    pub(crate) fn trim_to(&mut self, len_max: usize) {
         while self.len > len_max {
             self.pop_oldest();
         }
     }
 
-    /// An entry picked by a random number, each with the same chance; none when the pick is a hole.
+    /// Picks a ring position uniformly, using `random`. Returns `None` if it is a hole.
     pub(crate) fn pick(&self, random: u64) -> Option<&T> {
         let at = ((u128::from(random) * self.ring.len() as u128) >> 64) as usize;
-        let (mark, value) = self.ring.get(at)?;
-        (!mark.is_hole()).then_some(value)
+        let (packed, value) = self.ring.get(at)?;
+        (!packed.is_hole()).then_some(value)
     }
 
-    /// Entries and holes: one pick meets one of these.
-    pub(crate) fn places(&self) -> usize {
+    /// Length of the ring, including holes: the population that `pick` samples.
+    pub(crate) fn ring_len(&self) -> usize {
         self.ring.len()
     }
 
-    /// Grows by a quarter: there are several ghosts for each block, and twice as much room as they need is much.
+    /// Appends to the ring, which grows by only a quarter: with several ghosts per block, doubling would waste too much memory.
     fn push(&mut self, hash: u64, value: T) {
         let len = self.ring.len();
         if len == self.ring.capacity() {
-            self.ring.reserve_exact((len / 4).max(RING_MORE_MIN));
+            self.ring.reserve_exact((len / 4).max(RING_GROWTH_MIN));
         }
-        self.ring.push_back((Mark::new(hash), value));
+        self.ring.push_back((PackedHash::new(hash), value));
     }
 
     fn number(&self, at: usize) -> u32 {
@@ -201,41 +201,41 @@ impl<T: Copy> Ghosts<T> {
         tag as usize & (self.table.len() - 1)
     }
 
-    /// Place in the table and in the ring.
+    /// Returns the bucket index and the ring position of `hash`.
     fn find(&self, hash: u64) -> Option<(usize, usize)> {
         let at = |number: u32| number.wrapping_sub(self.first) as usize;
-        let is_it = |number| self.ring[at(number)].0.hash() == hash;
-        let place = self.place_of(tag_of(hash), is_it)?;
-        Some((place, at(self.table[place].number)))
+        let is_match = |number| self.ring[at(number)].0.hash() == hash;
+        let bucket = self.find_bucket(tag_of(hash), is_match)?;
+        Some((bucket, at(self.table[bucket].number)))
     }
 
-    /// The place of the entry with this tag that it is.
-    fn place_of(&self, tag: u32, is_it: impl Fn(u32) -> bool) -> Option<usize> {
+    /// Returns the index of the bucket that has this tag and satisfies `is_match`.
+    fn find_bucket(&self, tag: u32, is_match: impl Fn(u32) -> bool) -> Option<usize> {
         if self.table.is_empty() {
             return None;
         }
-        let mut place = self.home(tag);
-        while self.table[place].number != NONE {
-            if self.table[place].tag == tag && is_it(self.table[place].number) {
-                return Some(place);
+        let mut bucket = self.home(tag);
+        while self.table[bucket].number != NONE {
+            if self.table[bucket].tag == tag && is_match(self.table[bucket].number) {
+                return Some(bucket);
             }
-            place = (place + 1) & (self.table.len() - 1);
+            bucket = (bucket + 1) & (self.table.len() - 1);
         }
         None
     }
 
     fn link(&mut self, tag: u32, number: u32) {
-        let mut place = self.home(tag);
-        while self.table[place].number != NONE {
-            place = (place + 1) & (self.table.len() - 1);
+        let mut bucket = self.home(tag);
+        while self.table[bucket].number != NONE {
+            bucket = (bucket + 1) & (self.table.len() - 1);
         }
-        self.table[place] = Place { tag, number };
+        self.table[bucket] = Bucket { tag, number };
     }
 
-    /// Empties a place, and moves up those behind it that had to pass it.
-    fn unlink(&mut self, place: usize) {
+    /// Empties a bucket, and shifts back the entries that probed past it.
+    fn unlink(&mut self, bucket: usize) {
         let mask = self.table.len() - 1;
-        let (mut hole, mut next) = (place, (place + 1) & mask);
+        let (mut hole, mut next) = (bucket, (bucket + 1) & mask);
         while self.table[next].number != NONE {
             let home = self.home(self.table[next].tag);
             if next.wrapping_sub(home) & mask >= next.wrapping_sub(hole) & mask {
@@ -248,14 +248,14 @@ impl<T: Copy> Ghosts<T> {
     }
 
     fn close_holes(&mut self) {
-        if self.ring.len() > 2 * self.len + HOLES_FREE {
+        if self.ring.len() > 2 * self.len + HOLES_TOLERATED {
             self.rebuild();
         }
     }
 
-    /// Numbers all entries anew, without holes, in a table with room for as many again.
+    /// Compacts the ring, renumbers all entries, and rebuilds the table at no more than half load.
     fn rebuild(&mut self) {
-        self.ring.retain(|(mark, _)| !mark.is_hole());
+        self.ring.retain(|(packed, _)| !packed.is_hole());
         self.first = 0;
         let size = ((self.len + 1) * 2).max(16).next_power_of_two();
         self.table.clear();
@@ -316,13 +316,13 @@ mod tests {
                 for (hash, value) in &model {
                     prop_assert_eq!(ghosts.get(*hash), Some(value));
                 }
-                prop_assert!(ghosts.places() <= 2 * ghosts.len() + HOLES_FREE + 1);
+                prop_assert!(ghosts.ring_len() <= 2 * ghosts.len() + HOLES_TOLERATED + 1);
             }
         }
     }
 
     #[test]
-    fn numbers_wrap_around_without_meeting_the_mark_of_none() {
+    fn sequence_numbers_wrap_around_and_skip_none() {
         let mut ghosts = Ghosts::new();
         ghosts.insert(1 << 20, 1);
         (ghosts.first, ghosts.table) = (NONE - 4, vec![FREE; 64]);
@@ -331,7 +331,7 @@ mod tests {
             ghosts.insert(name << 20, name);
         }
         assert!((1..12_u64).all(|name| ghosts.get(name << 20) == Some(&name)));
-        ghosts.keep(1);
+        ghosts.trim_to(1);
         assert_eq!((ghosts.len(), ghosts.get(11 << 20)), (1, Some(&11)));
     }
 }

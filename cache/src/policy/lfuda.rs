@@ -22,10 +22,13 @@ use std::collections::BTreeMap;
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::leaves;
 use crate::policy::links::{Linked, Links, List, walk};
-use crate::policy::{Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe, as_f64, count};
+use crate::policy::{
+    BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
+    count,
+};
 use crate::slab::Slab;
 
-pub(super) static RECIPE: Recipe = Recipe {
+pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "lfuda",
     summary: "Least frequently used leaf first, with dynamic ageing.",
     source: "Arlitt, Cherkasova, Dilley, Friedrich, Jin, 1999",
@@ -38,10 +41,10 @@ const LAST: u64 = 1 << 61;
 const MERIT_BITS: u32 = 40;
 const MERIT_MAX: u64 = (1 << MERIT_BITS) - 1;
 
-/// Uses are counted up to two million and then no further: beyond it blocks are equally popular, and the latest use decides.
+/// Use counts saturate at about two million. Beyond that, blocks count as equally popular and the latest use decides.
 const USES_MAX: u64 = (1 << 21) - 1;
 
-/// State, uses and merit share 64 bits, in two words so that four bytes align them: 16 bytes.
+/// A block's record, 16 bytes. State, uses and merit share 64 bits, split into two `u32` for 4-byte alignment.
 #[derive(Clone, Copy, Default)]
 struct Record {
     links: Links,
@@ -112,12 +115,12 @@ pub struct Lfuda {
 }
 
 impl Lfuda {
-    /// A policy that knows no block yet.
+    /// Creates an empty policy.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The merit by which a block stands: one more than its uses, plus the age at its last use.
+    /// Returns a block's priority: its uses plus one, plus the cache's age at its last use.
     pub fn merit(&self, id: BlockId) -> u64 {
         self.records[id.0].merit()
     }
@@ -146,7 +149,7 @@ impl Lfuda {
         list.insert_after(&mut self.records, id, list.hottest);
     }
 
-    /// Gives a block a new value and, unless it is suspended, the place that goes with it.
+    /// Updates a block's merit and, unless it is suspended, moves it to the matching list.
     fn revalue(&mut self, id: u32, age: u64, uses: u64) {
         self.unlist(id);
         self.records[id].value(age, uses);
@@ -157,8 +160,10 @@ impl Lfuda {
 }
 
 impl Policy for Lfuda {
-    fn admit(&mut self, _forest: &Forest, id: BlockId, _facts: &Facts) {
-        self.records.reach(id.0);
+    super::earlier_names!(next_victims, stats);
+
+    fn admit(&mut self, _forest: &Forest, id: BlockId, _info: &BlockInfo) {
+        self.records.grow_to(id.0);
         self.records[id.0] = Record::default();
         self.revalue(id.0, self.age, 0);
     }
@@ -172,7 +177,7 @@ impl Policy for Lfuda {
         self.records[id.0].set(SUSPENDED, true);
     }
 
-    /// No use: the lease's beginning was one.
+    /// Does not count as a use, because the start of the lease did.
     fn resume(&mut self, id: BlockId, rank: Rank) {
         self.unlist(id.0);
         self.records[id.0].set(SUSPENDED, false);
@@ -180,21 +185,25 @@ impl Policy for Lfuda {
         self.list(id.0);
     }
 
-    fn forget(&mut self, _forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        if let Some(heir) = heir {
-            let (from, to) = (self.records[id.0], self.records[heir.0]);
-            self.revalue(heir.0, from.age().max(to.age()), from.uses() + to.uses());
+    fn forget(&mut self, _forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        if let Some(parent) = parent {
+            let (from, to) = (self.records[id.0], self.records[parent.0]);
+            self.revalue(parent.0, from.age().max(to.age()), from.uses() + to.uses());
         }
         self.unlist(id.0);
         self.records[id.0] = Record::default();
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
         self.age = self.age.max(self.records[id.0].merit());
-        self.forget(forest, id, heir);
+        self.forget(forest, id, parent);
     }
 
-    fn victim(&mut self, forest: &Forest, _newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
+    fn victim(
+        &mut self,
+        forest: &Forest,
+        _incoming: Option<&IncomingBlock<'_>>,
+    ) -> Option<BlockId> {
         for rank in 0..self.by_merit.len() {
             while let Some(list) = self.by_merit[rank].first_entry() {
                 let coldest = list.get().coldest;
@@ -220,21 +229,21 @@ impl Policy for Lfuda {
         }
     }
 
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let lists = self.by_merit.iter().flat_map(BTreeMap::values);
         let order =
             lists.flat_map(|list| walk(list.coldest, move |id| self.records[id].links.hotter));
-        leaves(forest, order, many)
+        leaves(forest, order, limit)
     }
 
-    fn figures(&self) -> Figures {
+    fn stats(&self) -> PolicyStats {
         let merits = self.by_merit.iter().map(BTreeMap::len).sum();
-        Figures {
+        PolicyStats {
             numbers: vec![
                 ("age", as_f64(self.age)),
                 ("different merits", as_f64(count(merits))),
             ],
-            ..Figures::default()
+            ..PolicyStats::default()
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::slab::Slab;
 /// No neighbour.
 pub(crate) const END: u32 = u32::MAX;
 
-/// A record that can stand in a list.
+/// A record that can be linked into a list.
 pub(crate) trait Linked {
     /// The colder and the hotter neighbour.
     fn links(&mut self) -> &mut Links;
@@ -43,7 +43,7 @@ impl Default for List {
     }
 }
 
-/// The blocks of a list from one on, towards its hot end.
+/// Iterates over a list from `start` towards its hot end.
 pub(crate) fn walk(
     start: u32,
     hotter: impl Fn(u32) -> u32,
@@ -76,7 +76,7 @@ impl List {
         }
     }
 
-    /// Takes `id`, which stands in this list, out of it.
+    /// Removes `id`, which must be in this list.
     pub(crate) fn remove<T: Linked>(&mut self, slab: &mut Slab<T>, id: u32) {
         let Links { colder, hotter } = std::mem::take(slab[id].links());
         match colder {

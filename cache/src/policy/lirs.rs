@@ -9,11 +9,12 @@ use crate::forest::{BlockId, Forest};
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::queues::{Queues, share};
 use crate::policy::{
-    Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe, as_f64, count, path,
+    BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
+    count, path,
 };
 use crate::slab::Slab;
 
-pub(super) static RECIPE: Recipe = Recipe {
+pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "lirs",
     summary: "Keeps blocks with a short reuse distance; the others pass through 1 % of the capacity.",
     source: "Jiang, Zhang, SIGMETRICS 2002",
@@ -22,22 +23,22 @@ pub(super) static RECIPE: Recipe = Recipe {
 
 /// Low inter-reference recency.
 const LOW: u8 = 0;
-/// High: the first to go.
+/// High inter-reference recency: evicted first.
 const HIGH: u8 = 1;
 const NAMES: &[&str] = &["low", "high"];
 
-/// Share of the room for blocks of high inter-reference recency.
+/// Share of the capacity for blocks of high inter-reference recency.
 const HIGH_SHARE: f64 = 0.01;
 
-/// See the module.
+/// The LIRS (low inter-reference recency set) eviction policy.
 #[derive(Debug)]
 pub struct Lirs {
     queues: Queues,
-    /// Number of each block's last use.
+    /// Logical time of each block's last use.
     used: Slab<u64>,
     ghosts: Ghosts<u64>,
     clock: u64,
-    /// Blocks of low recency at most, once the room is known.
+    /// Maximum number of LIR blocks, set once the capacity is known.
     low_max: usize,
 }
 
@@ -48,7 +49,7 @@ impl Default for Lirs {
 }
 
 impl Lirs {
-    /// A policy that knows no block yet.
+    /// Creates an empty policy.
     pub fn new() -> Self {
         Self {
             queues: Queues::new(2),
@@ -71,8 +72,8 @@ impl Lirs {
         self.used[id.0] = self.clock;
     }
 
-    /// Makes the coldest of low recency high, until there are few enough.
-    fn lower(&mut self) {
+    /// Demotes the coldest LIR blocks to HIR until at most `low_max` are left.
+    fn demote_excess(&mut self) {
         while self.queues.len(LOW) > self.low_max {
             let Some(coldest) = self.queues.coldest_any(LOW) else {
                 break;
@@ -83,14 +84,16 @@ impl Lirs {
 }
 
 impl Policy for Lirs {
-    fn admit(&mut self, forest: &Forest, id: BlockId, _facts: &Facts) {
+    super::earlier_names!(next_victims, stats);
+
+    fn admit(&mut self, forest: &Forest, id: BlockId, _info: &BlockInfo) {
         let ghost = self.ghosts.remove(hash_of(forest.key(id)));
-        let is_back = ghost.is_some_and(|used| self.is_in_stack(used));
-        self.used.reach(id.0);
+        let is_ghost_hit = ghost.is_some_and(|used| self.is_in_stack(used));
+        self.used.grow_to(id.0);
         self.use_now(id);
-        let is_low = is_back || self.queues.len(LOW) < self.low_max;
+        let is_low = is_ghost_hit || self.queues.len(LOW) < self.low_max;
         self.queues.admit(id, if is_low { LOW } else { HIGH }, 0);
-        self.lower();
+        self.demote_excess();
     }
 
     fn touch(&mut self, forest: &Forest, id: BlockId) {
@@ -98,7 +101,7 @@ impl Policy for Lirs {
             let is_low = self.queues.queue(id) == LOW || self.is_in_stack(self.used[id.0]);
             self.use_now(id);
             self.queues.renew(id, if is_low { LOW } else { HIGH });
-            self.lower();
+            self.demote_excess();
         }
     }
 
@@ -110,43 +113,47 @@ impl Policy for Lirs {
         self.queues.resume(id, rank);
     }
 
-    fn forget(&mut self, _forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        self.queues.leave(id, heir);
+    fn forget(&mut self, _forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.queues.remove_and_inherit(id, parent);
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
         let used = self.used[id.0];
         if self.is_in_stack(used) {
             self.ghosts.insert(hash_of(forest.key(id)), used);
-            self.ghosts.keep(self.queues.total());
+            self.ghosts.trim_to(self.queues.total());
         }
-        self.forget(forest, id, heir);
+        self.forget(forest, id, parent);
     }
 
-    fn victim(&mut self, forest: &Forest, _newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
-        let room = self.queues.total();
-        self.low_max = room - share(room, HIGH_SHARE).max(1).min(room);
-        self.lower();
+    fn victim(
+        &mut self,
+        forest: &Forest,
+        _incoming: Option<&IncomingBlock<'_>>,
+    ) -> Option<BlockId> {
+        let capacity = self.queues.total();
+        self.low_max = capacity - share(capacity, HIGH_SHARE).max(1).min(capacity);
+        self.demote_excess();
         let found = self.queues.coldest(forest, HIGH);
         found
             .or_else(|| self.queues.coldest(forest, LOW))
             .or_else(|| self.queues.coldest_last(forest))
     }
 
-    /// With nothing of high recency left to go but the newcomer's own chain, LIRS would drop that chain's beginning for its
-    /// end. Here the end is not stored.
-    fn admits(&mut self, _forest: &Forest, newcomer: &Newcomer<'_>, victim: BlockId) -> bool {
-        let hash = hash_of(newcomer.key);
-        let is_back = self
+    /// Refuses the block if the only HIR blocks left cannot be evicted, as with its own chain. Plain LIRS would drop that chain's
+    /// beginning for its end.
+    fn admits(&mut self, _forest: &Forest, incoming: &IncomingBlock<'_>, victim: BlockId) -> bool {
+        let hash = hash_of(incoming.key);
+        let is_ghost_hit = self
             .ghosts
             .get(hash)
             .is_some_and(|used| self.is_in_stack(*used));
-        if is_back || self.queues.queue(victim) == HIGH || self.queues.len(HIGH) == 0 {
+        if is_ghost_hit || self.queues.queue(victim) == HIGH || self.queues.len(HIGH) == 0 {
             return true;
         }
         self.clock += 1;
         self.ghosts.insert(hash, self.clock);
-        self.ghosts.keep(self.queues.total());
+        self.ghosts.trim_to(self.queues.total());
         false
     }
 
@@ -159,16 +166,16 @@ impl Policy for Lirs {
         explanation
     }
 
-    /// Blocks of low recency that are too many by now stand behind the high ones, in their order, as they would be put there.
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
+    /// Excess LIR blocks follow the HIR blocks in their own order, which is where demotion would put them.
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let order = self.queues.walk(HIGH).chain(self.queues.walk(LOW));
-        self.queues.outlook(forest, order, many)
+        self.queues.preview_victims(forest, order, limit)
     }
 
-    fn figures(&self) -> Figures {
-        Figures {
+    fn stats(&self) -> PolicyStats {
+        PolicyStats {
             numbers: vec![("ghosts", as_f64(count(self.ghosts.len())))],
-            classes: self.queues.figures(NAMES),
+            classes: self.queues.stats(NAMES),
         }
     }
 }

@@ -8,35 +8,37 @@
 //! # Why O(1)
 //! The list is ordered by last use, and a touch moves a block to the hot end. A parent that inherits a later last use takes its
 //! child's position, which is the right one for that time. Only if the child was in no list, or in the other rank's list, does a
-//! bounded search find the position; see [`PLACE_STEPS_MAX`].
+//! bounded search find the position; see [`SEARCH_STEPS_MAX`].
 
 use crate::forest::{BlockId, Forest};
 use crate::policy::explain::leaves;
 use crate::policy::links::{END, Linked, Links, List, walk};
-use crate::policy::{Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe, as_f64};
+use crate::policy::{
+    BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
+};
 use crate::slab::Slab;
 
-pub(super) static RECIPE: Recipe = Recipe {
+pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "lru",
     summary: "Least recently used leaf first.",
     source: "Belady 1966; leaves first as in SGLang's radix cache, 2024",
     make: |_| Box::new(Lru::new()),
 };
 
-/// How far from the end of the list the place of a last use is searched when the usual shortcut is missing: a child that went
-/// while leased, or that had a soft pin and its parent none. Beyond it the place is approximate.
-const PLACE_STEPS_MAX: u32 = 64;
+/// Maximum steps from the end of the list when searching for a parent's position. The search is needed if its child was removed
+/// while leased, or was soft-pinned and the parent not. Beyond the limit the position is approximate.
+const SEARCH_STEPS_MAX: u32 = 64;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Place {
-    /// In no list: forgotten, or an inner block that a search took out.
+enum ListState {
+    /// In no list: removed, or an inner block that a victim search unlinked.
     #[default]
-    Nowhere,
+    Unlisted,
     Listed,
     Suspended,
 }
 
-/// Place and rank share the upper word of the last use, so that four bytes align it: 16 bytes.
+/// A block's record, 16 bytes. State and rank share the upper `u32` of the last use, for 4-byte alignment.
 #[derive(Clone, Copy, Default)]
 struct Record {
     links: Links,
@@ -66,19 +68,19 @@ impl Record {
         self.used_high_and_state = state | u32::from_le_bytes([e, f, g, h]) & USED_HIGH_MASK;
     }
 
-    const fn place(&self) -> Place {
+    const fn state(&self) -> ListState {
         match self.used_high_and_state >> STATE_SHIFT & 3 {
-            1 => Place::Listed,
-            2 => Place::Suspended,
-            _ => Place::Nowhere,
+            1 => ListState::Listed,
+            2 => ListState::Suspended,
+            _ => ListState::Unlisted,
         }
     }
 
-    const fn set_place(&mut self, place: Place) {
-        let bits = match place {
-            Place::Nowhere => 0,
-            Place::Listed => 1,
-            Place::Suspended => 2,
+    const fn set_state(&mut self, state: ListState) {
+        let bits = match state {
+            ListState::Unlisted => 0,
+            ListState::Listed => 1,
+            ListState::Suspended => 2,
         };
         self.used_high_and_state =
             self.used_high_and_state & !(3 << STATE_SHIFT) | bits << STATE_SHIFT;
@@ -109,7 +111,7 @@ pub struct Lru {
     records: Slab<Record>,
     normal: List,
     last: List,
-    /// Number of the next use. 61 bits: a thousand million uses a second for seventy years.
+    /// Logical time of the next use. 61 bits last for seventy years at a thousand million uses per second.
     clock: u64,
 }
 
@@ -120,7 +122,7 @@ impl Default for Lru {
 }
 
 impl Lru {
-    /// A policy that knows no block yet.
+    /// Creates an empty policy.
     pub const fn new() -> Self {
         Self {
             records: Slab::new(),
@@ -144,8 +146,8 @@ impl Lru {
     }
 
     fn unlist(&mut self, id: u32) {
-        if self.records[id].place() == Place::Listed {
-            self.records[id].set_place(Place::Nowhere);
+        if self.records[id].state() == ListState::Listed {
+            self.records[id].set_state(ListState::Unlisted);
             match self.records[id].rank() {
                 Rank::Normal => self.normal.remove(&mut self.records, id),
                 Rank::Last => self.last.remove(&mut self.records, id),
@@ -154,14 +156,14 @@ impl Lru {
     }
 
     fn list_after(&mut self, id: u32, colder: u32) {
-        self.records[id].set_place(Place::Listed);
+        self.records[id].set_state(ListState::Listed);
         match self.records[id].rank() {
             Rank::Normal => self.normal.insert_after(&mut self.records, id, colder),
             Rank::Last => self.last.insert_after(&mut self.records, id, colder),
         }
     }
 
-    /// Last use is now, place is the hot end.
+    /// Sets the last use to now and moves the block to the hot end.
     fn renew(&mut self, id: u32) {
         self.unlist(id);
         self.records[id].set_used(self.clock);
@@ -171,13 +173,13 @@ impl Lru {
         self.list_after(id, hottest);
     }
 
-    /// Puts an unlisted heir where its last use belongs, searching from the end that is likely nearer.
-    fn place(&mut self, id: u32, from_cold_end: bool) {
+    /// Inserts an unlisted block at the position of its last use, searching from the given end.
+    fn insert_by_last_use(&mut self, id: u32, from_cold_end: bool) {
         let used = self.records[id].used();
         let rank = self.records[id].rank();
         let List { coldest, hottest } = *self.list(rank);
         let mut colder = if from_cold_end { END } else { hottest };
-        for _ in 0..PLACE_STEPS_MAX {
+        for _ in 0..SEARCH_STEPS_MAX {
             if from_cold_end {
                 let next = if colder == END {
                     coldest
@@ -198,35 +200,37 @@ impl Lru {
         self.list_after(id, colder);
     }
 
-    fn inherit(&mut self, id: u32, heir: u32) {
-        let (from, to) = (self.records[id], self.records[heir]);
+    fn inherit(&mut self, id: u32, parent: u32) {
+        let (from, to) = (self.records[id], self.records[parent]);
         if to.used() < from.used() {
-            self.records[heir].set_used(from.used());
-            if to.place() == Place::Suspended {
+            self.records[parent].set_used(from.used());
+            if to.state() == ListState::Suspended {
                 return;
             }
-            self.unlist(heir);
-            if from.place() == Place::Listed && from.rank() == to.rank() {
-                self.list_after(heir, id);
+            self.unlist(parent);
+            if from.state() == ListState::Listed && from.rank() == to.rank() {
+                self.list_after(parent, id);
             } else {
-                self.place(heir, false);
+                self.insert_by_last_use(parent, false);
             }
-        } else if to.place() == Place::Nowhere {
-            // A search took the heir out at the cold end, so its last use is older than any listed one: near that end.
-            self.place(heir, true);
+        } else if to.state() == ListState::Unlisted {
+            // A victim search unlinked the parent at the cold end, so it is older than any listed block and belongs near that end.
+            self.insert_by_last_use(parent, true);
         }
     }
 }
 
 impl Policy for Lru {
-    fn admit(&mut self, _forest: &Forest, id: BlockId, _facts: &Facts) {
-        self.records.reach(id.0);
+    super::earlier_names!(next_victims, stats);
+
+    fn admit(&mut self, _forest: &Forest, id: BlockId, _info: &BlockInfo) {
+        self.records.grow_to(id.0);
         self.records[id.0] = Record::default();
         self.renew(id.0);
     }
 
     fn touch(&mut self, _forest: &Forest, id: BlockId) {
-        if self.records[id.0].place() == Place::Suspended {
+        if self.records[id.0].state() == ListState::Suspended {
             self.records[id.0].set_used(self.clock);
             self.clock += 1;
         } else {
@@ -236,7 +240,7 @@ impl Policy for Lru {
 
     fn suspend(&mut self, id: BlockId) {
         self.unlist(id.0);
-        self.records[id.0].set_place(Place::Suspended);
+        self.records[id.0].set_state(ListState::Suspended);
     }
 
     /// The end of a lease or of a hard pin counts as a use: until then it was in use.
@@ -246,19 +250,23 @@ impl Policy for Lru {
         self.renew(id.0);
     }
 
-    fn forget(&mut self, _forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        if let Some(heir) = heir {
-            self.inherit(id.0, heir.0);
+    fn forget(&mut self, _forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        if let Some(parent) = parent {
+            self.inherit(id.0, parent.0);
         }
         self.unlist(id.0);
         self.records[id.0] = Record::default();
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        self.forget(forest, id, heir);
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.forget(forest, id, parent);
     }
 
-    fn victim(&mut self, forest: &Forest, _newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
+    fn victim(
+        &mut self,
+        forest: &Forest,
+        _incoming: Option<&IncomingBlock<'_>>,
+    ) -> Option<BlockId> {
         for rank in [Rank::Normal, Rank::Last] {
             loop {
                 let coldest = self.list(rank).coldest;
@@ -283,19 +291,19 @@ impl Policy for Lru {
                 "uses of others since",
                 as_f64(self.clock - 1 - record.used()),
             )],
-            can_go: forest.is_leaf(id) && record.place() != Place::Suspended,
+            can_go: forest.is_leaf(id) && record.state() != ListState::Suspended,
         }
     }
 
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let of = |list: &List| walk(list.coldest, move |id| self.records[id].links.hotter);
-        leaves(forest, of(&self.normal).chain(of(&self.last)), many)
+        leaves(forest, of(&self.normal).chain(of(&self.last)), limit)
     }
 
-    fn figures(&self) -> Figures {
-        Figures {
+    fn stats(&self) -> PolicyStats {
+        PolicyStats {
             numbers: vec![("uses so far", as_f64(self.clock - 1))],
-            ..Figures::default()
+            ..PolicyStats::default()
         }
     }
 }

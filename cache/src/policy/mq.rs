@@ -8,11 +8,12 @@ use crate::forest::{BlockId, Forest};
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::queues::Queues;
 use crate::policy::{
-    Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe, as_f64, count, path,
+    BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
+    count, path,
 };
 use crate::slab::Slab;
 
-pub(super) static RECIPE: Recipe = Recipe {
+pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "mq",
     summary: "Queues blocks by the logarithm of their use count; a block that is idle for a lifetime moves down one queue.",
     source: "Zhou, Philbin, Li, USENIX ATC 2001",
@@ -24,27 +25,27 @@ const NAMES: &[&str] = &[
     "queue 0", "queue 1", "queue 2", "queue 3", "queue 4", "queue 5", "queue 6", "queue 7",
 ];
 
-/// Uses of anything during which a block may stay in its queue without one of its own.
+/// Idle time, counted in uses of any block, after which a block moves down one queue.
 const LIFETIME: u64 = 10_000;
 
-/// Ghosts for each block of room.
-const GHOSTS_A_BLOCK: usize = 4;
+/// Ghosts per block of capacity.
+const GHOSTS_PER_BLOCK: usize = 4;
 
-/// Packed, so that a number of four bytes does not take eight: 12 bytes.
+/// A block's use count and demotion time. Packed into 12 bytes to avoid padding.
 #[derive(Clone, Copy, Default)]
 #[repr(C, packed(4))]
-struct Life {
+struct Record {
     expires: u64,
     uses: u32,
 }
 
-const _: () = assert!(size_of::<Life>() == 12);
+const _: () = assert!(size_of::<Record>() == 12);
 
-/// See the module.
+/// The MQ (multi-queue) eviction policy.
 #[derive(Debug)]
 pub struct Mq {
     queues: Queues,
-    lives: Slab<Life>,
+    records: Slab<Record>,
     ghosts: Ghosts<u32>,
     clock: u64,
 }
@@ -62,39 +63,41 @@ fn queue_of(uses: u32) -> u8 {
 }
 
 impl Mq {
-    /// A policy that knows no block yet.
+    /// Creates an empty policy.
     pub fn new() -> Self {
         Self {
             queues: Queues::new(usize::from(QUEUES)),
-            lives: Slab::new(),
+            records: Slab::new(),
             ghosts: Ghosts::new(),
             clock: 0,
         }
     }
 
-    /// After each use: moves the coldest of each queue down when its lifetime is over.
+    /// Runs after each use: demotes the coldest block of each queue if its lifetime has expired.
     fn adjust(&mut self) {
         self.clock += 1;
         for queue in 1..QUEUES {
             if let Some(id) = self.queues.coldest_any(queue)
-                && self.lives[id.0].expires < self.clock
+                && self.records[id.0].expires < self.clock
             {
                 self.queues.renew(id, queue - 1);
-                self.lives[id.0].expires = self.clock + LIFETIME;
+                self.records[id.0].expires = self.clock + LIFETIME;
             }
         }
     }
 }
 
 impl Policy for Mq {
-    fn admit(&mut self, forest: &Forest, id: BlockId, _facts: &Facts) {
+    super::earlier_names!(next_victims, stats);
+
+    fn admit(&mut self, forest: &Forest, id: BlockId, _info: &BlockInfo) {
         let uses = self
             .ghosts
             .remove(hash_of(forest.key(id)))
             .unwrap_or(0)
             .saturating_add(1);
-        self.lives.reach(id.0);
-        self.lives[id.0] = Life {
+        self.records.grow_to(id.0);
+        self.records[id.0] = Record {
             uses,
             expires: self.clock + LIFETIME,
         };
@@ -104,8 +107,8 @@ impl Policy for Mq {
 
     fn touch(&mut self, forest: &Forest, id: BlockId) {
         for id in path(forest, id) {
-            let uses = self.lives[id.0].uses.saturating_add(1);
-            self.lives[id.0] = Life {
+            let uses = self.records[id.0].uses.saturating_add(1);
+            self.records[id.0] = Record {
                 uses,
                 expires: self.clock + LIFETIME,
             };
@@ -122,19 +125,23 @@ impl Policy for Mq {
         self.queues.resume(id, rank);
     }
 
-    fn forget(&mut self, _forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        self.queues.leave(id, heir);
+    fn forget(&mut self, _forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.queues.remove_and_inherit(id, parent);
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        let room = self.queues.total();
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        let capacity = self.queues.total();
         self.ghosts
-            .insert(hash_of(forest.key(id)), self.lives[id.0].uses);
-        self.ghosts.keep(room * GHOSTS_A_BLOCK);
-        self.forget(forest, id, heir);
+            .insert(hash_of(forest.key(id)), self.records[id.0].uses);
+        self.ghosts.trim_to(capacity * GHOSTS_PER_BLOCK);
+        self.forget(forest, id, parent);
     }
 
-    fn victim(&mut self, forest: &Forest, _newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
+    fn victim(
+        &mut self,
+        forest: &Forest,
+        _incoming: Option<&IncomingBlock<'_>>,
+    ) -> Option<BlockId> {
         let found = (0..QUEUES).find_map(|queue| self.queues.coldest(forest, queue));
         found.or_else(|| self.queues.coldest_last(forest))
     }
@@ -143,19 +150,19 @@ impl Policy for Mq {
         let mut explanation = self.queues.explain(forest, id, NAMES);
         explanation
             .because
-            .push(("uses", f64::from(self.lives[id.0].uses)));
+            .push(("uses", f64::from(self.records[id.0].uses)));
         explanation
     }
 
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let order = (0..QUEUES).flat_map(|queue| self.queues.walk(queue));
-        self.queues.outlook(forest, order, many)
+        self.queues.preview_victims(forest, order, limit)
     }
 
-    fn figures(&self) -> Figures {
-        Figures {
+    fn stats(&self) -> PolicyStats {
+        PolicyStats {
             numbers: vec![("ghosts", as_f64(count(self.ghosts.len())))],
-            classes: self.queues.figures(NAMES),
+            classes: self.queues.stats(NAMES),
         }
     }
 }
@@ -166,7 +173,7 @@ mod tests {
     use crate::forest::Inserted;
     use crate::key::BlockKey;
 
-    const FACTS: Facts = Facts {
+    const INFO: BlockInfo = BlockInfo {
         bytes: 1,
         depth: 0,
         cost: 1.0,
@@ -180,7 +187,7 @@ mod tests {
             let Inserted::New(id) = forest.insert(&BlockKey::from_bytes([number; 32]), None) else {
                 panic!("keys are new")
             };
-            policy.admit(&forest, id, &FACTS);
+            policy.admit(&forest, id, &INFO);
             id
         });
         policy.touch(&forest, idle);

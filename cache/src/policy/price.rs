@@ -4,14 +4,14 @@
 //! Linear and quadratic parts of a transformer's prefill: Kaplan et al., "Scaling laws for neural language models", 2020,
 //! table 1.
 
-/// Tokens before a token at which attending to them costs as much as everything else, for a model of 70 thousand million
-/// parameters in 80 layers of width 8 192: 2 · 70e9 operations against 4 · 80 · 8 192 a token attended to.
+/// Context length at which a token's attention costs as much as the rest of its computation. For a model of 70 billion parameters
+/// in 80 layers of width 8 192: 2 · 70e9 operations, against 4 · 80 · 8 192 per token attended to.
 pub const EVEN_TOKENS: f32 = 53_000.0;
 
-/// What computing a block again costs, in units of one token at the start of a text.
+/// Returns the cost of recomputing a block, relative to one token at the start of a text.
 ///
 /// # Units
-/// `tokens` of the block, `before` tokens in front of it.
+/// `tokens` is the block's length and `before` its prefix's, both in tokens.
 pub fn recompute_cost(tokens: u32, before: u64) -> f32 {
     let tokens = as_f32(u64::from(tokens));
     tokens * (1.0 + (as_f32(before) + tokens / 2.0) / EVEN_TOKENS)

@@ -2,30 +2,30 @@
 //! them, soft-pinned blocks have their own list, and a parent takes the position of its removed child.
 
 use crate::forest::{BlockId, Forest};
-use crate::policy::explain::LOOK_MAX;
+use crate::policy::explain::PREVIEW_SCAN_MAX;
 use crate::policy::links::{END, Linked, Links, List, walk};
-use crate::policy::{ClassFigures, Explanation, Newcomer, Rank, as_f64, count};
+use crate::policy::{ClassStats, Explanation, IncomingBlock, Rank, as_f64, count};
 use crate::slab::Slab;
 
-/// How far from the cold end the place of a block is searched that comes back into a list; beyond it the place is
+/// Maximum steps from the cold end when searching for the position of a block that is relisted. Beyond the limit the position is
 /// approximate.
-const PLACE_STEPS_MAX: u32 = 64;
+const SEARCH_STEPS_MAX: u32 = 64;
 
 const LISTED: u8 = 1;
 const SUSPENDED: u8 = 2;
 const LAST: u8 = 4;
 
-/// Where the number of the queue begins in the byte that it shares with the state.
+/// Bit offset of the queue number in the byte that it shares with the state.
 const QUEUE_SHIFT: u32 = 4;
 
-/// Queues that such a number can name.
+/// Number of queues that those bits can address.
 const QUEUES_MAX: usize = 1 << (u8::BITS - QUEUE_SHIFT);
 
-/// Moves are counted so far and no further, in 48 bits: a million a second for nine years. Beyond it a block that comes back into its
-/// list has an approximate place; all others keep theirs.
+/// Stamps saturate at 48 bits: nine years at a million moves per second. After that, relisted blocks get approximate positions; all
+/// others keep theirs.
 const STAMP_MAX: u64 = (1 << 48) - 1;
 
-/// The stamp lies in two words, so that four bytes align it: 16 bytes.
+/// A block's list node, 16 bytes. The stamp is split in two for 4-byte alignment.
 #[derive(Clone, Copy, Default)]
 struct Node {
     links: Links,
@@ -44,7 +44,7 @@ impl Linked for Node {
 }
 
 impl Node {
-    /// When it came to the hot end of its list.
+    /// Logical time at which it last moved to the hot end of its list.
     fn stamp(&self) -> u64 {
         u64::from(self.stamp_high) << 32 | u64::from(self.stamp_low)
     }
@@ -78,7 +78,7 @@ impl Node {
 #[derive(Debug)]
 pub(crate) struct Queues {
     nodes: Slab<Node>,
-    /// One a queue, then the one of soft pins.
+    /// One list per queue, then one for soft pins.
     lists: Vec<List>,
     /// Members of each queue, listed or not, soft pins included.
     lens: Vec<usize>,
@@ -114,7 +114,7 @@ impl Queues {
         self.nodes[id.0].queue()
     }
 
-    /// A number of the policy's own for each block.
+    /// Returns the block's mark, a byte whose meaning is up to the policy.
     pub(crate) fn mark(&self, id: BlockId) -> u8 {
         self.nodes[id.0].mark
     }
@@ -123,9 +123,9 @@ impl Queues {
         self.nodes[id.0].mark = mark;
     }
 
-    /// A new block, at the hot end of a queue.
+    /// Adds a new block at the hot end of a queue.
     pub(crate) fn admit(&mut self, id: BlockId, queue: u8, mark: u8) {
-        self.nodes.reach(id.0);
+        self.nodes.grow_to(id.0);
         self.nodes[id.0] = Node {
             mark,
             ..Node::default()
@@ -151,7 +151,7 @@ impl Queues {
         self.nodes[id.0].set(SUSPENDED, true);
     }
 
-    /// Back to the place that its stamp gives it, unless no search met it meanwhile and it never left.
+    /// Makes a block evictable again. If it was unlisted in the meantime, it returns to the position for its stamp.
     pub(crate) fn resume(&mut self, id: BlockId, rank: Rank) {
         let is_last = rank == Rank::Last;
         if self.nodes[id.0].has(LAST) != is_last {
@@ -160,47 +160,47 @@ impl Queues {
         self.nodes[id.0].set(SUSPENDED, false);
         self.nodes[id.0].set(LAST, is_last);
         if !self.nodes[id.0].has(LISTED) {
-            self.place(id.0);
+            self.insert_by_stamp(id.0);
         }
     }
 
-    /// Takes a block out for good.
+    /// Removes a block permanently.
     pub(crate) fn remove(&mut self, id: BlockId) {
         self.unlist(id.0);
         self.lens[usize::from(self.nodes[id.0].queue())] -= 1;
         self.nodes[id.0] = Node::default();
     }
 
-    /// Takes a block out for good; its heir takes its place.
-    pub(crate) fn leave(&mut self, id: BlockId, heir: Option<BlockId>) {
-        if let Some(heir) = heir {
-            self.inherit(id, heir);
+    /// Removes a block permanently. Its parent may inherit its position.
+    pub(crate) fn remove_and_inherit(&mut self, id: BlockId, parent: Option<BlockId>) {
+        if let Some(parent) = parent {
+            self.inherit(id, parent);
         }
         self.remove(id);
     }
 
-    /// `id` is about to go. If its heir was passed over as an inner block, it is listed again: in the place of `id` when that
-    /// is a hotter one in the same list, else where it was.
-    pub(crate) fn inherit(&mut self, id: BlockId, heir: BlockId) {
-        let (from, to) = (self.nodes[id.0], self.nodes[heir.0]);
+    /// Prepares the removal of `id`. If its parent was unlisted as an inner block, it is relisted: at the position of `id` if that
+    /// is hotter and in the same list, else at its own old position.
+    pub(crate) fn inherit(&mut self, id: BlockId, parent: BlockId) {
+        let (from, to) = (self.nodes[id.0], self.nodes[parent.0]);
         if to.has(LISTED | SUSPENDED) {
             return;
         }
-        let is_same_list = from.has(LISTED) && self.list_of(id.0) == self.list_of(heir.0);
+        let is_same_list = from.has(LISTED) && self.list_of(id.0) == self.list_of(parent.0);
         if is_same_list && to.stamp() <= from.stamp() {
-            self.nodes[heir.0].set_stamp(from.stamp());
-            self.list_after(heir.0, id.0);
+            self.nodes[parent.0].set_stamp(from.stamp());
+            self.list_after(parent.0, id.0);
         } else {
-            self.place(heir.0);
+            self.insert_by_stamp(parent.0);
         }
     }
 
-    /// The coldest leaf of a queue that may go. Takes out the inner and the suspended blocks that it meets.
+    /// Returns the coldest evictable leaf of a queue. Unlists the inner and suspended blocks that it passes.
     pub(crate) fn coldest(&mut self, forest: &Forest, queue: u8) -> Option<BlockId> {
         self.coldest_of(forest, usize::from(queue))
     }
 
-    /// The coldest soft pin that may go.
+    /// Returns the coldest evictable soft-pinned block.
     pub(crate) fn coldest_last(&mut self, forest: &Forest) -> Option<BlockId> {
         self.coldest_of(forest, self.lens.len())
     }
@@ -222,11 +222,11 @@ impl Queues {
         self.unlist(id.0);
     }
 
-    pub(crate) fn can_go(&self, forest: &Forest, id: BlockId) -> bool {
+    pub(crate) fn is_evictable(&self, forest: &Forest, id: BlockId) -> bool {
         !self.nodes[id.0].has(SUSPENDED) && forest.is_leaf(id)
     }
 
-    /// What all these policies say of a block.
+    /// Builds the part of an explanation that all list-based policies share.
     pub(crate) fn explain(&self, forest: &Forest, id: BlockId, queues: &[&str]) -> Explanation {
         let node = self.nodes[id.0];
         let name = queues
@@ -244,11 +244,11 @@ impl Queues {
                 ("moves of others since", as_f64(self.clock - node.stamp())),
                 ("mark", f64::from(node.mark)),
             ],
-            can_go: self.can_go(forest, id),
+            can_go: self.is_evictable(forest, id),
         }
     }
 
-    /// The listed blocks of a queue, coldest first, whether they may go or not.
+    /// The listed blocks of a queue, coldest first, evictable or not.
     pub(crate) fn walk(&self, queue: u8) -> impl Iterator<Item = BlockId> {
         self.walk_list(usize::from(queue))
     }
@@ -264,21 +264,21 @@ impl Queues {
         })
     }
 
-    /// Those of an order that may go, then the soft pins that may, `many` at most.
-    pub(crate) fn outlook(
+    /// Returns up to `limit` evictable blocks: those of `order`, then the soft-pinned ones.
+    pub(crate) fn preview_victims(
         &self,
         forest: &Forest,
         order: impl Iterator<Item = BlockId>,
-        many: usize,
+        limit: usize,
     ) -> Vec<BlockId> {
-        let looked = order.chain(self.walk_last()).take(LOOK_MAX);
-        let able = looked.filter(|id| self.can_go(forest, *id));
-        able.take(many).collect()
+        let scanned = order.chain(self.walk_last()).take(PREVIEW_SCAN_MAX);
+        let evictable = scanned.filter(|id| self.is_evictable(forest, *id));
+        evictable.take(limit).collect()
     }
 
     /// How many blocks each queue has.
-    pub(crate) fn figures(&self, queues: &[&str]) -> Vec<ClassFigures> {
-        let of = |(name, len): (&&str, &usize)| ClassFigures {
+    pub(crate) fn stats(&self, queues: &[&str]) -> Vec<ClassStats> {
+        let of = |(name, len): (&&str, &usize)| ClassStats {
             name: (*name).to_owned(),
             numbers: vec![("blocks", as_f64(count(*len)))],
         };
@@ -291,7 +291,7 @@ impl Queues {
             if id == END {
                 return None;
             }
-            if self.can_go(forest, BlockId(id)) {
+            if self.is_evictable(forest, BlockId(id)) {
                 return Some(BlockId(id));
             }
             self.unlist(id);
@@ -328,12 +328,12 @@ impl Queues {
         self.lists[list].insert_after(&mut self.nodes, id, colder);
     }
 
-    /// Puts an unlisted block where its stamp belongs, near the cold end: what is not listed was passed there.
-    fn place(&mut self, id: u32) {
+    /// Inserts an unlisted block at the position for its stamp. Searches from the cold end, where blocks get unlisted.
+    fn insert_by_stamp(&mut self, id: u32) {
         let stamp = self.nodes[id].stamp();
         let mut colder = END;
         let mut next = self.lists[self.list_of(id)].coldest;
-        for _ in 0..PLACE_STEPS_MAX {
+        for _ in 0..SEARCH_STEPS_MAX {
             if next == END || stamp < self.nodes[next].stamp() {
                 break;
             }
@@ -343,9 +343,9 @@ impl Queues {
     }
 }
 
-/// The number that stands for a newcomer among ghosts, if there is one.
-pub(crate) fn hash_of_newcomer(newcomer: Option<&Newcomer<'_>>) -> Option<u64> {
-    newcomer.map(|newcomer| crate::policy::ghosts::hash_of(newcomer.key))
+/// Returns the ghost hash of the incoming block, if there is one.
+pub(crate) fn hash_of_incoming(incoming: Option<&IncomingBlock<'_>>) -> Option<u64> {
+    incoming.map(|incoming| crate::policy::ghosts::hash_of(incoming.key))
 }
 
 /// `part` of `whole`, rounded down.

@@ -4,58 +4,58 @@ use std::fmt;
 
 use crate::policy::{Policy, adaptive, arc, gdsf, lfuda, lirs, lru, mq, s3_fifo, selector, sieve};
 
-/// What a policy is made with.
+/// Parameters for creating a policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Setup {
-    /// Where its chance comes from: the same seed and calls give the same victims.
+    /// Seed of its random numbers. The same seed and calls give the same victims.
     pub seed: u64,
 }
 
-/// A policy by name.
-pub struct Recipe {
-    /// As configurations name it: lower case, words joined by hyphens.
+/// A policy's name, description and constructor.
+pub struct PolicyDescriptor {
+    /// The name used in configuration: lower case, with hyphens between words.
     pub name: &'static str,
     /// One sentence.
     pub summary: &'static str,
-    /// Who described it first, or which part is ours.
+    /// The original publication, or which part is new here.
     pub source: &'static str,
-    /// Makes one that knows no block yet.
+    /// Creates an empty instance.
     pub make: fn(&Setup) -> Box<dyn Policy>,
 }
 
-impl fmt::Debug for Recipe {
+impl fmt::Debug for PolicyDescriptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name)
     }
 }
 
-/// Every policy of the house. A new one needs a module beside this one and its line here, and nothing else anywhere.
-static RECIPES: &[&Recipe] = &[
-    &lru::RECIPE,
-    &lfuda::RECIPE,
-    &s3_fifo::RECIPE,
-    &sieve::RECIPE,
-    &arc::RECIPE,
-    &lirs::RECIPE,
-    &mq::RECIPE,
-    &gdsf::RECIPE,
-    &adaptive::RECIPE,
-    &selector::RECIPE,
+/// All built-in policies. A new one needs only its own module and a line here.
+static DESCRIPTORS: &[&PolicyDescriptor] = &[
+    &lru::DESCRIPTOR,
+    &lfuda::DESCRIPTOR,
+    &s3_fifo::DESCRIPTOR,
+    &sieve::DESCRIPTOR,
+    &arc::DESCRIPTOR,
+    &lirs::DESCRIPTOR,
+    &mq::DESCRIPTOR,
+    &gdsf::DESCRIPTOR,
+    &adaptive::DESCRIPTOR,
+    &selector::DESCRIPTOR,
 ];
 
-/// Which policy a shard runs: one of the house, or one that another crate describes.
+/// The policy that a shard runs: a built-in one, or one from another crate.
 #[derive(Clone, Copy)]
-pub struct PolicyKind(&'static Recipe);
+pub struct PolicyKind(&'static PolicyDescriptor);
 
 impl PolicyKind {
     /// Least recently used.
-    pub const LRU: Self = Self(&lru::RECIPE);
+    pub const LRU: Self = Self(&lru::DESCRIPTOR);
     /// Least frequently used, with dynamic ageing.
-    pub const LFUDA: Self = Self(&lfuda::RECIPE);
+    pub const LFUDA: Self = Self(&lfuda::DESCRIPTOR);
 
-    /// A policy that is not in the list.
-    pub const fn of(recipe: &'static Recipe) -> Self {
-        Self(recipe)
+    /// Wraps a descriptor, such as that of a custom policy.
+    pub const fn of(descriptor: &'static PolicyDescriptor) -> Self {
+        Self(descriptor)
     }
 
     /// The policy with this name.
@@ -63,17 +63,17 @@ impl PolicyKind {
         Self::all().find(|kind| kind.0.name == name)
     }
 
-    /// Every policy of the house.
+    /// All built-in policies.
     pub fn all() -> impl Iterator<Item = Self> {
-        RECIPES.iter().map(|recipe| Self(recipe))
+        DESCRIPTORS.iter().map(|descriptor| Self(descriptor))
     }
 
-    /// Its description.
-    pub const fn recipe(self) -> &'static Recipe {
+    /// The policy's descriptor.
+    pub const fn recipe(self) -> &'static PolicyDescriptor {
         self.0
     }
 
-    /// One that knows no block yet.
+    /// Creates an empty instance of the policy.
     pub fn make(self, setup: &Setup) -> Box<dyn Policy> {
         (self.0.make)(setup)
     }
@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn every_policy_is_found_under_its_own_name_only() {
         for kind in PolicyKind::all() {
-            let Recipe {
+            let PolicyDescriptor {
                 name,
                 summary,
                 source,

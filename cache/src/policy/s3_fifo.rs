@@ -5,14 +5,15 @@
 //! queue has 10 % of the capacity, two uses there promote a block, and ghosts cover 90 % of the capacity.
 
 use crate::forest::{BlockId, Forest};
-use crate::policy::explain::LOOK_MAX;
+use crate::policy::explain::PREVIEW_SCAN_MAX;
 use crate::policy::ghosts::{Ghosts, hash_of};
 use crate::policy::queues::{Queues, share};
 use crate::policy::{
-    Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe, as_f64, count, path,
+    BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, as_f64,
+    count, path,
 };
 
-pub(super) static RECIPE: Recipe = Recipe {
+pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "s3-fifo",
     summary: "New blocks enter a small queue and move to the main queue only if they are reused.",
     source: "Yang, Zhang, Qiu, Yue, Rashmi, SOSP 2023",
@@ -23,19 +24,19 @@ const SMALL: u8 = 0;
 const MAIN: u8 = 1;
 const NAMES: &[&str] = &["small", "main"];
 
-/// Share of the room that is on probation.
+/// Share of the capacity for the small (probationary) queue.
 const SMALL_SHARE: f64 = 0.1;
-/// Ghosts for each block of room.
+/// Ghosts per block of capacity.
 const GHOST_SHARE: f64 = 0.9;
-/// Uses on probation that lead into the main queue.
-const PROVEN: u8 = 2;
-/// Uses that count for another round in the main queue.
+/// Uses in the small queue that promote a block to the main queue.
+const PROMOTION_USES: u8 = 2;
+/// Maximum number of extra rounds that uses earn in the main queue.
 const ROUNDS_MAX: u8 = 3;
 
-/// See the module.
+/// The S3-FIFO eviction policy.
 #[derive(Debug)]
 pub struct S3Fifo {
-    /// Marks: uses.
+    /// Each block's mark is its use count.
     queues: Queues,
     ghosts: Ghosts<()>,
 }
@@ -47,7 +48,7 @@ impl Default for S3Fifo {
 }
 
 impl S3Fifo {
-    /// A policy that knows no block yet.
+    /// Creates an empty policy.
     pub fn new() -> Self {
         Self {
             queues: Queues::new(2),
@@ -55,16 +56,17 @@ impl S3Fifo {
         }
     }
 
-    /// Whether the main queue gives way.
-    fn is_mains_turn(&self) -> bool {
-        let room = self.queues.total();
-        self.queues.len(MAIN) > room - share(room, SMALL_SHARE) || self.queues.len(SMALL) == 0
+    /// Whether to evict from the main queue.
+    fn should_evict_from_main(&self) -> bool {
+        let capacity = self.queues.total();
+        self.queues.len(MAIN) > capacity - share(capacity, SMALL_SHARE)
+            || self.queues.len(SMALL) == 0
     }
 
-    /// The oldest on probation that has not proven itself; those that have move on.
-    fn of_small(&mut self, forest: &Forest) -> Option<BlockId> {
+    /// Returns the oldest leaf of the small queue with too few uses. Promotes the others that it passes.
+    fn small_victim(&mut self, forest: &Forest) -> Option<BlockId> {
         while let Some(id) = self.queues.coldest(forest, SMALL) {
-            if self.queues.mark(id) < PROVEN {
+            if self.queues.mark(id) < PROMOTION_USES {
                 return Some(id);
             }
             self.queues.set_mark(id, 0);
@@ -73,8 +75,8 @@ impl S3Fifo {
         None
     }
 
-    /// The oldest of the main queue that was not used since its last round.
-    fn of_main(&mut self, forest: &Forest) -> Option<BlockId> {
+    /// Returns the oldest leaf of the main queue that has no rounds left.
+    fn main_victim(&mut self, forest: &Forest) -> Option<BlockId> {
         while let Some(id) = self.queues.coldest(forest, MAIN) {
             let uses = self.queues.mark(id);
             if uses == 0 {
@@ -88,7 +90,9 @@ impl S3Fifo {
 }
 
 impl Policy for S3Fifo {
-    fn admit(&mut self, forest: &Forest, id: BlockId, _facts: &Facts) {
+    super::earlier_names!(next_victims, stats);
+
+    fn admit(&mut self, forest: &Forest, id: BlockId, _info: &BlockInfo) {
         let is_known = self.ghosts.remove(hash_of(forest.key(id))).is_some();
         self.queues
             .admit(id, if is_known { MAIN } else { SMALL }, 0);
@@ -109,26 +113,31 @@ impl Policy for S3Fifo {
         self.queues.resume(id, rank);
     }
 
-    fn forget(&mut self, _forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        self.queues.leave(id, heir);
+    fn forget(&mut self, _forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.queues.remove_and_inherit(id, parent);
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
         if self.queues.queue(id) == SMALL {
             self.ghosts.insert(hash_of(forest.key(id)), ());
-            self.ghosts.keep(share(self.queues.total(), GHOST_SHARE));
+            self.ghosts.trim_to(share(self.queues.total(), GHOST_SHARE));
         }
-        self.forget(forest, id, heir);
+        self.forget(forest, id, parent);
     }
 
-    fn victim(&mut self, forest: &Forest, _newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
-        if self.is_mains_turn() {
-            // What is on probation and proven moves on to the main queue, from where it may go.
-            self.of_main(forest)
-                .or_else(|| self.of_small(forest))
-                .or_else(|| self.of_main(forest))
+    fn victim(
+        &mut self,
+        forest: &Forest,
+        _incoming: Option<&IncomingBlock<'_>>,
+    ) -> Option<BlockId> {
+        if self.should_evict_from_main() {
+            // Searching the small queue promotes blocks, so the main queue may then have a victim.
+            self.main_victim(forest)
+                .or_else(|| self.small_victim(forest))
+                .or_else(|| self.main_victim(forest))
         } else {
-            self.of_small(forest).or_else(|| self.of_main(forest))
+            self.small_victim(forest)
+                .or_else(|| self.main_victim(forest))
         }
         .or_else(|| self.queues.coldest_last(forest))
     }
@@ -137,28 +146,33 @@ impl Policy for S3Fifo {
         self.queues.explain(forest, id, NAMES)
     }
 
-    /// Those on probation as they came, those that have proven themselves behind the main queue's; of that, fewer rounds first.
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
-        let small = self.queues.walk(SMALL).take(LOOK_MAX);
-        let (unproven, proven): (Vec<BlockId>, Vec<BlockId>) =
-            small.partition(|id| self.queues.mark(*id) < PROVEN);
-        let mut main: Vec<BlockId> = self.queues.walk(MAIN).take(LOOK_MAX).collect();
+    /// The small queue is in arrival order, with blocks due for promotion behind the main queue's. The main queue is ordered by
+    /// rounds left.
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
+        let small = self.queues.walk(SMALL).take(PREVIEW_SCAN_MAX);
+        let (unpromoted, promoted): (Vec<BlockId>, Vec<BlockId>) =
+            small.partition(|id| self.queues.mark(*id) < PROMOTION_USES);
+        let mut main: Vec<BlockId> = self.queues.walk(MAIN).take(PREVIEW_SCAN_MAX).collect();
         main.sort_by_key(|id| self.queues.mark(*id).min(ROUNDS_MAX));
-        let order = if self.is_mains_turn() {
-            [main, unproven, proven]
+        let order = if self.should_evict_from_main() {
+            [main, unpromoted, promoted]
         } else {
             let rounds = main.partition_point(|id| self.queues.mark(*id) == 0);
             let later = main.split_off(rounds);
-            [unproven, main, proven.into_iter().chain(later).collect()]
+            [
+                unpromoted,
+                main,
+                promoted.into_iter().chain(later).collect(),
+            ]
         };
         self.queues
-            .outlook(forest, order.into_iter().flatten(), many)
+            .preview_victims(forest, order.into_iter().flatten(), limit)
     }
 
-    fn figures(&self) -> Figures {
-        Figures {
+    fn stats(&self) -> PolicyStats {
+        PolicyStats {
             numbers: vec![("ghosts", as_f64(count(self.ghosts.len())))],
-            classes: self.queues.figures(NAMES),
+            classes: self.queues.stats(NAMES),
         }
     }
 }

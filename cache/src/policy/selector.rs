@@ -27,12 +27,12 @@
 use std::fmt;
 
 use crate::forest::{BlockId, Forest};
-use crate::policy::selector::contest::{Contest, ENOUGH};
+use crate::policy::selector::contest::{Contest, EVIDENCE_THRESHOLD};
 use crate::policy::selector::sample::Sample;
 use crate::policy::selector::shadow::Shadow;
 use crate::policy::{
-    ClassFigures, Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe, Setup, adaptive,
-    as_f64, count, lirs, lru,
+    BlockInfo, ClassStats, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank,
+    Setup, adaptive, as_f64, count, lirs, lru,
 };
 use crate::time::Now;
 
@@ -40,7 +40,7 @@ mod contest;
 mod sample;
 mod shadow;
 
-pub(super) static RECIPE: Recipe = Recipe {
+pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "selector",
     summary: "Uses adaptive, lru or lirs, whichever saves most on a sample of the same requests.",
     source: "miniature simulations: Waldspurger, Saemundsson, Ahmad, Park, ATC 2017",
@@ -48,24 +48,25 @@ pub(super) static RECIPE: Recipe = Recipe {
 };
 
 /// How many candidates there are.
-const MANY: usize = 3;
+const CANDIDATE_COUNT: usize = 3;
 
-/// Who is chosen among, the one to begin with first. Beside the best on the mean: the one that has nothing to learn when the traffic
-/// changes, and the one that keeps most of what comes in loops or in rooms for a few requests.
-static CANDIDATES: [&Recipe; MANY] = [&adaptive::RECIPE, &lru::RECIPE, &lirs::RECIPE];
+/// The candidate policies; the first is the initial leader. Adaptive is best on average, LRU needs no relearning when traffic
+/// changes, and LIRS does best on loops and in caches that hold only a few requests.
+static CANDIDATES: [&PolicyDescriptor; CANDIDATE_COUNT] =
+    [&adaptive::DESCRIPTOR, &lru::DESCRIPTOR, &lirs::DESCRIPTOR];
 
-/// A policy that may order.
+/// A candidate policy, with its shadow cache.
 struct Candidate {
-    recipe: &'static Recipe,
-    /// Knows every block of the shard.
-    order: Box<dyn Policy>,
+    descriptor: &'static PolicyDescriptor,
+    /// The instance that tracks every block of the shard.
+    policy: Box<dyn Policy>,
     shadow: Shadow,
 }
 
-/// See the module.
+/// A policy that evicts with whichever candidate policy saves most on a sample of the requests.
 pub struct Selector {
-    candidates: [Candidate; MANY],
-    /// Place of the one that orders.
+    candidates: [Candidate; CANDIDATE_COUNT],
+    /// Index of the candidate that currently chooses victims.
     leader: usize,
     sample: Sample,
     contest: Contest,
@@ -75,26 +76,28 @@ pub struct Selector {
 
 impl fmt::Debug for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Candidate { recipe, order, .. } = self.leading();
-        write!(f, "Selector({}: {order:?})", recipe.name)
+        let Candidate {
+            descriptor, policy, ..
+        } = self.leading();
+        write!(f, "Selector({}: {policy:?})", descriptor.name)
     }
 }
 
 impl Selector {
-    /// A policy that knows no block yet.
+    /// Creates an empty policy.
     pub fn new(setup: &Setup) -> Self {
         Self::among(CANDIDATES, setup)
     }
 
-    /// One that chooses among these, and begins with the first.
-    fn among(recipes: [&'static Recipe; MANY], setup: &Setup) -> Self {
-        let candidate = |recipe: &'static Recipe| Candidate {
-            recipe,
-            order: (recipe.make)(setup),
-            shadow: Shadow::new((recipe.make)(setup)),
+    /// Creates a selector with these candidates, starting with the first.
+    fn among(descriptors: [&'static PolicyDescriptor; CANDIDATE_COUNT], setup: &Setup) -> Self {
+        let candidate = |descriptor: &'static PolicyDescriptor| Candidate {
+            descriptor,
+            policy: (descriptor.make)(setup),
+            shadow: Shadow::new((descriptor.make)(setup)),
         };
         Self {
-            candidates: recipes.map(candidate),
+            candidates: descriptors.map(candidate),
             leader: 0,
             sample: Sample::new(setup.seed),
             contest: Contest::default(),
@@ -107,164 +110,173 @@ impl Selector {
         &self.candidates[self.leader]
     }
 
-    /// Has every candidate serve what was asked for, and lets the best of them order from now on.
-    fn judge(&mut self) {
-        let mut asked = std::mem::take(&mut self.sample.asked);
-        if !asked.is_empty() {
-            let (room, now) = (self.sample.bytes(), self.now);
+    /// Replays the pending sampled accesses on every shadow cache, and switches the leader if another candidate proves better.
+    fn evaluate(&mut self) {
+        let mut accesses = std::mem::take(&mut self.sample.accesses);
+        if !accesses.is_empty() {
+            let (capacity, now) = (self.sample.bytes(), self.now);
             let candidates = self.candidates.each_mut();
-            let saved = candidates.map(|candidate| candidate.shadow.serve(&asked, room, now));
-            let cost = asked.iter().map(|asked| f64::from(asked.facts.cost)).sum();
-            self.leader = self.contest.judge(cost, &saved, self.leader);
-            asked.clear();
+            let saved =
+                candidates.map(|candidate| candidate.shadow.serve(&accesses, capacity, now));
+            let cost = accesses
+                .iter()
+                .map(|accesses| f64::from(accesses.info.cost))
+                .sum();
+            self.leader = self.contest.record(cost, &saved, self.leader);
+            accesses.clear();
         }
-        self.sample.asked = asked;
+        self.sample.accesses = accesses;
     }
 
     /// Keeps the sample within its bounds after it changed.
-    fn settle(&mut self, forest: &Forest) {
-        if self.sample.fit(forest) {
+    fn rebalance_sample(&mut self, forest: &Forest) {
+        if self.sample.adjust_rate(forest) {
             for candidate in &mut self.candidates {
-                candidate.shadow = Shadow::new((candidate.recipe.make)(&self.setup));
+                candidate.shadow = Shadow::new((candidate.descriptor.make)(&self.setup));
             }
             self.contest.restart();
         } else if self.sample.is_full() {
-            self.judge();
+            self.evaluate();
         }
     }
 }
 
 impl Policy for Selector {
+    super::earlier_names!(expected_value, update_info, next_victims, stats);
+
     fn begin(&mut self, now: Now) {
-        self.judge();
+        self.evaluate();
         self.now = now;
         self.sample.begin();
         for candidate in &mut self.candidates {
-            candidate.order.begin(now);
+            candidate.policy.begin(now);
         }
     }
 
-    fn admit(&mut self, forest: &Forest, id: BlockId, facts: &Facts) {
+    fn admit(&mut self, forest: &Forest, id: BlockId, info: &BlockInfo) {
         for candidate in &mut self.candidates {
-            candidate.order.admit(forest, id, facts);
+            candidate.policy.admit(forest, id, info);
         }
-        self.sample.admit(forest, id, facts);
-        self.settle(forest);
+        self.sample.admit(forest, id, info);
+        self.rebalance_sample(forest);
     }
 
     fn touch(&mut self, forest: &Forest, id: BlockId) {
         for candidate in &mut self.candidates {
-            candidate.order.touch(forest, id);
+            candidate.policy.touch(forest, id);
         }
         self.sample.touch(forest, id);
-        self.settle(forest);
+        self.rebalance_sample(forest);
     }
 
     fn suspend(&mut self, id: BlockId) {
         for candidate in &mut self.candidates {
-            candidate.order.suspend(id);
+            candidate.policy.suspend(id);
         }
     }
 
     fn resume(&mut self, id: BlockId, rank: Rank) {
         for candidate in &mut self.candidates {
-            candidate.order.resume(id, rank);
+            candidate.policy.resume(id, rank);
         }
     }
 
-    fn forget(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
+    fn forget(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
         let key = forest.key(id);
-        let is_sampled = self.sample.takes(key);
+        let is_sampled = self.sample.includes(key);
         for candidate in &mut self.candidates {
-            candidate.order.forget(forest, id, heir);
+            candidate.policy.forget(forest, id, parent);
             if is_sampled {
                 candidate.shadow.forget(key);
             }
         }
-        self.sample.leave(id);
-        self.settle(forest);
+        self.sample.remove(id);
+        self.rebalance_sample(forest);
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
         for candidate in &mut self.candidates {
-            candidate.order.evict(forest, id, heir);
+            candidate.policy.evict(forest, id, parent);
         }
-        self.sample.leave(id);
-        self.settle(forest);
+        self.sample.remove(id);
+        self.rebalance_sample(forest);
     }
 
-    fn victim(&mut self, forest: &Forest, newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
+    fn victim(&mut self, forest: &Forest, incoming: Option<&IncomingBlock<'_>>) -> Option<BlockId> {
         let leader = &mut self.candidates[self.leader];
-        leader.order.victim(forest, newcomer)
+        leader.policy.victim(forest, incoming)
     }
 
-    fn admits(&mut self, forest: &Forest, newcomer: &Newcomer<'_>, victim: BlockId) -> bool {
+    fn admits(&mut self, forest: &Forest, incoming: &IncomingBlock<'_>, victim: BlockId) -> bool {
         let leader = &mut self.candidates[self.leader];
-        let is_admitted = leader.order.admits(forest, newcomer, victim);
+        let is_admitted = leader.policy.admits(forest, incoming, victim);
         if !is_admitted {
-            self.sample.refuse(forest, newcomer);
-            self.settle(forest);
+            self.sample.refuse(forest, incoming);
+            self.rebalance_sample(forest);
         }
         is_admitted
     }
 
-    fn worth(&self, id: BlockId) -> Option<f64> {
-        self.leading().order.worth(id)
+    fn expected_value(&self, id: BlockId) -> Option<f64> {
+        self.leading().policy.expected_value(id)
     }
 
-    fn revise(&mut self, id: BlockId, facts: &Facts) {
+    fn update_info(&mut self, id: BlockId, info: &BlockInfo) {
         for candidate in &mut self.candidates {
-            candidate.order.revise(id, facts);
+            candidate.policy.update_info(id, info);
         }
-        self.sample.revise(id, facts);
+        self.sample.revise(id, info);
     }
 
     fn expect_use(&mut self, id: BlockId, now: Now, ms: u64) {
         for candidate in &mut self.candidates {
-            candidate.order.expect_use(id, now, ms);
+            candidate.policy.expect_use(id, now, ms);
         }
     }
 
-    /// As the leader explains it, whose name comes first.
+    /// The leader's explanation, with its name as a prefix of the class.
     fn explain(&self, forest: &Forest, id: BlockId) -> Explanation {
-        let Candidate { recipe, order, .. } = self.leading();
-        let explanation = order.explain(forest, id);
+        let Candidate {
+            descriptor, policy, ..
+        } = self.leading();
+        let explanation = policy.explain(forest, id);
         Explanation {
-            class: format!("{}: {}", recipe.name, explanation.class),
+            class: format!("{}: {}", descriptor.name, explanation.class),
             ..explanation
         }
     }
 
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
-        self.leading().order.outlook(forest, many)
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
+        self.leading().policy.next_victims(forest, limit)
     }
 
-    /// How the candidates do, then what the leader tells of itself.
-    fn figures(&self) -> Figures {
-        let standings = self.candidates.iter().zip(self.contest.standings());
-        let standing = |(at, (candidate, (saved, evidence))): (usize, (&Candidate, (f64, f64)))| {
-            let is_leader = at == self.leader;
-            ClassFigures {
-                name: format!("candidate {}", candidate.recipe.name),
-                numbers: vec![
-                    ("orders", f64::from(u8::from(is_leader))),
-                    ("part of the cost saved in the sample", saved),
-                    ("evidence that it is better", evidence),
-                    ("evidence that is enough", ENOUGH),
-                ],
-            }
-        };
-        let mut classes: Vec<ClassFigures> = standings.enumerate().map(standing).collect();
+    /// Each candidate's results, followed by the leader's own statistics.
+    fn stats(&self) -> PolicyStats {
+        let results = self.candidates.iter().zip(self.contest.results());
+        let class_stats =
+            |(at, (candidate, (saved, evidence))): (usize, (&Candidate, (f64, f64)))| {
+                let is_leader = at == self.leader;
+                ClassStats {
+                    name: format!("candidate {}", candidate.descriptor.name),
+                    numbers: vec![
+                        ("orders", f64::from(u8::from(is_leader))),
+                        ("part of the cost saved in the sample", saved),
+                        ("evidence that it is better", evidence),
+                        ("evidence that is enough", EVIDENCE_THRESHOLD),
+                    ],
+                }
+            };
+        let mut classes: Vec<ClassStats> = results.enumerate().map(class_stats).collect();
         let mut numbers = vec![
             ("one block sampled in", f64::from(self.sample.one_in())),
             ("blocks sampled", as_f64(count(self.sample.len()))),
-            ("requests judged", f64::from(self.contest.judged())),
+            ("requests judged", f64::from(self.contest.evaluated())),
             ("changes of the order", f64::from(self.contest.changes())),
         ];
-        let of_leader = self.leading().order.figures();
+        let of_leader = self.leading().policy.stats();
         numbers.extend(of_leader.numbers);
         classes.extend(of_leader.classes);
-        Figures { numbers, classes }
+        PolicyStats { numbers, classes }
     }
 }
 

@@ -5,11 +5,13 @@
 //! on chains; it is included for comparison.
 
 use crate::forest::{BlockId, Forest};
-use crate::policy::explain::LOOK_MAX;
+use crate::policy::explain::PREVIEW_SCAN_MAX;
 use crate::policy::queues::Queues;
-use crate::policy::{Explanation, Facts, Figures, Newcomer, Policy, Rank, Recipe, path};
+use crate::policy::{
+    BlockInfo, Explanation, IncomingBlock, Policy, PolicyDescriptor, PolicyStats, Rank, path,
+};
 
-pub(super) static RECIPE: Recipe = Recipe {
+pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     name: "sieve",
     summary: "A hand sweeps a queue from old to new and evicts the first leaf not used since its last pass.",
     source: "Zhang, Yang, Yue, Vigfusson, Rashmi, NSDI 2024",
@@ -19,10 +21,10 @@ pub(super) static RECIPE: Recipe = Recipe {
 const QUEUE: u8 = 0;
 const NAMES: &[&str] = &["queue"];
 
-/// See the module.
+/// The SIEVE eviction policy.
 #[derive(Debug)]
 pub struct Sieve {
-    /// Marks: 1 when used since the hand passed.
+    /// A block's mark is 1 if it was used since the hand last passed.
     queues: Queues,
     hand: Option<BlockId>,
 }
@@ -34,7 +36,7 @@ impl Default for Sieve {
 }
 
 impl Sieve {
-    /// A policy that knows no block yet.
+    /// Creates an empty policy.
     pub fn new() -> Self {
         Self {
             queues: Queues::new(1),
@@ -60,7 +62,9 @@ fn walk_from(queues: &Queues, start: Option<BlockId>) -> impl Iterator<Item = Bl
 }
 
 impl Policy for Sieve {
-    fn admit(&mut self, _forest: &Forest, id: BlockId, _facts: &Facts) {
+    super::earlier_names!(next_victims, stats);
+
+    fn admit(&mut self, _forest: &Forest, id: BlockId, _info: &BlockInfo) {
         self.queues.admit(id, QUEUE, 0);
     }
 
@@ -77,23 +81,27 @@ impl Policy for Sieve {
         self.queues.resume(id, rank);
     }
 
-    fn forget(&mut self, _forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        if let Some(heir) = heir {
-            self.queues.inherit(id, heir);
+    fn forget(&mut self, _forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        if let Some(parent) = parent {
+            self.queues.inherit(id, parent);
         }
         self.advance_from(id);
         self.queues.remove(id);
     }
 
-    fn evict(&mut self, forest: &Forest, id: BlockId, heir: Option<BlockId>) {
-        self.forget(forest, id, heir);
+    fn evict(&mut self, forest: &Forest, id: BlockId, parent: Option<BlockId>) {
+        self.forget(forest, id, parent);
     }
 
-    fn victim(&mut self, forest: &Forest, _newcomer: Option<&Newcomer<'_>>) -> Option<BlockId> {
+    fn victim(
+        &mut self,
+        forest: &Forest,
+        _incoming: Option<&IncomingBlock<'_>>,
+    ) -> Option<BlockId> {
         // Twice around at most: the first round clears every mark.
         while let Some(id) = self.hand.or_else(|| self.queues.coldest_any(QUEUE)) {
             self.hand = Some(id);
-            if !self.queues.can_go(forest, id) {
+            if !self.queues.is_evictable(forest, id) {
                 self.set_aside(id);
             } else if self.queues.mark(id) > 0 {
                 self.queues.set_mark(id, 0);
@@ -109,24 +117,24 @@ impl Policy for Sieve {
         self.queues.explain(forest, id, NAMES)
     }
 
-    /// From the hand on and once around: what was not used since, then what was.
-    fn outlook(&self, forest: &Forest, many: usize) -> Vec<BlockId> {
+    /// One round from the hand: unmarked blocks first, then marked ones.
+    fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let from_hand = walk_from(&self.queues, self.hand);
         let before_hand = self.queues.walk(QUEUE);
         let around: Vec<BlockId> = from_hand
             .chain(before_hand.take_while(|id| Some(*id) != self.hand))
-            .take(LOOK_MAX)
+            .take(PREVIEW_SCAN_MAX)
             .collect();
         let (used, unused): (Vec<BlockId>, Vec<BlockId>) =
             around.into_iter().partition(|id| self.queues.mark(*id) > 0);
         self.queues
-            .outlook(forest, unused.into_iter().chain(used), many)
+            .preview_victims(forest, unused.into_iter().chain(used), limit)
     }
 
-    fn figures(&self) -> Figures {
-        Figures {
-            classes: self.queues.figures(NAMES),
-            ..Figures::default()
+    fn stats(&self) -> PolicyStats {
+        PolicyStats {
+            classes: self.queues.stats(NAMES),
+            ..PolicyStats::default()
         }
     }
 }

@@ -9,9 +9,9 @@ use crate::forest::Inserted;
 use crate::key::BlockKey;
 
 mod choice;
-mod looks;
+mod previews;
 
-const FACTS: Facts = Facts {
+const INFO: BlockInfo = BlockInfo {
     bytes: 1,
     depth: 0,
     cost: 1.0,
@@ -21,9 +21,9 @@ fn key(number: usize) -> BlockKey {
     BlockKey::from_bytes(*blake3::hash(&number.to_le_bytes()).as_bytes())
 }
 
-/// What a model knows of one block.
+/// The model's record of one block.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct ModelBlock {
     parent: Option<BlockId>,
     used: u64,
     uses: u64,
@@ -35,7 +35,7 @@ struct Known {
 /// All blocks and their histories, each kept by walking to the root.
 #[derive(Default)]
 struct Model {
-    blocks: BTreeMap<BlockId, Known>,
+    blocks: BTreeMap<BlockId, ModelBlock>,
     clock: u64,
     age: u64,
 }
@@ -56,13 +56,14 @@ impl Model {
         self.blocks.values().all(|block| block.parent != Some(id))
     }
 
-    /// Leaves that may go, with what `merit` says of them, worst first.
-    fn victims(&self, merit: impl Fn(&Known) -> u64) -> Vec<((Rank, u64), BlockId)> {
-        let can_go = |(id, block): &(&BlockId, &Known)| !block.is_suspended && self.is_leaf(**id);
+    /// Returns the evictable leaves with their rank and `merit`, first victim first.
+    fn victims(&self, merit: impl Fn(&ModelBlock) -> u64) -> Vec<((Rank, u64), BlockId)> {
+        let is_evictable =
+            |(id, block): &(&BlockId, &ModelBlock)| !block.is_suspended && self.is_leaf(**id);
         let mut victims: Vec<_> = self
             .blocks
             .iter()
-            .filter(can_go)
+            .filter(is_evictable)
             .map(|(id, block)| ((block.rank, merit(block)), *id))
             .collect();
         victims.sort();
@@ -96,11 +97,12 @@ fn steps(with_suspensions: bool) -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..150)
 }
 
-/// Plays the steps on a policy and on the model; `merit` is what the policy orders by, in the model's terms.
+/// Applies the steps to a policy and to the model, and compares their victims. `merit` computes the policy's sort key from a model
+/// record.
 fn check<P: Policy>(
     mut policy: P,
     steps: &[Step],
-    merit: impl Fn(&Known) -> u64,
+    merit: impl Fn(&ModelBlock) -> u64,
     resume_is_use: bool,
 ) {
     let mut forest = Forest::new();
@@ -116,12 +118,12 @@ fn check<P: Policy>(
                 let Inserted::New(id) = inserted else {
                     panic!("keys are new")
                 };
-                policy.admit(&forest, id, &FACTS);
+                policy.admit(&forest, id, &INFO);
                 model.blocks.insert(
                     id,
-                    Known {
+                    ModelBlock {
                         parent,
-                        ..Known::default()
+                        ..ModelBlock::default()
                     },
                 );
                 model.walk(id, false);
@@ -163,7 +165,7 @@ fn check<P: Policy>(
                     .iter()
                     .find(|(_, id)| *id == victim)
                     .expect("a leaf that may go");
-                // Ties are the policy's to break; in LRU there are none.
+                // The policy may break ties in any way. LRU has none.
                 assert_eq!(worst.0, victims[0].0, "step {number}");
                 policy.evict(&forest, victim, forest.parent(victim));
                 model.age = model.age.max(merit(&model.blocks[&victim]));
@@ -208,14 +210,14 @@ fn admit<P: Policy>(
         let Inserted::New(id) = forest.insert(&key(number), None) else {
             panic!("keys are new")
         };
-        policy.admit(forest, id, &FACTS);
+        policy.admit(forest, id, &INFO);
         id
     };
     numbers.map(store).collect()
 }
 
 #[test]
-fn nobody_of_the_last_rank_goes_while_another_can() {
+fn last_rank_is_evicted_only_after_all_others() {
     for kind in PolicyKind::all() {
         let mut policy = kind.make(&Setup::default());
         let mut forest = Forest::new();
@@ -224,19 +226,19 @@ fn nobody_of_the_last_rank_goes_while_another_can() {
                 let Inserted::New(id) = forest.insert(&key(number), None) else {
                     panic!("keys are new")
                 };
-                policy.admit(&forest, id, &FACTS);
+                policy.admit(&forest, id, &INFO);
                 id
             })
             .collect();
-        let mut go = |policy: &mut dyn Policy, id| {
+        let mut expect_victim = |policy: &mut dyn Policy, id| {
             assert_eq!(policy.victim(&forest, None), Some(id), "{kind}");
             policy.evict(&forest, id, None);
             forest.remove(id);
         };
         policy.resume(ids[0], Rank::Last);
         policy.suspend(ids[1]);
-        go(policy.as_mut(), ids[2]);
-        go(policy.as_mut(), ids[0]);
+        expect_victim(policy.as_mut(), ids[2]);
+        expect_victim(policy.as_mut(), ids[0]);
         assert_eq!(policy.victim(&forest, None), None, "{kind}");
         policy.resume(ids[1], Rank::Normal);
         assert_eq!(policy.victim(&forest, None), Some(ids[1]), "{kind}");
@@ -244,7 +246,7 @@ fn nobody_of_the_last_rank_goes_while_another_can() {
 }
 
 #[test]
-fn lfuda_lets_what_was_popular_long_ago_be_overtaken() {
+fn lfuda_ages_out_formerly_popular_blocks() {
     let mut policy = Lfuda::new();
     let mut forest = Forest::new();
     let old = admit(&mut policy, &mut forest, 0..1)[0];
@@ -252,7 +254,7 @@ fn lfuda_lets_what_was_popular_long_ago_be_overtaken() {
     for number in 1..1_000 {
         let new = admit(&mut policy, &mut forest, number..number + 1)[0];
         (0..10).for_each(|_| policy.touch(&forest, new));
-        if victim_sparing(&mut policy, &forest, None, Some(new), || Rank::Normal) == Some(old)
+        if victim_excluding(&mut policy, &forest, None, Some(new), || Rank::Normal) == Some(old)
             && policy.merit(old) < policy.merit(new)
         {
             return;

@@ -1,33 +1,33 @@
 //! The prefetcher's configuration.
 
-/// Share of the bytes in flight that reading ahead may take: a request that waits comes first.
+/// Read-ahead may use the in-flight limit divided by this, because a waiting request comes first.
 const READ_AHEAD_SHARE: u64 = 2;
 
-/// Share of the bytes in flight that sessions may take: a fifth, so that a wrong guess never delays others by much.
+/// Sessions may use the in-flight limit divided by this, so that a wrong guess never delays other fetches by much.
 const SESSION_SHARE: u64 = 5;
 
 /// Limits of a prefetcher, and which of its sources are on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefetchConfig {
-    /// Whether chains of requests that have come are fetched.
+    /// Whether to prefetch the chains of requests that have arrived.
     pub arrival: bool,
-    /// Blocks read ahead of a chain that is being read, at most; 0 for none.
+    /// Maximum blocks to read ahead of a chain that is being read; 0 disables read-ahead.
     pub read_ahead_blocks_max: u32,
     /// Whether conversations are fetched ahead of their next turn.
     pub session: bool,
-    /// Bytes on their way here at once, of all sources.
+    /// Maximum bytes in flight, of all sources together.
     pub in_flight_bytes_max: u64,
-    /// Bytes that one source may have on their way or lying here unused: what can turn out to be wasted.
+    /// Maximum bytes per source that could be wasted: in flight, or stored but not used yet.
     pub at_risk_bytes_max: u64,
-    /// Milliseconds for which a block that was fetched ahead is given the chance to be used.
+    /// Milliseconds that a prefetched block may stay unused before it counts as wasted.
     pub hold_ms: u64,
-    /// Where chance begins.
+    /// Seed of the random number generator.
     pub seed: u64,
 }
 
 impl PrefetchConfig {
-    /// All sources on, for a cache of so many bytes: an eighth of them may be at risk for each source, and an eighth of
-    /// that on its way at once.
+    /// Enables all sources for a cache of this size. Each source may have an eighth of it at risk, and a 64th may be in flight in
+    /// total.
     pub const fn of_bytes(local_bytes_max: u64) -> Self {
         Self {
             arrival: true,
@@ -40,7 +40,7 @@ impl PrefetchConfig {
         }
     }
 
-    /// Bytes on their way at once, with those of this source added last.
+    /// The limit on total bytes in flight up to which this source may send.
     pub(super) const fn in_flight_bytes_max_of(&self, source: super::Source) -> u64 {
         match source {
             super::Source::Arrival => self.in_flight_bytes_max,

@@ -9,21 +9,21 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::event::ArenaId;
 use crate::key::{BlockAddress, BlockKey};
 
-/// Blocks whose follower is remembered: about 10 MiB.
+/// Maximum blocks whose successor is stored: about 10 MiB.
 const EDGES_MAX: usize = 65_536;
 
-/// Times counted at most; then all counts of a block are halved, so that a new follower can take over.
+/// At this count, a block's counts are halved so that a new successor can take over.
 const TIMES_MAX: u16 = 64;
 
 #[derive(Clone, Copy, Debug)]
 struct Edge {
     child: BlockAddress,
-    /// How often this one followed, and how often any.
+    /// How often `child` followed, and how often any block did.
     times: u16,
     all: u16,
 }
 
-/// See the module.
+/// The most frequent successor of each recently seen block.
 #[derive(Debug, Default)]
 pub(super) struct Edges {
     edges: BTreeMap<(ArenaId, BlockKey), Edge>,
@@ -36,14 +36,14 @@ impl Edges {
         self.edges.is_empty()
     }
 
-    /// These followed each other.
+    /// Records each consecutive pair of a chain.
     pub(super) fn learn(&mut self, arena: ArenaId, chain: &[BlockAddress]) {
         for (parent, child) in chain.iter().zip(chain.iter().skip(1)) {
-            self.follows(arena, parent.key, child);
+            self.record_edge(arena, parent.key, child);
         }
     }
 
-    fn follows(&mut self, arena: ArenaId, parent: BlockKey, child: &BlockAddress) {
+    fn record_edge(&mut self, arena: ArenaId, parent: BlockKey, child: &BlockAddress) {
         let name = (arena, parent);
         let Some(edge) = self.edges.get_mut(&name) else {
             let (child, times) = (*child, 1);
@@ -69,20 +69,20 @@ impl Edges {
         if edge.child.key == child.key {
             edge.times += 1;
         } else if u32::from(edge.times) * 2 < u32::from(edge.all) {
-            // It follows less than half the time. The other one begins as a guess.
+            // The stored successor follows less than half the time. Replace it, with a count that is not yet likely.
             (edge.child, edge.times, edge.all) = (*child, 1, 2);
         }
     }
 
-    /// The likely followers of a block, one after another, at most so many. The way ends where it becomes a guess.
-    pub(super) fn ahead(&self, arena: ArenaId, after: BlockKey, most: u32) -> Vec<BlockAddress> {
+    /// Follows likely successors from `after`, for up to `limit` blocks. Stops at the first uncertain step.
+    pub(super) fn ahead(&self, arena: ArenaId, after: BlockKey, limit: u32) -> Vec<BlockAddress> {
         let mut blocks = Vec::new();
         let mut at = after;
-        for _ in 0..most {
+        for _ in 0..limit {
             let Some(edge) = self.edges.get(&(arena, at)) else {
                 break;
             };
-            // At least 0.7 of the times, with half a time lent to each side.
+            // A probability of at least 0.7, with half an observation added to each side.
             let is_likely =
                 (2 * u32::from(edge.times) + 1) * 10 >= (2 * u32::from(edge.all) + 2) * 7;
             if !is_likely {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn reaches_no_further_than_asked_and_a_circle_ends() {
+    fn read_ahead_respects_its_limit_even_on_a_cycle() {
         let mut edges = Edges::default();
         edges.learn(ARENA, &chain(&[1, 2, 1]));
         assert_eq!(edges.ahead(ARENA, address(1).key, 5).len(), 5);
@@ -162,8 +162,8 @@ mod tests {
     #[test]
     fn memory_is_bounded() {
         let mut edges = Edges::default();
-        let most = u32::try_from(EDGES_MAX).unwrap();
-        (0..most + 10).for_each(|at| edges.learn(ARENA, &chain(&[at, at + 1])));
+        let limit = u32::try_from(EDGES_MAX).unwrap();
+        (0..limit + 10).for_each(|at| edges.learn(ARENA, &chain(&[at, at + 1])));
         assert_eq!(
             (edges.edges.len(), edges.order.len()),
             (EDGES_MAX, EDGES_MAX)

@@ -14,32 +14,32 @@ use super::event::LinkId;
 use crate::policy::{as_f64, price};
 use crate::time::Now;
 
-/// Links remembered; a further one is judged by what is taken for granted.
+/// Maximum links tracked. Further ones are estimated from the prior.
 const LINKS_MAX: usize = 256;
 
-/// A link over which nothing was loaded for so long is tried again, whatever was measured before: a link that is never loaded is
-/// never measured.
+/// A link that was idle for this long gets a trial load, whatever its estimate. Otherwise a link that looks slow would never be
+/// measured again.
 const TRIAL_AFTER_MS: u64 = 30_000;
 
-/// What a measurement still counts when the next one comes.
-const FADE: f64 = 0.95;
+/// Decay factor applied to earlier measurements at each new one.
+const DECAY: f64 = 0.95;
 
-/// Microseconds that a small load takes before any was measured: a round trip between two machines and a little work.
+/// Prior latency in microseconds: a round trip between two machines and a little work.
 const LATENCY_US: f64 = 300.0;
 
-/// Bytes a microsecond that come before any were measured: 1 GB/s.
+/// Prior bandwidth in bytes per microsecond: 1 GB/s.
 const BANDWIDTH: f64 = 1_000.0;
 
-/// Weight of what is taken for granted, against one measurement.
+/// Weight of a prior point, relative to one measurement.
 const PRIOR_WEIGHT: f64 = 0.02;
 
-/// Size of the larger of the two loads that are taken for granted.
+/// Size of the larger of the two prior loads.
 const PRIOR_BYTES: f64 = 1_048_576.0;
 
-/// Microseconds to compute a token before any was measured: a model of some thousand million parameters on an accelerator.
+/// Prior compute time per token in microseconds: a model of a few billion parameters on an accelerator.
 const TOKEN_US: f64 = 100.0;
 
-/// Tokens that this is taken to have been measured on.
+/// Weight of that prior, in tokens.
 const PRIOR_TOKENS: f64 = 64.0;
 
 /// A straight line through measurements, by weighted least squares.
@@ -53,7 +53,7 @@ struct Line {
 }
 
 impl Line {
-    /// A line through the two loads that are taken for granted.
+    /// The line through the two prior loads.
     fn prior() -> Self {
         let mut line = Self {
             weight: 0.0,
@@ -76,20 +76,19 @@ impl Line {
         self.xy += weight * x * y;
     }
 
-    /// Adds a measurement. What is taken for granted does not fade, so that the line stays one when all loads are alike.
-    fn note(&mut self, x: f64, y: f64) {
+    /// Adds a measurement. The prior does not decay, so that the fit stays defined when all loads have the same size.
+    fn observe(&mut self, x: f64, y: f64) {
         let prior = Self::prior();
-        let fade = |sum: &mut f64, prior: f64| *sum = (*sum - prior).max(0.0) * FADE + prior;
-        fade(&mut self.weight, prior.weight);
-        fade(&mut self.x, prior.x);
-        fade(&mut self.y, prior.y);
-        fade(&mut self.xx, prior.xx);
-        fade(&mut self.xy, prior.xy);
+        let decay = |sum: &mut f64, prior: f64| *sum = (*sum - prior).max(0.0) * DECAY + prior;
+        decay(&mut self.weight, prior.weight);
+        decay(&mut self.x, prior.x);
+        decay(&mut self.y, prior.y);
+        decay(&mut self.xx, prior.xx);
+        decay(&mut self.xy, prior.xy);
         self.add(x, y, 1.0);
     }
 
-    /// What the line says at `x`. It neither falls nor begins below nothing: where the best one would, the best that does
-    /// not is taken.
+    /// Evaluates the line at `x`. If the best fit has a negative slope or intercept, uses the best fit without one.
     fn at(&self, x: f64) -> f64 {
         let spread = self.weight * self.xx - self.x * self.x;
         let slope = if spread > 0.0 {
@@ -108,7 +107,7 @@ impl Line {
     }
 }
 
-/// One way to other holders.
+/// The estimate and current load of one link.
 #[derive(Clone, Copy, Debug)]
 struct Link {
     line: Line,
@@ -117,36 +116,36 @@ struct Link {
     tried: Option<Now>,
 }
 
-/// All of them.
+/// The estimates of all links.
 #[derive(Debug, Default)]
 pub(super) struct Links {
     links: BTreeMap<LinkId, Link>,
 }
 
 impl Links {
-    /// So many bytes are asked for over a link.
+    /// Records that `bytes` were requested over a link.
     pub(super) fn send(&mut self, link: LinkId, bytes: u64) {
         if let Some(link) = self.link(link) {
             link.queued_bytes += bytes;
         }
     }
 
-    /// So many bytes that were asked for are on their way no more.
+    /// Records that `bytes` are no longer in flight.
     pub(super) fn done(&mut self, link: LinkId, bytes: u64) {
         if let Some(link) = self.links.get_mut(&link) {
             link.queued_bytes = link.queued_bytes.saturating_sub(bytes);
         }
     }
 
-    /// So many bytes, those before them included, took so long.
+    /// Records the duration of a load. `bytes` includes those that were queued before it.
     pub(super) fn measured(&mut self, link: LinkId, bytes: u64, elapsed_us: u64, now: Now) {
         if let Some(link) = self.link(link) {
             link.tried = Some(now);
-            link.line.note(as_f64(bytes), as_f64(elapsed_us));
+            link.line.observe(as_f64(bytes), as_f64(elapsed_us));
         }
     }
 
-    /// Whether what is known of a link is too old to turn a load down by; the load is then a trial, which this begins.
+    /// Starts a trial load if the link's estimate is too stale to justify declining one. Returns whether it did.
     pub(super) fn begin_trial(&mut self, link: LinkId, now: Now) -> bool {
         let Some(link) = self.link(link) else {
             return false;
@@ -159,12 +158,12 @@ impl Links {
         begins
     }
 
-    /// Bytes on their way over a link.
+    /// Bytes in flight on a link.
     pub(super) fn queued_bytes(&self, link: LinkId) -> u64 {
         self.links.get(&link).map_or(0, |link| link.queued_bytes)
     }
 
-    /// Microseconds until so many more bytes are here.
+    /// Estimates the microseconds to load `bytes`, after those already in flight.
     pub(super) fn load_us(&self, link: LinkId, bytes: u64) -> f64 {
         let known = self.links.get(&link);
         let queued = known.map_or(0, |link| link.queued_bytes);
@@ -202,15 +201,15 @@ impl Default for Prefill {
 }
 
 impl Prefill {
-    /// So many tokens behind so many others took so long.
+    /// Records the time taken to compute `tokens` tokens after `before` others.
     pub(super) fn measured(&mut self, tokens: u32, before: u64, elapsed_us: u64) {
         if tokens > 0 {
-            self.us = self.us * FADE + as_f64(elapsed_us);
-            self.units = self.units * FADE + f64::from(price::recompute_cost(tokens, before));
+            self.us = self.us * DECAY + as_f64(elapsed_us);
+            self.units = self.units * DECAY + f64::from(price::recompute_cost(tokens, before));
         }
     }
 
-    /// Microseconds to compute so many tokens behind so many others.
+    /// Estimates the microseconds to compute `tokens` tokens after `before` others.
     pub(super) fn compute_us(&self, tokens: u32, before: u64) -> f64 {
         f64::from(price::recompute_cost(tokens, before)) * self.us / self.units
     }
@@ -248,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_its_way_comes_first() {
+    fn bytes_in_flight_add_to_the_load_time() {
         let mut links = Links::default();
         let alone = links.load_us(LINK, 1 << 20);
         links.send(LINK, 8 << 20);
@@ -258,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn links_without_end_are_judged_by_what_is_taken_for_granted() {
+    fn links_beyond_the_limit_use_the_prior() {
         let mut links = Links::default();
         (0..1_000).for_each(|link| links.measured(LinkId(link), 1 << 20, 1, Now(0)));
         assert_eq!(links.links.len(), LINKS_MAX);
@@ -266,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_prefill_is_known_by_what_was_computed() {
+    fn prefill_estimate_follows_measurements() {
         let mut prefill = Prefill::default();
         (0..100).for_each(|_| prefill.measured(1_000, 0, 500_000));
         let us = prefill.compute_us(1_000, 0);

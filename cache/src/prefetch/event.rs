@@ -4,7 +4,7 @@ use super::source::Source;
 use crate::event::{ArenaId, Ticket};
 use crate::key::{BlockAddress, BlockKey};
 
-/// A way to another holder of blocks: a node, or a slower tier of this one. Numbered by the caller.
+/// Identifies a link to another holder of blocks: a node, or a slower tier of this one. Numbered by the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 
@@ -12,38 +12,38 @@ pub struct LinkId(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SessionName(pub u64);
 
-/// Where a block is.
+/// A block's location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Held {
+pub enum BlockLocation {
     /// In the memory that requests are served from.
     Here,
-    /// Elsewhere.
+    /// On another node or tier.
     There {
-        /// How it would come.
+        /// The link over which it would be fetched.
         link: LinkId,
-        /// What it takes.
+        /// Its size.
         bytes: u64,
     },
-    /// Nowhere that is known.
+    /// No known location.
     Nowhere,
 }
 
-/// What became of a block that was to be fetched.
+/// The outcome of fetching one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Landing {
-    /// It is here now, and takes these bytes.
+pub enum FetchOutcome {
+    /// The block was fetched and stored.
     Stored {
-        /// Bytes that came.
+        /// Bytes received.
         bytes: u64,
     },
-    /// It came, and was here already.
+    /// The block was fetched, but was already present.
     Known,
-    /// It did not come, or found no room.
+    /// The fetch failed, or there was no space for the block.
     Failed,
 }
 
-impl Landing {
-    /// Bytes that were stored, if they were.
+impl FetchOutcome {
+    /// Returns the bytes stored, if the block was stored.
     pub(super) const fn stored_bytes(self) -> Option<u64> {
         match self {
             Self::Stored { bytes } => Some(bytes),
@@ -52,107 +52,107 @@ impl Landing {
     }
 }
 
-/// What a client says of a conversation.
+/// A client's hint about a conversation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionHint {
-    /// It goes on in about this time: a tool runs, a step of a plan follows.
+    /// It will continue in about this time, for example after a tool call or in the next step of a plan.
     Due {
         /// Milliseconds from the event.
         ms: u64,
     },
-    /// It does not go on.
+    /// It has ended.
     Over,
 }
 
-/// A request that has come, before it is served.
+/// A request that has arrived but is not served yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arrival {
-    /// Whose blocks.
+    /// The blocks' domain.
     pub arena: ArenaId,
-    /// The blocks it will ask for, from the root on.
+    /// The blocks that it will read, from the root on.
     pub chain: Vec<BlockAddress>,
-    /// Tokens of each; 0 where they cannot be computed again.
+    /// Tokens per block; 0 if the blocks cannot be recomputed.
     pub block_tokens: u32,
-    /// The conversation it belongs to, where its client says so. Otherwise a conversation is whatever continues a chain.
+    /// Its conversation, if the client names one. Otherwise conversations are inferred from chains that extend each other.
     pub session: Option<SessionName>,
 }
 
-/// Blocks that a request asks for, now.
+/// Blocks that a request needs now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Demand {
-    /// Whose blocks.
+    /// The blocks' domain.
     pub arena: ArenaId,
-    /// Which, in the order of their chain as far as the asker knows.
+    /// The blocks, in chain order as far as the requester knows it.
     pub blocks: Vec<BlockAddress>,
-    /// Where each was found; what is missing at the end was found nowhere.
-    pub found: Vec<Held>,
-    /// Whether these are all that will be asked for. Otherwise this may be a piece of a chain that is read on.
+    /// Where each block was found. Missing trailing elements mean nowhere.
+    pub found: Vec<BlockLocation>,
+    /// Whether the request needs no further blocks. Otherwise this may be one piece of a chain that is still being read.
     pub is_whole: bool,
-    /// Blocks read ahead for this asker, at most, in place of the prefetcher's own limit. One that reads none ahead does not for anybody.
+    /// This requester's read-ahead limit, which overrides the prefetcher's own. Ignored if the prefetcher has read-ahead disabled.
     pub read_ahead_blocks_max: Option<u32>,
 }
 
-/// Everything that can happen to a prefetcher.
+/// An input of a prefetcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PrefetchEvent {
-    /// A request has come.
+    /// A request has arrived.
     Arrived(Arrival),
-    /// Where the blocks of a [`PrefetchEffect::Locate`] are, in order; what is missing at the end is nowhere.
+    /// Response to [`PrefetchEffect::Locate`].
     Located {
-        /// Of the effect.
+        /// The effect's ticket.
         ticket: Ticket,
-        /// Where each is.
-        held: Vec<Held>,
+        /// Each block's location, in order. Missing trailing elements mean nowhere.
+        held: Vec<BlockLocation>,
     },
-    /// A client asked whether blocks are there, which tells their order.
+    /// A client checked whether blocks exist, which reveals their order.
     Listed {
-        /// Whose blocks.
+        /// The blocks' domain.
         arena: ArenaId,
-        /// Each follows the one before it.
+        /// The blocks, in chain order.
         chain: Vec<BlockAddress>,
     },
-    /// Blocks are asked for.
+    /// A request needs blocks now.
     Demanded(Demand),
-    /// What became of the blocks of a [`PrefetchEffect::Fetch`], in order; what is missing at the end failed.
+    /// Response to [`PrefetchEffect::Fetch`].
     Landed {
-        /// Of the effect.
+        /// The effect's ticket.
         ticket: Ticket,
-        /// What became of each.
-        landings: Vec<Landing>,
-        /// How long it took.
+        /// Each block's outcome, in order. Missing trailing elements mean failure.
+        landings: Vec<FetchOutcome>,
+        /// Duration of the fetch in microseconds.
         elapsed_us: u64,
     },
-    /// A block went to make room, whoever had brought it.
+    /// A block was evicted, whether or not it had been prefetched.
     Evicted {
-        /// Which.
+        /// The block's key.
         key: BlockKey,
-        /// What it took.
+        /// The block's size.
         bytes: u64,
     },
-    /// So many tokens were computed, that many others before them in their text.
+    /// A measurement of prefill time.
     Computed {
-        /// Tokens.
+        /// Tokens computed.
         tokens: u32,
         /// Tokens before them.
         before: u64,
-        /// How long it took.
+        /// Duration in microseconds.
         elapsed_us: u64,
     },
-    /// A client says something of its conversation.
+    /// A client sent a hint about its conversation.
     Hinted {
-        /// Whose.
+        /// The conversation's domain.
         arena: ArenaId,
-        /// Which.
+        /// The conversation.
         session: SessionName,
-        /// What.
+        /// The hint.
         hint: SessionHint,
     },
-    /// All blocks of a domain are gone for good.
+    /// A domain's blocks were purged.
     Purged {
-        /// Which.
+        /// The domain.
         arena: ArenaId,
     },
-    /// Time has passed. Sent now and then; sessions fall due and lapse by it.
+    /// Periodic timer. Drives session prefetches and timeouts.
     Tick,
 }
 
@@ -167,30 +167,30 @@ pub struct Wanted {
     pub depth: u32,
 }
 
-/// Everything that a prefetcher asks for.
+/// An action that a prefetcher requests from its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PrefetchEffect {
-    /// Say where these blocks are: [`PrefetchEvent::Located`]. Unanswered for ten seconds, it is void.
+    /// Look up where these blocks are, and reply with [`PrefetchEvent::Located`]. Times out after ten seconds.
     Locate {
-        /// To be named in the answer.
+        /// The ticket to put in the reply.
         ticket: Ticket,
-        /// Whose blocks.
+        /// The blocks' domain.
         arena: ArenaId,
-        /// Which, in the order of their chain.
+        /// The blocks, in chain order.
         blocks: Vec<BlockAddress>,
     },
-    /// Fetch these blocks and store them here as copies that may go: [`PrefetchEvent::Landed`]. Unanswered for half a
-    /// minute, all are taken to have failed.
+    /// Fetch these blocks, store them here as evictable copies, and reply with [`PrefetchEvent::Landed`]. Without a reply in 30
+    /// seconds, all count as failed.
     Fetch {
-        /// To be named in the answer.
+        /// The ticket to put in the reply.
         ticket: Ticket,
-        /// For what reason.
+        /// The reason for the prefetch.
         source: Source,
-        /// Whose blocks.
+        /// The blocks' domain.
         arena: ArenaId,
-        /// How they come.
+        /// The link to fetch them over.
         link: LinkId,
-        /// Which, those nearer to the root first.
+        /// The blocks, those nearest the root first.
         blocks: Vec<Wanted>,
     },
 }

@@ -11,29 +11,29 @@
 
 use crate::policy::as_f64;
 
-/// Bins of silence, two to an octave: up to 17 minutes, and all that is longer.
+/// Number of idle-time bins, two per octave: up to 17 minutes, with all longer times in the last.
 pub(super) const BINS: usize = 40;
 
-/// Classes there are.
+/// Number of classes.
 const CLASSES: usize = TURNS * DEPTHS;
 const TURNS: usize = 4;
 const DEPTHS: usize = 3;
 
-/// Observations that a class gets from all: weight of what is known beforehand.
-const LENT: f64 = 16.0;
+/// Weight, in observations, of the global estimate that serves as each class's prior.
+const PRIOR_WEIGHT: f64 = 16.0;
 
-/// Chance in a bin before anything was seen: nobody goes on.
+/// Resume probability per bin before any observation.
 const UNSEEN: f64 = 0.0;
 
-/// What an observation still counts after an estimate.
-const FADE: f64 = 0.98;
+/// Decay factor applied to past observations at each estimate.
+const DECAY: f64 = 0.98;
 
 /// The class of a conversation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Class(usize);
 
 impl Class {
-    /// That of conversations of so many turns and blocks: who has asked twice will likely ask again.
+    /// Returns the class for a number of turns and blocks. A conversation with several turns is more likely to continue.
     pub(super) const fn of(turns: u32, blocks: usize) -> Self {
         let turns = match turns {
             0..=1 => 0,
@@ -62,99 +62,102 @@ pub(super) fn bin_start_ms(bin: usize) -> u64 {
     start - 1
 }
 
-/// The bin of a silence.
+/// Returns the bin of an idle time.
 pub(super) fn bin(ms: u64) -> usize {
     let starts = (1..BINS).map(bin_start_ms);
-    // A walk over forty numbers; a logarithm would have to agree with the starts to the last bit.
+    // A linear scan of forty numbers. A logarithm would have to agree with the bin starts to the last bit.
     starts.take_while(|start| *start <= ms).count()
 }
 
 type Counts = [f64; BINS];
 
-/// Silences of one class by how they ended.
+/// Idle periods of one class per bin: those that ended with a new turn, and those that were censored.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
-    broken: Counts,
-    lost: Counts,
+struct Observations {
+    resumed: Counts,
+    censored: Counts,
 }
 
-/// See the module.
+/// A Kaplan-Meier estimator of the probability that an idle conversation resumes.
 #[derive(Debug)]
 pub(super) struct Hazard {
-    seen: [Seen; CLASSES],
-    /// Chance in each bin, of those that came so far.
-    chance: [Counts; CLASSES],
+    seen: [Observations; CLASSES],
+    /// Probability of resuming in each bin, given that the bin is reached.
+    probability: [Counts; CLASSES],
 }
 
 impl Hazard {
     pub(super) const fn new() -> Self {
-        const NONE: Seen = Seen {
-            broken: [0.0; BINS],
-            lost: [0.0; BINS],
+        const NONE: Observations = Observations {
+            resumed: [0.0; BINS],
+            censored: [0.0; BINS],
         };
         Self {
             seen: [NONE; CLASSES],
-            chance: [[UNSEEN; BINS]; CLASSES],
+            probability: [[UNSEEN; BINS]; CLASSES],
         }
     }
 
-    /// A silence was broken after so long.
-    pub(super) fn went_on(&mut self, class: Class, silent_ms: u64) {
-        self.seen[class.0].broken[bin(silent_ms)] += 1.0;
+    /// Records that a conversation resumed after `idle_ms` of idle time.
+    pub(super) fn record_resume(&mut self, class: Class, idle_ms: u64) {
+        self.seen[class.0].resumed[bin(idle_ms)] += 1.0;
     }
 
-    /// A conversation is not watched any longer, silent for so long.
-    pub(super) fn lost_sight(&mut self, class: Class, silent_ms: u64) {
-        self.seen[class.0].lost[bin(silent_ms)] += 1.0;
+    /// Records that tracking of a conversation ended after `idle_ms` of idle time.
+    pub(super) fn record_censored(&mut self, class: Class, idle_ms: u64) {
+        self.seen[class.0].censored[bin(idle_ms)] += 1.0;
     }
 
-    /// Makes the chances anew; `silent` are those that are still watched.
-    pub(super) fn rebuild(&mut self, silent: impl Iterator<Item = (Class, u64)>) {
-        let mut quiet: Vec<Counts> = self.seen.iter().map(|seen| seen.lost).collect();
-        silent.for_each(|(class, ms)| quiet[class.0][bin(ms)] += 1.0);
+    /// Recomputes the probabilities. `idle` yields the conversations that are still idle and tracked.
+    pub(super) fn rebuild(&mut self, idle: impl Iterator<Item = (Class, u64)>) {
+        let mut censored: Vec<Counts> = self.seen.iter().map(|seen| seen.censored).collect();
+        idle.for_each(|(class, ms)| censored[class.0][bin(ms)] += 1.0);
         let mut all = (0.0, [0.0; BINS], [0.0; BINS]);
         let mut classes = [([0.0; BINS], [0.0; BINS]); CLASSES];
-        for (class, (broken, reached)) in classes.iter_mut().enumerate() {
+        for (class, (resumed, reached)) in classes.iter_mut().enumerate() {
             let mut beyond = 0.0;
             for bin in (0..BINS).rev() {
-                let (ended, quiet) = (self.seen[class].broken[bin], quiet[class][bin]);
-                // Those that are out of sight in this bin were at risk for half of it.
-                broken[bin] = ended;
-                reached[bin] = beyond + ended + quiet / 2.0;
-                beyond += ended + quiet;
-                all.1[bin] += broken[bin];
+                let (ended, censored) = (self.seen[class].resumed[bin], censored[class][bin]);
+                // Periods censored in this bin were at risk for half of it.
+                resumed[bin] = ended;
+                reached[bin] = beyond + ended + censored / 2.0;
+                beyond += ended + censored;
+                all.1[bin] += resumed[bin];
                 all.2[bin] += reached[bin];
             }
             all.0 += beyond;
         }
         let of_all: Counts = std::array::from_fn(|bin| ratio(all.1[bin], all.2[bin]));
-        for (class, (broken, reached)) in classes.iter().enumerate() {
-            self.chance[class] = std::array::from_fn(|bin| {
-                ratio(broken[bin] + LENT * of_all[bin], reached[bin] + LENT)
+        for (class, (resumed, reached)) in classes.iter().enumerate() {
+            self.probability[class] = std::array::from_fn(|bin| {
+                ratio(
+                    resumed[bin] + PRIOR_WEIGHT * of_all[bin],
+                    reached[bin] + PRIOR_WEIGHT,
+                )
             });
         }
         for seen in &mut self.seen {
-            let counts = seen.broken.iter_mut().chain(&mut seen.lost);
-            counts.for_each(|count| *count *= FADE);
+            let counts = seen.resumed.iter_mut().chain(&mut seen.censored);
+            counts.for_each(|count| *count *= DECAY);
         }
     }
 
-    /// Chance that a conversation which has been silent for so long goes on within so long.
-    pub(super) fn within(&self, class: Class, silent_ms: u64, window_ms: u64) -> f64 {
-        let chance = &self.chance[class.0];
-        let until_ms = silent_ms.saturating_add(window_ms);
-        let mut silent = 1.0;
+    /// Returns the probability that a conversation idle for `idle_ms` resumes within `window_ms`.
+    pub(super) fn within(&self, class: Class, idle_ms: u64, window_ms: u64) -> f64 {
+        let probability = &self.probability[class.0];
+        let until_ms = idle_ms.saturating_add(window_ms);
+        let mut survival = 1.0;
         let last = bin(until_ms);
-        let bins = chance.iter().enumerate().take(last + 1);
-        for (bin, chance) in bins.skip(bin(silent_ms)) {
+        let bins = probability.iter().enumerate().take(last + 1);
+        for (bin, probability) in bins.skip(bin(idle_ms)) {
             let start_ms = bin_start_ms(bin);
             let end_ms = bin_start_ms(bin + 1);
-            let covered_ms = end_ms.min(until_ms).saturating_sub(start_ms.max(silent_ms));
-            // The last bin has no end; what it says is taken for an octave's half.
+            let covered_ms = end_ms.min(until_ms).saturating_sub(start_ms.max(idle_ms));
+            // The last bin is unbounded, but is treated as half an octave wide.
             let part = (as_f64(covered_ms) / as_f64((end_ms - start_ms).max(1))).min(1.0);
-            silent *= (1.0 - chance).max(0.0).powf(part);
+            survival *= (1.0 - probability).max(0.0).powf(part);
         }
-        1.0 - silent
+        1.0 - survival
     }
 }
 
@@ -171,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_silence_has_the_bin_that_begins_before_it() {
+    fn idle_time_maps_to_the_bin_that_contains_it() {
         for ms in (0..5_000).chain([1 << 19, 1 << 20, 1 << 40]) {
             let at = bin(ms);
             assert!(bin_start_ms(at) <= ms, "{ms}");
@@ -180,14 +183,14 @@ mod tests {
     }
 
     #[test]
-    fn says_what_was_seen_and_less_the_longer_the_silence() {
+    fn estimate_matches_observations_and_falls_with_idle_time() {
         let mut hazard = Hazard::new();
         let class = Class::of(3, 10);
-        // Six in ten go on after a minute or so, the others never.
+        // Six in ten resume after about a minute, the others never.
         for at in 0..1_000 {
             match at % 10 {
-                0..6 => hazard.went_on(class, 50_000 + at * 20),
-                _ => hazard.lost_sight(class, 900_000),
+                0..6 => hazard.record_resume(class, 50_000 + at * 20),
+                _ => hazard.record_censored(class, 900_000),
             }
         }
         hazard.rebuild(std::iter::empty());
@@ -199,20 +202,20 @@ mod tests {
     }
 
     #[test]
-    fn those_that_are_still_silent_count_as_not_having_gone_on() {
+    fn idle_conversations_count_as_not_resumed() {
         let class = Class::of(1, 1);
         let mut hazard = Hazard::new();
-        (0..100).for_each(|_| hazard.went_on(class, 1_000));
+        (0..100).for_each(|_| hazard.record_resume(class, 1_000));
         hazard.rebuild(std::iter::repeat_n((class, 100_000), 300));
-        let chance = hazard.within(class, 0, 10_000);
-        assert!((chance - 0.25).abs() < 0.05, "{chance}");
+        let probability = hazard.within(class, 0, 10_000);
+        assert!((probability - 0.25).abs() < 0.05, "{probability}");
     }
 
     #[test]
-    fn a_class_without_a_past_leans_on_all() {
+    fn class_without_observations_uses_the_global_estimate() {
         let mut hazard = Hazard::new();
         assert!(hazard.within(Class::of(9, 99), 0, 1 << 30) <= 0.0);
-        (0..500).for_each(|_| hazard.went_on(Class::of(1, 1), 1_000));
+        (0..500).for_each(|_| hazard.record_resume(Class::of(1, 1), 1_000));
         hazard.rebuild(std::iter::empty());
         assert!(hazard.within(Class::of(9, 99), 0, 5_000) > 0.9);
     }

@@ -7,30 +7,30 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::event::{Held, Landing};
-use super::figures::Figures;
+use super::event::{BlockLocation, FetchOutcome};
 use super::source::{BySource, Source};
+use super::stats::PrefetchStats;
 use crate::event::ArenaId;
 use crate::key::BlockKey;
 use crate::time::Now;
 
-/// Blocks watched at once: on their way, or here and unused. About 8 MiB.
-pub(super) const WATCHED_MAX: usize = 65_536;
+/// Maximum blocks tracked, in flight or stored but unused. About 8 MiB.
+pub(super) const TRACKED_MAX: usize = 65_536;
 
-/// Blocks remembered as pushed out.
-const PUSHED_OUT_MAX: usize = 16_384;
+/// Maximum evicted blocks remembered as displaced by prefetching.
+const DISPLACED_MAX: usize = 16_384;
 
-/// Where a block that was fetched ahead stands.
+/// The state of a prefetched block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// On its way; asked for meanwhile, or not.
+    /// In flight. `is_late` is set once a request has needed it.
     InFlight { is_late: bool },
-    /// Here, unused; lapses then.
-    Lying { lapses: Now },
+    /// Stored but not used yet. Counts as wasted at `expires`.
+    Unused { expires: Now },
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Watched {
+struct Tracked {
     arena: ArenaId,
     source: Source,
     bytes: u64,
@@ -41,255 +41,270 @@ struct Watched {
 #[derive(Clone, Copy, Debug, Default)]
 struct Bytes {
     in_flight: u64,
-    lying: u64,
-    /// Of those that went, what this source is blamed for; at most what lies.
-    blamed: u64,
+    unused: u64,
+    /// Evicted bytes charged to this source; at most its unused bytes.
+    charged: u64,
 }
 
-/// A block's fate, for the throttle.
+/// Whether a prefetched block was used, as feedback for the throttle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Judged {
+pub(super) struct Verdict {
     pub(super) source: Source,
     pub(super) is_used: bool,
 }
 
-/// See the module.
+/// Tracks prefetched blocks until they are used or wasted, and keeps the statistics.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    watched: BTreeMap<BlockKey, Watched>,
-    lapsing: BTreeSet<(Now, BlockKey)>,
+    tracked: BTreeMap<BlockKey, Tracked>,
+    by_expiry: BTreeSet<(Now, BlockKey)>,
     bytes: BySource<Bytes>,
-    pushed_out: BTreeMap<BlockKey, Source>,
-    pushed_order: VecDeque<BlockKey>,
-    pub(super) figures: Figures,
+    displaced: BTreeMap<BlockKey, Source>,
+    displaced_order: VecDeque<BlockKey>,
+    pub(super) stats: PrefetchStats,
 }
 
 impl Ledger {
-    /// Whether a block is on its way or lies here unused.
-    pub(super) fn watches(&self, key: &BlockKey) -> bool {
-        self.watched.contains_key(key)
+    /// Whether a block is in flight, or stored but unused.
+    pub(super) fn is_tracked(&self, key: &BlockKey) -> bool {
+        self.tracked.contains_key(key)
     }
 
-    /// Whether no block is watched, and none remembered as pushed out.
+    /// Whether no block is tracked or remembered as displaced.
     pub(super) fn is_empty(&self) -> bool {
-        self.watched.is_empty() && self.pushed_out.is_empty()
+        self.tracked.is_empty() && self.displaced.is_empty()
     }
 
-    /// Whether another block can be watched.
-    pub(super) fn has_room(&self) -> bool {
-        self.watched.len() < WATCHED_MAX
+    /// Whether another block can be tracked.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.tracked.len() < TRACKED_MAX
     }
 
     /// Bytes of a source that can still turn out to be wasted.
     pub(super) const fn at_risk_bytes(&self, source: Source) -> u64 {
         let bytes = self.bytes.of(source);
-        bytes.in_flight + bytes.lying
+        bytes.in_flight + bytes.unused
     }
 
-    /// Bytes on their way, of all sources.
+    /// Bytes in flight, of all sources.
     pub(super) fn in_flight_bytes(&self) -> u64 {
         let of = |source| self.bytes.of(source).in_flight;
         Source::ALL.into_iter().map(of).sum()
     }
 
-    /// A block is asked for.
-    pub(super) fn ask(&mut self, arena: ArenaId, key: BlockKey, source: Source, bytes: u64) {
+    /// Starts tracking a block whose fetch is issued.
+    pub(super) fn start_fetch(
+        &mut self,
+        arena: ArenaId,
+        key: BlockKey,
+        source: Source,
+        bytes: u64,
+    ) {
         let state = State::InFlight { is_late: false };
-        let watched = Watched {
+        let tracked = Tracked {
             arena,
             source,
             bytes,
             state,
         };
-        self.watched.insert(key, watched);
+        self.tracked.insert(key, tracked);
         self.bytes.of_mut(source).in_flight += bytes;
-        self.figures.by_source.of_mut(source).asked_blocks += 1;
+        self.stats.by_source.of_mut(source).asked_blocks += 1;
     }
 
-    /// A block that was asked for has landed, or not.
-    pub(super) fn land(&mut self, key: BlockKey, landing: Landing, lapses: Now) -> Option<Judged> {
-        let watched = self.watched.get(&key).copied()?;
-        let State::InFlight { is_late } = watched.state else {
+    /// Records the outcome of a block's fetch.
+    pub(super) fn finish_fetch(
+        &mut self,
+        key: BlockKey,
+        outcome: FetchOutcome,
+        expires: Now,
+    ) -> Option<Verdict> {
+        let tracked = self.tracked.get(&key).copied()?;
+        let State::InFlight { is_late } = tracked.state else {
             return None;
         };
-        let source = watched.source;
-        self.bytes.of_mut(source).in_flight -= watched.bytes;
-        let tally = self.figures.by_source.of_mut(source);
-        let is_lying = matches!(landing, Landing::Stored { .. }) && !is_late;
-        match landing {
-            Landing::Failed => tally.failed_blocks += 1,
-            // Whoever asked meanwhile shared this flight, and may have stored the block first.
-            Landing::Known if !is_late => {
+        let source = tracked.source;
+        self.bytes.of_mut(source).in_flight -= tracked.bytes;
+        let tally = self.stats.by_source.of_mut(source);
+        let is_unused = matches!(outcome, FetchOutcome::Stored { .. }) && !is_late;
+        match outcome {
+            FetchOutcome::Failed => tally.failed_blocks += 1,
+            // If it is late, the request shared this fetch and may have stored the block first.
+            FetchOutcome::Known if !is_late => {
                 tally.known_blocks += 1;
-                tally.wasted_bytes += watched.bytes;
+                tally.wasted_bytes += tracked.bytes;
             }
-            Landing::Stored { .. } | Landing::Known => {
-                let bytes = landing.stored_bytes().unwrap_or(watched.bytes);
+            FetchOutcome::Stored { .. } | FetchOutcome::Known => {
+                let bytes = outcome.stored_bytes().unwrap_or(tracked.bytes);
                 tally.stored_blocks += 1;
                 tally.stored_bytes += bytes;
                 tally.late_blocks += u64::from(is_late);
             }
         }
-        if is_lying {
-            // What was believed of its size bounded the flight; what it really takes is at risk from here on.
-            let lying = Watched {
-                bytes: landing.stored_bytes().unwrap_or(watched.bytes),
-                state: State::Lying { lapses },
-                ..watched
+        if is_unused {
+            // In flight, the estimated size counted. From now on, the actual size is at risk.
+            let unused = Tracked {
+                bytes: outcome.stored_bytes().unwrap_or(tracked.bytes),
+                state: State::Unused { expires },
+                ..tracked
             };
-            self.watched.insert(key, lying);
-            self.lapsing.insert((lapses, key));
-            self.bytes.of_mut(source).lying += lying.bytes;
+            self.tracked.insert(key, unused);
+            self.by_expiry.insert((expires, key));
+            self.bytes.of_mut(source).unused += unused.bytes;
             return None;
         }
-        self.watched.remove(&key);
-        let is_judged = landing != Landing::Failed;
-        is_judged.then_some(Judged {
+        self.tracked.remove(&key);
+        let has_verdict = outcome != FetchOutcome::Failed;
+        has_verdict.then_some(Verdict {
             source,
             is_used: is_late,
         })
     }
 
-    /// A request asks for a block, and found it so.
-    pub(super) fn demand(&mut self, key: &BlockKey, found: Held) -> Option<Judged> {
-        if found != Held::Here
-            && let Some(source) = self.pushed_out.remove(key)
+    /// Records that a request needs a block, and where it was found.
+    pub(super) fn demand(&mut self, key: &BlockKey, found: BlockLocation) -> Option<Verdict> {
+        if found != BlockLocation::Here
+            && let Some(source) = self.displaced.remove(key)
         {
-            self.figures.by_source.of_mut(source).polluted_blocks += 1;
+            self.stats.by_source.of_mut(source).polluted_blocks += 1;
         }
-        let is_there = matches!(found, Held::There { .. });
-        let Some(watched) = self.watched.get_mut(key) else {
-            self.figures.missed_blocks += u64::from(is_there);
+        let is_remote = matches!(found, BlockLocation::There { .. });
+        let Some(tracked) = self.tracked.get_mut(key) else {
+            self.stats.missed_blocks += u64::from(is_remote);
             return None;
         };
-        let source = watched.source;
-        match &mut watched.state {
+        let source = tracked.source;
+        match &mut tracked.state {
             State::InFlight { is_late } => {
                 *is_late = true;
                 None
             }
-            State::Lying { .. } if found == Held::Here => {
-                self.stop_lying(key);
-                self.figures.by_source.of_mut(source).timely_blocks += 1;
-                Some(Judged {
+            State::Unused { .. } if found == BlockLocation::Here => {
+                self.untrack(key);
+                self.stats.by_source.of_mut(source).timely_blocks += 1;
+                Some(Verdict {
                     source,
                     is_used: true,
                 })
             }
-            // It went, and nobody has said so yet.
-            State::Lying { .. } => {
-                self.figures.missed_blocks += u64::from(is_there);
-                self.go_unused(key)
+            // It was evicted, but that event has not arrived yet.
+            State::Unused { .. } => {
+                self.stats.missed_blocks += u64::from(is_remote);
+                self.count_evicted(key)
             }
         }
     }
 
-    /// A block went to make room.
-    pub(super) fn evict(&mut self, key: BlockKey, bytes: u64) -> Option<Judged> {
-        if let Some(watched) = self.watched.get(&key) {
-            let is_lying = matches!(watched.state, State::Lying { .. });
-            return is_lying.then(|| self.go_unused(&key)).flatten();
+    /// Records an eviction.
+    pub(super) fn evict(&mut self, key: BlockKey, bytes: u64) -> Option<Verdict> {
+        if let Some(tracked) = self.tracked.get(&key) {
+            let is_unused = matches!(tracked.state, State::Unused { .. });
+            return is_unused.then(|| self.count_evicted(&key)).flatten();
         }
-        let unblamed = |source: &Source| {
+        let uncharged = |source: &Source| {
             let of = self.bytes.of(*source);
-            of.lying - of.blamed
+            of.unused - of.charged
         };
-        let source = Source::ALL.into_iter().max_by_key(unblamed)?;
-        if unblamed(&source) == 0 {
+        let source = Source::ALL.into_iter().max_by_key(uncharged)?;
+        if uncharged(&source) == 0 {
             return None;
         }
         let of = self.bytes.of_mut(source);
-        of.blamed = (of.blamed + bytes).min(of.lying);
-        if self.pushed_out.insert(key, source).is_none() {
-            self.pushed_order.push_back(key);
+        of.charged = (of.charged + bytes).min(of.unused);
+        if self.displaced.insert(key, source).is_none() {
+            self.displaced_order.push_back(key);
         }
-        // Keys that were asked for again still stand in the order, at most as many as there is room for.
-        while self.pushed_order.len() > PUSHED_OUT_MAX {
-            if let Some(oldest) = self.pushed_order.pop_front() {
-                self.pushed_out.remove(&oldest);
+        // Keys that were requested again stay in the queue, and count towards its limit.
+        while self.displaced_order.len() > DISPLACED_MAX {
+            if let Some(oldest) = self.displaced_order.pop_front() {
+                self.displaced.remove(&oldest);
             }
         }
         None
     }
 
-    /// A block whose time is over by now, unused.
-    pub(super) fn lapse(&mut self, now: Now) -> Option<Judged> {
-        let (_, key) = self.lapsing.first().copied().filter(|(at, _)| *at <= now)?;
-        let watched = self.stop_lying(&key)?;
-        let tally = self.figures.by_source.of_mut(watched.source);
+    /// Counts one unused block whose hold time has expired as wasted, if there is one.
+    pub(super) fn expire_one(&mut self, now: Now) -> Option<Verdict> {
+        let (_, key) = self
+            .by_expiry
+            .first()
+            .copied()
+            .filter(|(at, _)| *at <= now)?;
+        let tracked = self.untrack(&key)?;
+        let tally = self.stats.by_source.of_mut(tracked.source);
         tally.lapsed_blocks += 1;
-        tally.wasted_bytes += watched.bytes;
-        Some(Judged {
-            source: watched.source,
+        tally.wasted_bytes += tracked.bytes;
+        Some(Verdict {
+            source: tracked.source,
             is_used: false,
         })
     }
 
-    /// The blocks that lie here are gone with their domain; those on their way will find it closed.
+    /// Drops a purged domain's stored blocks. Those in flight will fail to be stored.
     pub(super) fn purge(&mut self, arena: ArenaId) {
-        let watched = self.watched.iter();
-        let gone =
-            watched.filter(|(_, of)| of.arena == arena && matches!(of.state, State::Lying { .. }));
-        let gone: Vec<BlockKey> = gone.map(|(key, _)| *key).collect();
-        for key in gone {
-            if let Some(watched) = self.stop_lying(&key) {
-                let tally = self.figures.by_source.of_mut(watched.source);
+        let tracked = self.tracked.iter();
+        let purged =
+            tracked.filter(|(_, of)| of.arena == arena && matches!(of.state, State::Unused { .. }));
+        let purged: Vec<BlockKey> = purged.map(|(key, _)| *key).collect();
+        for key in purged {
+            if let Some(tracked) = self.untrack(&key) {
+                let tally = self.stats.by_source.of_mut(tracked.source);
                 tally.purged_blocks += 1;
             }
         }
     }
 
-    fn go_unused(&mut self, key: &BlockKey) -> Option<Judged> {
-        let watched = self.stop_lying(key)?;
-        let tally = self.figures.by_source.of_mut(watched.source);
+    fn count_evicted(&mut self, key: &BlockKey) -> Option<Verdict> {
+        let tracked = self.untrack(key)?;
+        let tally = self.stats.by_source.of_mut(tracked.source);
         tally.evicted_blocks += 1;
-        tally.wasted_bytes += watched.bytes;
-        Some(Judged {
-            source: watched.source,
+        tally.wasted_bytes += tracked.bytes;
+        Some(Verdict {
+            source: tracked.source,
             is_used: false,
         })
     }
 
-    fn stop_lying(&mut self, key: &BlockKey) -> Option<Watched> {
-        let watched = self.watched.remove(key)?;
-        if let State::Lying { lapses } = watched.state {
-            self.lapsing.remove(&(lapses, *key));
-            let of = self.bytes.of_mut(watched.source);
-            of.lying -= watched.bytes;
-            of.blamed = of.blamed.min(of.lying);
+    fn untrack(&mut self, key: &BlockKey) -> Option<Tracked> {
+        let tracked = self.tracked.remove(key)?;
+        if let State::Unused { expires } = tracked.state {
+            self.by_expiry.remove(&(expires, *key));
+            let of = self.bytes.of_mut(tracked.source);
+            of.unused -= tracked.bytes;
+            of.charged = of.charged.min(of.unused);
         }
-        Some(watched)
+        Some(tracked)
     }
 }
 
 #[cfg(test)]
 impl Ledger {
-    /// Blocks of a source on their way, and lying here unused.
+    /// Returns a source's numbers of in-flight and unused blocks.
     fn open_blocks(&self, source: Source) -> (u64, u64) {
         let mut open = (0, 0);
-        for watched in self.watched.values().filter(|of| of.source == source) {
-            match watched.state {
+        for tracked in self.tracked.values().filter(|of| of.source == source) {
+            match tracked.state {
                 State::InFlight { .. } => open.0 += 1,
-                State::Lying { .. } => open.1 += 1,
+                State::Unused { .. } => open.1 += 1,
             }
         }
         open
     }
 
-    /// What must hold after every event.
+    /// Asserts the invariants that hold after every event.
     pub(super) fn check(&self) {
         for source in Source::ALL {
-            let tally = self.figures.by_source.of(source);
-            let (in_flight, lying) = self.open_blocks(source);
-            let landed = tally.stored_blocks + tally.known_blocks + tally.failed_blocks;
-            assert_eq!(tally.asked_blocks, in_flight + landed, "{source:?}");
-            let judged = tally.used_blocks() + tally.evicted_blocks + tally.lapsed_blocks;
-            let stored = lying + judged + tally.purged_blocks;
+            let tally = self.stats.by_source.of(source);
+            let (in_flight, unused) = self.open_blocks(source);
+            let finished = tally.stored_blocks + tally.known_blocks + tally.failed_blocks;
+            assert_eq!(tally.asked_blocks, in_flight + finished, "{source:?}");
+            let resolved = tally.used_blocks() + tally.evicted_blocks + tally.lapsed_blocks;
+            let stored = unused + resolved + tally.purged_blocks;
             assert_eq!(tally.stored_blocks, stored, "{source:?}");
             let of = |state: fn(&State) -> bool| -> u64 {
-                let watched = self.watched.values().filter(|of| of.source == source);
-                let watched = watched.filter(|of| state(&of.state));
-                watched.map(|of| of.bytes).sum()
+                let tracked = self.tracked.values().filter(|of| of.source == source);
+                let tracked = tracked.filter(|of| state(&of.state));
+                tracked.map(|of| of.bytes).sum()
             };
             let bytes = self.bytes.of(source);
             assert_eq!(
@@ -297,16 +312,16 @@ impl Ledger {
                 of(|state| matches!(state, State::InFlight { .. }))
             );
             assert_eq!(
-                bytes.lying,
-                of(|state| matches!(state, State::Lying { .. }))
+                bytes.unused,
+                of(|state| matches!(state, State::Unused { .. }))
             );
-            assert!(bytes.blamed <= bytes.lying);
+            assert!(bytes.charged <= bytes.unused);
         }
-        let lying = |of: &&Watched| matches!(of.state, State::Lying { .. });
+        let unused = |of: &&Tracked| matches!(of.state, State::Unused { .. });
         assert_eq!(
-            self.lapsing.len(),
-            self.watched.values().filter(lying).count()
+            self.by_expiry.len(),
+            self.tracked.values().filter(unused).count()
         );
-        assert!(self.watched.len() <= WATCHED_MAX && self.pushed_order.len() <= PUSHED_OUT_MAX);
+        assert!(self.tracked.len() <= TRACKED_MAX && self.displaced_order.len() <= DISPLACED_MAX);
     }
 }

@@ -18,19 +18,19 @@ pub(super) struct Planned {
     pub(super) wanted: Wanted,
     pub(super) link: LinkId,
     pub(super) bytes: u64,
-    /// After that nobody needs it any more.
+    /// Deadline after which the block is no longer needed.
     pub(super) until: Now,
 }
 
-/// Those of one source, in order.
+/// The waiting blocks of one source, in order.
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<Planned>,
-    /// How many at its front are a probe.
+    /// Number of blocks at the front that belong to a probe.
     probe: usize,
 }
 
-/// Those of all sources.
+/// The queues of all sources.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     queues: BySource<Queue>,
@@ -44,25 +44,25 @@ impl Queues {
             .all(|source| self.queues.of(source).waiting.is_empty())
     }
 
-    /// Adds blocks; answers how many found no room.
+    /// Appends blocks and returns how many did not fit.
     pub(super) fn push(&mut self, source: Source, planned: Vec<Planned>) -> u64 {
         let waiting = &mut self.queues.of_mut(source).waiting;
-        let room = WAITING_MAX.saturating_sub(waiting.len());
-        let refused = planned.len().saturating_sub(room);
-        waiting.extend(planned.into_iter().take(room));
+        let free_slots = WAITING_MAX.saturating_sub(waiting.len());
+        let refused = planned.len().saturating_sub(free_slots);
+        waiting.extend(planned.into_iter().take(free_slots));
         crate::policy::count(refused)
     }
 
-    /// Puts the first of these before all others. A closed source has nothing else that could be sent.
-    pub(super) fn probe(&mut self, source: Source, planned: &[Planned], most: usize) {
+    /// Puts up to `limit` of these blocks at the front, as a probe. A closed source may send nothing else.
+    pub(super) fn probe(&mut self, source: Source, planned: &[Planned], limit: usize) {
         let queue = self.queues.of_mut(source);
-        for planned in planned.iter().take(most).rev() {
+        for planned in planned.iter().take(limit).rev() {
             queue.waiting.push_front(*planned);
             queue.probe += 1;
         }
     }
 
-    /// The next block and whether it is of a probe, after those whose time is over were dropped: so many.
+    /// Drops expired blocks from the front. Returns the next block with whether it belongs to a probe, and the number dropped.
     pub(super) fn next(&mut self, source: Source, now: Now) -> (Option<(Planned, bool)>, u64) {
         let mut dropped = 0;
         while let Some(first) = self.queues.of(source).waiting.front() {
@@ -82,12 +82,12 @@ impl Queues {
         queue.probe = queue.probe.saturating_sub(1);
     }
 
-    /// Takes out what a request has come to fetch itself.
+    /// Removes blocks that a request is now fetching itself.
     pub(super) fn drop_demanded(&mut self, keys: &BTreeSet<BlockKey>) {
         self.retain(|planned| !keys.contains(&planned.wanted.address.key));
     }
 
-    /// Takes out a domain's.
+    /// Removes a domain's blocks.
     pub(super) fn purge(&mut self, arena: ArenaId) {
         self.retain(|planned| planned.arena != arena);
     }
@@ -95,14 +95,14 @@ impl Queues {
     fn retain(&mut self, mut keeps: impl FnMut(&Planned) -> bool) {
         for source in Source::ALL {
             let queue = self.queues.of_mut(source);
-            let mut place = 0;
+            let mut index = 0;
             let mut probe = queue.probe;
             queue.waiting.retain(|planned| {
                 let kept = keeps(planned);
-                if !kept && place < queue.probe {
+                if !kept && index < queue.probe {
                     probe -= 1;
                 }
-                place += 1;
+                index += 1;
                 kept
             });
             queue.probe = probe;

@@ -9,24 +9,24 @@ use super::{Flight, Prefetcher};
 use crate::event::ArenaId;
 use crate::time::Now;
 
-/// Blocks of one fetch, so that budgets are given back piece by piece, and a late block is not later for its company.
+/// Maximum blocks per fetch, so that budget is released gradually and an urgent block does not wait for a large batch.
 pub(super) const FETCH_BLOCKS_MAX: usize = 16;
 
 impl Prefetcher {
-    /// Sends what the budgets allow, the surer sources first.
+    /// Issues the fetches that the budgets allow, the more certain sources first.
     pub(super) fn pump(&mut self, now: Now, effects: &mut Vec<PrefetchEffect>) {
         for source in Source::ALL {
             let mut ready: BTreeMap<(ArenaId, LinkId), VecDeque<Planned>> = BTreeMap::new();
             let mut order = Vec::new();
             loop {
                 let (planned, dropped) = self.queues.next(source, now);
-                let tally = self.ledger.figures.by_source.of_mut(source);
+                let tally = self.ledger.stats.by_source.of_mut(source);
                 tally.held_back_blocks += dropped;
                 let Some((planned, is_probe)) = planned else {
                     break;
                 };
                 let key = planned.wanted.address.key;
-                if self.ledger.watches(&key) {
+                if self.ledger.is_tracked(&key) {
                     self.queues.pop(source);
                     continue;
                 }
@@ -34,7 +34,8 @@ impl Prefetcher {
                     break;
                 }
                 self.queues.pop(source);
-                self.ledger.ask(planned.arena, key, source, planned.bytes);
+                self.ledger
+                    .start_fetch(planned.arena, key, source, planned.bytes);
                 let name = (planned.arena, planned.link);
                 let batch = ready.entry(name).or_insert_with(|| {
                     order.push(name);
@@ -55,7 +56,7 @@ impl Prefetcher {
     fn may_send(&self, source: Source, bytes: u64, is_probe: bool) -> bool {
         let in_flight = self.ledger.in_flight_bytes().saturating_add(bytes);
         let at_risk = self.ledger.at_risk_bytes(source).saturating_add(bytes);
-        // A probe is small by its number of blocks; it too stays below what the source may ever have.
+        // A probe has few blocks. It bypasses the allowance, but not the source's hard limit.
         let allowed = if is_probe {
             self.config.at_risk_bytes_max
         } else {
@@ -63,7 +64,7 @@ impl Prefetcher {
         };
         in_flight <= self.config.in_flight_bytes_max_of(source)
             && at_risk <= allowed
-            && self.ledger.has_room()
+            && self.ledger.has_capacity()
     }
 
     fn send(

@@ -11,35 +11,34 @@ use crate::event::ArenaId;
 use crate::key::{BlockAddress, BlockKey};
 use crate::time::Now;
 
-/// Conversations watched; the one that has been silent for the longest gives way.
+/// Maximum conversations tracked. The one that has been idle longest is dropped first.
 pub(super) const SESSIONS_MAX: usize = 4_096;
 
-/// Blocks of all of them together: 16 MiB of addresses.
+/// Maximum blocks of all conversations together: 16 MiB of addresses.
 const BLOCKS_MAX: usize = 262_144;
 
-/// Blocks of one; the first ones, since a prefix without its beginning is none.
+/// Maximum blocks per conversation. The first ones are kept, since a prefix is useless without its beginning.
 const CHAIN_BLOCKS_MAX: usize = 2_048;
 
 /// Turns seen between two estimates.
 const ESTIMATE_TURNS: u32 = 64;
 
-/// Looks at one conversation in one silence: what was fetched may be gone again before it goes on.
-const LOOKS_MAX: u8 = 8;
+/// Maximum prefetch attempts per idle period. Fetched blocks may be evicted again before the conversation resumes.
+const ATTEMPTS_MAX: u8 = 8;
 
-/// Chance from which a conversation is fetched. Twice what the throttle takes for break-even, since a guess should not need
-/// to be throttled.
-pub(super) const CHANCE_MIN: f64 = 0.5;
+/// Minimum resume probability for a prefetch. Twice the throttle's break-even accuracy, so that these guesses need no throttling.
+pub(super) const PROBABILITY_MIN: f64 = 0.5;
 
-/// A hint lapses when this part of its time and [`GRACE_MS`] have passed beyond it.
+/// A hint expires after it is due, by its lead time divided by this, plus [`GRACE_MS`].
 const GRACE_PART: u64 = 4;
 
 /// See [`GRACE_PART`].
 const GRACE_MS: u64 = 1_000;
 
-/// Fetching begins this long before a conversation is expected, and twice the time that loading takes.
+/// Fetching begins this long before a hinted turn.
 const LEAD_MS: u64 = 1_000;
 
-/// Hints further off than this are not taken.
+/// Hints further in the future than this are ignored.
 const AHEAD_MS_MAX: u64 = 600_000;
 
 #[derive(Debug)]
@@ -50,10 +49,10 @@ struct Session {
     block_tokens: u32,
     turns: u32,
     last: Now,
-    looks: u8,
-    /// When it is looked at next.
+    attempts: u8,
+    /// When it is next considered for a prefetch.
     due: Option<Now>,
-    /// Until when a client's word that it goes on holds.
+    /// Expiry of the client's hint that the conversation continues.
     hinted_until: Option<Now>,
 }
 
@@ -74,11 +73,11 @@ pub(super) struct DueSession {
     pub(super) arena: ArenaId,
     pub(super) chain: Vec<BlockAddress>,
     pub(super) block_tokens: u32,
-    /// Until when what is fetched is given the chance to be used.
+    /// Until when the fetched blocks may be used before they count as wasted.
     pub(super) until: Now,
 }
 
-/// See the module.
+/// The tracked conversations and their prefetch schedule.
 #[derive(Debug)]
 pub(super) struct Sessions {
     hold_ms: u64,
@@ -86,7 +85,7 @@ pub(super) struct Sessions {
     ends: BTreeMap<(ArenaId, BlockKey), u64>,
     names: BTreeMap<(ArenaId, SessionName), u64>,
     due: BTreeSet<(Now, u64)>,
-    silent: BTreeSet<(Now, u64)>,
+    idle: BTreeSet<(Now, u64)>,
     blocks: usize,
     next: u64,
     hazard: Hazard,
@@ -101,7 +100,7 @@ impl Sessions {
             ends: BTreeMap::new(),
             names: BTreeMap::new(),
             due: BTreeSet::new(),
-            silent: BTreeSet::new(),
+            idle: BTreeSet::new(),
             blocks: 0,
             next: 0,
             hazard: Hazard::new(),
@@ -109,7 +108,7 @@ impl Sessions {
         }
     }
 
-    /// A request has come: a conversation begins or goes on.
+    /// Records a request, which starts or continues a conversation.
     pub(super) fn arrive(&mut self, arrival: &Arrival, now: Now) {
         let Arrival {
             arena,
@@ -132,8 +131,8 @@ impl Sessions {
         });
         let before = found.and_then(|id| self.take(id));
         let turns = before.as_ref().map_or(1, |session| {
-            let silent_ms = now.since_ms(session.last);
-            self.hazard.went_on(session.class(), silent_ms);
+            let idle_ms = now.since_ms(session.last);
+            self.hazard.record_resume(session.class(), idle_ms);
             session.turns.saturating_add(1)
         });
         let id = found.unwrap_or(self.next);
@@ -145,7 +144,7 @@ impl Sessions {
             block_tokens: *block_tokens,
             turns,
             last: now,
-            looks: 0,
+            attempts: 0,
             due: None,
             hinted_until: None,
         };
@@ -154,22 +153,22 @@ impl Sessions {
         if self.turns_seen >= ESTIMATE_TURNS {
             self.turns_seen = 0;
             let sessions = self.sessions.values();
-            let silent = sessions.map(|session| (session.class(), now.since_ms(session.last)));
-            self.hazard.rebuild(silent);
+            let idle = sessions.map(|session| (session.class(), now.since_ms(session.last)));
+            self.hazard.rebuild(idle);
         }
         self.plan(id);
         while self.sessions.len() > SESSIONS_MAX || self.blocks > BLOCKS_MAX {
-            let Some((_, oldest)) = self.silent.first().copied() else {
+            let Some((_, oldest)) = self.idle.first().copied() else {
                 break;
             };
             if let Some(session) = self.take(oldest) {
-                let silent_ms = now.since_ms(session.last);
-                self.hazard.lost_sight(session.class(), silent_ms);
+                let idle_ms = now.since_ms(session.last);
+                self.hazard.record_censored(session.class(), idle_ms);
             }
         }
     }
 
-    /// A client says something of a conversation that it named.
+    /// Applies a client's hint to a named conversation.
     pub(super) fn hint(&mut self, arena: ArenaId, name: SessionName, hint: SessionHint, now: Now) {
         let Some(id) = self.names.get(&(arena, name)).copied() else {
             return;
@@ -177,17 +176,17 @@ impl Sessions {
         match hint {
             SessionHint::Over => {
                 if let Some(session) = self.take(id) {
-                    let silent_ms = now.since_ms(session.last);
-                    self.hazard.lost_sight(session.class(), silent_ms);
+                    let idle_ms = now.since_ms(session.last);
+                    self.hazard.record_censored(session.class(), idle_ms);
                 }
             }
             SessionHint::Due { ms } if ms <= AHEAD_MS_MAX => {
                 let until = now.add_ms(ms + ms / GRACE_PART + GRACE_MS);
                 if let Some(session) = self.sessions.get_mut(&id) {
                     session.hinted_until = Some(until);
-                    session.looks = 0;
+                    session.attempts = 0;
                 }
-                self.look_at(id, Some(now.add_ms(ms.saturating_sub(LEAD_MS))));
+                self.schedule(id, Some(now.add_ms(ms.saturating_sub(LEAD_MS))));
             }
             SessionHint::Due { .. } => {}
         }
@@ -195,31 +194,31 @@ impl Sessions {
 
     /// The next conversation to be fetched, if one is due by now.
     pub(super) fn due(&mut self, now: Now) -> Option<DueSession> {
-        // Each turn of the loop takes one out of the queue, or puts it back for later than now.
+        // Each iteration removes one from the queue, or reschedules it for later than now.
         while let Some((_, id)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
-            self.look_at(id, None);
+            self.schedule(id, None);
             let Some(session) = self.sessions.get_mut(&id) else {
                 continue;
             };
             let until = match session.hinted_until {
                 Some(until) if until > now => until,
                 Some(_) => {
-                    // It was said to go on and did not. What is known of others holds again, from here on.
+                    // The hint expired without a new turn. Fall back to the statistical estimate.
                     session.hinted_until = None;
                     self.plan(id);
                     continue;
                 }
                 None => {
-                    let silent_ms = now.since_ms(session.last);
-                    let chance = self.hazard.within(session.class(), silent_ms, self.hold_ms);
-                    if chance < CHANCE_MIN {
+                    let idle_ms = now.since_ms(session.last);
+                    let probability = self.hazard.within(session.class(), idle_ms, self.hold_ms);
+                    if probability < PROBABILITY_MIN {
                         continue;
                     }
                     now.add_ms(self.hold_ms)
                 }
             };
-            session.looks += 1;
-            let again = session.looks < LOOKS_MAX;
+            session.attempts += 1;
+            let again = session.attempts < ATTEMPTS_MAX;
             let due = DueSession {
                 arena: session.arena,
                 chain: session.chain.clone(),
@@ -227,7 +226,7 @@ impl Sessions {
                 until,
             };
             let pause_ms = (until.since_ms(now) / 4).max(1);
-            self.look_at(id, again.then(|| now.add_ms(pause_ms)));
+            self.schedule(id, again.then(|| now.add_ms(pause_ms)));
             return Some(due);
         }
         None
@@ -236,28 +235,28 @@ impl Sessions {
     /// Forgets a domain.
     pub(super) fn purge(&mut self, arena: ArenaId) {
         let of = |(id, session): (&u64, &Session)| (session.arena == arena).then_some(*id);
-        let gone: Vec<u64> = self.sessions.iter().filter_map(of).collect();
-        for id in gone {
+        let purged: Vec<u64> = self.sessions.iter().filter_map(of).collect();
+        for id in purged {
             self.take(id);
         }
     }
 
-    /// Looks at a conversation as soon as it is likely enough to go on.
+    /// Schedules a conversation's check for the earliest time at which it is likely enough to resume.
     fn plan(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else {
             return;
         };
         let class = session.class();
         let last = session.last;
-        let mut silences = (0..BINS).map(bin_start_ms);
-        let due_ms = silences.find(|silent_ms| {
-            let chance = self.hazard.within(class, *silent_ms, self.hold_ms);
-            chance >= CHANCE_MIN
+        let mut idle_times = (0..BINS).map(bin_start_ms);
+        let due_ms = idle_times.find(|idle_ms| {
+            let probability = self.hazard.within(class, *idle_ms, self.hold_ms);
+            probability >= PROBABILITY_MIN
         });
-        self.look_at(id, due_ms.map(|ms| last.add_ms(ms)));
+        self.schedule(id, due_ms.map(|ms| last.add_ms(ms)));
     }
 
-    fn look_at(&mut self, id: u64, at: Option<Now>) {
+    fn schedule(&mut self, id: u64, at: Option<Now>) {
         if let Some(session) = self.sessions.get_mut(&id) {
             if let Some(before) = std::mem::replace(&mut session.due, at) {
                 self.due.remove(&(before, id));
@@ -273,7 +272,7 @@ impl Sessions {
         if let Some(name) = session.name {
             self.names.insert((session.arena, name), id);
         }
-        self.silent.insert((session.last, id));
+        self.idle.insert((session.last, id));
         self.blocks += session.chain.len();
         self.sessions.insert(id, session);
     }
@@ -292,7 +291,7 @@ impl Sessions {
         if let Some(due) = session.due {
             self.due.remove(&(due, id));
         }
-        self.silent.remove(&(session.last, id));
+        self.idle.remove(&(session.last, id));
         self.blocks -= session.chain.len();
         Some(session)
     }
@@ -300,10 +299,10 @@ impl Sessions {
 
 #[cfg(test)]
 impl Sessions {
-    /// What must hold after every event.
+    /// Asserts the invariants that hold after every event.
     pub(super) fn check(&self) {
         assert!(self.sessions.len() <= SESSIONS_MAX && self.blocks <= BLOCKS_MAX);
-        assert_eq!(self.silent.len(), self.sessions.len());
+        assert_eq!(self.idle.len(), self.sessions.len());
         let due = self.sessions.values().filter(|of| of.due.is_some()).count();
         assert_eq!(self.due.len(), due);
         assert!(self.ends.len() <= 2 * self.sessions.len());
@@ -312,7 +311,7 @@ impl Sessions {
         assert_eq!(blocks, self.blocks);
     }
 
-    pub(super) fn watched(&self) -> usize {
+    pub(super) fn tracked(&self) -> usize {
         self.sessions.len()
     }
 }

@@ -1,13 +1,13 @@
 //! The prefetch sources: the reasons for which a block is prefetched.
 
-/// Why a block is fetched before it is asked for, the surest first.
+/// The reason for a prefetch, the most certain first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Source {
-    /// A request has come and will ask for it.
+    /// A request has arrived and will need the block.
     Arrival,
-    /// A chain is being read, and it follows there.
+    /// The block usually follows a chain that is being read.
     ReadAhead,
-    /// A conversation is likely to go on soon.
+    /// A conversation is likely to resume soon.
     Session,
 }
 
@@ -25,19 +25,19 @@ impl Source {
     }
 }
 
-/// Something for each source.
+/// One value per source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BySource<T> {
-    /// Of arrivals.
+    /// The value for arrivals.
     pub arrival: T,
-    /// Of reading ahead.
+    /// The value for read-ahead.
     pub read_ahead: T,
-    /// Of sessions.
+    /// The value for sessions.
     pub session: T,
 }
 
 impl<T> BySource<T> {
-    /// One of each, made.
+    /// Creates each source's value with `make`.
     pub fn make(mut make: impl FnMut(Source) -> T) -> Self {
         Self {
             arrival: make(Source::Arrival),
@@ -46,7 +46,7 @@ impl<T> BySource<T> {
         }
     }
 
-    /// That of a source.
+    /// Returns a source's value.
     pub const fn of(&self, source: Source) -> &T {
         match source {
             Source::Arrival => &self.arrival,
@@ -55,7 +55,7 @@ impl<T> BySource<T> {
         }
     }
 
-    /// That of a source, to be changed.
+    /// Returns a source's value, mutably.
     pub const fn of_mut(&mut self, source: Source) -> &mut T {
         match source {
             Source::Arrival => &mut self.arrival,

@@ -16,37 +16,37 @@ const LINK: LinkId = LinkId(9);
 /// Bytes of every block in tests.
 const BLOCK_BYTES: u64 = 1 << 20;
 
-/// Block `place` of chain `chain`.
-fn address(chain: u32, place: u32) -> BlockAddress {
-    let key = |place: u32| {
+/// Block `index` of chain `chain`.
+fn address(chain: u32, index: u32) -> BlockAddress {
+    let key = |index: u32| {
         let mut bytes = [0; 32];
         bytes[..4].copy_from_slice(&chain.to_le_bytes());
-        bytes[4..8].copy_from_slice(&place.to_le_bytes());
+        bytes[4..8].copy_from_slice(&index.to_le_bytes());
         BlockKey::from_bytes(bytes)
     };
     BlockAddress {
-        key: key(place),
-        run: key(place / 16 * 16),
+        key: key(index),
+        run: key(index / 16 * 16),
     }
 }
 
-fn addresses(chain: u32, places: std::ops::Range<u32>) -> Vec<BlockAddress> {
-    places.map(|place| address(chain, place)).collect()
+fn addresses(chain: u32, indices: std::ops::Range<u32>) -> Vec<BlockAddress> {
+    indices.map(|index| address(chain, index)).collect()
 }
 
-/// A prefetcher and what it last asked for.
-struct Rig {
+/// A prefetcher with the effects of its last event.
+struct Fixture {
     prefetcher: Prefetcher,
     now: Now,
     effects: Vec<PrefetchEffect>,
 }
 
-/// A cache of 512 blocks: 64 at risk for each source, of which 16 at first; 8 on their way.
+/// A cache of 512 blocks: up to 64 at risk for each source (16 at first), and 8 in flight.
 fn config() -> PrefetchConfig {
     PrefetchConfig::of_bytes(512 * BLOCK_BYTES)
 }
 
-impl Rig {
+impl Fixture {
     fn new(config: PrefetchConfig) -> Self {
         Self {
             prefetcher: Prefetcher::new(config),
@@ -55,7 +55,7 @@ impl Rig {
         }
     }
 
-    fn tell(&mut self, event: PrefetchEvent) -> &[PrefetchEffect] {
+    fn handle(&mut self, event: PrefetchEvent) -> &[PrefetchEffect] {
         self.effects.clear();
         self.prefetcher.handle(event, self.now, &mut self.effects);
         self.prefetcher.ledger.check();
@@ -75,22 +75,22 @@ impl Rig {
             block_tokens: 512,
             session: session.map(SessionName),
         };
-        self.tell(PrefetchEvent::Arrived(arrival));
+        self.handle(PrefetchEvent::Arrived(arrival));
     }
 
-    /// The question that is open, and its blocks.
-    fn question(&self) -> Option<(Ticket, Vec<BlockAddress>)> {
+    /// Returns the ticket and blocks of the last event's location query.
+    fn query(&self) -> Option<(Ticket, Vec<BlockAddress>)> {
         self.effects.iter().find_map(|effect| match effect {
             PrefetchEffect::Locate { ticket, blocks, .. } => Some((*ticket, blocks.clone())),
             PrefetchEffect::Fetch { .. } => None,
         })
     }
 
-    /// Answers the question of the last event.
-    fn locate(&mut self, held: impl Fn(&BlockAddress) -> Held) -> &[PrefetchEffect] {
-        let (ticket, blocks) = self.question().expect("a question was asked");
+    /// Replies to the last event's location query.
+    fn locate(&mut self, held: impl Fn(&BlockAddress) -> BlockLocation) -> &[PrefetchEffect] {
+        let (ticket, blocks) = self.query().expect("a question was asked");
         let held = blocks.iter().map(held).collect();
-        self.tell(PrefetchEvent::Located { ticket, held })
+        self.handle(PrefetchEvent::Located { ticket, held })
     }
 
     /// The blocks that the last event has fetched, with their tickets.
@@ -102,26 +102,26 @@ impl Rig {
         self.effects.iter().filter_map(fetch).collect()
     }
 
-    /// Lands what the last event has fetched, and what is fetched because of that, all of it alike; gives all of it.
-    fn land(&mut self, landing: Landing) -> Vec<BlockAddress> {
+    /// Completes the last event's fetches, and all that follow from them, with the same outcome. Returns their blocks.
+    fn complete_fetches(&mut self, outcome: FetchOutcome) -> Vec<BlockAddress> {
         let mut fetched: VecDeque<_> = self.fetched().into();
-        let mut landed = Vec::new();
+        let mut completed = Vec::new();
         while let Some((ticket, blocks)) = fetched.pop_front() {
-            let landings = vec![landing; blocks.len()];
-            landed.extend(blocks.iter().map(|wanted| wanted.address));
-            self.tell(PrefetchEvent::Landed {
+            let outcomes = vec![outcome; blocks.len()];
+            completed.extend(blocks.iter().map(|wanted| wanted.address));
+            self.handle(PrefetchEvent::Landed {
                 ticket,
-                landings,
+                landings: outcomes,
                 elapsed_us: 1_000,
             });
             fetched.extend(self.fetched());
         }
-        landed
+        completed
     }
 
-    fn demand(&mut self, blocks: Vec<BlockAddress>, found: Held, is_whole: bool) {
+    fn demand(&mut self, blocks: Vec<BlockAddress>, found: BlockLocation, is_whole: bool) {
         let found = vec![found; blocks.len()];
-        self.tell(PrefetchEvent::Demanded(Demand {
+        self.handle(PrefetchEvent::Demanded(Demand {
             arena: ARENA,
             blocks,
             found,
@@ -135,9 +135,9 @@ impl Rig {
     }
 }
 
-const THERE: Held = Held::There {
+const REMOTE: BlockLocation = BlockLocation::There {
     link: LINK,
     bytes: BLOCK_BYTES,
 };
 
-const STORED: Landing = Landing::Stored { bytes: BLOCK_BYTES };
+const STORED: FetchOutcome = FetchOutcome::Stored { bytes: BLOCK_BYTES };

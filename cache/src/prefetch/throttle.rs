@@ -11,21 +11,21 @@
 //! allowance, the source is closed. A closed source is retried with small probes, chosen at random from what it would have
 //! fetched. The delay doubles after each failed probe, and the first probe above break-even reopens the source.
 
-use crate::policy::chance::Chance;
+use crate::policy::rng::SplitMix64;
 use crate::time::Now;
 
-/// Used blocks for each judged below which a source costs more than it saves, as a ratio: 1 in 4.
+/// Break-even accuracy, as (used, total). Below it, a source costs more than it saves.
 const BREAK_EVEN: (u32, u32) = (1, 4);
 
-/// Blocks judged before the allowance changes: enough that an accuracy of one half is seldom taken for one of a quarter
+/// Outcomes per window, after which the allowance changes. Enough that an accuracy of one half is rarely mistaken for a quarter
 /// (binomial: below 0.3 %).
 const WINDOW_BLOCKS: u32 = 32;
 
-/// Blocks of a probe, and judged after one.
+/// Blocks per probe, and outcomes per window while the source is closed.
 pub(super) const PROBE_BLOCKS: u32 = 8;
 
-/// The allowance is never below this part of its greatest value, unless the source is closed.
-const SMALLEST_PART: u64 = 64;
+/// An open source's allowance is at least the maximum divided by this.
+const MIN_DIVISOR: u64 = 64;
 
 /// Time until the first probe of a closed source.
 const PROBE_AFTER_MS: u64 = 5_000;
@@ -33,41 +33,41 @@ const PROBE_AFTER_MS: u64 = 5_000;
 /// The longest time until a probe.
 const PROBE_AFTER_MS_MAX: u64 = 320_000;
 
-/// One in so many of what a closed source would fetch is taken for the probe, once it is time.
+/// Once a probe is due, each prefetch of a closed source becomes the probe with a probability of one in this.
 const PROBE_ONE_IN: u32 = 4;
 
-/// What a source may do now.
+/// What a source may fetch now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Grant {
-    /// Bytes at risk up to this.
+    /// Up to this many bytes at risk.
     Bytes(u64),
-    /// A probe, of so many blocks.
+    /// One probe of `PROBE_BLOCKS` blocks.
     Probe,
-    /// Nothing.
+    /// Nothing: the source is closed.
     Closed,
 }
 
-/// See the module.
+/// Adapts one source's allowance of speculative bytes to its accuracy.
 #[derive(Clone, Debug)]
 pub(super) struct Throttle {
-    most_bytes: u64,
-    /// 0 when closed.
+    bytes_max: u64,
+    /// The current allowance; 0 when closed.
     bytes: u64,
-    judged: u32,
+    outcomes: u32,
     used: u32,
     probe_at: Now,
     probe_after_ms: u64,
-    /// A probe was granted since the source closed: what was fetched before that proves nothing new.
+    /// Whether a probe was granted since the source closed. Outcomes of earlier fetches are ignored.
     is_probed: bool,
 }
 
 impl Throttle {
-    /// Begins open, with a quarter of the most: trust is quickly earned.
-    pub(super) const fn new(most_bytes: u64) -> Self {
+    /// Starts open, with a quarter of the maximum, since the allowance grows quickly.
+    pub(super) const fn new(bytes_max: u64) -> Self {
         Self {
-            most_bytes,
-            bytes: most_bytes / 4,
-            judged: 0,
+            bytes_max,
+            bytes: bytes_max / 4,
+            outcomes: 0,
             used: 0,
             probe_at: Now(0),
             probe_after_ms: PROBE_AFTER_MS,
@@ -80,12 +80,12 @@ impl Throttle {
         self.bytes
     }
 
-    /// What may be fetched now. A probe that is granted is spent.
-    pub(super) fn grant(&mut self, now: Now, chance: &mut Chance) -> Grant {
-        if self.bytes > 0 || self.most_bytes == 0 {
+    /// Returns what may be fetched now. Granting a probe uses it up.
+    pub(super) fn grant(&mut self, now: Now, rng: &mut SplitMix64) -> Grant {
+        if self.bytes > 0 || self.bytes_max == 0 {
             return Grant::Bytes(self.bytes);
         }
-        if now < self.probe_at || chance.below(PROBE_ONE_IN) > 0 {
+        if now < self.probe_at || rng.below(PROBE_ONE_IN) > 0 {
             return Grant::Closed;
         }
         self.probe_at = now.add_ms(self.probe_after_ms);
@@ -93,29 +93,27 @@ impl Throttle {
         Grant::Probe
     }
 
-    /// A block's fate is known.
-    pub(super) fn judge(&mut self, is_used: bool, now: Now) {
+    /// Records whether a prefetched block was used.
+    pub(super) fn record(&mut self, is_used: bool, now: Now) {
         if self.bytes == 0 && !self.is_probed {
             return;
         }
-        self.judged += 1;
+        self.outcomes += 1;
         self.used += u32::from(is_used);
         let window = if self.bytes > 0 {
             WINDOW_BLOCKS
         } else {
             PROBE_BLOCKS
         };
-        if self.judged < window {
+        if self.outcomes < window {
             return;
         }
-        let is_good = self.used * BREAK_EVEN.1 >= self.judged * BREAK_EVEN.0;
-        (self.judged, self.used) = (0, 0);
-        let smallest = (self.most_bytes / SMALLEST_PART)
-            .max(1)
-            .min(self.most_bytes);
+        let is_good = self.used * BREAK_EVEN.1 >= self.outcomes * BREAK_EVEN.0;
+        (self.outcomes, self.used) = (0, 0);
+        let smallest = (self.bytes_max / MIN_DIVISOR).max(1).min(self.bytes_max);
         match (is_good, self.bytes > 0) {
             (true, _) => {
-                self.bytes = (self.bytes.max(smallest / 2) * 2).min(self.most_bytes);
+                self.bytes = (self.bytes.max(smallest / 2) * 2).min(self.bytes_max);
                 self.probe_after_ms = PROBE_AFTER_MS;
             }
             (false, true) => {
@@ -138,16 +136,16 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    const MOST: u64 = 1 << 20;
+    const BYTES_MAX: u64 = 1 << 20;
 
-    fn judge(throttle: &mut Throttle, used: u32, wasted: u32, now: Now) {
-        (0..used).for_each(|_| throttle.judge(true, now));
-        (0..wasted).for_each(|_| throttle.judge(false, now));
+    fn record(throttle: &mut Throttle, used: u32, wasted: u32, now: Now) {
+        (0..used).for_each(|_| throttle.record(true, now));
+        (0..wasted).for_each(|_| throttle.record(false, now));
     }
 
     fn closed() -> Throttle {
-        let mut throttle = Throttle::new(MOST);
-        judge(&mut throttle, 0, 32 * 10, Now(0));
+        let mut throttle = Throttle::new(BYTES_MAX);
+        record(&mut throttle, 0, 32 * 10, Now(0));
         assert_eq!(
             throttle.probe_after_ms, PROBE_AFTER_MS,
             "what was under way is no probe"
@@ -157,7 +155,7 @@ mod tests {
 
     #[test]
     fn each_window_halves_or_doubles_the_allowance() {
-        // Used and wasted of a window, and the allowance after it in parts of the most, from a quarter.
+        // Used and wasted blocks of one window, and the divisor of the maximum that gives the new allowance (initially 4).
         for (used, wasted, parts) in [
             (32, 0, 2),
             (8, 24, 2),
@@ -165,24 +163,28 @@ mod tests {
             (0, 32, 8),
             (20, 11, 4), // not a whole window yet
         ] {
-            let mut throttle = Throttle::new(MOST);
-            judge(&mut throttle, used, wasted, Now(0));
-            assert_eq!(throttle.allowance_bytes(), MOST / parts, "{used}, {wasted}");
+            let mut throttle = Throttle::new(BYTES_MAX);
+            record(&mut throttle, used, wasted, Now(0));
+            assert_eq!(
+                throttle.allowance_bytes(),
+                BYTES_MAX / parts,
+                "{used}, {wasted}"
+            );
         }
-        let mut throttle = Throttle::new(MOST);
-        judge(&mut throttle, 32 * 9, 0, Now(0));
-        assert_eq!(throttle.allowance_bytes(), MOST, "and no more");
+        let mut throttle = Throttle::new(BYTES_MAX);
+        record(&mut throttle, 32 * 9, 0, Now(0));
+        assert_eq!(throttle.allowance_bytes(), BYTES_MAX, "and no more");
     }
 
     #[test]
     fn a_source_that_is_never_right_closes_and_is_probed_ever_more_seldom() {
-        let (mut throttle, mut chance) = (closed(), Chance::new(7));
+        let (mut throttle, mut rng) = (closed(), SplitMix64::new(7));
         assert_eq!(throttle.allowance_bytes(), 0);
         let mut granted = Vec::new();
         for now in (0..1_000_000).step_by(100).map(Now) {
-            if throttle.grant(now, &mut chance) == Grant::Probe {
+            if throttle.grant(now, &mut rng) == Grant::Probe {
                 granted.push(now.0);
-                judge(&mut throttle, 1, PROBE_BLOCKS - 1, now);
+                record(&mut throttle, 1, PROBE_BLOCKS - 1, now);
             }
         }
         assert!((4..12).contains(&granted.len()), "{granted:?}");
@@ -197,24 +199,24 @@ mod tests {
 
     #[test]
     fn a_probe_that_is_right_opens_it_and_it_earns_the_whole_again() {
-        let (mut throttle, mut chance) = (closed(), Chance::new(7));
+        let (mut throttle, mut rng) = (closed(), SplitMix64::new(7));
         let mut times = (PROBE_AFTER_MS..).step_by(100).map(Now);
-        let probe = times.find(|now| throttle.grant(*now, &mut chance) == Grant::Probe);
-        judge(
+        let probe = times.find(|now| throttle.grant(*now, &mut rng) == Grant::Probe);
+        record(
             &mut throttle,
             2,
             PROBE_BLOCKS - 2,
             probe.expect("one is granted in the end"),
         );
-        assert_eq!(throttle.allowance_bytes(), MOST / SMALLEST_PART);
-        judge(&mut throttle, 32 * 6, 0, Now(0));
-        assert_eq!(throttle.allowance_bytes(), MOST);
+        assert_eq!(throttle.allowance_bytes(), BYTES_MAX / MIN_DIVISOR);
+        record(&mut throttle, 32 * 6, 0, Now(0));
+        assert_eq!(throttle.allowance_bytes(), BYTES_MAX);
     }
 
     #[test]
     fn a_source_that_may_have_nothing_gets_nothing() {
-        let (mut throttle, mut chance) = (Throttle::new(0), Chance::new(1));
-        judge(&mut throttle, 64, 0, Now(0));
-        assert_eq!(throttle.grant(Now(1 << 40), &mut chance), Grant::Bytes(0));
+        let (mut throttle, mut rng) = (Throttle::new(0), SplitMix64::new(1));
+        record(&mut throttle, 64, 0, Now(0));
+        assert_eq!(throttle.grant(Now(1 << 40), &mut rng), Grant::Bytes(0));
     }
 }

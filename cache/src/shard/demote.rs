@@ -1,39 +1,39 @@
 //! Demotion: evicting a block by lending it to a lower tier.
 //!
 //! The block leaves every table at once, but its pages stay in use until the tier releases the lease. Eviction counts them as
-//! free already, and a writer that needs them is told to come back.
+//! free already, and a writer that needs them must retry.
 
 use std::collections::BTreeMap;
 
 use super::Shard;
-use super::room::Need;
+use super::capacity::Need;
 use crate::budget::Usage;
 use crate::effect::{Lent, Listed};
 use crate::event::{ArenaId, LeaseId};
 use crate::forest::BlockId;
 use crate::key::BlockKey;
-use crate::lease::{Claim, Claims, Holding};
+use crate::lease::{AllocationId, Claim, Claims};
 use crate::quota::DomainUse;
 
-/// A waiting writer demotes room for up to this many blocks like its own, and at most this fraction of the limit.
+/// A waiting writer demotes up to this many times its own size, and at most the limit divided by this.
 const BATCH: u64 = 32;
 
-/// What becomes of victims.
+/// What happens to evicted blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Demotion {
     /// They are dropped.
     #[default]
     Off,
-    /// Those of [`crate::Event::Evict`] are demoted; a reservation drops its own.
+    /// Victims of [`crate::Event::Evict`] are demoted; those of a reservation are dropped.
     Background,
     /// A reservation demotes its victims too, and is refused with `NoRoom` until enough pages are free.
     Always,
 }
 
-/// A block that was evicted and is lent to the lower tier.
+/// An evicted block that is leased to the lower tier.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Demoted {
-    /// What it was.
+    /// The block's description.
     pub block: Listed,
     /// Its pages.
     pub lent: Lent,
@@ -43,13 +43,13 @@ pub struct Demoted {
 pub(super) struct Demoting {
     pub(super) mode: Demotion,
     untaken: Vec<Demoted>,
-    /// The arena, bytes and tokens of each block that is still lent, and their sums.
+    /// The arena, bytes and tokens of each block that is still leased, and their sums.
     leases: BTreeMap<LeaseId, (ArenaId, u64, u64)>,
     bytes: u64,
     tokens: u64,
     /// Victims that were dropped since the last call of `take_demoted`.
     pub(super) dropped: u64,
-    /// The runs of blocks whose parents do not lead to it, because the lower tier has them.
+    /// Run heads of blocks whose parent links do not reach the head, because the lower tier has those blocks.
     pub(super) runs: BTreeMap<u32, BlockKey>,
 }
 
@@ -63,7 +63,7 @@ impl Demoting {
 }
 
 impl Shard {
-    /// Sets what becomes of victims from the next event on.
+    /// Sets what happens to evicted blocks from the next event on.
     pub const fn set_demotion(&mut self, mode: Demotion) {
         self.demoting.mode = mode;
     }
@@ -102,17 +102,21 @@ impl Shard {
         // Not `claim`, which would suspend the block in the policy that is about to evict it.
         let record = &mut self.table.records[id.0];
         record.leases += 1;
-        let holding = Holding {
+        let holding = AllocationId {
             arena: record.arena,
             first: record.first(),
         };
         let (header, tokens) = (record.header(), u64::from(record.tokens()));
-        let lease = self
-            .leases
-            .open(Claims::One(Claim { block: id, holding }), None);
+        let lease = self.leases.open(
+            Claims::One(Claim {
+                block: id,
+                allocation: holding,
+            }),
+            None,
+        );
         let bytes = self.bytes_of(&extents);
         self.drop_block(id, true);
-        self.counted.evicted += 1;
+        self.counters.evicted += 1;
         let (arena, ttl_ms, demoting) = (block.arena, block.ttl_ms, &mut self.demoting);
         demoting.leases.insert(lease, (arena, bytes, tokens));
         demoting.bytes += bytes;
@@ -128,8 +132,9 @@ impl Shard {
         (bytes, tokens)
     }
 
-    /// Whether a writer has to wait for demotions; starts as many as it needs. Admission is not asked, since with a lower tier
-    /// no victim is lost. For the same reason the parent may go, last, so that a chain can be longer than the shard.
+    /// Returns whether a writer must wait for demotions, and starts as many as it needs. Skips the admission check, since a lower
+    /// tier loses no victim. For the same reason the parent may be demoted, as a last resort, so that a chain can be longer than
+    /// the shard.
     pub(super) fn awaits_demotion(
         &mut self,
         arena: ArenaId,
@@ -139,11 +144,11 @@ impl Shard {
         if self.demoting.mode != Demotion::Always {
             return false;
         }
-        let is_over_quota = self.lacks_own_room(arena, need.bytes, need.tokens);
+        let is_over_quota = self.exceeds_quota(arena, need.bytes, need.tokens);
         let quota = self.quotas.get(arena).map(|account| account.quota);
-        let is_hopeless = quota
+        let can_never_fit = quota
             .is_some_and(|quota| DomainUse::default().exceeds(&quota, need.bytes, need.tokens));
-        if is_hopeless || !is_over_quota && self.fits(need) {
+        if can_never_fit || !is_over_quota && self.fits(need) {
             return false;
         }
         let (mut bytes, mut limit) = (self.demoting.bytes, self.budget.bytes_max);
@@ -156,21 +161,21 @@ impl Shard {
                 .filter(|lease| lease.0 == arena);
             bytes = own.map(|lease| lease.1).sum();
         }
-        // No watermark runs ahead of a quota or of the limit on blocks, so a writer makes room for its successors too.
+        // Quotas and the block limit have no watermark, so a writer also frees space for its successors.
         let goal = need
             .bytes
             .saturating_mul(BATCH)
             .min(limit / BATCH)
             .max(need.bytes);
-        let mut spared = parent;
+        let mut excluded = parent;
         while bytes < goal {
             let victim = match is_over_quota {
-                true => self.own_victim(arena, spared),
-                false => self.victim(None, spared),
+                true => self.own_victim(arena, excluded),
+                false => self.victim(None, excluded),
             };
             match victim {
                 Some(victim) => bytes += self.demote(victim).0,
-                None if bytes < need.bytes && spared.take().is_some() => {}
+                None if bytes < need.bytes && excluded.take().is_some() => {}
                 None => break,
             }
         }

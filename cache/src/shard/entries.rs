@@ -8,8 +8,8 @@ use crate::effect::Effect;
 use crate::entry::{Entry, EntryBox, EntryCount, EntryFull, EntryId, EntryPage, charge, hash};
 use crate::time::Now;
 
-/// A shard's entries, for as long as one turn takes. Every write leaves the shard within its budget, as every event does; what it
-/// asks of the actor is added to the turn's effects, to be carried out before the next event.
+/// Access to a shard's entries during one actor step. Like every event, each write leaves the shard within its budget. Resulting
+/// effects are appended to the step's effects, and must be applied before the next event.
 #[derive(Debug)]
 pub struct EntryTable<'a> {
     shard: &'a mut Shard,
@@ -27,7 +27,7 @@ impl Shard {
 }
 
 impl EntryTable<'_> {
-    /// What a key holds. A cached entry counts as used.
+    /// Returns the entry under a key. This counts as a use of a cached entry.
     pub fn get(&mut self, at: EntryBox, key: &[u8]) -> Option<Entry> {
         let entries = &mut self.shard.entries;
         let id = entries.find(at, key)?;
@@ -35,7 +35,7 @@ impl EntryTable<'_> {
         entries.get(id).cloned()
     }
 
-    /// What [`Self::prefetch`] takes for a key.
+    /// Returns a key's hash for [`Self::prefetch`].
     pub fn hash(at: EntryBox, key: &[u8]) -> u64 {
         hash(at, key)
     }
@@ -45,20 +45,22 @@ impl EntryTable<'_> {
         self.shard.entries.prefetch(hashes);
     }
 
-    /// Stores an entry, in the place of what the key held. Cached entries give way for the quota, then blocks for the whole.
+    /// Stores an entry, replacing any under the same key. Evicts cached entries to meet the quota, then blocks to meet the total
+    /// budget.
     ///
     /// # Errors
-    /// When nothing may give way; what was stored before still is.
+    /// If not enough can be evicted. The previous entry is then unchanged.
     ///
     /// # Panics
-    /// When the shard breaks an invariant of its own, as [`Shard::handle`].
+    /// If an internal invariant is broken, as for [`Shard::handle`].
     pub fn put(&mut self, at: EntryBox, key: &[u8], entry: Entry) -> Result<(), EntryFull> {
         let shard = &mut *self.shard;
         let bytes = charge(key.len(), entry.value.len());
         let replaced = shard.entries.find(at, key);
-        // Whoever asked for room was promised it: of what has come to its domain since, what may go does, and the entry is stored.
-        shard.make_own_entry_room(key, bytes, replaced);
-        if !shard.make_entry_room(bytes, replaced) {
+        // The capacity check already promised this write. Evict what the domain can spare, but store the entry even if it is now
+        // over quota.
+        shard.make_entry_quota_space(key, bytes, replaced);
+        if !shard.make_entry_space(bytes, replaced) {
             return Err(EntryFull);
         }
         let freed = replaced.map_or(0, |id| shard.entries.bytes_of(id));
@@ -72,7 +74,7 @@ impl EntryTable<'_> {
         Ok(())
     }
 
-    /// Gives an entry another end; whether there is one.
+    /// Changes an entry's expiry time. Returns whether the entry exists.
     pub fn set_expires(&mut self, at: EntryBox, key: &[u8], expires: Option<Now>) -> bool {
         let found = self.shard.entries.find(at, key);
         if let Some(id) = found {
@@ -81,7 +83,7 @@ impl EntryTable<'_> {
         found.is_some()
     }
 
-    /// Removes an entry; whether there was one.
+    /// Removes an entry. Returns whether it existed.
     pub fn remove(&mut self, at: EntryBox, key: &[u8]) -> bool {
         let found = self.shard.entries.find(at, key);
         if let Some(id) = found {
@@ -91,14 +93,14 @@ impl EntryTable<'_> {
         found.is_some()
     }
 
-    /// Removes everything of a box; answers how many entries that was.
+    /// Removes all entries of a box and returns their number.
     pub fn clear(&mut self, at: EntryBox) -> u64 {
         self.remove_beginning(at, &[], usize::MAX)
     }
 
-    /// Removes entries of a box whose keys begin like this, some at most; answers how many.
+    /// Removes up to `entries_max` entries of a box whose keys start with `prefix`, and returns their number.
     pub fn remove_beginning(&mut self, at: EntryBox, prefix: &[u8], entries_max: usize) -> u64 {
-        let found = self.shard.entries.beginning(at, prefix).take(entries_max);
+        let found = self.shard.entries.with_prefix(at, prefix).take(entries_max);
         let found: Vec<EntryId> = found.collect();
         let mut removed = 0;
         for id in found {
@@ -111,11 +113,11 @@ impl EntryTable<'_> {
         removed
     }
 
-    /// Makes room for an entry besides bytes that are promised already, within its domain's quota too; whether there is. Asked before a write is promised, since
-    /// cached entries and blocks give way here, not when it is done.
+    /// Frees space for an entry in addition to already promised writes, within its domain's quota too. Returns whether it fits.
+    /// Call it before promising a write, so that cached entries and blocks are evicted now and not when the write is applied.
     ///
     /// # Units
-    /// `ahead_bytes` are what the promised entries will be charged: key, value and [`crate::ENTRY_OVERHEAD_BYTES`] each.
+    /// `ahead_bytes` is the charge for the promised entries: key, value and [`crate::ENTRY_OVERHEAD_BYTES`] each.
     pub fn has_room(
         &mut self,
         at: EntryBox,
@@ -125,17 +127,17 @@ impl EntryTable<'_> {
     ) -> bool {
         let replaced = self.shard.entries.find(at, key);
         let bytes = charge(key.len(), value_bytes).saturating_add(ahead_bytes);
-        let has_room = self.shard.make_own_entry_room(key, bytes, replaced)
-            && self.shard.make_entry_room(bytes, replaced);
-        if !has_room {
-            self.shard.counted.refused += 1;
+        let has_capacity = self.shard.make_entry_quota_space(key, bytes, replaced)
+            && self.shard.make_entry_space(bytes, replaced);
+        if !has_capacity {
+            self.shard.counters.refused += 1;
         }
         self.settle();
-        has_room
+        has_capacity
     }
 
-    /// Whether an entry's domain leaves enough to the others: it grows only while it keeps less than three times what is still free. So
-    /// one alone gets three quarters, and whoever comes later finds room.
+    /// Whether a write stays within its domain's fair share. A domain may grow only while its kept bytes are below three times the
+    /// free space, so a single domain gets three quarters and later ones still find space.
     ///
     /// # Source
     /// Choudhury, Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998.
@@ -155,7 +157,7 @@ impl EntryTable<'_> {
         self.shard.budget.entry_bytes_max
     }
 
-    /// Bytes of them that kept entries could still take: all but these and hard pins gives way to them.
+    /// Bytes still available to kept entries. Everything except kept entries and hard-pinned blocks counts as evictable.
     pub fn bytes_left(&self) -> u64 {
         let (budget, usage) = (&self.shard.budget, &self.shard.usage);
         let kept_bytes = self.shard.entries.kept_bytes();
@@ -164,8 +166,8 @@ impl EntryTable<'_> {
         of_both.saturating_sub(kept_bytes)
     }
 
-    /// The entries of a box after a key (from the first if none), in the order of keys: one at least if there is one, then no
-    /// more than are charged `bytes_max` together.
+    /// Returns a page of a box's entries after the key `after` (or from the start), in key order. The page is charged at most
+    /// `bytes_max`, but has at least one entry if any is left.
     pub fn page(&self, at: EntryBox, after: Option<&[u8]>, bytes_max: usize) -> EntryPage {
         let bytes_max = u64::try_from(bytes_max).unwrap_or(u64::MAX);
         let table = &self.shard.entries;
@@ -221,32 +223,32 @@ impl EntryTable<'_> {
         self.shard.entries.count(at, domains)
     }
 
-    /// What the entries of this key's owner are charged.
+    /// Bytes charged for all entries of this key's owner.
     pub fn charged(&self, key: &[u8]) -> u64 {
         self.shard.entries.bytes_owned(&crate::EntryOwner::of(key))
     }
 
-    /// Keys of a box whose time is over, some at most, the longest over first. They stay readable: only their owner ends them.
+    /// Returns up to `keys_max` expired keys of a box, earliest expiry first. They stay readable until their owner removes them.
     pub fn due(&self, at: EntryBox, now: Now, keys_max: usize) -> Vec<Arc<[u8]>> {
         self.shard.entries.due(at, now, keys_max)
     }
 
-    /// Boxes with an entry whose time is over, some at most, the longest over first.
+    /// Returns up to `boxes_max` boxes that have an expired entry, earliest expiry first.
     pub fn due_boxes(&self, now: Now, boxes_max: usize) -> Vec<EntryBox> {
         self.shard.entries.due_boxes(now, boxes_max)
     }
 
-    /// The first box after one (of all, if none) that has entries.
+    /// Returns the first non-empty box after `after`, or from the start if that is `None`.
     pub fn box_after(&self, after: Option<EntryBox>) -> Option<EntryBox> {
         self.shard.entries.box_after(after)
     }
 
-    /// Counts a client's lookup. Reading alone is not one: whoever decides a write reads, too.
+    /// Counts a client's lookup. Reads are not counted automatically, because deciding a write reads too.
     pub const fn count_lookup(&mut self, is_hit: bool) {
-        let counted = &mut self.shard.counted;
-        counted.entry_lookups += 1;
+        let counters = &mut self.shard.counters;
+        counters.entry_lookups += 1;
         if is_hit {
-            counted.entry_hits += 1;
+            counters.entry_hits += 1;
         }
     }
 
@@ -256,9 +258,9 @@ impl EntryTable<'_> {
 }
 
 impl Shard {
-    /// Evicts until `bytes` of entries fit in the place of `replaced`: cached entries for the quota of entries, then blocks
-    /// for the whole. What is replaced stays until then: a refused write changes nothing under its key.
-    fn make_entry_room(&mut self, bytes: u64, replaced: Option<EntryId>) -> bool {
+    /// Evicts until `bytes` of entries fit in place of `replaced`: cached entries to meet the entry limit, then blocks to meet the
+    /// total. Never evicts `replaced`, so a refused write leaves its key unchanged.
+    fn make_entry_space(&mut self, bytes: u64, replaced: Option<EntryId>) -> bool {
         let freed = replaced.map_or(0, |id| self.entries.bytes_of(id));
         let is_kept = |id| {
             let entry = self.entries.get(id);
@@ -267,7 +269,7 @@ impl Shard {
         let freed_kept = replaced.filter(|id| is_kept(*id)).map_or(0, |_| freed);
         let kept_bytes = self.entries.kept_bytes() - freed_kept;
         if kept_bytes.saturating_add(bytes) > self.budget.entry_bytes_max {
-            return false; // Evicting all that may go would not do.
+            return false; // Even evicting every cached entry would not be enough.
         }
         while (self.usage.entry_bytes - freed).saturating_add(bytes) > self.budget.entry_bytes_max {
             if self.evict_entry(replaced).is_none() {

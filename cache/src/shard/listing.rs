@@ -7,22 +7,22 @@ use crate::forest::BlockId;
 use crate::key::{BlockKey, PLACEMENT_RUN_BLOCKS};
 use crate::time::Now;
 
-/// Numbers looked at by one event: 4 096 records are 180 KiB, and the walk to a run's head is paid for found blocks only.
+/// Block ids scanned per event: 4 096 records are 180 KiB, and only found blocks need the walk to their run's head.
 const LIST_STEP: u32 = 4_096;
 
 impl Shard {
-    /// The blocks of a page.
+    /// Lists one page of blocks.
     ///
-    /// A block keeps its number for as long as it is here, so whoever goes from the first number to the last sees every
-    /// block that was here all the while, once; of others the changes tell.
+    /// A block keeps its id while it is present, so a full scan returns every block that was present throughout exactly once.
+    /// Change notifications cover the others.
     pub(super) fn list(&self, ticket: Ticket, page: ListPage) -> Effect {
         let ListPage { from, blocks_max } = page;
         let slots = self.forest.slots();
         let end = from.saturating_add(LIST_STEP).min(slots);
-        let room = usize::try_from(blocks_max.max(1)).unwrap_or(usize::MAX);
+        let limit = usize::try_from(blocks_max.max(1)).unwrap_or(usize::MAX);
         let mut blocks = Vec::new();
         let mut at = from;
-        while at < end && blocks.len() < room {
+        while at < end && blocks.len() < limit {
             let id = BlockId(at);
             at += 1;
             if self.table.records[id.0].is_stored() && self.is_live(id) {
@@ -37,7 +37,7 @@ impl Shard {
         }
     }
 
-    /// One block as it is listed, if it is here.
+    /// Describes one block, if it is present.
     pub fn describe(&self, key: &BlockKey) -> Option<Listed> {
         self.find_live(key).map(|id| self.listed(id))
     }

@@ -6,13 +6,13 @@ use crate::event::Pin;
 use crate::event::{LeaseId, Term, Ticket};
 use crate::forest::BlockId;
 use crate::key::BlockKey;
-use crate::lease::{Claim, Claims, Holding};
-use crate::record::LEASES_A_BLOCK_MAX;
+use crate::lease::{AllocationId, Claim, Claims};
+use crate::record::LEASES_PER_BLOCK_MAX;
 use crate::shard::{count, rank_of};
 use crate::time::Now;
 
 impl Shard {
-    /// Whether a block could be lent at `now`. It does not count as a use.
+    /// Whether a block could be leased at `now`. This does not count as a use.
     pub fn contains(&self, key: &BlockKey, now: Now) -> bool {
         self.find_live(key)
             .is_some_and(|id| now < self.table.records[id.0].expires())
@@ -47,7 +47,7 @@ impl Shard {
                 Some(claim) => claims.push(claim),
                 None => {
                     claims.into_iter().for_each(|claim| self.unclaim(claim));
-                    self.counted.refused += 1;
+                    self.counters.refused += 1;
                     return None;
                 }
             }
@@ -72,14 +72,14 @@ impl Shard {
         };
         let lent = keys.iter().map(lend).collect();
         if is_use {
-            self.counted.lookups += count(keys.len());
-            self.counted.hits += count(found.len());
+            self.counters.lookups += count(keys.len());
+            self.counters.hits += count(found.len());
             self.count_use(found);
         }
         lent
     }
 
-    /// Lends a block, which is no use of it yet.
+    /// Leases a block without recording a use.
     pub(super) fn lend_one(&mut self, id: BlockId, until: Option<Now>) -> Option<Lent> {
         let claim = self.claim(id, 0)?;
         let lease = self.leases.open(Claims::One(claim), until);
@@ -97,19 +97,19 @@ impl Shard {
         self.count_use(self.find_all(keys));
     }
 
-    /// One request uses these blocks.
+    /// Records that one request uses these blocks.
     fn count_use(&mut self, blocks: Vec<BlockId>) {
         self.begin_request(&blocks);
         for id in self.ends(blocks) {
-            self.note(id, |policy, forest| policy.touch(forest, id));
+            self.notify_policies(id, |policy, forest| policy.touch(forest, id));
         }
     }
 
-    /// Passes a hint on.
+    /// Passes a client's hint to the policy.
     pub(super) fn expect_use(&mut self, keys: &[BlockKey], ms: u64) {
         for id in self.ends(self.find_all(keys)) {
             let now = self.now;
-            self.note(id, |policy, _| policy.expect_use(id, now, ms));
+            self.notify_policies(id, |policy, _| policy.expect_use(id, now, ms));
         }
     }
 
@@ -117,14 +117,14 @@ impl Shard {
         keys.iter().filter_map(|key| self.find_live(key)).collect()
     }
 
-    /// The last block of each linked piece of a chain. What a policy hears of it holds for its ancestors too.
+    /// Returns the last block of each linked piece of a chain. A policy applies its events to the ancestors too.
     fn ends(&self, mut blocks: Vec<BlockId>) -> Vec<BlockId> {
         blocks.dedup_by(|next, end| {
-            let goes_on = self.forest.parent(*next) == Some(*end);
-            if goes_on {
+            let is_child = self.forest.parent(*next) == Some(*end);
+            if is_child {
                 *end = *next;
             }
-            goes_on
+            is_child
         });
         blocks
     }
@@ -139,32 +139,35 @@ impl Shard {
         }
     }
 
-    /// Holds a block, unless there are too many holds already; `pending` of them are not in the table of leases yet.
+    /// Claims a block for a lease, unless a limit on claims is reached. `pending` claims are not in the lease table yet.
     fn claim(&mut self, id: BlockId, pending: usize) -> Option<Claim> {
         let claims_max = usize::try_from(self.config.leases_max).unwrap_or(usize::MAX);
         let record = &mut self.table.records[id.0];
-        if claims_max <= self.leases.claims() + pending || record.leases == LEASES_A_BLOCK_MAX {
+        if claims_max <= self.leases.claims() + pending || record.leases == LEASES_PER_BLOCK_MAX {
             return None;
         }
         record.leases += 1;
         let is_first = record.leases == 1 && record.pin() != Pin::Hard;
-        let holding = Holding {
+        let allocation = AllocationId {
             arena: record.arena,
             first: record.first(),
         };
         if is_first {
-            self.note(id, |policy, _| policy.suspend(id));
+            self.notify_policies(id, |policy, _| policy.suspend(id));
         }
-        Some(Claim { block: id, holding })
+        Some(Claim {
+            block: id,
+            allocation,
+        })
     }
 
-    /// Ends a hold: on a block that is still there, or on what remains of one that is not.
+    /// Releases a claim, on a present block or on the pages of a removed one.
     fn unclaim(&mut self, claim: Claim) {
-        let Claim { block, holding } = claim;
+        let Claim { block, allocation } = claim;
         let record = &mut self.table.records[block.0];
         if record.is_stored()
-            && (holding
-                == Holding {
+            && (allocation
+                == AllocationId {
                     arena: record.arena,
                     first: record.first(),
                 })
@@ -172,16 +175,16 @@ impl Shard {
             record.leases -= 1;
             let pin = record.pin();
             if record.leases == 0 && pin != Pin::Hard {
-                self.note(block, |policy, _| policy.resume(block, rank_of(pin)));
+                self.notify_policies(block, |policy, _| policy.resume(block, rank_of(pin)));
             }
             return;
         }
-        if let Some(remains) = self.remains.get_mut(&holding) {
+        if let Some(remains) = self.remains.get_mut(&allocation) {
             remains.leases -= 1;
             if remains.leases == 0
-                && let Some(remains) = self.remains.remove(&holding)
+                && let Some(remains) = self.remains.remove(&allocation)
             {
-                self.free(holding.arena, &remains.extents, remains.tokens);
+                self.free(allocation.arena, &remains.extents, remains.tokens);
             }
         }
     }

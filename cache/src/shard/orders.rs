@@ -7,26 +7,26 @@
 use super::{Shard, rank_of};
 use crate::event::{ArenaId, Pin};
 use crate::forest::{BlockId, Forest};
-use crate::policy::{Newcomer, Policy, Rank, as_f64, victim_sparing};
+use crate::policy::{IncomingBlock, Policy, Rank, as_f64, victim_excluding};
 use crate::slab::Slab;
 
-/// The different blocks that all orders used or stored lately, counted only while there are several orders. A window ends when they are
-/// as many as the shard holds, and from then on they count half.
+/// Counts the distinct blocks that were recently used or stored, only while the shard has several policies. A window ends when the
+/// count exceeds the blocks that the shard holds; the count is then halved.
 #[derive(Debug, Default)]
 pub(super) struct WorkingSet {
     pub(super) blocks: f64,
     window: u8,
-    /// For each block, the window after the last one in which it counted.
+    /// For each block, the next window in which it may be counted.
     counts_in: Slab<u8>,
 }
 
-/// One order of eviction of a shard.
+/// Identifies one of a shard's eviction policies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Order {
-    /// The shard's own, of all domains that are not apart.
+    /// The shard's policy, shared by all domains without their own.
     Common,
-    /// That of one domain.
-    Apart(ArenaId),
+    /// One domain's own policy.
+    Separate(ArenaId),
 }
 
 impl Shard {
@@ -36,7 +36,7 @@ impl Shard {
 
     pub(super) fn order_in(&self, arena: ArenaId) -> Order {
         let own = self.quotas.get(arena).and_then(|account| account.own);
-        own.map_or(Order::Common, |_| Order::Apart(arena))
+        own.map_or(Order::Common, |_| Order::Separate(arena))
     }
 
     pub(super) fn order_of(&self, id: BlockId) -> Order {
@@ -47,7 +47,7 @@ impl Shard {
     }
 
     pub(super) fn policy(&self, order: Order) -> &dyn Policy {
-        if let Order::Apart(arena) = order
+        if let Order::Separate(arena) = order
             && let Some(account) = self.quotas.get(arena)
         {
             return account.order.as_ref();
@@ -56,7 +56,7 @@ impl Shard {
     }
 
     pub(super) fn policy_mut(&mut self, order: Order) -> (&mut dyn Policy, &Forest) {
-        if let Order::Apart(arena) = order
+        if let Order::Separate(arena) = order
             && let Some(account) = self.quotas.get_mut(arena)
         {
             return (account.order.as_mut(), &self.forest);
@@ -64,42 +64,46 @@ impl Shard {
         (self.policy.as_mut(), &self.forest)
     }
 
-    /// Has every policy that knows a block take note of something: the shard's, its domain's, or both.
-    pub(super) fn note(&mut self, id: BlockId, note: impl Fn(&mut dyn Policy, &Forest)) {
+    /// Calls `notify` on every policy that tracks the block: the shard's, its domain's, or both.
+    pub(super) fn notify_policies(
+        &mut self,
+        id: BlockId,
+        notify: impl Fn(&mut dyn Policy, &Forest),
+    ) {
         if !self.quotas.is_empty()
             && let Some(account) = self.quotas.get_mut(self.arena_of(id))
         {
-            note(account.order.as_mut(), &self.forest);
+            notify(account.order.as_mut(), &self.forest);
             if account.own.is_some() {
                 return;
             }
         }
-        note(self.policy.as_mut(), &self.forest);
+        notify(self.policy.as_mut(), &self.forest);
     }
 
     pub(super) fn has_one_order(&self) -> bool {
-        self.quotas.apart().next().is_none()
+        self.quotas.separate().next().is_none()
     }
 
-    /// A request begins that uses these blocks; time goes by in requests for every policy, whoever makes them.
+    /// Starts a request that uses these blocks. Every policy's request clock advances, whichever domain made the request.
     pub(super) fn begin_request(&mut self, blocks: &[BlockId]) {
         self.policy.begin(self.now);
         if self.has_one_order() {
             return;
         }
-        for account in self.quotas.apart_mut() {
+        for account in self.quotas.separate_mut() {
             account.order.begin(self.now);
         }
         for id in blocks {
             let next = self.working.window.wrapping_add(1);
-            self.working.counts_in.reach(id.0);
+            self.working.counts_in.grow_to(id.0);
             if std::mem::replace(&mut self.working.counts_in[id.0], next) != next {
                 self.count_working(self.order_of(*id));
             }
         }
     }
 
-    /// One more block of an order was used, or offered to be stored.
+    /// Adds one used or offered block to a policy's working set.
     pub(super) fn count_working(&mut self, order: Order) {
         if self.has_one_order() {
             return;
@@ -108,27 +112,27 @@ impl Shard {
             self.working.window = self.working.window.wrapping_add(1);
             self.working.blocks /= 2.0;
             self.quotas
-                .apart_mut()
+                .separate_mut()
                 .for_each(|account| account.working /= 2.0);
         }
         self.working.blocks += 1.0;
-        if let Order::Apart(arena) = order
+        if let Order::Separate(arena) = order
             && let Some(account) = self.quotas.get_mut(arena)
         {
             account.working += 1.0;
         }
     }
 
-    /// Every order, the one whose turn it is to give way first.
-    pub(super) fn orders_in_turn(&self) -> Vec<Order> {
+    /// Returns all policies in the order in which they must evict: most blocks per working-set block first.
+    pub(super) fn orders_by_crowding(&self) -> Vec<Order> {
         let crowding = |blocks, working: f64| as_f64(blocks) / working.max(f64::EPSILON);
         let (mut blocks, mut working) = (u64::from(self.usage.blocks), self.working.blocks);
         let mut orders = Vec::new();
-        for account in self.quotas.apart() {
-            let held = self.use_of(&account.place).blocks;
+        for account in self.quotas.separate() {
+            let held = self.use_of(&account.location).blocks;
             orders.push((
                 crowding(held, account.working),
-                Order::Apart(account.place.arena),
+                Order::Separate(account.location.arena),
             ));
             blocks = blocks.saturating_sub(held);
             working -= account.working;
@@ -138,39 +142,40 @@ impl Shard {
         orders.into_iter().map(|(_, order)| order).collect()
     }
 
-    /// Whether a newcomer's order wants it at the cost of `victim`. At another order's cost it wants all that can be reached.
+    /// Whether the incoming block's policy admits it at the cost of `victim`. If the victim belongs to another policy, every
+    /// reachable block is admitted.
     pub(super) fn admits(
         &mut self,
         order: Order,
-        newcomer: &Newcomer<'_>,
+        incoming: &IncomingBlock<'_>,
         victim: BlockId,
     ) -> bool {
         let own = Some(victim).filter(|victim| self.order_of(*victim) == order);
         let (policy, forest) = self.policy_mut(order);
         let rival = match own {
-            None if newcomer.is_orphan => policy.victim(forest, Some(newcomer)),
+            None if incoming.is_orphan => policy.victim(forest, Some(incoming)),
             own => own,
         };
-        rival.is_none_or(|rival| policy.admits(forest, newcomer, rival))
+        rival.is_none_or(|rival| policy.admits(forest, incoming, rival))
     }
 
-    /// The block to go next, other than `spared`. Only its own order hears of the newcomer.
+    /// Returns the next victim other than `excluded`. Only the incoming block's own policy is told about it.
     pub(super) fn victim(
         &mut self,
-        newcomer: Option<(Order, &Newcomer<'_>)>,
-        spared: Option<BlockId>,
+        incoming: Option<(Order, &IncomingBlock<'_>)>,
+        excluded: Option<BlockId>,
     ) -> Option<BlockId> {
-        let rank = spared.map_or(Rank::Normal, |id| rank_of(self.table.records[id.0].pin()));
+        let rank = excluded.map_or(Rank::Normal, |id| rank_of(self.table.records[id.0].pin()));
         let victim_of = |shard: &mut Self, order| {
-            let newcomer = newcomer.and_then(|(own, newcomer)| (own == order).then_some(newcomer));
+            let incoming = incoming.and_then(|(own, incoming)| (own == order).then_some(incoming));
             let (policy, forest) = shard.policy_mut(order);
-            victim_sparing(policy, forest, newcomer, spared, || rank)
+            victim_excluding(policy, forest, incoming, excluded, || rank)
         };
         if self.has_one_order() {
             return victim_of(self, Order::Common);
         }
         let mut pinned = None;
-        for order in self.orders_in_turn() {
+        for order in self.orders_by_crowding() {
             let victim = victim_of(self, order);
             if victim.is_some_and(|id| self.table.records[id.0].pin() == Pin::None) {
                 return victim;

@@ -8,37 +8,38 @@ use crate::forest::BlockId;
 use crate::key::BlockKey;
 use crate::policy::path;
 
-/// Blocks in several pieces that are looked at by one event.
-const GATHER_LOOKS: usize = 256;
+/// Maximum fragmented blocks inspected per event.
+const GATHER_SCAN_MAX: usize = 256;
 
-/// Sequences that are followed to see what they share, and blocks on their way: some milliseconds of a shard's time, on an operator's word.
+/// Maximum sequences walked to measure sharing. With `STEPS_MAX`, it limits an operator's request to a few milliseconds of a
+/// shard's time.
 const SEQUENCES_MAX: usize = 4_096;
-/// See [`SEQUENCES_MAX`].
+/// Number of blocks visited after which no further sequence is walked.
 const STEPS_MAX: usize = 262_144;
 
-/// How blocks lie in the pages of a shard.
+/// Page usage and prefix sharing of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Paging {
     /// Bytes of a page.
     pub page_bytes: u32,
     /// Pages that blocks and writers hold.
     pub used_pages: u64,
-    /// Pages that nobody holds; most have never held memory.
+    /// Free pages. Most have never been backed by memory.
     pub free_pages: u64,
-    /// Pieces that the free ones are in.
+    /// Number of contiguous free ranges.
     pub free_ranges: u64,
-    /// Pages of the longest of them.
+    /// Pages of the longest free range.
     pub longest_free_pages: u32,
-    /// Sequences that were followed: blocks that no other follows, each with what leads to it here.
+    /// Sequences walked. A sequence is a leaf with its ancestors in this shard.
     pub sequences: u64,
-    /// Blocks that they use, each counted once a sequence.
+    /// Blocks of those sequences, counted once per sequence.
     pub used_blocks: u64,
-    /// Blocks that these are, each counted once.
+    /// Distinct blocks of those sequences.
     pub distinct_blocks: u64,
 }
 
 impl Shard {
-    /// How blocks lie in their pages, and what sequences share; of many sequences a part, evenly taken.
+    /// Measures page usage and sharing. If there are many sequences, an evenly spaced sample is walked.
     pub fn paging(&self) -> Paging {
         let mut paging = Paging {
             page_bytes: self.config.page_bytes,
@@ -73,17 +74,17 @@ impl Shard {
         paging
     }
 
-    /// Lends blocks that lie in several pieces and could be put into one now. No others: the end of a loan counts as a use, and a
-    /// block that is lent in vain again and again would never go.
+    /// Leases fragmented blocks that could be made contiguous now. No others are leased: the end of a lease counts as a use, so a
+    /// block that is leased repeatedly would never be evicted.
     pub(super) fn gather(&mut self, blocks_max: u32) -> Vec<(BlockKey, Lent)> {
         let blocks_max = usize::try_from(blocks_max).unwrap_or(usize::MAX);
-        let looked = self.table.scattered().take(GATHER_LOOKS);
+        let scanned = self.table.scattered().take(GATHER_SCAN_MAX);
         let fits = |id: &BlockId| {
             let record = &self.table.records[id.0];
             let extents = self.table.extents(*id, self.config.page_bytes);
             self.may_be_recast(*id) && self.regions[record.arena].arena.has_range(extents.pages())
         };
-        let found: Vec<BlockId> = looked.filter(fits).take(blocks_max).collect();
+        let found: Vec<BlockId> = scanned.filter(fits).take(blocks_max).collect();
         let lend = |id: BlockId| Some((*self.forest.key(id), self.lend_one(id, None)?));
         found.into_iter().filter_map(lend).collect()
     }

@@ -5,21 +5,21 @@
 //! after that. When a quota is lowered, the excess is evicted as far as possible; the rest stays and blocks new writes.
 
 use super::Shard;
-use super::room::Need;
+use super::capacity::Need;
 use super::store::Denied;
 use crate::effect::PutRefusal;
 use crate::entry::EntryId;
 use crate::event::ArenaId;
 use crate::forest::BlockId;
-use crate::policy::{Rank, victim_sparing};
-use crate::quota::{DomainPlace, DomainUse, EntryOwner, Quota};
+use crate::policy::{Rank, victim_excluding};
+use crate::quota::{DomainLocation, DomainUse, EntryOwner, Quota};
 use crate::shard::rank_of;
 
 impl Shard {
-    /// What a domain uses.
-    pub fn use_of(&self, place: &DomainPlace) -> DomainUse {
-        let entry_bytes = self.entries.bytes_owned(&place.owner);
-        let slot = self.regions.slot(place.arena);
+    /// Returns a domain's usage.
+    pub fn use_of(&self, location: &DomainLocation) -> DomainUse {
+        let entry_bytes = self.entries.bytes_owned(&location.owner);
+        let slot = self.regions.slot(location.arena);
         slot.map_or(
             DomainUse {
                 entry_bytes,
@@ -39,38 +39,38 @@ impl Shard {
     }
 
     /// The bytes of a domain's `kept` entries.
-    pub fn kept_bytes_of(&self, place: &DomainPlace) -> u64 {
-        self.entries.kept_bytes_owned(&place.owner)
+    pub fn kept_bytes_of(&self, location: &DomainLocation) -> u64 {
+        self.entries.kept_bytes_owned(&location.owner)
     }
 
-    /// Puts these quotas in the place of all that were.
-    pub(super) fn set_quotas(&mut self, quotas: &[(DomainPlace, Quota)]) {
+    /// Replaces all quotas.
+    pub(super) fn set_quotas(&mut self, quotas: &[(DomainLocation, Quota)]) {
         for (known, _) in self.quotas.all() {
-            if quotas.iter().all(|(place, _)| *place != known) {
+            if quotas.iter().all(|(location, _)| *location != known) {
                 self.rejoin(known.arena);
                 self.quotas.remove(&known);
             }
         }
         let mut is_stale = false;
-        for (place, quota) in quotas {
-            is_stale |= self.keep_account(*place, *quota);
+        for (location, quota) in quotas {
+            is_stale |= self.update_account(*location, *quota);
         }
         if is_stale {
-            self.renew();
+            self.rebuild_policy();
         }
-        for (place, _) in quotas {
-            while self.lacks_own_room(place.arena, 0, 0) && self.evict_own(place.arena, None, None)
-            {
-            }
+        for (location, _) in quotas {
+            while self.exceeds_quota(location.arena, 0, 0)
+                && self.evict_own(location.arena, None, None)
+            {}
         }
     }
 
-    /// Evicts of a block's own domain until the block fits its quota.
-    pub(super) fn make_own_room(
+    /// Evicts from a block's own domain until the block fits its quota.
+    pub(super) fn make_quota_space(
         &mut self,
         arena: ArenaId,
         need: &Need,
-        spared: Option<BlockId>,
+        excluded: Option<BlockId>,
     ) -> Result<(), Denied> {
         let Some(account) = self.quotas.get(arena) else {
             return Ok(());
@@ -78,16 +78,16 @@ impl Shard {
         if DomainUse::default().exceeds(&account.quota, need.bytes, need.tokens) {
             return Err(PutRefusal::Quota.into());
         }
-        while self.lacks_own_room(arena, need.bytes, need.tokens) {
-            if !self.evict_own(arena, spared, None) {
+        while self.exceeds_quota(arena, need.bytes, need.tokens) {
+            if !self.evict_own(arena, excluded, None) {
                 return Err(PutRefusal::Quota.into());
             }
         }
         Ok(())
     }
 
-    /// Evicts of an entry's own domain until it fits the quota in the place of `replaced`; whether it does.
-    pub(super) fn make_own_entry_room(
+    /// Evicts from an entry's own domain until the entry fits the quota in place of `replaced`. Returns whether it fits.
+    pub(super) fn make_entry_quota_space(
         &mut self,
         key: &[u8],
         bytes: u64,
@@ -98,8 +98,8 @@ impl Shard {
         };
         let freed = replaced.map_or(0, |id| self.entries.bytes_of(id));
         let more = bytes.saturating_sub(freed);
-        // An entry that does not grow takes nothing that its domain does not have.
-        while more > 0 && self.lacks_own_room(arena, more, 0) {
+        // An entry that does not grow needs no additional quota.
+        while more > 0 && self.exceeds_quota(arena, more, 0) {
             if !self.evict_own(arena, None, replaced) {
                 return false;
             }
@@ -107,11 +107,11 @@ impl Shard {
         true
     }
 
-    /// Whether so much more would exceed a domain's quota.
-    pub(super) fn lacks_own_room(&self, arena: ArenaId, bytes: u64, tokens: u64) -> bool {
+    /// Whether adding `bytes` and `tokens` would exceed a domain's quota.
+    pub(super) fn exceeds_quota(&self, arena: ArenaId, bytes: u64, tokens: u64) -> bool {
         let account = self.quotas.get(arena);
         account.is_some_and(|account| {
-            let used = self.use_of(&account.place);
+            let used = self.use_of(&account.location);
             used.exceeds(&account.quota, bytes, tokens)
         })
     }
@@ -120,29 +120,29 @@ impl Shard {
     pub(super) fn own_victim(
         &mut self,
         arena: ArenaId,
-        spared: Option<BlockId>,
+        excluded: Option<BlockId>,
     ) -> Option<BlockId> {
-        let pin = spared.map(|id| self.table.records[id.0].pin());
+        let pin = excluded.map(|id| self.table.records[id.0].pin());
         let rank = || pin.map_or(Rank::Normal, rank_of);
         let order = self.quotas.get_mut(arena)?.order.as_mut();
-        victim_sparing(order, &self.forest, None, spared, rank)
+        victim_excluding(order, &self.forest, None, excluded, rank)
     }
 
-    /// Evicts one block or cached entry of a domain; whether there was one that may go.
+    /// Evicts one block or cached entry of a domain. Returns whether any was evictable.
     fn evict_own(
         &mut self,
         arena: ArenaId,
-        spared: Option<BlockId>,
-        spared_entry: Option<EntryId>,
+        excluded: Option<BlockId>,
+        excluded_entry: Option<EntryId>,
     ) -> bool {
-        if let Some(victim) = self.own_victim(arena, spared) {
+        if let Some(victim) = self.own_victim(arena, excluded) {
             self.evict_victim(victim);
             return true;
         }
-        let owner = self.quotas.get(arena).map(|account| account.place.owner);
-        let entry = owner.and_then(|owner| self.entries.victim_of(&owner, spared_entry));
+        let owner = self.quotas.get(arena).map(|account| account.location.owner);
+        let entry = owner.and_then(|owner| self.entries.victim_of(&owner, excluded_entry));
         entry.is_some_and(|entry| {
-            self.counted.entries_evicted += 1;
+            self.counters.entries_evicted += 1;
             self.drop_entry(entry);
             true
         })

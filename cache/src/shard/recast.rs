@@ -11,29 +11,32 @@ use crate::arena::Extents;
 use crate::block::BlockHeader;
 use crate::codec::Codec;
 use crate::effect::{Effect, PutRefusal, Shrinkable};
-use crate::event::{Leeway, Pin, Recast, ReservationId, ReserveBlock, Retain, Ticket};
+use crate::event::{ContractId, Pin, Recast, ReservationId, ReserveBlock, Retain, Ticket};
 use crate::forest::BlockId;
 use crate::key::BlockKey;
-use crate::lease::Holding;
+use crate::lease::AllocationId;
 use crate::policy::price::as_f32;
 use crate::record::NewRecord;
 use crate::reservation::Reservation;
-use crate::shard::room::Need;
+use crate::shard::capacity::Need;
 use crate::time::Now;
 
-/// The part of its bytes that a raw block is taken to save before it was tried: what the exact rungs save of 16-bit numbers.
+/// Assumed fraction of a raw block's bytes that re-encoding saves: what the lossless codecs save on 16-bit values.
 const SAVED_SHARE: f32 = 0.25;
 
-/// Blocks that are looked at for each victim. Of those worth making smaller, about one in so many is not found before others go.
-const SHRINK_LOOKS: u32 = 128;
+/// Blocks inspected per victim. About one in this many of the blocks worth shrinking is not found before others are evicted.
+const SHRINK_SCAN_MAX: u32 = 128;
 
 impl Shard {
-    /// What a block loses for each byte freed when it is made smaller, as a part of what it would lose by going: the time for decoding
-    /// it against that for computing it again. `None` unless it may be made smaller, and that is the lesser loss.
+    /// Returns the loss per freed byte from shrinking a block, relative to evicting it: decoding time against recompute time.
+    /// `None` if the block may not be shrunk, or evicting it loses less.
     pub(super) fn shrink_loss(&self, id: BlockId) -> Option<f32> {
         let cost_a_byte = self.shrink_cost?;
         let record = &self.table.records[id.0];
-        if !record.is_stored() || record.leeway() == Leeway::NONE || record.pin() == Pin::Hard {
+        if !record.is_stored()
+            || record.contract_id() == ContractId::NONE
+            || record.pin() == Pin::Hard
+        {
             return None;
         }
         let header = record.header();
@@ -42,19 +45,19 @@ impl Shard {
             return None;
         }
         let decoding = cost_a_byte * as_f32(header.payload_bytes);
-        Some(decoding / (self.facts_of(id).cost * SAVED_SHARE)).filter(|loss| *loss < 1.0)
+        Some(decoding / (self.info_of(id).cost * SAVED_SHARE)).filter(|loss| *loss < 1.0)
     }
 
-    /// Lends blocks that lose no more for each byte freed by being made smaller than `victim` does by going. A hand goes round all
-    /// blocks for them: the victim itself would be the next one again, smaller, and room is gained only by those that stay.
+    /// Leases blocks for which shrinking loses no more per freed byte than evicting `victim`. A clock hand scans all blocks for
+    /// them. Shrinking the victim itself would not help, since it would be evicted next anyway.
     pub(super) fn lend_to_shrink(&mut self, victim: BlockId, blocks_max: u32) -> Vec<Shrinkable> {
         let mut found = Vec::new();
         let order = self.order_of(victim);
-        let Some(at_stake) = self.policy(order).worth(victim) else {
+        let Some(victim_saving) = self.policy(order).expected_value(victim) else {
             return found;
         };
         let slots = self.forest.slots();
-        for _ in 0..SHRINK_LOOKS.min(slots) {
+        for _ in 0..SHRINK_SCAN_MAX.min(slots) {
             if count(found.len()) >= u64::from(blocks_max) {
                 break;
             }
@@ -63,14 +66,14 @@ impl Shard {
             if let Some(loss) = self.shrink_loss(id)
                 && self.may_be_recast(id)
                 && self.order_of(id) == order
-                && let Some(worth) = self.policy(order).worth(id)
-                && worth * f64::from(loss) <= at_stake
+                && let Some(saving) = self.policy(order).expected_value(id)
+                && saving * f64::from(loss) <= victim_saving
                 && let Some(lent) = self.lend_one(id, None)
             {
                 found.push(Shrinkable {
                     key: *self.forest.key(id),
                     is_first: self.forest.depth(id) == 0,
-                    leeway: self.table.records[id.0].leeway(),
+                    leeway: self.table.records[id.0].contract_id(),
                     lent,
                 });
             }
@@ -108,11 +111,11 @@ impl Shard {
             tokens: u64::from(header.tokens),
             blocks: 1,
         };
-        // A move is of use only into one piece.
+        // A move only helps if the new pages are contiguous.
         let is_move = record.header() == *header;
         let is_of_use = !is_move || self.regions[arena].arena.has_range(pages);
         let domain = self.regions[arena].id;
-        if !is_of_use || !self.may_lie_twice(arena, &need) {
+        if !is_of_use || !self.has_space_for_copy(arena, &need) {
             return None;
         }
         let extents = self.regions.allocate(arena, pages)?;
@@ -137,13 +140,13 @@ impl Shard {
             arena,
             extents: extents.clone(),
             is_recast: true,
-            doomed: false,
+            is_invalidated: false,
             until: self.until(*term),
         };
         Some((self.reservations.open(reservation), arena, extents))
     }
 
-    /// Whether nobody reads a block, and there is room for it once more.
+    /// Whether a block has no readers, and there is space for a second copy.
     pub(super) fn may_be_recast(&self, id: BlockId) -> bool {
         let record = &self.table.records[id.0];
         let need = Need {
@@ -151,17 +154,17 @@ impl Shard {
             tokens: u64::from(record.tokens()),
             blocks: 1,
         };
-        record.leases == 0 && self.is_live(id) && self.may_lie_twice(record.arena, &need)
+        record.leases == 0 && self.is_live(id) && self.has_space_for_copy(record.arena, &need)
     }
 
-    /// Whether there is room for another form of a block. Both forms lie here for a while: neither the shard's limits nor the
-    /// domain's quota may be exceeded by that.
-    fn may_lie_twice(&self, arena: u16, need: &Need) -> bool {
+    /// Whether there is space for a second encoding of a block. Both exist for a while, which must exceed neither the shard's
+    /// limits nor the domain's quota.
+    fn has_space_for_copy(&self, arena: u16, need: &Need) -> bool {
         let domain = self.regions[arena].id;
-        self.fits(need) && !self.lacks_own_room(domain, need.bytes, need.tokens)
+        self.fits(need) && !self.exceeds_quota(domain, need.bytes, need.tokens)
     }
 
-    /// Puts a block into its new pages, if it is still here and may lie there.
+    /// Switches a block to its new pages, if it is still present and the new encoding is still allowed.
     pub(super) fn commit_recast(&mut self, ticket: Ticket, reservation: &Reservation) -> Effect {
         let header = &reservation.block.header;
         let found = self.find_live(&reservation.block.key).filter(|id| {
@@ -169,23 +172,23 @@ impl Shard {
             record.arena == reservation.arena && may_become(&record.header(), header)
         });
         let Some(id) = found else {
-            self.give_up(reservation);
+            self.free_reservation(reservation);
             return Effect::Refused {
                 ticket,
                 why: PutRefusal::Gone,
             };
         };
-        let was = self.bytes_of(&self.table.extents(id, self.config.page_bytes));
-        let is = self.bytes_of(&reservation.extents);
+        let old_bytes = self.bytes_of(&self.table.extents(id, self.config.page_bytes));
+        let new_bytes = self.bytes_of(&reservation.extents);
         self.exchange(id, reservation);
-        if is < was {
-            self.counted.shrunk += 1;
-            self.counted.shrunk_bytes += was - is;
+        if new_bytes < old_bytes {
+            self.counters.shrunk += 1;
+            self.counters.shrunk_bytes += old_bytes - new_bytes;
         }
         Effect::Stored { ticket }
     }
 
-    /// One set of pages takes the place of another; who holds the former goes on holding them.
+    /// Replaces a block's pages. Current leases keep the old ones.
     fn exchange(&mut self, id: BlockId, reservation: &Reservation) {
         let former = self.table.records[id.0];
         let extents = self.table.extents(id, self.config.page_bytes);
@@ -200,7 +203,7 @@ impl Shard {
             expires: (expires < Now(u64::MAX)).then_some(expires),
             slot: former.slot,
             is_head: former.is_head(),
-            leeway: former.leeway(),
+            contract_id: former.contract_id(),
         };
         self.table.put(id, &new);
         self.payload_bytes -= former.header().payload_bytes;
@@ -210,7 +213,7 @@ impl Shard {
             self.usage.pin_bytes += self.bytes_of(&reservation.extents);
         }
         if former.leases > 0 {
-            let holding = Holding {
+            let allocation = AllocationId {
                 arena: former.arena,
                 first: former.first(),
             };
@@ -219,15 +222,15 @@ impl Shard {
                 tokens: former.tokens(),
                 leases: u32::from(former.leases),
             };
-            self.remains.insert(holding, remains);
+            self.remains.insert(allocation, remains);
             if pin != Pin::Hard {
-                self.note(id, |policy, _| policy.resume(id, rank_of(pin)));
+                self.notify_policies(id, |policy, _| policy.resume(id, rank_of(pin)));
             }
         } else {
             self.free(former.arena, &extents, former.tokens());
         }
-        let facts = self.facts_of(id);
-        self.note(id, |policy, _| policy.revise(id, &facts));
+        let info = self.info_of(id);
+        self.notify_policies(id, |policy, _| policy.update_info(id, &info));
         if self.config.tells_changes && header.codec != former.header().codec {
             self.changes.push(Effect::Recast {
                 key: reservation.block.key,
@@ -237,15 +240,17 @@ impl Shard {
         }
     }
 
-    /// A block that could not be made smaller is not tried again: else nothing would go for as long as it is here.
+    /// Marks a block that could not be shrunk, so that it is not tried again. Otherwise it would block eviction for as long as it
+    /// is present.
     pub(super) fn keep_raw(&mut self, key: &BlockKey) {
         if let Some(id) = self.find_live(key) {
-            self.table.records[id.0].end_leeway();
+            self.table.records[id.0].clear_contract();
         }
     }
 }
 
-/// Whether a block may take another form: the same numbers or coarser ones. What was lost once is never undone in name.
+/// Whether a block may be re-encoded from `from` to `to`: with the same values or coarser ones. Lossy data is never relabelled as
+/// more precise.
 fn may_become(from: &BlockHeader, to: &BlockHeader) -> bool {
     let is_same = from == to;
     let is_coarser = from.codec.may_become(to.codec) && to.error_max >= from.error_max;

@@ -6,17 +6,17 @@ use crate::effect::{Effect, PutRefusal};
 use crate::event::{ArenaId, Pin, ReservationId, ReserveBlock, Ticket};
 use crate::forest::{BlockId, Inserted};
 use crate::key::BlockKey;
-use crate::policy::{Facts, Newcomer, Rank, price};
+use crate::policy::{BlockInfo, IncomingBlock, Rank, price};
 use crate::record::{NEVER, NewRecord, PAYLOAD_BYTES_MAX};
 use crate::reservation::Reservation;
-use crate::shard::room::Need;
+use crate::shard::capacity::Need;
 use crate::shard::{count, rank_of};
 use crate::time::Now;
 
 /// Blocks evicted at most to empty an arena when a new domain needs one and all are taken.
 const REGION_VICTIMS_MAX: u32 = 256;
 
-/// Why a block gets no pages.
+/// Why a reservation gets no pages.
 pub(super) enum Denied {
     NotAdmitted,
     /// Not yet: victims are being demoted.
@@ -57,7 +57,7 @@ impl Shard {
                 why: PutRefusal::NoRoom,
             },
             Err(Denied::Refused(why)) => {
-                self.counted.refused += 1;
+                self.counters.refused += 1;
                 Effect::Refused { ticket, why }
             }
         });
@@ -84,14 +84,18 @@ impl Shard {
         }
         self.count_working(order);
         let is_pinned = block.retain.pin != Pin::None;
-        let room = self
-            .make_own_room(block.arena, &need, parent)
+        let space = self
+            .make_quota_space(block.arena, &need, parent)
             .and_then(|()| {
-                self.make_room(&need, (order, &self.newcomer(&block, parent)), is_pinned)
+                self.make_space(
+                    &need,
+                    (order, &self.incoming_block(&block, parent)),
+                    is_pinned,
+                )
             })
-            .and_then(|()| self.make_region_room(arena, pages, parent));
-        if let Err(denied) = room {
-            self.retired.push(arena); // To be closed if it was opened for nothing.
+            .and_then(|()| self.make_region_space(arena, pages, parent));
+        if let Err(denied) = space {
+            self.retired.push(arena); // Closes the region if it was opened only for this reservation.
             return Err(denied);
         }
         let extents = self
@@ -113,24 +117,28 @@ impl Shard {
             arena,
             extents: extents.clone(),
             is_recast: false,
-            doomed: false,
+            is_invalidated: false,
             until,
         };
         Ok((self.reservations.open(reservation), extents))
     }
 
-    /// The block as its policy sees it before it is stored.
-    fn newcomer<'a>(&self, block: &'a ReserveBlock, parent: Option<BlockId>) -> Newcomer<'a> {
-        Newcomer {
+    /// Describes a block to its policy before it is stored.
+    fn incoming_block<'a>(
+        &self,
+        block: &'a ReserveBlock,
+        parent: Option<BlockId>,
+    ) -> IncomingBlock<'a> {
+        IncomingBlock {
             key: &block.key,
             parent,
             is_orphan: block.parent.is_some() && parent.is_none() && block.run != block.key,
-            facts: self.facts(block, parent),
+            facts: self.info(block, parent),
         }
     }
 
-    /// What a block takes and saves.
-    fn facts(&self, block: &ReserveBlock, parent: Option<BlockId>) -> Facts {
+    /// Returns a new block's size, depth and recompute cost.
+    fn info(&self, block: &ReserveBlock, parent: Option<BlockId>) -> BlockInfo {
         let ReserveBlock { header, depth, .. } = block;
         let depth = parent.map_or(*depth, |id| {
             // The block that it is linked to can be an earlier ancestor.
@@ -139,14 +147,14 @@ impl Shard {
                 .max(*depth)
         });
         let tokens_before = u64::from(depth) * u64::from(header.tokens);
-        Facts {
+        BlockInfo {
             bytes: self.pages(header.payload_bytes) * u64::from(self.config.page_bytes),
             depth,
             cost: price::recompute_cost(header.tokens, tokens_before),
         }
     }
 
-    /// What a block takes, when an empty shard could hold it.
+    /// Returns the resources that a block needs. Fails if it is malformed, too large for an empty shard, or over the hard pin quota.
     fn need(&self, block: &ReserveBlock) -> Result<Need, PutRefusal> {
         let header = &block.header;
         if !header.is_consistent() {
@@ -184,15 +192,15 @@ impl Shard {
             .unwrap_or(u32::MAX)
     }
 
-    /// A region is normally as large as the budget, so that what fits the one fits the other; a smaller one is full first.
-    fn make_region_room(
+    /// Evicts until a region has `pages` free pages. Only needed if the region is smaller than the budget, which it normally is not.
+    fn make_region_space(
         &mut self,
         arena: u16,
         pages: u32,
-        spared: Option<BlockId>,
+        excluded: Option<BlockId>,
     ) -> Result<(), Denied> {
         while self.regions[arena].arena.free_pages() < pages {
-            if self.evict_block(spared).is_none() {
+            if self.evict_block(excluded).is_none() {
                 return Err(PutRefusal::NoRoom.into());
             }
         }
@@ -249,8 +257,8 @@ impl Shard {
                 why: PutRefusal::Gone,
             };
         };
-        if reservation.doomed {
-            self.give_up(&reservation);
+        if reservation.is_invalidated {
+            self.free_reservation(&reservation);
             return Effect::Refused {
                 ticket,
                 why: PutRefusal::Gone,
@@ -262,11 +270,11 @@ impl Shard {
         let block = &reservation.block;
         match self.forest.find(&block.key) {
             Some(id) if self.is_live(id) => {
-                self.give_up(&reservation);
+                self.free_reservation(&reservation);
                 self.store_again(id, block);
                 return Effect::Known { ticket };
             }
-            // Its time is over, so nobody will miss it.
+            // The existing block has expired, so it can be replaced.
             Some(id) => self.drop_block(id, false),
             None => {}
         }
@@ -275,13 +283,13 @@ impl Shard {
             let (key, run, codec) = (block.key, block.run, block.header.codec);
             self.changes.push(Effect::Appeared { key, run, codec });
         }
-        self.counted.stored += 1;
+        self.counters.stored += 1;
         Effect::Stored { ticket }
     }
 
     pub(super) fn abort(&mut self, reservation: ReservationId) {
         if let Some(reservation) = self.reservations.close(reservation) {
-            self.give_up(&reservation);
+            self.free_reservation(&reservation);
         }
     }
 
@@ -301,11 +309,11 @@ impl Shard {
         let parent_end = parent.map_or(Now(u64::MAX), |id| self.table.records[id.0].expires());
         let expires = own_end.min(parent_end);
         let parent_key = parent.map(|id| *self.forest.key(id));
-        let facts = self.facts(block, parent);
+        let info = self.info(block, parent);
         let (Inserted::New(id) | Inserted::Known(id)) =
             self.forest.insert(&block.key, parent_key.as_ref());
         self.forest
-            .set_depth(id, u16::try_from(facts.depth).unwrap_or(u16::MAX));
+            .set_depth(id, u16::try_from(info.depth).unwrap_or(u16::MAX));
         self.newest = block.parent.map(|_| id);
         let new = NewRecord {
             header: &block.header,
@@ -315,7 +323,7 @@ impl Shard {
             expires: (expires < NEVER).then_some(expires),
             slot: block.run.slot(),
             is_head: block.run == block.key,
-            leeway: block.retain.leeway,
+            contract_id: block.retain.leeway,
         };
         self.table.put(id, &new);
         if self.demoting.mode != Demotion::Off && self.run_of(id) != Some(block.run) {
@@ -324,8 +332,8 @@ impl Shard {
         self.payload_bytes += block.header.payload_bytes;
         self.timed_blocks += u64::from(new.expires.is_some());
         let pin = block.retain.pin;
-        self.note(id, |policy, forest| {
-            policy.admit(forest, id, &facts);
+        self.notify_policies(id, |policy, forest| {
+            policy.admit(forest, id, &info);
             match pin {
                 Pin::None => {}
                 Pin::Soft => policy.resume(id, Rank::Last),
@@ -337,9 +345,10 @@ impl Shard {
         }
     }
 
-    /// A block that is there already was stored again: a use, and a chance to pin it softly and to link it to a parent that came late.
+    /// Handles a store of a block that is already present. Counts as a use, may soft-pin the block, and links it to a parent that
+    /// arrived late.
     fn store_again(&mut self, id: BlockId, block: &ReserveBlock) {
-        self.note(id, |policy, forest| policy.touch(forest, id));
+        self.notify_policies(id, |policy, forest| policy.touch(forest, id));
         if block.retain.pin == Pin::Soft && self.table.records[id.0].pin() == Pin::None {
             self.pin(&block.key, Pin::Soft);
         }
@@ -352,16 +361,16 @@ impl Shard {
         }
     }
 
-    /// The declared parent, where linking to it keeps the promise of [`crate::Forest::match_where`]: it is in the same
-    /// domain, and its time is not over before the child's is.
+    /// Returns the declared parent if linking to it keeps the invariant of [`crate::Forest::match_where`]: it is in the same
+    /// domain, and does not expire before the child.
     fn parent_for(&self, key: Option<&BlockKey>, arena: u16, child_end: Now) -> Option<BlockId> {
         let id = self.find_live(key?)?;
         let record = &self.table.records[id.0];
         (record.arena == arena && child_end <= record.expires()).then_some(id)
     }
 
-    /// Frees the pages of a reservation that came to nothing.
-    pub(super) fn give_up(&mut self, reservation: &Reservation) {
+    /// Frees the pages of a reservation that is not committed.
+    pub(super) fn free_reservation(&mut self, reservation: &Reservation) {
         let Reservation {
             block,
             arena,
@@ -374,12 +383,12 @@ impl Shard {
         self.free(*arena, extents, block.header.tokens);
     }
 
-    /// Changes the place among victims that goes with a pin.
-    pub(super) fn place_by_pin(&mut self, id: BlockId, pin: Pin) {
+    /// Updates a block's eviction rank for its pin.
+    pub(super) fn apply_pin_rank(&mut self, id: BlockId, pin: Pin) {
         if self.table.records[id.0].leases > 0 {
-            return; // Suspended; placed when the last lease ends.
+            return; // The block is suspended. Its rank is set when the last lease ends.
         }
-        self.note(id, |policy, _| match pin {
+        self.notify_policies(id, |policy, _| match pin {
             Pin::Hard => policy.suspend(id),
             Pin::None | Pin::Soft => policy.resume(id, rank_of(pin)),
         });

@@ -8,10 +8,10 @@ use crate::block::BlockHeader;
 use crate::budget::Fit;
 use crate::effect::{Lent, PinOutcome, PutRefusal};
 use crate::event::{
-    ArenaId, LeaseId, Leeway, Recast, ReservationId, ReserveBlock, Retain, Shrink, Ticket,
+    ArenaId, ContractId, LeaseId, Recast, ReservationId, ReserveBlock, Retain, Shrink, Ticket,
 };
 use crate::layout::BlockLayout;
-use crate::quota::{DomainPlace, DomainUse, EntryOwner, Quota};
+use crate::quota::{DomainLocation, DomainUse, EntryOwner, Quota};
 
 mod adopt;
 mod blocks;
@@ -24,7 +24,7 @@ mod paging;
 mod quota;
 mod random;
 mod recast;
-mod standing;
+mod status;
 
 pub(super) const PAGE_BYTES: u32 = 256;
 
@@ -48,8 +48,8 @@ pub(super) fn config(pages: u64) -> ShardConfig {
     }
 }
 
-/// A shard with a clock, for walks.
-struct Walk {
+/// A shard with a clock, for scenario tests.
+struct Fixture {
     shard: Shard,
     now: Now,
     effects: Vec<Effect>,
@@ -58,7 +58,7 @@ struct Walk {
 const ARENA: ArenaId = ArenaId(0);
 const TICKET: Ticket = Ticket(1);
 
-impl Walk {
+impl Fixture {
     fn new(config: ShardConfig) -> Self {
         Self {
             shard: Shard::new(config),
@@ -71,13 +71,13 @@ impl Walk {
         Self::new(config(pages))
     }
 
-    /// Handles one event; answers its effects other than `Pressure`.
+    /// Handles one event and returns its effects other than `Pressure`.
     fn event(&mut self, event: Event) -> Vec<Effect> {
         self.effects.clear();
         self.shard.handle(event, self.now, &mut self.effects);
-        check::agrees(&self.shard);
-        let is_answer = |effect: &&Effect| !matches!(effect, Effect::Pressure { .. });
-        self.effects.iter().filter(is_answer).cloned().collect()
+        check::assert_consistent(&self.shard);
+        let is_response = |effect: &&Effect| !matches!(effect, Effect::Pressure { .. });
+        self.effects.iter().filter(is_response).cloned().collect()
     }
 
     fn later(&mut self, ms: u64) {
@@ -106,7 +106,7 @@ impl Walk {
         })
     }
 
-    /// Reserves and commits; answers the effect that decided.
+    /// Reserves and commits a block, and returns the final effect.
     fn put(&mut self, block: ReserveBlock) -> Effect {
         match self.reserve(block).pop() {
             Some(Effect::Reserved { reservation, .. }) => self.commit(reservation),

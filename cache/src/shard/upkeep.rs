@@ -6,7 +6,7 @@ use crate::event::{ArenaId, Pin, Ticket};
 use crate::forest::BlockId;
 use crate::key::BlockKey;
 
-/// Blocks a purge looks at before it answers; the rest cannot be found any more and goes with the ticks that follow.
+/// Blocks that a purge scans before it responds. The rest are already invisible, and later ticks remove them.
 const PURGE_STEP: u32 = 65_536;
 
 impl Shard {
@@ -30,7 +30,7 @@ impl Shard {
             self.usage.pin_bytes -= bytes;
         }
         self.table.records[id.0].set_pin(pin);
-        self.place_by_pin(id, pin);
+        self.apply_pin_rank(id, pin);
         PinOutcome::Done
     }
 
@@ -48,7 +48,7 @@ impl Shard {
     pub(super) fn purge(&mut self, ticket: Ticket, arena: ArenaId) -> Effect {
         let mut blocks = 0;
         if let Some(slot) = self.regions.slot(arena) {
-            self.reservations.doom(slot);
+            self.reservations.invalidate_arena(slot);
             if let Some(region) = self.regions.get_mut(slot)
                 && !region.is_purging
             {
@@ -66,7 +66,7 @@ impl Shard {
         Effect::Purged { ticket, blocks }
     }
 
-    /// Looks at the next `steps` blocks and drops those whose time is over or whose domain is being purged.
+    /// Scans the next `steps` blocks, and drops those that have expired or whose domain is being purged.
     pub(super) fn sweep(&mut self, steps: u32) {
         let slots = self.forest.slots();
         for _ in 0..steps.min(slots) {
@@ -88,10 +88,10 @@ impl Shard {
         }
     }
 
-    /// Drops a block whose time is over, and those ancestors that it was the last to keep. Nobody outlives the parent it was
-    /// stored under, so what is below an expired block is expired too, and going leaf by leaf reaches every one without
-    /// cutting a proof. Only a block that came back before its children were gone can be outlived; nothing is proven
-    /// through it, so it goes at once.
+    /// Drops an expired block, and then each expired ancestor that becomes a leaf. No block outlives the parent it was stored
+    /// under, so an expired block's descendants are expired too, and removing leaves reaches all of them without shortening a
+    /// forest proof. The exception is a block that was stored again while its old children remained. No proof passes through it, so
+    /// it is dropped at once.
     fn drop_expired(&mut self, id: BlockId) {
         let mut next = Some(id);
         while let Some(id) = next.take() {
@@ -102,7 +102,7 @@ impl Shard {
             {
                 next = self.forest.parent(id);
                 self.drop_block(id, false);
-                self.counted.expired += 1;
+                self.counters.expired += 1;
             }
         }
     }

@@ -106,7 +106,7 @@ struct Common {
 }
 
 impl Common {
-    /// Chooses the binary that is broken.
+    /// Selects the node binary under test.
     fn binary(&self) -> Result<()> {
         if self.release {
             ultrakv_tests::use_release()?;
@@ -114,16 +114,16 @@ impl Common {
         Ok(())
     }
 
-    fn write(&self, figures: &impl Serialize) -> Result<()> {
+    fn write(&self, results: &impl Serialize) -> Result<()> {
         let Some(path) = &self.report else {
             return Ok(());
         };
-        write(path, figures)
+        write(path, results)
     }
 }
 
-fn write(path: &Path, figures: &impl Serialize) -> Result<()> {
-    let text = serde_json::to_string_pretty(figures)?;
+fn write(path: &Path, results: &impl Serialize) -> Result<()> {
+    let text = serde_json::to_string_pretty(results)?;
     std::fs::write(path, text + "\n").with_context(|| format!("writing {}", path.display()))
 }
 
@@ -131,18 +131,18 @@ fn main() -> ExitCode {
     let outcome = match Arguments::parse().command {
         Command::Tools { prefix, seed } => Ok(tools(&prefix, seed)),
         Command::List => Ok(list()),
-        Command::Run(arguments) => play(&arguments),
+        Command::Run(arguments) => run_scenario(&arguments),
         Command::Calm {
             nodes,
             seconds,
             common,
-        } => keep_calm(nodes, seconds, &common),
+        } => run_calm(nodes, seconds, &common),
         Command::Grow {
             nodes,
             phase_seconds,
             common,
-        } => add_one(nodes, phase_seconds, &common),
-        Command::Hostile { common } => intrude(&common),
+        } => run_grow(nodes, phase_seconds, &common),
+        Command::Hostile { common } => run_hostile(&common),
         Command::Spin => {
             calm::spin();
             Ok(true)
@@ -188,17 +188,17 @@ fn tools(prefix: &str, seed: u64) -> bool {
 
 fn list() -> bool {
     for scenario in SCENARIOS {
-        let ground = if scenario.ground.missing().is_some() {
+        let availability = if scenario.ground.missing().is_some() {
             "  (unavailable here)"
         } else {
             ""
         };
-        println!("{:<16} {}{ground}", scenario.name, scenario.shows);
+        println!("{:<16} {}{availability}", scenario.name, scenario.shows);
     }
     true
 }
 
-fn play(arguments: &RunArguments) -> Result<bool> {
+fn run_scenario(arguments: &RunArguments) -> Result<bool> {
     let scenario = find(&arguments.scenario).with_context(|| {
         format!(
             "unknown scenario {}; `list` shows the available ones",
@@ -218,7 +218,7 @@ fn play(arguments: &RunArguments) -> Result<bool> {
     };
     let report = run::run(&setup, &mut |round| println!("{}", round.line()))?;
     let text = report.text();
-    // The rounds were told as they came.
+    // The rounds were already printed as they finished.
     for line in text.lines().skip(report.rounds.len()) {
         println!("{line}");
     }
@@ -226,7 +226,7 @@ fn play(arguments: &RunArguments) -> Result<bool> {
     Ok(report.failures.is_empty() && !report.rounds.is_empty())
 }
 
-fn keep_calm(nodes: usize, seconds: u64, common: &Common) -> Result<bool> {
+fn run_calm(nodes: usize, seconds: u64, common: &Common) -> Result<bool> {
     common.binary()?;
     let report = calm::run(nodes, seconds, common.seed)?;
     println!(
@@ -248,7 +248,7 @@ fn keep_calm(nodes: usize, seconds: u64, common: &Common) -> Result<bool> {
     Ok(failure.is_none())
 }
 
-fn add_one(nodes: usize, phase_seconds: u64, common: &Common) -> Result<bool> {
+fn run_grow(nodes: usize, phase_seconds: u64, common: &Common) -> Result<bool> {
     common.binary()?;
     let report = grow::run(nodes, phase_seconds, common.seed)?;
     println!(
@@ -281,7 +281,7 @@ fn add_one(nodes: usize, phase_seconds: u64, common: &Common) -> Result<bool> {
     Ok(even && report.moved == report.moved_min)
 }
 
-fn intrude(common: &Common) -> Result<bool> {
+fn run_hostile(common: &Common) -> Result<bool> {
     common.binary()?;
     let rows = hostile::run(common.seed, &mut |row| {
         let mark = if row.ok { "ok  " } else { "FAIL" };

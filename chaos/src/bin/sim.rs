@@ -16,7 +16,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use parking_lot::Mutex;
 use serde::Serialize;
 use ultrakv_actors::Clock;
-use ultrakv_chaos::sim::{Bug, Coverage, Plan, Report, Seen, replay, run};
+use ultrakv_chaos::sim::{Bug, Coverage, CoverageEvent, Plan, Report, replay, run};
 
 /// Simulates the cluster protocols from a seed and checks invariants at every step.
 #[derive(Parser)]
@@ -85,10 +85,10 @@ enum Command {
     },
 }
 
-/// Violations of a batch that are told with what led to them.
-const TOLD_MAX: usize = 3;
+/// The maximum number of violations in a batch that are printed with their event trace.
+const TRACED_VIOLATIONS_MAX: usize = 3;
 
-/// What a batch came to.
+/// The results of a batch of seeds.
 #[derive(Default, Serialize)]
 struct Batch {
     seeds: u64,
@@ -104,16 +104,16 @@ struct Batch {
     calls: usize,
     /// Seeds that ended early: a second fault came before the first was repaired.
     excused: u64,
-    /// Those among them whose history was too tangled to be judged.
+    /// The seeds among those whose history was too complex to check.
     undecided: u64,
     fault_kinds: usize,
     coverage: Coverage,
-    missing: Vec<Seen>,
+    missing: Vec<CoverageEvent>,
     violations: Vec<Report>,
 }
 
 impl Batch {
-    /// Adds what became of a seed, and tells at once when something is wrong with it.
+    /// Adds a seed's report, and prints any violation at once.
     fn take(&mut self, report: Report, plan: &Plan) {
         self.seeds += 1;
         self.calls += report.calls;
@@ -123,7 +123,7 @@ impl Batch {
         self.steps += report.steps;
         self.coverage.merge(&report.coverage);
         if report.violation.is_some() {
-            if self.violations.len() < TOLD_MAX {
+            if self.violations.len() < TRACED_VIOLATIONS_MAX {
                 show(&replay(report.seed, plan), plan);
             } else {
                 show(&report, plan);
@@ -133,9 +133,9 @@ impl Batch {
     }
 }
 
-/// How a planted bug fared.
+/// The result of the search for a planted bug.
 #[derive(Serialize)]
-struct Catch {
+struct BugSearch {
     bug: Bug,
     seed: Option<u64>,
     what: Option<String>,
@@ -157,7 +157,7 @@ fn main() -> anyhow::Result<ExitCode> {
         }
         Command::Bugs { seeds, only, shape } => {
             let only = only.as_deref().map(find).transpose()?;
-            hunt(seeds, only, shape, output)
+            search_bugs(seeds, only, shape, output)
         }
     }
 }
@@ -213,7 +213,7 @@ fn run_batch(
 ) -> anyhow::Result<ExitCode> {
     let clock = Clock::machine();
     let (next, batch) = (AtomicU64::new(from), Mutex::new(Batch::default()));
-    // A seed is one run, whoever runs it and whatever runs beside it.
+    // A seed determines its run, regardless of the thread and of concurrent runs.
     let work = || {
         while minutes.is_none_or(|minutes| seconds(&clock) < minutes * 60.0) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -278,7 +278,7 @@ fn seconds(clock: &Clock) -> f64 {
     ratio(clock.now().0, 1e3)
 }
 
-/// Tells of a violation on stderr.
+/// Prints a violation to stderr.
 fn show(report: &Report, plan: &Plan) {
     if let Some(violation) = &report.violation {
         for line in &violation.trace {
@@ -314,44 +314,52 @@ fn replay_one(seed: u64, plan: &Plan, output: Output) -> anyhow::Result<ExitCode
     Ok(code(report.violation.is_none()))
 }
 
-fn hunt(seeds: u64, only: Option<Bug>, shape: Shape, output: Output) -> anyhow::Result<ExitCode> {
-    let mut catches = Vec::new();
+fn search_bugs(
+    seeds: u64,
+    only: Option<Bug>,
+    shape: Shape,
+    output: Output,
+) -> anyhow::Result<ExitCode> {
+    let mut searches = Vec::new();
     for bug in Bug::ALL
         .into_iter()
         .filter(|bug| only.is_none_or(|only| only == *bug))
     {
         find(bug.name())?;
         let plan = plan(shape, Some(bug));
-        let mut catch = Catch {
+        let mut search = BugSearch {
             bug,
             seed: None,
             what: None,
             seeds_tried: 0,
         };
         for seed in 1..=seeds {
-            catch.seeds_tried = seed;
-            // What is merely late is no proof: the bug must have done what is forbidden.
+            search.seeds_tried = seed;
+            // A liveness violation does not count: the bug must have violated a safety invariant.
             let violation = run(seed, &plan).violation;
             if let Some(violation) = violation.filter(|violation| !violation.is_missing) {
-                catch.seed = Some(seed);
-                catch.what = Some(violation.what);
+                search.seed = Some(seed);
+                search.what = Some(violation.what);
                 break;
             }
         }
-        match (&catch.seed, &catch.what) {
+        match (&search.seed, &search.what) {
             (Some(seed), Some(what)) => {
                 eprintln!("{}: caught by seed {seed}: {what}", bug.name());
                 eprintln!("  replay with: {}", command_of(*seed, &plan));
             }
             _ => eprintln!("{}: NOT CAUGHT in {seeds} seeds", bug.name()),
         }
-        catches.push(catch);
+        searches.push(search);
     }
-    let caught = catches.iter().filter(|catch| catch.seed.is_some()).count();
+    let caught = searches
+        .iter()
+        .filter(|search| search.seed.is_some())
+        .count();
     if output == Output::Json {
-        println!("{}", serde_json::to_string_pretty(&catches)?);
+        println!("{}", serde_json::to_string_pretty(&searches)?);
     } else {
-        println!("bugs caught {caught} of {}", catches.len());
+        println!("bugs caught {caught} of {}", searches.len());
     }
-    Ok(code(caught == catches.len()))
+    Ok(code(caught == searches.len()))
 }

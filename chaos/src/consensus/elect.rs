@@ -5,20 +5,20 @@
 use std::collections::BTreeSet;
 
 use super::message::{ConsensusMsg, Output, Role, VoteRequest};
-use super::{Consensus, Leading, Peer};
-use crate::network::Place;
+use super::{Consensus, LeaderState, Peer};
+use crate::network::NodeIndex;
 use crate::rng::Rng;
 
 impl<C: Clone> Consensus<C> {
-    /// Asks for votes in a new term. The caller has made sure that no promise forbids the vote for itself.
-    pub(super) fn stand(&mut self, now_us: u64, rng: &mut Rng, out: &mut Vec<Output<C>>) {
+    /// Starts an election in a new term. The caller must have checked that no promise forbids its own vote.
+    pub(super) fn start_election(&mut self, now_us: u64, rng: &mut Rng, out: &mut Vec<Output<C>>) {
         self.durable.term += 1;
-        self.durable.voted_for = Some(self.place());
+        self.durable.voted_for = Some(self.node());
         self.leader = None;
-        self.votes = BTreeSet::from([self.place()]);
+        self.votes = BTreeSet::from([self.node()]);
         let timing = self.timing();
-        let patience_us = rng.between(timing.election_us_min, timing.election_us_max);
-        self.election_due_us = now_us.saturating_add(patience_us);
+        let timeout_us = rng.between(timing.election_us_min, timing.election_us_max);
+        self.election_due_us = now_us.saturating_add(timeout_us);
         self.become_role(Role::Candidate, out);
         let last_index = self.last_index();
         let request = VoteRequest {
@@ -27,16 +27,16 @@ impl<C: Clone> Consensus<C> {
             last_term: self.term_at(last_index).unwrap_or(0),
         };
         for voter in &self.durable.membership.voters {
-            if *voter != self.place() {
+            if *voter != self.node() {
                 out.push(Output::Send(*voter, ConsensusMsg::RequestVote(request)));
             }
         }
-        self.lead_if_chosen(now_us, out);
+        self.lead_if_elected(now_us, out);
     }
 
-    pub(super) fn judge_candidate(
+    pub(super) fn handle_vote_request(
         &mut self,
-        from: Place,
+        from: NodeIndex,
         request: VoteRequest,
         now_us: u64,
         rng: &mut Rng,
@@ -45,12 +45,12 @@ impl<C: Clone> Consensus<C> {
         if self.role == Role::Learner {
             return;
         }
-        // The promise comes before the term: a term taken over would make a leader in office step down at its next heartbeat.
+        // The promise is checked before the term: adopting a higher term would make the current leader step down at its next heartbeat.
         let may = now_us >= self.promised_until_us && request.term >= self.term();
         let mut granted = false;
         if may {
             if request.term > self.term() {
-                self.follow(request.term, now_us, rng, out);
+                self.step_down(request.term, now_us, rng, out);
             }
             let last_index = self.last_index();
             let own = (self.term_at(last_index).unwrap_or(0), last_index);
@@ -59,7 +59,7 @@ impl<C: Clone> Consensus<C> {
         }
         if granted {
             self.durable.voted_for = Some(from);
-            self.expect_leader(now_us, rng);
+            self.reset_election_timer(now_us, rng);
         }
         let vote = ConsensusMsg::Vote {
             term: self.term(),
@@ -70,22 +70,22 @@ impl<C: Clone> Consensus<C> {
 
     pub(super) fn count_vote(
         &mut self,
-        from: Place,
+        from: NodeIndex,
         (term, granted): (u64, bool),
         now_us: u64,
         rng: &mut Rng,
         out: &mut Vec<Output<C>>,
     ) {
         if term > self.term() {
-            self.follow(term, now_us, rng, out);
+            self.step_down(term, now_us, rng, out);
         } else if self.role == Role::Candidate && term == self.term() && granted {
             self.votes.insert(from);
-            self.lead_if_chosen(now_us, out);
+            self.lead_if_elected(now_us, out);
         }
     }
 
-    /// Gives up whatever it was and follows in `term`, if that is not behind its own.
-    pub(super) fn follow(
+    /// Becomes a follower, and adopts `term` if it is higher than the current one.
+    pub(super) fn step_down(
         &mut self,
         term: u64,
         now_us: u64,
@@ -109,11 +109,11 @@ impl<C: Clone> Consensus<C> {
         }
         self.leader = None;
         self.votes.clear();
-        self.expect_leader(now_us, rng);
+        self.reset_election_timer(now_us, rng);
         self.become_role(Role::Follower, out);
     }
 
-    fn lead_if_chosen(&mut self, now_us: u64, out: &mut Vec<Output<C>>) {
+    fn lead_if_elected(&mut self, now_us: u64, out: &mut Vec<Output<C>>) {
         if self.votes.len() < self.majority() {
             return;
         }
@@ -123,16 +123,16 @@ impl<C: Clone> Consensus<C> {
             matched: 0,
             acked_us: None,
         };
-        let others = self.durable.membership.others(self.place());
-        self.leading = Leading {
-            peers: others.map(|place| (place, fresh)).collect(),
+        let others = self.durable.membership.others(self.node());
+        self.leading = LeaderState {
+            peers: others.map(|node| (node, fresh)).collect(),
             since_us: now_us,
             first_own_index: next,
-            ..Leading::default()
+            ..LeaderState::default()
         };
-        self.leader = Some(self.place());
+        self.leader = Some(self.node());
         self.become_role(Role::Leader, out);
-        // Only an entry of its own term tells a leader what is committed.
+        // A leader can determine the commit index only through an entry of its own term.
         self.append_own(None);
         self.broadcast(now_us, out);
         self.advance_commit();

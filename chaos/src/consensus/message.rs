@@ -2,30 +2,30 @@
 
 use std::collections::BTreeSet;
 
-use crate::network::Place;
+use crate::network::NodeIndex;
 
-/// Periods of the consensus.
+/// The timing parameters of the consensus.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Between heartbeats of a leader.
+    /// The interval between a leader's heartbeats.
     pub heartbeat_us: u64,
-    /// The least draw of an election's delay.
+    /// The minimum of the random election delay.
     pub election_us_min: u64,
-    /// The largest draw; followers wait this long before the draw even begins.
+    /// The maximum of the random election delay; followers also wait this long before that delay begins.
     pub election_us_max: u64,
-    /// How long a voter votes for nobody after it heard a leader, or led.
+    /// How long a voter refuses all votes after it received a leader's message or was the leader itself.
     pub promise_us: u64,
-    /// Whether a voter does so after a start too. Off only to show what then goes wrong.
+    /// Whether a voter also refuses votes after a start. Disabled only to demonstrate the resulting violation.
     pub promise_after_restart: bool,
-    /// A leader that no majority answered for this long steps down; `None`: it never does.
+    /// A leader steps down after this long without a response from a majority; `None` disables that.
     pub quorum_loss_us: Option<u64>,
-    /// Committed commands reach the node's own state up to this late.
+    /// The maximum delay between committing a command and applying it.
     pub apply_lag_us_max: u64,
 }
 
 impl Timing {
-    /// Heartbeats every 60 ms, elections after 200 to 400 ms more, a promise of nine tenths of the latter: the shortest
-    /// that keeps the word given with tenures, so the hardest one to be judged by.
+    /// Heartbeats every 60 ms, a random election delay of 200 to 400 ms, and a promise of 90 % of its maximum. That is the shortest
+    /// promise that keeps tenures safe, and so the strictest test.
     #[must_use]
     pub const fn standard() -> Self {
         Self {
@@ -40,17 +40,17 @@ impl Timing {
     }
 }
 
-/// Who takes part; fixed for a run.
+/// The members; fixed for a run.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Membership {
-    /// Those whose votes and answers count.
-    pub voters: BTreeSet<Place>,
-    /// Those who only follow.
-    pub learners: BTreeSet<Place>,
+    /// The members whose votes and acknowledgements count.
+    pub voters: BTreeSet<NodeIndex>,
+    /// The members that only replicate.
+    pub learners: BTreeSet<NodeIndex>,
 }
 
 impl Membership {
-    /// `count` voters, from place 0 on, and nobody else.
+    /// Creates a membership of `count` voters, numbered from 0, without learners.
     #[must_use]
     pub fn voters(count: u8) -> Self {
         Self {
@@ -59,32 +59,32 @@ impl Membership {
         }
     }
 
-    pub(super) fn role_at_rest(&self, place: Place) -> Role {
-        if self.voters.contains(&place) {
+    pub(super) fn initial_role(&self, node: NodeIndex) -> Role {
+        if self.voters.contains(&node) {
             Role::Follower
         } else {
             Role::Learner
         }
     }
 
-    pub(super) fn others(&self, place: Place) -> impl Iterator<Item = Place> {
+    pub(super) fn others(&self, node: NodeIndex) -> impl Iterator<Item = NodeIndex> {
         self.voters
             .union(&self.learners)
             .copied()
-            .filter(move |other| *other != place)
+            .filter(move |other| *other != node)
     }
 }
 
-/// What a member is.
+/// A member's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Follows, and never votes.
     Learner,
     /// Follows, and votes.
     Follower,
-    /// Asks for votes.
+    /// Requests votes.
     Candidate,
-    /// Leads its term, or did until others chose anew.
+    /// The leader of its term, though a newer leader may have been elected since.
     Leader,
 }
 
@@ -97,14 +97,14 @@ pub struct Entry<C> {
     pub command: Option<C>,
 }
 
-/// What a member has written down, and what it was started with.
+/// A member's persisted state and its configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Persisted<C> {
-    pub(super) place: Place,
+    pub(super) node: NodeIndex,
     pub(super) membership: Membership,
     pub(super) timing: Timing,
     pub(super) term: u64,
-    pub(super) voted_for: Option<Place>,
+    pub(super) voted_for: Option<NodeIndex>,
     pub(super) log: Vec<Entry<C>>,
 }
 
@@ -119,24 +119,24 @@ impl<C> Persisted<C> {
     }
 }
 
-/// What a member is told.
+/// An input to a member's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input<C> {
-    /// A message of another member.
-    Message(Place, ConsensusMsg<C>),
+    /// A message from another member.
+    Message(NodeIndex, ConsensusMsg<C>),
     /// Time has passed.
     Tick,
-    /// Somebody here wants a command committed; the ticket names the wish.
+    /// A local request to commit a command, with a ticket that identifies the request.
     Propose(C, u64),
-    /// Somebody here wants to know whether this member leads *now*; the ticket names the question.
+    /// A local request to confirm that this member is the leader *now*, with a ticket that identifies the request.
     ConfirmLeadership(u64),
 }
 
-/// What a member says.
+/// An output of a member's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output<C> {
-    /// To another member.
-    Send(Place, ConsensusMsg<C>),
+    /// A message to send to another member.
+    Send(NodeIndex, ConsensusMsg<C>),
     /// The next committed command, in the order of their indices; indices of leaders' own entries are skipped.
     Committed {
         /// Its index.
@@ -144,71 +144,71 @@ pub enum Output<C> {
         /// The command.
         command: C,
     },
-    /// A proposal is committed and applied here at this index. `None`: that is not known; if this member did not lead when
-    /// asked it never will be, else it may still be.
+    /// The result of a proposal: the index at which it was committed and applied here. With `None` it may still commit, unless this
+    /// member was not the leader when it was proposed.
     Proposed(u64, Option<u64>),
-    /// This member led at this moment of its own time or later, a majority keeps its promise from then on, and all that was
-    /// committed by then is applied here. `None`: no such proof.
+    /// The result of a leadership confirmation: a local time at or after which this member was the leader. A majority's promises
+    /// cover the period from then on, and everything committed by then is applied here. `None` if the confirmation failed.
     LeadershipConfirmed(u64, Option<u64>),
-    /// It is something else now.
+    /// The member's role changed.
     RoleChanged(Role),
 }
 
-/// What members say to each other.
+/// A message between members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConsensusMsg<C> {
-    /// A candidate asks.
+    /// A candidate's request for a vote.
     RequestVote(VoteRequest),
-    /// A voter answers.
+    /// A voter's response.
     Vote {
         /// The voter's term.
         term: u64,
-        /// Whether the vote is the candidate's, in that term.
+        /// Whether the vote was granted to the candidate in that term.
         granted: bool,
     },
     /// A leader's heartbeat, with entries or without.
     Append(Append<C>),
-    /// The answer to it.
+    /// A follower's response to an append.
     Appended(Appended),
 }
 
-/// What a candidate says of itself.
+/// A candidate's request for a vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VoteRequest {
     /// Its term.
     pub term: u64,
-    /// Where its log ends.
+    /// The index of its last log entry.
     pub last_index: u64,
-    /// The term of the entry there.
+    /// The term of that entry.
     pub last_term: u64,
 }
 
-/// What a leader sends.
+/// A leader's `AppendEntries` request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append<C> {
     /// Its term.
     pub term: u64,
-    /// The entry before those sent.
+    /// The index of the entry before those sent.
     pub prev_index: u64,
-    /// The term of that.
+    /// The term of that entry.
     pub prev_term: u64,
     /// The entries after it.
     pub entries: Vec<Entry<C>>,
-    /// What the leader knows committed.
+    /// The leader's commit index.
     pub commit: u64,
-    /// When it was sent, by the leader's own time; only handed back.
+    /// The send time by the leader's clock; the follower only echoes it.
     pub sent_us: u64,
 }
 
-/// What a follower answers.
+/// A follower's response to an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Appended {
     /// Its term.
     pub term: u64,
-    /// Up to where its log is the leader's; `None` if the entry before those sent is not there.
+    /// The index up to which its log matches the leader's; `None` if it lacks the entry before those sent.
     pub matched: Option<u64>,
-    /// In that case: up to where it may be.
+    /// If `matched` is `None`, the index up to which the logs may match.
     pub hint: u64,
-    /// As received.
+    /// The `sent_us` of the request.
     pub sent_us: u64,
 }

@@ -1,8 +1,8 @@
 //! Log replication, commit, and leadership confirmation.
 
 use super::message::{Append, Appended, ConsensusMsg, Entry, Output, Role};
-use super::{BATCH_ENTRIES_MAX, Confirm, Consensus, LOG_ENTRIES_MAX, WAITING_MAX};
-use crate::network::Place;
+use super::{BATCH_ENTRIES_MAX, Consensus, LOG_ENTRIES_MAX, PendingConfirmation, WAITING_MAX};
+use crate::network::NodeIndex;
 use crate::rng::Rng;
 
 impl<C: Clone> Consensus<C> {
@@ -25,13 +25,13 @@ impl<C: Clone> Consensus<C> {
         self.advance_commit();
     }
 
-    /// Asks everybody anew, so that the answers prove that it led after `now_us`.
+    /// Starts a new heartbeat round, whose responses prove that this member was the leader after `now_us`.
     pub(super) fn confirm(&mut self, ticket: u64, now_us: u64, out: &mut Vec<Output<C>>) {
         if self.role != Role::Leader || self.leading.confirms.len() >= WAITING_MAX {
             out.push(Output::LeadershipConfirmed(ticket, None));
             return;
         }
-        self.leading.confirms.push_back(Confirm {
+        self.leading.confirms.push_back(PendingConfirmation {
             ticket,
             t0_us: now_us,
             read_index: self.commit.max(self.leading.first_own_index),
@@ -39,7 +39,7 @@ impl<C: Clone> Consensus<C> {
         self.broadcast(now_us, out);
     }
 
-    /// Answers what is proved, and what waited too long.
+    /// Completes the confirmations that have succeeded or timed out.
     pub(super) fn settle_confirms(&mut self, now_us: u64, out: &mut Vec<Output<C>>) {
         if self.leading.confirms.is_empty() {
             return;
@@ -63,21 +63,21 @@ impl<C: Clone> Consensus<C> {
     }
 
     pub(super) fn broadcast(&mut self, now_us: u64, out: &mut Vec<Output<C>>) {
-        // The leader is a voter too: its own vote stands behind the tenures that rest on this round.
+        // The leader is a voter too: its own promise backs the tenures that depend on this round.
         self.promise(now_us);
         self.leading.heartbeat_due_us = now_us.saturating_add(self.timing().heartbeat_us);
-        let peers: Vec<(Place, u64)> = self
+        let peers: Vec<(NodeIndex, u64)> = self
             .leading
             .peers
             .iter()
-            .map(|(place, peer)| (*place, peer.next))
+            .map(|(node, peer)| (*node, peer.next))
             .collect();
-        for (place, next) in peers {
-            self.send_append(place, next, now_us, out);
+        for (node, next) in peers {
+            self.send_append(node, next, now_us, out);
         }
     }
 
-    fn send_append(&self, to: Place, next: u64, now_us: u64, out: &mut Vec<Output<C>>) {
+    fn send_append(&self, to: NodeIndex, next: u64, now_us: u64, out: &mut Vec<Output<C>>) {
         let prev_index = next.saturating_sub(1);
         let skipped = usize::try_from(prev_index).unwrap_or(usize::MAX);
         let entries = self.durable.log.iter().skip(skipped);
@@ -92,52 +92,52 @@ impl<C: Clone> Consensus<C> {
         out.push(Output::Send(to, ConsensusMsg::Append(append)));
     }
 
-    pub(super) fn follow_leader(
+    pub(super) fn handle_append(
         &mut self,
-        from: Place,
+        from: NodeIndex,
         append: Append<C>,
         now_us: u64,
         rng: &mut Rng,
         out: &mut Vec<Output<C>>,
     ) {
-        let mut answer = Appended {
+        let mut response = Appended {
             term: self.term(),
             matched: None,
             hint: 0,
             sent_us: append.sent_us,
         };
         if append.term < self.term() {
-            out.push(Output::Send(from, ConsensusMsg::Appended(answer)));
+            out.push(Output::Send(from, ConsensusMsg::Appended(response)));
             return;
         }
         if append.term == self.term() && self.role == Role::Leader {
-            // Two leaders of one term: the very thing that votes exclude.
-            self.contradicted = true;
+            // Two leaders in one term, which voting must rule out.
+            self.safety_violated = true;
             return;
         }
-        self.follow(append.term, now_us, rng, out);
+        self.step_down(append.term, now_us, rng, out);
         self.leader = Some(from);
         self.promise(now_us);
-        self.expect_leader(now_us, rng);
-        answer.term = self.term();
+        self.reset_election_timer(now_us, rng);
+        response.term = self.term();
         if self.term_at(append.prev_index) == Some(append.prev_term) {
-            answer.matched = Some(self.take_entries(append));
+            response.matched = Some(self.take_entries(append));
         } else {
-            answer.hint = self.guess_match(append.prev_index);
+            response.hint = self.guess_match(append.prev_index);
         }
-        out.push(Output::Send(from, ConsensusMsg::Appended(answer)));
+        out.push(Output::Send(from, ConsensusMsg::Appended(response)));
     }
 
-    /// Takes over the leader's entries; tells up to where the logs are now known to be one.
+    /// Appends the leader's entries, and returns the index up to which the logs are known to match.
     fn take_entries(&mut self, append: Append<C>) -> u64 {
         let mut index = append.prev_index;
         for entry in append.entries {
             index += 1;
             match self.term_at(index) {
-                // An old message may come late: what is there and agrees stays, and so does what follows it.
+                // An old message may arrive late: a matching entry is kept, and so are the entries after it.
                 Some(term) if term == entry.term => continue,
                 Some(_) => {
-                    self.contradicted |= index <= self.commit;
+                    self.safety_violated |= index <= self.commit;
                     let kept = usize::try_from(index - 1).unwrap_or(usize::MAX);
                     self.durable.log.truncate(kept);
                 }
@@ -149,7 +149,7 @@ impl<C: Clone> Consensus<C> {
         index
     }
 
-    /// Where the logs may agree, below `prev_index`: before the whole term that disagrees.
+    /// Returns an index below `prev_index` at which the logs may match, skipping the whole conflicting term.
     fn guess_match(&self, prev_index: u64) -> u64 {
         let Some(disagreeing) = self.term_at(prev_index) else {
             return self.last_index();
@@ -161,9 +161,9 @@ impl<C: Clone> Consensus<C> {
         index
     }
 
-    pub(super) fn note_appended(
+    pub(super) fn handle_appended(
         &mut self,
-        from: Place,
+        from: NodeIndex,
         appended: Appended,
         now_us: u64,
         out: &mut Vec<Output<C>>,

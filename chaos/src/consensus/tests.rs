@@ -8,7 +8,7 @@ const TICK_US: u64 = 10_000;
 #[derive(Clone)]
 enum Event {
     Tick,
-    Said(ConsensusMsg<u64>),
+    Message(ConsensusMsg<u64>),
 }
 
 /// A cluster, and everything that was ever committed or granted in it.
@@ -19,8 +19,8 @@ struct Cluster {
     applied: Vec<Vec<(u64, u64)>>,
     committed: BTreeMap<u64, u64>,
     acknowledged: Vec<u64>,
-    leaders: BTreeMap<u64, Place>,
-    /// The latest tenure granted so far: its end, the term and the leader it came from.
+    leaders: BTreeMap<u64, NodeIndex>,
+    /// The latest tenure granted so far: its end, and the term in which it was granted.
     tenure: (u64, u64),
     tenures: u64,
     overlaps: u64,
@@ -34,9 +34,9 @@ impl Cluster {
         let count = u8::try_from(membership.voters.len() + membership.learners.len()).unwrap();
         let mut net = Network::new(count, LinkShape::calm(), rng.fork());
         let members = (0..count)
-            .map(|place| {
-                net.timer(place, rng.below(TICK_US), Event::Tick);
-                Consensus::new(place, membership.clone(), timing)
+            .map(|node| {
+                net.timer(node, rng.below(TICK_US), Event::Tick);
+                Consensus::new(node, membership.clone(), timing)
             })
             .collect();
         Self {
@@ -62,7 +62,7 @@ impl Cluster {
     fn run_until(&mut self, until: Us) {
         while let Some(arrival) = self.net.next_before(until) {
             let input = match (arrival.message, arrival.from) {
-                (Event::Said(message), Some(from)) => Input::Message(from, message),
+                (Event::Message(message), Some(from)) => Input::Message(from, message),
                 _ => {
                     self.net.timer(arrival.to, TICK_US, Event::Tick);
                     self.feed_leader(arrival.to);
@@ -77,52 +77,52 @@ impl Cluster {
         self.run_until(self.net.now().plus(us));
     }
 
-    /// Whoever believes to lead is asked to, now and then.
-    fn feed_leader(&mut self, place: Place) {
-        if !self.fed || self.members[usize::from(place)].role() != Role::Leader {
+    /// Occasionally sends a proposal or a leadership confirmation to a member that is in the leader role.
+    fn feed_leader(&mut self, node: NodeIndex) {
+        if !self.fed || self.members[usize::from(node)].role() != Role::Leader {
             return;
         }
         if self.rng.chance_ppm(300_000) {
             self.proposed += 1;
-            self.step(place, Input::Propose(self.proposed, self.proposed));
+            self.step(node, Input::Propose(self.proposed, self.proposed));
         }
         if self.rng.chance_ppm(100_000) {
-            self.step(place, Input::ConfirmLeadership(0));
+            self.step(node, Input::ConfirmLeadership(0));
         }
     }
 
-    fn step(&mut self, place: Place, input: Input<u64>) {
+    fn step(&mut self, node: NodeIndex, input: Input<u64>) {
         let (mut out, now_us) = (Vec::new(), self.net.now().0);
-        let member = &mut self.members[usize::from(place)];
+        let member = &mut self.members[usize::from(node)];
         member.handle(input, now_us, &mut self.rng, &mut out);
         assert!(!member.is_contradicted(), "committed entries taken back");
         let term = member.term();
         for output in out {
             match output {
-                Output::Send(to, message) => self.net.send(place, to, Event::Said(message)),
-                Output::Committed { index, command } => self.note_committed(place, index, command),
+                Output::Send(to, message) => self.net.send(node, to, Event::Message(message)),
+                Output::Committed { index, command } => self.record_committed(node, index, command),
                 Output::Proposed(ticket, Some(_)) => self.acknowledged.push(ticket),
                 Output::LeadershipConfirmed(_, Some(t0_us)) => {
                     self.tenures += 1;
                     let until_us = t0_us + 360_000;
                     self.tenure = self.tenure.max((until_us, term));
                 }
-                Output::RoleChanged(Role::Leader) => self.note_leader(place, term),
+                Output::RoleChanged(Role::Leader) => self.record_leader(node, term),
                 _ => {}
             }
         }
     }
 
-    fn note_committed(&mut self, place: Place, index: u64, command: u64) {
+    fn record_committed(&mut self, node: NodeIndex, index: u64, command: u64) {
         let known = *self.committed.entry(index).or_insert(command);
         assert_eq!(known, command, "two commands at index {index}");
-        let applied = &mut self.applied[usize::from(place)];
+        let applied = &mut self.applied[usize::from(node)];
         assert!(applied.last().is_none_or(|(last, _)| *last < index));
         applied.push((index, command));
     }
 
-    fn note_leader(&mut self, place: Place, term: u64) {
-        let before = self.leaders.insert(term, place);
+    fn record_leader(&mut self, node: NodeIndex, term: u64) {
+        let before = self.leaders.insert(term, node);
         assert!(before.is_none(), "term {term} has two leaders");
         let (until_us, granted_in) = self.tenure;
         if granted_in < term && self.net.now().0 < until_us {
@@ -130,25 +130,25 @@ impl Cluster {
         }
     }
 
-    fn restart(&mut self, place: Place) {
-        let at = usize::from(place);
-        self.net.restart(place);
-        self.net.timer(place, 0, Event::Tick);
+    fn restart(&mut self, node: NodeIndex) {
+        let at = usize::from(node);
+        self.net.restart(node);
+        self.net.timer(node, 0, Event::Tick);
         self.members[at] = Consensus::recover(self.members[at].persisted());
         self.applied[at].clear();
     }
 
-    fn leader(&self) -> Option<Place> {
+    fn leader(&self) -> Option<NodeIndex> {
         let leading = |member: &&Consensus<u64>| member.role() == Role::Leader;
         let leader = self
             .members
             .iter()
             .filter(leading)
             .max_by_key(|member| member.term());
-        leader.map(Consensus::place)
+        leader.map(Consensus::node)
     }
 
-    /// Everything acknowledged must be what every member has applied in the end.
+    /// Asserts that every member has applied all committed commands, including every acknowledged one.
     fn assert_agreed(&self) {
         let all: Vec<(u64, u64)> = self
             .committed
@@ -205,13 +205,13 @@ fn learners_follow_but_never_count() {
     );
 }
 
-fn cut_both(cluster: &mut Cluster, left: Place, right: Place) {
+fn cut_both(cluster: &mut Cluster, left: NodeIndex, right: NodeIndex) {
     cluster.net.cut(left, right);
     cluster.net.cut(right, left);
 }
 
-/// A leader that reaches only the bridge, a voter that is gone, and two that reach the bridge and each other.
-fn behind_a_bridge(quorum_loss_us: Option<u64>, seed: u64) -> (Cluster, Place) {
+/// Builds a partition: the leader reaches only the bridge node, one voter is paused, and two reach the bridge and each other.
+fn behind_a_bridge(quorum_loss_us: Option<u64>, seed: u64) -> (Cluster, NodeIndex) {
     let timing = Timing {
         quorum_loss_us,
         ..Timing::standard()
@@ -219,7 +219,7 @@ fn behind_a_bridge(quorum_loss_us: Option<u64>, seed: u64) -> (Cluster, Place) {
     let mut cluster = Cluster::new(&Membership::voters(5), timing, seed);
     cluster.run_for(3_000_000);
     let old = cluster.leader().unwrap();
-    let others: Vec<Place> = (0..5).filter(|place| *place != old).collect();
+    let others: Vec<NodeIndex> = (0..5).filter(|node| *node != old).collect();
     cluster.net.pause(others[0]);
     for far in &others[2..] {
         cut_both(&mut cluster, old, *far);
@@ -249,8 +249,9 @@ fn without_the_watchdog_a_bridge_blocks_everything() {
     assert_eq!(cluster.leader(), Some(old), "it leads, and nothing moves");
 }
 
-/// A voter answers the round a tenure rests on, starts anew, and is asked for its vote at once. Tells overlapping tenures.
-fn asked_right_after_a_restart(promise_after_restart: bool, seed: u64) -> u64 {
+/// A voter acknowledges the round that a tenure depends on, restarts, and at once receives a vote request. Returns the number of
+/// overlapping tenures.
+fn overlaps_after_restart(promise_after_restart: bool, seed: u64) -> u64 {
     let timing = Timing {
         promise_after_restart,
         ..Timing::standard()
@@ -283,11 +284,9 @@ fn asked_right_after_a_restart(promise_after_restart: bool, seed: u64) -> u64 {
 #[test]
 fn a_promise_outlives_a_restart() {
     let broken: u64 = (0..30)
-        .map(|seed| asked_right_after_a_restart(false, seed))
+        .map(|seed| overlaps_after_restart(false, seed))
         .sum();
-    let kept: u64 = (0..30)
-        .map(|seed| asked_right_after_a_restart(true, seed))
-        .sum();
+    let kept: u64 = (0..30).map(|seed| overlaps_after_restart(true, seed)).sum();
     assert!(
         broken > 3,
         "the check must see what it guards against: {broken}"
@@ -296,11 +295,11 @@ fn a_promise_outlives_a_restart() {
 }
 
 #[test]
-fn everybody_agrees_after_everybody_restarted() {
+fn members_agree_after_all_restarted() {
     let mut cluster = Cluster::voters(3, 5);
-    for place in [0, 1, 2, 0, 1, 2] {
+    for node in [0, 1, 2, 0, 1, 2] {
         cluster.run_for(700_000);
-        cluster.restart(place);
+        cluster.restart(node);
     }
     cluster.run_for(5_000_000);
     cluster.fed = false;

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{Call, Op, Outcome};
 
-/// Stands for every value that no answer depends on: which of them it was makes no difference.
+/// Represents all values that no response depends on, since they are interchangeable.
 const UNSEEN_VALUE: u64 = u64::MAX;
 
-/// States looked at before the search gives up.
+/// The maximum number of states that the search visits.
 const STATES_MAX: usize = 1_000_000;
 
-/// What the search found.
+/// The result of the search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Explained,
@@ -20,7 +20,7 @@ pub(super) enum Verdict {
     Undecided,
 }
 
-/// How far an order has come.
+/// A search state: a partial order of the calls, and the resulting value.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Progress {
     /// A bit for every call already placed.
@@ -52,11 +52,11 @@ impl Progress {
     }
 }
 
-/// Looks for an order of `calls`, which are sorted by their beginnings.
+/// Searches for a linearization of `calls`, which must be sorted by invocation.
 pub(super) fn search(calls: &[Call]) -> Verdict {
     let observed = observed(calls);
     let needs = needs(calls);
-    let mut memory: BTreeSet<Progress> = BTreeSet::new();
+    let mut visited: BTreeSet<Progress> = BTreeSet::new();
     let mut open = vec![Progress {
         placed: vec![0; calls.len().div_ceil(64)],
         value: None,
@@ -64,13 +64,13 @@ pub(super) fn search(calls: &[Call]) -> Verdict {
     }];
     while let Some(mut progress) = open.pop() {
         settle(calls, &mut progress);
-        if known_all_placed(calls, &progress) {
+        if all_completed_are_placed(calls, &progress) {
             return Verdict::Explained;
         }
-        if !memory.insert(progress.clone()) {
+        if !visited.insert(progress.clone()) {
             continue;
         }
-        if memory.len() > STATES_MAX {
+        if visited.len() > STATES_MAX {
             return Verdict::Undecided;
         }
         branch(calls, (&observed, &needs), &progress, &mut open);
@@ -78,7 +78,7 @@ pub(super) fn search(calls: &[Call]) -> Verdict {
     Verdict::Contradiction
 }
 
-/// The values whose presence an answer can depend on.
+/// Returns the values that a response can depend on.
 fn observed(calls: &[Call]) -> BTreeSet<u64> {
     let seen = calls.iter().filter_map(|call| match call.outcome {
         Outcome::Value(value) => value,
@@ -91,7 +91,7 @@ fn observed(calls: &[Call]) -> BTreeSet<u64> {
     seen.chain(expected).collect()
 }
 
-/// For each value the calls whose answers need it to be there. A value is written once: gone, it never comes back.
+/// Returns, for each value, the calls whose responses require it. A value is written once, so it never returns after it is replaced.
 fn needs(calls: &[Call]) -> BTreeMap<u64, Vec<usize>> {
     let mut needs: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
     for (at, call) in calls.iter().enumerate() {
@@ -107,7 +107,7 @@ fn needs(calls: &[Call]) -> BTreeMap<u64, Vec<usize>> {
     needs
 }
 
-fn known_all_placed(calls: &[Call], progress: &Progress) -> bool {
+fn all_completed_are_placed(calls: &[Call], progress: &Progress) -> bool {
     calls
         .iter()
         .enumerate()
@@ -131,7 +131,7 @@ fn candidates<'a>(
         })
 }
 
-/// Places what changes nothing and fits now.
+/// Places all calls that change nothing and fit the current value.
 fn settle(calls: &[Call], progress: &mut Progress) {
     loop {
         let fitting: Vec<usize> = candidates(calls, progress)
@@ -154,8 +154,8 @@ fn settle(calls: &[Call], progress: &mut Progress) {
     }
 }
 
-/// Of the known writes that may come next and that nobody saw, the one that ended first: whatever order begins with another
-/// of them is as good with the two exchanged.
+/// Returns the earliest-ending candidate among the completed writes that were never observed. Any order that begins with another of
+/// them is equally valid with the two exchanged.
 fn first_unseen(calls: &[Call], observed: &BTreeSet<u64>, progress: &Progress) -> Option<usize> {
     let unseen = candidates(calls, progress).filter_map(|(at, call)| match call.op {
         Op::Write(value) if !observed.contains(&value) => call.ended.map(|ended| (ended, at)),
@@ -164,7 +164,7 @@ fn first_unseen(calls: &[Call], observed: &BTreeSet<u64>, progress: &Progress) -
     unseen.min().map(|(_, at)| at)
 }
 
-/// Adds every state one changing call further; those by known calls end up on top.
+/// Pushes every state that is one mutating call further; those from completed calls end up on top of the stack.
 fn branch(
     calls: &[Call],
     (observed, needs): (&BTreeSet<u64>, &BTreeMap<u64, Vec<usize>>),
@@ -176,9 +176,9 @@ fn branch(
     let needing = needing.into_iter().flatten().copied();
     let needing: Vec<usize> = needing.filter(|at| !progress.has(*at)).collect();
     let (mut removal, mut invisible) = (false, false);
-    let hasty = first_unseen(calls, observed, progress);
+    let first_unobserved = first_unseen(calls, observed, progress);
     for (at, call) in candidates(calls, progress) {
-        // Whoever still needs the value comes before it goes; the last of them may be what takes it.
+        // Calls that still need the value must come before it is replaced; the last of them may be the one that replaces it.
         if needing.iter().any(|needing| *needing != at) {
             continue;
         }
@@ -194,7 +194,7 @@ fn branch(
                 let is_spare = if unknown {
                     alike && std::mem::replace(&mut invisible, true)
                 } else {
-                    alike && hasty != Some(at)
+                    alike && first_unobserved != Some(at)
                 };
                 if is_spare {
                     continue;

@@ -17,21 +17,21 @@ const fn saw(value: u64) -> Outcome {
 const NOTHING: Outcome = Outcome::Value(None);
 use Outcome::{Conflict, Done, Refused, Unknown};
 
-/// Rows of (asked at, answered at, operation, outcome); 0 as answer time: never answered.
+/// Builds a history from rows of (invocation time, response time, operation, outcome). A response time of 0 means no response.
 fn history(rows: &[(u64, u64, Op, Outcome)]) -> History {
     let mut events: Vec<(u64, bool, usize)> = Vec::new();
-    for (at, (asked, answered, ..)) in rows.iter().enumerate() {
-        events.push((*asked, false, at));
-        if *answered > 0 {
-            events.push((*answered, true, at));
+    for (at, (invoked, completed, ..)) in rows.iter().enumerate() {
+        events.push((*invoked, false, at));
+        if *completed > 0 {
+            events.push((*completed, true, at));
         }
     }
     events.sort_unstable();
     let mut history = History::new();
     let mut ids = vec![None; rows.len()];
-    for (moment, answer, at) in events {
+    for (moment, is_response, at) in events {
         let (.., op, outcome) = rows[at];
-        if answer {
+        if is_response {
             assert!(history.complete(ids[at].unwrap(), outcome, Us(moment)));
         } else {
             ids[at] = Some(history.invoke(u32::try_from(at).unwrap(), 1, op, Us(moment)));
@@ -230,13 +230,13 @@ fn calls_that_follow_within_one_microsecond_still_follow() {
 }
 
 #[test]
-fn an_answer_of_the_wrong_kind_is_told() {
+fn response_of_the_wrong_kind_is_reported() {
     let violation = check(&history(&[(1, 2, READ, Done)])).unwrap_err();
     assert_eq!(violation.kind, ViolationKind::Unfitting);
 }
 
-/// A true register under `clients` clients: every call takes effect at a drawn moment between its question and its answer,
-/// or, unanswered, at any later one or never.
+/// Simulates a correct register with `clients` clients: every call takes effect at a random moment between its invocation and its
+/// response or, without a response, at any later moment or never.
 fn simulated(seed: u64, calls: usize, clients: u32) -> History {
     struct Open {
         id: crate::history::CallId,
@@ -254,8 +254,8 @@ fn simulated(seed: u64, calls: usize, clients: u32) -> History {
         if history.calls().len() >= calls && busy.is_empty() {
             return history;
         }
-        let asks = history.calls().len() < calls && rng.chance_ppm(400_000);
-        if let (true, Some(&client)) = (asks, rng.pick(&free)) {
+        let invokes = history.calls().len() < calls && rng.chance_ppm(400_000);
+        if let (true, Some(&client)) = (invokes, rng.pick(&free)) {
             unique += 1;
             let op = match rng.below(8) {
                 0..4 => READ,
@@ -311,7 +311,7 @@ fn accepts_what_a_true_register_did() {
     assert!(unknown > 500 && conflicts > 100, "{unknown} {conflicts}");
 }
 
-/// Every order, tried one by one: what the clever search must agree with.
+/// Tries every order by brute force: the reference for the pruned search.
 fn explained_naively(calls: &[Call], placed: &mut Vec<usize>, value: Option<u64>) -> bool {
     let rest = |at: &usize| !placed.contains(at);
     let left: Vec<usize> = (0..calls.len()).filter(rest).collect();
@@ -341,12 +341,12 @@ fn agrees_with_trying_every_order_on_small_histories() {
     for seed in 0..1_500 {
         let mut history = simulated(seed, 7, 3);
         let mut rng = Rng::new(seed);
-        // Two answers in three histories are bent, so that many are wrong.
+        // In two of three histories one response is altered, so that many are not linearizable.
         let reads: Vec<usize> = (0..7)
             .filter(|&at| history.calls()[at].op == READ)
             .collect();
         if let (true, Some(&at)) = (rng.chance_ppm(666_000), rng.pick(&reads)) {
-            history = bent(&history, at, rng.below(8));
+            history = with_altered_read(&history, at, rng.below(8));
         }
         let calls: Vec<Call> = history.calls().to_vec();
         let naive = explained_naively(&calls, &mut Vec::new(), None);
@@ -356,7 +356,7 @@ fn agrees_with_trying_every_order_on_small_histories() {
     assert!(verdicts.iter().all(|&count| count > 200), "{verdicts:?}");
 }
 
-fn bent(history: &History, at: usize, value: u64) -> History {
+fn with_altered_read(history: &History, at: usize, value: u64) -> History {
     let mut events: Vec<(u64, usize, bool)> = Vec::new();
     for (index, call) in history.calls().iter().enumerate() {
         events.push((call.began, index, false));
@@ -365,9 +365,9 @@ fn bent(history: &History, at: usize, value: u64) -> History {
     events.sort_unstable();
     let mut copy = History::new();
     let mut ids = Vec::new();
-    for (_, index, answer) in events {
+    for (_, index, is_response) in events {
         let call = history.calls()[index];
-        if !answer {
+        if !is_response {
             ids.push(copy.invoke(call.client, call.key, call.op, call.invoked));
             continue;
         }

@@ -14,19 +14,19 @@ use ultrakv_tests::cluster::{Options, TestCluster, View};
 
 use super::load::{self, Load, Traffic};
 use super::record::Recorder;
-use super::report::Judged;
-use super::stage::{Ground, Stage};
+use super::report::CheckCounts;
+use super::testbed::{EnvironmentSpec, Testbed};
 
-/// Between two looks at the cluster.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Entries of the load.
+/// The interval between two polls of the cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of entries that the load uses.
 const KEYS: u32 = 400;
 /// A machine with a larger share of idle time was not saturated.
 const IDLE_PERCENT_MAX: u64 = 5;
 /// Changes that a report lists one by one.
 const CHANGES_SHOWN_MAX: usize = 20;
 
-/// What such a run showed.
+/// The results of a false-failover test.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CalmReport {
     /// Nodes.
@@ -37,18 +37,18 @@ pub struct CalmReport {
     pub spinners: usize,
     /// How much of the machine's time was idle meanwhile.
     pub idle_percent: u64,
-    /// How often the cluster was looked at.
+    /// The number of polls of the cluster.
     pub looks: u64,
-    /// Looks that were not answered in time.
+    /// The number of polls that got no response in time.
     pub unanswered: u64,
     /// Every change that was seen; must be empty.
     pub changes: Vec<String>,
-    /// What the judge found in the load.
-    pub judged: Judged,
+    /// The result of checking the load's history.
+    pub judged: CheckCounts,
 }
 
 impl CalmReport {
-    /// Why this run shows nothing, or shows a false failover; none when all is well.
+    /// Returns why the run is inconclusive or shows a false failover; `None` if it passed.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         if self.idle_percent > IDLE_PERCENT_MAX {
@@ -71,7 +71,7 @@ impl CalmReport {
     }
 }
 
-/// Processes that spin; they end with this value, and by themselves when this process is gone.
+/// Processes that spin; they are killed on drop, and exit by themselves when this process is gone.
 #[derive(Debug)]
 struct Spinners(Vec<Child>);
 
@@ -116,27 +116,33 @@ pub fn spin() {
     });
 }
 
-/// Watches a cluster of `nodes` under load for `seconds`, with as many spinners as there are cores.
+/// Watches a cluster of `nodes` under load for `seconds`, with one spinner per core.
 ///
 /// # Errors
-/// When the cluster does not come up, or its answers are wrong.
+/// If the cluster does not start, or its responses are wrong.
 pub fn run(nodes: usize, seconds: u64, seed: u64) -> Result<CalmReport> {
-    let mut stage = Stage::build(nodes, 0, Ground::default(), Options::default(), seed)?;
-    let outcome = watch(&stage, nodes, seconds, seed);
+    let mut testbed = Testbed::build(
+        nodes,
+        0,
+        EnvironmentSpec::default(),
+        Options::default(),
+        seed,
+    )?;
+    let outcome = watch(&testbed, nodes, seconds, seed);
     outcome.map_err(|error| {
-        let place = stage.cluster.keep_logs();
-        error.context(format!("the nodes' logs are in {}", place.display()))
+        let folder = testbed.cluster.keep_logs();
+        error.context(format!("the nodes' logs are in {}", folder.display()))
     })
 }
 
-fn watch(stage: &Stage, nodes: usize, seconds: u64, seed: u64) -> Result<CalmReport> {
-    let cluster = &stage.cluster;
+fn watch(testbed: &Testbed, nodes: usize, seconds: u64, seed: u64) -> Result<CalmReport> {
+    let cluster = &testbed.cluster;
     let cores = thread::available_parallelism()?.get();
     let clock = Clock::machine();
     let (record, stop) = (Recorder::new(&clock), AtomicBool::new(false));
-    let mut doors = Vec::new();
+    let mut clients = Vec::new();
     for at in cluster.running() {
-        doors.push(stage.traffic(at, seed, Duration::from_secs(10))?);
+        clients.push(testbed.traffic(at, seed, Duration::from_secs(10))?);
     }
     let load = Load {
         seed,
@@ -158,16 +164,18 @@ fn watch(stage: &Stage, nodes: usize, seconds: u64, seed: u64) -> Result<CalmRep
         looks: 0,
         unanswered: 0,
         changes: Vec::new(),
-        judged: Judged::default(),
+        judged: CheckCounts::default(),
     };
     let before = Ticks::now()?;
     thread::scope(|scope| {
         scope.spawn(|| {
-            let traffic: Vec<&dyn Traffic> =
-                doors.iter().map(|door| -> &dyn Traffic { door }).collect();
+            let traffic: Vec<&dyn Traffic> = clients
+                .iter()
+                .map(|client| -> &dyn Traffic { client })
+                .collect();
             load::run(load, &traffic, &record, &stop);
         });
-        let watched = look(cluster, &clock, seconds, &mut report);
+        let watched = poll_cluster(cluster, &clock, seconds, &mut report);
         stop.store(true, Ordering::Relaxed);
         watched
     })?;
@@ -177,8 +185,13 @@ fn watch(stage: &Stage, nodes: usize, seconds: u64, seed: u64) -> Result<CalmRep
     Ok(report)
 }
 
-/// Compares what each node tells, in turn, with what it told at first.
-fn look(cluster: &TestCluster, clock: &Clock, seconds: u64, report: &mut CalmReport) -> Result<()> {
+/// Polls the nodes in rotation, and compares each status with the initial one.
+fn poll_cluster(
+    cluster: &TestCluster,
+    clock: &Clock,
+    seconds: u64,
+    report: &mut CalmReport,
+) -> Result<()> {
     let first = cluster.any_view()?;
     let deadline = clock.deadline(Duration::from_secs(seconds));
     let running = cluster.running();
@@ -197,12 +210,12 @@ fn look(cluster: &TestCluster, clock: &Clock, seconds: u64, report: &mut CalmRep
             }
             Err(_) => report.unanswered += 1,
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
     bail!("no node is running")
 }
 
-/// What is otherwise: epochs and terms only grow, so that a change and its undoing are seen too.
+/// Describes the first difference between two views. Epochs and terms only grow, so a change is detected even if it was undone.
 fn change(first: &View, now: &View) -> Option<String> {
     if (&first.leader, first.term) != (&now.leader, now.term) {
         return Some(format!(
@@ -226,7 +239,7 @@ fn change(first: &View, now: &View) -> Option<String> {
     other.or(longer)
 }
 
-/// What the machine's cores did since it was started, in ticks.
+/// The machine's CPU time since boot, in ticks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ticks {
     idle: u64,
@@ -311,10 +324,10 @@ mod tests {
             looks: 10,
             unanswered: 1,
             changes: Vec::new(),
-            judged: Judged::default(),
+            judged: CheckCounts::default(),
         };
         assert_eq!(good.failure(), None);
-        for (bad, words) in [
+        for (bad, expected) in [
             (
                 CalmReport {
                     idle_percent: 30,
@@ -338,7 +351,8 @@ mod tests {
             ),
         ] {
             assert!(
-                bad.failure().is_some_and(|told| told.contains(words)),
+                bad.failure()
+                    .is_some_and(|failure| failure.contains(expected)),
                 "{bad:?}"
             );
         }

@@ -10,9 +10,9 @@ use anyhow::{Context as _, Result, bail};
 
 use super::shell::run;
 
-/// What our mounts are called in the machine's list; the maker's pid follows.
+/// The prefix of our mounts' source names in `/proc/mounts`; the creator's pid follows.
 const SOURCE: &str = "ukv-disk-";
-/// What fills the disk.
+/// The name of the file that fills the disk.
 const BALLAST: &str = "ballast";
 /// The ballast is written in such pieces, then byte by byte.
 const PIECE_BYTES: usize = 64 * 1024;
@@ -45,10 +45,10 @@ impl SmallDisk {
         &self.folder
     }
 
-    /// Takes all room that is left, until the file system itself says that it is full. Tells how many bytes that were.
+    /// Writes until the file system reports that it is full, and returns the number of bytes written.
     ///
     /// # Errors
-    /// When writing fails for any other reason, or the disk does not become full.
+    /// If writing fails for any other reason, or the disk does not become full.
     pub fn fill(&self) -> Result<u64> {
         let mut file = File::create(self.folder.join(BALLAST)).context("the ballast")?;
         let piece = vec![0x5a; PIECE_BYTES];
@@ -63,10 +63,10 @@ impl SmallDisk {
         bail!("{written} bytes fitted on a disk of {}", self.bytes_max)
     }
 
-    /// Gives the room back.
+    /// Frees the space again.
     ///
     /// # Errors
-    /// When the ballast is not there.
+    /// If the ballast file is missing.
     pub fn heal(&self) -> Result<()> {
         fs::remove_file(self.folder.join(BALLAST)).context("removing the ballast")
     }
@@ -74,7 +74,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a process that still has a file open keeps it, and nobody else sees the disk.
+        // A lazy unmount: a process with an open file keeps it, but the mount disappears for all others.
         let _best_effort = run("umount", &["--lazy", &self.folder.to_string_lossy()]);
     }
 }
@@ -83,14 +83,14 @@ impl Drop for SmallDisk {
 pub fn reap() {
     let mounts = fs::read_to_string("/proc/mounts").unwrap_or_default();
     for line in mounts.lines() {
-        let mut words = line.split(' ');
-        let (Some(source), Some(at)) = (words.next(), words.next()) else {
+        let mut fields = line.split(' ');
+        let (Some(source), Some(at)) = (fields.next(), fields.next()) else {
             continue;
         };
-        let maker = source
+        let creator = source
             .strip_prefix(SOURCE)
             .and_then(|pid| pid.parse::<u32>().ok());
-        if maker.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
+        if creator.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
             let _best_effort = run("umount", &["--lazy", at]);
         }
     }

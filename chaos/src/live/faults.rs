@@ -13,17 +13,17 @@ use super::relay::Disorder;
 
 /// The table of our rules in each namespace.
 const TABLE: &str = "chaos";
-/// One million: chances are told in parts of it.
+/// One million: probabilities are given in parts per million.
 const PPM: u32 = 1_000_000;
-/// How long the rate's queue may hold a packet before it is dropped.
+/// How long the rate limiter's queue may hold a packet before it is dropped.
 const RATE_QUEUE_MS: u32 = 200;
-/// What the rate lets pass at once; above the largest packet that the kernel joins, or nothing passes.
+/// The rate limiter's burst size. It must exceed the largest packet that the kernel coalesces, or nothing passes.
 const RATE_BURST_BYTES: u32 = 128 * 1024;
 
 /// How packets between two hosts are treated; hosts are counted from 0.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Shape {
-    /// Two sides that do not hear each other. Hosts on neither side hear all.
+    /// A partition between two sides. Hosts on neither side can reach all others.
     Split {
         /// One side.
         left: Vec<usize>,
@@ -32,23 +32,23 @@ pub enum Shape {
     },
     /// What `from` sends never reaches `to`; the other way is open.
     OneWay {
-        /// The host that is not heard.
+        /// The sender whose packets are dropped.
         from: usize,
-        /// The host that does not hear.
+        /// The receiver that drops them.
         to: usize,
     },
-    /// Two sides that do not hear each other, while the host between them hears and is heard by both.
+    /// A partition between two sides, with one host that can communicate with both.
     Bridge {
         /// One side.
         left: Vec<usize>,
-        /// The host that hears all.
+        /// The host that reaches both sides.
         middle: usize,
         /// The other side.
         right: Vec<usize>,
     },
     /// Some packets between any two hosts are lost.
     Loss {
-        /// How many of a million.
+        /// The loss rate, in parts per million.
         ppm: u32,
     },
     /// Every host sends at most so fast; excess waits, then is dropped.
@@ -56,12 +56,13 @@ pub enum Shape {
         /// Kibibits a second.
         kibit: u32,
     },
-    /// What every host sends comes late, out of order, twice, damaged or never. Not every kernel can: see [`lacks_netem`].
+    /// Every host's outgoing packets are delayed, reordered, duplicated, corrupted or lost. Not every kernel supports this: see
+    /// [`lacks_netem`].
     Netem(Disorder),
 }
 
 impl Shape {
-    /// The kernel's queue that does it where packets leave; none of what is dropped where they arrive.
+    /// The egress qdisc that implements this shape; `None` for shapes that drop packets on ingress.
     const fn queue(&self) -> Option<&'static str> {
         match self {
             Self::Rate { .. } => Some("tbf"),
@@ -71,7 +72,7 @@ impl Shape {
     }
 }
 
-/// What the kernel counted while a fault was on.
+/// The kernel's counters for an active fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Evidence {
     /// Packets that were dropped; for a rate those that had to wait, and for netem all that passed through it.
@@ -84,7 +85,7 @@ impl fmt::Display for Evidence {
     }
 }
 
-/// A fault that is on. It heals when told to, or when dropped.
+/// An active network fault. It is removed by [`Fault::heal`] or on drop.
 #[derive(Debug)]
 pub struct Fault<'network> {
     network: &'network Network,
@@ -93,10 +94,10 @@ pub struct Fault<'network> {
 }
 
 impl<'network> Fault<'network> {
-    /// Puts a fault on the network. One at a time: a second one replaces the first one's rules.
+    /// Injects a fault. Only one can be active: a second one replaces the first one's rules.
     ///
     /// # Errors
-    /// When the shape names hosts that do not exist or overlap, or a tool refuses.
+    /// If the shape names hosts that do not exist or overlap, or a tool fails.
     pub fn inject(network: &'network Network, shape: Shape) -> Result<Self> {
         let fault = Self {
             network,
@@ -111,7 +112,7 @@ impl<'network> Fault<'network> {
             }
             Shape::Netem(disorder) => {
                 for host in network.hosts() {
-                    disturb(host, *disorder)?;
+                    apply_netem(host, *disorder)?;
                 }
             }
             shape => {
@@ -126,10 +127,10 @@ impl<'network> Fault<'network> {
         Ok(fault)
     }
 
-    /// What was hit until now.
+    /// Returns the packets affected so far.
     ///
     /// # Errors
-    /// When the kernel cannot be asked.
+    /// If the kernel's counters cannot be read.
     pub fn evidence(&self) -> Result<Evidence> {
         let mut packets = 0;
         for (at, host) in self.network.hosts().iter().enumerate() {
@@ -144,13 +145,13 @@ impl<'network> Fault<'network> {
         Ok(Evidence { packets })
     }
 
-    /// Takes the fault away and tells what it hit.
+    /// Removes the fault and returns its evidence.
     ///
     /// # Errors
-    /// When nothing was hit: such a run has shown nothing. Also when a tool refuses.
+    /// If no packet was affected, since such a run proves nothing, or if a tool fails.
     pub fn heal(mut self) -> Result<Evidence> {
         let evidence = self.evidence();
-        self.take_away()?;
+        self.remove()?;
         let evidence = evidence?;
         if evidence.packets == 0 {
             bail!(
@@ -161,7 +162,7 @@ impl<'network> Fault<'network> {
         Ok(evidence)
     }
 
-    fn take_away(&mut self) -> Result<()> {
+    fn remove(&mut self) -> Result<()> {
         if std::mem::replace(&mut self.healed, true) {
             return Ok(());
         }
@@ -178,20 +179,20 @@ impl<'network> Fault<'network> {
 
 impl Drop for Fault<'_> {
     fn drop(&mut self) {
-        let _the_network_goes_with_its_rules = self.take_away();
+        let _the_network_goes_with_its_rules = self.remove();
     }
 }
 
-/// The rules of one host's ears.
-fn rules_of(network: &Network, shape: &Shape, ear: usize) -> Result<Vec<String>> {
-    let deaf_to: Vec<usize> = match shape {
-        Shape::Split { left, right } => across(left, right, None, ear)?,
+/// Returns the ingress rules of one host.
+fn rules_of(network: &Network, shape: &Shape, receiver: usize) -> Result<Vec<String>> {
+    let blocked: Vec<usize> = match shape {
+        Shape::Split { left, right } => across(left, right, None, receiver)?,
         Shape::Bridge {
             left,
             middle,
             right,
-        } => across(left, right, Some(*middle), ear)?,
-        Shape::OneWay { from, to } if ear == *to => vec![*from],
+        } => across(left, right, Some(*middle), receiver)?,
+        Shape::OneWay { from, to } if receiver == *to => vec![*from],
         Shape::OneWay { .. } | Shape::Rate { .. } | Shape::Netem(_) => Vec::new(),
         Shape::Loss { ppm } => {
             if *ppm > PPM {
@@ -201,7 +202,7 @@ fn rules_of(network: &Network, shape: &Shape, ear: usize) -> Result<Vec<String>>
                 .hosts()
                 .iter()
                 .enumerate()
-                .filter(|(at, _)| *at != ear);
+                .filter(|(at, _)| *at != receiver);
             let rule = |host: &Host| {
                 let from = host.address;
                 format!("ip saddr {from} numgen random mod {PPM} < {ppm} counter drop")
@@ -213,30 +214,32 @@ fn rules_of(network: &Network, shape: &Shape, ear: usize) -> Result<Vec<String>>
         let from = network.host(*at)?.address;
         Ok(format!("ip saddr {from} counter drop"))
     };
-    deaf_to.iter().map(drop_from).collect()
+    blocked.iter().map(drop_from).collect()
 }
 
-/// Whom a host does not hear when two sides are cut.
+/// Returns the hosts whose packets a host drops in a partition.
 fn across(
     left: &[usize],
     right: &[usize],
     middle: Option<usize>,
-    ear: usize,
+    receiver: usize,
 ) -> Result<Vec<usize>> {
     let both = |at: &usize| right.contains(at) || middle == Some(*at);
     if left.iter().any(both) || right.iter().any(|at| middle == Some(*at)) {
         bail!("a host can be on one side only: {left:?}, {middle:?}, {right:?}");
     }
-    Ok(match (left.contains(&ear), right.contains(&ear)) {
-        (true, _) => right.to_vec(),
-        (_, true) => left.to_vec(),
-        _ => Vec::new(),
-    })
+    Ok(
+        match (left.contains(&receiver), right.contains(&receiver)) {
+            (true, _) => right.to_vec(),
+            (_, true) => left.to_vec(),
+            _ => Vec::new(),
+        },
+    )
 }
 
 fn table(rules: &[String]) -> String {
     let rules = rules.join("\n");
-    // Named once empty first, so that deleting a former table never fails.
+    // The table is declared empty first, so that deleting a previous table never fails.
     format!(
         "table inet {TABLE} {{ }}\ndelete table inet {TABLE}\n\
          table inet {TABLE} {{ chain ears {{ type filter hook input priority 0; policy accept;\n{rules}\n}}\n}}\n"
@@ -246,8 +249,8 @@ fn table(rules: &[String]) -> String {
 /// The sum of all counters of a host's rules.
 fn dropped(host: &Host) -> Result<u64> {
     let text = host.run("nft", &["-j", "list", "table", "inet", TABLE])?;
-    let said: Value = serde_json::from_str(&text).context("the output of nft")?;
-    let objects = said.get("nftables").and_then(Value::as_array);
+    let json: Value = serde_json::from_str(&text).context("the output of nft")?;
+    let objects = json.get("nftables").and_then(Value::as_array);
     let rules = objects
         .into_iter()
         .flatten()
@@ -269,11 +272,11 @@ fn limit(host: &Host, kibit: u32) -> Result<()> {
     host.run("tc", &arguments).map(drop)
 }
 
-/// The kernel's own disorder, as our relays make it: every packet has its own delay, and what is drawn short overtakes.
-fn disturb(host: &Host, disorder: Disorder) -> Result<()> {
+/// Configures netem to act like our relays: every packet gets its own random delay, so that packets overtake each other.
+fn apply_netem(host: &Host, disorder: Disorder) -> Result<()> {
     let micros = |time: u64| format!("{time}us");
     let percent = |ppm: u32| format!("{}.{:04}%", ppm / 10_000, ppm % 10_000);
-    // The kernel draws from both sides of the delay.
+    // The kernel applies jitter on both sides of the delay.
     let half = disorder.jitter_us / 2;
     let (delay, jitter) = (micros(disorder.delay_us + half), micros(half));
     let [twice, damaged, lost] = [
@@ -289,18 +292,19 @@ fn disturb(host: &Host, disorder: Disorder) -> Result<()> {
     host.run("tc", &arguments).map(drop)
 }
 
-/// Why this kernel cannot disorder packets by itself; none when it can. Our relays do the same to all that nodes say.
+/// Returns why this kernel cannot use netem, or `None` if it can. Our relays inject the same faults into all traffic between nodes.
 #[must_use]
 pub fn lacks_netem() -> Option<String> {
-    let tried = Network::new(1).and_then(|network| disturb(network.host(0)?, Disorder::default()));
+    let tried =
+        Network::new(1).and_then(|network| apply_netem(network.host(0)?, Disorder::default()));
     tried.err().map(|error| format!("{error:#}"))
 }
 
-/// How often a host's packets met a queue of this kind: for a rate, had to wait or were dropped for it.
+/// Counts the packets that a host's qdisc of this kind affected; for a rate limit, those that were delayed or dropped.
 fn queued(host: &Host, kind: &str) -> Result<u64> {
     let text = host.run("tc", &["-s", "-j", "qdisc", "show", "dev", INTERFACE])?;
-    let said: Value = serde_json::from_str(&text).context("the output of tc")?;
-    let queues = said.as_array().into_iter().flatten();
+    let json: Value = serde_json::from_str(&text).context("the output of tc")?;
+    let queues = json.as_array().into_iter().flatten();
     let ours = queues.filter(|queue| queue.get("kind").and_then(Value::as_str) == Some(kind));
     let counts = ours.map(|queue| {
         let field = |name| queue.get(name).and_then(Value::as_u64).unwrap_or(0);

@@ -14,67 +14,67 @@ use super::calm::Ticks;
 use super::load::{HttpTraffic, Traffic};
 use super::probe::{Timeline, Us};
 use super::record::Recorder;
-use super::report::Judged;
-use super::stage::{Ground, Stage};
+use super::report::CheckCounts;
+use super::testbed::{EnvironmentSpec, Testbed};
 use crate::history::{Op, Outcome};
 use crate::rng::Rng;
 
-/// Clients that measure.
+/// The number of measuring clients.
 const CLIENTS: u32 = 4;
-/// Between an answer and the next question.
+/// The time between a response and the next request.
 const THINK: Duration = Duration::from_millis(4);
-/// Entries that are there before.
+/// The number of entries that are written beforehand.
 const KEYS: u32 = 3_000;
-/// How long an answer may take.
+/// The request timeout.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// What a phase was like for clients.
+/// The client latencies during one phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct Phase {
-    /// Requests that were answered.
+    /// Requests that succeeded.
     pub requests: usize,
     /// Requests that failed.
     pub failed: usize,
     /// The median of their latencies, in microseconds.
     pub p50_us: u64,
-    /// Ninety-nine of a hundred were faster.
+    /// The 99th percentile.
     pub p99_us: u64,
-    /// The slowest.
+    /// The maximum.
     pub max_us: u64,
-    /// How much of its time the whole machine had nothing to do.
+    /// The share of time that the whole machine was idle.
     pub idle_percent: u64,
 }
 
-/// What joining showed.
+/// The results of a scale-out test.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct GrowReport {
-    /// Nodes before.
+    /// The number of nodes before the join.
     pub nodes: usize,
     /// Slots that have another owner now.
     pub moved: u64,
-    /// The fewest that had to.
+    /// The minimum number of slots that had to move.
     pub moved_min: u64,
-    /// For each node, slots that it owns and slots that it is entitled to by our own arithmetic.
+    /// For each node, the slots that it owns and its quota as this test computes it.
     pub owned_and_quota: Vec<(u64, u64)>,
-    /// For each node, the quota that the cluster itself tells.
+    /// For each node, the quota that the cluster reports.
     pub quota_told: Vec<u64>,
-    /// From the start of the new process until every slot was where it belongs.
+    /// The time from the start of the new process until all slots had settled.
     pub settled_ms: u64,
-    /// Before.
+    /// The phase before the join.
     pub before: Phase,
-    /// From the start of the new process until every slot was where it belongs.
+    /// The phase from the start of the new process until all slots had settled.
     pub during: Phase,
-    /// The part of it in which the new process came up, on the same cores as everybody else.
+    /// The part of `during` in which the new process started, on the same cores as all others.
     pub starting: Phase,
-    /// The part of it after that.
+    /// The rest of `during`.
     pub moving: Phase,
-    /// After.
+    /// The phase after the slots had settled.
     pub after: Phase,
-    /// What the judge found.
-    pub judged: Judged,
+    /// The result of checking the history.
+    pub judged: CheckCounts,
 }
 
-/// Each of `nodes` equal nodes' part of the slots: the largest remainders get one more.
+/// Returns the slot quotas of `nodes` equal nodes; the first ones get one more for the remainder.
 #[must_use]
 pub fn quotas(nodes: usize) -> Vec<u64> {
     let (slots, count) = (
@@ -85,12 +85,12 @@ pub fn quotas(nodes: usize) -> Vec<u64> {
     (0..count).map(|at| each + u64::from(at < more)).collect()
 }
 
-/// The fewest moves that bring `owned` to within the quotas of one node more: what lies above the old nodes' new quotas.
+/// Returns the minimum number of slot moves for adding one node: the old nodes' surplus over their new quotas.
 #[must_use]
 pub fn moved_min(owned: &[u64]) -> u64 {
     let mut before = owned.to_vec();
     before.sort_unstable_by(|one, two| two.cmp(one));
-    // The larger quotas go to those that have most, so that they give least.
+    // The larger quotas go to the nodes that own most, so that they give up least.
     let quotas = quotas(owned.len() + 1);
     before
         .iter()
@@ -99,7 +99,7 @@ pub fn moved_min(owned: &[u64]) -> u64 {
         .sum()
 }
 
-/// One request, how long it took, and when it was answered.
+/// One request's completion time, latency and success.
 #[derive(Debug, Clone, Copy)]
 struct Timed {
     ended: Us,
@@ -123,53 +123,59 @@ impl Moment {
     }
 }
 
-/// Adds a node to a cluster of `nodes` under load; before and after are `phase_seconds` long.
+/// Adds a node to a cluster of `nodes` under load; the phases before and after last `phase_seconds`.
 ///
 /// # Errors
-/// When the cluster does not come up or settle, or an answer is wrong.
+/// If the cluster does not start or settle, or a response is wrong.
 pub fn run(nodes: usize, phase_seconds: u64, seed: u64) -> Result<GrowReport> {
-    let mut stage = Stage::build(nodes, 1, Ground::default(), Options::default(), seed)?;
-    let outcome = grow(&mut stage, nodes, phase_seconds, seed);
+    let mut testbed = Testbed::build(
+        nodes,
+        1,
+        EnvironmentSpec::default(),
+        Options::default(),
+        seed,
+    )?;
+    let outcome = grow(&mut testbed, nodes, phase_seconds, seed);
     outcome.map_err(|error| {
-        let place = stage.cluster.keep_logs();
-        error.context(format!("the nodes' logs are in {}", place.display()))
+        let folder = testbed.cluster.keep_logs();
+        error.context(format!("the nodes' logs are in {}", folder.display()))
     })
 }
 
-fn grow(stage: &mut Stage, nodes: usize, phase_seconds: u64, seed: u64) -> Result<GrowReport> {
+fn grow(testbed: &mut Testbed, nodes: usize, phase_seconds: u64, seed: u64) -> Result<GrowReport> {
     let clock = Clock::machine();
     let (record, timeline) = (Recorder::new(&clock), Timeline::new(&clock));
     let (timed, stop) = (Mutex::new(Vec::new()), AtomicBool::new(false));
-    let mut doors = Vec::new();
-    for at in stage.cluster.running() {
-        doors.push(stage.traffic(at, seed, WITHIN)?);
+    let mut clients = Vec::new();
+    for at in testbed.cluster.running() {
+        clients.push(testbed.traffic(at, seed, WITHIN)?);
     }
-    fill(&doors, &record)?;
+    fill(&clients, &record)?;
     let phase = Duration::from_secs(phase_seconds);
-    let before_view = stage.cluster.any_view()?;
+    let before_view = testbed.cluster.any_view()?;
     let mut owned: Vec<u64> = before_view.owned().into_values().collect();
     owned.resize(nodes, 0);
-    let former = stage.cluster.jobs(0)?;
+    let former = testbed.cluster.jobs(0)?;
     let (at, moments) = thread::scope(|scope| {
         let client = Client {
-            doors: &doors,
+            clients: &clients,
             record: &record,
             timeline,
             timed: &timed,
             stop: &stop,
         };
         for number in 0..CLIENTS {
-            let dice = Rng::new(seed ^ u64::from(number));
-            scope.spawn(move || client.ask(number, dice));
+            let rng = Rng::new(seed ^ u64::from(number));
+            scope.spawn(move || client.run(number, rng));
         }
         let now = || Moment::now(timeline);
         let mut act = || {
             let began = now()?;
             thread::sleep(phase);
             let joins = now()?;
-            let at = stage.cluster.add()?;
+            let at = testbed.cluster.add()?;
             let ready = now()?;
-            joined(&stage.cluster, &former)?;
+            joined(&testbed.cluster, &former)?;
             let settled = now()?;
             thread::sleep(phase);
             Ok::<_, anyhow::Error>((at, [began, joins, ready, settled, now()?]))
@@ -178,9 +184,9 @@ fn grow(stage: &mut Stage, nodes: usize, phase_seconds: u64, seed: u64) -> Resul
         stop.store(true, Ordering::Relaxed);
         acted
     })?;
-    stage.cluster.wait_whole(SETTLES_WITHIN)?;
-    let after_view = settled(&stage.cluster, at)?;
-    let cluster = &stage.cluster;
+    testbed.cluster.wait_whole(SETTLES_WITHIN)?;
+    let after_view = settled(&testbed.cluster, at)?;
+    let cluster = &testbed.cluster;
     let layout = cluster.layout(0)?;
     let (owned_now, all) = (after_view.owned(), quotas(nodes + 1));
     let mut counts: Vec<u64> = owned_now.into_values().collect();
@@ -204,8 +210,7 @@ fn grow(stage: &mut Stage, nodes: usize, phase_seconds: u64, seed: u64) -> Resul
     })
 }
 
-/// Waits until the job is done that gives the new node its slots. Whoever asked for the slots themselves meanwhile, megabytes each
-/// time, would measure his own questions.
+/// Waits until the new node's join job is done. Polling the slots instead, megabytes each time, would distort the measurement.
 fn joined(cluster: &TestCluster, former: &[Job]) -> Result<()> {
     let job = cluster.wait(
         "a job gives the new node slots",
@@ -220,7 +225,7 @@ fn joined(cluster: &TestCluster, former: &[Job]) -> Result<()> {
     cluster.wait_job(0, &job.id)
 }
 
-/// Waits until the layout says that nothing is left to move and the new node owns slots.
+/// Waits until the layout has nothing left to move and the new node owns slots.
 fn settled(cluster: &TestCluster, at: usize) -> Result<ultrakv_tests::cluster::View> {
     cluster.wait("the slots are settled", SETTLES_WITHIN, |cluster| {
         let layout = cluster.layout(at)?;
@@ -234,7 +239,7 @@ fn settled(cluster: &TestCluster, at: usize) -> Result<ultrakv_tests::cluster::V
     })
 }
 
-fn fill(doors: &[HttpTraffic], record: &Recorder) -> Result<()> {
+fn fill(clients: &[HttpTraffic], record: &Recorder) -> Result<()> {
     let next = AtomicUsize::new(0);
     thread::scope(|scope| {
         for number in 0..CLIENTS {
@@ -242,7 +247,8 @@ fn fill(doors: &[HttpTraffic], record: &Recorder) -> Result<()> {
             scope.spawn(move || {
                 loop {
                     let at = next.fetch_add(1, Ordering::Relaxed);
-                    let (Ok(key), Some(door)) = (u32::try_from(at), doors.get(at % doors.len()))
+                    let (Ok(key), Some(client)) =
+                        (u32::try_from(at), clients.get(at % clients.len()))
                     else {
                         return;
                     };
@@ -250,7 +256,7 @@ fn fill(doors: &[HttpTraffic], record: &Recorder) -> Result<()> {
                         return;
                     }
                     let op = Op::Write(record.fresh_value());
-                    record.call(number, key, op, || door.entry(key, op));
+                    record.call(number, key, op, || client.entry(key, op));
                 }
             });
         }
@@ -265,7 +271,7 @@ fn fill(doors: &[HttpTraffic], record: &Recorder) -> Result<()> {
 /// What all clients share.
 #[derive(Clone, Copy)]
 struct Client<'run> {
-    doors: &'run [HttpTraffic],
+    clients: &'run [HttpTraffic],
     record: &'run Recorder,
     timeline: Timeline,
     timed: &'run Mutex<Vec<Timed>>,
@@ -273,14 +279,14 @@ struct Client<'run> {
 }
 
 impl Client<'_> {
-    /// Asks until it is over: four reads to a write.
-    fn ask(self, number: u32, mut dice: Rng) {
+    /// Sends requests until stopped, four reads to one write.
+    fn run(self, number: u32, mut rng: Rng) {
         while !self.stop.load(Ordering::Relaxed) {
-            let Some(door) = dice.pick(self.doors) else {
+            let Some(client) = rng.pick(self.clients) else {
                 return;
             };
-            let key = u32::try_from(dice.below(u64::from(KEYS))).unwrap_or(0);
-            let op = if dice.below(5) == 0 {
+            let key = u32::try_from(rng.below(u64::from(KEYS))).unwrap_or(0);
+            let op = if rng.below(5) == 0 {
                 Op::Write(self.record.fresh_value())
             } else {
                 Op::Read
@@ -288,7 +294,7 @@ impl Client<'_> {
             let began = self.timeline.now();
             let mut served = false;
             self.record.call(number, key, op, || {
-                let outcome = door.entry(key, op)?;
+                let outcome = client.entry(key, op)?;
                 served = matches!(outcome, Outcome::Done | Outcome::Value(Some(_)));
                 Ok(outcome)
             });

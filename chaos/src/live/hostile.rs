@@ -18,108 +18,109 @@ use ultrakv_cluster::lane::tls::{
     Authority as Signer, ClusterName, Credentials, NODE_KEY, Subject,
 };
 use ultrakv_tests::cluster::{Authority, Options, TestCluster, View};
+use ultrakv_tests::endpoint::{BULK_PORT, CLUSTER_PORT};
 use ultrakv_tests::process::Process;
-use ultrakv_tests::seat::{BULK_PORT, CLUSTER_PORT};
 
-use self::frames::Bad;
-use self::intruder::{Intruder, Told, visit_plain};
+use self::frames::FrameDefect;
+use self::intruder::{Intruder, NodeReaction, visit_plain};
 use super::load::Traffic;
-use super::stage::{Ground, Stage};
+use super::testbed::{EnvironmentSpec, Testbed};
 use crate::history::{Op, Outcome};
 use crate::rng::Rng;
 
-/// How long a process that must not come in is given to come in.
-const STRANGER_WITHIN: Duration = Duration::from_secs(15);
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// How long an entry may take after an intrusion.
+/// How long a process that must be rejected is observed.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The timeout of an entry request after each case.
 const SERVED_WITHIN: Duration = Duration::from_secs(2);
 /// Datagrams of the flood.
 const FLOOD_DATAGRAMS: u32 = 30_000;
-/// Connections of the flood that say nothing.
+/// The number of idle connections in the connection flood.
 const FLOOD_CONNECTIONS: usize = 400;
-/// What a node may grow by under all of it.
+/// The maximum growth of a node's resident memory over the whole test.
 const GROWTH_BYTES_MAX: u64 = 96 << 20;
-/// How TLS names an authority that it does not know, or whose signature does not fit.
-const STRANGE: &[&str] = &["UnknownCA", "UnknownIssuer", "DecryptError", "BadSignature"];
-/// Days of certificates; an expired one was made longer ago.
+/// The TLS errors for an unknown CA or an invalid signature.
+const UNTRUSTED_ERRORS: &[&str] = &["UnknownCA", "UnknownIssuer", "DecryptError", "BadSignature"];
+/// The validity of certificates in days, and the age of the expired one.
 const DAYS: u32 = 1;
 const EXPIRED_MS: u64 = 3 * 86_400_000;
 
-/// One row.
+/// The result of one case.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Row {
     /// What was tried.
     pub what: String,
-    /// What was told.
+    /// The observed response.
     pub told: String,
-    /// Whether it was refused with a word that says why, and the cluster is unharmed.
+    /// Whether it was rejected with the expected reason, and the cluster is unharmed.
     pub ok: bool,
 }
 
-/// Tries everything on a cluster of three; `heard` hears of each row at once.
+/// Runs all cases on a cluster of three nodes, and calls `on_result` with each result at once.
 ///
 /// # Errors
-/// When the cluster does not come up or the impostors cannot be made.
-pub fn run(seed: u64, heard: &mut dyn FnMut(&Row)) -> Result<Vec<Row>> {
-    let mut stage = Stage::build(3, 0, Ground::default(), Options::default(), seed)?;
+/// If the cluster does not start or the test certificates cannot be created.
+pub fn run(seed: u64, on_result: &mut dyn FnMut(&Row)) -> Result<Vec<Row>> {
+    let mut testbed = Testbed::build(3, 0, EnvironmentSpec::default(), Options::default(), seed)?;
     let mut rows = Rows {
-        before: stage.cluster.wait_whole(STRANGER_WITHIN)?,
-        resident: resident(&stage.cluster)?,
-        stage: &stage,
+        before: testbed.cluster.wait_whole(REJECTION_TIMEOUT)?,
+        resident: resident(&testbed.cluster)?,
+        testbed: &testbed,
         seed,
         key: 0,
         rows: Vec::new(),
-        heard,
+        on_result,
     };
-    let impostors = Impostors::make(&stage.cluster)?;
+    let impostors = Impostors::make(&testbed.cluster)?;
     processes(&mut rows, &impostors)?;
     handshakes(&mut rows, &impostors)?;
     frames(&mut rows, &impostors)?;
     floods(&mut rows, seed)?;
     let rows = rows.rows;
     if rows.iter().any(|row| !row.ok) {
-        let place = stage.cluster.keep_logs();
-        heard(&Row {
+        let folder = testbed.cluster.keep_logs();
+        on_result(&Row {
             what: "logs".to_owned(),
-            told: format!("kept in {}", place.display()),
+            told: format!("kept in {}", folder.display()),
             ok: true,
         });
     }
     Ok(rows)
 }
 
-/// The rows so far, and the cluster that must stay as it is.
+/// The results so far, and the initial state that the cluster must keep.
 struct Rows<'run> {
-    stage: &'run Stage,
+    testbed: &'run Testbed,
     before: View,
     resident: Vec<u64>,
     seed: u64,
     key: u32,
     rows: Vec<Row>,
-    heard: &'run mut dyn FnMut(&Row),
+    on_result: &'run mut dyn FnMut(&Row),
 }
 
 impl Rows<'_> {
-    /// Notes a row: it holds when the words hold one of those expected and the cluster is unharmed.
-    fn note(&mut self, what: &str, told: &str, expected: &[&str]) {
-        let harm = self.harm().err();
-        let ok = harm.is_none() && expected.iter().any(|word| told.contains(word));
-        let told = match harm {
-            None => told.to_owned(),
-            Some(harm) => format!("{told}; HARMED: {harm:#}"),
+    /// Records a case. It passes if the response contains one of the expected strings and the cluster is unharmed.
+    fn record(&mut self, what: &str, response: &str, expected: &[&str]) {
+        let error = self.check_unharmed().err();
+        let ok = error.is_none() && expected.iter().any(|pattern| response.contains(pattern));
+        let response = match error {
+            None => response.to_owned(),
+            Some(error) => format!("{response}; HARMED: {error:#}"),
         };
         let row = Row {
             what: what.to_owned(),
-            told,
+            told: response,
             ok,
         };
-        (self.heard)(&row);
+        (self.on_result)(&row);
         self.rows.push(row);
     }
 
-    /// The same members, leader and owners; every door serves entries; nobody grew.
-    fn harm(&mut self) -> Result<()> {
-        let cluster = &self.stage.cluster;
+    /// Checks that members, leader and owners are unchanged, that every node serves entries, and that memory growth is within the
+    /// limit.
+    fn check_unharmed(&mut self) -> Result<()> {
+        let cluster = &self.testbed.cluster;
         for at in cluster.running() {
             let view = cluster.view(at)?;
             if view.members != self.before.members || view.leader != self.before.leader {
@@ -128,11 +129,11 @@ impl Rows<'_> {
             if view.moved_since(&self.before) > 0 {
                 bail!("node {at} reports that slots moved");
             }
-            let door = self.stage.traffic(at, self.seed, SERVED_WITHIN)?;
+            let client = self.testbed.traffic(at, self.seed, SERVED_WITHIN)?;
             self.key += 1;
             let value = u64::from(self.key);
-            let written = door.entry(self.key, Op::Write(value))?;
-            let read = door.entry(self.key, Op::Read)?;
+            let written = client.entry(self.key, Op::Write(value))?;
+            let read = client.entry(self.key, Op::Read)?;
             if (written, read) != (Outcome::Done, Outcome::Value(Some(value))) {
                 bail!("node {at}: an entry was {written:?}, then {read:?}");
             }
@@ -147,7 +148,7 @@ impl Rows<'_> {
     }
 
     fn port(&self, port: u16) -> Result<SocketAddr> {
-        Ok(self.stage.cluster.process(1)?.address(port))
+        Ok(self.testbed.cluster.process(1)?.address(port))
     }
 }
 
@@ -168,21 +169,21 @@ fn resident(cluster: &TestCluster) -> Result<Vec<u64>> {
     cluster.running().into_iter().map(of).collect()
 }
 
-/// Folders of certificates that must open nothing.
+/// Folders of certificates for the rejection cases.
 struct Impostors {
-    /// By an authority that only has the cluster's name.
-    strange: PathBuf,
-    /// Of another cluster.
+    /// Issued by a different CA with the same cluster name.
+    untrusted: PathBuf,
+    /// Issued for another cluster.
     other: PathBuf,
-    /// By the cluster's own authority, out of date.
+    /// Issued by the cluster's own CA, but expired.
     expired: PathBuf,
     /// One node's certificate with another's key.
     mixed: PathBuf,
-    /// By the cluster's own authority, for a client.
+    /// A client certificate from the cluster's own CA.
     client: PathBuf,
-    /// By the cluster's own authority, good, of a node that is no member.
-    newcomer: PathBuf,
-    newcomer_id: NodeId,
+    /// A valid certificate from the cluster's own CA, for a node that is not a member.
+    non_member: PathBuf,
+    non_member_id: NodeId,
 }
 
 impl Impostors {
@@ -198,39 +199,39 @@ impl Impostors {
         let now = Clock::machine().unix();
         let then = UnixMs(now.0.saturating_sub(EXPIRED_MS));
         let (signer, ca) = Signer::load(cluster.authority().folder(), now)?;
-        let newcomer_id = NodeId::parse(&id).context("a drawn id")?;
-        let expired = signer.issue(&Subject::Node(newcomer_id), DAYS, then)?;
+        let non_member_id = NodeId::parse(&id).context("a drawn id")?;
+        let expired = signer.issue(&Subject::Node(non_member_id), DAYS, then)?;
         Credentials::write(&at("expired"), &ca, &expired, true)?;
-        let guest = ClusterName::parse("guest").context("a client's name")?;
-        let client = signer.issue(&Subject::Client(guest), DAYS, now)?;
+        let client_name = ClusterName::parse("guest").context("a client's name")?;
+        let client = signer.issue(&Subject::Client(client_name), DAYS, now)?;
         Credentials::write(&at("client"), &ca, &client, true)?;
         Ok(Self {
-            strange: at("strange"),
+            untrusted: at("strange"),
             other: at("other"),
             expired: at("expired"),
             mixed: at("mixed"),
             client: at("client"),
-            newcomer: at("newcomer"),
-            newcomer_id,
+            non_member: at("newcomer"),
+            non_member_id,
         })
     }
 }
 
-/// Whole nodes that ask to join.
+/// The cases in which a whole node process tries to join.
 fn processes(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
-    let twin = rows.stage.cluster.process(1)?.folder().join("certs");
+    let twin = rows.testbed.cluster.process(1)?.folder().join("certs");
     for (name, what, certs, expected) in [
         (
             "strange",
             "a node from an unknown CA",
-            &impostors.strange,
-            STRANGE,
+            &impostors.untrusted,
+            UNTRUSTED_ERRORS,
         ),
         (
             "other",
             "a node of another cluster",
             &impostors.other,
-            STRANGE,
+            UNTRUSTED_ERRORS,
         ),
         (
             "expired",
@@ -257,26 +258,26 @@ fn processes(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
             &["certs_wrong_subject"],
         ),
     ] {
-        let mut process = rows.stage.cluster.stranger(name, certs)?;
+        let mut process = rows.testbed.cluster.stranger(name, certs)?;
         process.spawn()?;
-        let told = hear(&mut process, expected)?;
+        let response = wait_for_rejection(&mut process, expected)?;
         drop(process);
-        rows.note(what, &told, expected);
+        rows.record(what, &response, expected);
     }
     Ok(())
 }
 
-/// Waits until a process ends or logs one of these words; being ready is what it must not become.
-fn hear(process: &mut Process, words: &[&str]) -> Result<String> {
+/// Waits until a process exits or logs one of the expected strings. Fails if it becomes ready.
+fn wait_for_rejection(process: &mut Process, patterns: &[&str]) -> Result<String> {
     let clock = Clock::machine();
-    let deadline = clock.deadline(STRANGER_WITHIN);
+    let deadline = clock.deadline(REJECTION_TIMEOUT);
     loop {
         let ended = process.ended()?;
         let log = process.log();
         let line = log
             .lines()
             .rev()
-            .find(|line| words.iter().any(|word| line.contains(word)))
+            .find(|line| patterns.iter().any(|pattern| line.contains(pattern)))
             .map(str::to_owned);
         match (ended, line) {
             (Some(status), line) => return Ok(format!("{status}: {}", line.unwrap_or(log))),
@@ -285,26 +286,26 @@ fn hear(process: &mut Process, words: &[&str]) -> Result<String> {
             (None, None) if clock.remaining(deadline).is_zero() => {
                 return Ok(format!("nothing:\n{}", process.log_end()));
             }
-            (None, None) => thread::sleep(LOOK_EVERY),
+            (None, None) => thread::sleep(POLL_INTERVAL),
         }
     }
 }
 
-/// Handshakes on the port of block bytes.
+/// The cases of TLS handshakes on the block transfer port.
 fn handshakes(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
-    let hello = frames::hello(impostors.newcomer_id)?;
+    let hello = frames::hello(impostors.non_member_id)?;
     let port = rows.port(BULK_PORT)?;
-    let intruder = Intruder::new(&impostors.newcomer)?;
+    let intruder = Intruder::new(&impostors.non_member)?;
     let certificates: [(&str, Option<&Path>, &[&str]); 5] = [
         (
             "TLS with a certificate from an unknown CA",
-            Some(&impostors.strange),
-            STRANGE,
+            Some(&impostors.untrusted),
+            UNTRUSTED_ERRORS,
         ),
         (
             "TLS with another cluster's certificate",
             Some(&impostors.other),
-            STRANGE,
+            UNTRUSTED_ERRORS,
         ),
         (
             "TLS with an expired certificate",
@@ -319,62 +320,66 @@ fn handshakes(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
         ("TLS without a certificate", None, &["ertificate"]),
     ];
     for (what, folder, expected) in certificates {
-        let told = intruder.visit(port, folder, &hello)?;
-        let words = match &told {
-            Told::Alert(_) => format!("{told:?}"),
-            // A word of the frame layer would mean that the handshake succeeded.
+        let response = intruder.visit(port, folder, &hello)?;
+        let description = match &response {
+            NodeReaction::Alert(_) => format!("{response:?}"),
+            // A response from the frame layer would mean that the handshake succeeded.
             other => format!("not at the handshake: {other:?}").replace("ertificate", ""),
         };
-        rows.note(what, &words, expected);
+        rows.record(what, &description, expected);
     }
-    let told = visit_plain(port, b"GET / HTTP/1.0\r\n\r\n")?;
-    rows.note("no TLS at all", &format!("{told:?}"), &["Alert", "Closed"]);
+    let response = visit_plain(port, b"GET / HTTP/1.0\r\n\r\n")?;
+    rows.record(
+        "no TLS at all",
+        &format!("{response:?}"),
+        &["Alert", "Closed"],
+    );
     Ok(())
 }
 
-/// Frames by a node whose certificate is good.
+/// The cases of invalid frames from a node with a valid certificate.
 fn frames(rows: &mut Rows<'_>, impostors: &Impostors) -> Result<()> {
     let port = rows.port(BULK_PORT)?;
-    let victim = NodeId::parse(rows.stage.cluster.id(0)?).context("a node's id")?;
-    let intruder = Intruder::new(&impostors.newcomer)?;
-    for bad in Bad::ALL {
-        let bytes = frames::bad(bad, impostors.newcomer_id, victim)?;
-        let told = intruder.visit(port, Some(&impostors.newcomer), &bytes)?;
-        let words = match &told {
-            Told::Refusal(code) => code.clone(),
+    let victim = NodeId::parse(rows.testbed.cluster.id(0)?).context("a node's id")?;
+    let intruder = Intruder::new(&impostors.non_member)?;
+    for bad in FrameDefect::ALL {
+        let bytes = frames::bad(bad, impostors.non_member_id, victim)?;
+        let response = intruder.visit(port, Some(&impostors.non_member), &bytes)?;
+        let description = match &response {
+            NodeReaction::Refusal(code) => code.clone(),
             other => format!("no refusal: {other:?}"),
         };
-        rows.note(bad.name(), &words, bad.codes());
+        rows.record(bad.name(), &description, bad.codes());
     }
     Ok(())
 }
 
-/// Noise on both ports.
+/// The cases of junk traffic on both cluster ports.
 fn floods(rows: &mut Rows<'_>, seed: u64) -> Result<()> {
     let port = rows.port(CLUSTER_PORT)?;
-    let mouth = UdpSocket::bind((port.ip(), 0))?;
-    let mut dice = Rng::new(seed);
+    let socket = UdpSocket::bind((port.ip(), 0))?;
+    let mut rng = Rng::new(seed);
     let mut sent = 0_u32;
     for number in 0..FLOOD_DATAGRAMS {
         let mut bytes: Vec<u8> = (0..150)
-            .flat_map(|_| dice.next_u64().to_le_bytes())
+            .flat_map(|_| rng.next_u64().to_le_bytes())
             .collect();
-        // Every other one looks like the first of a QUIC connection.
+        // Every other datagram looks like the first packet of a QUIC connection.
         if number % 2 == 0
             && let Some(head) = bytes.get_mut(..5)
         {
             head.copy_from_slice(&[0xc3, 0, 0, 0, 1]);
         }
-        sent += u32::from(mouth.send_to(&bytes, port).is_ok());
+        sent += u32::from(socket.send_to(&bytes, port).is_ok());
     }
-    let told = if sent == FLOOD_DATAGRAMS {
+    let response = if sent == FLOOD_DATAGRAMS {
         "all sent"
     } else {
         "not all could be sent"
     };
-    rows.note(
+    rows.record(
         "a flood of datagrams",
-        &format!("{told}: {sent}"),
+        &format!("{response}: {sent}"),
         &["all sent"],
     );
 
@@ -387,9 +392,9 @@ fn floods(rows: &mut Rows<'_>, seed: u64) -> Result<()> {
             Err(_) => refused += 1,
         }
     }
-    let told = format!("{} silent connections, {refused} refused", open.len());
-    rows.note("a flood of silent connections", &told, &["connections"]);
+    let response = format!("{} silent connections, {refused} refused", open.len());
+    rows.record("a flood of silent connections", &response, &["connections"]);
     drop(open);
-    rows.note("after the floods", "all as before", &["all as before"]);
+    rows.record("after the floods", "all as before", &["all as before"]);
     Ok(())
 }

@@ -10,29 +10,29 @@ use rand::{RngCore as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::http::{Answer, CallError, Door};
+use super::http::{CallError, HttpClient, HttpResponse};
 use super::record::{Recorder, WrongBytes};
 use crate::history::{Op, Outcome};
 use crate::rng::Rng;
 
-/// A way to reach entries and blocks.
+/// A client for entries and blocks.
 pub trait Traffic: Sync {
     /// Carries out one operation on an entry.
     ///
     /// # Errors
     /// When bytes come back that no writer stored there.
     fn entry(&self, key: u32, op: Op) -> Result<Outcome, WrongBytes>;
-    /// Stores a block; tells whether it was acknowledged.
+    /// Stores a block, and returns whether it was acknowledged.
     fn block_put(&self, name: &str, bytes: &[u8]) -> bool;
     /// Reads a block; a miss or a failure is `None`.
     fn block_get(&self, name: &str) -> Option<Vec<u8>>;
 }
 
-/// Traffic through the HTTP door of one node.
+/// Traffic through the HTTP listener of one node.
 #[derive(Debug, Clone)]
 pub struct HttpTraffic {
-    /// The door.
-    pub door: Door,
+    /// The HTTP client.
+    pub door: HttpClient,
     /// Separates this run's names and contents from every other's.
     pub seed: u64,
 }
@@ -50,7 +50,10 @@ impl HttpTraffic {
 
     pub(super) fn value_of(&self, key: u32, body: &[u8]) -> Result<u64, WrongBytes> {
         let text = String::from_utf8_lossy(body);
-        let value = text.split(' ').next().and_then(|word| word.parse().ok());
+        let value = text
+            .split(' ')
+            .next()
+            .and_then(|number| number.parse().ok());
         value
             .filter(|value| self.value_text(key, *value) == text)
             .ok_or_else(|| WrongBytes {
@@ -63,7 +66,7 @@ impl HttpTraffic {
 impl Traffic for HttpTraffic {
     fn entry(&self, key: u32, op: Op) -> Result<Outcome, WrongBytes> {
         let path = self.entry_path(key);
-        let answer = match op {
+        let response = match op {
             Op::Read => self.door.call("GET", &path, &[], b""),
             Op::Write(value) => {
                 let text = self.value_text(key, value);
@@ -77,22 +80,22 @@ impl Traffic for HttpTraffic {
                 self.door
                     .call("PUT", &path, &[("if-none-match", "*")], text.as_bytes())
             }
-            // The door compares versions, not values.
+            // The HTTP API compares versions, not values.
             Op::CompareAndSet { .. } => return Ok(Outcome::Refused),
             Op::Delete => self.door.call("DELETE", &path, &[], b""),
         };
-        let answer = match answer {
-            Ok(answer) => answer,
+        let response = match response {
+            Ok(response) => response,
             Err(CallError::NotSent(_)) => return Ok(Outcome::Refused),
             Err(CallError::Lost(_)) => return Ok(Outcome::Unknown),
         };
-        Ok(match (op, answer.status) {
-            (Op::Read, 200) => Outcome::Value(Some(self.value_of(key, &answer.body)?)),
+        Ok(match (op, response.status) {
+            (Op::Read, 200) => Outcome::Value(Some(self.value_of(key, &response.body)?)),
             (Op::Read, 404) => Outcome::Value(None),
             (Op::Read, _) => Outcome::Refused,
             (_, 200..=299) => Outcome::Done,
             (Op::CompareAndSet { .. }, 412) => Outcome::Conflict,
-            (_, status) if is_certainly_not_done(status, &answer) => Outcome::Refused,
+            (_, status) if is_certainly_not_done(status, &response) => Outcome::Refused,
             _ => Outcome::Unknown,
         })
     }
@@ -101,7 +104,7 @@ impl Traffic for HttpTraffic {
         let put = self
             .door
             .call("PUT", &format!("/v1/kv/blocks/{name}"), &[], bytes);
-        put.is_ok_and(|answer| (200..300).contains(&answer.status))
+        put.is_ok_and(|response| (200..300).contains(&response.status))
     }
 
     fn block_get(&self, name: &str) -> Option<Vec<u8>> {
@@ -109,24 +112,24 @@ impl Traffic for HttpTraffic {
             .door
             .call("GET", &format!("/v1/kv/blocks/{name}"), &[], b"");
         got.ok()
-            .filter(|answer| answer.status == 200)
-            .map(|answer| answer.body)
+            .filter(|response| response.status == 200)
+            .map(|response| response.body)
     }
 }
 
-/// Whether a write that was answered so will never take effect: the door is held to its word.
-fn is_certainly_not_done(status: u16, answer: &Answer) -> bool {
+/// Whether the API guarantees that a write with this response will never take effect.
+fn is_certainly_not_done(status: u16, response: &HttpResponse) -> bool {
     match status {
-        // Bad request, no way in, too large, too many, no room.
+        // Bad request, unauthorized, too large, too many requests, or no capacity.
         400..=499 | 507 => true,
-        // "Come back later" is not "perhaps": that has a code of its own.
+        // A 503 with `Retry-After` is a definite refusal, unless its code is `outcome_unknown`.
         503 => {
-            let problem = serde_json::from_slice::<serde_json::Value>(&answer.body);
+            let problem = serde_json::from_slice::<serde_json::Value>(&response.body);
             let code = problem
                 .ok()
                 .and_then(|problem| Some(problem.get("code")?.as_str()?.to_owned()));
             code.is_some_and(|code| code != "outcome_unknown")
-                && answer.header("retry-after").is_some()
+                && response.header("retry-after").is_some()
         }
         _ => false,
     }
@@ -138,7 +141,7 @@ pub fn entry_name(seed: u64, key: u32) -> String {
     format!("chaos-{seed:016x}-{key}")
 }
 
-/// What the block of this name holds in a run with this seed.
+/// Returns the content of the block with this name in a run with this seed.
 #[must_use]
 pub fn block_bytes(seed: u64, name: &str, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
@@ -146,14 +149,14 @@ pub fn block_bytes(seed: u64, name: &str, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// How much load, and of what kind.
+/// The amount and kind of load.
 #[derive(Debug, Clone, Copy)]
 pub struct Load {
     /// Decides names, contents and the order of operations.
     pub seed: u64,
-    /// Clients at once.
+    /// The number of concurrent clients.
     pub clients: u32,
-    /// Operations of each client; fewer when told to stop.
+    /// The operations of each client; fewer if the load is stopped.
     pub operations: u32,
     /// Entries that all clients contend for.
     pub keys: u32,
@@ -163,15 +166,15 @@ pub struct Load {
     pub blocks: u32,
     /// Bytes of a block.
     pub block_bytes: usize,
-    /// How long a client thinks between two operations; without it, load is all that this machine does.
+    /// The think time between two operations; without it, the load saturates the machine.
     pub think: Duration,
 }
 
-/// Runs the load to its end, or until `stop` is set, and records every answer.
-pub fn run(load: Load, doors: &[&dyn Traffic], record: &Recorder, stop: &AtomicBool) {
+/// Runs the load to its end, or until `stop` is set, and records every response.
+pub fn run(load: Load, targets: &[&dyn Traffic], record: &Recorder, stop: &AtomicBool) {
     std::thread::scope(|scope| {
         for client in 0..load.clients {
-            scope.spawn(move || one_client(load, client, doors, record, stop));
+            scope.spawn(move || one_client(load, client, targets, record, stop));
         }
     });
 }
@@ -179,21 +182,21 @@ pub fn run(load: Load, doors: &[&dyn Traffic], record: &Recorder, stop: &AtomicB
 fn one_client(
     load: Load,
     client: u32,
-    doors: &[&dyn Traffic],
+    targets: &[&dyn Traffic],
     record: &Recorder,
     stop: &AtomicBool,
 ) {
-    let mut dice = Rng::new(load.seed ^ u64::from(client).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mut rng = Rng::new(load.seed ^ u64::from(client).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     for _ in 0..load.operations {
         if stop.load(Ordering::Relaxed) {
             return;
         }
-        let Some(door) = dice.pick(doors).copied() else {
+        let Some(target) = rng.pick(targets).copied() else {
             return;
         };
-        let key = u32::try_from(dice.below(u64::from(load.keys))).unwrap_or(0);
+        let key = u32::try_from(rng.below(u64::from(load.keys))).unwrap_or(0);
         let key = load.first_key.saturating_add(key);
-        let op = match dice.below(10) {
+        let op = match rng.below(10) {
             0..5 => Op::Read,
             5..8 => Op::Write(record.fresh_value()),
             8 => Op::CompareAndSet {
@@ -202,14 +205,14 @@ fn one_client(
             },
             _ => Op::Delete,
         };
-        record.call(client, key, op, || door.entry(key, op));
+        record.call(client, key, op, || target.entry(key, op));
         if load.blocks > 0 {
             std::thread::sleep(load.think);
-            let block = dice.below(u64::from(load.blocks));
+            let block = rng.below(u64::from(load.blocks));
             touch_block(
                 load,
                 &format!("chaos-{:x}-{client}-{block}", load.seed),
-                door,
+                target,
                 record,
             );
         }
@@ -217,28 +220,28 @@ fn one_client(
     }
 }
 
-/// Reads a block and judges its bytes; stores it when it is not there.
-fn touch_block(load: Load, name: &str, door: &dyn Traffic, record: &Recorder) {
-    match read_block(load.seed, name, load.block_bytes, door) {
+/// Reads a block and verifies its bytes, or stores it if it is missing.
+fn touch_block(load: Load, name: &str, target: &dyn Traffic, record: &Recorder) {
+    match read_block(load.seed, name, load.block_bytes, target) {
         Ok(true) => record.block(Ok(())),
         Ok(false) => {
-            door.block_put(name, &block_bytes(load.seed, name, load.block_bytes));
+            target.block_put(name, &block_bytes(load.seed, name, load.block_bytes));
         }
         Err(wrong) => record.block(Err(wrong)),
     }
 }
 
-/// Reads a block and compares every byte; tells whether it was there.
+/// Reads a block and compares every byte; returns whether it was found.
 ///
 /// # Errors
-/// When other bytes came than this name has in this run.
+/// If the bytes differ from those that this name has in this run.
 pub fn read_block(
     seed: u64,
     name: &str,
     length: usize,
-    door: &dyn Traffic,
+    target: &dyn Traffic,
 ) -> Result<bool, WrongBytes> {
-    let Some(bytes) = door.block_get(name) else {
+    let Some(bytes) = target.block_get(name) else {
         return Ok(false);
     };
     let expected = block_bytes(seed, name, length);
@@ -258,8 +261,8 @@ pub fn read_block(
 mod tests {
     use super::*;
 
-    fn answer(status: u16, head: &str, body: &str) -> Answer {
-        Answer {
+    fn response(status: u16, head: &str, body: &str) -> HttpResponse {
+        HttpResponse {
             status,
             head: head.to_owned(),
             body: body.as_bytes().to_vec(),
@@ -267,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_door_calls_certain_is_certain() {
+    fn only_definite_refusals_count_as_not_done() {
         let rows = [
             (400, "", "", true),
             (429, "retry-after: 1", "", true),
@@ -285,19 +288,19 @@ mod tests {
             (500, "", "", false),
         ];
         for (status, head, body, certain) in rows {
-            let answer = answer(status, head, body);
+            let response = response(status, head, body);
             assert_eq!(
-                is_certainly_not_done(status, &answer),
+                is_certainly_not_done(status, &response),
                 certain,
-                "{answer:?}"
+                "{response:?}"
             );
         }
     }
 
-    /// A door that gives what it is told to.
-    struct Told(Option<Vec<u8>>);
+    /// A mock that returns a fixed block.
+    struct FixedBlock(Option<Vec<u8>>);
 
-    impl Traffic for Told {
+    impl Traffic for FixedBlock {
         fn entry(&self, _: u32, _: Op) -> Result<Outcome, WrongBytes> {
             Ok(Outcome::Refused)
         }
@@ -314,21 +317,21 @@ mod tests {
     #[test]
     fn every_byte_of_a_block_is_compared() {
         let right = block_bytes(7, "name", 100);
-        assert_eq!(read_block(7, "name", 100, &Told(None)), Ok(false));
+        assert_eq!(read_block(7, "name", 100, &FixedBlock(None)), Ok(false));
         assert_eq!(
-            read_block(7, "name", 100, &Told(Some(right.clone()))),
+            read_block(7, "name", 100, &FixedBlock(Some(right.clone()))),
             Ok(true)
         );
         let mut flipped = right.clone();
         flipped[99] ^= 1;
-        let wrong = read_block(7, "name", 100, &Told(Some(flipped))).unwrap_err();
+        let wrong = read_block(7, "name", 100, &FixedBlock(Some(flipped))).unwrap_err();
         assert!(wrong.what.contains("wrong from byte 99"), "{wrong}");
         for other in [
             block_bytes(8, "name", 100),
             block_bytes(7, "mane", 100),
             right[..99].to_vec(),
         ] {
-            assert!(read_block(7, "name", 100, &Told(Some(other))).is_err());
+            assert!(read_block(7, "name", 100, &FixedBlock(Some(other))).is_err());
         }
     }
 }

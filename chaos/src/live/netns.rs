@@ -17,17 +17,17 @@ use std::process::{self, Command};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Result, bail};
-use ultrakv_tests::seat::Seat;
+use ultrakv_tests::endpoint::NodeEndpoint;
 
 use super::shell::run;
 
-/// Hosts of one network: one octet of an address numbers them.
+/// The maximum number of hosts in a network: one octet of the address numbers them.
 pub const HOSTS_MAX: u8 = 100;
-/// Every namespace of ours begins so; the reaper looks at no other.
+/// The prefix of our namespaces; [`reap`] ignores all others.
 const PREFIX: &str = "ukv-";
 /// The network interface of a host, inside its namespace.
 pub const INTERFACE: &str = "uplink";
-/// Looks for a subnet that no route of the machine names.
+/// The maximum number of attempts to find a subnet that no route of the machine covers.
 const SUBNET_TRIES_MAX: u32 = 64;
 
 static RUNS: AtomicU32 = AtomicU32::new(0);
@@ -42,11 +42,11 @@ pub struct Host {
 }
 
 impl Host {
-    /// Where a node sits that runs on this host.
+    /// Returns the endpoint of a node that runs on this host.
     #[must_use]
-    pub fn seat(&self) -> Seat {
-        let words = ["ip", "netns", "exec", &self.namespace];
-        Seat::at(self.address.into(), words.map(str::to_owned).to_vec())
+    pub fn seat(&self) -> NodeEndpoint {
+        let launcher = ["ip", "netns", "exec", &self.namespace];
+        NodeEndpoint::at(self.address.into(), launcher.map(str::to_owned).to_vec())
     }
 
     /// A command that runs `program` on this host. `ip netns exec` replaces itself, so the child's pid is the program's.
@@ -59,13 +59,13 @@ impl Host {
         command
     }
 
-    /// Does something from inside this host; sockets that are opened there stay there.
+    /// Runs a closure in this host's namespace; sockets that it opens stay in that namespace.
     ///
     /// # Errors
-    /// When the host is gone.
+    /// If the host is gone.
     pub fn inside<T: Send>(&self, act: impl FnOnce() -> T + Send) -> Result<T> {
         let space = std::fs::File::open(format!("/run/netns/{}", self.namespace))?;
-        // A namespace belongs to a thread, so a thread is spent on it.
+        // A namespace is set per thread, so this uses a dedicated thread.
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| -> Result<T> {
                 let network = Some(rustix::thread::LinkNameSpaceType::Network);
@@ -93,7 +93,7 @@ impl Host {
     pub fn fed(&self, program: &str, arguments: &[&str], input: &str) -> Result<String> {
         let mut all = vec!["netns", "exec", self.namespace.as_str(), program];
         all.extend_from_slice(arguments);
-        super::shell::fed("ip", &all, input)
+        super::shell::run_with_input("ip", &all, input)
     }
 }
 
@@ -102,7 +102,7 @@ impl Host {
 pub struct Network {
     hosts: Vec<Host>,
     switch: String,
-    /// This process' end of the cable.
+    /// This process's end of the veth pair.
     uplink: String,
     own: Ipv4Addr,
 }
@@ -193,7 +193,7 @@ impl Network {
         let port = format!("port{}", self.hosts.len());
         let address = format!("{}/24", host.address);
         run("ip", &["netns", "add", &name])?;
-        // Noted at once, so that a refusal below does not leave it behind.
+        // Recorded at once, so that a failure below does not leak the namespace.
         self.hosts.push(host);
         run(
             "ip",
@@ -260,7 +260,7 @@ fn remove(namespace: &str) {
     let _best_effort = run("ip", &["netns", "del", namespace]);
 }
 
-/// Removes the networks of runs that are dead, and tells how many namespaces that were. A living run's stay.
+/// Removes the networks of dead runs, and returns the number of namespaces removed. Those of live runs stay.
 pub fn reap() -> usize {
     let listed = run("ip", &["netns", "list"]).unwrap_or_default();
     let names = listed
@@ -273,13 +273,13 @@ pub fn reap() -> usize {
     dead.len()
 }
 
-/// Whether a namespace's name says that it is ours and that its maker is gone.
+/// Whether a namespace is one of ours whose creating process no longer exists.
 fn is_left_behind(name: &str) -> bool {
-    let maker = name
+    let creator = name
         .strip_prefix(PREFIX)
         .and_then(|rest| rest.split('-').next())
         .and_then(|pid| pid.parse::<u32>().ok());
-    maker.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())
+    creator.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())
 }
 
 #[cfg(test)]
@@ -318,7 +318,7 @@ mod tests {
         let mut left = one.command("sh");
         let left = left.args(["-c", "echo; exec sleep 100"]);
         let mut left = left.stdout(process::Stdio::piped()).spawn().unwrap();
-        // It is on its host once it speaks.
+        // Its first output shows that it has entered the namespace.
         std::io::Read::read_exact(left.stdout.as_mut().unwrap(), &mut [0]).unwrap();
         let names: Vec<String> = network
             .hosts()

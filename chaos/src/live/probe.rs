@@ -11,11 +11,17 @@ use super::load::{Traffic, read_block};
 use super::record::Recorder;
 use crate::history::{Op, Outcome};
 
-/// Between the answer to one question and the next question.
+// Earlier names, which released programs use.
+pub use self::{
+    Outage as Silence, ProbeContext as Watch, ProbeRequest as Wish, ProbeSample as Sighting,
+    ProbeSamples as Sightings, SchedulingMonitor as Pulse,
+};
+
+/// The time between a response and the next request.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Between two beats of a pulse.
-const BEAT: Duration = Duration::from_millis(5);
-/// Beats that are less late than this are not kept.
+/// The interval between two samples of the scheduling delay.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
+/// Scheduling delays below this are not recorded.
 const LATE_US_MIN: Us = 1_000;
 /// Clients' numbers in histories begin here, away from the load's.
 const FIRST_CLIENT: u32 = 1_000;
@@ -23,14 +29,14 @@ const FIRST_CLIENT: u32 = 1_000;
 /// Microseconds since a run began.
 pub type Us = u64;
 
-/// The time of a run, the same for everybody who looks.
+/// The shared clock of a run.
 #[derive(Debug, Clone, Copy)]
 pub struct Timeline {
     stopwatch: Stopwatch,
 }
 
 impl Timeline {
-    /// It begins now.
+    /// Starts a timeline now.
     #[must_use]
     pub fn new(clock: &Clock) -> Self {
         Self {
@@ -38,28 +44,28 @@ impl Timeline {
         }
     }
 
-    /// How long ago it began.
+    /// The time since its start.
     #[must_use]
     pub fn now(&self) -> Us {
         u64::try_from(self.stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 }
 
-/// How late this machine has its clients' threads run. Their waits have that in them, as a user's on such a machine would: it is
-/// told beside the figures, and never taken off them.
+/// Measures the scheduling delay of client threads on this machine. Client latencies include that delay, as a user's would; it is
+/// reported beside them and never subtracted.
 #[derive(Debug, Default)]
-pub struct Pulse {
-    /// When a beat was due, and how much later it came.
+pub struct SchedulingMonitor {
+    /// The due time and the delay of each late wake-up.
     late: Mutex<Vec<(Us, Us)>>,
 }
 
-impl Pulse {
-    /// Beats until it is over.
+impl SchedulingMonitor {
+    /// Samples until `stop` is set.
     pub fn run(&self, timeline: Timeline, stop: &AtomicBool) {
-        let pause = Us::try_from(BEAT.as_micros()).unwrap_or(Us::MAX);
+        let pause = Us::try_from(SAMPLE_INTERVAL.as_micros()).unwrap_or(Us::MAX);
         while !stop.load(Ordering::Relaxed) {
             let due = timeline.now().saturating_add(pause);
-            thread::sleep(BEAT);
+            thread::sleep(SAMPLE_INTERVAL);
             let late = timeline.now().saturating_sub(due);
             if late >= LATE_US_MIN {
                 self.late.lock().push((due, late));
@@ -67,7 +73,7 @@ impl Pulse {
         }
     }
 
-    /// The longest that a thread waited for a core among those that were due in this time.
+    /// Returns the longest scheduling delay among the wake-ups that were due in this period.
     #[must_use]
     pub fn latest_ms(&self, from: Us, until: Us) -> u64 {
         let late = self.late.lock();
@@ -76,92 +82,95 @@ impl Pulse {
     }
 }
 
-/// What a probe asks for.
+/// The request that a probe makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Wish {
-    /// To write this entry.
+pub enum ProbeRequest {
+    /// Write this entry.
     Write(u32),
-    /// To read it.
+    /// Read this entry.
     Read(u32),
-    /// To read this block, by its place in the list of blocks.
+    /// Read the block with this index in the list of blocks.
     Block(usize),
 }
 
-/// One question and when it was answered.
+/// One probe request and its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sighting {
-    /// Through which door.
+pub struct ProbeSample {
+    /// The index of the node that it was sent to.
     pub door: usize,
-    /// What was wished for.
-    pub wish: Wish,
-    /// When it was asked.
+    /// The request.
+    pub wish: ProbeRequest,
+    /// When it was sent.
     pub began: Us,
-    /// When it was answered, or given up.
+    /// When it completed or was abandoned.
     pub ended: Us,
-    /// Whether it was answered as wished.
+    /// Whether it succeeded.
     pub fulfilled: bool,
 }
 
-/// What several probes saw.
+/// The results of several probes.
 #[derive(Debug, Default)]
-pub struct Sightings {
-    seen: Mutex<Vec<Sighting>>,
+pub struct ProbeSamples {
+    seen: Mutex<Vec<ProbeSample>>,
 }
 
-/// What one door is asked for.
+/// The requests that are repeated against one node.
 pub struct Probe<'run> {
-    /// Its number.
+    /// The node's index.
     pub door: usize,
-    /// The way in.
+    /// The client for the node.
     pub traffic: &'run dyn Traffic,
     /// Entries, each written and read by a client of its own.
     pub keys: Vec<u32>,
-    /// Blocks that all doors read in turn.
+    /// The blocks that every node's probe reads in rotation.
     pub blocks: &'run [String],
-    /// Bytes of each.
+    /// The size of each block.
     pub block_bytes: usize,
-    /// What the blocks' bytes follow from.
+    /// The seed from which the blocks' bytes are derived.
     pub seed: u64,
 }
 
 /// Everything that probes share.
 #[derive(Clone, Copy)]
-pub struct Watch<'run> {
-    /// The time.
+pub struct ProbeContext<'run> {
+    /// The run's clock.
     pub timeline: Timeline,
-    /// What was seen.
-    pub sightings: &'run Sightings,
-    /// Every answer, for the judge.
+    /// The results so far.
+    pub sightings: &'run ProbeSamples,
+    /// Records every response for the history check.
     pub record: &'run Recorder,
-    /// Set when it is over.
+    /// Set to stop the probes.
     pub stop: &'run AtomicBool,
 }
 
-impl Watch<'_> {
+impl ProbeContext<'_> {
     fn is_over(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
-    fn note(&self, door: usize, wish: Wish, began: Us, fulfilled: bool) {
+    fn record_sample(&self, node: usize, request: ProbeRequest, began: Us, succeeded: bool) {
         let ended = self.timeline.now();
-        self.sightings.seen.lock().push(Sighting {
-            door,
-            wish,
+        self.sightings.seen.lock().push(ProbeSample {
+            door: node,
+            wish: request,
             began,
             ended,
-            fulfilled,
+            fulfilled: succeeded,
         });
     }
 }
 
 impl<'run> Probe<'run> {
-    /// Asks until it is over, on threads of `scope`.
-    pub fn spawn<'scope>(self, scope: &'scope thread::Scope<'scope, '_>, watch: Watch<'run>)
-    where
+    /// Sends requests until stopped, on threads of `scope`.
+    pub fn spawn<'scope>(
+        self,
+        scope: &'scope thread::Scope<'scope, '_>,
+        context: ProbeContext<'run>,
+    ) where
         'run: 'scope,
     {
         let Self {
-            door,
+            door: node,
             traffic,
             keys,
             blocks,
@@ -169,21 +178,26 @@ impl<'run> Probe<'run> {
             seed,
         } = self;
         for key in keys {
-            scope.spawn(move || ask_for_entry(watch, door, traffic, key));
+            scope.spawn(move || probe_entry(context, node, traffic, key));
         }
         if !blocks.is_empty() {
             scope.spawn(move || {
                 for (at, name) in blocks.iter().enumerate().cycle() {
-                    if watch.is_over() {
+                    if context.is_over() {
                         return;
                     }
-                    let began = watch.timeline.now();
+                    let began = context.timeline.now();
                     let read = read_block(seed, name, block_bytes, traffic);
-                    watch.note(door, Wish::Block(at), began, matches!(read, Ok(true)));
+                    context.record_sample(
+                        node,
+                        ProbeRequest::Block(at),
+                        began,
+                        matches!(read, Ok(true)),
+                    );
                     match read {
-                        Ok(true) => watch.record.block(Ok(())),
+                        Ok(true) => context.record.block(Ok(())),
                         Ok(false) => {}
-                        Err(wrong) => watch.record.block(Err(wrong)),
+                        Err(wrong) => context.record.block(Err(wrong)),
                     }
                     thread::sleep(PAUSE);
                 }
@@ -192,62 +206,66 @@ impl<'run> Probe<'run> {
     }
 }
 
-fn ask_for_entry(watch: Watch<'_>, door: usize, traffic: &dyn Traffic, key: u32) {
+fn probe_entry(context: ProbeContext<'_>, node: usize, traffic: &dyn Traffic, key: u32) {
     let client = FIRST_CLIENT.saturating_add(key);
-    while !watch.is_over() {
-        for (op, wish) in [
-            (Op::Write(watch.record.fresh_value()), Wish::Write(key)),
-            (Op::Read, Wish::Read(key)),
+    while !context.is_over() {
+        for (op, request) in [
+            (
+                Op::Write(context.record.fresh_value()),
+                ProbeRequest::Write(key),
+            ),
+            (Op::Read, ProbeRequest::Read(key)),
         ] {
-            let began = watch.timeline.now();
+            let began = context.timeline.now();
             let mut served = false;
-            watch.record.call(client, key, op, || {
+            context.record.call(client, key, op, || {
                 let outcome = traffic.entry(key, op)?;
                 served = matches!(outcome, Outcome::Done | Outcome::Value(Some(_)));
                 Ok(outcome)
             });
-            watch.note(door, wish, began, served);
+            context.record_sample(node, request, began, served);
             thread::sleep(PAUSE);
         }
     }
 }
 
-/// What a fault did to those who asked, in milliseconds.
+/// The outage that a fault caused for the probes, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize)]
-pub struct Silence {
-    /// The longest time for which some wish went unfulfilled at some door.
+pub struct Outage {
+    /// The longest time for which some request did not succeed at some node.
     pub longest_ms: u64,
-    /// From the fault to the last of all wishes' first fulfilments; none when one was never fulfilled.
+    /// The time from the fault until every request had succeeded once; `None` if one never did.
     pub all_again_ms: Option<u64>,
-    /// Wishes at doors that were never fulfilled after the fault.
+    /// The number of (node, request) pairs that never succeeded after the fault.
     pub never: usize,
 }
 
-impl Sightings {
-    /// Whether every one of these wishes was fulfilled at its door by a question asked at `from` or later.
+impl ProbeSamples {
+    /// Whether each of these requests has succeeded at its node in an attempt that began at `from` or later.
     #[must_use]
-    pub fn all_since(&self, wishes: &[(usize, Wish)], from: Us) -> bool {
+    pub fn all_since(&self, requests: &[(usize, ProbeRequest)], from: Us) -> bool {
         let seen = self.seen.lock();
-        wishes.iter().all(|(door, wish)| {
+        requests.iter().all(|(node, request)| {
             let mut newest_first = seen.iter().rev();
-            newest_first.any(|seen| seen.is(*door, *wish) && seen.fulfilled && seen.began >= from)
+            newest_first
+                .any(|seen| seen.is(*node, *request) && seen.fulfilled && seen.began >= from)
         })
     }
 
-    /// How long these wishes went unfulfilled between `from`, when something happened, and `until`.
+    /// Measures the outage of these requests between the fault at `from` and `until`.
     ///
-    /// Questions asked before `from` count for nothing afterwards. What is never fulfilled has been silent until the end.
+    /// Attempts that began before `from` are ignored. A request that never succeeds counts as unavailable until the end.
     #[must_use]
-    pub fn silence(&self, wishes: &[(usize, Wish)], from: Us, until: Us) -> Silence {
+    pub fn silence(&self, requests: &[(usize, ProbeRequest)], from: Us, until: Us) -> Outage {
         let seen = self.seen.lock();
-        let mut silence = Silence {
+        let mut outage = Outage {
             all_again_ms: Some(0),
-            ..Silence::default()
+            ..Outage::default()
         };
-        for (door, wish) in wishes {
+        for (node, request) in requests {
             let ends = seen
                 .iter()
-                .filter(|seen| seen.is(*door, *wish) && seen.fulfilled)
+                .filter(|seen| seen.is(*node, *request) && seen.fulfilled)
                 .filter(|seen| seen.began >= from && seen.ended <= until)
                 .map(|seen| seen.ended);
             let (mut last, mut first, mut longest) = (from, None, 0);
@@ -258,54 +276,60 @@ impl Sightings {
             }
             match first {
                 Some(first) => {
-                    // What was served and then no more is silent until the end.
+                    // A request that succeeded and then stopped succeeding is unavailable until the end.
                     longest = longest.max(until.saturating_sub(last));
-                    let so_far = silence.all_again_ms;
-                    silence.all_again_ms = so_far.map(|so_far| so_far.max(first / 1_000));
+                    let so_far = outage.all_again_ms;
+                    outage.all_again_ms = so_far.map(|so_far| so_far.max(first / 1_000));
                 }
                 None => {
                     longest = until.saturating_sub(from);
-                    silence.all_again_ms = None;
-                    silence.never += 1;
+                    outage.all_again_ms = None;
+                    outage.never += 1;
                 }
             }
-            silence.longest_ms = silence.longest_ms.max(longest / 1_000);
+            outage.longest_ms = outage.longest_ms.max(longest / 1_000);
         }
-        silence
+        outage
     }
 
-    /// The longest that anybody waited for one of these wishes who had asked at `from` or asked until `until`: from the first
-    /// question, or from `from` when it was under way then, to the fulfilment, however late that was seen. Probes that ask for many
-    /// things in turn are judged so. None when a wish was not fulfilled any more, or never asked for.
+    /// Returns the longest wait for one of these requests, among the attempts in flight at `from` or begun by `until`. A wait runs
+    /// from the first attempt (or `from`, if later) to the next success, however late that is. This suits probes that rotate over
+    /// many requests. Returns `None` if a request was never sent or did not succeed again.
     #[must_use]
-    pub fn longest_wait_ms(&self, wishes: &[(usize, Wish)], from: Us, until: Us) -> Option<u64> {
+    pub fn longest_wait_ms(
+        &self,
+        requests: &[(usize, ProbeRequest)],
+        from: Us,
+        until: Us,
+    ) -> Option<u64> {
         let seen = self.seen.lock();
         let mut longest = None;
-        for (door, wish) in wishes {
-            let asked = seen.iter().filter(|seen| seen.is(*door, *wish));
-            let (mut waits_since, mut of_wish) = (None, None);
-            for seen in asked.filter(|seen| seen.ended >= from) {
+        for (node, request) in requests {
+            let attempts = seen.iter().filter(|seen| seen.is(*node, *request));
+            let (mut waits_since, mut longest_of_request) = (None, None);
+            for seen in attempts.filter(|seen| seen.ended >= from) {
                 if waits_since.is_none() && seen.began > until {
                     break;
                 }
                 let since = waits_since.unwrap_or_else(|| seen.began.max(from));
                 waits_since = (!seen.fulfilled).then_some(since);
                 if seen.fulfilled {
-                    of_wish = of_wish.max(Some(seen.ended.saturating_sub(since) / 1_000));
+                    longest_of_request =
+                        longest_of_request.max(Some(seen.ended.saturating_sub(since) / 1_000));
                 }
             }
             if waits_since.is_some() {
                 return None;
             }
-            longest = longest.max(Some(of_wish?));
+            longest = longest.max(Some(longest_of_request?));
         }
         longest
     }
 }
 
-impl Sighting {
-    fn is(&self, door: usize, wish: Wish) -> bool {
-        self.door == door && self.wish == wish
+impl ProbeSample {
+    fn is(&self, node: usize, request: ProbeRequest) -> bool {
+        self.door == node && self.wish == request
     }
 }
 
@@ -315,23 +339,23 @@ mod tests {
 
     const MS: Us = 1_000;
 
-    fn sightings(rows: &[(usize, Wish, Us, Us)]) -> Sightings {
-        let sightings = Sightings::default();
-        for (door, wish, began, ended) in rows {
-            sightings.seen.lock().push(Sighting {
-                door: *door,
-                wish: *wish,
+    fn samples(rows: &[(usize, ProbeRequest, Us, Us)]) -> ProbeSamples {
+        let samples = ProbeSamples::default();
+        for (node, request, began, ended) in rows {
+            samples.seen.lock().push(ProbeSample {
+                door: *node,
+                wish: *request,
                 began: *began * MS,
                 ended: *ended * MS,
                 fulfilled: true,
             });
         }
-        sightings
+        samples
     }
 
     #[test]
-    fn a_pulse_tells_the_latest_beat_of_a_time_and_ends_when_told() {
-        let pulse = Pulse::default();
+    fn scheduling_monitor_reports_the_longest_delay_and_stops() {
+        let pulse = SchedulingMonitor::default();
         let late = [(90, 50), (100, 7), (150, 3), (300, 80)];
         *pulse.late.lock() = late.map(|(due, late)| (due * MS, late * MS)).to_vec();
         assert_eq!(pulse.latest_ms(100 * MS, 200 * MS), 7);
@@ -340,21 +364,21 @@ mod tests {
     }
 
     #[test]
-    fn a_silence_lasts_from_the_fault_to_the_first_answer_to_a_later_question() {
-        let seen = sightings(&[
-            (0, Wish::Write(1), 80, 90),
-            // Asked before the fault at 100: says nothing about the time after it.
-            (0, Wish::Write(1), 95, 130),
-            (0, Wish::Write(1), 140, 700),
-            (0, Wish::Write(1), 710, 720),
-            (1, Wish::Write(1), 110, 120),
-            (1, Wish::Write(1), 300, 310),
+    fn outage_lasts_from_the_fault_to_the_first_response_to_a_later_request() {
+        let seen = samples(&[
+            (0, ProbeRequest::Write(1), 80, 90),
+            // Sent before the fault at 100, so it shows nothing about the time after it.
+            (0, ProbeRequest::Write(1), 95, 130),
+            (0, ProbeRequest::Write(1), 140, 700),
+            (0, ProbeRequest::Write(1), 710, 720),
+            (1, ProbeRequest::Write(1), 110, 120),
+            (1, ProbeRequest::Write(1), 300, 310),
         ]);
-        let one = [(0, Wish::Write(1))];
-        let both = [(0, Wish::Write(1)), (1, Wish::Write(1))];
+        let one = [(0, ProbeRequest::Write(1))];
+        let both = [(0, ProbeRequest::Write(1)), (1, ProbeRequest::Write(1))];
         assert_eq!(
             seen.silence(&one, 100 * MS, 1_000 * MS),
-            Silence {
+            Outage {
                 longest_ms: 600,
                 all_again_ms: Some(600),
                 never: 0
@@ -372,10 +396,10 @@ mod tests {
         );
         assert!(seen.all_since(&both, 100 * MS));
         assert!(!seen.all_since(&both, 301 * MS));
-        let absent = [(0, Wish::Read(1)), (1, Wish::Write(1))];
+        let absent = [(0, ProbeRequest::Read(1)), (1, ProbeRequest::Write(1))];
         assert_eq!(
             seen.silence(&absent, 100 * MS, 1_000 * MS),
-            Silence {
+            Outage {
                 longest_ms: 900,
                 all_again_ms: None,
                 never: 1
@@ -387,56 +411,60 @@ mod tests {
     fn an_outage_that_begins_late_is_as_long_as_one_that_begins_at_once() {
         // Served until 400 under a tenure that ran on, then not until 1 200.
         let mut rows: Vec<_> = (0..40)
-            .map(|at| (0, Wish::Read(1), at * 10, at * 10 + 5))
+            .map(|at| (0, ProbeRequest::Read(1), at * 10, at * 10 + 5))
             .collect();
-        rows.push((0, Wish::Read(1), 1_190, 1_200));
-        let seen = sightings(&rows);
-        let silence = seen.silence(&[(0, Wish::Read(1))], 100 * MS, 2_000 * MS);
-        assert_eq!((silence.longest_ms, silence.all_again_ms), (805, Some(5)));
+        rows.push((0, ProbeRequest::Read(1), 1_190, 1_200));
+        let seen = samples(&rows);
+        let outage = seen.silence(&[(0, ProbeRequest::Read(1))], 100 * MS, 2_000 * MS);
+        assert_eq!((outage.longest_ms, outage.all_again_ms), (805, Some(5)));
     }
 
     #[test]
-    fn what_is_read_in_turn_is_judged_by_how_long_each_reader_waits() {
-        let seen = sightings(&[
-            (0, Wish::Block(0), 90, 95),
-            (0, Wish::Block(0), 200, 350),
-            (0, Wish::Block(1), 360, 365),
-            (0, Wish::Block(0), 370, 900),
-            // Under way when it happened.
-            (1, Wish::Block(0), 50, 280),
-            (1, Wish::Block(1), 290, 300),
-            (1, Wish::Block(1), 400, 410),
+    fn rotating_reads_are_measured_by_each_wait() {
+        let seen = samples(&[
+            (0, ProbeRequest::Block(0), 90, 95),
+            (0, ProbeRequest::Block(0), 200, 350),
+            (0, ProbeRequest::Block(1), 360, 365),
+            (0, ProbeRequest::Block(0), 370, 900),
+            // In flight when the fault began.
+            (1, ProbeRequest::Block(0), 50, 280),
+            (1, ProbeRequest::Block(1), 290, 300),
+            (1, ProbeRequest::Block(1), 400, 410),
         ]);
         // A miss first: the reader waits until it is there.
         seen.seen.lock()[5].fulfilled = false;
-        let wait =
-            |rows: &[(usize, Wish)], until: Us| seen.longest_wait_ms(rows, 100 * MS, until * MS);
-        let both = [(0, Wish::Block(0)), (0, Wish::Block(1))];
+        let wait = |rows: &[(usize, ProbeRequest)], until: Us| {
+            seen.longest_wait_ms(rows, 100 * MS, until * MS)
+        };
+        let both = [(0, ProbeRequest::Block(0)), (0, ProbeRequest::Block(1))];
         assert_eq!(wait(&both, 369), Some(150));
-        // Whoever asks last waits longest, beyond the time in which questions count.
+        // The last request waits longest, beyond the period in which attempts count.
         assert_eq!(wait(&both, 370), Some(530));
-        assert_eq!(wait(&[(1, Wish::Block(0))], 1_000), Some(180));
-        assert_eq!(wait(&[(1, Wish::Block(1))], 1_000), Some(120));
+        assert_eq!(wait(&[(1, ProbeRequest::Block(0))], 1_000), Some(180));
+        assert_eq!(wait(&[(1, ProbeRequest::Block(1))], 1_000), Some(120));
         assert_eq!(
-            wait(&[(0, Wish::Block(0)), (0, Wish::Block(2))], 1_000),
+            wait(
+                &[(0, ProbeRequest::Block(0)), (0, ProbeRequest::Block(2))],
+                1_000
+            ),
             None
         );
     }
 
     #[test]
-    fn a_block_that_is_gone_after_a_first_answer_was_waited_for() {
-        let seen = sightings(&[
-            // Under way when the node died, answered by what was there already.
-            (0, Wish::Block(0), 99, 101),
-            (0, Wish::Block(0), 200, 210),
-            (0, Wish::Block(0), 300, 310),
-            (0, Wish::Block(0), 1_400, 1_405),
+    fn block_missing_after_a_first_response_counts_as_a_wait() {
+        let seen = samples(&[
+            // In flight when the node died, and served from data that was already there.
+            (0, ProbeRequest::Block(0), 99, 101),
+            (0, ProbeRequest::Block(0), 200, 210),
+            (0, ProbeRequest::Block(0), 300, 310),
+            (0, ProbeRequest::Block(0), 1_400, 1_405),
         ]);
         for missed in [1, 2] {
             seen.seen.lock()[missed].fulfilled = false;
         }
-        let wishes = [(0, Wish::Block(0))];
-        let wait = || seen.longest_wait_ms(&wishes, 100 * MS, 1_000 * MS);
+        let requests = [(0, ProbeRequest::Block(0))];
+        let wait = || seen.longest_wait_ms(&requests, 100 * MS, 1_000 * MS);
         assert_eq!(wait(), Some(1_205));
         seen.seen.lock()[3].fulfilled = false;
         assert_eq!(wait(), None);

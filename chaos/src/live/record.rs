@@ -10,35 +10,35 @@ use crate::history::{CallId, History, Op, Outcome};
 use crate::linear::{self, Checked};
 use crate::network::Us;
 
-/// Calls that one history holds; the judge's work grows with them.
+/// The maximum number of calls in one history; the checker's work grows with it.
 pub const CALLS_MAX: usize = 200_000;
 
 /// Bytes came back that no writer stored under that name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("wrong bytes under {name}: {what}")]
 pub struct WrongBytes {
-    /// The name that was asked for.
+    /// The requested name.
     pub name: String,
     /// What is wrong with them.
     pub what: String,
 }
 
-/// What a run showed.
+/// The counts of a successfully checked run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Verdict {
-    /// What the judge looked at.
+    /// The counts of the linearizability check.
     pub checked: Checked,
     /// Writes that were acknowledged.
     pub acknowledged: usize,
     /// Reads that found a value.
     pub found: usize,
-    /// Calls of which nobody knows what came of them.
+    /// Calls with an unknown outcome.
     pub unknown: usize,
     /// Blocks whose bytes were compared and right.
     pub blocks_right: u64,
 }
 
-/// Shared by all clients of a run.
+/// The history recorder that all clients of a run share.
 pub struct Recorder {
     history: Mutex<History>,
     stopwatch: Stopwatch,
@@ -48,7 +48,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// An empty record that begins now.
+    /// Creates an empty recorder whose clock starts now.
     #[must_use]
     pub fn new(clock: &Clock) -> Self {
         Self {
@@ -69,7 +69,7 @@ impl Recorder {
         Us(u64::try_from(self.stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
-    /// Notes a call, makes it, and notes its answer. Beyond [`CALLS_MAX`] nothing is called and false returned.
+    /// Records a call, makes it, and records its response. Beyond [`CALLS_MAX`] it makes no call and returns false.
     pub fn call(
         &self,
         client: u32,
@@ -84,16 +84,16 @@ impl Recorder {
         true
     }
 
-    /// Notes a call that is about to be made; none beyond [`CALLS_MAX`].
+    /// Records a call that is about to be made; returns `None` beyond [`CALLS_MAX`].
     pub(super) fn invoke(&self, client: u32, key: u32, op: Op) -> Option<CallId> {
         let at = self.now();
         let mut history = self.history.lock();
         (history.calls().len() < CALLS_MAX).then(|| history.invoke(client, key, op, at))
     }
 
-    /// Notes the answer to a call.
-    pub(super) fn complete(&self, id: CallId, answer: Result<Outcome, WrongBytes>) {
-        match answer {
+    /// Records the response to a call.
+    pub(super) fn complete(&self, id: CallId, response: Result<Outcome, WrongBytes>) {
+        match response {
             // An unknown call stays open: it may still take effect.
             Ok(Outcome::Unknown) => {}
             Ok(outcome) => {
@@ -104,12 +104,12 @@ impl Recorder {
         }
     }
 
-    /// Notes a response that fails the run.
+    /// Records a response that fails the run.
     pub(super) fn wrong(&self, wrong: WrongBytes) {
         self.wrong.lock().push(wrong);
     }
 
-    /// Notes what reading a block gave: its bytes were right, or wrong.
+    /// Records whether a block that was read had the right bytes.
     pub fn block(&self, read: Result<(), WrongBytes>) {
         match read {
             Ok(()) => {
@@ -126,11 +126,11 @@ impl Recorder {
         history.count(|call| call.op != Op::Read && call.outcome == Outcome::Done)
     }
 
-    /// Judges everything.
+    /// Checks the whole run.
     ///
     /// # Errors
-    /// Wrong bytes; a history that no order explains, which is also how a lost acknowledged write shows; and a run in which
-    /// no write was acknowledged or no read found anything, for it has shown nothing.
+    /// On wrong bytes; on a history that is not linearizable, which is also how a lost acknowledged write shows; and if no write
+    /// was acknowledged or no read found a value, since such a run proves nothing.
     pub fn judge(&self) -> Result<Verdict> {
         if let Some(wrong) = self.wrong.lock().first() {
             bail!(wrong.clone());

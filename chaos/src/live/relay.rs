@@ -20,51 +20,51 @@ use tokio::time::Instant;
 
 use crate::rng::Rng;
 
-/// Datagrams that wait in one direction of one flow.
+/// The maximum number of queued datagrams in one direction of one flow.
 const QUEUE_DATAGRAMS_MAX: usize = 1024;
-/// Pieces of a stream that wait in one direction.
+/// The maximum number of queued chunks of a stream in one direction.
 const QUEUE_PIECES_MAX: usize = 64;
-/// The largest datagram, and the largest piece of a stream.
+/// The maximum size of a datagram, and of a stream chunk.
 const PIECE_BYTES_MAX: usize = 65_536;
-/// Senders that one relay serves at a time; further ones are not heard.
+/// The maximum number of senders that one relay serves at a time; further ones are not served.
 const FLOWS_MAX: usize = 256;
 
-/// What happens to what passes. Chances are in parts of a million.
+/// The faults to apply to traffic. Probabilities are in parts per million.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Disorder {
-    /// Everything waits so long.
+    /// The fixed delay of all traffic.
     pub delay_us: u64,
-    /// And up to so much longer, each datagram its own time: what is drawn short overtakes.
+    /// The maximum random extra delay, drawn per datagram, which causes reordering.
     pub jitter_us: u64,
     /// Datagrams that are sent twice.
     pub duplicate_ppm: u32,
-    /// Datagrams, or pieces of a stream, in which one bit is turned.
+    /// Datagrams or stream chunks in which one bit is flipped.
     pub corrupt_ppm: u32,
     /// Datagrams that are lost.
     pub loss_ppm: u32,
 }
 
-/// What a relay did; numbers of datagrams, or pieces of a stream.
+/// A relay's counters, in datagrams or stream chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
-    /// Passed on.
+    /// Forwarded.
     pub passed: u64,
-    /// Made to wait.
+    /// Delayed.
     pub delayed: u64,
-    /// Sent after one that had come later.
+    /// Sent after one that arrived later.
     pub reordered: u64,
     /// Sent twice.
     pub duplicated: u64,
-    /// With a bit turned.
+    /// Sent with a flipped bit.
     pub corrupted: u64,
-    /// Lost on purpose.
+    /// Dropped on purpose.
     pub lost: u64,
-    /// Lost because too much waited.
+    /// Dropped because a limit was reached.
     pub overflowed: u64,
 }
 
 impl Counts {
-    /// Adds what another relay did.
+    /// Adds another relay's counts.
     pub fn add(&mut self, other: Self) {
         self.passed += other.passed;
         self.delayed += other.delayed;
@@ -75,7 +75,7 @@ impl Counts {
         self.overflowed += other.overflowed;
     }
 
-    /// What came on top of `before`.
+    /// Returns the increase since `before`.
     #[must_use]
     pub fn since(self, before: Self) -> Self {
         Self {
@@ -108,30 +108,30 @@ fn count(counter: &AtomicU64) {
 /// What both directions of all flows share.
 struct Shared {
     disorder: parking_lot::Mutex<Disorder>,
-    dice: parking_lot::Mutex<Rng>,
+    rng: parking_lot::Mutex<Rng>,
     counters: Counters,
 }
 
-/// What the dice said about one piece.
-struct Throw {
+/// The faults drawn for one datagram or chunk.
+struct DrawnFaults {
     wait: Duration,
     lost: bool,
     twice: bool,
 }
 
 impl Shared {
-    /// Throws for one piece, and turns a bit of it when so thrown.
-    fn throw(&self, bytes: &mut [u8]) -> Throw {
+    /// Draws the faults for one datagram or chunk, and flips a bit if corruption was drawn.
+    fn draw(&self, bytes: &mut [u8]) -> DrawnFaults {
         let disorder = *self.disorder.lock();
-        let mut dice = self.dice.lock();
+        let mut rng = self.rng.lock();
         let wait = disorder
             .delay_us
-            .saturating_add(dice.between(0, disorder.jitter_us));
-        let lost = dice.chance_ppm(disorder.loss_ppm);
-        let twice = dice.chance_ppm(disorder.duplicate_ppm);
-        let corrupt = dice.chance_ppm(disorder.corrupt_ppm);
+            .saturating_add(rng.between(0, disorder.jitter_us));
+        let lost = rng.chance_ppm(disorder.loss_ppm);
+        let twice = rng.chance_ppm(disorder.duplicate_ppm);
+        let corrupt = rng.chance_ppm(disorder.corrupt_ppm);
         let bits = u64::try_from(bytes.len()).unwrap_or(0) * 8;
-        let bit = dice.below(bits);
+        let bit = rng.below(bits);
         if corrupt
             && !lost
             && let Some(byte) = bytes.get_mut(usize::try_from(bit / 8).unwrap_or(usize::MAX))
@@ -142,7 +142,7 @@ impl Shared {
         if wait > 0 && !lost {
             count(&self.counters.delayed);
         }
-        Throw {
+        DrawnFaults {
             wait: Duration::from_micros(wait),
             lost,
             twice,
@@ -158,10 +158,10 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Relays datagrams that arrive at `listen` to `target`, and the answers back.
+    /// Relays datagrams that arrive at `listen` to `target`, and the responses back.
     ///
     /// # Errors
-    /// When the address cannot be had.
+    /// If the address cannot be bound.
     pub fn udp(listen: SocketAddr, target: SocketAddr, seed: u64) -> Result<Self> {
         let (shared, runtime) = parts(seed)?;
         let socket = runtime.block_on(UdpSocket::bind(listen));
@@ -175,10 +175,10 @@ impl Relay {
         })
     }
 
-    /// Relays connections to `listen` to `target`.
+    /// Relays connections from `listen` to `target`.
     ///
     /// # Errors
-    /// When the address cannot be had.
+    /// If the address cannot be bound.
     pub fn tcp(listen: SocketAddr, target: SocketAddr, seed: u64) -> Result<Self> {
         let (shared, runtime) = parts(seed)?;
         let listener = runtime.block_on(TcpListener::bind(listen));
@@ -198,12 +198,12 @@ impl Relay {
         self.address
     }
 
-    /// Changes what happens to what arrives from now on; `Disorder::default()` heals.
+    /// Sets the faults for traffic that arrives from now on; `Disorder::default()` disables them.
     pub fn set(&self, disorder: Disorder) {
         *self.shared.disorder.lock() = disorder;
     }
 
-    /// What it did so far.
+    /// Returns the counters so far.
     #[must_use]
     pub fn counts(&self) -> Counts {
         let counters = &self.shared.counters;
@@ -235,24 +235,24 @@ fn parts(seed: u64) -> Result<(Arc<Shared>, tokio::runtime::Runtime)> {
         .build()?;
     let shared = Shared {
         disorder: parking_lot::Mutex::new(Disorder::default()),
-        dice: parking_lot::Mutex::new(Rng::new(seed)),
+        rng: parking_lot::Mutex::new(Rng::new(seed)),
         counters: Counters::default(),
     };
     Ok((Arc::new(shared), runtime))
 }
 
-/// A datagram that waits.
-struct Waiting {
+/// A delayed datagram or chunk.
+struct Delayed {
     due: Instant,
     bytes: Vec<u8>,
 }
 
 async fn datagrams(socket: Arc<UdpSocket>, target: SocketAddr, shared: Arc<Shared>) {
-    let mut flows: BTreeMap<SocketAddr, mpsc::Sender<Waiting>> = BTreeMap::new();
+    let mut flows: BTreeMap<SocketAddr, mpsc::Sender<Delayed>> = BTreeMap::new();
     let mut tasks = JoinSet::new();
     let mut buffer = vec![0; PIECE_BYTES_MAX];
     loop {
-        // An error here is about one earlier datagram that nobody took, not about the socket.
+        // An error here concerns an earlier datagram that could not be delivered, not the socket.
         let Ok((length, from)) = socket.recv_from(&mut buffer).await else {
             continue;
         };
@@ -278,7 +278,7 @@ async fn datagrams(socket: Arc<UdpSocket>, target: SocketAddr, shared: Arc<Share
                 Some(from),
                 Arc::clone(&shared),
             ));
-            tasks.spawn(answers(upstream, back, Arc::clone(&shared)));
+            tasks.spawn(relay_responses(upstream, back, Arc::clone(&shared)));
             flows.insert(from, there);
         }
         if let (Some(queue), Some(bytes)) = (flows.get(&from), buffer.get(..length)) {
@@ -298,7 +298,11 @@ async fn upstream(target: SocketAddr) -> io::Result<Arc<UdpSocket>> {
     Ok(Arc::new(socket))
 }
 
-async fn answers(upstream: Arc<UdpSocket>, back: mpsc::Sender<Waiting>, shared: Arc<Shared>) {
+async fn relay_responses(
+    upstream: Arc<UdpSocket>,
+    back: mpsc::Sender<Delayed>,
+    shared: Arc<Shared>,
+) {
     let mut buffer = vec![0; PIECE_BYTES_MAX];
     loop {
         if let Ok(length) = upstream.recv(&mut buffer).await
@@ -309,28 +313,28 @@ async fn answers(upstream: Arc<UdpSocket>, back: mpsc::Sender<Waiting>, shared: 
     }
 }
 
-fn enqueue(queue: &mpsc::Sender<Waiting>, mut bytes: Vec<u8>, shared: &Shared) {
-    let throw = shared.throw(&mut bytes);
-    if throw.lost {
+fn enqueue(queue: &mpsc::Sender<Delayed>, mut bytes: Vec<u8>, shared: &Shared) {
+    let draw = shared.draw(&mut bytes);
+    if draw.lost {
         count(&shared.counters.lost);
         return;
     }
-    let due = Instant::now() + throw.wait;
-    if throw.twice {
+    let due = Instant::now() + draw.wait;
+    if draw.twice {
         count(&shared.counters.duplicated);
         let bytes = bytes.clone();
-        if queue.try_send(Waiting { due, bytes }).is_err() {
+        if queue.try_send(Delayed { due, bytes }).is_err() {
             count(&shared.counters.overflowed);
         }
     }
-    if queue.try_send(Waiting { due, bytes }).is_err() {
+    if queue.try_send(Delayed { due, bytes }).is_err() {
         count(&shared.counters.overflowed);
     }
 }
 
-/// Sends each datagram when it is due; those that are due together go in the order in which they came.
+/// Sends each datagram when it is due; those that are due together keep their arrival order.
 async fn pump(
-    mut queue: mpsc::Receiver<Waiting>,
+    mut queue: mpsc::Receiver<Delayed>,
     socket: Arc<UdpSocket>,
     to: Option<SocketAddr>,
     shared: Arc<Shared>,
@@ -339,14 +343,14 @@ async fn pump(
     let (mut arrived, mut newest_sent) = (0_u64, 0_u64);
     loop {
         let due = waiting.first_key_value().map(|((due, _), _)| *due);
-        let has_room = waiting.len() < QUEUE_DATAGRAMS_MAX;
+        let has_capacity = waiting.len() < QUEUE_DATAGRAMS_MAX;
         tokio::select! {
-            // What is here goes into the order before anything leaves it.
+            // Queued datagrams are sorted in before any is sent.
             biased;
-            came = queue.recv(), if has_room => {
-                let Some(came) = came else { return };
+            received = queue.recv(), if has_capacity => {
+                let Some(received) = received else { return };
                 arrived += 1;
-                waiting.insert((came.due, arrived), came.bytes);
+                waiting.insert((received.due, arrived), received.bytes);
             }
             () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                 let Some(((_, number), bytes)) = waiting.pop_first() else { continue };
@@ -393,7 +397,7 @@ async fn connections(listener: TcpListener, target: SocketAddr, shared: Arc<Shar
 
 /// One direction of a connection: pieces leave in order, each no sooner than it is due.
 async fn stream(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, shared: Arc<Shared>) {
-    let (queue, mut pieces) = mpsc::channel::<Waiting>(QUEUE_PIECES_MAX);
+    let (queue, mut pieces) = mpsc::channel::<Delayed>(QUEUE_PIECES_MAX);
     let reader = async {
         let mut buffer = vec![0; PIECE_BYTES_MAX];
         while let Ok(length @ 1..) = from.read(&mut buffer).await {
@@ -401,8 +405,8 @@ async fn stream(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, shared: Arc<Sha
                 break;
             };
             let mut bytes = bytes.to_vec();
-            let due = Instant::now() + shared.throw(&mut bytes).wait;
-            if queue.send(Waiting { due, bytes }).await.is_err() {
+            let due = Instant::now() + shared.draw(&mut bytes).wait;
+            if queue.send(Delayed { due, bytes }).await.is_err() {
                 break;
             }
         }
@@ -416,7 +420,7 @@ async fn stream(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, shared: Arc<Sha
             }
             count(&shared.counters.passed);
         }
-        // A reader that still has something to say is told that nobody listens.
+        // Closing the queue stops the reader if it still has data.
         pieces.close();
         let _peer_may_be_gone = to.shutdown().await;
     };

@@ -4,9 +4,12 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
-use super::probe::Silence;
+use super::probe::Outage;
 use super::record::Verdict;
-use super::scenario::Promise;
+use super::scenario::LatencyTargets;
+
+// Earlier names, which released programs use.
+pub use self::CheckCounts as Judged;
 
 /// One round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -15,41 +18,41 @@ pub struct Round {
     pub number: u32,
     /// The fault.
     pub blow: String,
-    /// Whom it hit.
+    /// The targeted node.
     pub victim: String,
     /// How long it lasted.
     pub held_ms: u64,
-    /// What shows that it bit.
+    /// The evidence that it took effect.
     pub evidence: String,
-    /// Entries at doors that the fault left alone, while it lasted.
-    pub entries: Silence,
-    /// The longest wait for a block at such a door; none when a block was never read.
+    /// The outage of entries at the unaffected nodes while the fault lasted.
+    pub entries: Outage,
+    /// The longest wait for a block at such a node; `None` if a block was never read.
     pub blocks_ms: Option<u64>,
-    /// The longest that a thread of this program waited for a core meanwhile: both figures before have that in them.
+    /// The longest scheduling delay of this program's threads meanwhile, which the two values above include.
     pub late_ms: u64,
-    /// Entries at all doors from the end of the fault on.
-    pub after: Silence,
-    /// From the end of the fault until the cluster was whole.
+    /// The outage of entries at all nodes after the fault ended.
+    pub after: Outage,
+    /// The time from the end of the fault until the cluster was healthy.
     pub whole_ms: u64,
-    /// What the judge found.
+    /// The result of checking the history.
     #[serde(flatten)]
-    pub judged: Judged,
+    pub judged: CheckCounts,
 }
 
-/// What the judge found, in numbers.
+/// The counts of a history check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
-pub struct Judged {
-    /// Calls that were explained.
+pub struct CheckCounts {
+    /// Calls that were checked.
     pub calls: usize,
     /// Writes that were acknowledged.
     pub acknowledged: usize,
-    /// Calls of which nobody knows what came of them.
+    /// Calls with an unknown outcome.
     pub unknown: usize,
     /// Blocks whose every byte was compared and right.
     pub blocks_right: u64,
 }
 
-impl From<Verdict> for Judged {
+impl From<Verdict> for CheckCounts {
     fn from(verdict: Verdict) -> Self {
         Self {
             calls: verdict.checked.calls,
@@ -67,15 +70,15 @@ pub struct Report {
     pub scenario: String,
     /// Nodes.
     pub nodes: usize,
-    /// What the dice began with.
+    /// The random seed.
     pub seed: u64,
     /// Its rounds.
     pub rounds: Vec<Round>,
-    /// What broke a promise or ended the run; empty when all held.
+    /// The missed targets and the errors that ended the run; empty on success.
     pub failures: Vec<String>,
 }
 
-/// The middle one; of an even number, the upper of both.
+/// Returns the median; for an even count, the upper of the two middle values.
 #[must_use]
 pub fn median(values: &[u64]) -> Option<u64> {
     let mut sorted = values.to_vec();
@@ -84,7 +87,7 @@ pub fn median(values: &[u64]) -> Option<u64> {
 }
 
 impl Report {
-    /// The silences of entries, round by round.
+    /// The longest entry outage of each round.
     #[must_use]
     pub fn entries_ms(&self) -> Vec<u64> {
         self.rounds
@@ -93,8 +96,8 @@ impl Report {
             .collect()
     }
 
-    /// Notes every promise that was not kept.
-    pub fn hold(&mut self, promise: Promise) {
+    /// Adds a failure for every missed target.
+    pub fn hold(&mut self, targets: LatencyTargets) {
         let entries = self.entries_ms();
         let mut failures = Vec::new();
         let mut over = |what: &str, found: Option<u64>, bound: Option<u64>| {
@@ -107,35 +110,35 @@ impl Report {
         over(
             "entries, median",
             median(&entries),
-            promise.entries_median_ms,
+            targets.entries_median_ms,
         );
         over(
             "entries, worst",
             entries.iter().max().copied(),
-            promise.entries_worst_ms,
+            targets.entries_worst_ms,
         );
         let blocks = self.rounds.iter().filter_map(|round| round.blocks_ms).max();
-        over("blocks, worst", blocks, promise.blocks_worst_ms);
+        over("blocks, worst", blocks, targets.blocks_worst_ms);
         for round in &self.rounds {
-            // A fault may be over sooner than anything was promised: the wait that it began then counts to its end.
+            // A fault may end before the target time has passed: the outage that it began then counts until service resumes.
             let is_late = |worst_ms| {
                 round.after.never > 0 || round.held_ms + round.after.longest_ms > worst_ms
             };
-            if promise.entries_worst_ms.is_some_and(is_late) && round.entries.never > 0 {
+            if targets.entries_worst_ms.is_some_and(is_late) && round.entries.never > 0 {
                 let never = round.entries.never;
                 failures.push(format!(
                     "round {}: {never} entry probes never succeeded",
                     round.number
                 ));
             }
-            if promise.blocks_worst_ms.is_some() && round.blocks_ms.is_none() {
+            if targets.blocks_worst_ms.is_some() && round.blocks_ms.is_none() {
                 failures.push(format!("round {}: a block was never read", round.number));
             }
         }
         self.failures.append(&mut failures);
     }
 
-    /// Figures for people.
+    /// Formats the report as text.
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = String::new();
@@ -148,7 +151,7 @@ impl Report {
             .iter()
             .filter_map(|round| round.blocks_ms)
             .collect();
-        let sum = |of: fn(&Judged) -> usize| {
+        let sum = |of: fn(&CheckCounts) -> usize| {
             self.rounds
                 .iter()
                 .map(|round| of(&round.judged))
@@ -178,7 +181,7 @@ impl Report {
 }
 
 impl Round {
-    /// The round in a line.
+    /// Formats the round as one line.
     #[must_use]
     pub fn line(&self) -> String {
         format!(
@@ -197,8 +200,8 @@ impl Round {
     }
 }
 
-fn shown(figure: Option<u64>) -> String {
-    figure.map_or_else(|| "never".to_owned(), |figure| figure.to_string())
+fn shown(value: Option<u64>) -> String {
+    value.map_or_else(|| "never".to_owned(), |value| value.to_string())
 }
 
 #[cfg(test)]
@@ -212,18 +215,18 @@ mod tests {
             victim: "n1".to_owned(),
             held_ms: 1_500,
             evidence: "n1 led, now n2".to_owned(),
-            entries: Silence {
+            entries: Outage {
                 longest_ms: entries,
                 all_again_ms: Some(entries),
                 never: 0,
             },
             blocks_ms,
             late_ms: 4,
-            after: Silence::default(),
+            after: Outage::default(),
             whole_ms: 900,
-            judged: Judged {
+            judged: CheckCounts {
                 calls: 10,
-                ..Judged::default()
+                ..CheckCounts::default()
             },
         }
     }
@@ -238,14 +241,14 @@ mod tests {
         }
     }
 
-    const PROMISE: Promise = Promise {
+    const TARGETS: LatencyTargets = LatencyTargets {
         entries_median_ms: Some(1_500),
         entries_worst_ms: Some(3_000),
         blocks_worst_ms: Some(200),
     };
 
     #[test]
-    fn promises_are_held_against_the_median_and_the_worst() {
+    fn targets_are_checked_against_the_median_and_the_worst() {
         assert_eq!(median(&[]), None);
         assert_eq!(median(&[5, 1, 3]), Some(3));
         let mut good = report(vec![
@@ -254,7 +257,7 @@ mod tests {
             round(3, 1_000, Some(1)),
         ]);
         good.rounds[1].entries.never = 2;
-        good.hold(PROMISE);
+        good.hold(TARGETS);
         assert_eq!(good.failures, [""; 0]);
         assert!(
             good.text().contains(
@@ -264,11 +267,11 @@ mod tests {
         let mut bad = report(vec![round(1, 3_100, Some(201)), round(2, 1_600, None)]);
         bad.rounds[1].entries.never = 2;
         bad.rounds[1].after.longest_ms = 1_501;
-        bad.hold(PROMISE);
+        bad.hold(TARGETS);
         assert_eq!(bad.failures.len(), 5, "{:?}", bad.failures);
         let mut unpromised = bad.clone();
         unpromised.failures.clear();
-        unpromised.hold(Promise::default());
+        unpromised.hold(LatencyTargets::default());
         assert_eq!(unpromised.failures, [""; 0]);
     }
 

@@ -8,14 +8,16 @@ use anyhow::{Context as _, Result, bail};
 use ultrakv_actors::Clock;
 use ultrakv_tests::cluster::{Options, SETTLES_WITHIN, TestCluster};
 
-use super::blow::{Aim, Watcher};
+use super::inject::{FaultObserver, TargetedFault};
 use super::load::{self, HttpTraffic, Load, Traffic, block_bytes, entry_name, read_block};
-use super::probe::{Probe, Pulse, Sightings, Timeline, Us, Watch, Wish};
+use super::probe::{
+    Probe, ProbeContext, ProbeRequest, ProbeSamples, SchedulingMonitor, Timeline, Us,
+};
 use super::record::Recorder;
 use super::report::{Report, Round};
 use super::resp::{self, RespLoad};
-use super::scenario::{Blow, Promise, Scenario};
-use super::stage::Stage;
+use super::scenario::{FaultKind, LatencyTargets, Scenario};
+use super::testbed::Testbed;
 use crate::history::{Op, Outcome};
 use crate::rng::Rng;
 
@@ -23,29 +25,29 @@ use crate::rng::Rng;
 const KEYS_PER_ROUND: u32 = 10_000;
 /// Entries that the load contends for in one round.
 const LOAD_KEYS: u32 = 24;
-/// Probed entries are looked for from here on in a round's numbers.
+/// The offset within a round's key numbers from which probe keys are chosen.
 const PROBE_KEYS_FROM: u32 = 100;
 /// Blocks that the probes of one round read.
 const BLOCKS: usize = 24;
-/// Bytes of each.
+/// The size of each block.
 const BLOCK_BYTES: usize = 32 * 1024;
-/// How long a load client waits for an answer.
+/// The request timeout of a load client.
 const LOAD_WITHIN: Duration = Duration::from_secs(2);
-/// How long a probe waits for one.
+/// The request timeout of a probe.
 const PROBE_WITHIN: Duration = Duration::from_secs(1);
-/// How long those whom a fault left alone may stay without service before the round goes on without them.
+/// How long the unaffected nodes may stay unavailable before the round continues anyway.
 const RECOVERS_WITHIN_MS: u64 = 90_000;
 /// How long blocks may take to be readable everywhere after a fault.
 const BLOCKS_WITHIN_MS: u64 = 3_000;
-/// Between two looks at what the probes saw.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
-/// How often a read at the end of a round is tried, and how long after the last time: half a minute, for a busy machine.
+/// The interval between two polls of the probes' results.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The maximum attempts of a read at the end of a round, and the delay between them: half a minute in all, for a busy machine.
 const REREADS_MAX: u32 = 600;
 const REREAD_AFTER: Duration = Duration::from_millis(50);
 /// The client of those reads.
 const REREADER: u32 = 900;
 
-/// What is to be played.
+/// The parameters of a scenario run.
 #[derive(Debug, Clone)]
 pub struct Setup {
     /// The scenario.
@@ -58,47 +60,47 @@ pub struct Setup {
     pub seed: u64,
     /// Clients of the load.
     pub clients: u32,
-    /// Settings of every node beyond the small ones, as `--set` takes them.
+    /// Additional settings of every node, as `--set` takes them.
     pub settings: Vec<String>,
-    /// Whether the scenario's promises about time are held against it.
+    /// Whether the scenario's latency targets are checked.
     pub is_timed: bool,
 }
 
-/// One round's answers and the keys they are about; judged again when everything is over.
-struct Played {
+/// One round's history and keys, which are checked again after the last round.
+struct RoundHistory {
     record: Recorder,
     keys: Vec<u32>,
     resp: RespLoad,
 }
 
-/// Plays it to the end or to the first failure; `told` hears of each round at once.
+/// Runs the scenario to its end or its first failure, and calls `on_round` after each round.
 ///
 /// # Errors
-/// When the stage cannot be built; whatever goes wrong later is in the report.
-pub fn run(setup: &Setup, told: &mut dyn FnMut(&Round)) -> Result<Report> {
+/// If the environment cannot be set up; later failures are in the report.
+pub fn run(setup: &Setup, on_round: &mut dyn FnMut(&Round)) -> Result<Report> {
     let scenario = setup.scenario;
-    // Doors keep nothing that they fetch: readers have to get past a holder that is hit, every time.
+    // Nodes keep no copies of fetched blocks, so that every read has to get past a failed holder.
     let mut options = Options::default()
         .set(&format!("resp.bind={{address}}:{}", resp::PORT))
         .set("cluster.block_copies=2")
         .set("cluster.copy_on_second_hit=false");
     options.settings.extend(setup.settings.iter().cloned());
-    let spare = usize::from(scenario.blows.contains(&Blow::Churn));
-    let mut stage = Stage::build(setup.nodes, spare, scenario.ground, options, setup.seed)?;
+    let spare = usize::from(scenario.blows.contains(&FaultKind::Churn));
+    let mut testbed = Testbed::build(setup.nodes, spare, scenario.ground, options, setup.seed)?;
     let mut report = Report {
         scenario: scenario.name.to_owned(),
         nodes: setup.nodes,
         seed: setup.seed,
         ..Report::default()
     };
-    let mut dice = Rng::new(setup.seed);
-    let mut played = Vec::new();
+    let mut rng = Rng::new(setup.seed);
+    let mut histories = Vec::new();
     for number in 1..=setup.rounds {
-        match play(&mut stage, setup, number, &mut dice) {
-            Ok((round, past)) => {
-                told(&round);
+        match run_round(&mut testbed, setup, number, &mut rng) {
+            Ok((round, history)) => {
+                on_round(&round);
                 report.rounds.push(round);
-                played.push(past);
+                histories.push(history);
             }
             Err(error) => {
                 report.failures.push(format!("round {number}: {error:#}"));
@@ -106,8 +108,9 @@ pub fn run(setup: &Setup, told: &mut dyn FnMut(&Round)) -> Result<Report> {
             }
         }
     }
-    for past in &played {
-        let judged = reread(&stage, setup.seed, past).and_then(|()| past.record.judge().map(drop));
+    for history in &histories {
+        let judged =
+            reread(&testbed, setup.seed, history).and_then(|()| history.record.judge().map(drop));
         if let Err(error) = judged {
             report
                 .failures
@@ -117,18 +120,18 @@ pub fn run(setup: &Setup, told: &mut dyn FnMut(&Round)) -> Result<Report> {
     report.hold(if setup.is_timed {
         scenario.promise
     } else {
-        Promise::default()
+        LatencyTargets::default()
     });
     if !report.failures.is_empty() {
-        let place = stage.cluster.keep_logs();
+        let folder = testbed.cluster.keep_logs();
         report
             .failures
-            .push(format!("the nodes' logs are in {}", place.display()));
+            .push(format!("the nodes' logs are in {}", folder.display()));
     }
     Ok(report)
 }
 
-/// Ends everybody who looks at the flag, however the round ends.
+/// Sets the stop flag on drop, however the round ends.
 struct EndWhenDropped<'round>(&'round AtomicBool);
 
 impl Drop for EndWhenDropped<'_> {
@@ -137,16 +140,16 @@ impl Drop for EndWhenDropped<'_> {
     }
 }
 
-/// One way in to every running node.
-struct Doors(Vec<(usize, HttpTraffic)>);
+/// A client for every running node.
+struct NodeClients(Vec<(usize, HttpTraffic)>);
 
-impl Doors {
-    fn of(stage: &Stage, seed: u64, within: Duration) -> Result<Self> {
-        let mut doors = Vec::new();
-        for at in stage.cluster.running() {
-            doors.push((at, stage.traffic(at, seed, within)?));
+impl NodeClients {
+    fn of(testbed: &Testbed, seed: u64, within: Duration) -> Result<Self> {
+        let mut clients = Vec::new();
+        for at in testbed.cluster.running() {
+            clients.push((at, testbed.traffic(at, seed, within)?));
         }
-        Ok(Self(doors))
+        Ok(Self(clients))
     }
 
     fn traffic(&self) -> Vec<&dyn Traffic> {
@@ -157,22 +160,27 @@ impl Doors {
     }
 }
 
-/// What is asked for through which door in a round.
-struct Wishes {
-    /// Keys that each door's probes write and read.
+/// The requests that a round's probes send to each node.
+struct ProbePlan {
+    /// The keys that each node's probes write and read.
     keys: Vec<(usize, Vec<u32>)>,
-    /// Names of the blocks that all read.
+    /// The names of the blocks that all probes read.
     blocks: Vec<String>,
 }
 
-impl Wishes {
-    /// For each door an entry that the victim owns and one that another owns.
-    fn choose(cluster: &TestCluster, aim: &Aim, seed: u64, first: u32) -> Result<Self> {
-        let victim = cluster.id(aim.victim)?;
-        let owned = |key: u32| aim.before.owner_of(&entry_name(seed, key));
+impl ProbePlan {
+    /// Chooses two entries for each node: one that the victim owns, and one that another node owns.
+    fn choose(
+        cluster: &TestCluster,
+        targeted: &TargetedFault,
+        seed: u64,
+        first: u32,
+    ) -> Result<Self> {
+        let victim = cluster.id(targeted.victim)?;
+        let owned = |key: u32| targeted.before.owner_of(&entry_name(seed, key));
         let mut numbers = first + PROBE_KEYS_FROM..first + KEYS_PER_ROUND;
         let mut keys = Vec::new();
-        for door in cluster.running() {
+        for node in cluster.running() {
             let mut next = |of_victim: bool| {
                 let fits =
                     |key: &u32| owned(*key).is_some_and(|owner| (owner == victim) == of_victim);
@@ -180,7 +188,7 @@ impl Wishes {
                     .find(fits)
                     .context("no key maps to a slot with the required owner")
             };
-            keys.push((door, vec![next(true)?, next(false)?]));
+            keys.push((node, vec![next(true)?, next(false)?]));
         }
         let blocks = (0..BLOCKS).map(|at| format!("probe-{seed:x}-{first}-{at}"));
         Ok(Self {
@@ -189,32 +197,38 @@ impl Wishes {
         })
     }
 
-    fn entries(&self, doors: &[usize]) -> Vec<(usize, Wish)> {
-        let doors = self.keys.iter().filter(|(door, _)| doors.contains(door));
-        let pairs = doors.flat_map(|(door, keys)| keys.iter().map(move |key| (*door, *key)));
+    fn entries(&self, nodes: &[usize]) -> Vec<(usize, ProbeRequest)> {
+        let nodes = self.keys.iter().filter(|(node, _)| nodes.contains(node));
+        let pairs = nodes.flat_map(|(node, keys)| keys.iter().map(move |key| (*node, *key)));
         pairs
-            .flat_map(|(door, key)| [(door, Wish::Write(key)), (door, Wish::Read(key))])
+            .flat_map(|(node, key)| {
+                [
+                    (node, ProbeRequest::Write(key)),
+                    (node, ProbeRequest::Read(key)),
+                ]
+            })
             .collect()
     }
 
-    fn blocks(&self, doors: &[usize]) -> Vec<(usize, Wish)> {
-        let of = |door: usize| (0..self.blocks.len()).map(move |at| (door, Wish::Block(at)));
-        doors.iter().flat_map(|door| of(*door)).collect()
+    fn blocks(&self, nodes: &[usize]) -> Vec<(usize, ProbeRequest)> {
+        let of =
+            |node: usize| (0..self.blocks.len()).map(move |at| (node, ProbeRequest::Block(at)));
+        nodes.iter().flat_map(|node| of(*node)).collect()
     }
 }
 
-/// What happened when, and who waits for it.
-struct Moments<'round> {
+/// Records when a fault began and ended, and holds it until the probes have recovered.
+struct FaultTimer<'round> {
     timeline: Timeline,
-    sightings: &'round Sightings,
-    /// Wishes that must be fulfilled before the fault ends, where somebody takes over.
-    awaited: Vec<(usize, Wish)>,
+    samples: &'round ProbeSamples,
+    /// The requests that must succeed before the fault ends, if it causes a failover.
+    awaited: Vec<(usize, ProbeRequest)>,
     hold_ms: u64,
     began: Us,
     ended: Us,
 }
 
-impl Watcher for Moments<'_> {
+impl FaultObserver for FaultTimer<'_> {
     fn begin(&mut self) {
         self.began = self.timeline.now();
     }
@@ -223,11 +237,11 @@ impl Watcher for Moments<'_> {
         let since = |began: Us, timeline: Timeline| timeline.now().saturating_sub(began) / 1_000;
         loop {
             let lasted = since(self.began, self.timeline);
-            let served = self.sightings.all_since(&self.awaited, self.began);
+            let served = self.samples.all_since(&self.awaited, self.began);
             if lasted >= self.hold_ms && (served || lasted >= RECOVERS_WITHIN_MS) {
                 return Ok(());
             }
-            thread::sleep(LOOK_EVERY);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -236,14 +250,19 @@ impl Watcher for Moments<'_> {
     }
 }
 
-fn play(stage: &mut Stage, setup: &Setup, number: u32, dice: &mut Rng) -> Result<(Round, Played)> {
-    let (blow, hold_ms) = setup
+fn run_round(
+    testbed: &mut Testbed,
+    setup: &Setup,
+    number: u32,
+    rng: &mut Rng,
+) -> Result<(Round, RoundHistory)> {
+    let (fault, hold_ms) = setup
         .scenario
-        .draw(number, dice)
+        .draw(number, rng)
         .context("no fault to choose from")?;
-    let aim = Aim::take(&stage.cluster, blow, dice)?;
+    let targeted = TargetedFault::take(&testbed.cluster, fault, rng)?;
     let first = number.saturating_mul(KEYS_PER_ROUND);
-    let wishes = Wishes::choose(&stage.cluster, &aim, setup.seed, first)?;
+    let plan = ProbePlan::choose(&testbed.cluster, &targeted, setup.seed, first)?;
     let clock = Clock::machine();
     let load = Load {
         seed: setup.seed.wrapping_add(u64::from(number)),
@@ -255,186 +274,192 @@ fn play(stage: &mut Stage, setup: &Setup, number: u32, dice: &mut Rng) -> Result
         block_bytes: 16 * 1024,
         think: Duration::from_millis(5),
     };
-    let scene = Scene {
-        loaded: Doors::of(stage, setup.seed, LOAD_WITHIN)?,
-        probed: Doors::of(stage, setup.seed, PROBE_WITHIN)?,
-        wishes,
+    let state = RoundState {
+        loaded: NodeClients::of(testbed, setup.seed, LOAD_WITHIN)?,
+        probed: NodeClients::of(testbed, setup.seed, PROBE_WITHIN)?,
+        plan,
         seed: setup.seed,
         load,
         resp: RespLoad::new(load),
         timeline: Timeline::new(&clock),
         record: Recorder::new(&clock),
-        sightings: Sightings::default(),
-        pulse: Pulse::default(),
+        samples: ProbeSamples::default(),
+        scheduling: SchedulingMonitor::default(),
         stop: AtomicBool::new(false),
     };
-    spread_blocks(&scene.wishes.blocks, setup.seed, &scene.loaded)?;
-    let (evidence, began, ended) = scene.perform(stage, &aim, hold_ms)?;
-    let over = scene.timeline.now();
+    spread_blocks(&state.plan.blocks, setup.seed, &state.loaded)?;
+    let (evidence, began, ended) = state.run(testbed, &targeted, hold_ms)?;
+    let over = state.timeline.now();
 
-    let of_probes = scene.wishes.keys.iter().flat_map(|(_, keys)| keys.clone());
-    let past = Played {
+    let of_probes = state.plan.keys.iter().flat_map(|(_, keys)| keys.clone());
+    let history = RoundHistory {
         keys: (first..first + LOAD_KEYS).chain(of_probes).collect(),
-        record: scene.record,
-        resp: scene.resp,
+        record: state.record,
+        resp: state.resp,
     };
-    reread(stage, setup.seed, &past)?;
-    let doors = stage.cluster.running();
-    let (wishes, sightings) = (&scene.wishes, &scene.sightings);
+    reread(testbed, setup.seed, &history)?;
+    let nodes = testbed.cluster.running();
+    let (plan, samples) = (&state.plan, &state.samples);
     let round = Round {
         number,
-        blow: blow.name(),
-        victim: stage.cluster.process(aim.victim)?.name().to_owned(),
+        blow: fault.name(),
+        victim: testbed.cluster.process(targeted.victim)?.name().to_owned(),
         held_ms: ended.saturating_sub(began) / 1_000,
         evidence,
-        entries: sightings.silence(&wishes.entries(&aim.calm), began, ended),
-        blocks_ms: sightings.longest_wait_ms(&wishes.blocks(&aim.calm), began, ended),
-        late_ms: scene.pulse.latest_ms(began, ended),
-        after: sightings.silence(&wishes.entries(&doors), ended, over),
+        entries: samples.silence(&plan.entries(&targeted.calm), began, ended),
+        blocks_ms: samples.longest_wait_ms(&plan.blocks(&targeted.calm), began, ended),
+        late_ms: state.scheduling.latest_ms(began, ended),
+        after: samples.silence(&plan.entries(&nodes), ended, over),
         whole_ms: over.saturating_sub(ended) / 1_000,
-        judged: past.record.judge()?.into(),
+        judged: history.record.judge()?.into(),
     };
-    Ok((round, past))
+    Ok((round, history))
 }
 
-/// Everybody in a round and everything that they note.
-struct Scene {
-    loaded: Doors,
-    probed: Doors,
-    wishes: Wishes,
+/// The clients, probes and recorders of one round.
+struct RoundState {
+    loaded: NodeClients,
+    probed: NodeClients,
+    plan: ProbePlan,
     seed: u64,
     load: Load,
     resp: RespLoad,
     timeline: Timeline,
     record: Recorder,
-    sightings: Sightings,
-    pulse: Pulse,
+    samples: ProbeSamples,
+    scheduling: SchedulingMonitor,
     stop: AtomicBool,
 }
 
-impl Scene {
-    /// Load, probes and the fault, until all is well again; tells the evidence, when the fault began, and when it ended.
-    fn perform(&self, stage: &mut Stage, aim: &Aim, hold_ms: u64) -> Result<(String, Us, Us)> {
-        let watch = Watch {
+impl RoundState {
+    /// Runs the load, the probes and the fault until the cluster has recovered. Returns the evidence, and when the fault began and
+    /// ended.
+    fn run(
+        &self,
+        testbed: &mut Testbed,
+        targeted: &TargetedFault,
+        hold_ms: u64,
+    ) -> Result<(String, Us, Us)> {
+        let context = ProbeContext {
             timeline: self.timeline,
-            sightings: &self.sightings,
+            sightings: &self.samples,
             record: &self.record,
             stop: &self.stop,
         };
-        let mut moments = Moments {
+        let mut timer = FaultTimer {
             timeline: self.timeline,
-            sightings: &self.sightings,
+            samples: &self.samples,
             awaited: Vec::new(),
             hold_ms,
             began: 0,
             ended: 0,
         };
-        if aim.is_failover() {
-            moments.awaited = self.wishes.entries(&aim.calm);
+        if targeted.is_failover() {
+            timer.awaited = self.plan.entries(&targeted.calm);
         }
-        let doors = stage.cluster.running();
-        let (entries, blocks) = (self.wishes.entries(&doors), self.wishes.blocks(&doors));
+        let nodes = testbed.cluster.running();
+        let (entries, blocks) = (self.plan.entries(&nodes), self.plan.blocks(&nodes));
         let evidence = thread::scope(|scope| {
             let _ends = EndWhenDropped(&self.stop);
             scope.spawn(|| {
                 load::run(self.load, &self.loaded.traffic(), &self.record, &self.stop);
             });
             scope.spawn(|| self.resp.run(&self.loaded.0, &self.record, &self.stop));
-            scope.spawn(|| self.pulse.run(self.timeline, &self.stop));
-            for (door, traffic) in &self.probed.0 {
-                self.probe(*door, traffic).spawn(scope, watch);
+            scope.spawn(|| self.scheduling.run(self.timeline, &self.stop));
+            for (node, traffic) in &self.probed.0 {
+                self.probe(*node, traffic).spawn(scope, context);
             }
             let all = [entries.as_slice(), &blocks].concat();
-            wait_served(&watch, &all, 0, RECOVERS_WITHIN_MS).context("before the fault")?;
-            let evidence = aim.deal(stage, &mut moments)?;
-            stage.cluster.wait_whole(SETTLES_WITHIN)?;
-            wait_served(&watch, &entries, moments.ended, RECOVERS_WITHIN_MS)
+            wait_served(&context, &all, 0, RECOVERS_WITHIN_MS).context("before the fault")?;
+            let evidence = targeted.deal(testbed, &mut timer)?;
+            testbed.cluster.wait_whole(SETTLES_WITHIN)?;
+            wait_served(&context, &entries, timer.ended, RECOVERS_WITHIN_MS)
                 .context("after the fault")?;
-            // A cache may lose a block; the report then says that it was never read again.
-            let _told = wait_served(&watch, &blocks, moments.ended, BLOCKS_WITHIN_MS);
+            // A cache may lose a block; the report then shows that it was never read again.
+            let _may_time_out = wait_served(&context, &blocks, timer.ended, BLOCKS_WITHIN_MS);
             Ok::<_, anyhow::Error>(evidence)
         })?;
-        Ok((evidence, moments.began, moments.ended))
+        Ok((evidence, timer.began, timer.ended))
     }
 
-    fn probe<'run>(&'run self, door: usize, traffic: &'run HttpTraffic) -> Probe<'run> {
-        let keys = self.wishes.keys.iter().filter(|(of, _)| *of == door);
+    fn probe<'run>(&'run self, node: usize, traffic: &'run HttpTraffic) -> Probe<'run> {
+        let keys = self.plan.keys.iter().filter(|(of, _)| *of == node);
         Probe {
-            door,
+            door: node,
             traffic,
             keys: keys.flat_map(|(_, keys)| keys.clone()).collect(),
-            blocks: &self.wishes.blocks,
+            blocks: &self.plan.blocks,
             block_bytes: BLOCK_BYTES,
             seed: self.seed,
         }
     }
 }
 
-/// Stores the round's blocks and reads each at every door.
-fn spread_blocks(names: &[String], seed: u64, doors: &Doors) -> Result<()> {
-    let traffic = doors.traffic();
-    for (name, door) in names.iter().zip(traffic.iter().cycle()) {
-        if !door.block_put(name, &block_bytes(seed, name, BLOCK_BYTES)) {
+/// Stores the round's blocks and reads each at every node.
+fn spread_blocks(names: &[String], seed: u64, clients: &NodeClients) -> Result<()> {
+    let traffic = clients.traffic();
+    for (name, client) in names.iter().zip(traffic.iter().cycle()) {
+        if !client.block_put(name, &block_bytes(seed, name, BLOCK_BYTES)) {
             bail!("block {name} was not stored");
         }
     }
     for name in names {
-        for door in &traffic {
+        for client in &traffic {
             // A miss is allowed here: the probes wait until it is there.
-            let _missed = !read_block(seed, name, BLOCK_BYTES, *door)?;
+            let _missed = !read_block(seed, name, BLOCK_BYTES, *client)?;
         }
     }
     Ok(())
 }
 
 fn wait_served(
-    watch: &Watch<'_>,
-    wishes: &[(usize, Wish)],
+    context: &ProbeContext<'_>,
+    requests: &[(usize, ProbeRequest)],
     since: Us,
     within_ms: u64,
 ) -> Result<()> {
-    let began = watch.timeline.now();
-    while !watch.sightings.all_since(wishes, since) {
-        let waited = watch.timeline.now().saturating_sub(began) / 1_000;
+    let began = context.timeline.now();
+    while !context.sightings.all_since(requests, since) {
+        let waited = context.timeline.now().saturating_sub(began) / 1_000;
         if waited > within_ms {
-            let missing = wishes
+            let missing = requests
                 .iter()
-                .find(|wish| !watch.sightings.all_since(&[**wish], since));
+                .find(|request| !context.sightings.all_since(&[**request], since));
             bail!("probe {missing:?} (node, operation) did not succeed within {waited} ms");
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
-/// Reads every entry of a round through every door, into its history: what was acknowledged must be there.
-fn reread(stage: &Stage, seed: u64, past: &Played) -> Result<()> {
-    let doors = Doors::of(stage, seed, LOAD_WITHIN)?;
-    for key in &past.keys {
-        for (at, door) in &doors.0 {
-            let mut answered = false;
+/// Reads every entry of a round through every node, into its history: every acknowledged write must be visible.
+fn reread(testbed: &Testbed, seed: u64, history: &RoundHistory) -> Result<()> {
+    let clients = NodeClients::of(testbed, seed, LOAD_WITHIN)?;
+    for key in &history.keys {
+        for (at, client) in &clients.0 {
+            let mut is_read = false;
             for _ in 0..REREADS_MAX {
-                let noted = past.record.call(REREADER, *key, Op::Read, || {
-                    let outcome = door.entry(*key, Op::Read)?;
-                    answered = matches!(outcome, Outcome::Value(_));
+                let is_recorded = history.record.call(REREADER, *key, Op::Read, || {
+                    let outcome = client.entry(*key, Op::Read)?;
+                    is_read = matches!(outcome, Outcome::Value(_));
                     Ok(outcome)
                 });
-                if answered {
+                if is_read {
                     break;
                 }
-                if !noted {
+                if !is_recorded {
                     bail!("the history is full");
                 }
                 thread::sleep(REREAD_AFTER);
             }
-            if !answered {
+            if !is_read {
                 bail!("entry {key} is not readable at node {at} although the cluster is healthy");
             }
         }
     }
-    for (at, node) in &doors.0 {
+    for (at, node) in &clients.0 {
         let mut tries = 1;
-        while !past.resp.verify(node, &past.record) {
+        while !history.resp.verify(node, &history.record) {
             if tries == REREADS_MAX {
                 bail!("Redis commands fail at node {at} although the cluster is healthy");
             }
@@ -450,25 +475,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hold_lasts_its_time_and_where_somebody_takes_over_until_all_are_served() {
-        let sightings = Sightings::default();
-        let mut moments = Moments {
+    fn fault_is_held_for_its_duration_and_until_failover_completes() {
+        let samples = ProbeSamples::default();
+        let mut timer = FaultTimer {
             timeline: Timeline::new(&Clock::machine()),
-            sightings: &sightings,
+            samples: &samples,
             awaited: Vec::new(),
             hold_ms: 30,
             began: 0,
             ended: 0,
         };
-        moments.begin();
-        moments.hold().unwrap();
-        moments.end();
-        assert!(moments.ended - moments.began >= 30_000);
+        timer.begin();
+        timer.hold().unwrap();
+        timer.end();
+        assert!(timer.ended - timer.began >= 30_000);
 
-        moments.awaited = vec![(0, Wish::Write(1))];
-        moments.hold_ms = 0;
+        timer.awaited = vec![(0, ProbeRequest::Write(1))];
+        timer.hold_ms = 0;
         let (timeline, record, stop) = (
-            moments.timeline,
+            timer.timeline,
             Recorder::new(&Clock::machine()),
             AtomicBool::new(false),
         );
@@ -493,12 +518,12 @@ mod tests {
             }
         }
         let slow = Slow(later);
-        moments.begin();
+        timer.begin();
         thread::scope(|scope| {
             let _ends = EndWhenDropped(&stop);
-            let watch = Watch {
+            let context = ProbeContext {
                 timeline,
-                sightings: &sightings,
+                sightings: &samples,
                 record: &record,
                 stop: &stop,
             };
@@ -510,15 +535,12 @@ mod tests {
                 block_bytes: 0,
                 seed: 1,
             };
-            probe.spawn(scope, watch);
-            moments.hold().unwrap();
+            probe.spawn(scope, context);
+            timer.hold().unwrap();
         });
-        moments.end();
-        assert!(moments.ended - moments.began >= 40_000);
-        let silence = sightings.silence(&[(0, Wish::Write(1))], moments.began, moments.ended);
-        assert!(
-            silence.longest_ms >= 40 && silence.never == 0,
-            "{silence:?}"
-        );
+        timer.end();
+        assert!(timer.ended - timer.began >= 40_000);
+        let outage = samples.silence(&[(0, ProbeRequest::Write(1))], timer.began, timer.ended);
+        assert!(outage.longest_ms >= 40 && outage.never == 0, "{outage:?}");
     }
 }

@@ -1,68 +1,71 @@
 //! Scenario definitions: the faults, environment, duration and targets of each.
 
 use super::relay::Disorder;
-use super::stage::Ground;
+use super::testbed::EnvironmentSpec;
 use crate::rng::Rng;
 
-/// Whom a fault hits.
+// Earlier names, which released programs use.
+pub use self::{FaultKind as Blow, FaultTarget as Who, LatencyTargets as Promise};
+
+/// The node that a fault targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Who {
-    /// The node that leads.
+pub enum FaultTarget {
+    /// The leader.
     Leader,
-    /// A node that owns slots and does not lead.
+    /// A node that owns slots and is not the leader.
     Owner,
 }
 
-/// How hosts are cut off from each other.
+/// A kind of network partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
     /// One node alone, all others together.
-    Alone(Who),
-    /// What the leader says does not reach one of the others.
+    Alone(FaultTarget),
+    /// The leader's packets do not reach one other node.
     LeaderUnheard,
-    /// What one of the others says does not reach the leader.
+    /// One other node's packets do not reach the leader.
     LeaderDeaf,
-    /// Two sides that only one node in the middle hears.
+    /// Two sides that are connected only through one node in the middle.
     Bridge,
 }
 
-/// One fault.
+/// A kind of fault, with its parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Blow {
+pub enum FaultKind {
     /// SIGKILL; started again on the same data.
-    Kill(Who),
+    Kill(FaultTarget),
     /// SIGSTOP, and SIGCONT at the end.
-    Pause(Who),
+    Pause(FaultTarget),
     /// Packets between hosts are dropped.
     Cut(Cut),
-    /// So many packets of a million are lost everywhere.
+    /// Packet loss between all hosts, in parts per million.
     Loss(u32),
     /// Every host sends at most so many kibibits a second.
     Rate(u32),
-    /// Relays do this to all that passes.
+    /// The relays apply these faults to all traffic.
     Relays(Disorder),
-    /// The kernel does it to all packets between hosts.
+    /// The kernel applies these faults to all packets between hosts.
     Netem(Disorder),
     /// The node's disk is full.
-    FillDisk(Who),
+    FillDisk(FaultTarget),
     /// SIGKILL, and the disk is lost: it comes back as another node.
-    Wipe(Who),
+    Wipe(FaultTarget),
     /// A node joins, gets its slots, gives them back and leaves.
     Churn,
 }
 
-impl Blow {
+impl FaultKind {
     /// Its name in reports.
     #[must_use]
     pub fn name(self) -> String {
-        let who = |who| match who {
-            Who::Leader => "leader",
-            Who::Owner => "owner",
+        let target_name = |target_name| match target_name {
+            FaultTarget::Leader => "leader",
+            FaultTarget::Owner => "owner",
         };
         match self {
-            Self::Kill(whom) => format!("kill {}", who(whom)),
-            Self::Pause(whom) => format!("pause {}", who(whom)),
-            Self::Cut(Cut::Alone(whom)) => format!("cut off {}", who(whom)),
+            Self::Kill(target) => format!("kill {}", target_name(target)),
+            Self::Pause(target) => format!("pause {}", target_name(target)),
+            Self::Cut(Cut::Alone(target)) => format!("cut off {}", target_name(target)),
             Self::Cut(Cut::LeaderUnheard) => "leader unheard".to_owned(),
             Self::Cut(Cut::LeaderDeaf) => "leader deaf".to_owned(),
             Self::Cut(Cut::Bridge) => "bridge".to_owned(),
@@ -70,21 +73,21 @@ impl Blow {
             Self::Rate(kibit) => format!("rate {kibit} kibit"),
             Self::Relays(_) => "relays".to_owned(),
             Self::Netem(_) => "netem".to_owned(),
-            Self::FillDisk(whom) => format!("fill disk of {}", who(whom)),
-            Self::Wipe(whom) => format!("wipe {}", who(whom)),
+            Self::FillDisk(target) => format!("fill disk of {}", target_name(target)),
+            Self::Wipe(target) => format!("wipe {}", target_name(target)),
             Self::Churn => "join and leave".to_owned(),
         }
     }
 }
 
-/// What must hold in every round beyond safety, in milliseconds.
+/// The latency targets of a scenario, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Promise {
-    /// The median of rounds: the longest silence of entries at doors that the fault left alone.
+pub struct LatencyTargets {
+    /// The median over the rounds of the longest entry outage at the unaffected nodes.
     pub entries_median_ms: Option<u64>,
-    /// The worst of rounds.
+    /// The maximum of that outage over the rounds.
     pub entries_worst_ms: Option<u64>,
-    /// The longest wait for a block at such a door.
+    /// The longest wait for a block at an unaffected node.
     pub blocks_worst_ms: Option<u64>,
 }
 
@@ -93,84 +96,84 @@ pub struct Promise {
 pub struct Scenario {
     /// Its name.
     pub name: &'static str,
-    /// What it shows, in a sentence.
+    /// A one-sentence description.
     pub shows: &'static str,
-    /// What it needs.
-    pub ground: Ground,
-    /// The faults; with several, the dice choose one a round, or they come in turn.
-    pub blows: &'static [Blow],
-    /// Whether they come in turn.
+    /// The environment that it needs.
+    pub ground: EnvironmentSpec,
+    /// The faults; each round uses one, chosen at random or in rotation.
+    pub blows: &'static [FaultKind],
+    /// Whether the faults are used in rotation.
     pub in_turn: bool,
-    /// How long a fault lasts: from, to.
+    /// The minimum and maximum duration of a fault.
     pub hold_ms: (u64, u64),
-    /// Rounds, unless told otherwise.
+    /// The default number of rounds.
     pub rounds: u32,
-    /// What is promised.
-    pub promise: Promise,
+    /// The latency targets.
+    pub promise: LatencyTargets,
 }
 
 impl Scenario {
     /// The fault of a round, counted from 1, and how long it lasts.
-    pub fn draw(&self, round: u32, dice: &mut Rng) -> Option<(Blow, u64)> {
-        let blow = if self.in_turn {
-            let turn = usize::try_from(round.checked_sub(1)?).ok()?;
-            self.blows.iter().cycle().nth(turn)
+    pub fn draw(&self, round: u32, rng: &mut Rng) -> Option<(FaultKind, u64)> {
+        let fault = if self.in_turn {
+            let index = usize::try_from(round.checked_sub(1)?).ok()?;
+            self.blows.iter().cycle().nth(index)
         } else {
-            dice.pick(self.blows)
+            rng.pick(self.blows)
         };
         // However few rounds there are, both ends of the range are among them.
         let (least, most) = self.hold_ms;
         let hold_ms = match round {
             1 => least,
             2 => most,
-            _ => dice.between(least, most),
+            _ => rng.between(least, most),
         };
-        Some((*blow?, hold_ms))
+        Some((*fault?, hold_ms))
     }
 }
 
-const LOOPBACK: Ground = Ground {
+const LOOPBACK: EnvironmentSpec = EnvironmentSpec {
     hosts: false,
     relays: false,
     disks: false,
     netem: false,
 };
-const HOSTS: Ground = Ground {
+const HOSTS: EnvironmentSpec = EnvironmentSpec {
     hosts: true,
     ..LOOPBACK
 };
-const RELAYS: Ground = Ground {
+const RELAYS: EnvironmentSpec = EnvironmentSpec {
     relays: true,
     ..LOOPBACK
 };
-const DISKS: Ground = Ground {
+const DISKS: EnvironmentSpec = EnvironmentSpec {
     disks: true,
     ..LOOPBACK
 };
-const NETEM: Ground = Ground {
+const NETEM: EnvironmentSpec = EnvironmentSpec {
     netem: true,
     ..HOSTS
 };
 
-/// A node is gone: what failover is to take.
-const FAILOVER: Promise = Promise {
+/// The failover targets for a killed node.
+const FAILOVER: LatencyTargets = LatencyTargets {
     entries_median_ms: Some(1_500),
     entries_worst_ms: Some(3_000),
     blocks_worst_ms: Some(200),
 };
-/// A node is silent but not gone; its connections stay, so the same holds but for blocks, which wait for the hedge.
-const SILENT: Promise = Promise {
+/// The targets for a paused node. Its connections stay open, so block reads wait for the hedged request and have no target.
+const PAUSED: LatencyTargets = LatencyTargets {
     entries_median_ms: Some(1_500),
     entries_worst_ms: Some(3_000),
     blocks_worst_ms: None,
 };
-/// A node is cut off. The median is promised for deaths; packets that vanish are noticed a little later.
-const CUT_OFF: Promise = Promise {
+/// The targets for a partitioned node. The median target applies only to crashes, since dropped packets are detected a little later.
+const CUT_OFF: LatencyTargets = LatencyTargets {
     entries_median_ms: None,
-    ..SILENT
+    ..PAUSED
 };
 /// Only safety.
-const SAFETY: Promise = Promise {
+const SAFETY: LatencyTargets = LatencyTargets {
     entries_median_ms: None,
     entries_worst_ms: None,
     blocks_worst_ms: None,
@@ -202,62 +205,62 @@ const DAMAGED: Disorder = Disorder {
     loss_ppm: 30_000,
 };
 
-/// So few faults come in turn, so that a short run meets each.
-const IN_TURN_MAX: usize = 3;
+/// Up to this many faults are used in rotation, so that a short run covers each.
+const ROTATION_MAX: usize = 3;
 
 const fn scenario(
     name: &'static str,
-    shows: &'static str,
-    ground: Ground,
-    blows: &'static [Blow],
+    description: &'static str,
+    environment: EnvironmentSpec,
+    faults: &'static [FaultKind],
     hold_ms: (u64, u64),
-    promise: Promise,
+    targets: LatencyTargets,
 ) -> Scenario {
     Scenario {
         name,
-        shows,
-        ground,
-        blows,
-        in_turn: blows.len() <= IN_TURN_MAX,
+        shows: description,
+        ground: environment,
+        blows: faults,
+        in_turn: faults.len() <= ROTATION_MAX,
         hold_ms,
         rounds: 5,
-        promise,
+        promise: targets,
     }
 }
 
-/// Faults for which no ground but hosts is needed.
-const MIXED: &[Blow] = &[
-    Blow::Kill(Who::Leader),
-    Blow::Kill(Who::Owner),
-    Blow::Pause(Who::Leader),
-    Blow::Pause(Who::Owner),
-    Blow::Cut(Cut::Alone(Who::Leader)),
-    Blow::Cut(Cut::Alone(Who::Owner)),
-    Blow::Cut(Cut::LeaderUnheard),
-    Blow::Cut(Cut::LeaderDeaf),
-    Blow::Cut(Cut::Bridge),
-    Blow::Loss(50_000),
-    Blow::Rate(16_384),
-    Blow::Wipe(Who::Owner),
-    Blow::Churn,
+/// The faults that need only simulated hosts.
+const MIXED: &[FaultKind] = &[
+    FaultKind::Kill(FaultTarget::Leader),
+    FaultKind::Kill(FaultTarget::Owner),
+    FaultKind::Pause(FaultTarget::Leader),
+    FaultKind::Pause(FaultTarget::Owner),
+    FaultKind::Cut(Cut::Alone(FaultTarget::Leader)),
+    FaultKind::Cut(Cut::Alone(FaultTarget::Owner)),
+    FaultKind::Cut(Cut::LeaderUnheard),
+    FaultKind::Cut(Cut::LeaderDeaf),
+    FaultKind::Cut(Cut::Bridge),
+    FaultKind::Loss(50_000),
+    FaultKind::Rate(16_384),
+    FaultKind::Wipe(FaultTarget::Owner),
+    FaultKind::Churn,
 ];
 
 /// One of each common kind.
-const TOUR: &[Blow] = &[
-    Blow::Kill(Who::Leader),
-    Blow::Pause(Who::Owner),
-    Blow::Cut(Cut::Bridge),
-    Blow::Loss(100_000),
-    Blow::Wipe(Who::Owner),
+const TOUR: &[FaultKind] = &[
+    FaultKind::Kill(FaultTarget::Leader),
+    FaultKind::Pause(FaultTarget::Owner),
+    FaultKind::Cut(Cut::Bridge),
+    FaultKind::Loss(100_000),
+    FaultKind::Wipe(FaultTarget::Owner),
 ];
 
-/// All of them.
+/// All scenarios.
 pub const SCENARIOS: &[Scenario] = &[
     scenario(
         "kill-leader",
         "entries and blocks after the leader's death",
         LOOPBACK,
-        &[Blow::Kill(Who::Leader)],
+        &[FaultKind::Kill(FaultTarget::Leader)],
         (1_500, 2_500),
         FAILOVER,
     ),
@@ -265,7 +268,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "kill-owner",
         "entries and blocks after an owner's death",
         LOOPBACK,
-        &[Blow::Kill(Who::Owner)],
+        &[FaultKind::Kill(FaultTarget::Owner)],
         (1_500, 2_500),
         FAILOVER,
     ),
@@ -273,23 +276,23 @@ pub const SCENARIOS: &[Scenario] = &[
         "pause-leader",
         "the leader is paused and resumed",
         LOOPBACK,
-        &[Blow::Pause(Who::Leader)],
+        &[FaultKind::Pause(FaultTarget::Leader)],
         (500, 10_000),
-        SILENT,
+        PAUSED,
     ),
     scenario(
         "pause-owner",
         "an owner is paused and resumed",
         LOOPBACK,
-        &[Blow::Pause(Who::Owner)],
+        &[FaultKind::Pause(FaultTarget::Owner)],
         (500, 10_000),
-        SILENT,
+        PAUSED,
     ),
     scenario(
         "cut-leader",
         "the leader is partitioned from all other nodes",
         HOSTS,
-        &[Blow::Cut(Cut::Alone(Who::Leader))],
+        &[FaultKind::Cut(Cut::Alone(FaultTarget::Leader))],
         (2_000, 6_000),
         CUT_OFF,
     ),
@@ -297,7 +300,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "cut-owner",
         "an owner is partitioned from all other nodes",
         HOSTS,
-        &[Blow::Cut(Cut::Alone(Who::Owner))],
+        &[FaultKind::Cut(Cut::Alone(FaultTarget::Owner))],
         (2_000, 6_000),
         CUT_OFF,
     ),
@@ -305,7 +308,10 @@ pub const SCENARIOS: &[Scenario] = &[
         "cut-one-way",
         "a one-way partition, to or from the leader",
         HOSTS,
-        &[Blow::Cut(Cut::LeaderUnheard), Blow::Cut(Cut::LeaderDeaf)],
+        &[
+            FaultKind::Cut(Cut::LeaderUnheard),
+            FaultKind::Cut(Cut::LeaderDeaf),
+        ],
         (4_000, 6_000),
         CUT_OFF,
     ),
@@ -313,7 +319,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "cut-bridge",
         "a partition with one node that reaches both sides",
         HOSTS,
-        &[Blow::Cut(Cut::Bridge)],
+        &[FaultKind::Cut(Cut::Bridge)],
         (4_000, 6_000),
         CUT_OFF,
     ),
@@ -321,7 +327,11 @@ pub const SCENARIOS: &[Scenario] = &[
         "loss",
         "packet loss between all hosts",
         HOSTS,
-        &[Blow::Loss(20_000), Blow::Loss(100_000), Blow::Loss(300_000)],
+        &[
+            FaultKind::Loss(20_000),
+            FaultKind::Loss(100_000),
+            FaultKind::Loss(300_000),
+        ],
         (4_000, 8_000),
         SAFETY,
     ),
@@ -329,7 +339,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "rate",
         "limited bandwidth between all hosts",
         HOSTS,
-        &[Blow::Rate(8_192), Blow::Rate(32_768)],
+        &[FaultKind::Rate(8_192), FaultKind::Rate(32_768)],
         (4_000, 8_000),
         SAFETY,
     ),
@@ -337,7 +347,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "relay-slow",
         "all traffic delayed by 20 to 40 ms",
         RELAYS,
-        &[Blow::Relays(SLOW)],
+        &[FaultKind::Relays(SLOW)],
         (4_000, 8_000),
         SAFETY,
     ),
@@ -345,7 +355,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "relay-shuffled",
         "reordered and duplicated datagrams",
         RELAYS,
-        &[Blow::Relays(SHUFFLED)],
+        &[FaultKind::Relays(SHUFFLED)],
         (4_000, 8_000),
         SAFETY,
     ),
@@ -353,7 +363,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "relay-damaged",
         "bit flips, losses, duplicates",
         RELAYS,
-        &[Blow::Relays(DAMAGED)],
+        &[FaultKind::Relays(DAMAGED)],
         (4_000, 8_000),
         SAFETY,
     ),
@@ -361,7 +371,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "netem",
         "delayed, reordered, duplicated and corrupted packets of every kind, if the kernel supports it",
         NETEM,
-        &[Blow::Netem(SHUFFLED), Blow::Netem(DAMAGED)],
+        &[FaultKind::Netem(SHUFFLED), FaultKind::Netem(DAMAGED)],
         (4_000, 8_000),
         SAFETY,
     ),
@@ -369,7 +379,10 @@ pub const SCENARIOS: &[Scenario] = &[
         "disk-full",
         "a node whose disk is full",
         DISKS,
-        &[Blow::FillDisk(Who::Leader), Blow::FillDisk(Who::Owner)],
+        &[
+            FaultKind::FillDisk(FaultTarget::Leader),
+            FaultKind::FillDisk(FaultTarget::Owner),
+        ],
         (3_000, 6_000),
         SAFETY,
     ),
@@ -377,7 +390,10 @@ pub const SCENARIOS: &[Scenario] = &[
         "wipe",
         "a node that comes back without its disk",
         LOOPBACK,
-        &[Blow::Wipe(Who::Leader), Blow::Wipe(Who::Owner)],
+        &[
+            FaultKind::Wipe(FaultTarget::Leader),
+            FaultKind::Wipe(FaultTarget::Owner),
+        ],
         (1_500, 2_500),
         FAILOVER,
     ),
@@ -385,7 +401,7 @@ pub const SCENARIOS: &[Scenario] = &[
         "churn",
         "joins and leaves under load",
         LOOPBACK,
-        &[Blow::Churn],
+        &[FaultKind::Churn],
         (1_000, 2_000),
         SAFETY,
     ),
@@ -423,45 +439,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_scenario_is_found_by_its_own_name_and_can_be_played_on_its_ground() {
+    fn every_scenario_is_found_by_name_and_fits_its_environment() {
         let names: BTreeSet<&str> = SCENARIOS.iter().map(|scenario| scenario.name).collect();
         assert_eq!(names.len(), SCENARIOS.len());
         for scenario in SCENARIOS {
             assert_eq!(find(scenario.name), Some(scenario));
             assert!(scenario.hold_ms.0 <= scenario.hold_ms.1 && scenario.rounds > 0);
-            for blow in scenario.blows {
-                let fits = match blow {
-                    Blow::Cut(_) | Blow::Loss(_) | Blow::Rate(_) => scenario.ground.hosts,
-                    Blow::Relays(_) => scenario.ground.relays,
-                    Blow::Netem(_) => scenario.ground.hosts && scenario.ground.netem,
-                    Blow::FillDisk(_) => scenario.ground.disks,
-                    Blow::Kill(_) | Blow::Pause(_) | Blow::Wipe(_) | Blow::Churn => true,
+            for fault in scenario.blows {
+                let fits = match fault {
+                    FaultKind::Cut(_) | FaultKind::Loss(_) | FaultKind::Rate(_) => {
+                        scenario.ground.hosts
+                    }
+                    FaultKind::Relays(_) => scenario.ground.relays,
+                    FaultKind::Netem(_) => scenario.ground.hosts && scenario.ground.netem,
+                    FaultKind::FillDisk(_) => scenario.ground.disks,
+                    FaultKind::Kill(_)
+                    | FaultKind::Pause(_)
+                    | FaultKind::Wipe(_)
+                    | FaultKind::Churn => true,
                 };
-                assert!(fits, "{}: {}", scenario.name, blow.name());
+                assert!(fits, "{}: {}", scenario.name, fault.name());
             }
         }
         assert_eq!(find("kill-leade"), None);
     }
 
     #[test]
-    fn the_dice_choose_among_all_faults_and_durations() {
+    fn draws_cover_all_faults_and_durations() {
         let mixed = find("mixed").unwrap();
-        let mut dice = Rng::new(3);
+        let mut rng = Rng::new(3);
         let drawn: Vec<_> = (1..=400)
-            .filter_map(|round| mixed.draw(round, &mut dice))
+            .filter_map(|round| mixed.draw(round, &mut rng))
             .collect();
-        for blow in mixed.blows {
+        for fault in mixed.blows {
             assert!(
-                drawn.iter().any(|(drawn, _)| drawn == blow),
+                drawn.iter().any(|(drawn, _)| drawn == fault),
                 "{}",
-                blow.name()
+                fault.name()
             );
         }
         assert!(drawn.iter().all(|(_, hold)| (1_000..=6_000).contains(hold)));
         let again: Vec<_> = {
-            let mut dice = Rng::new(3);
+            let mut rng = Rng::new(3);
             (1..=400)
-                .filter_map(|round| mixed.draw(round, &mut dice))
+                .filter_map(|round| mixed.draw(round, &mut rng))
                 .collect()
         };
         assert_eq!(drawn, again);
@@ -470,9 +491,9 @@ mod tests {
     #[test]
     fn a_tour_meets_each_of_its_faults_once() {
         let tour = find("tour").unwrap();
-        let mut dice = Rng::new(3);
-        let rounds = (1..=tour.rounds).filter_map(|round| tour.draw(round, &mut dice));
-        let blows: Vec<Blow> = rounds.map(|(blow, _)| blow).collect();
-        assert_eq!(blows, tour.blows);
+        let mut rng = Rng::new(3);
+        let rounds = (1..=tour.rounds).filter_map(|round| tour.draw(round, &mut rng));
+        let faults: Vec<FaultKind> = rounds.map(|(fault, _)| fault).collect();
+        assert_eq!(faults, tour.blows);
     }
 }

@@ -5,19 +5,22 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 
+// Earlier names, which released programs use.
+pub use self::run_with_input as fed;
+
 /// Runs a program to its end and returns its standard output.
 ///
 /// # Errors
-/// When it cannot be run, or ends with another status than 0; the error holds what it said.
+/// If it cannot be run, or exits with a non-zero status; the error includes its stderr.
 pub fn run(program: &str, arguments: &[&str]) -> Result<String> {
-    fed(program, arguments, "")
+    run_with_input(program, arguments, "")
 }
 
 /// As [`run`], with `input` on its standard input.
 ///
 /// # Errors
 /// As [`run`].
-pub fn fed(program: &str, arguments: &[&str], input: &str) -> Result<String> {
+pub fn run_with_input(program: &str, arguments: &[&str], input: &str) -> Result<String> {
     let mut child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::piped())
@@ -26,20 +29,20 @@ pub fn fed(program: &str, arguments: &[&str], input: &str) -> Result<String> {
         .spawn()
         .with_context(|| format!("running {program}"))?;
     if let Some(mut pipe) = child.stdin.take() {
-        // A program that ended early says why itself.
+        // A program that exited early reports the reason itself.
         let _ended_early = pipe.write_all(input.as_bytes());
     }
-    let said = child.wait_with_output()?;
-    if !said.status.success() {
-        let err = String::from_utf8_lossy(&said.stderr);
+    let output = child.wait_with_output()?;
+    if !output.status.success() {
+        let err = String::from_utf8_lossy(&output.stderr);
         bail!(
             "{program} {}: {}: {}",
             arguments.join(" "),
-            said.status,
+            output.status,
             err.trim()
         );
     }
-    Ok(String::from_utf8_lossy(&said.stdout).into_owned())
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Why network and disk faults cannot be made here; `None` when they can.

@@ -9,41 +9,41 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use ultrakv_actors::Clock;
-use ultrakv_tests::seat::Seat;
+use ultrakv_tests::endpoint::NodeEndpoint;
 
 use super::disk::SmallDisk;
 use super::faults::{Fault, Shape, lacks_netem};
-use super::http::Door;
+use super::http::HttpClient;
 use super::load::{self, HttpTraffic, Load, Traffic};
 use super::netns::Network;
 use super::process::Process;
 use super::record::Recorder;
 use super::relay::{Disorder, Relay};
 
-/// How long a datagram may take that shall arrive.
+/// The timeout for data that is expected to arrive.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(60);
-/// How long nothing is heard before a datagram counts as lost; only faults that lose are asked so.
+/// The receive timeout after which a datagram counts as lost; used only for faults that lose datagrams.
 const SILENT_FOR: Duration = Duration::from_secs(1);
-/// Silences after which nothing more is expected.
-const SILENCES_MAX: u32 = 50;
-/// Datagrams of a proof.
+/// The number of receive timeouts after which a test gives up.
+const TIMEOUTS_MAX: u32 = 50;
+/// The number of datagrams in a self-test.
 const DATAGRAMS: u32 = 200;
 /// Bytes of the disk that is filled.
 const DISK_BYTES: u64 = 1 << 20;
 
-/// One proof.
+/// The self-test of one fault tool.
 pub struct Tool {
     /// Its name.
     pub name: &'static str,
     /// Whether it needs root and the system's tools.
     pub privileged: bool,
-    /// Why this kernel cannot do it, where another tool does the same: it is skipped then, aloud.
+    /// Returns why this kernel lacks the tool, if another tool covers its faults; the test is then reported as skipped.
     pub lacks: fn() -> Option<String>,
-    /// Carries it out; the text is the evidence.
+    /// Runs the self-test, and returns the evidence.
     pub prove: fn(u64) -> Result<String>,
 }
 
-/// All of them.
+/// All self-tests.
 pub const TOOLS: &[Tool] = &[
     tool("partition.split", true, |_| partition(&split())),
     tool("partition.one-way", true, |_| {
@@ -87,21 +87,21 @@ fn bridge() -> Shape {
     }
 }
 
-/// Sends datagrams from one host to another and tells how many arrived.
-fn arrive(network: &Network, from: usize, to: usize, count: u32) -> Result<u32> {
+/// Sends datagrams from one host to another, and returns how many arrived.
+fn count_arrivals(network: &Network, from: usize, to: usize, count: u32) -> Result<u32> {
     let (from, to) = (network.host(from)?, network.host(to)?);
-    let ear = to.inside(|| UdpSocket::bind((to.address, 0)))??;
-    let mouth = from.inside(|| UdpSocket::bind((from.address, 0)))??;
-    ear.set_read_timeout(Some(SILENT_FOR))?;
-    let mut heard = 0;
+    let receiver = to.inside(|| UdpSocket::bind((to.address, 0)))??;
+    let sender = from.inside(|| UdpSocket::bind((from.address, 0)))??;
+    receiver.set_read_timeout(Some(SILENT_FOR))?;
+    let mut received = 0;
     let mut buffer = [0; 64];
     for number in 0..count {
-        mouth.send_to(&number.to_be_bytes(), ear.local_addr()?)?;
+        sender.send_to(&number.to_be_bytes(), receiver.local_addr()?)?;
     }
-    while heard < count && ear.recv(&mut buffer).is_ok() {
-        heard += 1;
+    while received < count && receiver.recv(&mut buffer).is_ok() {
+        received += 1;
     }
-    Ok(heard)
+    Ok(received)
 }
 
 fn partition(shape: &Shape) -> Result<String> {
@@ -116,17 +116,17 @@ fn partition(shape: &Shape) -> Result<String> {
     let pairs: Vec<(usize, usize)> = pairs.filter(|(from, to)| from != to).collect();
     let fault = Fault::inject(&network, shape.clone())?;
     for (from, to) in &pairs {
-        let heard = arrive(&network, *from, *to, SENT)?;
+        let received = count_arrivals(&network, *from, *to, SENT)?;
         let expected = if cut.contains(&(*from, *to)) { 0 } else { SENT };
         ensure!(
-            heard == expected,
-            "{shape:?}: {heard} of {SENT} from {from} to {to}"
+            received == expected,
+            "{shape:?}: {received} of {SENT} from {from} to {to}"
         );
     }
     let evidence = fault.heal()?;
     for (from, to) in pairs {
         ensure!(
-            arrive(&network, from, to, SENT)? == SENT,
+            count_arrivals(&network, from, to, SENT)? == SENT,
             "{from} to {to} after healing"
         );
     }
@@ -139,18 +139,18 @@ fn partition(shape: &Shape) -> Result<String> {
 fn loss() -> Result<String> {
     let network = Network::new(2)?;
     let fault = Fault::inject(&network, Shape::Loss { ppm: 300_000 })?;
-    let heard = arrive(&network, 0, 1, DATAGRAMS)?;
+    let received = count_arrivals(&network, 0, 1, DATAGRAMS)?;
     ensure!(
-        heard > 0 && heard < DATAGRAMS,
-        "{heard} of {DATAGRAMS} arrived"
+        received > 0 && received < DATAGRAMS,
+        "{received} of {DATAGRAMS} arrived"
     );
     let evidence = fault.heal()?;
     ensure!(
-        arrive(&network, 0, 1, DATAGRAMS)? == DATAGRAMS,
+        count_arrivals(&network, 0, 1, DATAGRAMS)? == DATAGRAMS,
         "lossy after healing"
     );
     Ok(format!(
-        "{evidence} dropped, {heard} of {DATAGRAMS} arrived at 30 % loss"
+        "{evidence} dropped, {received} of {DATAGRAMS} arrived at 30 % loss"
     ))
 }
 
@@ -160,22 +160,25 @@ fn rate() -> Result<String> {
     let network = Network::new(2)?;
     let fault = Fault::inject(&network, Shape::Rate { kibit: 16_384 })?;
     let (one, two) = (network.host(0)?, network.host(1)?);
-    let ear = two.inside(|| TcpListener::bind((two.address, 0)))??;
-    let to = ear.local_addr()?;
-    let sender = std::thread::scope(|scope| {
+    let receiver = two.inside(|| TcpListener::bind((two.address, 0)))??;
+    let to = receiver.local_addr()?;
+    let received_bytes = std::thread::scope(|scope| {
         let reader = scope.spawn(|| -> Result<usize> {
-            let (stream, _) = ear.accept()?;
+            let (stream, _) = receiver.accept()?;
             let mut all = Vec::new();
             Ok(stream.take(u64::try_from(BYTES)?).read_to_end(&mut all)?)
         });
-        let mut mouth = one.inside(|| std::net::TcpStream::connect(to))??;
-        mouth.write_all(&vec![1; BYTES])?;
-        drop(mouth);
+        let mut sender = one.inside(|| std::net::TcpStream::connect(to))??;
+        sender.write_all(&vec![1; BYTES])?;
+        drop(sender);
         reader
             .join()
             .map_err(|_| anyhow::anyhow!("the reader panicked"))?
     })?;
-    ensure!(sender == BYTES, "{sender} of {BYTES} bytes arrived");
+    ensure!(
+        received_bytes == BYTES,
+        "{received_bytes} of {BYTES} bytes arrived"
+    );
     Ok(format!("{} had to wait for 16 Mibit/s", fault.heal()?))
 }
 
@@ -190,20 +193,20 @@ fn netem() -> Result<String> {
     };
     let fault = Fault::inject(&network, Shape::Netem(disorder))?;
     let (one, two) = (network.host(0)?, network.host(1)?);
-    let ear = two.inside(|| UdpSocket::bind((two.address, 0)))??;
-    let mouth = one.inside(|| UdpSocket::bind((one.address, 0)))??;
-    ear.set_read_timeout(Some(SILENT_FOR))?;
+    let receiver = two.inside(|| UdpSocket::bind((two.address, 0)))??;
+    let sender = one.inside(|| UdpSocket::bind((one.address, 0)))??;
+    receiver.set_read_timeout(Some(SILENT_FOR))?;
     for number in 0..DATAGRAMS {
-        mouth.send_to(&number.to_be_bytes(), ear.local_addr()?)?;
+        sender.send_to(&number.to_be_bytes(), receiver.local_addr()?)?;
     }
-    let (mut heard, mut bytes) = (Vec::new(), [0; 4]);
-    while ear.recv(&mut bytes).is_ok() {
-        heard.push(u32::from_be_bytes(bytes));
+    let (mut received, mut bytes) = (Vec::new(), [0; 4]);
+    while receiver.recv(&mut bytes).is_ok() {
+        received.push(u32::from_be_bytes(bytes));
     }
-    let pairs = heard.iter().zip(heard.iter().skip(1));
+    let pairs = received.iter().zip(received.iter().skip(1));
     let overtaken = pairs.filter(|(one, next)| one > next).count();
-    let different: BTreeSet<u32> = heard.iter().copied().collect();
-    let twice = heard.len() - different.len();
+    let different: BTreeSet<u32> = received.iter().copied().collect();
+    let twice = received.len() - different.len();
     // The receiver's checksums catch what was damaged, so it is missing.
     let missing = usize::try_from(DATAGRAMS)?.saturating_sub(different.len());
     ensure!(
@@ -212,7 +215,7 @@ fn netem() -> Result<String> {
     );
     let evidence = fault.heal()?;
     ensure!(
-        arrive(&network, 0, 1, DATAGRAMS)? == DATAGRAMS,
+        count_arrivals(&network, 0, 1, DATAGRAMS)? == DATAGRAMS,
         "disordered after healing"
     );
     Ok(format!(
@@ -225,10 +228,10 @@ fn loopback() -> SocketAddr {
 }
 
 fn relay_udp(seed: u64) -> Result<String> {
-    let ear = UdpSocket::bind(loopback())?;
-    ear.set_read_timeout(Some(SILENT_FOR))?;
-    let relay = Relay::udp(loopback(), ear.local_addr()?, seed)?;
-    let mouth = UdpSocket::bind(loopback())?;
+    let receiver = UdpSocket::bind(loopback())?;
+    receiver.set_read_timeout(Some(SILENT_FOR))?;
+    let relay = Relay::udp(loopback(), receiver.local_addr()?, seed)?;
+    let sender = UdpSocket::bind(loopback())?;
     relay.set(Disorder {
         delay_us: 1_000,
         jitter_us: 20_000,
@@ -237,22 +240,22 @@ fn relay_udp(seed: u64) -> Result<String> {
         loss_ppm: 100_000,
     });
     for number in 0..DATAGRAMS {
-        mouth.send_to(&number.to_be_bytes(), relay.address())?;
+        sender.send_to(&number.to_be_bytes(), relay.address())?;
     }
     let mut buffer = [0; 64];
-    let (mut heard, mut silences) = (0_u64, 0);
+    let (mut received, mut timeouts) = (0_u64, 0);
     loop {
         let counts = relay.counts();
-        let told = counts.lost + counts.overflowed + counts.passed;
-        if told >= u64::from(DATAGRAMS) + counts.duplicated && heard == counts.passed {
+        let accounted = counts.lost + counts.overflowed + counts.passed;
+        if accounted >= u64::from(DATAGRAMS) + counts.duplicated && received == counts.passed {
             break;
         }
-        // The relay counts a datagram after sending it: the last one may be heard before it is counted.
-        if ear.recv(&mut buffer).is_ok() {
-            heard += 1;
+        // The relay counts a datagram after sending it, so the last one may be received before it is counted.
+        if receiver.recv(&mut buffer).is_ok() {
+            received += 1;
         } else {
-            silences += 1;
-            ensure!(silences < SILENCES_MAX, "{heard} received of {counts:?}");
+            timeouts += 1;
+            ensure!(timeouts < TIMEOUTS_MAX, "{received} received of {counts:?}");
         }
     }
     let counts = relay.counts();
@@ -268,8 +271,8 @@ fn relay_udp(seed: u64) -> Result<String> {
         "not every fault occurred: {counts:?}"
     );
     relay.set(Disorder::default());
-    mouth.send_to(b"healed", relay.address())?;
-    let length = ear.recv(&mut buffer)?;
+    sender.send_to(b"healed", relay.address())?;
+    let length = receiver.recv(&mut buffer)?;
     ensure!(
         buffer.get(..length) == Some(b"healed".as_slice()),
         "damaged after healing"
@@ -282,16 +285,16 @@ fn relay_udp(seed: u64) -> Result<String> {
 
 fn relay_tcp(seed: u64) -> Result<String> {
     use std::io::{Read as _, Write as _};
-    let ear = TcpListener::bind(loopback())?;
-    let relay = Relay::tcp(loopback(), ear.local_addr()?, seed)?;
+    let receiver = TcpListener::bind(loopback())?;
+    let relay = Relay::tcp(loopback(), receiver.local_addr()?, seed)?;
     let through = |bytes: &[u8]| -> Result<Vec<u8>> {
-        let mut mouth = std::net::TcpStream::connect(relay.address())?;
-        let (mut heard, _) = ear.accept()?;
-        mouth.write_all(bytes)?;
-        mouth.shutdown(std::net::Shutdown::Write)?;
+        let mut sender = std::net::TcpStream::connect(relay.address())?;
+        let (mut accepted, _) = receiver.accept()?;
+        sender.write_all(bytes)?;
+        sender.shutdown(std::net::Shutdown::Write)?;
         let mut all = Vec::new();
-        heard.set_read_timeout(Some(ARRIVES_WITHIN))?;
-        heard.read_to_end(&mut all)?;
+        accepted.set_read_timeout(Some(ARRIVES_WITHIN))?;
+        accepted.read_to_end(&mut all)?;
         Ok(all)
     };
     let bytes = vec![0; 100_000];
@@ -337,10 +340,10 @@ fn disk_full() -> Result<String> {
 
 fn process(_: u64) -> Result<String> {
     let folder = tempfile::tempdir()?;
-    let mut node = Process::new("one", folder.path().to_owned(), Seat::loopback()?)?;
+    let mut node = Process::new("one", folder.path().to_owned(), NodeEndpoint::loopback()?)?;
     node.start()?;
     node.pause()?;
-    let paused = Door {
+    let paused = HttpClient {
         within: SILENT_FOR,
         ..node.http()
     };
@@ -375,14 +378,14 @@ fn process(_: u64) -> Result<String> {
 
 fn load_and_record(seed: u64) -> Result<String> {
     let folder = tempfile::tempdir()?;
-    let mut node = Process::new("one", folder.path().to_owned(), Seat::loopback()?)?;
+    let mut node = Process::new("one", folder.path().to_owned(), NodeEndpoint::loopback()?)?;
     node.start()?;
     let record = Recorder::new(&Clock::machine());
     let traffic = HttpTraffic {
         door: node.http(),
         seed,
     };
-    let doors: [&dyn Traffic; 1] = [&traffic];
+    let targets: [&dyn Traffic; 1] = [&traffic];
     let load = Load {
         seed,
         clients: 4,
@@ -393,7 +396,7 @@ fn load_and_record(seed: u64) -> Result<String> {
         block_bytes: 10_000,
         think: Duration::ZERO,
     };
-    load::run(load, &doors, &record, &AtomicBool::new(false));
+    load::run(load, &targets, &record, &AtomicBool::new(false));
     let verdict = record.judge()?;
     ensure!(verdict.blocks_right > 0, "no block was read: {verdict:?}");
     Ok(format!(
@@ -415,7 +418,7 @@ mod tests {
             return ultrakv_tests::skip(&reason);
         }
         if let Some(reason) = (tool.lacks)() {
-            return ultrakv_tests::say_skipped(&reason);
+            return ultrakv_tests::report_skipped(&reason);
         }
         let evidence = (tool.prove)(7);
         assert!(evidence.is_ok(), "{name}: {evidence:?}");

@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn calm(places: u8) -> Network<u32> {
-    Network::new(places, LinkShape::calm(), Rng::new(1))
+fn calm(nodes: u8) -> Network<u32> {
+    Network::new(nodes, LinkShape::calm(), Rng::new(1))
 }
 
 fn drain(network: &mut Network<u32>) -> Vec<u32> {
@@ -26,7 +26,7 @@ fn stormy_run(seed: u64) -> (u64, NetworkCounts) {
         network.timer(2, u64::from(number) * 10, number);
     }
     while let Some(arrival) = network.next() {
-        // Every message walks on once from place to place, until it is 1 000.
+        // Every message is forwarded from node to node until its value reaches 1000.
         if let (Some(_), true) = (arrival.from, arrival.message < 1_000) {
             network.send(arrival.to, (arrival.to + 1) % 3, arrival.message + 200);
         }

@@ -4,37 +4,37 @@
 use serde::Serialize;
 use ultrakv_cluster::Incarnation;
 #[cfg(any(test, feature = "sabotage"))]
-use ultrakv_cluster::entry::Sabotage;
+use ultrakv_cluster::entry::InjectedFaults;
 use ultrakv_cluster::entry::{Replica, Timing};
 
 /// One planted bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Bug {
-    /// Replicas take messages of lower epochs, and owners questions of them.
+    /// Replicas accept messages of lower epochs, and owners accept such requests.
     EpochUnchecked,
-    /// The owner answers before all members in sync have the write.
+    /// The owner responds before all in-sync members have the write.
     AnswerEarly,
-    /// The tenure is asked before the value is read.
+    /// The tenure is checked before the value is read, instead of after.
     TenureFirst,
-    /// A restarted node takes itself for the life it had before.
+    /// A restarted node acts as its previous incarnation.
     BootForgotten,
-    /// The leader grants tenures without asking anybody whether it still leads.
+    /// The leader grants tenures without confirming its leadership.
     GrantUnconfirmed,
-    /// The leader grants tenures to nodes that have not heard of their own coming up.
+    /// The leader grants tenures to nodes that have not yet applied their own transition to up.
     GrantUnheard,
     /// A restarted voter votes though it promised not to.
     PromiseForgotten,
-    /// The leader says that a node is down while its tenure may last.
+    /// The leader declares a node down while its tenure may still be valid.
     DownEarly,
-    /// The only member of a slot is taken away while it is merely silent, and the slot is given out anew.
+    /// The only member of a slot is removed while it is merely unresponsive, and the slot is reassigned.
     SoleClaimed,
     /// The entry log reports a sync that it has not done.
     SyncSkipped,
 }
 
 impl Bug {
-    /// Every one.
+    /// All planted bugs.
     pub const ALL: [Self; 10] = [
         Self::EpochUnchecked,
         Self::AnswerEarly,
@@ -65,13 +65,13 @@ impl Bug {
         }
     }
 
-    /// The one of this name.
+    /// Returns the bug with this name.
     #[must_use]
     pub fn find(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|bug| bug.name() == name)
     }
 
-    /// Whether this build can plant it: four of them are in the machines themselves.
+    /// Whether this build can plant it: four of the bugs are inside the replica state machine and need the `sabotage` feature.
     #[must_use]
     pub const fn is_there(self) -> bool {
         let is_in_replica = matches!(
@@ -82,16 +82,16 @@ impl Bug {
     }
 }
 
-/// A replica with the bug, if it is one of a replica.
+/// Creates a replica, with the bug if it is a replica bug.
 #[cfg(any(test, feature = "sabotage"))]
 pub(super) fn replica(shard: Incarnation, bug: Option<Bug>) -> Replica {
-    let sabotage = Sabotage {
+    let planted = InjectedFaults {
         epoch_unchecked: bug == Some(Bug::EpochUnchecked),
         answer_early: bug == Some(Bug::AnswerEarly),
         tenure_first: bug == Some(Bug::TenureFirst),
         boot_forgotten: bug == Some(Bug::BootForgotten),
     };
-    Replica::sabotaged(shard, Timing::default(), sabotage)
+    Replica::sabotaged(shard, Timing::default(), planted)
 }
 
 /// A replica; this build has no bugs for it.

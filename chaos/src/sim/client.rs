@@ -1,6 +1,6 @@
 //! A simulated client with a routing table: it sends each request to the slot's last known owner and follows redirects.
 //!
-//! It records only what a real client can know. An unanswered write that may have arrived has an unknown outcome and is never
+//! It records only what a real client can know. A write without a response that may have arrived has an unknown outcome and is never
 //! retried.
 
 use std::collections::BTreeMap;
@@ -9,40 +9,40 @@ use std::sync::Arc;
 use ultrakv_cache::EntryClass;
 use ultrakv_cluster::Epoch;
 use ultrakv_cluster::entry::{
-    Answer, Delay, Found, Key, OnlyIf, Op, Ownership, Refusal, Request, Version,
+    Delay, Found, Key, OnlyIf, Op, Ownership, Refusal, Request, SlotResponse, Version,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::coverage::{Coverage, Seen};
+use super::coverage::{Coverage, CoverageEvent};
+use super::messages::{Msg, index_of};
 use super::twins;
-use super::words::{Msg, place_of};
 use crate::history::{CallId, History, Op as Asked, Outcome};
-use crate::network::{Network, Place};
+use crate::network::{Network, NodeIndex};
 use crate::rng::Rng;
 
-/// Keys of one slot. The last one of each slot carries times to live.
+/// The number of keys per slot. The last key of each slot uses TTLs.
 pub(super) const SLOT_KEYS: u32 = 4;
-/// How long a client waits for one answer, mostly.
+/// The usual timeout of one attempt.
 const ATTEMPT_US: u64 = 400_000;
-/// How long some wait for what a read found: as long as a node may sleep.
-const PATIENT_US: u64 = 4_000_000;
-const PATIENT_PPM: u32 = 300_000;
-/// How long it goes on asking.
+/// The long timeout of some reads, as long as a node may be suspended, and their share per million.
+const LONG_TIMEOUT_US: u64 = 4_000_000;
+const LONG_TIMEOUT_PPM: u32 = 300_000;
+/// The overall deadline of a request, including retries.
 const DEADLINE_US: u64 = 2_000_000;
-/// Before it asks again.
-const AGAIN_US: u64 = 15_000;
-/// The client of an entry's end.
-pub(super) const TIME: u32 = 255;
+/// The delay before a retry.
+const RETRY_US: u64 = 15_000;
+/// The client id under which expiry and carried-over values are recorded in the history.
+pub(super) const EXPIRY_CLIENT: u32 = 255;
 
-/// What clients do; a run may be tuned to a planted bug.
+/// A client's behaviour; a run may tune it to a planted bug.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Habits {
-    /// The longest time between two windows of questions.
+pub(super) struct ClientProfile {
+    /// The longest time between two batches of requests.
     pub(super) pause_us_max: u64,
-    /// Reads, of a million questions.
+    /// The share of reads, per million requests.
     pub(super) read_ppm: u32,
-    /// A client goes on asking a node that it cannot reach any more only so often, of a million.
-    pub(super) loyal_ppm: u32,
+    /// The probability, per million, that a client keeps using a node after a timeout.
+    pub(super) sticky_ppm: u32,
     /// Each write of a key without a TTL is a commit that also writes the key's twin.
     pub(super) commits: bool,
 }
@@ -51,31 +51,31 @@ struct Pending {
     call: Option<CallId>,
     key: u32,
     op: Op,
-    asked: Asked,
+    history_op: Asked,
     ends_us: u64,
 }
 
-/// What all clients share.
-pub(super) struct Desk<'a> {
+/// The state that all clients share.
+pub(super) struct ClientContext<'a> {
     pub(super) net: &'a mut Network<Msg>,
     pub(super) history: &'a mut History,
     pub(super) coverage: &'a mut Coverage,
     pub(super) digest: &'a mut u64,
-    /// The last value that anybody wrote.
+    /// The last value that any client wrote.
     pub(super) values: &'a mut u64,
-    /// Nodes that a client may ask where a slot is.
-    pub(super) nodes: &'a [Place],
+    /// The nodes that a client may query for a slot's owner.
+    pub(super) nodes: &'a [NodeIndex],
 }
 
 /// One client.
 pub(super) struct Client {
-    place: Place,
+    node_index: NodeIndex,
     slots: u16,
-    habits: Habits,
+    profile: ClientProfile,
     rng: Rng,
     records: BTreeMap<u16, Ownership>,
     pending: BTreeMap<u64, Pending>,
-    /// The value and version of each key as last told.
+    /// The last known value and version of each key.
     known: BTreeMap<u32, Option<(u64, Version)>>,
     tickets: u64,
     is_quiet: bool,
@@ -101,11 +101,11 @@ fn value_of(found: &Found) -> u64 {
 }
 
 impl Client {
-    pub(super) fn new(place: Place, slots: u16, habits: Habits, rng: Rng) -> Self {
+    pub(super) fn new(node_index: NodeIndex, slots: u16, profile: ClientProfile, rng: Rng) -> Self {
         Self {
-            place,
+            node_index,
             slots,
-            habits,
+            profile,
             rng,
             records: BTreeMap::new(),
             pending: BTreeMap::new(),
@@ -115,76 +115,77 @@ impl Client {
         }
     }
 
-    /// From now on it asks nothing of its own, or it does again.
+    /// Stops or resumes the client's own requests.
     pub(super) const fn set_quiet(&mut self, is_quiet: bool) {
         self.is_quiet = is_quiet;
     }
 
-    /// Whether every question of it was answered or given up.
+    /// Whether all its requests have completed or been abandoned.
     pub(super) fn is_idle(&self) -> bool {
         self.pending.is_empty()
     }
 
-    pub(super) fn handle(&mut self, message: Msg, desk: &mut Desk<'_>) {
+    pub(super) fn handle(&mut self, message: Msg, context: &mut ClientContext<'_>) {
         match message {
             Msg::Next => {
-                let pause_us = self.rng.between(1_000, self.habits.pause_us_max);
-                desk.net.timer(self.place, pause_us, Msg::Next);
+                let pause_us = self.rng.between(1_000, self.profile.pause_us_max);
+                context.net.timer(self.node_index, pause_us, Msg::Next);
                 if !self.is_quiet {
-                    self.ask_window(desk);
+                    self.send_batch(context);
                 }
             }
-            Msg::Answered { ticket, answer } => self.answered(ticket, answer, desk),
-            Msg::Again { ticket } => self.again(ticket, desk),
-            Msg::Late { ticket } => self.late(ticket, desk),
-            Msg::Here { slot, record } => self.learn(slot, record),
+            Msg::Response { ticket, response } => self.handle_response(ticket, response, context),
+            Msg::Retry { ticket } => self.again(ticket, context),
+            Msg::Timeout { ticket } => self.handle_timeout(ticket, context),
+            Msg::Owner { slot, record } => self.learn(slot, record),
             Msg::MayExpire { key } => {
-                desk.history
-                    .invoke(TIME, key, Asked::Delete, desk.net.now());
-                desk.coverage.note(Seen::Expiry);
+                context
+                    .history
+                    .invoke(EXPIRY_CLIENT, key, Asked::Delete, context.net.now());
+                context.coverage.note(CoverageEvent::Expiry);
             }
             _ => {}
         }
     }
 
-    /// Writes one key of a slot, for the end of a time of faults.
-    pub(super) fn write_one(&mut self, slot: u16, desk: &mut Desk<'_>) {
+    /// Writes one key of a slot, to check recovery after a period of faults.
+    pub(super) fn write_one(&mut self, slot: u16, context: &mut ClientContext<'_>) {
         let key = u32::from(slot) * SLOT_KEYS;
-        let (op, asked) = self.put(key, OnlyIf::Always, None, desk);
-        self.begin(key, op, asked, desk);
+        let (op, history_op) = self.put(key, OnlyIf::Always, None, context);
+        self.begin(key, op, history_op, context);
     }
 
     /// Reads every key of a slot.
-    pub(super) fn read_all(&mut self, slot: u16, desk: &mut Desk<'_>) {
+    pub(super) fn read_all(&mut self, slot: u16, context: &mut ClientContext<'_>) {
         let first = u32::from(slot) * SLOT_KEYS;
         for key in first..first + SLOT_KEYS {
-            self.begin(key, Op::Get, Asked::Read, desk);
+            self.begin(key, Op::Get, Asked::Read, context);
         }
     }
 
-    fn ask_window(&mut self, desk: &mut Desk<'_>) {
+    fn send_batch(&mut self, context: &mut ClientContext<'_>) {
         let slot = u16::try_from(self.rng.below(u64::from(self.slots))).unwrap_or(0);
         for _ in 0..self.rng.between(1, 3) {
             let offset = u32::try_from(self.rng.below(u64::from(SLOT_KEYS))).unwrap_or(0);
             let key = u32::from(slot) * SLOT_KEYS + offset;
-            let (op, asked) = self.choose(key, desk);
-            if asked.is_none() {
-                // A new time to live is nothing that a history knows.
-                self.begin_unheard(key, op, desk);
-            } else if let Some(asked) = asked {
-                self.begin(key, op, asked, desk);
+            let (op, history_op) = self.choose(key, context);
+            if history_op.is_none() {
+                // A TTL change is not recorded in the history.
+                self.begin_unrecorded(key, op, context);
+            } else if let Some(history_op) = history_op {
+                self.begin(key, op, history_op, context);
             }
         }
     }
 
-    fn choose(&mut self, key: u32, desk: &mut Desk<'_>) -> (Op, Option<Asked>) {
-        let is_read = self.rng.chance_ppm(self.habits.read_ppm);
-        let dice = self.rng.below(100);
+    fn choose(&mut self, key: u32, context: &mut ClientContext<'_>) -> (Op, Option<Asked>) {
+        let is_read = self.rng.chance_ppm(self.profile.read_ppm);
+        let draw = self.rng.below(100);
         if is_read {
             return (Op::Get, Some(Asked::Read));
         }
         let only_if = OnlyIf::Always;
-        let (op, asked) = match dice {
+        let (op, history_op) = match draw {
             0..=14 => (Op::Delete { only_if }, Asked::Delete),
             15..=24 if is_timed(key) => {
                 let ttl_ms = Some(self.rng.between(2_000, 3_000));
@@ -195,11 +196,11 @@ impl Client {
                     Some(Some((value, version))) => (Some(*value), OnlyIf::Version(version.0)),
                     _ => (None, OnlyIf::Absent),
                 };
-                self.put(key, only_if, expected, desk)
+                self.put(key, only_if, expected, context)
             }
-            _ => self.put(key, only_if, None, desk),
+            _ => self.put(key, only_if, None, context),
         };
-        (op, Some(asked))
+        (op, Some(history_op))
     }
 
     fn put(
@@ -207,15 +208,17 @@ impl Client {
         key: u32,
         only_if: OnlyIf,
         expected: Option<u64>,
-        desk: &mut Desk<'_>,
+        context: &mut ClientContext<'_>,
     ) -> (Op, Asked) {
-        *desk.values += 1;
-        let value = *desk.values;
+        *context.values += 1;
+        let value = *context.values;
         let ttl_ms = is_timed(key).then(|| self.rng.between(100, 2_000));
         if let Some(ttl_ms) = ttl_ms {
             // The owner's clock may be a twentieth fast, and counts in whole milliseconds.
             let least_us = (ttl_ms * 940).saturating_sub(5_000);
-            desk.net.timer(self.place, least_us, Msg::MayExpire { key });
+            context
+                .net
+                .timer(self.node_index, least_us, Msg::MayExpire { key });
         }
         let op = Op::Put {
             value: Arc::from(value.to_le_bytes().as_slice()),
@@ -223,48 +226,50 @@ impl Client {
             ttl_ms,
             only_if,
         };
-        let asked = match only_if {
+        let history_op = match only_if {
             OnlyIf::Always | OnlyIf::Present => Asked::Write(value),
             OnlyIf::Absent | OnlyIf::Version(_) => Asked::CompareAndSet { expected, value },
         };
-        (op, asked)
+        (op, history_op)
     }
 
-    fn begin(&mut self, key: u32, op: Op, asked: Asked, desk: &mut Desk<'_>) {
-        let now = desk.net.now();
-        let call = desk.history.invoke(u32::from(self.place), key, asked, now);
+    fn begin(&mut self, key: u32, op: Op, history_op: Asked, context: &mut ClientContext<'_>) {
+        let now = context.net.now();
+        let call = context
+            .history
+            .invoke(u32::from(self.node_index), key, history_op, now);
         self.attempt(
             Pending {
                 call: Some(call),
                 key,
                 op,
-                asked,
+                history_op,
                 ends_us: now.0 + DEADLINE_US,
             },
-            desk,
+            context,
         );
     }
 
-    fn begin_unheard(&mut self, key: u32, op: Op, desk: &mut Desk<'_>) {
-        let ends_us = desk.net.now().0 + DEADLINE_US;
+    fn begin_unrecorded(&mut self, key: u32, op: Op, context: &mut ClientContext<'_>) {
+        let ends_us = context.net.now().0 + DEADLINE_US;
         let pending = Pending {
             call: None,
             key,
             op,
-            asked: Asked::Delete,
+            history_op: Asked::Delete,
             ends_us,
         };
-        self.attempt(pending, desk);
+        self.attempt(pending, context);
     }
 
-    /// Sends a question to whom it believes to be the owner.
-    fn attempt(&mut self, pending: Pending, desk: &mut Desk<'_>) {
+    /// Sends a request to the slot's last known owner.
+    fn attempt(&mut self, pending: Pending, context: &mut ClientContext<'_>) {
         self.tickets += 1;
         let ticket = self.tickets;
         let slot = slot_of(pending.key);
         let record = self.records.get(&slot);
         let owner = record.and_then(Ownership::owner);
-        let to = owner.and_then(|owner| place_of(owner.node));
+        let to = owner.and_then(|owner| index_of(owner.node));
         if let (Some(to), Some(record)) = (to, record) {
             let mut request = Request {
                 ticket,
@@ -272,24 +277,36 @@ impl Client {
                 key: name_of(pending.key),
                 op: pending.op.clone(),
             };
-            if self.habits.commits && !is_timed(pending.key) {
+            if self.profile.commits && !is_timed(pending.key) {
                 twins::pair(&mut request);
             }
             let requests = vec![request];
-            desk.net.send(self.place, to, Msg::Ops { slot, requests });
-            let is_patient = self.rng.chance_ppm(PATIENT_PPM) && pending.op == Op::Get;
-            let wait_us = if is_patient { PATIENT_US } else { ATTEMPT_US };
-            desk.net.timer(self.place, wait_us, Msg::Late { ticket });
+            context
+                .net
+                .send(self.node_index, to, Msg::Ops { slot, requests });
+            let has_long_timeout = self.rng.chance_ppm(LONG_TIMEOUT_PPM) && pending.op == Op::Get;
+            let wait_us = if has_long_timeout {
+                LONG_TIMEOUT_US
+            } else {
+                ATTEMPT_US
+            };
+            context
+                .net
+                .timer(self.node_index, wait_us, Msg::Timeout { ticket });
         } else {
-            self.look_up(slot, desk);
-            desk.net.timer(self.place, AGAIN_US, Msg::Again { ticket });
+            self.look_up(slot, context);
+            context
+                .net
+                .timer(self.node_index, RETRY_US, Msg::Retry { ticket });
         }
         self.pending.insert(ticket, pending);
     }
 
-    fn look_up(&mut self, slot: u16, desk: &mut Desk<'_>) {
-        if let Some(to) = self.rng.pick(desk.nodes) {
-            desk.net.send(self.place, *to, Msg::Where { slot });
+    fn look_up(&mut self, slot: u16, context: &mut ClientContext<'_>) {
+        if let Some(to) = self.rng.pick(context.nodes) {
+            context
+                .net
+                .send(self.node_index, *to, Msg::FindOwner { slot });
         }
     }
 
@@ -300,46 +317,53 @@ impl Client {
         }
     }
 
-    fn answered(&mut self, ticket: u64, answer: Answer, desk: &mut Desk<'_>) {
+    fn handle_response(
+        &mut self,
+        ticket: u64,
+        response: SlotResponse,
+        context: &mut ClientContext<'_>,
+    ) {
         let Some(pending) = self.pending.remove(&ticket) else {
             return;
         };
         let slot = slot_of(pending.key);
-        match answer {
-            Answer::Moved(record) => {
-                desk.coverage.note(Seen::Moved);
+        match response {
+            SlotResponse::Moved(record) => {
+                context.coverage.note(CoverageEvent::Moved);
                 self.learn(slot, record);
-                self.attempt_again(pending, desk);
+                self.attempt_again(pending, context);
             }
-            Answer::Retry(delay) => {
+            SlotResponse::Retry(delay) => {
                 if matches!(delay, Delay::Ownerless | Delay::NoTenure | Delay::Behind) {
-                    self.look_up(slot, desk);
+                    self.look_up(slot, context);
                 }
-                if desk.net.now().0 >= pending.ends_us {
-                    self.end(&pending, Outcome::Refused, desk);
+                if context.net.now().0 >= pending.ends_us {
+                    self.end(&pending, Outcome::Refused, context);
                 } else {
                     self.pending.insert(ticket, pending);
-                    desk.net.timer(self.place, AGAIN_US, Msg::Again { ticket });
+                    context
+                        .net
+                        .timer(self.node_index, RETRY_US, Msg::Retry { ticket });
                 }
             }
-            Answer::Unknown => self.end(&pending, Outcome::Unknown, desk),
-            Answer::Refused(Refusal::Condition { .. }) => {
+            SlotResponse::Unknown => self.end(&pending, Outcome::Unknown, context),
+            SlotResponse::Refused(Refusal::Condition { .. }) => {
                 self.known.remove(&pending.key);
-                let outcome = match pending.asked {
+                let outcome = match pending.history_op {
                     Asked::CompareAndSet { .. } => Outcome::Conflict,
                     _ => Outcome::Refused,
                 };
-                self.end(&pending, outcome, desk);
+                self.end(&pending, outcome, context);
             }
-            Answer::Refused(_) => self.end(&pending, Outcome::Refused, desk),
-            Answer::Found(found) => {
+            SlotResponse::Refused(_) => self.end(&pending, Outcome::Refused, context),
+            SlotResponse::Found(found) => {
                 let known = found.as_ref().map(|found| (value_of(found), found.version));
                 self.known.insert(pending.key, known);
                 let value = known.map(|(value, _)| value);
-                self.end(&pending, Outcome::Value(value), desk);
+                self.end(&pending, Outcome::Value(value), context);
             }
-            Answer::Done { version, .. } => {
-                let known = match pending.asked {
+            SlotResponse::Done { version, .. } => {
+                let known = match pending.history_op {
                     Asked::Write(value) | Asked::CompareAndSet { value, .. } => {
                         Some((value, version))
                     }
@@ -348,57 +372,57 @@ impl Client {
                 if pending.call.is_some() {
                     self.known.insert(pending.key, known);
                 }
-                self.end(&pending, Outcome::Done, desk);
+                self.end(&pending, Outcome::Done, context);
             }
         }
     }
 
-    fn attempt_again(&mut self, pending: Pending, desk: &mut Desk<'_>) {
-        if desk.net.now().0 >= pending.ends_us {
-            self.end(&pending, Outcome::Refused, desk);
+    fn attempt_again(&mut self, pending: Pending, context: &mut ClientContext<'_>) {
+        if context.net.now().0 >= pending.ends_us {
+            self.end(&pending, Outcome::Refused, context);
         } else {
-            self.attempt(pending, desk);
+            self.attempt(pending, context);
         }
     }
 
-    fn again(&mut self, ticket: u64, desk: &mut Desk<'_>) {
+    fn again(&mut self, ticket: u64, context: &mut ClientContext<'_>) {
         if let Some(pending) = self.pending.remove(&ticket) {
-            self.attempt_again(pending, desk);
+            self.attempt_again(pending, context);
         }
     }
 
-    /// No answer came. A read is asked elsewhere; a write may have been done.
-    fn late(&mut self, ticket: u64, desk: &mut Desk<'_>) {
+    /// Handles a timeout. A read is retried; a write may have been applied.
+    fn handle_timeout(&mut self, ticket: u64, context: &mut ClientContext<'_>) {
         let Some(pending) = self.pending.remove(&ticket) else {
             return;
         };
         let slot = slot_of(pending.key);
         if pending.op != Op::Get {
-            self.end(&pending, Outcome::Unknown, desk);
-        } else if desk.net.now().0 >= pending.ends_us {
-            self.end(&pending, Outcome::Refused, desk);
+            self.end(&pending, Outcome::Unknown, context);
+        } else if context.net.now().0 >= pending.ends_us {
+            self.end(&pending, Outcome::Refused, context);
         } else {
-            let again = Msg::Again { ticket };
+            let again = Msg::Retry { ticket };
             self.pending.insert(ticket, pending);
-            desk.net.timer(self.place, AGAIN_US, again);
+            context.net.timer(self.node_index, RETRY_US, again);
         }
-        // Some clients stay with whom they know, which is how a deposed owner is still asked.
-        if !self.rng.chance_ppm(self.habits.loyal_ppm) {
-            self.look_up(slot, desk);
+        // Some clients keep their stale route, so that a deposed owner still receives requests.
+        if !self.rng.chance_ppm(self.profile.sticky_ppm) {
+            self.look_up(slot, context);
         }
     }
 
-    fn end(&mut self, pending: &Pending, outcome: Outcome, desk: &mut Desk<'_>) {
+    fn end(&mut self, pending: &Pending, outcome: Outcome, context: &mut ClientContext<'_>) {
         let Some(call) = pending.call else {
             return;
         };
-        let is_write = pending.asked != Asked::Read;
+        let is_write = pending.history_op != Asked::Read;
         match outcome {
-            Outcome::Unknown if is_write => desk.coverage.note(Seen::UnknownWrite),
-            Outcome::Conflict => desk.coverage.note(Seen::Conflict),
+            Outcome::Unknown if is_write => context.coverage.note(CoverageEvent::UnknownWrite),
+            Outcome::Conflict => context.coverage.note(CoverageEvent::Conflict),
             _ => {}
         }
-        let told = match outcome {
+        let code = match outcome {
             Outcome::Value(Some(value)) => value,
             Outcome::Value(None) => 1 << 60,
             Outcome::Done => 2 << 60,
@@ -406,7 +430,7 @@ impl Client {
             Outcome::Refused => 4 << 60,
             Outcome::Unknown => 5 << 60,
         };
-        *desk.digest = xxh3_64_with_seed(&told.to_le_bytes(), *desk.digest);
-        desk.history.complete(call, outcome, desk.net.now());
+        *context.digest = xxh3_64_with_seed(&code.to_le_bytes(), *context.digest);
+        context.history.complete(call, outcome, context.net.now());
     }
 }

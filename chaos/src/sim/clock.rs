@@ -20,7 +20,7 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// A clock that somebody built.
+    /// Creates a clock with a random offset and rate.
     pub(super) fn draw(rng: &mut Rng) -> Self {
         let extreme = rng.chance_ppm(400_000);
         let fast = rng.chance_ppm(500_000);
@@ -35,7 +35,7 @@ impl Clock {
         }
     }
 
-    /// The same machine started anew: the same rate, another beginning.
+    /// Returns the clock after a reboot: the same rate, with a new offset.
     pub(super) fn reboot(self, rng: &mut Rng) -> Self {
         Self {
             offset_us: rng.below(1 << 40),
@@ -47,7 +47,7 @@ impl Clock {
         self.rate_ppm
     }
 
-    /// What it shows.
+    /// The clock's reading at a simulated time.
     pub(super) fn us(self, at: Us) -> u64 {
         let run = u128::from(at.0) * u128::from(self.rate_ppm) / PPM;
         self.offset_us
@@ -55,7 +55,7 @@ impl Clock {
     }
 }
 
-/// A moment of a clock as replicas count it.
+/// Converts a clock reading to the milliseconds that replicas use.
 pub(super) const fn now_ms(us: u64) -> Now {
     Now(us / 1_000)
 }

@@ -4,73 +4,73 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-/// Something that a batch of runs must have seen.
+/// A fault or event that a batch of runs must exercise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Seen {
+pub enum CoverageEvent {
     /// Messages were lost by their link.
     Loss,
     /// Messages overtook older ones of their link.
     Reorder,
-    /// Messages came twice.
+    /// Messages were duplicated.
     Duplicate,
-    /// Links took rare long ways.
+    /// Links had long tail delays.
     Tail,
-    /// A process stood still while its clock went on.
+    /// A process was paused while its clock kept running.
     Pause,
-    /// A process stood still in the middle of a question.
+    /// A process was suspended in the middle of a request.
     Stall,
-    /// A process ended and began again with its disk.
+    /// A process crashed and restarted with its disk.
     Crash,
-    /// A machine ended and began again with its disk, and with another clock.
+    /// A machine rebooted with its disk, and with a reset clock.
     Reboot,
     /// A machine lost its disk and came back as another node.
     DiskLost,
-    /// One direction between two places was cut.
+    /// One direction between two nodes was cut.
     OneWay,
-    /// Two halves saw each other only through one node.
+    /// Two halves were connected only through one node.
     Bridge,
-    /// Two groups did not see each other.
+    /// Two groups were partitioned from each other.
     Partition,
-    /// The leader saw nobody.
+    /// The leader was cut off from all other nodes.
     LeaderIsolated,
     /// A node joined.
     Join,
     /// A node was drained.
     Drain,
-    /// A drained node was taken back.
+    /// A drain was cancelled.
     Undrain,
     /// A drained node left.
     Leave,
-    /// A shard alone began a new life.
+    /// A shard restarted as a new incarnation while its node kept running.
     ShardRestart,
     /// Plans followed each other faster than slots move.
     Storm,
     /// Clocks ran at different rates.
     Drift,
-    /// A member became owner because the one before was lost.
+    /// A member became owner because the previous one was lost.
     Promotion,
-    /// A slot changed hands by plan.
+    /// A slot was handed over according to the plan.
     HandOver,
     /// A joiner became a member.
     JoinDone,
     /// A member was removed by its owner.
     Removal,
-    /// A client was sent elsewhere.
+    /// A client was redirected.
     Moved,
     /// A write's outcome stayed unknown.
     UnknownWrite,
     /// A read waited for a write.
     ParkedRead,
-    /// A compare-and-set found something else.
+    /// A compare-and-set found an unexpected value.
     Conflict,
-    /// An entry's time was over.
+    /// An entry expired.
     Expiry,
-    /// Another leader than before.
+    /// The leader changed.
     LeaderChange,
-    /// A node was said to be down.
+    /// A node was declared down.
     NodeDown,
-    /// A node that was down came back in the same life.
+    /// A node that was down came back in the same incarnation.
     Comeback,
     /// All nodes ended at once, and lost what they had not synced.
     PowerCut,
@@ -78,8 +78,8 @@ pub enum Seen {
     Restore,
 }
 
-impl Seen {
-    /// Faults; the rest are what faults and plans lead to.
+impl CoverageEvent {
+    /// The faults, as opposed to the events that they cause.
     pub const FAULTS: [Self; 21] = [
         Self::Loss,
         Self::Reorder,
@@ -103,7 +103,7 @@ impl Seen {
         Self::Drift,
         Self::PowerCut,
     ];
-    /// What faults and plans lead to.
+    /// The events that faults and plans cause.
     pub const EVENTS: [Self; 13] = [
         Self::Promotion,
         Self::HandOver,
@@ -121,52 +121,55 @@ impl Seen {
     ];
 }
 
-/// Counts of what was seen.
+/// Counts of the faults and events that occurred.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Coverage(BTreeMap<Seen, u64>);
+pub struct Coverage(BTreeMap<CoverageEvent, u64>);
 
 impl Coverage {
-    /// Once more.
-    pub fn note(&mut self, seen: Seen) {
-        self.add(seen, 1);
+    /// Counts one occurrence.
+    pub fn note(&mut self, event: CoverageEvent) {
+        self.add(event, 1);
     }
 
-    /// So many times more.
-    pub fn add(&mut self, seen: Seen, times: u64) {
+    /// Counts `times` occurrences.
+    pub fn add(&mut self, event: CoverageEvent, times: u64) {
         if times > 0 {
-            *self.0.entry(seen).or_default() += times;
+            *self.0.entry(event).or_default() += times;
         }
     }
 
-    /// Adds what another run saw.
+    /// Adds another run's counts.
     pub fn merge(&mut self, other: &Self) {
-        for (seen, times) in &other.0 {
-            self.add(*seen, *times);
+        for (event, times) in &other.0 {
+            self.add(*event, *times);
         }
     }
 
-    /// How often.
+    /// Returns how often an event occurred.
     #[must_use]
-    pub fn count(&self, seen: Seen) -> u64 {
-        self.0.get(&seen).copied().unwrap_or(0)
+    pub fn count(&self, event: CoverageEvent) -> u64 {
+        self.0.get(&event).copied().unwrap_or(0)
     }
 
-    /// Everything that was seen, and how often.
-    pub fn iter(&self) -> impl Iterator<Item = (Seen, u64)> {
-        self.0.iter().map(|(seen, times)| (*seen, *times))
+    /// Returns every event that occurred, with its count.
+    pub fn iter(&self) -> impl Iterator<Item = (CoverageEvent, u64)> {
+        self.0.iter().map(|(event, times)| (*event, *times))
     }
 
-    /// Kinds of faults that hit something.
+    /// Returns the number of fault kinds that had an effect.
     #[must_use]
     pub fn faults(&self) -> usize {
-        let faults = Seen::FAULTS.iter();
-        faults.filter(|seen| self.count(**seen) > 0).count()
+        let faults = CoverageEvent::FAULTS.iter();
+        faults.filter(|event| self.count(**event) > 0).count()
     }
 
-    /// What was never seen.
+    /// Returns the faults and events that never occurred.
     #[must_use]
-    pub fn missing(&self) -> Vec<Seen> {
-        let all = Seen::FAULTS.iter().chain(&Seen::EVENTS).copied();
-        all.filter(|seen| self.count(*seen) == 0).collect()
+    pub fn missing(&self) -> Vec<CoverageEvent> {
+        let all = CoverageEvent::FAULTS
+            .iter()
+            .chain(&CoverageEvent::EVENTS)
+            .copied();
+        all.filter(|event| self.count(*event) == 0).collect()
     }
 }

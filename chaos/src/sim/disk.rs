@@ -8,17 +8,17 @@ use ultrakv_cluster::entry::{Event, Key, Log, LogImage, LogRecord, Record, Versi
 use ultrakv_cluster::{Epoch, Incarnation};
 
 use super::bug::Bug;
-use super::coverage::Seen;
-use super::director::Act;
-use super::oracle::Wrong;
+use super::coverage::CoverageEvent;
+use super::oracle::InvariantFailure;
 use super::process::Process;
+use super::scheduler::SimAction;
 use super::world::World;
-use crate::network::Place;
+use crate::network::NodeIndex;
 use crate::rng::Rng;
 
-/// Power cuts, of a million looks of the director.
+/// The probability of a power cut at each scheduler tick, per million.
 const POWER_CUT_PPM: u32 = 10_000;
-/// Ticks at which a node's disk finishes a sync, of a million.
+/// The probability that a node's disk finishes a sync at each tick, per million.
 const SYNC_PPM: u32 = 500_000;
 
 /// A node's entry log.
@@ -34,7 +34,7 @@ pub(super) struct SimulatedLog {
 }
 
 impl SimulatedLog {
-    /// Brings the first of the unsynced records to the disk.
+    /// Persists the first `count` unsynced records, and drops the rest.
     fn write(&mut self, count: usize) {
         for record in self.unsynced.drain(..).take(count) {
             self.on_disk.apply(&record);
@@ -87,7 +87,7 @@ impl Process {
         let Some(log) = &mut self.log else {
             return;
         };
-        let node = self.life.node;
+        let node = self.incarnation.node;
         for slot in 0..self.setup.slots {
             let completed = log.image.completed(slot).zip(self.table.view());
             if completed.is_some_and(|(epoch, view)| !view.needs_copy(slot, node, epoch)) {
@@ -103,9 +103,9 @@ impl Process {
             log.write(usize::MAX);
         }
         for slot in 0..self.setup.slots {
-            let seat = self.seats.get(&slot);
-            if seat.is_some_and(|seat| seat.replica.awaits_sync()) {
-                self.tell(slot, Event::Tick);
+            let hosted = self.replicas.get(&slot);
+            if hosted.is_some_and(|hosted| hosted.replica.awaits_sync()) {
+                self.queue_event(slot, Event::Tick);
             }
         }
     }
@@ -116,7 +116,7 @@ impl Process {
 pub(super) struct Versions(BTreeMap<u16, BTreeMap<Key, Version>>);
 
 impl Versions {
-    pub(super) fn note(&mut self, slot: u16, key: Key, version: Version) {
+    pub(super) fn record(&mut self, slot: u16, key: Key, version: Version) {
         let highest = self
             .0
             .entry(slot)
@@ -132,40 +132,46 @@ impl Versions {
 }
 
 impl World {
-    /// Sometimes ends all nodes at once, also while they recover from the last time. They return one by one.
-    pub(super) fn cut_power_at_times(&mut self) {
-        if !self.setup.has_logs || !self.director.rng().chance_ppm(POWER_CUT_PPM) {
+    /// Occasionally stops all nodes at once, even while they recover from the previous power cut. They restart one by one.
+    pub(super) fn maybe_cut_power(&mut self) {
+        if !self.setup.has_logs || !self.scheduler.rng().chance_ppm(POWER_CUT_PPM) {
             return;
         }
         let now = self.net.now();
         self.trace.line(now, None, || "power cut".to_owned());
-        self.coverage.note(Seen::PowerCut);
+        self.coverage.note(CoverageEvent::PowerCut);
         self.is_power_cut = true;
-        for place in self.running() {
-            self.end(place);
-            let at = now.plus(self.director.rng().between(20_000, 1_200_000));
-            self.director.later(at, Act::Start(place));
+        for node_index in self.running() {
+            self.end(node_index);
+            let at = now.plus(self.scheduler.rng().between(20_000, 1_200_000));
+            self.scheduler.schedule(at, SimAction::Start(node_index));
         }
     }
 
-    /// An owner that serves has every write that was acknowledged on disk up to its epoch, or a later write of the same key.
-    pub(super) fn look_for_lost_writes(&self, place: Place, slot: u16) -> Result<(), Wrong> {
-        let seat = self.process(place).and_then(|it| it.seats.get(&slot));
-        let Some(seat) = seat.filter(|seat| seat.replica.is_open()) else {
+    /// Checks that a serving owner has every write that was acknowledged on disk up to its epoch, or a later write of the same key.
+    pub(super) fn check_no_lost_writes(
+        &self,
+        node_index: NodeIndex,
+        slot: u16,
+    ) -> Result<(), InvariantFailure> {
+        let hosted = self
+            .process(node_index)
+            .and_then(|it| it.replicas.get(&slot));
+        let Some(hosted) = hosted.filter(|hosted| hosted.replica.is_open()) else {
             return Ok(());
         };
         // A slot may start empty after the loss of a disk.
-        let ownership = seat.replica.ownership();
-        let ownership = ownership.filter(|_| self.coverage.count(Seen::DiskLost) > 0);
-        let epochs = ownership.map_or(Epoch(0), |it| it.founded)..=seat.replica.epoch();
+        let ownership = hosted.replica.ownership();
+        let ownership = ownership.filter(|_| self.coverage.count(CoverageEvent::DiskLost) > 0);
+        let epochs = ownership.map_or(Epoch(0), |it| it.founded)..=hosted.replica.epoch();
         for (key, acknowledged) in self.on_disk.0.get(&slot).into_iter().flatten() {
-            let stored = seat.store.entries().get(key).map(|stored| stored.version);
+            let stored = hosted.store.entries().get(key).map(|stored| stored.version);
             let found = stored.or_else(|| self.oracle.deleted.get(slot, key));
             if epochs.contains(&acknowledged.epoch()) && found < Some(*acknowledged) {
                 let what = format!(
-                    "{acknowledged:?} was acknowledged on disk, but node {place} serves {stored:?}"
+                    "{acknowledged:?} was acknowledged on disk, but node {node_index} serves {stored:?}"
                 );
-                return Err(Wrong::of(slot, what));
+                return Err(InvariantFailure::of(slot, what));
             }
         }
         Ok(())

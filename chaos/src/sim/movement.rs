@@ -2,40 +2,39 @@
 
 use std::collections::BTreeSet;
 
-use ultrakv_cluster::entry::{Event, Ownership, Wanted, Wish, wanted};
+use ultrakv_cluster::entry::{Event, Ownership, PlanAction, SlotTarget, next_action};
 use ultrakv_cluster::{Incarnation, NodeId};
 
 /// One step towards the plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Nobody holds the slot: it begins empty here.
+    /// No node holds the slot: it starts empty here.
     Claim,
-    /// The replica is told.
-    Tell(Event),
+    /// An event for the replica.
+    Event(Event),
 }
 
-/// What is asked of a life of a shard; none when nothing is. One that the metadata does not list as alive must not become
-/// a member.
+/// Returns the next step for a shard's incarnation, if any. One that the metadata does not list as alive must not become a member.
 pub(super) fn next_step(
     me: Incarnation,
     is_listed: bool,
     ownership: &Ownership,
-    wish: &Wish,
+    target: &SlotTarget,
     is_alive: impl Fn(NodeId) -> bool,
 ) -> Option<Step> {
-    let alive: BTreeSet<NodeId> = wish
+    let alive: BTreeSet<NodeId> = target
         .plan
         .iter()
         .copied()
         .filter(|node| is_alive(*node))
         .collect();
-    let event = match wanted(ownership, wish, me, is_listed, &alive) {
-        Wanted::Nothing => return None,
-        Wanted::Claim => return Some(Step::Claim),
-        Wanted::Join => Event::Join,
-        Wanted::Leave => Event::Leave,
-        Wanted::HandOver(to) => Event::HandOver { to },
-        Wanted::Dismiss(member) => Event::Dismiss { member },
+    let event = match next_action(ownership, target, me, is_listed, &alive) {
+        PlanAction::Nothing => return None,
+        PlanAction::Claim => return Some(Step::Claim),
+        PlanAction::Join => Event::Join,
+        PlanAction::Leave => Event::Leave,
+        PlanAction::HandOver(to) => Event::HandOver { to },
+        PlanAction::Dismiss(member) => Event::Dismiss { member },
     };
-    Some(Step::Tell(event))
+    Some(Step::Event(event))
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use ultrakv_cluster::entry::{
-    Answer, Delay, Effect, Event, Key, Op, Replica, Request, Rooms, Version, World,
+    Delay, Effect, Event, Key, Op, PeerCapacities, Replica, Request, SlotResponse, Version, World,
 };
 use ultrakv_cluster::metadata::{Command, SlotChange};
 use ultrakv_cluster::tenure::{Grantor, GrantorTiming, Holder, Round};
@@ -15,19 +15,19 @@ use ultrakv_cluster::{Epoch, Incarnation, NodeId};
 use super::bug::{self, Bug};
 use super::clock::now_ms;
 use super::disk::SimulatedLog;
-use super::store::{Held, Looked, MapStore, Sleep};
-use super::table::{Table, life_of, shard_boot};
-use super::words::{Msg, Shared, node_at, place_of};
+use super::messages::{Msg, Shared, index_of, node_at};
+use super::store::{MapStore, Sleep, SuspendingStore, SuspendingTenure};
+use super::table::{Table, incarnation_of, shard_boot};
 use crate::consensus::{Consensus, Input, Output, Persisted, Role};
-use crate::network::Place;
+use crate::network::NodeIndex;
 use crate::rng::Rng;
 
-/// Between a node's questions for a tenure, on its own clock.
-const ASK_US: u64 = 100_000;
-/// Between looks at what a node or its leadership has to do.
-pub(super) const DUTY_US: u64 = 50_000;
+/// The interval between a node's tenure requests, on its own clock.
+const TENURE_REQUEST_US: u64 = 100_000;
+/// The interval between two passes of background work.
+pub(super) const BACKGROUND_US: u64 = 50_000;
 
-/// What is the same for every life in a run.
+/// The configuration that all incarnations of a run share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setup {
     pub(super) slots: u16,
@@ -51,9 +51,9 @@ impl Setup {
     }
 }
 
-/// What happened in a turn besides messages.
+/// An observation from a step, other than a sent message.
 #[derive(Debug)]
-pub(super) enum Note {
+pub(super) enum Observation {
     Committed {
         index: u64,
         command: Shared,
@@ -70,40 +70,40 @@ pub(super) enum Note {
         key: Key,
         version: Version,
     },
-    /// A value was answered, and the tenure not asked after it was read.
+    /// A value was returned without a tenure check after the read.
     Unguarded {
         slot: u16,
     },
-    /// An answer to nothing that was asked.
+    /// A response that matches no request.
     Stray {
         slot: u16,
     },
     ParkedRead,
 }
 
-/// One turn of a process: what time it is, and what comes of it.
-pub(super) struct Turn {
+/// One step of a process: its time and its outputs.
+pub(super) struct StepContext {
     pub(super) now_us: u64,
     pub(super) rate_ppm: u64,
     pub(super) sleep: Sleep,
-    pub(super) sends: Vec<(Place, Msg)>,
-    pub(super) notes: Vec<Note>,
+    pub(super) sends: Vec<(NodeIndex, Msg)>,
+    pub(super) observations: Vec<Observation>,
     pub(super) touched: BTreeSet<u16>,
 }
 
-/// A replica, its store, and how much of Raft's word it has heard.
-pub(super) struct Seat {
+/// A replica, its store, and the latest ownership epoch that it has been given.
+pub(super) struct HostedReplica {
     pub(super) replica: Replica,
     pub(super) store: MapStore,
-    fed: Option<Epoch>,
+    given_epoch: Option<Epoch>,
 }
 
-/// What a leader keeps of tenures.
-pub(super) struct Granting {
+/// A leader's tenure state.
+pub(super) struct GrantState {
     pub(super) grantor: Grantor,
     round: Option<(u64, Round)>,
-    /// When each life asked last; looked at only by a planted bug.
-    pub(super) heard: BTreeMap<Incarnation, u64>,
+    /// The time of each incarnation's last request; used only by a planted bug.
+    pub(super) last_requests: BTreeMap<Incarnation, u64>,
 }
 
 enum Work {
@@ -111,27 +111,27 @@ enum Work {
     Replica(u16, Event),
 }
 
-/// One life of a node.
+/// One incarnation of a node.
 pub(super) struct Process {
     pub(super) setup: Setup,
-    pub(super) place: Place,
-    pub(super) life: Incarnation,
+    pub(super) node_index: NodeIndex,
+    pub(super) incarnation: Incarnation,
     pub(super) shard: Incarnation,
     pub(super) consensus: Consensus<Shared>,
     pub(super) table: Table,
     pub(super) holder: Holder,
-    pub(super) granting: Option<Granting>,
-    /// Who led last, other than itself.
-    former: Option<Place>,
-    pub(super) seats: BTreeMap<u16, Seat>,
-    rooms: Rooms,
-    /// Which client's question a local ticket stands for, and its key.
-    tickets: BTreeMap<u64, (Place, u64, Key)>,
+    pub(super) granting: Option<GrantState>,
+    /// The last leader other than this node.
+    former: Option<NodeIndex>,
+    pub(super) replicas: BTreeMap<u16, HostedReplica>,
+    capacities: PeerCapacities,
+    /// Maps each local ticket to the client, its ticket and its key.
+    tickets: BTreeMap<u64, (NodeIndex, u64, Key)>,
     numbers: u64,
-    seen: BTreeSet<(Place, u64)>,
+    seen: BTreeSet<(NodeIndex, u64)>,
     work: VecDeque<Work>,
-    asked_us: Option<u64>,
-    duty_us: Option<u64>,
+    tenure_requested_us: Option<u64>,
+    background_us: Option<u64>,
     pub(super) rng: Rng,
     pub(super) log: Option<SimulatedLog>,
 }
@@ -139,38 +139,38 @@ pub(super) struct Process {
 impl Process {
     pub(super) fn new(
         setup: Setup,
-        (life, shard): (Incarnation, Incarnation),
-        place: Place,
+        (incarnation, shard): (Incarnation, Incarnation),
+        node_index: NodeIndex,
         disk: Persisted<Shared>,
         rng: Rng,
     ) -> Self {
         Self {
             setup,
-            place,
-            life,
+            node_index,
+            incarnation,
             shard,
             consensus: Consensus::recover(disk),
             table: Table::new(),
-            holder: Holder::new(life, setup.tenure().tenure_us),
+            holder: Holder::new(incarnation, setup.tenure().tenure_us),
             granting: None,
             former: None,
-            seats: BTreeMap::new(),
-            rooms: Rooms::default(),
+            replicas: BTreeMap::new(),
+            capacities: PeerCapacities::default(),
             tickets: BTreeMap::new(),
             numbers: 0,
             seen: BTreeSet::new(),
             work: VecDeque::new(),
-            asked_us: None,
-            duty_us: None,
+            tenure_requested_us: None,
+            background_us: None,
             rng,
             log: None,
         }
     }
 
-    /// The shard alone begins a new life, with nothing.
+    /// Restarts only the shard, as a new and empty incarnation.
     pub(super) fn restart_shard(&mut self, shard: Incarnation) {
         self.shard = shard;
-        self.seats.clear();
+        self.replicas.clear();
         self.tickets.clear();
     }
 
@@ -178,18 +178,20 @@ impl Process {
         self.consensus.role() == Role::Leader
     }
 
-    pub(super) fn handle(&mut self, from: Option<Place>, msg: Msg, turn: &mut Turn) {
+    pub(super) fn handle(&mut self, from: Option<NodeIndex>, msg: Msg, context: &mut StepContext) {
         match (msg, from) {
-            (Msg::Tick, _) => self.tick(turn),
+            (Msg::Tick, _) => self.tick(context),
             (Msg::Raft(message), Some(from)) => {
                 self.work
                     .push_back(Work::Raft(Input::Message(from, message)));
             }
-            (Msg::Wish(command), _) if self.leads() => self.wish(command, turn),
-            (Msg::Ask(ask), _) => {
+            (Msg::Wish(command), _) if self.leads() => self.propose(command, context),
+            (Msg::TenureRequest(tenure_request), _) => {
                 if let Some(granting) = &mut self.granting {
-                    granting.grantor.asked(ask);
-                    granting.heard.insert(ask.holder, turn.now_us);
+                    granting.grantor.asked(tenure_request);
+                    granting
+                        .last_requests
+                        .insert(tenure_request.holder, context.now_us);
                 }
             }
             (Msg::Grant(grant), _) => self.holder.granted(grant),
@@ -205,134 +207,145 @@ impl Process {
                 let event = Event::Message { from, to, message };
                 self.work.push_back(Work::Replica(slot, event));
             }
-            (Msg::Ops { slot, requests }, Some(from)) => self.ask(from, slot, requests, turn),
-            (Msg::Where { slot }, Some(from)) => {
+            (Msg::Ops { slot, requests }, Some(from)) => {
+                self.handle_requests(from, slot, requests, context)
+            }
+            (Msg::FindOwner { slot }, Some(from)) => {
                 if let Some(record) = self.table.ownership(slot) {
                     let record = record.clone();
-                    turn.sends.push((from, Msg::Here { slot, record }));
+                    context.sends.push((from, Msg::Owner { slot, record }));
                 }
             }
             _ => {}
         }
-        self.work_off(turn);
+        self.drain_work(context);
     }
 
-    fn work_off(&mut self, turn: &mut Turn) {
+    fn drain_work(&mut self, context: &mut StepContext) {
         while let Some(work) = self.work.pop_front() {
             match work {
-                Work::Raft(input) => self.raft(input, turn),
-                Work::Replica(slot, event) => self.replica(slot, event, turn),
+                Work::Raft(input) => self.raft(input, context),
+                Work::Replica(slot, event) => self.replica(slot, event, context),
             }
         }
     }
 
-    /// Has a command proposed: here, or wherever the leader is believed to be.
-    pub(super) fn wish(&mut self, command: Shared, turn: &mut Turn) {
+    /// Proposes a command, locally or by forwarding it to the last known leader.
+    pub(super) fn propose(&mut self, command: Shared, context: &mut StepContext) {
         if self.leads() {
             self.work.push_back(Work::Raft(Input::Propose(command, 0)));
         } else if let Some(leader) = self.consensus.leader_hint() {
-            turn.sends.push((leader, Msg::Wish(command)));
+            context.sends.push((leader, Msg::Wish(command)));
         }
     }
 
-    pub(super) fn tell(&mut self, slot: u16, event: Event) {
+    pub(super) fn queue_event(&mut self, slot: u16, event: Event) {
         self.work.push_back(Work::Replica(slot, event));
     }
 
-    fn tick(&mut self, turn: &mut Turn) {
-        self.raft(Input::Tick, turn);
+    fn tick(&mut self, context: &mut StepContext) {
+        self.raft(Input::Tick, context);
         self.tick_log();
-        let now_us = turn.now_us;
+        let now_us = context.now_us;
         let is_due = |last: Option<u64>, every| last.is_none_or(|last| now_us >= last + every);
-        if is_due(self.asked_us, ASK_US)
+        if is_due(self.tenure_requested_us, TENURE_REQUEST_US)
             && let Some(leader) = self.consensus.leader_hint()
         {
-            self.asked_us = Some(now_us);
-            let ask = self.holder.ask(now_us, self.consensus.applied_index());
-            turn.sends.push((leader, Msg::Ask(ask)));
+            self.tenure_requested_us = Some(now_us);
+            let tenure_request = self.holder.ask(now_us, self.consensus.applied_index());
+            context
+                .sends
+                .push((leader, Msg::TenureRequest(tenure_request)));
         }
-        self.begin_round(turn);
-        let is_duty = is_due(self.duty_us, DUTY_US);
-        if is_duty {
-            self.duty_us = Some(now_us);
-            self.lead(turn);
-            self.serve(turn);
+        self.begin_round(context);
+        let is_background_due = is_due(self.background_us, BACKGROUND_US);
+        if is_background_due {
+            self.background_us = Some(now_us);
+            self.lead(context);
+            self.serve(context);
         }
-        for (slot, seat) in &self.seats {
-            if is_duty || seat.replica.is_restless() {
+        for (slot, hosted) in &self.replicas {
+            if is_background_due || hosted.replica.is_restless() {
                 self.work.push_back(Work::Replica(*slot, Event::Tick));
             }
         }
     }
 
-    fn begin_round(&mut self, turn: &mut Turn) {
+    fn begin_round(&mut self, context: &mut StepContext) {
         let Some(granting) = &mut self.granting else {
             return;
         };
-        let Some(round) = granting.grantor.begin(turn.now_us) else {
+        let Some(round) = granting.grantor.begin(context.now_us) else {
             return;
         };
         self.numbers += 1;
         granting.round = Some((self.numbers, round));
         if self.setup.has(Bug::GrantUnconfirmed) {
-            self.confirmed(self.numbers, Some(turn.now_us), turn);
+            self.confirmed(self.numbers, Some(context.now_us), context);
         } else {
             let input = Input::ConfirmLeadership(self.numbers);
             self.work.push_back(Work::Raft(input));
         }
     }
 
-    fn confirmed(&mut self, ticket: u64, t0_us: Option<u64>, turn: &mut Turn) {
+    fn confirmed(&mut self, ticket: u64, t0_us: Option<u64>, context: &mut StepContext) {
         let Some(granting) = &mut self.granting else {
             return;
         };
-        let Some((_, round)) = granting.round.take_if(|(asked, _)| *asked == ticket) else {
+        let Some((_, round)) = granting
+            .round
+            .take_if(|(round_ticket, _)| *round_ticket == ticket)
+        else {
             return;
         };
         if t0_us.is_none() {
             granting.grantor.unconfirmed(round);
             return;
         }
-        let (table, is_deaf) = (&self.table, self.setup.has(Bug::GrantUnheard));
-        let alive_since = |life| {
-            let since_index = table.alive_since(life);
-            since_index.map(|index| if is_deaf { 0 } else { index })
+        let (table, ignores_index) = (&self.table, self.setup.has(Bug::GrantUnheard));
+        let alive_since = |incarnation| {
+            let since_index = table.alive_since(incarnation);
+            since_index.map(|index| if ignores_index { 0 } else { index })
         };
         for grant in granting.grantor.confirmed(round, alive_since) {
-            if let Some(place) = place_of(grant.holder.node) {
-                turn.sends.push((place, Msg::Grant(grant)));
+            if let Some(node_index) = index_of(grant.holder.node) {
+                context.sends.push((node_index, Msg::Grant(grant)));
             }
         }
     }
 
-    fn raft(&mut self, input: Input<Shared>, turn: &mut Turn) {
+    fn raft(&mut self, input: Input<Shared>, context: &mut StepContext) {
         let mut out = Vec::new();
         let leader = self.consensus.leader_hint();
         self.former = leader
-            .filter(|leader| *leader != self.place)
+            .filter(|leader| *leader != self.node_index)
             .or(self.former);
         self.consensus
-            .handle(input, turn.now_us, &mut self.rng, &mut out);
+            .handle(input, context.now_us, &mut self.rng, &mut out);
         for output in out {
             match output {
-                Output::Send(to, message) => turn.sends.push((to, Msg::Raft(message))),
+                Output::Send(to, message) => context.sends.push((to, Msg::Raft(message))),
                 Output::Committed { index, command } => {
                     self.apply(index, &command);
-                    turn.notes.push(Note::Committed { index, command });
+                    context
+                        .observations
+                        .push(Observation::Committed { index, command });
                 }
-                Output::LeadershipConfirmed(ticket, t0_us) => self.confirmed(ticket, t0_us, turn),
+                Output::LeadershipConfirmed(ticket, t0_us) => {
+                    self.confirmed(ticket, t0_us, context)
+                }
                 Output::RoleChanged(Role::Leader) => {
-                    let former = self.former.and_then(|place| {
-                        let node = node_at(place);
-                        Some(life_of(node, self.table.member(node)?))
+                    let former = self.former.and_then(|node_index| {
+                        let node = node_at(node_index);
+                        Some(incarnation_of(node, self.table.member(node)?))
                     });
                     let grantor = Grantor::new(self.setup.tenure()).after(former);
-                    self.granting = Some(Granting {
+                    self.granting = Some(GrantState {
                         grantor,
                         round: None,
-                        heard: BTreeMap::new(),
+                        last_requests: BTreeMap::new(),
                     });
-                    turn.notes.push(Note::Led);
+                    context.observations.push(Observation::Led);
                 }
                 Output::RoleChanged(_) => self.granting = None,
                 Output::Proposed(..) => {}
@@ -342,17 +355,25 @@ impl Process {
 
     fn apply(&mut self, index: u64, command: &Command) {
         let is_done = self.table.apply(index, command);
-        if let (Some(granting), Command::NodeDown { life, .. }) = (&mut self.granting, command) {
-            // It took effect or never will: what it compares with is another now.
-            granting.grantor.decided(*life);
+        if let (
+            Some(granting),
+            Command::NodeDown {
+                life: incarnation, ..
+            },
+        ) = (&mut self.granting, command)
+        {
+            // The command has taken effect or never will, since the index that it compares with has changed.
+            granting.grantor.decided(*incarnation);
         }
         if !is_done {
             return;
         }
         if let Some(granting) = &mut self.granting {
-            // At once: a life that is down and up again before the next look is another standing.
+            // Done at once: an incarnation that goes down and up again before the next pass must not keep its old state.
             let table = &self.table;
-            granting.grantor.forget(|life| table.is_alive(life));
+            granting
+                .grantor
+                .forget(|incarnation| table.is_alive(incarnation));
         }
         if !self.is_known() {
             return;
@@ -362,38 +383,49 @@ impl Process {
             let Some(ownership) = self.table.ownership(slot) else {
                 continue;
             };
-            let seat = self.seats.entry(slot).or_insert_with(|| Seat {
+            let hosted = self.replicas.entry(slot).or_insert_with(|| HostedReplica {
                 replica: bug::replica(shard, bug),
                 store: MapStore::default(),
-                fed: None,
+                given_epoch: None,
             });
-            if seat.fed.is_none_or(|fed| fed < ownership.epoch) {
-                seat.fed = Some(ownership.epoch);
+            if hosted
+                .given_epoch
+                .is_none_or(|given_epoch| given_epoch < ownership.epoch)
+            {
+                hosted.given_epoch = Some(ownership.epoch);
                 let event = Event::Ownership(ownership.clone());
                 self.work.push_back(Work::Replica(slot, event));
             }
         }
     }
 
-    /// Whether the cluster has been told of this life and of its shard's; it serves nothing before.
+    /// Whether this incarnation and its shard's are registered in the metadata; it serves nothing before that.
     pub(super) fn is_known(&self) -> bool {
-        let member = self.table.member(self.life.node);
+        let member = self.table.member(self.incarnation.node);
         member.is_some_and(|member| {
-            member.boot == self.life.boot && shard_boot(member) == Some(self.shard.boot)
+            member.boot == self.incarnation.boot && shard_boot(member) == Some(self.shard.boot)
         })
     }
 
-    fn ask(&mut self, from: Place, slot: u16, requests: Vec<Request>, turn: &mut Turn) {
+    fn handle_requests(
+        &mut self,
+        from: NodeIndex,
+        slot: u16,
+        requests: Vec<Request>,
+        context: &mut StepContext,
+    ) {
         let mut taken = Vec::with_capacity(requests.len());
         for mut request in requests {
-            // A lane gives each message once; the network does not.
+            // The real transport delivers each message once; the simulated network may duplicate it.
             if !self.seen.insert((from, request.ticket)) {
                 continue;
             }
-            if !self.seats.contains_key(&slot) {
-                let answer = Answer::Retry(Delay::Behind);
+            if !self.replicas.contains_key(&slot) {
+                let response = SlotResponse::Retry(Delay::Behind);
                 let ticket = request.ticket;
-                turn.sends.push((from, Msg::Answered { ticket, answer }));
+                context
+                    .sends
+                    .push((from, Msg::Response { ticket, response }));
                 continue;
             }
             self.numbers += 1;
@@ -406,12 +438,12 @@ impl Process {
             taken.push(request);
         }
         if !taken.is_empty() {
-            self.tell(slot, Event::Requests(taken));
+            self.queue_event(slot, Event::Requests(taken));
         }
     }
 
-    fn replica(&mut self, slot: u16, event: Event, turn: &mut Turn) {
-        let Some(seat) = self.seats.get_mut(&slot) else {
+    fn replica(&mut self, slot: u16, event: Event, context: &mut StepContext) {
+        let Some(hosted) = self.replicas.get_mut(&slot) else {
             return;
         };
         let reads: Vec<u64> = match &event {
@@ -423,68 +455,75 @@ impl Process {
         };
         let mut effects = Vec::new();
         let mut world = World {
-            now: now_ms(turn.now_us),
-            store: &mut Looked {
-                store: &mut seat.store,
-                sleep: &turn.sleep,
+            now: now_ms(context.now_us),
+            store: &mut SuspendingStore {
+                store: &mut hosted.store,
+                sleep: &context.sleep,
             },
-            tenure: &mut Held {
+            tenure: &mut SuspendingTenure {
                 until_us: self.holder.until_us(),
-                began_us: turn.now_us,
-                rate_ppm: turn.rate_ppm,
-                sleep: &turn.sleep,
+                began_us: context.now_us,
+                rate_ppm: context.rate_ppm,
+                sleep: &context.sleep,
             },
-            wish: &self.table.wish(slot),
-            rooms: &mut self.rooms,
+            wish: &self.table.target(slot),
+            rooms: &mut self.capacities,
         };
-        let replica = &mut seat.replica;
+        let replica = &mut hosted.replica;
         match &mut self.log {
             Some(log) => replica.handle_logged((slot, event), log, &mut world, &mut effects),
             None => replica.handle(event, &mut world, &mut effects),
         }
-        turn.touched.insert(slot);
-        // Each event carries one question here, so the last look belongs to the last answer.
+        context.touched.insert(slot);
+        // Each event carries one request here, so the last check belongs to the last response.
         let is_found = |effect: &Effect| {
             matches!(
                 effect,
                 Effect::Answer {
-                    answer: Answer::Found(_),
+                    answer: SlotResponse::Found(_),
                     ..
                 }
             )
         };
-        if turn.sleep.is_unguarded() && effects.iter().any(is_found) {
-            turn.notes.push(Note::Unguarded { slot });
+        if context.sleep.is_unguarded() && effects.iter().any(is_found) {
+            context.observations.push(Observation::Unguarded { slot });
         }
         for effect in effects {
-            self.effect(slot, effect, turn);
+            self.effect(slot, effect, context);
         }
         let parked = reads.iter().any(|read| self.tickets.contains_key(read));
         if parked {
-            turn.notes.push(Note::ParkedRead);
+            context.observations.push(Observation::ParkedRead);
         }
     }
 
-    fn effect(&mut self, slot: u16, effect: Effect, turn: &mut Turn) {
+    fn effect(&mut self, slot: u16, effect: Effect, context: &mut StepContext) {
         match effect {
-            Effect::Answer { ticket, answer } => {
+            Effect::Answer {
+                ticket,
+                answer: response,
+            } => {
                 let Some((to, ticket, key)) = self.tickets.remove(&ticket) else {
-                    turn.notes.push(Note::Stray { slot });
+                    context.observations.push(Observation::Stray { slot });
                     return;
                 };
-                if let Answer::Done { version, .. } = &answer {
-                    // Of a touch it is the version of the entry, which has been acknowledged before.
+                if let SlotResponse::Done { version, .. } = &response {
+                    // For a touch this is the entry's version, which was acknowledged before.
                     let seq = version.seq().0;
-                    turn.notes.push(Note::Acknowledged { slot, seq });
+                    context
+                        .observations
+                        .push(Observation::Acknowledged { slot, seq });
                     if self.log.is_some() {
                         let version = *version;
-                        turn.notes.push(Note::OnDisk { slot, key, version });
+                        context
+                            .observations
+                            .push(Observation::OnDisk { slot, key, version });
                     }
                 }
-                turn.sends.push((to, Msg::Answered { ticket, answer }));
+                context.sends.push((to, Msg::Response { ticket, response }));
             }
             Effect::Send { to, message } => {
-                if let Some(place) = place_of(to.node) {
+                if let Some(node_index) = index_of(to.node) {
                     let from = self.shard;
                     let entry = Msg::Entry {
                         slot,
@@ -492,18 +531,18 @@ impl Process {
                         to,
                         message,
                     };
-                    turn.sends.push((place, entry));
+                    context.sends.push((node_index, entry));
                 }
             }
             Effect::Propose(proposal) => {
                 let change = Command::SlotChange(SlotChange::of(slot, &proposal));
-                self.wish(Arc::new(change), turn);
+                self.propose(Arc::new(change), context);
             }
         }
     }
 
-    /// The node of a place that is not a voter may leave for good.
+    /// Whether a node may leave permanently, which voters may not.
     pub(super) fn may_leave(&self, node: NodeId) -> bool {
-        place_of(node).is_some_and(|place| place >= self.setup.voters)
+        index_of(node).is_some_and(|node_index| node_index >= self.setup.voters)
     }
 }

@@ -9,41 +9,41 @@ use std::sync::Arc;
 use ultrakv_cache::Now;
 use ultrakv_cluster::entry::{Change, CopyEntry, Full, Key, Page, Store, Stored, Tenure, Version};
 
-/// Entries of one part of a copy; few, so that copies take several parts.
+/// The number of entries in one part of a copy; small, so that copies take several parts.
 const PAGE_ENTRIES: usize = 2;
 
-/// Where in one event a thread sleeps, and for how long.
+/// A suspension of the thread within one event: at which access, and for how long.
 #[derive(Debug, Default)]
 pub(super) struct Sleep {
-    looks: Cell<u64>,
-    at_look: u64,
+    accesses: Cell<u64>,
+    at_access: u64,
     for_us: u64,
     slept_us: Cell<u64>,
-    /// Whether the last look was at a value, and not at the tenure.
+    /// Whether the last access read a value rather than checking the tenure.
     is_unguarded: Cell<bool>,
 }
 
 impl Sleep {
-    /// Sleeps right before the look of this number, counted from 1.
-    pub(super) const fn before(at_look: u64, for_us: u64) -> Self {
+    /// Suspends right before the access with this number, counted from 1.
+    pub(super) const fn before(at_access: u64, for_us: u64) -> Self {
         Self {
-            looks: Cell::new(0),
-            at_look,
+            accesses: Cell::new(0),
+            at_access,
             for_us,
             slept_us: Cell::new(0),
             is_unguarded: Cell::new(false),
         }
     }
 
-    fn look(&self) {
-        let looks = self.looks.get() + 1;
-        self.looks.set(looks);
-        if looks == self.at_look {
+    fn access(&self) {
+        let accesses = self.accesses.get() + 1;
+        self.accesses.set(accesses);
+        if accesses == self.at_access {
             self.slept_us.set(self.for_us);
         }
     }
 
-    /// Whether a value was read and the tenure not asked since.
+    /// Whether a value was read and the tenure has not been checked since.
     pub(super) const fn is_unguarded(&self) -> bool {
         self.is_unguarded.get()
     }
@@ -53,18 +53,18 @@ impl Sleep {
     }
 }
 
-/// The tenure of a node, asked in the middle of an event.
-pub(super) struct Held<'a> {
+/// A node's tenure, as checked in the middle of an event.
+pub(super) struct SuspendingTenure<'a> {
     pub(super) until_us: Option<u64>,
     pub(super) began_us: u64,
-    /// The clock's rate, by which a sleep is longer or shorter to the node.
+    /// The clock's rate, which scales a suspension as the node measures it.
     pub(super) rate_ppm: u64,
     pub(super) sleep: &'a Sleep,
 }
 
-impl Tenure for Held<'_> {
+impl Tenure for SuspendingTenure<'_> {
     fn is_held(&mut self) -> bool {
-        self.sleep.look();
+        self.sleep.access();
         self.sleep.is_unguarded.set(false);
         let slept_us = self.sleep.slept_us() * self.rate_ppm / 1_000_000;
         let now_us = self.began_us.saturating_add(slept_us);
@@ -92,21 +92,21 @@ impl MapStore {
         &self.entries
     }
 
-    /// What was applied since the last question.
+    /// Takes what was applied since the last call.
     pub(super) fn take_applied(&mut self) -> Vec<Applied> {
         std::mem::take(&mut self.applied)
     }
 }
 
-/// A store, and the sleep of the thread that looks at it.
-pub(super) struct Looked<'a> {
+/// A store whose reads may suspend the thread.
+pub(super) struct SuspendingStore<'a> {
     pub(super) store: &'a mut MapStore,
     pub(super) sleep: &'a Sleep,
 }
 
-impl Store for Looked<'_> {
+impl Store for SuspendingStore<'_> {
     fn get(&mut self, key: &Key) -> Option<Stored> {
-        self.sleep.look();
+        self.sleep.access();
         self.sleep.is_unguarded.set(true);
         self.store.entries.get(key).cloned()
     }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use ultrakv_actors::BootId;
-use ultrakv_cluster::entry::{Ownership, Wish};
+use ultrakv_cluster::entry::{Ownership, SlotTarget};
 use ultrakv_cluster::metadata::{
     Addresses, COMMANDS_VERSION, ClusterId, Command, Done, EntryLogState, Found, MemberCapacity,
     MemberJoin, MemberRecord, MemberStart, MemberState, Outcome, SlotsStage, State, VersionRange,
@@ -15,7 +15,7 @@ use ultrakv_cluster::{Incarnation, NodeId};
 /// The one shard of a simulated node.
 const SHARD: u16 = 0;
 
-/// Members and slots as some entries of the log left them.
+/// The members and slots after applying a prefix of the log.
 pub(super) struct Table {
     state: State,
     view: Option<View>,
@@ -44,9 +44,9 @@ impl Table {
         }
     }
 
-    /// Carries a command out; whether it changed anything.
+    /// Applies a command, and returns whether it changed anything.
     pub(super) fn apply(&mut self, index: u64, command: &Command) -> bool {
-        // Nobody else may hold what is about to change, or all of it is copied.
+        // Drops the view first: while it shares the state, a change would copy all of it.
         self.view = None;
         let outcome = self.state.apply(index, command);
         self.view = Some(self.state.view());
@@ -86,13 +86,13 @@ impl Table {
         record.map_or(&[], |record| &record.targets)
     }
 
-    /// Who is to hold a slot, as the product reads the metadata.
-    pub(super) fn wish(&self, slot: u16) -> Wish {
+    /// The target placement of a slot, derived from the metadata as the product does.
+    pub(super) fn target(&self, slot: u16) -> SlotTarget {
         let slots = self.view.as_ref().map(View::slots);
         let Some(record) = slots.and_then(|slots| slots.get(slot)) else {
-            return Wish::default();
+            return SlotTarget::default();
         };
-        Wish::new(&record.targets, |node| {
+        SlotTarget::new(&record.targets, |node| {
             let member = self.member(*node);
             member.is_some_and(|member| member.state == MemberState::Up)
         })
@@ -106,16 +106,16 @@ impl Table {
         &self.planned
     }
 
-    /// The index of the last change of a node's life that may be granted a tenure.
-    pub(super) fn alive_since(&self, life: Incarnation) -> Option<u64> {
-        let member = self.member(life.node)?;
-        let is_alive = member.boot == life.boot && member.state.is_alive();
+    /// Returns the log index of an incarnation's last state change, if it may be granted a tenure.
+    pub(super) fn alive_since(&self, incarnation: Incarnation) -> Option<u64> {
+        let member = self.member(incarnation.node)?;
+        let is_alive = member.boot == incarnation.boot && member.state.is_alive();
         is_alive.then_some(member.changed_index)
     }
 
-    /// Whether a node's life may be granted a tenure.
-    pub(super) fn is_alive(&self, life: Incarnation) -> bool {
-        self.alive_since(life).is_some()
+    /// Whether an incarnation may be granted a tenure.
+    pub(super) fn is_alive(&self, incarnation: Incarnation) -> bool {
+        self.alive_since(incarnation).is_some()
     }
 
     /// Whether a node is joining, up or draining.
@@ -124,14 +124,14 @@ impl Table {
             .is_some_and(|member| member.state.is_alive())
     }
 
-    /// The shard's life of a node that may hold slots.
+    /// The incarnation of a node's shard, if the node may hold slots.
     pub(super) fn shard(&self, node: NodeId) -> Option<Incarnation> {
         let member = self.member(node)?;
         let boot = shard_boot(member).filter(|_| member.state.is_alive())?;
         Some(Incarnation { node, boot })
     }
 
-    /// Whether two have come to the same.
+    /// Whether two tables have the same state.
     pub(super) fn is_same(&self, other: &Self, slots: u16) -> bool {
         let [one, two] = [self, other].map(|table| table.view.as_ref().map(View::revision));
         one == two
@@ -143,13 +143,13 @@ impl Table {
     }
 }
 
-/// The life of a member's shard.
+/// The boot id of a member's shard.
 pub(super) fn shard_boot(member: &MemberRecord) -> Option<BootId> {
     member.shards.get(&SHARD).copied()
 }
 
-/// A member's life.
-pub(super) const fn life_of(node: NodeId, member: &MemberRecord) -> Incarnation {
+/// A member's current incarnation.
+pub(super) const fn incarnation_of(node: NodeId, member: &MemberRecord) -> Incarnation {
     Incarnation {
         node,
         boot: member.boot,
@@ -165,12 +165,12 @@ pub(super) const fn found() -> Command {
     })
 }
 
-fn about(life: Incarnation) -> MemberJoin {
+fn member_join(incarnation: Incarnation) -> MemberJoin {
     MemberJoin {
-        node: life.node,
+        node: incarnation.node,
         disk: 1,
-        boot: life.boot,
-        name: format!("node-{}", life.node.to_u128()),
+        boot: incarnation.boot,
+        name: format!("node-{}", incarnation.node.to_u128()),
         binary: "simulated".to_owned(),
         versions: VersionRange {
             min: 1,
@@ -187,41 +187,51 @@ fn about(life: Incarnation) -> MemberJoin {
     }
 }
 
-pub(super) fn join(life: Incarnation) -> Command {
-    Command::MemberJoin(about(life))
+pub(super) fn join(incarnation: Incarnation) -> Command {
+    Command::MemberJoin(member_join(incarnation))
 }
 
-pub(super) fn start(life: Incarnation, replaces: BootId) -> Command {
-    let about = about(life);
-    Command::MemberStart(MemberStart { about, replaces })
+pub(super) fn start(incarnation: Incarnation, replaces: BootId) -> Command {
+    let member_join = member_join(incarnation);
+    Command::MemberStart(MemberStart {
+        about: member_join,
+        replaces,
+    })
 }
 
-pub(super) const fn start_shard(life: Incarnation, boot: BootId) -> Command {
+pub(super) const fn start_shard(incarnation: Incarnation, boot: BootId) -> Command {
     let shard = SHARD;
-    Command::ShardStart { life, shard, boot }
+    Command::ShardStart {
+        life: incarnation,
+        shard,
+        boot,
+    }
 }
 
-pub(super) const fn set_log(life: Incarnation) -> Command {
+pub(super) const fn set_log(incarnation: Incarnation) -> Command {
     let state = Some(EntryLogState {
-        id: life.boot,
+        id: incarnation.boot,
         is_failing: false,
     });
-    Command::EntryLogSet { life, state }
+    Command::EntryLogSet {
+        life: incarnation,
+        state,
+    }
 }
 
 pub(super) fn become_state(node: NodeId, member: &MemberRecord, to: MemberState) -> Command {
     Command::MemberState {
-        life: life_of(node, member),
+        life: incarnation_of(node, member),
         from: member.state,
         to,
     }
 }
 
-/// The targets of slots from 0 on; `nodes` are all that the plan is for, named or not.
+/// Builds the command that stages the targets of the slots from 0 on. `nodes` are all nodes of the plan, even those without slots.
 pub(super) fn stage(plan: u64, nodes: &[NodeId], lists: &[Vec<NodeId>]) -> Command {
     let width = lists.iter().map(Vec::len).max().unwrap_or(0);
-    let place = |node: &NodeId| nodes.iter().position(|other| other == node);
-    let number = |node| place(node).and_then(|place| u8::try_from(place).ok());
+    let position = |node: &NodeId| nodes.iter().position(|other| other == node);
+    let number = |node| position(node).and_then(|position| u8::try_from(position).ok());
     let map = lists.iter().flat_map(|list| {
         let numbers = list.iter().map(number).chain(std::iter::repeat(None));
         numbers.take(width).map(|number| number.unwrap_or(u8::MAX))
@@ -235,5 +245,5 @@ pub(super) fn stage(plan: u64, nodes: &[NodeId], lists: &[Vec<NodeId>]) -> Comma
     })
 }
 
-/// A command as logs share it.
+/// A command that several logs share.
 pub(super) type Shared = Arc<Command>;

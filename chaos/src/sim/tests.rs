@@ -8,8 +8,8 @@ const PLAN: Plan = Plan {
     bug: None,
 };
 
-/// Seeds that see the bug; after a change that moves the dice, `ultrakv-sim bugs --seconds-simulated 30` names others.
-const SEEN_BY: [(Bug, u64); 10] = [
+/// A seed that catches each bug. After a change to the random sequence, `ultrakv-sim bugs --seconds-simulated 30` finds new ones.
+const CAUGHT_BY: [(Bug, u64); 10] = [
     (Bug::EpochUnchecked, 6),
     (Bug::AnswerEarly, 1),
     (Bug::TenureFirst, 1),
@@ -23,7 +23,7 @@ const SEEN_BY: [(Bug, u64); 10] = [
 ];
 
 #[test]
-fn nothing_is_wrong_in_a_few_seeds() {
+fn a_few_seeds_have_no_violation() {
     let mut coverage = Coverage::default();
     for seed in 1..=4 {
         let report = run(seed, &PLAN);
@@ -50,7 +50,7 @@ fn no_write_that_was_acknowledged_on_disk_is_lost_in_power_cuts() {
         assert!(report.violation.is_none(), "{report:#?}");
         coverage.merge(&report.coverage);
     }
-    assert!(coverage.count(Seen::Restore) > 0, "{coverage:?}");
+    assert!(coverage.count(CoverageEvent::Restore) > 0, "{coverage:?}");
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn no_replica_holds_a_part_of_a_commit() {
 }
 
 #[test]
-fn a_seed_is_one_run() {
+fn seed_determines_the_run() {
     let [first, second] = [run(7, &PLAN), run(7, &PLAN)];
     assert_eq!(first.digest, second.digest);
     assert_eq!(first.coverage, second.coverage);
@@ -73,8 +73,8 @@ fn a_seed_is_one_run() {
 }
 
 #[test]
-fn each_planted_bug_is_seen() {
-    for (bug, seed) in SEEN_BY {
+fn each_planted_bug_is_caught() {
+    for (bug, seed) in CAUGHT_BY {
         let plan = Plan {
             bug: Some(bug),
             seconds: 30,
@@ -87,6 +87,6 @@ fn each_planted_bug_is_seen() {
         assert!(!violation.is_missing, "{bug:?}: {}", violation.what);
         assert!(!violation.trace.is_empty(), "{bug:?} has no story");
     }
-    let bugs: std::collections::BTreeSet<Bug> = SEEN_BY.into_iter().map(|(bug, _)| bug).collect();
+    let bugs: std::collections::BTreeSet<Bug> = CAUGHT_BY.into_iter().map(|(bug, _)| bug).collect();
     assert_eq!(bugs.len(), Bug::ALL.len());
 }

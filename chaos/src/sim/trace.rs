@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use super::words::Msg;
-use crate::network::{Place, Us};
+use super::messages::Msg;
+use crate::network::{NodeIndex, Us};
 
 /// Lines that are kept.
 const LINES_MAX: usize = 400;
@@ -12,13 +12,13 @@ const LINES_MAX: usize = 400;
 #[derive(Debug, Default)]
 pub(super) struct Trace {
     slot: Option<u16>,
-    /// Nothing is kept of what came later; 0 when nobody wants lines.
+    /// Later events are not recorded; 0 if tracing is off.
     until: Us,
     lines: VecDeque<String>,
 }
 
 impl Trace {
-    /// Lines about one slot, or of none in particular, up to a moment.
+    /// Creates a trace of one slot's events, or only of general ones, up to a time.
     pub(super) const fn of(slot: Option<u16>, until: Us) -> Self {
         Self {
             slot,
@@ -27,7 +27,7 @@ impl Trace {
         }
     }
 
-    /// A line that is about a slot, or about all.
+    /// Records a line about one slot, or a general one.
     pub(super) fn line(&mut self, at: Us, slot: Option<u16>, text: impl FnOnce() -> String) {
         if at > self.until || slot.is_some() && slot != self.slot {
             return;
@@ -40,7 +40,13 @@ impl Trace {
         self.lines.push_back(format!("{:>10} us  {text}", at.0));
     }
 
-    pub(super) fn message(&mut self, at: Us, to: Place, from: Option<Place>, message: &Msg) {
+    pub(super) fn message(
+        &mut self,
+        at: Us,
+        to: NodeIndex,
+        from: Option<NodeIndex>,
+        message: &Msg,
+    ) {
         if at > self.until {
             return;
         }

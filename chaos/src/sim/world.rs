@@ -7,25 +7,25 @@ use ultrakv_cluster::Incarnation;
 use ultrakv_cluster::entry::Ownership;
 use ultrakv_cluster::metadata::{Command, MemberState};
 
-use super::client::{Client, Desk};
+use super::client::{Client, ClientContext};
 use super::clock::Clock;
-use super::coverage::{Coverage, Seen};
-use super::director::{CutKind, Director};
+use super::coverage::{Coverage, CoverageEvent};
 use super::disk::{SimulatedLog, Versions};
-use super::oracle::{Oracle, Wrong};
-use super::process::{Note, Process, Setup, Turn};
+use super::messages::{Msg, Shared, index_of, node_at};
+use super::oracle::{InvariantFailure, Oracle};
+use super::process::{Observation, Process, Setup, StepContext};
+use super::scheduler::{CutKind, FaultScheduler};
 use super::store::Sleep;
 use super::table::Table;
 use super::trace::Trace;
-use super::words::{Msg, Shared, node_at, place_of};
 use crate::consensus::{Consensus, Membership, Persisted, Timing};
 use crate::history::History;
-use crate::network::{Arrival, Network, Place, Us};
+use crate::network::{Arrival, Network, NodeIndex, Us};
 use crate::rng::Rng;
 
 /// Between two ticks of a node.
 const TICK_US: u64 = 10_000;
-/// How long a node sleeps in the middle of a question.
+/// How long a node is suspended in the middle of a request.
 const SLEEP_US_MIN: u64 = 50_000;
 const SLEEP_US_MAX: u64 = 2_500_000;
 
@@ -40,20 +40,20 @@ pub(super) struct Host {
     pub(super) is_retired: bool,
     pub(super) was_started: bool,
     pub(super) is_stopped: bool,
-    /// The number of the sleep that it is in.
+    /// The number of its current suspension.
     asleep: Option<u64>,
-    held: Vec<(Place, Msg)>,
+    held: Vec<(NodeIndex, Msg)>,
     boots: Option<(BootId, BootId)>,
 }
 
 impl Host {
-    /// Whether its process stands still.
-    pub(super) const fn is_still(&self) -> bool {
+    /// Whether its process is paused or suspended.
+    pub(super) const fn is_suspended(&self) -> bool {
         self.is_stopped || self.asleep.is_some()
     }
 }
 
-/// Everything of one run.
+/// The whole state of one run.
 pub(super) struct World {
     pub(super) setup: Setup,
     pub(super) timing: Timing,
@@ -62,35 +62,35 @@ pub(super) struct World {
     pub(super) rng: Rng,
     pub(super) hosts: Vec<Host>,
     pub(super) clients: Vec<Client>,
-    pub(super) director: Director,
-    pub(super) director_place: Place,
+    pub(super) scheduler: FaultScheduler,
+    pub(super) scheduler_index: NodeIndex,
     pub(super) is_calm: bool,
     pub(super) cut: Option<(CutKind, u64)>,
     pub(super) oracle: Oracle,
-    /// What the log says as far as anybody has applied it.
-    pub(super) truth: Table,
-    pub(super) truth_index: u64,
+    /// The reference metadata: the log, as far as any node has applied it.
+    pub(super) reference: Table,
+    pub(super) reference_index: u64,
     pub(super) coverage: Coverage,
     pub(super) history: History,
     pub(super) digest: u64,
     values: u64,
     boots: u128,
     sleeps: u64,
-    /// Places that a client may know of.
-    pub(super) nodes: Vec<Place>,
-    pub(super) wrong: Option<Wrong>,
+    /// The nodes that a client may know of.
+    pub(super) nodes: Vec<NodeIndex>,
+    pub(super) failure: Option<InvariantFailure>,
     pub(super) trace: Trace,
     pub(super) steps: u64,
-    /// When the last copy of something was given up because its node was silent while the others were lost and not yet
-    /// missed. That is a second fault before the first was repaired, for which nothing is promised: the run ends there.
-    pub(super) excuse: Option<Us>,
-    /// A history was too tangled to be judged.
+    /// The time at which a slot's last copy was given up, because its node was unresponsive while the loss of the others was still
+    /// undetected. That is a second fault before the first was repaired, for which there is no guarantee, so the run ends there.
+    pub(super) ended_early_at: Option<Us>,
+    /// Whether a history was too complex to check.
     pub(super) is_undecided: bool,
-    /// Questions of histories that were judged already.
+    /// The number of calls in the histories that were already checked.
     pub(super) calls: usize,
     /// The writes that were acknowledged as being on disk.
     pub(super) on_disk: Versions,
-    /// Whether the power was cut since the history was last judged.
+    /// Whether the power was cut since the history was last checked.
     pub(super) is_power_cut: bool,
 }
 
@@ -98,12 +98,12 @@ impl World {
     pub(super) fn new(
         setup: Setup,
         (timing, membership): (Timing, Membership),
-        (net, director): (Network<Msg>, Director),
+        (net, scheduler): (Network<Msg>, FaultScheduler),
         mut rng: Rng,
         trace: Trace,
     ) -> Self {
-        let places = membership.voters.len() + membership.learners.len();
-        let hosts = (0..places).map(|_| Host {
+        let host_count = membership.voters.len() + membership.learners.len();
+        let hosts = (0..host_count).map(|_| Host {
             clock: Clock::draw(&mut rng),
             disk: None,
             log: None,
@@ -117,19 +117,19 @@ impl World {
         });
         let hosts: Vec<Host> = hosts.collect();
         Self {
-            truth: Table::new(),
+            reference: Table::new(),
             setup,
             timing,
             net,
             rng,
             hosts,
             clients: Vec::new(),
-            director,
-            director_place: 0,
+            scheduler,
+            scheduler_index: 0,
             is_calm: false,
             cut: None,
             oracle: Oracle::default(),
-            truth_index: 0,
+            reference_index: 0,
             coverage: Coverage::default(),
             history: History::new(),
             digest: 0,
@@ -138,50 +138,50 @@ impl World {
             sleeps: 0,
             nodes: Vec::new(),
             membership,
-            wrong: None,
+            failure: None,
             trace,
             steps: 0,
             calls: 0,
             on_disk: Versions::default(),
             is_power_cut: false,
-            excuse: None,
+            ended_early_at: None,
             is_undecided: false,
         }
     }
 
-    pub(super) fn host(&self, place: Place) -> Option<&Host> {
-        self.hosts.get(usize::from(place))
+    pub(super) fn host(&self, node_index: NodeIndex) -> Option<&Host> {
+        self.hosts.get(usize::from(node_index))
     }
 
-    pub(super) fn host_mut(&mut self, place: Place) -> Option<&mut Host> {
-        self.hosts.get_mut(usize::from(place))
+    pub(super) fn host_mut(&mut self, node_index: NodeIndex) -> Option<&mut Host> {
+        self.hosts.get_mut(usize::from(node_index))
     }
 
-    pub(super) fn process(&self, place: Place) -> Option<&Process> {
-        self.host(place)?.process.as_ref()
+    pub(super) fn process(&self, node_index: NodeIndex) -> Option<&Process> {
+        self.host(node_index)?.process.as_ref()
     }
 
     pub(super) fn processes(&self) -> impl Iterator<Item = &Process> {
         self.hosts.iter().filter_map(|host| host.process.as_ref())
     }
 
-    /// Places whose processes run, standing still or not.
-    pub(super) fn running(&self) -> Vec<Place> {
-        self.processes().map(|process| process.place).collect()
+    /// The nodes that have a process, even a paused one.
+    pub(super) fn running(&self) -> Vec<NodeIndex> {
+        self.processes().map(|process| process.node_index).collect()
     }
 
-    /// The leader of the highest term, if it runs and does not stand still.
-    pub(super) fn leader(&self) -> Option<Place> {
+    /// The leader of the highest term, if it is running and not paused.
+    pub(super) fn leader(&self) -> Option<NodeIndex> {
         let leaders = self.processes().filter(|process| process.leads());
         let leader = leaders
             .max_by_key(|process| process.consensus.term())?
-            .place;
+            .node_index;
         let host = self.host(leader)?;
-        (!host.is_still()).then_some(leader)
+        (!host.is_suspended()).then_some(leader)
     }
 
-    pub(super) fn fail(&mut self, wrong: Wrong) {
-        self.wrong.get_or_insert(wrong);
+    pub(super) fn fail(&mut self, failure: InvariantFailure) {
+        self.failure.get_or_insert(failure);
     }
 
     fn draw_boot(&mut self) -> BootId {
@@ -189,13 +189,13 @@ impl World {
         BootId::from_u128(self.boots)
     }
 
-    /// A process begins at a place, with what its disk has.
-    pub(super) fn start(&mut self, place: Place) {
+    /// Starts a node's process from the state on its disk.
+    pub(super) fn start(&mut self, node_index: NodeIndex) {
         let boots = (self.draw_boot(), self.draw_boot());
         let (rng, delay_us) = (self.rng.fork(), self.rng.below(TICK_US));
         let (setup, timing) = (self.setup, self.timing);
         let membership = self.membership.clone();
-        let Some(host) = self.host_mut(place) else {
+        let Some(host) = self.host_mut(node_index) else {
             return;
         };
         if host.process.is_some() || host.is_retired {
@@ -205,26 +205,30 @@ impl World {
         let boots = host.boots.filter(|_| keeps_boots).unwrap_or(boots);
         host.boots = Some(boots);
         host.was_started = true;
-        let node = node_at(place);
-        let [life, shard] = [boots.0, boots.1].map(|boot| Incarnation { node, boot });
+        let node = node_at(node_index);
+        let [incarnation, shard] = [boots.0, boots.1].map(|boot| Incarnation { node, boot });
         let disk = host.disk.take();
-        let disk = disk.unwrap_or_else(|| Consensus::new(place, membership, timing).persisted());
-        let mut process = Process::new(setup, (life, shard), place, disk, rng);
+        let disk =
+            disk.unwrap_or_else(|| Consensus::new(node_index, membership, timing).persisted());
+        let mut process = Process::new(setup, (incarnation, shard), node_index, disk, rng);
         process.log = setup.has_logs.then(|| host.log.take().unwrap_or_default());
         host.process = Some(process);
-        if !self.nodes.contains(&place) {
-            self.nodes.push(place);
+        if !self.nodes.contains(&node_index) {
+            self.nodes.push(node_index);
         }
-        self.net.timer(place, delay_us, Msg::Tick);
+        self.net.timer(node_index, delay_us, Msg::Tick);
         let at = self.net.now();
         self.trace.line(at, None, || {
-            format!("{place} starts as {life:?}, shard {:?}", shard.boot)
+            format!(
+                "{node_index} starts as {incarnation:?}, shard {:?}",
+                shard.boot
+            )
         });
     }
 
     /// A process ends at once; its disk stays.
-    pub(super) fn end(&mut self, place: Place) {
-        let Some(host) = self.host_mut(place) else {
+    pub(super) fn end(&mut self, node_index: NodeIndex) {
+        let Some(host) = self.host_mut(node_index) else {
             return;
         };
         if let Some(mut process) = host.process.take() {
@@ -237,50 +241,50 @@ impl World {
         host.is_stopped = false;
         host.asleep = None;
         host.held.clear();
-        self.net.restart(place);
+        self.net.restart(node_index);
         let at = self.net.now();
-        self.trace.line(at, None, || format!("{place} ends"));
+        self.trace.line(at, None, || format!("{node_index} ends"));
     }
 
-    /// The shard alone begins a new life.
-    pub(super) fn restart_shard(&mut self, place: Place) {
+    /// Restarts only the shard, as a new incarnation.
+    pub(super) fn restart_shard(&mut self, node_index: NodeIndex) {
         let boot = self.draw_boot();
-        let Some(host) = self.host_mut(place) else {
+        let Some(host) = self.host_mut(node_index) else {
             return;
         };
         if let Some(process) = &mut host.process {
-            let node = node_at(place);
+            let node = node_at(node_index);
             process.restart_shard(Incarnation { node, boot });
-            host.boots = host.boots.map(|(life, _)| (life, boot));
+            host.boots = host.boots.map(|(incarnation, _)| (incarnation, boot));
         }
         let at = self.net.now();
         self.trace.line(at, None, || {
-            format!("shard of {place} restarts as {boot:?}")
+            format!("shard of {node_index} restarts as {boot:?}")
         });
     }
 
-    pub(super) fn stop(&mut self, place: Place) {
-        if let Some(host) = self.host_mut(place)
+    pub(super) fn stop(&mut self, node_index: NodeIndex) {
+        if let Some(host) = self.host_mut(node_index)
             && host.process.is_some()
         {
             host.is_stopped = true;
-            self.net.pause(place);
+            self.net.pause(node_index);
         }
     }
 
-    pub(super) fn resume(&mut self, place: Place) {
-        if let Some(host) = self.host_mut(place)
+    pub(super) fn resume(&mut self, node_index: NodeIndex) {
+        if let Some(host) = self.host_mut(node_index)
             && host.is_stopped
         {
             host.is_stopped = false;
             if host.asleep.is_none() {
-                self.net.resume(place);
+                self.net.resume(node_index);
             }
         }
     }
 
-    fn awake(&mut self, place: Place, sleep: u64) {
-        let Some(host) = self.host_mut(place) else {
+    fn awake(&mut self, node_index: NodeIndex, sleep: u64) {
+        let Some(host) = self.host_mut(node_index) else {
             return;
         };
         if host.asleep != Some(sleep) {
@@ -289,18 +293,18 @@ impl World {
         host.asleep = None;
         let held = std::mem::take(&mut host.held);
         if !host.is_stopped {
-            self.net.resume(place);
+            self.net.resume(node_index);
         }
-        self.send_all(place, held);
+        self.send_all(node_index, held);
     }
 
-    fn send_all(&mut self, from: Place, sends: Vec<(Place, Msg)>) {
+    fn send_all(&mut self, from: NodeIndex, sends: Vec<(NodeIndex, Msg)>) {
         for (to, message) in sends {
             self.net.send(from, to, message);
         }
     }
 
-    /// One arrival; gives back what only the director understands.
+    /// Handles one arrival, and returns whether it is a scheduler tick.
     pub(super) fn step(&mut self, arrival: Arrival<Msg>) -> bool {
         self.steps += 1;
         let Arrival {
@@ -310,26 +314,30 @@ impl World {
             if matches!(message, Msg::Tick) {
                 self.net.timer(to, TICK_US, Msg::Tick);
             }
-            self.turn(to, from, message);
+            self.deliver(to, from, message);
             return false;
         }
-        if to == self.director_place {
-            if let Msg::Awake { place, sleep } = message {
-                self.awake(place, sleep);
+        if to == self.scheduler_index {
+            if let Msg::Awake { node_index, sleep } = message {
+                self.awake(node_index, sleep);
                 return false;
             }
             return true;
         }
         let at = usize::from(to) - self.hosts.len();
-        self.with_client(at, |client, desk| client.handle(message, desk));
+        self.with_client(at, |client, context| client.handle(message, context));
         false
     }
 
-    pub(super) fn with_client(&mut self, at: usize, does: impl FnOnce(&mut Client, &mut Desk<'_>)) {
+    pub(super) fn with_client(
+        &mut self,
+        at: usize,
+        action: impl FnOnce(&mut Client, &mut ClientContext<'_>),
+    ) {
         let Some(client) = self.clients.get_mut(at) else {
             return;
         };
-        let mut desk = Desk {
+        let mut context = ClientContext {
             net: &mut self.net,
             history: &mut self.history,
             coverage: &mut self.coverage,
@@ -337,62 +345,62 @@ impl World {
             values: &mut self.values,
             nodes: &self.nodes,
         };
-        does(client, &mut desk);
+        action(client, &mut context);
     }
 
-    /// A process takes one message.
-    pub(super) fn turn(&mut self, place: Place, from: Option<Place>, message: Msg) {
+    /// Has a process handle one message, and checks the result.
+    pub(super) fn deliver(&mut self, node_index: NodeIndex, from: Option<NodeIndex>, message: Msg) {
         let sleep = self.draw_sleep(&message);
         let now = self.net.now();
-        let Some(host) = self.hosts.get_mut(usize::from(place)) else {
+        let Some(host) = self.hosts.get_mut(usize::from(node_index)) else {
             return;
         };
         let Some(process) = &mut host.process else {
             return;
         };
-        self.trace.message(now, place, from, &message);
-        let mut turn = Turn {
+        self.trace.message(now, node_index, from, &message);
+        let mut context = StepContext {
             now_us: host.clock.us(now),
             rate_ppm: host.clock.rate_ppm(),
             sleep,
             sends: Vec::new(),
-            notes: Vec::new(),
+            observations: Vec::new(),
             touched: std::collections::BTreeSet::new(),
         };
         if matches!(message, Msg::Grant(_)) {
-            turn.touched.extend(0..self.setup.slots);
+            context.touched.extend(0..self.setup.slots);
         }
         if let Some(log) = &mut process.log {
             log.unix_ms = now.0 / 1_000;
         }
-        process.handle(from, message, &mut turn);
-        let slept_us = turn.sleep.slept_us();
-        if let Err(wrong) = self.judge(place, &mut turn) {
-            self.fail(wrong);
+        process.handle(from, message, &mut context);
+        let slept_us = context.sleep.slept_us();
+        if let Err(failure) = self.check_step(node_index, &mut context) {
+            self.fail(failure);
         }
         if slept_us == 0 {
-            self.send_all(place, turn.sends);
+            self.send_all(node_index, context.sends);
             return;
         }
-        self.coverage.note(Seen::Stall);
+        self.coverage.note(CoverageEvent::Stall);
         self.sleeps += 1;
         let sleep = self.sleeps;
-        if let Some(host) = self.host_mut(place) {
+        if let Some(host) = self.host_mut(node_index) {
             host.asleep = Some(sleep);
-            host.held = turn.sends;
+            host.held = context.sends;
         }
-        self.net.pause(place);
-        let awake = Msg::Awake { place, sleep };
-        self.net.timer(self.director_place, slept_us, awake);
+        self.net.pause(node_index);
+        let awake = Msg::Awake { node_index, sleep };
+        self.net.timer(self.scheduler_index, slept_us, awake);
         self.trace
-            .line(now, None, || format!("{place} sleeps {slept_us} us"));
+            .line(now, None, || format!("{node_index} sleeps {slept_us} us"));
     }
 
     fn draw_sleep(&mut self, message: &Msg) -> Sleep {
         if self.is_calm || !matches!(message, Msg::Ops { .. }) {
             return Sleep::default();
         }
-        let sleep_ppm = self.director.mood().sleep_ppm;
+        let sleep_ppm = self.scheduler.rates().sleep_ppm;
         if !self.rng.chance_ppm(sleep_ppm) {
             return Sleep::default();
         }
@@ -400,99 +408,109 @@ impl World {
         Sleep::before(self.rng.between(1, 3), for_us)
     }
 
-    fn judge(&mut self, place: Place, turn: &mut Turn) -> Result<(), Wrong> {
-        for note in std::mem::take(&mut turn.notes) {
-            self.judge_note(place, note)?;
+    fn check_step(
+        &mut self,
+        node_index: NodeIndex,
+        context: &mut StepContext,
+    ) -> Result<(), InvariantFailure> {
+        for observation in std::mem::take(&mut context.observations) {
+            self.check_observation(node_index, observation)?;
         }
-        let slots = std::mem::take(&mut turn.touched);
+        let slots = std::mem::take(&mut context.touched);
         for slot in &slots {
-            let host = self.hosts.get_mut(usize::from(place));
+            let host = self.hosts.get_mut(usize::from(node_index));
             if let Some(process) = host.and_then(|host| host.process.as_mut()) {
-                self.oracle.look(process, *slot)?;
+                self.oracle.check_replica(process, *slot)?;
             }
-            self.look_for_two_owners(place, *slot)?;
-            self.look_for_lost_writes(place, *slot)?;
+            self.check_single_owner(node_index, *slot)?;
+            self.check_no_lost_writes(node_index, *slot)?;
         }
-        let process = self.process(place);
+        let process = self.process(node_index);
         if process.is_some_and(|process| process.consensus.is_contradicted()) {
-            let what = format!("node {place} was told to roll back a committed log entry");
-            return Err(Wrong::anywhere(what));
+            let what = format!("node {node_index} was told to roll back a committed log entry");
+            return Err(InvariantFailure::anywhere(what));
         }
         Ok(())
     }
 
-    fn judge_note(&mut self, place: Place, note: Note) -> Result<(), Wrong> {
-        match note {
-            Note::Committed { index, command } => {
+    fn check_observation(
+        &mut self,
+        node_index: NodeIndex,
+        observation: Observation,
+    ) -> Result<(), InvariantFailure> {
+        match observation {
+            Observation::Committed { index, command } => {
                 if self.oracle.committed(index, &command)? {
                     self.apply(index, &command);
                 }
                 Ok(())
             }
-            Note::Led => self.judge_leader(place),
-            Note::Acknowledged { slot, seq } => self.judge_acknowledged(place, slot, seq),
-            Note::OnDisk { slot, key, version } => {
-                self.on_disk.note(slot, key, version);
+            Observation::Led => self.check_leader(node_index),
+            Observation::Acknowledged { slot, seq } => {
+                self.check_acknowledged(node_index, slot, seq)
+            }
+            Observation::OnDisk { slot, key, version } => {
+                self.on_disk.record(slot, key, version);
                 Ok(())
             }
-            Note::Stray { slot } => Err(Wrong::of(
+            Observation::Stray { slot } => Err(InvariantFailure::of(
                 slot,
-                format!("node {place} answered a request twice, or one that was never sent"),
+                format!("node {node_index} answered a request twice, or one that was never sent"),
             )),
-            Note::Unguarded { slot } => Err(Wrong::of(
+            Observation::Unguarded { slot } => Err(InvariantFailure::of(
                 slot,
-                format!("node {place} answered a read without checking its tenure afterwards"),
+                format!("node {node_index} answered a read without checking its tenure afterwards"),
             )),
-            Note::ParkedRead => {
-                self.coverage.note(Seen::ParkedRead);
+            Observation::ParkedRead => {
+                self.coverage.note(CoverageEvent::ParkedRead);
                 Ok(())
             }
         }
     }
 
-    /// Whether a place would serve a slot at this moment.
+    /// Whether a host would serve a slot at this moment.
     fn would_serve(&self, host: &Host, slot: u16) -> bool {
         let Some(process) = &host.process else {
             return false;
         };
         let now_us = host.clock.us(self.net.now());
-        let seat = process.seats.get(&slot);
-        seat.is_some_and(|seat| seat.replica.is_open()) && process.holder.is_held(now_us)
+        let hosted = process.replicas.get(&slot);
+        hosted.is_some_and(|hosted| hosted.replica.is_open()) && process.holder.is_held(now_us)
     }
 
-    pub(super) fn serving(&self, slot: u16) -> Vec<Place> {
+    pub(super) fn serving(&self, slot: u16) -> Vec<NodeIndex> {
         let hosts = self
             .hosts
             .iter()
             .filter(|host| self.would_serve(host, slot));
         let processes = hosts.filter_map(|host| host.process.as_ref());
-        processes.map(|process| process.place).collect()
+        processes.map(|process| process.node_index).collect()
     }
 
-    fn look_for_two_owners(&self, place: Place, slot: u16) -> Result<(), Wrong> {
-        let host = self.host(place);
+    fn check_single_owner(&self, node_index: NodeIndex, slot: u16) -> Result<(), InvariantFailure> {
+        let host = self.host(node_index);
         if !host.is_some_and(|host| self.would_serve(host, slot)) {
             return Ok(());
         }
         let serving = self.serving(slot);
         if serving.len() > 1 {
             let what = format!("nodes {serving:?} all serve the slot, with tenures");
-            return Err(Wrong::of(slot, what));
+            return Err(InvariantFailure::of(slot, what));
         }
         Ok(())
     }
 
-    /// When a leader exists every tenure of former ones is over.
-    fn judge_leader(&mut self, place: Place) -> Result<(), Wrong> {
-        self.coverage.note(Seen::LeaderChange);
+    /// Checks that all tenures from former leaders have expired when a new leader is elected.
+    fn check_leader(&mut self, node_index: NodeIndex) -> Result<(), InvariantFailure> {
+        self.coverage.note(CoverageEvent::LeaderChange);
         let now = self.net.now();
-        let Some(process) = self.process(place) else {
+        let Some(process) = self.process(node_index) else {
             return Ok(());
         };
         let term = process.consensus.term();
         self.trace
-            .line(now, None, || format!("{place} leads term {term}"));
-        if !self.oracle.led(term, place)? {
+            .line(now, None, || format!("{node_index} leads term {term}"));
+        if !self.oracle.record_leader(term, node_index)? {
             return Ok(());
         }
         for host in &self.hosts {
@@ -500,139 +518,161 @@ impl World {
                 && process.holder.is_held(host.clock.us(now))
             {
                 let what = format!(
-                    "node {place} leads term {term} while node {} still holds a tenure",
-                    process.place
+                    "node {node_index} leads term {term} while node {} still holds a tenure",
+                    process.node_index
                 );
-                return Err(Wrong::anywhere(what));
+                return Err(InvariantFailure::anywhere(what));
             }
         }
         Ok(())
     }
 
-    /// Whatever a client is told to be done lies with every member that lives.
-    fn judge_acknowledged(&self, place: Place, slot: u16, seq: u64) -> Result<(), Wrong> {
-        let members = self.truth.ownership(slot);
+    /// Checks that every live in-sync member has an acknowledged write.
+    fn check_acknowledged(
+        &self,
+        node_index: NodeIndex,
+        slot: u16,
+        seq: u64,
+    ) -> Result<(), InvariantFailure> {
+        let members = self.reference.ownership(slot);
         for member in members.into_iter().flat_map(|record| &record.in_sync) {
-            let process = place_of(member.node).and_then(|place| self.process(place));
+            let process = index_of(member.node).and_then(|node_index| self.process(node_index));
             let Some(process) = process.filter(|process| process.shard == *member) else {
                 continue;
             };
-            let last = process.seats.get(&slot).map(|seat| seat.replica.last().0);
+            let last = process
+                .replicas
+                .get(&slot)
+                .map(|hosted| hosted.replica.last().0);
             if last.is_none_or(|last| last < seq) {
                 let what = format!(
-                    "node {place} acknowledged write {seq}; member {} has {last:?}",
-                    process.place
+                    "node {node_index} acknowledged write {seq}; member {} has {last:?}",
+                    process.node_index
                 );
-                return Err(Wrong::of(slot, what));
+                return Err(InvariantFailure::of(slot, what));
             }
         }
         Ok(())
     }
 
-    /// The truth goes on by one command.
+    /// Applies one command to the reference metadata.
     fn apply(&mut self, index: u64, command: &Arc<Command>) {
         let slots = 0..self.setup.slots;
         let before: Vec<_> = slots
-            .map(|slot| self.truth.ownership(slot).cloned())
+            .map(|slot| self.reference.ownership(slot).cloned())
             .collect();
-        let was = member_state(&self.truth, command);
-        self.truth_index = index;
-        if !self.truth.apply(index, command) {
+        let was = member_state(&self.reference, command);
+        self.reference_index = index;
+        if !self.reference.apply(index, command) {
             return;
         }
         let now = self.net.now();
         self.trace
             .line(now, None, || format!("log {index}: {command:?}"));
         for (slot, before) in (0..).zip(before) {
-            let Some((before, after)) = before.zip(self.truth.ownership(slot)) else {
+            let Some((before, after)) = before.zip(self.reference.ownership(slot)) else {
                 continue;
             };
             if before.epoch != after.epoch {
                 self.trace
                     .line(now, Some(slot), || format!("log {index}: {after:?}"));
-                let is_asked = matches!(&**command, Command::SlotChange(_));
-                count_change(&before, after, is_asked, &mut self.coverage);
+                let is_requested = matches!(&**command, Command::SlotChange(_));
+                count_change(&before, after, is_requested, &mut self.coverage);
                 let is_taken = matches!(&**command, Command::NodeDown { .. });
-                let lives = |record: &Ownership| record.in_sync.iter().any(|it| self.lives(*it));
-                if (is_asked || is_taken) && lives(&before) && !lives(after) {
-                    self.excuse.get_or_insert(now);
+                let has_live_member =
+                    |record: &Ownership| record.in_sync.iter().any(|it| self.is_shard_running(*it));
+                if (is_requested || is_taken) && has_live_member(&before) && !has_live_member(after)
+                {
+                    self.ended_early_at.get_or_insert(now);
                 }
             }
         }
         self.count(command, was);
     }
 
-    /// Whether this life of a shard runs.
-    pub(super) fn lives(&self, shard: Incarnation) -> bool {
-        let process = place_of(shard.node).and_then(|place| self.process(place));
+    /// Whether this incarnation of a shard is running.
+    pub(super) fn is_shard_running(&self, shard: Incarnation) -> bool {
+        let process = index_of(shard.node).and_then(|node_index| self.process(node_index));
         process.is_some_and(|process| process.shard == shard)
     }
 
     fn count(&mut self, command: &Command, was: Option<MemberState>) {
         let founders = self.setup.founders;
-        let seen = match command {
+        let event = match command {
             Command::MemberJoin(join) => {
-                let is_late = place_of(join.node).is_some_and(|place| place >= founders);
-                is_late.then_some(Seen::Join)
+                let is_late = index_of(join.node).is_some_and(|node_index| node_index >= founders);
+                is_late.then_some(CoverageEvent::Join)
             }
-            Command::NodeDown { .. } => Some(Seen::NodeDown),
-            Command::SlotRestore(_) => Some(Seen::Restore),
+            Command::NodeDown { .. } => Some(CoverageEvent::NodeDown),
+            Command::SlotRestore(_) => Some(CoverageEvent::Restore),
             Command::MemberState { to, .. } => match (was, to) {
-                (Some(MemberState::Down), MemberState::Up) => Some(Seen::Comeback),
-                (Some(MemberState::Draining), MemberState::Up) => Some(Seen::Undrain),
-                (_, MemberState::Draining) => Some(Seen::Drain),
+                (Some(MemberState::Down), MemberState::Up) => Some(CoverageEvent::Comeback),
+                (Some(MemberState::Draining), MemberState::Up) => Some(CoverageEvent::Undrain),
+                (_, MemberState::Draining) => Some(CoverageEvent::Drain),
                 _ => None,
             },
-            Command::MemberLeave { .. } if was == Some(MemberState::Draining) => Some(Seen::Leave),
+            Command::MemberLeave { .. } if was == Some(MemberState::Draining) => {
+                Some(CoverageEvent::Leave)
+            }
             _ => None,
         };
-        if let Some(seen) = seen {
-            self.coverage.note(seen);
+        if let Some(event) = event {
+            self.coverage.note(event);
         }
     }
 
-    /// What the log may yet say: the truth, and the truth with each member's log behind it.
-    pub(super) fn possible_truths(&self) -> Vec<Table> {
-        let mut truths = vec![self.truth.clone()];
+    /// Returns the states that the metadata may still reach: the reference state, and that state with the rest of each member's log
+    /// applied.
+    pub(super) fn possible_states(&self) -> Vec<Table> {
+        let mut states = vec![self.reference.clone()];
         for host in &self.hosts {
             let disk = match (&host.process, &host.disk) {
-                (Some(process), _) => Some(process.consensus.commands_after(self.truth_index)),
-                (None, Some(disk)) => Some(disk.commands_after(self.truth_index)),
+                (Some(process), _) => Some(process.consensus.commands_after(self.reference_index)),
+                (None, Some(disk)) => Some(disk.commands_after(self.reference_index)),
                 (None, None) => None,
             };
             let Some(rest) = disk.filter(|rest| !rest.is_empty()) else {
                 continue;
             };
-            let mut truth = self.truth.clone();
+            let mut reference = self.reference.clone();
             for (index, command) in rest {
-                truth.apply(index, command);
+                reference.apply(index, command);
             }
-            truths.push(truth);
+            states.push(reference);
         }
-        truths
+        states
     }
 }
 
 fn member_state(table: &Table, command: &Command) -> Option<MemberState> {
-    let (Command::MemberState { life, .. } | Command::MemberLeave { life }) = command else {
+    let (Command::MemberState {
+        life: incarnation, ..
+    }
+    | Command::MemberLeave { life: incarnation }) = command
+    else {
         return None;
     };
-    table.member(life.node).map(|member| member.state)
+    table.member(incarnation.node).map(|member| member.state)
 }
 
-/// What became of a slot's members: by their own wish, or by the end of a life.
-fn count_change(before: &Ownership, after: &Ownership, is_asked: bool, coverage: &mut Coverage) {
+/// Counts a change of a slot's members, which was either requested by them or caused by the end of an incarnation.
+fn count_change(
+    before: &Ownership,
+    after: &Ownership,
+    is_requested: bool,
+    coverage: &mut Coverage,
+) {
     let has = |record: &Ownership, member| record.in_sync.contains(member);
     let is_added = after.in_sync.iter().any(|member| !has(before, member));
     let is_removed = before.in_sync.iter().any(|member| !has(after, member));
     let is_moved = before.owner().is_some() && before.owner() != after.owner();
-    match (is_asked, is_moved) {
+    match (is_requested, is_moved) {
         (true, _) => {
-            coverage.add(Seen::JoinDone, u64::from(is_added));
-            coverage.add(Seen::Removal, u64::from(is_removed));
-            coverage.add(Seen::HandOver, u64::from(is_moved && !is_removed));
+            coverage.add(CoverageEvent::JoinDone, u64::from(is_added));
+            coverage.add(CoverageEvent::Removal, u64::from(is_removed));
+            coverage.add(CoverageEvent::HandOver, u64::from(is_moved && !is_removed));
         }
-        (false, true) => coverage.add(Seen::Promotion, u64::from(after.owner().is_some())),
+        (false, true) => coverage.add(CoverageEvent::Promotion, u64::from(after.owner().is_some())),
         (false, false) => {}
     }
 }

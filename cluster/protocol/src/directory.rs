@@ -34,8 +34,8 @@ pub use batch::{
 };
 pub use freeze::{Freeze, FreezeBusy};
 use incarnation::Incarnations;
-pub use incarnation::{LIVES_MAX, Life};
-pub use key::{Accept, DirectoryKey, Form, Place, Tier};
+pub use incarnation::{DirectoryIncarnation, INCARNATIONS_MAX};
+pub use key::{Accept, DirectoryKey, Form, RecordLocation, Tier};
 use parking_lot::{Mutex, RwLock};
 pub use partition::HOLDERS_MAX;
 use partition::Partition;
@@ -44,13 +44,18 @@ pub use reporter::{Dropped, Reporter};
 pub use snapshot::{Rebuild, SNAPSHOT_CHUNK_BYTES_MAX, SnapshotError};
 use ultrakv_cache::SLOT_COUNT;
 
-/// Bytes that a listed block is charged with: its row at the lowest fill of a table (32 × 5 ÷ 2), and a partition's
-/// share.
-const RECORD_CHARGE_BYTES: u64 = 88;
-/// Bytes of a holder beside its row, with its part of the list that it is in: a list of one costs most.
-const BESIDE_CHARGE_BYTES: u64 = 128;
+// Earlier names, which released programs use.
+pub use self::{
+    DirectoryIncarnation as Life, INCARNATIONS_MAX as LIVES_MAX, RecordLocation as Place,
+};
 
-/// Neighbouring locks would share a cache line, and readers of one partition wait for the writer of the other.
+/// Bytes charged per listed block: its row at the table's lowest fill (32 × 5 ÷ 2), plus its share of a partition.
+const RECORD_CHARGE_BYTES: u64 = 88;
+/// Bytes charged per overflow holder, including its share of the overflow list. A list of one is the worst case.
+const OVERFLOW_CHARGE_BYTES: u64 = 128;
+
+/// A partition aligned to a cache line. Otherwise neighbouring locks would share a line, and one partition's writer would slow the
+/// other's readers.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Cell {
@@ -61,48 +66,47 @@ struct Cell {
 #[derive(Debug)]
 pub struct Directory {
     cells: Box<[Cell]>,
-    /// Read by every lookup; written only when a life begins or ends, never by an ordinary report.
-    lives: RwLock<Incarnations>,
+    /// Read by every lookup. Written only when an incarnation begins or ends, never by an ordinary report.
+    incarnations: RwLock<Incarnations>,
     writer: Mutex<Writer>,
 }
 
 /// How much the directory holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct DirectoryStats {
-    /// Blocks listed, those among them that only void lives hold and that no sweep has reached.
+    /// Listed blocks, including those held only by invalidated incarnations and not yet swept.
     pub records: u64,
-    /// Holders named by living lives, over all blocks.
+    /// Holders with a live incarnation, summed over all blocks.
     pub holders: u64,
-    /// Holders named by void lives that no sweep has reached.
+    /// Holders with an invalidated incarnation that are not yet swept.
     pub void_holders: u64,
-    /// Lives that live.
+    /// Live incarnations.
     pub lives: u64,
     /// Bytes charged against the limit.
     pub charged_bytes: u64,
     /// The limit.
     pub bytes_max: u64,
-    /// Additions refused for want of memory since this process began.
+    /// Additions refused for lack of memory since this process started.
     pub refused: u64,
 }
 
 impl Directory {
-    /// An empty directory that charges at most `bytes_max` bytes.
+    /// Creates an empty directory that charges at most `bytes_max` bytes.
     ///
-    /// A block is charged by what it costs when its table is at its emptiest, so the memory of the tables stays below
-    /// the limit; the locks, about 1.5 MB, come on top, and while a snapshot is made, at worst one more copy of the
-    /// rows. `bytes_max` decides what is refused, so every replica must be given the same: it belongs into the
-    /// replicated configuration, not into a node's.
+    /// Each block is charged its cost at the table's lowest fill, so the tables stay below the limit. The locks add about 1.5 MB,
+    /// and a snapshot in progress adds at worst one more copy of the rows. `bytes_max` decides which additions are refused, so it
+    /// must be equal on all replicas: it belongs in the replicated configuration, not in a node's.
     #[must_use]
     pub fn new(bytes_max: u64) -> Arc<Self> {
-        Arc::new(Self::of(
+        Arc::new(Self::from_parts(
             Incarnations::new(),
             Writer::new(bytes_max),
             |_| Partition::new(),
         ))
     }
 
-    fn of(
-        lives: Incarnations,
+    fn from_parts(
+        incarnations: Incarnations,
         writer: Writer,
         mut partition: impl FnMut(u16) -> Partition,
     ) -> Self {
@@ -111,7 +115,7 @@ impl Directory {
         });
         Self {
             cells: cells.collect(),
-            lives: RwLock::new(lives),
+            incarnations: RwLock::new(incarnations),
             writer: Mutex::new(writer),
         }
     }
@@ -122,12 +126,12 @@ impl Directory {
             .map(|cell| &cell.partition)
     }
 
-    /// How much it holds.
+    /// Returns the directory's size statistics.
     #[must_use]
     pub fn stats(&self) -> DirectoryStats {
         let writer = self.writer.lock();
-        let lives = self.lives.read();
-        writer.stats(&lives)
+        let incarnations = self.incarnations.read();
+        writer.stats(&incarnations)
     }
 
     /// Bytes of memory of the tables, counted one by one; for reports and tests, since it visits every partition.

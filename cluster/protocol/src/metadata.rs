@@ -48,7 +48,7 @@ pub const COMMANDS_VERSION: u16 = 5;
 /// Bytes of a name, an address or a zone.
 pub const TEXT_BYTES_MAX: usize = 255;
 
-/// The id of a cluster, drawn at its founding.
+/// The id of a cluster, generated randomly at its founding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterId(pub u128);
 

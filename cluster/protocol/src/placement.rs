@@ -27,26 +27,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use draft::Draft;
-pub use halt::{halted, is_whole};
+pub use halt::{halted, is_fully_replicated};
 pub use stage::stages;
 use ultrakv_wire::NodeId;
 
 use crate::metadata::{COPIES_MAX, MemberState, Members, Slots};
 
-/// The nodes that are to hold one slot, the wanted owner first.
+// Earlier names, which released programs use.
+pub use self::is_fully_replicated as is_whole;
+
+/// The target nodes of one slot, the target owner first.
 pub type Targets = Arc<[NodeId]>;
 
-/// Copies of each slot where nobody says how many.
+/// The default number of copies of each slot.
 pub const COPIES_DEFAULT: usize = 3;
 
-/// What a node may be given.
+/// How many slots a node may be assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Share {
-    /// As much as its capacity is of the whole.
+    /// A share in proportion to its capacity.
     Full,
-    /// Nothing new: it is down, or not ready. It keeps what it has, up to its share.
+    /// No new slots, because it is down or not ready. It keeps its current slots, up to its share.
     Present,
-    /// Nothing: it is drained.
+    /// No slots, because it is being drained.
     Nothing,
 }
 
@@ -55,11 +58,11 @@ pub enum Share {
 pub struct PlanNode {
     /// The node.
     pub node: NodeId,
-    /// What it can hold, in bytes; only the ratio to others counts.
+    /// Its capacity in bytes. Only the ratio to other nodes matters.
     pub capacity_bytes: u64,
-    /// Its failure zone; empty when it has no label, and then it shares none.
+    /// Its failure zone. Empty if it has no label, which counts as a zone of its own.
     pub zone: String,
-    /// What it may be given.
+    /// How many slots it may be assigned.
     pub share: Share,
 }
 
@@ -75,13 +78,13 @@ pub struct Quota {
 /// Why there is no plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// Nobody may be given slots.
+    /// No node may be assigned slots.
     #[error("no member is eligible to hold slots")]
     NoNode,
-    /// A number of copies that no slot can have.
+    /// The number of copies is out of range.
     #[error("a slot has 1 to {COPIES_MAX} copies, not {copies}")]
     Copies {
-        /// How many were wanted.
+        /// The requested number.
         copies: usize,
     },
 }
@@ -106,7 +109,7 @@ impl PlanError {
     }
 }
 
-/// The members as the planner sees them by their states alone. One that is joining or down keeps what it has.
+/// The planner's input, derived from the members' states alone. A joining or down member keeps its slots.
 pub fn plan_nodes(members: &Members) -> Vec<PlanNode> {
     let nodes = members.present().map(|(node, record)| PlanNode {
         node,
@@ -130,17 +133,17 @@ pub fn present(slots: &Slots) -> Vec<Targets> {
         .collect()
 }
 
-/// Makes the next plan of the present one, slot by slot. Each gets as many copies as are wanted and there are nodes for; a
-/// slot of nodes that may be given nothing new can have fewer.
+/// Computes the next plan from the current one, slot by slot. Each slot gets `copies` targets, limited by the number of nodes. It
+/// may get fewer if some nodes may not gain slots.
 ///
 /// # Errors
-/// [`PlanError`].
+/// [`PlanError`] if `copies` is out of range or no node may be assigned slots.
 pub fn plan(
     nodes: &[PlanNode],
     copies: usize,
     present: &[Targets],
 ) -> Result<Vec<Targets>, PlanError> {
-    let mut draft = drafted(nodes, copies, present)?;
+    let mut draft = new_draft(nodes, copies, present)?;
     let quotas = quota::of(&draft);
     owners::assign(&mut draft, &quotas);
     draft.trim(&quotas);
@@ -149,23 +152,23 @@ pub fn plan(
     Ok(draft.targets().collect())
 }
 
-/// What each node is to have of so many slots, without the plan that gives it. `held` tells what it has by the present one.
+/// Computes each node's quota of `slots` slots without making a plan. `held` returns a node's counts in the current plan.
 ///
 /// # Errors
-/// [`PlanError`].
+/// [`PlanError`] if `copies` is out of range or no node may be assigned slots.
 pub fn quotas(
     nodes: &[PlanNode],
     copies: usize,
     slots: u32,
     held: impl Fn(NodeId) -> Quota,
 ) -> Result<BTreeMap<NodeId, Quota>, PlanError> {
-    let draft = drafted(nodes, copies, &[])?;
-    let spots = draft.spots.iter().map(|spot| spot.id);
-    let held: Vec<Quota> = spots.clone().map(held).collect();
-    Ok(spots.zip(quota::given(&draft, slots, &held)).collect())
+    let draft = new_draft(nodes, copies, &[])?;
+    let ids = draft.draft_nodes.iter().map(|draft_node| draft_node.id);
+    let held: Vec<Quota> = ids.clone().map(held).collect();
+    Ok(ids.zip(quota::for_counts(&draft, slots, &held)).collect())
 }
 
-fn drafted(nodes: &[PlanNode], copies: usize, present: &[Targets]) -> Result<Draft, PlanError> {
+fn new_draft(nodes: &[PlanNode], copies: usize, present: &[Targets]) -> Result<Draft, PlanError> {
     if !(1..=COPIES_MAX).contains(&copies) {
         return Err(PlanError::Copies { copies });
     }

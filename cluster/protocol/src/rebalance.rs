@@ -1,4 +1,4 @@
-//! The rebalancer (*steward*) on the leader: plans slot moves, advances jobs, and raises the cluster's command version.
+//! The rebalancer on the leader: plans slot moves, advances jobs, and raises the cluster's command version.
 //!
 //! It is a pure function from the metadata and the time to commands. All of them are compare-and-set, so a later leader continues
 //! where this one stopped. Once a plan is staged, the replicas move the slots themselves; nothing here waits for them.
@@ -27,18 +27,23 @@ use crate::metadata::{
 };
 use crate::placement::{self, PlanNode, Share};
 
-/// What the steward is told once.
+// Earlier names, which released programs use.
+pub use self::{
+    Rebalancer as Steward, RebalancerContext as StewardWorld, RebalancerRules as StewardRules,
+};
+
+/// The rebalancer's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct StewardRules {
-    /// Nodes that hold each slot's entries, when there are as many.
+pub struct RebalancerRules {
+    /// Copies of each slot's entries, if there are that many nodes.
     pub copies: usize,
-    /// How long a member may be away before its part of the plan goes to others, in milliseconds.
+    /// How long a member may be away before its slots are planned for other members, in milliseconds.
     pub grace_ms: u64,
-    /// A job's progress is told at most this often, in milliseconds.
+    /// Minimum interval between progress updates of a job, in milliseconds.
     pub report_ms: u64,
 }
 
-impl Default for StewardRules {
+impl Default for RebalancerRules {
     fn default() -> Self {
         Self {
             copies: 3,
@@ -48,35 +53,35 @@ impl Default for StewardRules {
     }
 }
 
-/// What one decision is made with, besides the metadata.
-pub struct StewardWorld<'a> {
+/// The inputs of one decision besides the metadata.
+pub struct RebalancerContext<'a> {
     /// The time on this node's monotonic clock.
     pub now: Now,
-    /// The time for people.
+    /// The wall-clock time, in Unix milliseconds.
     pub unix_ms: u64,
-    /// Draws the id of a new job.
+    /// Generates the id of a new job.
     pub draw: &'a mut dyn FnMut() -> JobId,
 }
 
-/// One leadership's steward.
+/// The rebalancer for one period of leadership.
 #[derive(Debug)]
-pub struct Steward {
-    rules: StewardRules,
-    /// Since when each life is not up, as this steward has seen it.
+pub struct Rebalancer {
+    rules: RebalancerRules,
+    /// When this rebalancer first saw each incarnation not up.
     away: BTreeMap<Incarnation, Now>,
-    /// Since when each life is down, likewise.
+    /// When this rebalancer first saw each incarnation down.
     down: BTreeMap<Incarnation, Now>,
-    /// When each job's progress was told last.
+    /// When each job's progress was last reported.
     reported: BTreeMap<JobId, Now>,
-    /// What the last plan was made from, so that nothing is planned twice.
+    /// The inputs of the last plan, so that it is not computed twice.
     planned: Option<(Vec<PlanNode>, u64, Option<JobState>)>,
     is_planning: bool,
 }
 
-impl Steward {
-    /// A steward that has seen nothing yet: whoever is away gets the whole grace from it.
+impl Rebalancer {
+    /// Creates a rebalancer without history, so a member that is away gets the full grace period.
     #[must_use]
-    pub const fn new(rules: StewardRules) -> Self {
+    pub const fn new(rules: RebalancerRules) -> Self {
         Self {
             rules,
             away: BTreeMap::new(),
@@ -87,35 +92,43 @@ impl Steward {
         }
     }
 
-    /// What is to be proposed now; asked again after every change of the metadata, and now and then.
-    pub fn decide(&mut self, view: &View, world: &mut StewardWorld<'_>) -> Vec<Command> {
-        self.note_away(view, world.now);
+    /// Returns the commands to propose now. Call it after every metadata change, and periodically.
+    pub fn decide(&mut self, view: &View, context: &mut RebalancerContext<'_>) -> Vec<Command> {
+        self.track_away(view, context.now);
         let mut commands = Vec::new();
-        self.see_to_plan(view, world.now, &mut commands);
-        // While a plan is on its way nothing is where it is to be, whatever the present one says.
+        self.update_plan(view, context.now, &mut commands);
+        // While a new plan is being staged, slots do not count as settled, even if they match the current plan.
         self.is_planning = !commands.is_empty();
-        Self::see_to_joins(view, world, &mut commands);
-        self.see_to_jobs(view, world, &mut commands);
+        Self::create_join_jobs(view, context, &mut commands);
+        self.advance_jobs(view, context, &mut commands);
         commands.extend(raise(view));
         commands
     }
 
-    /// What was decided last was not agreed on. The plan in it is made again: nothing else would bring it back while all stays as it is.
+    /// Forces a new plan after the last decision was not committed. Otherwise unchanged inputs would never produce that plan again.
     pub fn plan_again(&mut self) {
         self.planned = None;
     }
 
-    fn note_away(&mut self, view: &View, now: Now) {
-        let lives = |is_so: fn(MemberState) -> bool| -> BTreeSet<Incarnation> {
+    fn track_away(&mut self, view: &View, now: Now) {
+        let incarnations = |predicate: fn(MemberState) -> bool| -> BTreeSet<Incarnation> {
             let members = view.members().present();
-            let members = members.filter(|(_, record)| is_so(record.state));
-            members.map(life_of).collect()
+            let members = members.filter(|(_, record)| predicate(record.state));
+            members.map(incarnation_of).collect()
         };
-        note(&mut self.away, &lives(|is| is != MemberState::Up), now);
-        note(&mut self.down, &lives(|is| is == MemberState::Down), now);
+        track_since(
+            &mut self.away,
+            &incarnations(|state| state != MemberState::Up),
+            now,
+        );
+        track_since(
+            &mut self.down,
+            &incarnations(|state| state == MemberState::Down),
+            now,
+        );
     }
 
-    /// What a member may be given in a plan that is made now.
+    /// A member's share in a plan made now.
     fn share(&self, view: &View, (node, record): (NodeId, &MemberRecord), now: Now) -> Share {
         let mut jobs = view.jobs().running();
         let is_drained = jobs.any(|job| {
@@ -131,7 +144,7 @@ impl Steward {
             }
             MemberState::Up => Share::Full,
             MemberState::Joining | MemberState::Draining | MemberState::Down => {
-                let since = self.away.get(&life_of((node, record)));
+                let since = self.away.get(&incarnation_of((node, record)));
                 let since = since.copied().unwrap_or(now);
                 if now.since_ms(since) < self.rules.grace_ms {
                     Share::Present
@@ -142,7 +155,7 @@ impl Steward {
         }
     }
 
-    fn see_to_plan(&mut self, view: &View, now: Now, commands: &mut Vec<Command>) {
+    fn update_plan(&mut self, view: &View, now: Now, commands: &mut Vec<Command>) {
         let nodes: Vec<PlanNode> = view
             .members()
             .present()
@@ -155,43 +168,48 @@ impl Steward {
             .collect();
         let halt = jobs::halt(view);
         let is_stopping = halt == Some(JobState::Cancelling);
-        let made_from = (nodes, view.slots().plan(), halt);
-        // While a spread stops, some slots still change hands: where they are is looked at anew.
-        if self.planned.as_ref() == Some(&made_from) && !is_stopping {
+        let inputs = (nodes, view.slots().plan(), halt);
+        // While a rebalance is being cancelled, some slots still move, so their placement is checked again.
+        if self.planned.as_ref() == Some(&inputs) && !is_stopping {
             return;
         }
-        let (nodes, copies) = (&made_from.0, self.rules.copies);
+        let (nodes, copies) = (&inputs.0, self.rules.copies);
         let present = placement::present(view.slots());
         let next = if is_stopping {
             Some(placement::halted(nodes, view.slots()))
-        } else if halt.is_some() && placement::is_whole(nodes, copies, &present) {
+        } else if halt.is_some() && placement::is_fully_replicated(nodes, copies, &present) {
             None
         } else {
-            // Without a node that may be given slots there is no plan, and the present one stays.
+            // If no node may be assigned slots, there is no new plan and the current one stays.
             placement::plan(nodes, copies, &present).ok()
         };
         if let Some(next) = next {
             let stages = placement::stages(view.slots().plan(), &present, &next);
             commands.extend(stages.into_iter().map(Command::SlotsStage));
         }
-        self.planned = Some(made_from);
+        self.planned = Some(inputs);
     }
 }
 
-fn life_of((node, record): (NodeId, &MemberRecord)) -> Incarnation {
+fn incarnation_of((node, record): (NodeId, &MemberRecord)) -> Incarnation {
     let boot = record.boot;
     Incarnation { node, boot }
 }
 
-/// Notes since when lives are so, and forgets those that are not.
-fn note(known: &mut BTreeMap<Incarnation, Now>, lives: &BTreeSet<Incarnation>, now: Now) {
-    known.retain(|life, _| lives.contains(life));
-    for life in lives {
-        known.entry(*life).or_insert(now);
+/// Records when each of `incarnations` was first seen, and forgets all other incarnations.
+fn track_since(
+    known: &mut BTreeMap<Incarnation, Now>,
+    incarnations: &BTreeSet<Incarnation>,
+    now: Now,
+) {
+    known.retain(|incarnation, _| incarnations.contains(incarnation));
+    for incarnation in incarnations {
+        known.entry(*incarnation).or_insert(now);
     }
 }
 
-/// The cluster's next version, once every member's binary understands it: commands that came with it are refused until then.
+/// Returns the command that raises the cluster's version, once every member's binary supports the next one. Commands of that
+/// version are refused until then.
 fn raise(view: &View) -> Option<Command> {
     let (from, to) = (view.version(), view.version().checked_add(1)?);
     let mut members = view.members().present();

@@ -21,6 +21,7 @@ mod capacity;
 mod commit;
 mod durable;
 mod environment;
+mod fault_injection;
 mod follower;
 mod group;
 mod guard;
@@ -34,7 +35,6 @@ mod plan;
 mod prepared;
 mod read;
 mod request;
-mod sabotage;
 mod stream;
 mod target;
 mod types;
@@ -42,21 +42,28 @@ mod types;
 #[cfg(test)]
 mod tests;
 
-pub use capacity::Rooms;
+pub use capacity::PeerCapacities;
 pub use commit::{COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, GROUPS_SINCE, Step};
 pub use environment::{Full, Page, Store, Tenure, World};
+#[cfg(feature = "sabotage")]
+pub use fault_injection::InjectedFaults;
 pub use guard::{GUARD_BYTES_MAX, GUARD_MARK, GUARDS_SINCE};
 pub use log::{Log, LogImage, LogRecord};
 pub use machine::{Replica, Timing};
-pub use message::{Effect, Event, Message, Progress, Proposal, Why};
+pub use message::{Effect, Event, Message, Progress, Proposal, ProposalReason};
 pub use owner::{JOINERS_MAX, PARKED_MAX};
-pub use plan::{Haste, Wanted, haste, is_going, is_moving, wanted};
+pub use plan::{PlanAction, Urgency, is_giving_up, is_moving, next_action, urgency};
 pub use prepared::{PREPARED_BYTES_MAX, PREPARED_MAX};
-pub use request::{Answer, Delay, Found, OnlyIf, Op, Refusal, Request};
-#[cfg(feature = "sabotage")]
-pub use sabotage::Sabotage;
-pub use target::Wish;
+pub use request::{Delay, Found, OnlyIf, Op, Refusal, Request, SlotResponse};
+pub use target::SlotTarget;
 pub use types::{
     Change, CopyEntry, Key, NAME_BYTES_MAX, Ownership, RECORD_BYTES_MAX, Record, Seq, Stored,
     Value, Version,
+};
+
+// Earlier names, which released programs use.
+pub use self::{
+    InjectedFaults as Sabotage, PeerCapacities as Rooms, PlanAction as Wanted,
+    ProposalReason as Why, SlotResponse as Answer, SlotTarget as Wish, Urgency as Haste,
+    is_giving_up as is_going, next_action as wanted, urgency as haste,
 };

@@ -45,26 +45,29 @@ use serde::{Deserialize, Serialize};
 use ultrakv_wire::Incarnation;
 
 pub use grantor::{Grantor, GrantorTiming, Round, StillHeld, WAITING_MAX};
-pub use holder::{ASKS_MAX, Holder};
+pub use holder::{Holder, REQUESTS_MAX};
 
-/// A node asks for a tenure. May be lost, repeated and reordered.
+// Earlier names, which released programs use.
+pub use self::{REQUESTS_MAX as ASKS_MAX, TenureRequest as TenureAsk};
+
+/// A node's request for a tenure. May be lost, duplicated and reordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TenureAsk {
-    /// Who asks, in which life.
+pub struct TenureRequest {
+    /// The requesting node's incarnation.
     pub holder: Incarnation,
-    /// Its number for this question.
+    /// The holder's number for this request.
     pub number: u64,
-    /// Up to where its replicas have heard the log. They must know of the node's own coming up before they serve.
+    /// The log index up to which the node's replicas have been updated. They must know that the node came up before they serve.
     pub applied_index: u64,
 }
 
-/// The leader's answer. May be lost, repeated and reordered.
+/// The leader's grant of a tenure. May be lost, duplicated and reordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenureGrant {
-    /// Who may serve.
+    /// The incarnation that may serve.
     pub holder: Incarnation,
-    /// The question's number.
+    /// The number of the request.
     pub number: u64,
-    /// For how long after the question was sent, in microseconds.
+    /// The tenure's length from when the request was sent, in microseconds.
     pub tenure_us: u64,
 }

@@ -17,82 +17,83 @@ use ultrakv_cluster_protocol::metadata::{Command, EntryBuilder, Outcome};
 
 use super::control::ControlError;
 use super::registry;
-use super::types::{Batch, RaftTypes, Traced};
+use super::types::{AppendTrace, Batch, RaftTypes};
 
-/// Commands that wait for a log item.
+/// The maximum number of queued commands.
 const WAITING_MAX: usize = 16_384;
-/// And their bytes.
+/// The maximum total size of queued commands.
 const WAITING_BYTES_MAX: usize = 32 << 20;
-/// Log items that were proposed and are not committed: each holds 64 KiB at most.
-const FLIGHT_MAX: usize = 64;
-/// While this many are under way an item waits until it is full: the later ones cost a flush each and gain nothing.
+/// The maximum number of proposed but uncommitted log entries; each holds at most 64 KiB.
+const IN_FLIGHT_MAX: usize = 64;
+/// With this many entries in flight, the next one waits until it is full: further small entries would cost a flush each and gain
+/// nothing.
 const EAGER_MAX: usize = 2;
-/// What is counted for a command beside its records.
+/// The size that is charged for a command, in addition to its records.
 const COMMAND_BYTES: usize = 512;
 
-pub(super) type Answer = Result<Vec<Outcome>, ControlError>;
+pub(super) type ProposalResult = Result<Vec<Outcome>, ControlError>;
 
 /// The result of one proposed command.
 enum CommandResult {
     Done(Outcome),
     /// It never reached the log.
-    Not(ControlError),
-    /// It may have.
+    NotProposed(ControlError),
+    /// It may have reached the log.
     Unknown,
 }
 
 struct JobState {
-    fates: Vec<Option<CommandResult>>,
+    results: Vec<Option<CommandResult>>,
     left: usize,
     is_taken: bool,
-    is_gone: bool,
-    answer: Option<oneshot::Sender<Answer>>,
+    is_cancelled: bool,
+    sender: Option<oneshot::Sender<ProposalResult>>,
 }
 
-/// The commands of one call. They may be spread over several log items.
+/// The commands of one call. They may be spread over several log entries.
 struct Job(Mutex<JobState>);
 
 impl Job {
-    /// Takes it for a log item, unless its caller left before.
+    /// Marks the job as taken for a log entry, unless its caller has cancelled. Returns whether it was taken.
     fn take(&self) -> bool {
         let mut state = self.0.lock();
-        state.is_taken = !state.is_gone;
+        state.is_taken = !state.is_cancelled;
         state.is_taken
     }
 
-    /// The caller leaves; whether nothing of it was or will be proposed.
-    fn leave(&self) -> bool {
+    /// Cancels the job, and returns whether it is certain that none of it was or will be proposed.
+    fn cancel(&self) -> bool {
         let mut state = self.0.lock();
-        state.is_gone = !state.is_taken;
-        state.is_gone
+        state.is_cancelled = !state.is_taken;
+        state.is_cancelled
     }
 
-    fn settle(&self, place: usize, fate: CommandResult) {
+    fn settle(&self, index: usize, result: CommandResult) {
         let mut state = self.0.lock();
-        let Some(slot) = state.fates.get_mut(place).filter(|slot| slot.is_none()) else {
+        let Some(slot) = state.results.get_mut(index).filter(|slot| slot.is_none()) else {
             return;
         };
-        *slot = Some(fate);
+        *slot = Some(result);
         state.left -= 1;
         if state.left == 0
-            && let Some(answer) = state.answer.take()
+            && let Some(sender) = state.sender.take()
         {
-            let fates = std::mem::take(&mut state.fates);
-            // A caller that left is told nothing.
-            let _ = answer.send(sum(fates));
+            let results = std::mem::take(&mut state.results);
+            // The caller may have stopped waiting.
+            let _ = sender.send(combine(results));
         }
     }
 }
 
-/// All done, or certainly none done, or not known.
-fn sum(fates: Vec<Option<CommandResult>>) -> Answer {
-    let mut outcomes = Vec::with_capacity(fates.len());
-    let (mut refused, count) = (None, fates.len());
+/// Combines the commands' results: all applied, certainly none applied, or unknown.
+fn combine(results: Vec<Option<CommandResult>>) -> ProposalResult {
+    let mut outcomes = Vec::with_capacity(results.len());
+    let (mut refused, count) = (None, results.len());
     let mut refusals = 0;
-    for fate in fates {
-        match fate {
+    for result in results {
+        match result {
             Some(CommandResult::Done(outcome)) => outcomes.push(outcome),
-            Some(CommandResult::Not(error)) => {
+            Some(CommandResult::NotProposed(error)) => {
                 refusals += 1;
                 refused = Some(error);
             }
@@ -106,28 +107,28 @@ fn sum(fates: Vec<Option<CommandResult>>) -> Answer {
     }
 }
 
-/// One command's claim to a fate. Whatever drops it unsettled leaves its fate unknown, so nobody waits for ever.
-struct Claim {
+/// The handle that reports one command's result. Dropping it unsettled reports an unknown result, so that no caller waits forever.
+struct ResultHandle {
     job: Arc<Job>,
-    place: usize,
+    index: usize,
 }
 
-impl Claim {
-    fn settle(self, fate: CommandResult) {
-        self.job.settle(self.place, fate);
+impl ResultHandle {
+    fn settle(self, result: CommandResult) {
+        self.job.settle(self.index, result);
     }
 }
 
-impl Drop for Claim {
+impl Drop for ResultHandle {
     fn drop(&mut self) {
-        self.job.settle(self.place, CommandResult::Unknown);
+        self.job.settle(self.index, CommandResult::Unknown);
     }
 }
 
 struct Item {
     command: Command,
     bytes: usize,
-    claim: Claim,
+    handle: ResultHandle,
 }
 
 #[derive(Default)]
@@ -162,25 +163,25 @@ impl Waiting {
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: Mutex<Waiting>,
-    news: Notify,
+    notify: Notify,
 }
 
-/// A caller's place in the queue.
+/// A caller's handle to its queued commands.
 pub(super) struct Ticket {
     job: Arc<Job>,
-    answer: oneshot::Receiver<Answer>,
+    response: oneshot::Receiver<ProposalResult>,
 }
 
 impl Ticket {
-    /// The answer, once all its log items are applied.
-    pub(super) async fn answer(&mut self) -> Answer {
-        let answer = (&mut self.answer).await;
-        answer.unwrap_or(Err(ControlError::Unknown))
+    /// Waits for the result, which arrives once all the call's log entries are applied.
+    pub(super) async fn response(&mut self) -> ProposalResult {
+        let response = (&mut self.response).await;
+        response.unwrap_or(Err(ControlError::Unknown))
     }
 
-    /// The caller waits no longer.
-    pub(super) fn leave(&self) -> ControlError {
-        if self.job.leave() {
+    /// Stops waiting, and returns the error to report: `Deadline` if nothing was proposed, otherwise `Unknown`.
+    pub(super) fn cancel(&self) -> ControlError {
+        if self.job.cancel() {
             ControlError::Deadline
         } else {
             ControlError::Unknown
@@ -189,16 +190,16 @@ impl Ticket {
 }
 
 impl Queue {
-    /// Takes commands, all or none.
+    /// Queues commands, all or none.
     pub(super) fn push(&self, commands: Vec<Command>) -> Result<Ticket, ControlError> {
-        let (sender, answer) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let count = commands.len();
         let job = Arc::new(Job(Mutex::new(JobState {
-            fates: (0..count).map(|_| None).collect(),
+            results: (0..count).map(|_| None).collect(),
             left: count,
             is_taken: false,
-            is_gone: false,
-            answer: Some(sender),
+            is_cancelled: false,
+            sender: Some(sender),
         })));
         let size = |command: &Command| match command {
             Command::Directory(batch) => batch.0.len().saturating_add(COMMAND_BYTES),
@@ -214,13 +215,13 @@ impl Queue {
             metrics::counter!("ultrakv_raft_proposals_busy_total").increment(1);
             return Err(ControlError::Busy);
         }
-        for (place, command) in commands.into_iter().enumerate() {
+        for (index, command) in commands.into_iter().enumerate() {
             let item = Item {
                 bytes: size(&command),
                 command,
-                claim: Claim {
+                handle: ResultHandle {
                     job: Arc::clone(&job),
-                    place,
+                    index,
                 },
             };
             waiting.bytes += item.bytes;
@@ -231,11 +232,14 @@ impl Queue {
             }
         }
         drop(waiting);
-        self.news.notify_one();
-        Ok(Ticket { job, answer })
+        self.notify.notify_one();
+        Ok(Ticket {
+            job,
+            response: receiver,
+        })
     }
 
-    /// Fails everything that waits, and whatever comes later.
+    /// Fails all queued commands, and all that are pushed later.
     pub(super) fn close(&self) {
         let closed = Waiting {
             is_closed: true,
@@ -243,34 +247,34 @@ impl Queue {
         };
         let waiting = std::mem::replace(&mut *self.waiting.lock(), closed);
         for item in waiting.control.into_iter().chain(waiting.records) {
-            item.claim
-                .settle(CommandResult::Not(ControlError::Unavailable));
+            item.handle
+                .settle(CommandResult::NotProposed(ControlError::Unavailable));
         }
     }
 }
 
-/// A log item that is being filled.
+/// A log entry that is being filled.
 #[derive(Default)]
 struct PendingItem {
     builder: EntryBuilder,
-    /// Whose commands are in it, in the order in which they were pushed.
-    claims: Vec<Claim>,
+    /// The result handles of its commands, in the order in which they were pushed.
+    handles: Vec<ResultHandle>,
     is_full: bool,
 }
 
 impl PendingItem {
-    /// Fills it from what waits.
+    /// Fills the entry from the queue.
     fn fill(&mut self, queue: &Queue) {
         let mut waiting = queue.waiting.lock();
         while let Some(item) = waiting.pop() {
-            if !item.claim.job.take() {
+            if !item.handle.job.take() {
                 continue;
             }
             if self.builder.push(&item.command) {
-                self.claims.push(item.claim);
+                self.handles.push(item.handle);
             } else if self.builder.is_empty() {
-                item.claim
-                    .settle(CommandResult::Not(ControlError::TooLarge));
+                item.handle
+                    .settle(CommandResult::NotProposed(ControlError::TooLarge));
             } else {
                 self.is_full = true;
                 waiting.unpop(item);
@@ -280,66 +284,69 @@ impl PendingItem {
     }
 }
 
-/// Proposes what waits, for as long as the node lives.
+/// Proposes queued commands for as long as the node runs.
 pub(super) async fn run(raft: Raft<RaftTypes>, queue: Arc<Queue>) {
-    let mut flight = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut filling = PendingItem::default();
     loop {
         filling.fill(&queue);
-        let is_eager = flight.len() < EAGER_MAX || filling.is_full;
-        if !filling.builder.is_empty() && is_eager && flight.len() < FLIGHT_MAX {
+        let is_eager = in_flight.len() < EAGER_MAX || filling.is_full;
+        if !filling.builder.is_empty() && is_eager && in_flight.len() < IN_FLIGHT_MAX {
             let full = std::mem::take(&mut filling);
-            // Here and not in the flight, so that items reach the log in the order in which they were filled.
-            flight.push(propose(&raft, full).await);
+            // Submitted here rather than inside the in-flight future, so that entries reach the log in the order in which they were
+            // filled.
+            in_flight.push(propose(&raft, full).await);
             continue;
         }
         tokio::select! {
             biased;
-            Some(()) = flight.next() => {}
-            () = queue.news.notified() => {}
+            Some(()) = in_flight.next() => {}
+            () = queue.notify.notified() => {}
         }
     }
 }
 
-/// Gives one log item to consensus; what remains is to wait for what becomes of it.
+/// Submits one log entry to Raft, and returns a future that waits for it and reports its commands' results.
 async fn propose(raft: &Raft<RaftTypes>, filling: PendingItem) -> impl Future<Output = ()> + use<> {
     let (bytes, order) = filling.builder.finish();
     metrics::counter!("ultrakv_raft_entries_proposed_total").increment(1);
     metrics::counter!("ultrakv_raft_commands_proposed_total")
         .increment(u64::try_from(order.len()).unwrap_or(u64::MAX));
-    let given = match Batch::new(Bytes::from(bytes)) {
+    let submitted = match Batch::new(Bytes::from(bytes)) {
         Ok(batch) => {
             let (batch, trace) = batch.traced();
-            let given = raft.client_write_ff(batch).await;
-            given.map(|answer| (answer, trace)).map_err(|fatal| {
-                let reason = fatal.to_string();
-                ControlError::Fatal { reason }
-            })
+            let submitted = raft.client_write_ff(batch).await;
+            submitted
+                .map(|response| (response, trace))
+                .map_err(|fatal| {
+                    let reason = fatal.to_string();
+                    ControlError::Fatal { reason }
+                })
         }
         Err(_) => Err(ControlError::TooLarge),
     };
-    let mut claims: Vec<_> = filling.claims.into_iter().map(Some).collect();
+    let mut handles: Vec<_> = filling.handles.into_iter().map(Some).collect();
     async move {
-        let fates = match given {
-            Ok((answer, trace)) => fates(answer.await.ok(), &trace, order.len()),
-            Err(error) => all(order.len(), || CommandResult::Not(error.clone())),
+        let results = match submitted {
+            Ok((response, trace)) => results(response.await.ok(), &trace, order.len()),
+            Err(error) => all(order.len(), || CommandResult::NotProposed(error.clone())),
         };
-        for (pushed, fate) in order.into_iter().zip(fates) {
-            if let Some(claim) = claims.get_mut(pushed).and_then(Option::take) {
-                claim.settle(fate);
+        for (pushed, result) in order.into_iter().zip(results) {
+            if let Some(handle) = handles.get_mut(pushed).and_then(Option::take) {
+                handle.settle(result);
             }
         }
     }
 }
 
-fn all(count: usize, fate: impl Fn() -> CommandResult) -> Vec<CommandResult> {
-    (0..count).map(|_| fate()).collect()
+fn all(count: usize, result: impl Fn() -> CommandResult) -> Vec<CommandResult> {
+    (0..count).map(|_| result()).collect()
 }
 
-/// The fates of an item's commands, in their order in it.
-fn fates(
+/// Returns the results of an entry's commands, in their order in the entry.
+fn results(
     written: Option<ClientWriteResult<RaftTypes>>,
-    trace: &Traced,
+    trace: &AppendTrace,
     count: usize,
 ) -> Vec<CommandResult> {
     match written {
@@ -350,7 +357,7 @@ fn fates(
             _ => all(count, || CommandResult::Unknown),
         },
         Some(Err(_)) if !trace.is_logged() => all(count, || {
-            CommandResult::Not(ControlError::NotLeader { leader: None })
+            CommandResult::NotProposed(ControlError::NotLeader { leader: None })
         }),
         _ => all(count, || CommandResult::Unknown),
     }
@@ -362,42 +369,45 @@ mod tests {
 
     use super::*;
 
-    fn fate(done: bool) -> Option<CommandResult> {
+    fn result(done: bool) -> Option<CommandResult> {
         Some(if done {
             CommandResult::Done(Outcome::Applied(Done::Set))
         } else {
-            CommandResult::Not(ControlError::Busy)
+            CommandResult::NotProposed(ControlError::Busy)
         })
     }
 
     #[test]
     fn a_call_is_not_done_only_when_no_part_of_it_may_be() {
-        assert_eq!(sum(vec![fate(true), fate(true)]).unwrap().len(), 2);
-        assert_eq!(sum(vec![fate(false)]), Err(ControlError::Busy));
+        assert_eq!(combine(vec![result(true), result(true)]).unwrap().len(), 2);
+        assert_eq!(combine(vec![result(false)]), Err(ControlError::Busy));
         assert_eq!(
-            sum(vec![fate(false), fate(true)]),
+            combine(vec![result(false), result(true)]),
             Err(ControlError::Unknown)
         );
         for other in [Some(CommandResult::Unknown), None] {
-            assert_eq!(sum(vec![fate(false), other]), Err(ControlError::Unknown));
+            assert_eq!(
+                combine(vec![result(false), other]),
+                Err(ControlError::Unknown)
+            );
         }
     }
 
     #[test]
-    fn control_goes_first_and_who_left_in_time_is_never_proposed() {
+    fn control_goes_first_and_cancelled_calls_are_never_proposed() {
         let queue = Queue::default();
         let records = || Command::Directory(DirectoryBatch(vec![1; 60 << 10]));
         let raise = Command::VersionRaise { from: 1, to: 2 };
         let first = queue.push(vec![records(), records()]).unwrap();
         let left = queue.push(vec![raise.clone()]).unwrap();
-        assert_eq!(left.leave(), ControlError::Deadline);
+        assert_eq!(left.cancel(), ControlError::Deadline);
         let late = queue.push(vec![raise]).unwrap();
         let mut filling = PendingItem::default();
         filling.fill(&queue);
-        assert_eq!(filling.claims.len(), 2, "one control command, one batch");
-        assert!(filling.is_full && Arc::ptr_eq(&filling.claims[0].job, &late.job));
-        assert_eq!(first.leave(), ControlError::Unknown);
-        assert_eq!(late.leave(), ControlError::Unknown);
+        assert_eq!(filling.handles.len(), 2, "one control command, one batch");
+        assert!(filling.is_full && Arc::ptr_eq(&filling.handles[0].job, &late.job));
+        assert_eq!(first.cancel(), ControlError::Unknown);
+        assert_eq!(late.cancel(), ControlError::Unknown);
     }
 
     #[test]
@@ -413,7 +423,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_waits_for_a_batcher_that_is_gone() {
+    async fn callers_do_not_wait_for_a_stopped_batcher() {
         let queue = Queue::default();
         let raise = || Command::VersionRaise { from: 1, to: 2 };
         let mut taken = queue.push(vec![raise()]).unwrap();
@@ -421,9 +431,9 @@ mod tests {
         filling.fill(&queue);
         let mut waiting = queue.push(vec![raise()]).unwrap();
         drop(filling);
-        assert_eq!(taken.answer().await, Err(ControlError::Unknown));
+        assert_eq!(taken.response().await, Err(ControlError::Unknown));
         queue.close();
-        assert_eq!(waiting.answer().await, Err(ControlError::Unavailable));
+        assert_eq!(waiting.response().await, Err(ControlError::Unavailable));
         let late = queue.push(vec![raise()]).map(drop);
         assert_eq!(late, Err(ControlError::Unavailable));
     }

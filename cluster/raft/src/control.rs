@@ -9,34 +9,34 @@ pub enum ControlError {
     /// This node is not the leader; nothing was proposed.
     #[error("this node is not the cluster's leader")]
     NotLeader {
-        /// Who leads, as far as is known here.
+        /// The leader, as far as this node knows.
         leader: Option<NodeId>,
     },
-    /// Nobody leads, or the leader is not reached; nothing was proposed.
+    /// There is no leader, or it is unreachable; nothing was proposed.
     #[error("no cluster leader is reachable from this node")]
     Unavailable,
-    /// As much waits as may; nothing was proposed.
+    /// The proposal queue is full; nothing was proposed.
     #[error("too many metadata changes are queued")]
     Busy,
-    /// The time was up before anything was proposed.
+    /// The deadline passed before anything was proposed.
     #[error("the metadata change was not proposed in time")]
     Deadline,
-    /// It may have been carried out, now or later; its answer is lost.
+    /// The change may have been applied, or may still be; its response was lost.
     #[error("the outcome of the metadata change is unknown")]
     Unknown,
-    /// A command that fits in no log entry, or more of them than one call may bring.
+    /// A command does not fit in a log entry, or one call has too many commands.
     #[error("the commands are too large to be proposed")]
     TooLarge,
     /// Consensus stopped on this node, and so must the node.
     #[error("consensus stopped on this node: {reason}")]
     Fatal {
-        /// Why.
+        /// The cause.
         reason: String,
     },
 }
 
 impl ControlError {
-    /// A stable name for machines.
+    /// The stable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -50,7 +50,7 @@ impl ControlError {
         }
     }
 
-    /// What to do about it.
+    /// Advice on how to fix the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -69,7 +69,7 @@ impl ControlError {
         }
     }
 
-    /// Whether it is certain that nothing was and nothing will be carried out.
+    /// Whether it is certain that nothing was or will be applied.
     #[must_use]
     pub const fn is_certain(&self) -> bool {
         !matches!(self, Self::Unknown | Self::Fatal { .. })

@@ -11,41 +11,41 @@ use ultrakv_actors::Deadline;
 use ultrakv_cluster_protocol::metadata::{
     ClusterId, Command, MemberJoin, MemberStart, Outcome, Refusal,
 };
-use ultrakv_cluster_transport::peer::{Parcel, PeerError, Refused};
+use ultrakv_cluster_transport::peer::{PeerError, PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
 use super::control::ControlError;
 use super::handle::Consensus;
-use super::rpc::{answer, unreadable};
+use super::rpc::{encode_response, unreadable};
 use super::types::RaftId;
 
-/// Commands of one call, as bytes: below what a frame may have.
+/// The maximum encoded size of one call's commands; below the frame size limit.
 const CALL_BYTES_MAX: usize = 2 << 20;
-/// Before the leader is looked for again.
-const REST: Duration = Duration::from_millis(20);
-/// How long the answer of a leader is still waited for when another one leads, or nobody does.
-const LATE: Duration = Duration::from_millis(100);
-/// Of the time that a caller has, what the way back may take.
-const WAY_BACK_MS: u64 = 10;
+/// The delay before a retry.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How long a former leader's response is still awaited after the leadership has changed.
+const GRACE_PERIOD: Duration = Duration::from_millis(100);
+/// The part of the caller's timeout that is reserved for the response's way back.
+const RESPONSE_MARGIN_MS: u64 = 10;
 
 /// A request forwarded to another node, usually the leader.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum ForwardRequest {
-    /// To agree on the commands in the payload.
+    /// Commit the commands in the payload.
     Propose,
-    /// Up to where a reader who asks now must have applied.
+    /// Return the log index that a linearizable read must wait for.
     ReadPoint,
-    /// To make a node a member, or to take note of its new life.
+    /// Make a node a member, or register its new incarnation.
     Join {
         about: Box<MemberJoin>,
-        /// The cluster that its store knows, unless that is new.
+        /// The cluster that the node's store belongs to, unless the store is new.
         #[serde(default)]
         known: Option<ClusterId>,
-        /// A member already passed it on: it is not passed on again.
+        /// Whether a member has already forwarded it; it is not forwarded again.
         is_passed_on: bool,
     },
-    /// Not for the leader: whether who is asked is in a cluster.
+    /// Return whether the receiver is in a cluster. Any node may receive this.
     Standing,
 }
 
@@ -56,45 +56,45 @@ struct ForwardHead {
     within_ms: u64,
 }
 
-/// What the leader answers.
+/// The response to a forwarded request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Reply {
     /// The outcomes are in the payload.
     Outcomes,
     ReadPoint(u64),
     Joined(Box<Joined>),
-    Standing(Standing),
+    Standing(JoinStatus),
     Failed(ControlError),
 }
 
-/// What came of a join.
+/// The result of a join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
     /// The cluster.
     pub cluster: ClusterId,
-    /// What the metadata say: a member now, or refused.
+    /// The outcome of the join command: admitted or refused.
     pub outcome: Outcome,
-    /// Where a node that has applied this much knows that it is a member.
+    /// The log index that the node must apply to see its own membership.
     pub index: u64,
 }
 
-/// Whether a node is in a cluster, as it says itself.
+/// Whether a node is in a cluster, by its own report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
-    /// Its store knows one.
+pub enum JoinStatus {
+    /// Its store belongs to a cluster.
     InOne,
     /// Its store is new.
     InNone,
-    /// Its store is new, and it is told to found one.
+    /// Its store is new, and it is configured to create a cluster.
     Founds,
 }
 
 impl Consensus {
-    /// Has commands agreed on and applied by the leader, wherever that is, and returns their outcomes in order.
-    /// Commands of one call are not atomic: they may be spread over several log items, control commands first.
+    /// Commits and applies commands through the leader, wherever that is, and returns their outcomes in order. Commands of one call
+    /// are not atomic: they may be spread over several log entries, control commands first.
     ///
     /// # Errors
-    /// [`ControlError`]; all but [`ControlError::Unknown`] and [`ControlError::Fatal`] mean that nothing was done.
+    /// [`ControlError`]; all but [`ControlError::Unknown`] and [`ControlError::Fatal`] mean that nothing was applied.
     pub async fn propose(
         &self,
         commands: Vec<Command>,
@@ -117,11 +117,11 @@ impl Consensus {
                 },
                 None => ControlError::Unavailable,
             };
-            self.rest(failed, deadline).await?;
+            self.wait_before_retry(failed, deadline).await?;
         }
     }
 
-    /// As [`Consensus::propose`], but only if this node leads: for what must never be sent on or tried again.
+    /// Like [`Consensus::propose`], but only if this node is the leader: for commands that must never be forwarded or retried.
     ///
     /// # Errors
     /// [`ControlError`].
@@ -143,34 +143,35 @@ impl Consensus {
         }
         let mut ticket = self.inner.queue.push(commands)?;
         let left = self.clock().remaining(deadline);
-        match tokio::time::timeout(left, ticket.answer()).await {
-            Ok(answer) => answer,
-            Err(_) => Err(ticket.leave()),
+        match tokio::time::timeout(left, ticket.response()).await {
+            Ok(response) => response,
+            Err(_) => Err(ticket.cancel()),
         }
     }
 
-    /// The outcomes of commands of which one is newer than the cluster's version: none is carried out. Such a command must not even
-    /// get into the log, where a member that does not know it would stop.
+    /// Refuses all commands if one needs a newer version than the cluster's. Such a command must not even enter the log, since a
+    /// member that does not know it would stop.
     fn too_new(&self, commands: &[Command]) -> Option<Vec<Outcome>> {
         let present = self.view().version();
         let needed = commands.iter().map(Command::since).max()?;
-        // Before the founding there is no version, and nobody else who reads the log.
+        // Before the cluster is created there is no version, and no other node reads the log.
         let refusal = Refusal::VersionNotReached { needed, present };
         let is_too_new = present > 0 && needed > present;
         is_too_new.then(|| vec![Outcome::Refused(refusal); commands.len()])
     }
 
-    /// Waits until this node has applied everything that anybody was told of before this call; reads of the view are
-    /// then linearizable. The log item up to which that is.
+    /// Waits until this node has applied everything that was acknowledged anywhere before this call, so that reads of the view are
+    /// linearizable. Returns that log index.
     ///
     /// # Errors
-    /// [`ControlError`]; asking again is always harmless.
+    /// [`ControlError`]; a retry is always safe.
     pub async fn read_point(&self, deadline: Deadline) -> Result<u64, ControlError> {
         loop {
-            let asked = match self.leader() {
+            let result = match self.leader() {
                 Some(leader) if leader == self.node() => self.read_point_here(deadline).await,
                 Some(leader) => {
-                    let reply = self.ask(leader, ForwardRequest::ReadPoint, Bytes::new(), deadline);
+                    let reply =
+                        self.forward(leader, ForwardRequest::ReadPoint, Bytes::new(), deadline);
                     match reply.await {
                         Ok((Reply::ReadPoint(index), _)) => Ok(index),
                         other => Err(failure(other)),
@@ -178,13 +179,16 @@ impl Consensus {
                 }
                 None => Err(ControlError::Unavailable),
             };
-            match asked {
+            match result {
                 Ok(index) => {
                     self.wait_applied(index, deadline).await?;
                     return Ok(index);
                 }
-                Err(ControlError::Unknown) => self.rest(ControlError::Deadline, deadline).await?,
-                Err(error) => self.rest(error, deadline).await?,
+                Err(ControlError::Unknown) => {
+                    self.wait_before_retry(ControlError::Deadline, deadline)
+                        .await?
+                }
+                Err(error) => self.wait_before_retry(error, deadline).await?,
             }
         }
     }
@@ -200,8 +204,8 @@ impl Consensus {
             .unwrap_or(Err(ControlError::Deadline))
     }
 
-    /// Makes this node a member, or takes note of its new life: the same for a newcomer, for a restart and for a node
-    /// that lost its disk. Asks `via` when nobody is known to lead; harmless to repeat.
+    /// Makes this node a member, or registers its new incarnation. The call is the same for a new node, a restart and a node that
+    /// lost its disk. It contacts `via` when no leader is known, and is idempotent.
     ///
     /// # Errors
     /// [`ControlError`].
@@ -211,24 +215,24 @@ impl Consensus {
         about: MemberJoin,
         deadline: Deadline,
     ) -> Result<Joined, ControlError> {
-        let mut turn = 0_usize;
+        let mut attempt = 0_usize;
         loop {
             let to = self.leader().or_else(|| {
                 let others: Vec<_> = via.iter().filter(|seed| **seed != self.node()).collect();
-                let seed = others.get(turn.checked_rem(others.len())?);
+                let seed = others.get(attempt.checked_rem(others.len())?);
                 seed.map(|seed| **seed)
             });
-            turn = turn.wrapping_add(1);
+            attempt = attempt.wrapping_add(1);
             let known = self.view().cluster();
             let joined = match to {
                 Some(to) if to == self.node() => self.admit(about.clone(), known, deadline).await,
                 Some(to) => {
-                    let ask = ForwardRequest::Join {
+                    let request = ForwardRequest::Join {
                         about: Box::new(about.clone()),
                         known,
                         is_passed_on: false,
                     };
-                    match self.ask(to, ask, Bytes::new(), deadline).await {
+                    match self.forward(to, request, Bytes::new(), deadline).await {
                         Ok((Reply::Joined(joined), _)) => Ok(*joined),
                         other => Err(failure(other)),
                     }
@@ -237,16 +241,17 @@ impl Consensus {
             };
             match joined {
                 Ok(joined) => return Ok(joined),
-                // It is the same when it is done twice.
+                // A join is idempotent.
                 Err(ControlError::Unknown) => {
-                    self.rest(ControlError::Unavailable, deadline).await?
+                    self.wait_before_retry(ControlError::Unavailable, deadline)
+                        .await?
                 }
-                Err(error) => self.rest(error, deadline).await?,
+                Err(error) => self.wait_before_retry(error, deadline).await?,
             }
         }
     }
 
-    /// The leader's side of a join. Consensus itself learns of the node from the members' table.
+    /// The leader's side of a join. Raft itself learns of the node from the member table.
     async fn admit(
         &self,
         about: MemberJoin,
@@ -265,12 +270,12 @@ impl Consensus {
             outcome: Outcome::Refused(refusal),
             index: self.applied_index(),
         };
-        // Its log and ours would be taken for one.
+        // The logs of two clusters must not be mixed.
         if known.is_some_and(|known| known != cluster) {
             return Ok(refused(Refusal::OtherCluster));
         }
         let command = match former {
-            // Two processes with one certificate would end each other's lives for ever.
+            // Two processes with one certificate would replace each other's incarnations forever.
             Some((_, record)) if record.disk != about.disk && record.state.is_alive() => {
                 return Ok(refused(Refusal::MemberThere));
             }
@@ -282,7 +287,7 @@ impl Consensus {
         };
         let outcomes = self.propose_here(vec![command], deadline).await?;
         let outcome = outcomes.into_iter().next().ok_or(ControlError::Unknown)?;
-        self.inner.look_at_voters.notify_one();
+        self.inner.reconcile_voters.notify_one();
         Ok(Joined {
             cluster,
             outcome,
@@ -290,7 +295,7 @@ impl Consensus {
         })
     }
 
-    /// Asks a node whether it is in a cluster.
+    /// Queries whether a node is in a cluster.
     ///
     /// # Errors
     /// The node did not respond in time, or its response is invalid.
@@ -298,12 +303,12 @@ impl Consensus {
         &self,
         node: NodeId,
         deadline: Deadline,
-    ) -> Result<Standing, ControlError> {
+    ) -> Result<JoinStatus, ControlError> {
         match self
-            .ask(node, ForwardRequest::Standing, Bytes::new(), deadline)
+            .forward(node, ForwardRequest::Standing, Bytes::new(), deadline)
             .await
         {
-            Ok((Reply::Standing(standing), _)) => Ok(standing),
+            Ok((Reply::Standing(status), _)) => Ok(status),
             other => Err(failure(other)),
         }
     }
@@ -322,7 +327,7 @@ impl Consensus {
             return Err(ControlError::TooLarge);
         }
         match self
-            .ask(leader, ForwardRequest::Propose, payload.into(), deadline)
+            .forward(leader, ForwardRequest::Propose, payload.into(), deadline)
             .await
         {
             Ok((Reply::Outcomes, payload)) => {
@@ -332,53 +337,57 @@ impl Consensus {
         }
     }
 
-    async fn ask(
+    async fn forward(
         &self,
         leader: NodeId,
-        ask: ForwardRequest,
+        request: ForwardRequest,
         payload: Bytes,
         deadline: Deadline,
     ) -> Result<(Reply, Bytes), ControlError> {
         let left = self.clock().remaining(deadline).as_millis();
         let head = ForwardHead {
-            ask,
+            ask: request,
             within_ms: u64::try_from(left).unwrap_or(u64::MAX),
         };
-        let parcel = Parcel::new(Kind::Forward, &head, payload);
-        let parcel = parcel.map_err(|_| ControlError::TooLarge)?;
-        let answer = tokio::select! {
+        let message = PeerMessage::new(Kind::Forward, &head, payload);
+        let message = message.map_err(|_| ControlError::TooLarge)?;
+        let response = tokio::select! {
             biased;
-            answer = self.callers().call(leader, parcel, deadline) => answer,
-            // A leader that died would be waited for until the deadline.
-            () = self.abandoned(leader) => return Err(ControlError::Unknown),
+            response = self.callers().call(leader, message, deadline) => response,
+            // Otherwise the call would wait for a dead leader until the deadline.
+            () = self.leader_replaced(leader) => return Err(ControlError::Unknown),
         };
-        let answer = answer.map_err(|error| match error {
+        let response = response.map_err(|error| match error {
             PeerError::Busy { .. } => ControlError::Busy,
             PeerError::Unreachable { .. } | PeerError::Refused { .. } => ControlError::Unavailable,
             PeerError::Deadline { .. } | PeerError::Lost { .. } | PeerError::Protocol { .. } => {
                 ControlError::Unknown
             }
         })?;
-        let reply = answer.header().map_err(|_| ControlError::Unknown)?;
-        Ok((reply, answer.payload))
+        let reply = response.header().map_err(|_| ControlError::Unknown)?;
+        Ok((reply, response.payload))
     }
 
-    /// Waits until another node leads, or nobody, and the one that did is late with its answer. For ever for one that is not
-    /// known to lead now.
-    async fn abandoned(&self, leader: NodeId) {
-        let mut news = self.inner.raft.server_metrics();
+    /// Completes once `leader` is no longer the known leader and a grace period has passed. Never completes for a node that is not
+    /// the known leader now.
+    async fn leader_replaced(&self, leader: NodeId) {
+        let mut metrics = self.inner.raft.server_metrics();
         let leads = |now: Option<RaftId>| now.is_some_and(|now| now.node == leader);
-        let is_known = leads(news.borrow().current_leader);
-        let over = news.wait_for(|server| !leads(server.current_leader));
+        let is_known = leads(metrics.borrow().current_leader);
+        let over = metrics.wait_for(|server| !leads(server.current_leader));
         if !is_known || over.await.is_err() {
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(LATE).await;
+        tokio::time::sleep(GRACE_PERIOD).await;
     }
 
-    /// Waits a little before the next try, unless that is of no use.
-    async fn rest(&self, failed: ControlError, deadline: Deadline) -> Result<(), ControlError> {
-        let is_hopeful = matches!(
+    /// Waits briefly before a retry, or returns the error if a retry is pointless.
+    async fn wait_before_retry(
+        &self,
+        failed: ControlError,
+        deadline: Deadline,
+    ) -> Result<(), ControlError> {
+        let is_retryable = matches!(
             failed,
             ControlError::NotLeader { .. }
                 | ControlError::Unavailable
@@ -389,27 +398,27 @@ impl Consensus {
             return Err(error);
         }
         let left = self.clock().remaining(deadline);
-        if !is_hopeful || left.is_zero() {
+        if !is_retryable || left.is_zero() {
             return Err(failed);
         }
-        // A new leader is heard of at once.
-        let mut news = self.inner.raft.server_metrics();
-        let _ = tokio::time::timeout(REST.min(left), news.changed()).await;
+        // A change of leader ends the wait at once.
+        let mut metrics = self.inner.raft.server_metrics();
+        let _ = tokio::time::timeout(RETRY_DELAY.min(left), metrics.changed()).await;
         tokio::time::sleep(Duration::from_millis(1)).await;
         Ok(())
     }
 
-    /// Answers another node's question for the leader.
-    pub(super) async fn answer_forward(
+    /// Handles a request that another node forwarded.
+    pub(super) async fn handle_forward(
         &self,
         peer: NodeId,
-        parcel: Parcel,
-    ) -> Result<Parcel, Refused> {
-        let head: ForwardHead = parcel.header().map_err(|error| unreadable(&error))?;
-        let within_ms = head.within_ms.saturating_sub(WAY_BACK_MS);
+        message: PeerMessage,
+    ) -> Result<PeerMessage, Refused> {
+        let head: ForwardHead = message.header().map_err(|error| unreadable(&error))?;
+        let within_ms = head.within_ms.saturating_sub(RESPONSE_MARGIN_MS);
         let deadline = self.clock().deadline(Duration::from_millis(within_ms));
         let (reply, payload) = match head.ask {
-            ForwardRequest::Propose => match rmp_serde::from_slice(&parcel.payload) {
+            ForwardRequest::Propose => match rmp_serde::from_slice(&message.payload) {
                 Ok(commands) => match self.propose_here(commands, deadline).await {
                     Ok(outcomes) => match rmp_serde::to_vec(&outcomes) {
                         Ok(outcomes) => (Reply::Outcomes, outcomes.into()),
@@ -426,13 +435,15 @@ impl Consensus {
                     Bytes::new(),
                 )
             }
-            ForwardRequest::Standing => (Reply::Standing(self.own_standing()), Bytes::new()),
+            ForwardRequest::Standing => {
+                (Reply::Standing(self.own_membership_status()), Bytes::new())
+            }
             ForwardRequest::Join {
                 about,
                 known,
                 is_passed_on,
             } => {
-                let joined = self.pass_join(peer, (*about, known), is_passed_on, deadline);
+                let joined = self.handle_join(peer, (*about, known), is_passed_on, deadline);
                 let joined = joined.await;
                 let joined = joined.map(Box::new);
                 (
@@ -441,30 +452,30 @@ impl Consensus {
                 )
             }
         };
-        answer(&reply, payload)
+        encode_response(&reply, payload)
     }
 
-    /// A newcomer knows no leader, so whom it asked asks for it.
-    async fn pass_join(
+    /// Handles a join. A joining node knows no leader, so the member that it contacts forwards the request.
+    async fn handle_join(
         &self,
         peer: NodeId,
         (about, known): (MemberJoin, Option<ClusterId>),
         is_passed_on: bool,
         deadline: Deadline,
     ) -> Result<Joined, ControlError> {
-        // Nobody joins for another; who passes a join on has looked at the certificate.
+        // A node may only join as itself; a forwarding member has already checked its certificate.
         if !is_passed_on && about.node != peer {
             return Err(ControlError::NotLeader { leader: None });
         }
         match self.leader() {
             Some(leader) if leader == self.node() => self.admit(about, known, deadline).await,
             Some(leader) if !is_passed_on => {
-                let ask = ForwardRequest::Join {
+                let request = ForwardRequest::Join {
                     about: Box::new(about),
                     known,
                     is_passed_on: true,
                 };
-                match self.ask(leader, ask, Bytes::new(), deadline).await {
+                match self.forward(leader, request, Bytes::new(), deadline).await {
                     Ok((Reply::Joined(joined), _)) => Ok(*joined),
                     other => Err(failure(other)),
                 }
@@ -474,10 +485,10 @@ impl Consensus {
     }
 }
 
-/// Why an answer is not the one that was hoped for.
-fn failure(answer: Result<(Reply, Bytes), ControlError>) -> ControlError {
-    match answer {
-        // What stopped there stopped nothing here; and it may have been done.
+/// Converts a failed or unexpected response into an error.
+fn failure(response: Result<(Reply, Bytes), ControlError>) -> ControlError {
+    match response {
+        // A fatal error on the other node is not fatal here, and the request may have been applied.
         Ok((Reply::Failed(ControlError::Fatal { .. }), _)) => ControlError::Unknown,
         Ok((Reply::Failed(error), _)) | Err(error) => error,
         Ok(_) => ControlError::Unknown,

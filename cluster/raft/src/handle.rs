@@ -16,16 +16,16 @@ use ultrakv_actors::{Clock, Deadline, Entropy};
 use ultrakv_cluster_protocol::metadata::{
     Command, EntryBuilder, Found, MemberJoin, MemberState, Outcome, Refusal, View,
 };
-use ultrakv_cluster_transport::peer::{Callers, Parcel, ParcelStream, Refused};
+use ultrakv_cluster_transport::peer::{Callers, MessageStream, PeerMessage, Refused};
 use ultrakv_wire::frame::Kind;
 use ultrakv_wire::{Incarnation, NodeId};
 
 use super::batcher::{self, Queue};
 use super::control::ControlError;
-use super::forward::Standing;
+use super::forward::JoinStatus;
 use super::log::{Disk, LogError, LogStore, MemoryDisk};
 use super::loops::Loops;
-use super::machine::Feeder;
+use super::machine::MachineAdapter;
 use super::network::{ClientContext, LastResponses, Network};
 use super::registry::{Published, Registry};
 use super::rpc::refuse;
@@ -34,35 +34,35 @@ use super::timing::{RaftTiming, SnapshotRules, VoterRules, micros};
 use super::types::{Addresses, Batch, RaftId, RaftTypes};
 use super::votes::VoteGuard;
 
-/// Where logs, votes and snapshots are.
+/// Where the log, the vote and snapshots are stored.
 #[derive(Clone)]
 pub enum Storage {
-    /// Nowhere but in memory: a cluster of one that ends with its process.
+    /// In memory only: for a single-node cluster that ends with its process.
     Memory,
-    /// In a folder that is this node's alone: `log` and `snapshots` in it.
+    /// In this node's own folder, under `log` and `snapshots`.
     Folder(PathBuf),
     /// Logs on any disk, snapshots in a folder.
     Parts(Arc<dyn Disk>, PathBuf),
 }
 
-/// Everything that consensus is started with.
+/// The configuration that Raft is started with.
 #[derive(Clone)]
 pub struct ConsensusPlan {
     /// This node, as its certificate names it.
     pub node: NodeId,
-    /// Where it keeps what it must not forget.
+    /// Where the durable state is stored.
     pub storage: Storage,
-    /// The clockwork.
+    /// The heartbeat and election timing.
     pub timing: RaftTiming,
-    /// When the log is cut.
+    /// When snapshots are taken and the log is truncated.
     pub snapshots: SnapshotRules,
-    /// Who votes.
+    /// The rules for choosing voters.
     pub voters: VoterRules,
-    /// The way to other nodes.
+    /// The transport to other nodes.
     pub callers: Callers,
-    /// The time.
+    /// The clock.
     pub clock: Clock,
-    /// Where the disk's id is drawn.
+    /// The source of the random disk id.
     pub entropy: Entropy,
 }
 
@@ -75,22 +75,22 @@ pub enum ConsensusError {
     /// The snapshot, or the folder of snapshots.
     #[error("the metadata snapshot cannot be used")]
     Snapshot(#[source] io::Error),
-    /// The clockwork is not one that elects anybody.
+    /// The timing settings cannot elect a leader.
     #[error("the election timeouts are inconsistent: {reason}")]
     Timing {
-        /// What does not fit.
+        /// The inconsistency.
         reason: String,
     },
-    /// What is stored cannot be brought back.
+    /// The stored state cannot be restored.
     #[error("the stored state cannot be restored: {reason}")]
     Restore {
-        /// Why.
+        /// The cause.
         reason: String,
     },
 }
 
 impl ConsensusError {
-    /// A stable name for machines.
+    /// The stable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -101,7 +101,7 @@ impl ConsensusError {
         }
     }
 
-    /// What to do about it.
+    /// Advice on how to fix the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -119,34 +119,34 @@ impl ConsensusError {
     }
 }
 
-/// What the handle's clones and loops share.
+/// The state that the handle's clones and loops share.
 pub(super) struct Inner {
     pub(super) id: RaftId,
     pub(super) raft: Raft<RaftTypes>,
-    pub(super) ways: Arc<ClientContext>,
+    pub(super) client_context: Arc<ClientContext>,
     pub(super) published: Arc<Published>,
     pub(super) queue: Arc<Queue>,
     pub(super) timing: RaftTiming,
     pub(super) snapshots: SnapshotRules,
     pub(super) rules: VoterRules,
-    /// To whom this member gives no vote; held while a vote is cast.
+    /// Decides which votes this member refuses; locked while a vote is cast.
     pub(super) votes: tokio::sync::Mutex<VoteGuard>,
-    /// Who is no member and last spoke to a disk that this node had before, and when.
-    pub(super) stranger: Mutex<Option<(NodeId, u64)>>,
+    /// The last non-member that addressed this node under a former disk id, and when.
+    pub(super) foreign_peer: Mutex<Option<(NodeId, u64)>>,
     /// One snapshot is received at a time.
     pub(super) receiving: Semaphore,
-    pub(super) look_at_voters: Notify,
+    pub(super) reconcile_voters: Notify,
     pub(super) fatal: watch::Sender<Option<String>>,
-    /// The term in which this process, as leader, had an item of its own applied; 0 for none.
+    /// The term in which this process, as leader, applied an entry of its own; 0 for none.
     settled_term: AtomicU64,
     is_pristine: bool,
-    /// It is told to found a cluster.
+    /// Whether this node is configured to create a cluster.
     is_founder: AtomicBool,
-    /// It was shut down on purpose.
-    is_over: AtomicBool,
+    /// Whether it was shut down on purpose.
+    is_shut_down: AtomicBool,
 }
 
-/// The running consensus of this node; clones are the same.
+/// A handle to this node's running Raft instance; clones share it.
 #[derive(Clone)]
 pub struct Consensus {
     pub(super) inner: Arc<Inner>,
@@ -161,16 +161,16 @@ impl std::fmt::Debug for Consensus {
     }
 }
 
-/// A store, and the machine that its snapshot made.
-type Opened = (LogStore, Feeder<Registry>);
+/// A log store, and the state machine restored from its snapshot.
+type Opened = (LogStore, MachineAdapter<Registry>);
 
-/// Where the log lies in the folder of consensus.
+/// Returns the log's folder within the Raft folder.
 #[must_use]
 pub fn log_folder(folder: &Path) -> PathBuf {
     folder.join("log")
 }
 
-/// Opens what is stored. Blocks.
+/// Opens the stored state. This blocks.
 fn open(plan: &ConsensusPlan, published: &Arc<Published>) -> Result<Opened, ConsensusError> {
     let registry = Registry::new(Arc::clone(published));
     let on = |disk| LogStore::open_on(disk, &plan.entropy, plan.clock.clone());
@@ -178,7 +178,7 @@ fn open(plan: &ConsensusPlan, published: &Arc<Published>) -> Result<Opened, Cons
         Storage::Memory => {
             return Ok((
                 on(Arc::new(MemoryDisk::new()))?,
-                Feeder::forgetful(registry),
+                MachineAdapter::forgetful(registry),
             ));
         }
         Storage::Folder(folder) => {
@@ -191,12 +191,12 @@ fn open(plan: &ConsensusPlan, published: &Arc<Published>) -> Result<Opened, Cons
         }
         Storage::Parts(disk, snapshots) => (on(Arc::clone(disk))?, snapshots.clone()),
     };
-    let feeder =
-        Feeder::open(&snapshots, log.purged(), registry).map_err(ConsensusError::Snapshot)?;
+    let feeder = MachineAdapter::open(&snapshots, log.purged(), registry)
+        .map_err(ConsensusError::Snapshot)?;
     Ok((log, feeder))
 }
 
-/// Why the library did not do what only a leader does.
+/// Converts openraft's error for a leader-only operation.
 fn failed<E: std::error::Error>(error: &RaftError<RaftId, E>) -> ControlError {
     match error {
         RaftError::APIError(_) => ControlError::NotLeader { leader: None },
@@ -207,8 +207,8 @@ fn failed<E: std::error::Error>(error: &RaftError<RaftId, E>) -> ControlError {
 }
 
 impl Consensus {
-    /// Opens what is stored and begins to take part. A node whose store is new waits until it founds a cluster
-    /// ([`Consensus::found`]) or joins one ([`Consensus::join`]).
+    /// Opens the stored state and starts Raft. A node whose store is new waits until it creates a cluster ([`Consensus::found`]) or
+    /// joins one ([`Consensus::join`]).
     ///
     /// # Errors
     /// [`ConsensusError`].
@@ -232,27 +232,27 @@ impl Consensus {
         let config = config.map_err(|error| ConsensusError::Timing {
             reason: error.to_string(),
         })?;
-        let ways = Arc::new(ClientContext {
+        let client_context = Arc::new(ClientContext {
             me: id,
             callers: plan.callers,
             clock: plan.clock,
             heartbeat: plan.timing.heartbeat,
             is_muted: AtomicBool::new(false),
-            heard: LastResponses::default(),
+            last_responses: LastResponses::default(),
         });
-        // Read before the library begins: what a former life promised may rest on this member until then.
+        // Computed before openraft starts: a previous incarnation's promise not to vote may bind this member until then.
         let bound_us = if is_pristine {
             0
         } else {
-            let now_us = ways.clock.boot_us();
+            let now_us = client_context.clock.boot_us();
             now_us.saturating_add(micros(plan.timing.election_max))
         };
-        let network = Network(Arc::clone(&ways));
+        let network = Network(Arc::clone(&client_context));
         let raft = Raft::new(id, Arc::new(config), network, log, feeder).await;
         let inner = Arc::new(Inner {
             id,
             raft: raft.map_err(|error| restore(&error))?,
-            ways,
+            client_context,
             published,
             queue: Arc::default(),
             timing: plan.timing,
@@ -262,50 +262,50 @@ impl Consensus {
                 bound_us,
                 micros(plan.timing.election_max),
             )),
-            stranger: Mutex::default(),
+            foreign_peer: Mutex::default(),
             receiving: Semaphore::new(1),
-            look_at_voters: Notify::new(),
+            reconcile_voters: Notify::new(),
             fatal: watch::Sender::new(None),
             settled_term: AtomicU64::new(0),
             is_pristine,
             is_founder: AtomicBool::new(false),
-            is_over: AtomicBool::new(false),
+            is_shut_down: AtomicBool::new(false),
         });
         let handle = Self {
             inner,
             loops: Arc::default(),
         };
-        handle.begin();
+        handle.start_loops();
         Ok(handle)
     }
 
-    /// Begins the loops.
-    fn begin(&self) {
+    /// Starts the background loops.
+    fn start_loops(&self) {
         let (raft, queue) = (self.inner.raft.clone(), Arc::clone(&self.inner.queue));
-        self.loops.keep("raft-batcher", move || {
+        self.loops.supervise("raft-batcher", move || {
             batcher::run(raft.clone(), Arc::clone(&queue))
         });
-        self.keep("raft-watch", |this| async move { this.inner.watch().await });
-        self.keep("raft-voters", |this| async move { this.reconcile().await });
-        self.keep("raft-log-cutter", |this| async move {
-            this.inner.cut_logs().await;
+        self.spawn_loop("raft-watch", |this| async move { this.inner.watch().await });
+        self.spawn_loop("raft-voters", |this| async move { this.reconcile().await });
+        self.spawn_loop("raft-log-cutter", |this| async move {
+            this.inner.compact_log().await;
         });
         if !self.inner.is_pristine {
-            self.keep("raft-stand", |this| async move {
-                // The longest election timeout after the start, a former life's promise is over.
+            self.spawn_loop("raft-stand", |this| async move {
+                // After the longest election timeout, any promise of a previous incarnation has expired.
                 tokio::time::sleep(this.inner.timing.election_max).await;
                 this.inner.raft.runtime_config().elect(true);
             });
         }
     }
 
-    /// Runs a loop of this handle. It gets what the handle shares, but not the loops, which would keep themselves alive.
-    fn keep<L>(&self, name: &'static str, run: fn(Self) -> L)
+    /// Spawns a background loop. Its handle shares the state but not the loops, which would otherwise keep themselves alive.
+    fn spawn_loop<L>(&self, name: &'static str, run: fn(Self) -> L)
     where
         L: Future<Output = ()> + Send + 'static,
     {
         let inner = Arc::clone(&self.inner);
-        self.loops.keep(name, move || {
+        self.loops.supervise(name, move || {
             run(Self {
                 inner: Arc::clone(&inner),
                 loops: Arc::default(),
@@ -313,7 +313,7 @@ impl Consensus {
         });
     }
 
-    /// Founds a cluster of this node alone, which is up then. What a crash left half done is done again.
+    /// Creates a cluster with this node as its only member, in the up state. Steps that a crash left incomplete are repeated.
     ///
     /// # Errors
     /// [`ControlError`]; and [`Refusal`] in the outcome of the first command that was refused.
@@ -323,7 +323,7 @@ impl Consensus {
         about: MemberJoin,
         deadline: Deadline,
     ) -> Result<Result<(), Refusal>, ControlError> {
-        let life = Incarnation {
+        let incarnation = Incarnation {
             node: about.node,
             boot: about.boot,
         };
@@ -338,7 +338,7 @@ impl Consensus {
         }
         self.read_point(deadline).await?;
         let up = Command::MemberState {
-            life,
+            life: incarnation,
             from: MemberState::Joining,
             to: MemberState::Up,
         };
@@ -353,38 +353,38 @@ impl Consensus {
         Ok(Ok(()))
     }
 
-    /// This member.
+    /// This member's Raft id.
     #[must_use]
     pub fn id(&self) -> RaftId {
         self.inner.id
     }
 
-    /// This node.
+    /// This node's id.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.inner.id.node
     }
 
-    /// Whether the store was new at the start: the node founds a cluster or joins one.
+    /// Whether the store was new at the start, so that the node has to create or join a cluster.
     #[must_use]
     pub fn is_pristine(&self) -> bool {
         self.inner.is_pristine
     }
 
-    /// Tells whoever asks from now on that this node is to found a cluster.
+    /// From now on, reports to other nodes that this node is about to create a cluster.
     pub fn announce_founding(&self) {
         self.inner.is_founder.store(true, Ordering::SeqCst);
     }
 
-    /// Whether this node is in a cluster: also when it has heard of one and knows nothing of it yet.
-    pub(super) fn own_standing(&self) -> Standing {
+    /// Whether this node is in a cluster, which includes having received log entries but not yet applied any.
+    pub(super) fn own_membership_status(&self) -> JoinStatus {
         let has_log = self.inner.raft.metrics().borrow().last_log_index.is_some();
         if !self.inner.is_pristine || has_log {
-            Standing::InOne
+            JoinStatus::InOne
         } else if self.inner.is_founder.load(Ordering::SeqCst) {
-            Standing::Founds
+            JoinStatus::Founds
         } else {
-            Standing::InNone
+            JoinStatus::InNone
         }
     }
 
@@ -394,35 +394,35 @@ impl Consensus {
         self.inner.published.view()
     }
 
-    /// A node that is no member and knows this one as a member, under a disk that it had before: this node lost that disk, and
-    /// founded a second cluster instead of joining the first again. Both serve, and neither knows what the other was told.
+    /// Returns a non-member that addresses this node as a member under a former disk id. That means this node lost the disk and
+    /// created a second cluster instead of rejoining the first. Both clusters serve, and neither sees the other's writes.
     #[must_use]
     pub fn stranger(&self) -> Option<NodeId> {
-        let heard = *self.inner.stranger.lock();
-        // A leader speaks with every heartbeat, until its cluster has forgotten this node.
-        let lately_us = micros(self.inner.timing.election_max).saturating_mul(10);
-        let is_recent = |at_us: u64| self.clock().boot_us().saturating_sub(at_us) < lately_us;
-        heard
+        let last_contact = *self.inner.foreign_peer.lock();
+        // A leader sends such a message with every heartbeat, until its cluster has forgotten this node.
+        let window_us = micros(self.inner.timing.election_max).saturating_mul(10);
+        let is_recent = |at_us: u64| self.clock().boot_us().saturating_sub(at_us) < window_us;
+        last_contact
             .filter(|(_, at_us)| is_recent(*at_us))
             .map(|(node, _)| node)
     }
 
-    /// Learns when more was applied; the value is the last log item that is in the view.
+    /// Subscribes to the index of the last log entry that is applied to the view.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.inner.published.changes()
     }
 
-    /// The last log item that is in the view.
+    /// The index of the last log entry that is applied to the view.
     #[must_use]
     pub fn applied_index(&self) -> u64 {
         self.inner.published.applied_index()
     }
 
-    /// Waits until the view has everything up to a log item.
+    /// Waits until the view includes the log entry `index`.
     ///
     /// # Errors
-    /// [`ControlError::Deadline`] when that takes too long.
+    /// [`ControlError::Deadline`] if that takes too long.
     pub async fn wait_applied(&self, index: u64, deadline: Deadline) -> Result<(), ControlError> {
         let mut changes = self.changes();
         let left = self.clock().remaining(deadline);
@@ -433,24 +433,24 @@ impl Consensus {
         }
     }
 
-    /// Who leads, as far as is known here; nobody when this node leads without a majority.
+    /// The leader, as far as this node knows; `None` if this node is the leader but has no quorum.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         let known = self.inner.raft.server_metrics().borrow().current_leader;
-        let is_silent = self.inner.ways.is_muted.load(Ordering::SeqCst);
+        let is_muted = self.inner.client_context.is_muted.load(Ordering::SeqCst);
         known
-            .filter(|leader| *leader != self.inner.id || !is_silent)
+            .filter(|leader| *leader != self.inner.id || !is_muted)
             .map(|leader| leader.node)
     }
 
-    /// The term in which this node leads with a majority, as far as it knows.
+    /// The term in which this node is the leader with a quorum, as far as it knows.
     #[must_use]
     pub fn leading(&self) -> Option<u64> {
-        let is_silent = self.inner.ways.is_muted.load(Ordering::SeqCst);
-        self.leads().filter(|_| !is_silent)
+        let is_muted = self.inner.client_context.is_muted.load(Ordering::SeqCst);
+        self.leads().filter(|_| !is_muted)
     }
 
-    /// The term in which this node leads, be it without a majority.
+    /// The term in which this node is the leader, with or without a quorum.
     pub(crate) fn leads(&self) -> Option<u64> {
         let server = self.inner.raft.server_metrics();
         let server = server.borrow();
@@ -458,26 +458,26 @@ impl Consensus {
         leads.then_some(server.vote.leader_id().term)
     }
 
-    /// Learns when who leads may have changed.
+    /// Waits until the leader may have changed.
     pub(crate) async fn leadership_changed(&self) {
         let mut server = self.inner.raft.server_metrics();
         server.mark_unchanged();
-        // Silence, and the end of it, is not told by the library.
+        // openraft does not report when this node is muted or unmuted.
         let _ = tokio::time::timeout(self.inner.timing.heartbeat, server.changed()).await;
     }
 
-    /// Confirms that this node leads, by messages sent after this call, and waits until everything up to then is
-    /// applied here. The log item up to which that is.
+    /// Confirms this node's leadership with messages sent after this call, and waits until everything committed by then is applied
+    /// here. Returns that log index.
     ///
-    /// A leader that restarts leads on in its term, and the library then knows neither what it had committed nor waits
-    /// for what it had logged. An item of its own, applied before the first confirmation in a term, makes up for both.
+    /// A restarted leader continues in its term, and openraft then neither knows its commit index nor waits for its logged entries.
+    /// Applying an entry of its own before the first confirmation in a term makes up for both.
     pub(crate) async fn confirm_leadership(&self) -> Result<u64, ControlError> {
         let term = self.leads();
         let term = term.ok_or(ControlError::NotLeader { leader: None })?;
         tokio::select! {
             biased;
             confirmed = self.confirm(term) => confirmed,
-            // The library leaves a leader that is one no more without an answer until another has written over its items.
+            // openraft does not respond to a deposed leader's call until another leader has overwritten its entries.
             () = self.deposed(term) => Err(ControlError::NotLeader { leader: self.leader() }),
         }
     }
@@ -495,23 +495,23 @@ impl Consensus {
         Ok(index.map_or(0, |index| index.index))
     }
 
-    /// Waits until this node leads in this term no more.
+    /// Waits until this node is no longer the leader in this term.
     async fn deposed(&self, term: u64) {
-        let mut news = self.inner.raft.server_metrics();
+        let mut metrics = self.inner.raft.server_metrics();
         let leads = |state, of: u64| state == ServerState::Leader && of == term;
-        let over = news.wait_for(|server| !leads(server.state, server.vote.leader_id().term));
+        let over = metrics.wait_for(|server| !leads(server.state, server.vote.leader_id().term));
         if over.await.is_err() {
-            std::future::pending::<()>().await; // It stops, and whoever asked has a deadline.
+            std::future::pending::<()>().await; // Raft is stopping, and the caller has a deadline.
         }
     }
 
-    /// Gives no vote before this instant. Every vote that was asked for before is cast when this returns, so whoever
-    /// confirms its leadership next would learn of a new leader.
-    pub(crate) async fn give_no_vote_before(&self, until_us: u64) {
-        self.inner.votes.lock().await.bind(until_us);
+    /// Refuses all votes before this instant. Every vote that was requested earlier has been cast when this returns, so the next
+    /// leadership confirmation would detect a new leader.
+    pub(crate) async fn refuse_votes_until(&self, until_us: u64) {
+        self.inner.votes.lock().await.withhold_until(until_us);
     }
 
-    /// Consensus as this node sees it.
+    /// The Raft status as this node sees it.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
         let metrics = self.inner.raft.metrics().borrow().clone();
@@ -522,7 +522,7 @@ impl Consensus {
             role: metrics.state.into(),
             term: metrics.current_term,
             leader: self.leader(),
-            is_without_quorum: self.inner.ways.is_muted.load(Ordering::SeqCst),
+            is_without_quorum: self.inner.client_context.is_muted.load(Ordering::SeqCst),
             last_index: metrics.last_log_index.unwrap_or(0),
             applied_index: self.applied_index(),
             snapshot_index: index(metrics.snapshot),
@@ -539,45 +539,45 @@ impl Consensus {
         }
     }
 
-    /// Learns that consensus stopped for good, and why: the node must then stop.
+    /// Subscribes to the reason why Raft stopped permanently; the node must then stop.
     #[must_use]
     pub fn fatal(&self) -> watch::Receiver<Option<String>> {
         self.inner.fatal.subscribe()
     }
 
     pub(super) fn stopped(&self) -> Option<ControlError> {
-        if self.inner.is_over.load(Ordering::SeqCst) {
+        if self.inner.is_shut_down.load(Ordering::SeqCst) {
             return Some(ControlError::Unavailable);
         }
         let reason = self.inner.fatal.borrow().clone();
         reason.map(|reason| ControlError::Fatal { reason })
     }
 
-    /// The clock that this node counts by.
+    /// This node's clock.
     #[must_use]
     pub fn clock(&self) -> &Clock {
-        &self.inner.ways.clock
+        &self.inner.client_context.clock
     }
 
-    /// The clockwork of elections.
+    /// The heartbeat and election timing.
     #[must_use]
     pub fn timing(&self) -> RaftTiming {
         self.inner.timing
     }
 
     pub(crate) fn callers(&self) -> &Callers {
-        &self.inner.ways.callers
+        &self.inner.client_context.callers
     }
 
-    /// Answers another node's question of the kinds [`Kind::RaftAppend`], [`Kind::RaftVote`] and [`Kind::Forward`].
+    /// Handles another node's request of the kinds [`Kind::RaftAppend`], [`Kind::RaftVote`] and [`Kind::Forward`].
     ///
     /// # Errors
     /// [`Refused`], also for any other kind.
-    pub async fn serve(&self, peer: NodeId, ask: Parcel) -> Result<Parcel, Refused> {
-        match ask.kind {
-            Kind::RaftAppend => self.inner.append(peer, ask).await,
-            Kind::RaftVote => self.inner.vote(peer, &ask).await,
-            Kind::Forward => self.answer_forward(peer, ask).await,
+    pub async fn serve(&self, peer: NodeId, request: PeerMessage) -> Result<PeerMessage, Refused> {
+        match request.kind {
+            Kind::RaftAppend => self.inner.append(peer, request).await,
+            Kind::RaftVote => self.inner.vote(peer, &request).await,
+            Kind::Forward => self.handle_forward(peer, request).await,
             _ => Err(refuse(
                 "raft_other_kind",
                 "this is no question for consensus",
@@ -586,14 +586,19 @@ impl Consensus {
         }
     }
 
-    /// Takes a snapshot that a peer sends over a stream of kind [`Kind::RaftSnapshot`].
-    pub async fn serve_stream(&self, peer: NodeId, first: Parcel, stream: Box<dyn ParcelStream>) {
-        self.inner.take_snapshot(peer, first, stream).await;
+    /// Receives a snapshot that a peer sends over a stream of kind [`Kind::RaftSnapshot`].
+    pub async fn serve_stream(
+        &self,
+        peer: NodeId,
+        first: PeerMessage,
+        stream: Box<dyn MessageStream>,
+    ) {
+        self.inner.receive_snapshot(peer, first, stream).await;
     }
 
-    /// Ends consensus on this node, waits until nothing of it runs, and fails what still waits.
+    /// Stops Raft on this node, waits until all its tasks have ended, and fails the queued proposals.
     pub async fn shutdown(&self) {
-        self.inner.is_over.store(true, Ordering::SeqCst);
+        self.inner.is_shut_down.store(true, Ordering::SeqCst);
         self.loops.stop().await;
         self.inner.queue.close();
         if let Err(error) = self.inner.raft.shutdown().await {

@@ -5,6 +5,8 @@
 
 mod batcher;
 mod control;
+#[cfg(any(test, feature = "sabotage"))]
+mod fault_injection;
 mod forward;
 mod handle;
 pub mod log;
@@ -16,8 +18,6 @@ mod recover;
 mod registry;
 mod responder;
 mod rpc;
-#[cfg(any(test, feature = "sabotage"))]
-mod sabotage;
 pub mod snapshot;
 mod status;
 pub mod tenure;
@@ -34,8 +34,8 @@ mod golden;
 pub(crate) mod tests;
 
 pub use control::ControlError;
+pub use forward::JoinStatus;
 pub use forward::Joined;
-pub use forward::Standing;
 pub use handle::log_folder;
 pub use handle::{Consensus, ConsensusError, ConsensusPlan, Storage};
 pub(crate) use loops::Loops;
@@ -44,3 +44,6 @@ pub use registry::{Published, Registry};
 pub use status::{RaftRole, RaftStatus};
 pub(crate) use timing::micros;
 pub use timing::{RaftTiming, SnapshotRules, VoterRules};
+
+// Earlier names, which released programs use.
+pub use self::JoinStatus as Standing;

@@ -14,4 +14,7 @@ pub use disk::{Disk, DiskError, Pair, SledDisk};
 pub use error::LogError;
 pub use memory::MemoryDisk;
 pub use store::{LogReader, LogStore};
-pub use writer::FlushFigures;
+pub use writer::FlushStats;
+
+// Earlier names, which released programs use.
+pub use self::FlushStats as FlushFigures;

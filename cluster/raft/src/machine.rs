@@ -19,19 +19,22 @@ use super::types::{
     Entry, LogId, Outcome, RaftTypes, SnapshotMeta, StorageError, StoredMembership,
 };
 
+// Earlier names, which released programs use.
+pub use self::MachineAdapter as Feeder;
+
 /// The chunks of a machine's state as it was at one instant, each at most [`super::snapshot::CHUNK_BYTES_MAX`].
 pub type Frozen = Box<dyn Iterator<Item = Bytes> + Send>;
 
-/// What consensus feeds. Equal inputs must give equal states on every node.
+/// The replicated state machine. Equal inputs must produce equal states on every node.
 pub trait Machine: Send + Sync + 'static {
-    /// Applies a committed batch, and says what came of it. Bad commands are outcomes, not errors.
+    /// Applies a committed batch and returns its outcome. Invalid commands are outcomes, not errors.
     ///
     /// # Errors
-    /// When the batch cannot be understood, as one that a newer build wrote: consensus stops, since a member that
-    /// skips a batch differs from the others.
+    /// If the batch cannot be decoded, for example because a newer build wrote it. Raft then stops, because a member that skips a
+    /// batch diverges from the others.
     fn apply(&mut self, index: u64, batch: &Bytes) -> io::Result<Bytes>;
 
-    /// Everything up to this log item is applied now, by batches or by a snapshot.
+    /// Called when everything up to log index `index` has been applied, from batches or a snapshot.
     fn applied(&mut self, index: u64) {
         let _ = index;
     }
@@ -55,38 +58,38 @@ struct Applied<M> {
     membership: StoredMembership,
 }
 
-/// A machine, what it applied, and where its snapshots are.
-pub struct Feeder<M> {
+/// Adapts a [`Machine`] to openraft, and tracks its applied position and snapshot directory.
+pub struct MachineAdapter<M> {
     applied: Arc<RwLock<Applied<M>>>,
-    /// None when snapshots are made only so that the log may be cut, and nobody will ever load one.
+    /// The snapshot directory. `None` if snapshots only allow log compaction and are never loaded.
     folder: Option<PathBuf>,
-    names: Arc<AtomicU64>,
+    next_file_number: Arc<AtomicU64>,
     publishing: Arc<Mutex<()>>,
 }
 
 /// Writes a frozen state to a file.
 pub struct SnapshotWriter {
-    /// Behind a lock only because the library shares builders between threads.
+    /// Behind a lock only because openraft shares builders between threads.
     frozen: Mutex<Option<io::Result<Frozen>>>,
     meta: SnapshotMeta,
-    aside: PathBuf,
+    temp_path: PathBuf,
     folder: Option<PathBuf>,
     publishing: Arc<Mutex<()>>,
 }
 
-impl<M: Machine> Feeder<M> {
-    /// Loads the folder's snapshot, when there is one, into a fresh machine, for a log that is `purged` so far. Blocks.
+impl<M: Machine> MachineAdapter<M> {
+    /// Loads the directory's snapshot, if any, into a fresh machine. `purged` is the log's purge point. Blocks.
     ///
     /// # Errors
-    /// When the folder cannot be used or the snapshot is damaged: then wipe the store and rejoin as a new learner.
+    /// If the directory cannot be used or the snapshot is corrupt. The node must then wipe the store and rejoin as a new learner.
     pub fn open(folder: &Path, purged: Option<LogId>, machine: M) -> io::Result<Self> {
         fs::create_dir_all(folder)?;
         recover(folder, purged)?;
-        let mut applied = Applied::before_all(machine);
+        let mut applied = Applied::new(machine);
         match SnapshotFile::current(folder).read() {
             Ok((meta, mut chunks)) => {
                 applied.machine.install(&mut chunks)?;
-                applied.reached(meta);
+                applied.advance_to(meta);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -94,30 +97,30 @@ impl<M: Machine> Feeder<M> {
         Ok(Self::with(applied, Some(folder.to_owned())))
     }
 
-    /// A fresh machine whose snapshots are never written: for a member that keeps nothing and has no peers.
+    /// Wraps a fresh machine whose snapshots are never written, for a member without persistent storage or peers.
     #[must_use]
     pub fn forgetful(machine: M) -> Self {
-        Self::with(Applied::before_all(machine), None)
+        Self::with(Applied::new(machine), None)
     }
 
     fn with(applied: Applied<M>, folder: Option<PathBuf>) -> Self {
         Self {
             applied: Arc::new(RwLock::new(applied)),
             folder,
-            names: Arc::new(AtomicU64::new(0)),
+            next_file_number: Arc::new(AtomicU64::new(0)),
             publishing: Arc::default(),
         }
     }
 
-    fn aside(&self) -> (u64, PathBuf) {
-        let number = self.names.fetch_add(1, Ordering::Relaxed);
+    fn temp_path(&self) -> (u64, PathBuf) {
+        let number = self.next_file_number.fetch_add(1, Ordering::Relaxed);
         let folder = self.folder.clone().unwrap_or_default();
         (number, folder.join(format!("{number}.aside")))
     }
 }
 
 impl<M: Machine> Applied<M> {
-    fn before_all(machine: M) -> Self {
+    fn new(machine: M) -> Self {
         Self {
             machine,
             last: None,
@@ -125,7 +128,7 @@ impl<M: Machine> Applied<M> {
         }
     }
 
-    fn reached(&mut self, meta: SnapshotMeta) {
+    fn advance_to(&mut self, meta: SnapshotMeta) {
         self.last = meta.last_log_id;
         self.membership = meta.last_membership;
         self.machine.applied(self.last.map_or(0, |last| last.index));
@@ -152,7 +155,7 @@ impl<M: Machine> Applied<M> {
     }
 }
 
-fn on_snapshot(error: &io::Error) -> StorageError {
+fn snapshot_error(error: &io::Error) -> StorageError {
     StorageIOError::write_snapshot(None, error).into()
 }
 
@@ -161,30 +164,30 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, StorageError> {
     let done = spawn_blocking(work).await.map_err(io::Error::other);
     done.and_then(|result| result)
-        .map_err(|error| on_snapshot(&error))
+        .map_err(|error| snapshot_error(&error))
 }
 
-/// How far ahead a snapshot's thread may go, as `nice` counts: it takes a core for a second, and nobody waits for it. It steps no
-/// further back: it holds a part of the directory now and then, which those who apply wait for.
+/// Lowest `nice` value of a snapshot thread, which uses a core for about a second and has no waiter. It is not deprioritized
+/// further because it briefly locks parts of the directory that applying entries needs.
 const SNAPSHOT_NICE: i32 = 0;
 
-/// Runs what takes long no further ahead than ordinary work, though consensus' own threads go ahead.
-async fn unhurried<T: Send + 'static>(
+/// Runs long blocking work at no more than normal priority, although Raft's own threads have a raised priority.
+async fn blocking_at_normal_priority<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, StorageError> {
     let run = move || {
-        let ahead = rustix::process::getpriority_process(None).ok();
-        let ahead = ahead.filter(|nice| *nice < SNAPSHOT_NICE);
-        let go = |nice| {
+        let raised_nice = rustix::process::getpriority_process(None).ok();
+        let raised_nice = raised_nice.filter(|nice| *nice < SNAPSHOT_NICE);
+        let set_nice = |nice| {
             if let Err(error) = rustix::process::setpriority_process(None, nice) {
                 tracing::debug!(%error, nice, "failed to change a thread's priority");
             }
         };
-        if ahead.is_some() {
-            go(SNAPSHOT_NICE);
+        if raised_nice.is_some() {
+            set_nice(SNAPSHOT_NICE);
         }
         let done = work();
-        ahead.into_iter().for_each(go);
+        raised_nice.into_iter().for_each(set_nice);
         done
     };
     blocking(run).await
@@ -194,27 +197,27 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
     async fn build_snapshot(&mut self) -> Result<Snapshot<RaftTypes>, StorageError> {
         let frozen = self.frozen.lock().take();
         let frozen = frozen
-            .ok_or_else(|| on_snapshot(&io::Error::other("the snapshot was already built")))?;
-        let frozen = frozen.map_err(|error| on_snapshot(&error))?;
-        let (meta, aside) = (self.meta.clone(), SnapshotFile::at(self.aside.clone()));
+            .ok_or_else(|| snapshot_error(&io::Error::other("the snapshot was already built")))?;
+        let frozen = frozen.map_err(|error| snapshot_error(&error))?;
+        let (meta, temp_file) = (self.meta.clone(), SnapshotFile::at(self.temp_path.clone()));
         let Some(folder) = self.folder.clone() else {
             return Ok(Snapshot {
                 meta,
-                snapshot: Box::new(aside),
+                snapshot: Box::new(temp_file),
             });
         };
         let publishing = Arc::clone(&self.publishing);
-        unhurried(move || {
-            aside.write(&meta, frozen)?;
-            let _one = publishing.lock();
-            // The leader may have sent a later one meanwhile, and the log below that may be gone already.
+        blocking_at_normal_priority(move || {
+            temp_file.write(&meta, frozen)?;
+            let _guard = publishing.lock();
+            // The leader may have sent a newer snapshot meanwhile, and the log before it may already be purged.
             if let Some(later) = current(&folder)?
                 && later.meta.last_log_id > meta.last_log_id
             {
-                fs::remove_file(aside.path())?;
+                fs::remove_file(temp_file.path())?;
                 return Ok(later);
             }
-            let file = aside.publish(&folder)?;
+            let file = temp_file.publish(&folder)?;
             Ok(Snapshot {
                 meta,
                 snapshot: Box::new(file),
@@ -224,8 +227,8 @@ impl RaftSnapshotBuilder<RaftTypes> for SnapshotWriter {
     }
 }
 
-/// Clears up what a crash left aside: half written, half received, or received and not yet installed. The log is cut while a snapshot is
-/// being installed, so that one may be all there is of the items before.
+/// Cleans up the temporary snapshots that a crash left: partly written, partly received, or received but not installed. The log is
+/// purged during an install, so such a file may be the only copy of the purged entries.
 fn recover(folder: &Path, purged: Option<LogId>) -> io::Result<()> {
     let mut covered = current(folder)?.and_then(|snapshot| snapshot.meta.last_log_id);
     for entry in fs::read_dir(folder)? {
@@ -245,13 +248,13 @@ fn recover(folder: &Path, purged: Option<LogId>) -> io::Result<()> {
         }
     }
     if covered < purged {
-        let told = "the log was compacted, but the snapshot that covers it is missing";
-        return Err(io::Error::new(io::ErrorKind::InvalidData, told));
+        let message = "the log was compacted, but the snapshot that covers it is missing";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     Ok(())
 }
 
-/// The snapshot that a start would load.
+/// Returns the snapshot that would be loaded at startup.
 fn current(folder: &Path) -> io::Result<Option<Snapshot<RaftTypes>>> {
     let file = SnapshotFile::current(folder);
     match file.read() {
@@ -264,7 +267,7 @@ fn current(folder: &Path) -> io::Result<Option<Snapshot<RaftTypes>>> {
     }
 }
 
-impl<M: Machine> RaftStateMachine<RaftTypes> for Feeder<M> {
+impl<M: Machine> RaftStateMachine<RaftTypes> for MachineAdapter<M> {
     type SnapshotBuilder = SnapshotWriter;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
@@ -288,7 +291,7 @@ impl<M: Machine> RaftStateMachine<RaftTypes> for Feeder<M> {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotWriter {
-        let (number, aside) = self.aside();
+        let (number, temp_path) = self.temp_path();
         let applied = self.applied.read();
         let last = applied
             .last
@@ -300,14 +303,14 @@ impl<M: Machine> RaftStateMachine<RaftTypes> for Feeder<M> {
                 last_membership: applied.membership.clone(),
                 snapshot_id: format!("{last}-{number}"),
             },
-            aside,
+            temp_path,
             folder: self.folder.clone(),
             publishing: Arc::clone(&self.publishing),
         }
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotFile>, StorageError> {
-        Ok(Box::new(SnapshotFile::at(self.aside().1)))
+        Ok(Box::new(SnapshotFile::at(self.temp_path().1)))
     }
 
     async fn install_snapshot(
@@ -317,17 +320,17 @@ impl<M: Machine> RaftStateMachine<RaftTypes> for Feeder<M> {
     ) -> Result<(), StorageError> {
         let meta = meta.clone();
         let folder = self.folder.clone().ok_or_else(|| {
-            on_snapshot(&io::Error::other(
+            snapshot_error(&io::Error::other(
                 "a member without persistent storage was sent a snapshot",
             ))
         })?;
         let (applied, publishing) = (Arc::clone(&self.applied), Arc::clone(&self.publishing));
         blocking(move || {
             let (_, mut chunks) = snapshot.read()?;
-            let _one = publishing.lock();
+            let _guard = publishing.lock();
             let mut applied = applied.write();
             applied.machine.install(&mut chunks)?;
-            applied.reached(meta);
+            applied.advance_to(meta);
             if *snapshot != SnapshotFile::current(&folder) {
                 snapshot.publish(&folder)?;
             }

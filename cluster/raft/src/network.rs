@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt as _;
 use ultrakv_actors::Clock;
-use ultrakv_cluster_transport::peer::{Callers, Parcel, ParcelStream, PeerError, Refused};
+use ultrakv_cluster_transport::peer::{Callers, MessageStream, PeerError, PeerMessage, Refused};
 use ultrakv_wire::frame::{Kind, WireError};
 
 use super::rpc::{
@@ -29,8 +29,8 @@ use super::rpc::{
 };
 use super::types::{Addresses, RaftId, RaftTypes, Vote};
 
-/// How long a peer may take to take a stream.
-const OPEN_MAX: Duration = Duration::from_secs(5);
+/// Timeout for a peer to accept a stream.
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 type RpcError = RPCError<RaftId, Addresses, RaftError<RaftId>>;
 type SnapshotFailure = StreamingError<RaftTypes, Fatal<RaftId>>;
@@ -40,7 +40,7 @@ type SnapshotFailure = StreamingError<RaftTypes, Fatal<RaftId>>;
 pub(super) struct LastResponses(Mutex<BTreeMap<RaftId, u64>>);
 
 impl LastResponses {
-    fn note(&self, member: RaftId, now_us: u64) {
+    fn record(&self, member: RaftId, now_us: u64) {
         self.0.lock().insert(member, now_us);
     }
 
@@ -59,19 +59,19 @@ pub(super) struct ClientContext {
     pub(super) callers: Callers,
     pub(super) clock: Clock,
     pub(super) heartbeat: Duration,
-    /// While it is set this member says nothing as a leader, so that those who hear it may elect another one.
+    /// While set, this member sends nothing as leader, so that the members it can still reach may elect another.
     pub(super) is_muted: AtomicBool,
-    pub(super) heard: LastResponses,
+    pub(super) last_responses: LastResponses,
 }
 
-/// Makes the ways to other members.
+/// Creates the RPC clients for other members.
 pub(super) struct Network(pub(super) Arc<ClientContext>);
 
 /// The Raft RPC client for one member.
 pub(super) struct RaftClient {
     target: RaftId,
-    ways: Arc<ClientContext>,
-    /// Bytes of one message: halved when it was too much for the time that a message has, doubled when it was not.
+    context: Arc<ClientContext>,
+    /// Message size limit in bytes: halved after a timeout, doubled after a success.
     bytes_max: usize,
 }
 
@@ -81,43 +81,49 @@ impl RaftNetworkFactory<RaftTypes> for Network {
     async fn new_client(&mut self, target: RaftId, _node: &Addresses) -> RaftClient {
         RaftClient {
             target,
-            ways: Arc::clone(&self.0),
+            context: Arc::clone(&self.0),
             bytes_max: APPEND_BYTES_MAX,
         }
     }
 }
 
-/// This member is silent on purpose.
+/// Error for a message that was not sent because this leader is muted.
 #[derive(Debug, thiserror::Error)]
 #[error("this leader lost its quorum and stopped sending, so that another leader can be elected")]
 struct Muted;
 
-fn unread(error: &WireError) -> RpcError {
+fn wire_error(error: &WireError) -> RpcError {
     Unreachable::new(error).into()
 }
 
 impl RaftClient {
-    /// Asks within nine tenths of the time after which the library gives up, so that the reason is seen here.
-    async fn call(&self, parcel: Parcel, option: &RPCOption) -> Result<Parcel, PeerError> {
-        let ways = &self.ways;
-        let deadline = ways.clock.deadline(option.hard_ttl() * 9 / 10);
-        let answer = ways
+    /// Sends a request with a deadline of nine tenths of openraft's timeout, so that the failure reason is seen here.
+    async fn call(
+        &self,
+        message: PeerMessage,
+        option: &RPCOption,
+    ) -> Result<PeerMessage, PeerError> {
+        let context = &self.context;
+        let deadline = context.clock.deadline(option.hard_ttl() * 9 / 10);
+        let response = context
             .callers
-            .call(self.target.node, parcel, deadline)
+            .call(self.target.node, message, deadline)
             .await?;
-        ways.heard.note(self.target, ways.clock.boot_us());
-        Ok(answer)
+        context
+            .last_responses
+            .record(self.target, context.clock.boot_us());
+        Ok(response)
     }
 
     fn failed(&self, error: &PeerError, action: RPCTypes, option: &RPCOption) -> RpcError {
         match error {
             PeerError::Deadline { .. } => RPCError::Timeout(Timeout {
                 action,
-                id: self.ways.me,
+                id: self.context.me,
                 target: self.target,
                 timeout: option.hard_ttl(),
             }),
-            // All others come at once, and must not be tried again at once.
+            // All other errors are immediate and must not be retried without a backoff.
             _ => RPCError::Unreachable(Unreachable::new(error)),
         }
     }
@@ -134,12 +140,12 @@ impl RaftClient {
         };
         let file = File::open(snapshot.snapshot.path()).await;
         let mut file = file.map_err(|error| unreadable(&error))?;
-        let about = file.metadata().await.map_err(|error| unreadable(&error))?;
+        let metadata = file.metadata().await.map_err(|error| unreadable(&error))?;
         let head = SnapshotHead {
             to: self.target,
             vote,
             meta: snapshot.meta,
-            file_bytes: about.len(),
+            file_bytes: metadata.len(),
         };
         let mut stream = self.open(&head).await?;
         let mut at = 0;
@@ -150,42 +156,48 @@ impl RaftClient {
             if len == 0 {
                 return Err(unreadable(&std::io::ErrorKind::UnexpectedEof.into()));
             }
-            let parcel = Parcel::new(Kind::RaftSnapshot, &PieceHead { at }, piece);
-            let parcel = parcel.map_err(|error| Unreachable::new(&error))?;
-            let sent = stream.send(parcel).await;
+            let message = PeerMessage::new(Kind::RaftSnapshot, &PieceHead { at }, piece);
+            let message = message.map_err(|error| Unreachable::new(&error))?;
+            let sent = stream.send(message).await;
             sent.map_err(|error| Unreachable::new(&error))?;
             at = at.saturating_add(len);
         }
-        self.installed(&mut *stream).await
+        self.await_install(&mut *stream).await
     }
 
-    async fn open(&self, head: &SnapshotHead) -> Result<Box<dyn ParcelStream>, SnapshotFailure> {
-        let first = Parcel::new(Kind::RaftSnapshot, head, Bytes::new());
+    async fn open(&self, head: &SnapshotHead) -> Result<Box<dyn MessageStream>, SnapshotFailure> {
+        let first = PeerMessage::new(Kind::RaftSnapshot, head, Bytes::new());
         let first = first.map_err(|error| Unreachable::new(&error))?;
-        let deadline = self.ways.clock.deadline(OPEN_MAX);
-        let opened = self.ways.callers.open(self.target.node, first, deadline);
+        let deadline = self.context.clock.deadline(STREAM_OPEN_TIMEOUT);
+        let opened = self.context.callers.open(self.target.node, first, deadline);
         Ok(opened.await.map_err(|error| Unreachable::new(&error))?)
     }
 
-    async fn installed(
+    async fn await_install(
         &self,
-        stream: &mut dyn ParcelStream,
+        stream: &mut dyn MessageStream,
     ) -> Result<SnapshotResponse<RaftId>, SnapshotFailure> {
         let peer = self.target.node;
-        let answer = stream.receive().await;
-        let answer = answer.and_then(|answer| {
-            answer.ok_or_else(|| PeerError::Lost {
+        let response = stream.receive().await;
+        let response = response.and_then(|response| {
+            response.ok_or_else(|| PeerError::Lost {
                 peer,
                 reason: "the stream ended without a response".to_owned(),
             })
         });
-        let answer = answer.map_err(|error| Unreachable::new(&error))?;
-        if answer.kind == Kind::Refusal {
-            let refused: Refused = answer.header().map_err(|error| Unreachable::new(&error))?;
+        let response = response.map_err(|error| Unreachable::new(&error))?;
+        if response.kind == Kind::Refusal {
+            let refused: Refused = response
+                .header()
+                .map_err(|error| Unreachable::new(&error))?;
             return Err(Unreachable::new(&refused).into());
         }
-        self.ways.heard.note(self.target, self.ways.clock.boot_us());
-        let vote = answer.header().map_err(|error| Unreachable::new(&error))?;
+        self.context
+            .last_responses
+            .record(self.target, self.context.clock.boot_us());
+        let vote = response
+            .header()
+            .map_err(|error| Unreachable::new(&error))?;
         Ok(SnapshotResponse::new(vote))
     }
 }
@@ -193,9 +205,9 @@ impl RaftClient {
 async fn read_piece(file: &mut File) -> std::io::Result<Bytes> {
     let mut piece = BytesMut::with_capacity(PIECE_BYTES_MAX);
     while piece.len() < PIECE_BYTES_MAX {
-        let room = PIECE_BYTES_MAX - piece.len();
-        let room = u64::try_from(room).unwrap_or(u64::MAX);
-        if (&mut *file).take(room).read_buf(&mut piece).await? == 0 {
+        let remaining = PIECE_BYTES_MAX - piece.len();
+        let remaining = u64::try_from(remaining).unwrap_or(u64::MAX);
+        if (&mut *file).take(remaining).read_buf(&mut piece).await? == 0 {
             break;
         }
     }
@@ -208,19 +220,19 @@ impl RaftNetwork<RaftTypes> for RaftClient {
         rpc: AppendEntriesRequest<RaftTypes>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftId>, RpcError> {
-        if self.ways.is_muted.load(Ordering::SeqCst) {
+        if self.context.is_muted.load(Ordering::SeqCst) {
             return Err(Unreachable::new(&Muted).into());
         }
-        let packed = pack(self.target, rpc, self.bytes_max).map_err(|error| unread(&error))?;
-        match self.call(packed.parcel, &option).await {
-            Ok(answer) => {
+        let packed = pack(self.target, rpc, self.bytes_max).map_err(|error| wire_error(&error))?;
+        match self.call(packed.message, &option).await {
+            Ok(response) => {
                 self.bytes_max = (self.bytes_max * 2).min(APPEND_BYTES_MAX);
-                let answer = answer.header().map_err(|error| unread(&error))?;
-                Ok(match (answer, packed.cut_at) {
+                let response = response.header().map_err(|error| wire_error(&error))?;
+                Ok(match (response, packed.cut_at) {
                     (AppendEntriesResponse::Success, Some(at)) => {
                         AppendEntriesResponse::PartialSuccess(Some(at))
                     }
-                    (answer, _) => answer,
+                    (response, _) => response,
                 })
             }
             Err(error) => {
@@ -241,12 +253,12 @@ impl RaftNetwork<RaftTypes> for RaftClient {
             to: self.target,
             ask: rpc,
         };
-        let parcel = Parcel::new(Kind::RaftVote, &head, Bytes::new());
-        let answer = self
-            .call(parcel.map_err(|error| unread(&error))?, &option)
+        let message = PeerMessage::new(Kind::RaftVote, &head, Bytes::new());
+        let response = self
+            .call(message.map_err(|error| wire_error(&error))?, &option)
             .await;
-        let answer = answer.map_err(|error| self.failed(&error, RPCTypes::Vote, &option))?;
-        answer.header().map_err(|error| unread(&error))
+        let response = response.map_err(|error| self.failed(&error, RPCTypes::Vote, &option))?;
+        response.header().map_err(|error| wire_error(&error))
     }
 
     async fn full_snapshot(
@@ -256,11 +268,11 @@ impl RaftNetwork<RaftTypes> for RaftClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<RaftId>, SnapshotFailure> {
-        if self.ways.is_muted.load(Ordering::SeqCst) {
+        if self.context.is_muted.load(Ordering::SeqCst) {
             return Err(Unreachable::new(&Muted).into());
         }
-        let within = option.hard_ttl();
-        let sending = tokio::time::timeout(within, self.send_snapshot(vote, snapshot));
+        let timeout = option.hard_ttl();
+        let sending = tokio::time::timeout(timeout, self.send_snapshot(vote, snapshot));
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
@@ -268,9 +280,9 @@ impl RaftNetwork<RaftTypes> for RaftClient {
                 Ok(sent) => sent,
                 Err(_) => Err(Timeout {
                     action: RPCTypes::InstallSnapshot,
-                    id: self.ways.me,
+                    id: self.context.me,
                     target: self.target,
-                    timeout: within,
+                    timeout,
                 }
                 .into()),
             },
@@ -278,6 +290,6 @@ impl RaftNetwork<RaftTypes> for RaftClient {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(self.ways.heartbeat))
+        Backoff::new(std::iter::repeat(self.context.heartbeat))
     }
 }

@@ -15,21 +15,21 @@ use ultrakv_wire::NodeId;
 
 use crate::handle::log_folder;
 use crate::log::LogStore;
-use crate::machine::Feeder;
+use crate::machine::MachineAdapter;
 use crate::registry::{Published, Registry};
 use crate::snapshot::SnapshotFile;
 use crate::types::{Addresses, LogId, Membership, RaftId, SnapshotMeta, StoredMembership, Vote};
 
-/// Log items that are applied at a time.
+/// Log entries applied per replay step.
 const STEP_ITEMS: u64 = 256;
 
-/// Replaces the store in `folder` atomically, and returns the new metadata. The old store moves to `aside`. Blocks.
+/// Replaces the store in `folder` atomically, and returns the new metadata. The old store moves to `backup`. Blocks.
 ///
 /// # Errors
 /// If the store is in use, damaged or not that of `node`. It is then unchanged.
 pub async fn force_new_cluster(
     folder: &Path,
-    aside: &Path,
+    backup: &Path,
     node: NodeId,
     clock: &Clock,
 ) -> io::Result<View> {
@@ -43,10 +43,10 @@ pub async fn force_new_cluster(
         return Err(io::Error::other("it belongs to another member"));
     }
 
-    let snapshots = aside.join("snapshots");
-    fs::create_dir(aside)?;
+    let snapshots = backup.join("snapshots");
+    fs::create_dir(backup)?;
     fs::create_dir(&snapshots)?;
-    let mut log = open(aside).map_err(io::Error::other)?;
+    let mut log = open(backup).map_err(io::Error::other)?;
     let disk = log.disk_id();
     let cluster = ClusterId(u128::from_le_bytes(
         entropy.draw().map_err(io::Error::other)?,
@@ -74,18 +74,18 @@ pub async fn force_new_cluster(
     log.purge(last).await.map_err(io::Error::other)?;
     drop(log);
 
-    renameat_with(CWD, folder, CWD, aside, RenameFlags::EXCHANGE)?;
+    renameat_with(CWD, folder, CWD, backup, RenameFlags::EXCHANGE)?;
     fs::File::open(folder.join(".."))?.sync_all()?;
     Ok(state.view())
 }
 
-/// The state after the whole log. Its last items may have been committed without this member learning of it.
+/// Returns the state after replaying the whole log. The last entries may have been committed without this member knowing.
 async fn replay(mut log: LogStore, folder: &Path) -> io::Result<(State, LogId)> {
     let published = Published::new();
     let registry = Registry::new(Arc::clone(&published));
-    let mut feeder = Feeder::open(&folder.join("snapshots"), log.purged(), registry)?;
+    let mut adapter = MachineAdapter::open(&folder.join("snapshots"), log.purged(), registry)?;
     loop {
-        let (last, _) = feeder.applied_state().await.map_err(io::Error::other)?;
+        let (last, _) = adapter.applied_state().await.map_err(io::Error::other)?;
         let next = last.map_or(0, |last| last.index + 1);
         let items = log.try_get_log_entries(next..next + STEP_ITEMS).await;
         let items = items.map_err(io::Error::other)?;
@@ -93,6 +93,6 @@ async fn replay(mut log: LogStore, folder: &Path) -> io::Result<(State, LogId)> 
             let last = last.ok_or_else(|| io::Error::other("it holds no cluster"))?;
             return Ok((State::resume(View::clone(&published.view())), last));
         }
-        feeder.apply(items).await.map_err(io::Error::other)?;
+        adapter.apply(items).await.map_err(io::Error::other)?;
     }
 }

@@ -11,10 +11,10 @@ use ultrakv_cluster_protocol::metadata::{Entry, Outcome, Rebuild, State, View};
 
 use super::machine::{Frozen, Machine};
 
-/// Where the metadata is read: the newest view, and what was applied.
+/// The metadata as published to readers: the newest view and the applied index.
 pub struct Published {
     view: ArcSwap<View>,
-    /// The log item up to which everything is in the view.
+    /// The log index up to which the view is current.
     applied: watch::Sender<u64>,
     /// Bytes of batches since the last snapshot.
     logged_bytes: AtomicU64,
@@ -29,7 +29,7 @@ impl fmt::Debug for Published {
 }
 
 impl Published {
-    /// Before the first item.
+    /// Creates an empty view, with nothing applied.
     #[must_use]
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
@@ -45,13 +45,13 @@ impl Published {
         self.view.load_full()
     }
 
-    /// The log item up to which everything is in the view.
+    /// The log index up to which the view is current.
     #[must_use]
     pub fn applied_index(&self) -> u64 {
         *self.applied.borrow()
     }
 
-    /// Learns when more is applied.
+    /// Subscribes to the applied index.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
@@ -62,7 +62,7 @@ impl Published {
         self.logged_bytes.load(Ordering::Relaxed)
     }
 
-    /// About how large a snapshot would be.
+    /// Approximate size of a snapshot, in bytes.
     pub(super) fn state_bytes(&self) -> u64 {
         let view = self.view.load();
         let directory = view.directory();
@@ -77,7 +77,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Before the first entry.
+    /// Creates the initial state, with nothing applied.
     #[must_use]
     pub fn new(published: Arc<Published>) -> Self {
         Self {
@@ -87,18 +87,18 @@ impl Registry {
     }
 }
 
-fn foreign(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
+fn invalid_data(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// The outcomes of an entry's commands, as the log's answer to who proposed it.
+/// Decodes the outcomes of an entry's commands, as returned to its proposer.
 pub(super) fn outcomes(bytes: &[u8]) -> Option<Vec<Outcome>> {
     rmp_serde::from_slice(bytes).ok()
 }
 
 impl Machine for Registry {
     fn apply(&mut self, index: u64, batch: &Bytes) -> io::Result<Bytes> {
-        let entry = Entry::decode(batch).map_err(foreign)?;
+        let entry = Entry::decode(batch).map_err(invalid_data)?;
         let outcomes = self.state.apply_entry(index, &entry);
         let logged_bytes = u64::try_from(batch.len()).unwrap_or(u64::MAX);
         let counted = &self.published.logged_bytes;
@@ -123,9 +123,9 @@ impl Machine for Registry {
     fn install(&mut self, chunks: &mut dyn Iterator<Item = io::Result<Bytes>>) -> io::Result<()> {
         let mut rebuild = Rebuild::new();
         for chunk in chunks {
-            rebuild.push(&chunk?).map_err(foreign)?;
+            rebuild.push(&chunk?).map_err(invalid_data)?;
         }
-        self.state = rebuild.finish().map_err(foreign)?;
+        self.state = rebuild.finish().map_err(invalid_data)?;
         self.published.logged_bytes.store(0, Ordering::Relaxed);
         Ok(())
     }

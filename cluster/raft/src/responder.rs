@@ -10,14 +10,14 @@ use bytes::Bytes;
 use openraft::Snapshot;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
-use ultrakv_cluster_transport::peer::{Parcel, ParcelStream, PeerError, Refused};
+use ultrakv_cluster_transport::peer::{MessageStream, PeerError, PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
 use super::handle::Inner;
 use super::rpc::{
-    AppendHead, PIECE_BYTES_MAX, PieceHead, SnapshotHead, VoteHead, answer, is_of, refuse, unpack,
-    unreadable,
+    AppendHead, PIECE_BYTES_MAX, PieceHead, SnapshotHead, VoteHead, encode_response, is_vote_of,
+    refuse, unpack, unreadable,
 };
 use super::snapshot::SnapshotFile;
 use super::types::{RaftId, Vote};
@@ -34,7 +34,7 @@ fn broken(error: &PeerError) -> Refused {
     refuse("raft_snapshot_broken", &error.to_string(), error.hint())
 }
 
-fn on_disk(error: &std::io::Error) -> Refused {
+fn disk_error(error: &std::io::Error) -> Refused {
     refuse(
         "raft_snapshot_disk",
         &format!("the snapshot cannot be kept: {error}"),
@@ -48,24 +48,24 @@ struct TempFileGuard(Option<PathBuf>);
 impl Drop for TempFileGuard {
     fn drop(&mut self) {
         if let Some(path) = self.0.take() {
-            // A start removes what is left of it.
+            // A file that remains is removed at the next start.
             let _ = std::fs::remove_file(path);
         }
     }
 }
 
 impl Inner {
-    /// Whether a message is for this member, and from who it says.
+    /// Checks that a message is addressed to this member and that its vote belongs to the sending node.
     fn admit(&self, to: RaftId, vote: &Vote, peer: NodeId) -> Result<(), Refused> {
         if to != self.id {
-            self.note_stranger(to, peer);
+            self.record_foreign_peer(to, peer);
             return Err(refuse(
                 "raft_other_member",
                 &format!("the message is for {to}, this member is {}", self.id),
                 "wait until the member whose disk was lost is removed",
             ));
         }
-        if !is_of(vote, peer) {
+        if !is_vote_of(vote, peer) {
             return Err(refuse(
                 "raft_other_node",
                 "the certificate names another node than the message",
@@ -75,41 +75,49 @@ impl Inner {
         Ok(())
     }
 
-    /// Notes who speaks to a disk that this node had before without being a member of its cluster.
-    fn note_stranger(&self, to: RaftId, peer: NodeId) {
+    /// Records a peer from outside this cluster that addresses a former disk of this node.
+    fn record_foreign_peer(&self, to: RaftId, peer: NodeId) {
         let view = self.published.view();
-        // One that has left may be a member of the cluster that this one was recovered from.
+        // A node that has left may belong to the cluster that this one was recovered from.
         let is_member = view.members().get(peer).is_some();
         if to.node != self.id.node || view.cluster().is_none() || is_member {
             return;
         }
-        let now_us = self.ways.clock.boot_us();
-        if self.stranger.lock().replace((peer, now_us)).is_none() {
+        let now_us = self.client_context.clock.boot_us();
+        if self.foreign_peer.lock().replace((peer, now_us)).is_none() {
             tracing::error!(%peer, "this node founded a second cluster, but another one lists it: join that one instead");
         }
     }
 
-    /// Log items of a leader.
-    pub(super) async fn append(&self, peer: NodeId, parcel: Parcel) -> Result<Parcel, Refused> {
-        let head: AppendHead = parcel.header().map_err(|error| unreadable(&error))?;
+    /// Handles a leader's append-entries request.
+    pub(super) async fn append(
+        &self,
+        peer: NodeId,
+        message: PeerMessage,
+    ) -> Result<PeerMessage, Refused> {
+        let head: AppendHead = message.header().map_err(|error| unreadable(&error))?;
         let to = head.to;
-        let rpc = unpack(head, parcel.payload).map_err(|error| unreadable(&error))?;
+        let rpc = unpack(head, message.payload).map_err(|error| unreadable(&error))?;
         self.admit(to, &rpc.vote, peer)?;
         let done = self.raft.append_entries(rpc).await;
-        answer(&done.map_err(|error| stopped(&error))?, Bytes::new())
+        encode_response(&done.map_err(|error| stopped(&error))?, Bytes::new())
     }
 
-    /// A candidate's question. While this member is bound it is refused unseen.
-    pub(super) async fn vote(&self, peer: NodeId, parcel: &Parcel) -> Result<Parcel, Refused> {
-        let head: VoteHead = parcel.header().map_err(|error| unreadable(&error))?;
+    /// Handles a candidate's vote request. While this member may not vote for it, the request is refused without reaching openraft.
+    pub(super) async fn vote(
+        &self,
+        peer: NodeId,
+        message: &PeerMessage,
+    ) -> Result<PeerMessage, Refused> {
+        let head: VoteHead = message.header().map_err(|error| unreadable(&error))?;
         self.admit(head.to, &head.ask.vote, peer)?;
         let candidate = head.ask.vote.leader_id().node_id;
-        // Held until the library has decided, so that a round which begins next finds every vote cast.
+        // Held until openraft has decided, so that the next round sees every vote cast.
         let mut votes = self.votes.lock().await;
         if self.raft.server_metrics().borrow().vote.is_committed() {
-            votes.led();
+            votes.on_leader_established();
         }
-        if !votes.may_give(candidate, self.ways.clock.boot_us()) {
+        if !votes.may_grant(candidate, self.client_context.clock.boot_us()) {
             return Err(refuse(
                 "raft_vote_bound",
                 "this voter keeps to a leader that it knows, or gave the candidate its vote in vain",
@@ -119,29 +127,29 @@ impl Inner {
         let done = self.raft.vote(head.ask).await;
         let done = done.map_err(|error| stopped(&error))?;
         if done.vote_granted {
-            votes.given(candidate, self.ways.clock.boot_us());
+            votes.record_grant(candidate, self.client_context.clock.boot_us());
         }
         drop(votes);
-        answer(&done, Bytes::new())
+        encode_response(&done, Bytes::new())
     }
 
-    /// Takes a snapshot in and answers on its stream.
-    pub(super) async fn take_snapshot(
+    /// Receives and installs a snapshot, and responds on its stream.
+    pub(super) async fn receive_snapshot(
         &self,
         peer: NodeId,
-        first: Parcel,
-        mut stream: Box<dyn ParcelStream>,
+        first: PeerMessage,
+        mut stream: Box<dyn MessageStream>,
     ) {
-        let taken = self.install(peer, &first, &mut *stream).await;
-        let last = match taken {
-            Ok(vote) => Parcel::new(Kind::Answer, &vote, Bytes::new()),
+        let installed = self.install(peer, &first, &mut *stream).await;
+        let last = match installed {
+            Ok(vote) => PeerMessage::new(Kind::Answer, &vote, Bytes::new()),
             Err(refused) => {
                 tracing::warn!(%peer, %refused, "a received snapshot was rejected");
-                Parcel::new(Kind::Refusal, &refused, Bytes::new())
+                PeerMessage::new(Kind::Refusal, &refused, Bytes::new())
             }
         };
         if let Ok(last) = last {
-            // The leader that does not get it sends the snapshot again.
+            // If the response is lost, the leader sends the snapshot again.
             let _ = stream.send(last).await;
         }
     }
@@ -149,20 +157,20 @@ impl Inner {
     async fn install(
         &self,
         peer: NodeId,
-        first: &Parcel,
-        stream: &mut dyn ParcelStream,
+        first: &PeerMessage,
+        stream: &mut dyn MessageStream,
     ) -> Result<Vote, Refused> {
         let head: SnapshotHead = first.header().map_err(|error| unreadable(&error))?;
         self.admit(head.to, &head.vote, peer)?;
-        let mine = self.raft.metrics().borrow().vote;
-        // Votes are ordered in part only; what is not at least as great as ours leads nobody here.
+        let own_vote = self.raft.metrics().borrow().vote;
+        // Votes are only partially ordered. A sender whose vote is not at least ours is not our leader.
         if !matches!(
-            head.vote.partial_cmp(&mine),
+            head.vote.partial_cmp(&own_vote),
             Some(Ordering::Equal | Ordering::Greater)
         ) {
-            return Ok(mine);
+            return Ok(own_vote);
         }
-        let _one = self.receiving.try_acquire().map_err(|_| {
+        let _permit = self.receiving.try_acquire().map_err(|_| {
             refuse(
                 "raft_snapshot_busy",
                 "another snapshot is being received",
@@ -171,56 +179,56 @@ impl Inner {
         })?;
         let file = self.raft.begin_receiving_snapshot().await;
         let file = file.map_err(|error| stopped(&error))?;
-        let mut aside = TempFileGuard(Some(file.path().to_owned()));
+        let mut temp_file = TempFileGuard(Some(file.path().to_owned()));
         receive(&file, head.file_bytes, stream).await?;
         let (checked, meta) = (SnapshotFile::clone(&file), head.meta.clone());
         tokio::task::spawn_blocking(move || check(&checked, &meta))
             .await
             .map_err(|error| stopped(&error))??;
-        // It stays whatever happens now: the log may be cut behind it.
-        let path = aside.0.take();
+        // Keep the file whatever happens now: the log may be purged behind it.
+        let path = temp_file.0.take();
         let snapshot = Snapshot {
             meta: head.meta,
             snapshot: file,
         };
         let done = self.raft.install_full_snapshot(head.vote, snapshot).await;
         let done = done.map_err(|error| stopped(&error))?;
-        // The machine has moved it to its place, unless the library had no use for it.
+        // The state machine has renamed the file, unless openraft ignored the snapshot.
         drop(TempFileGuard(path));
         Ok(done.vote)
     }
 }
 
-/// Writes what comes to a file, and gives the disk's pace back to the sender by taking no more than it can write.
+/// Writes incoming pieces to a file. Receiving no faster than the disk writes applies backpressure to the sender.
 async fn receive(
     file: &SnapshotFile,
     bytes: u64,
-    stream: &mut dyn ParcelStream,
+    stream: &mut dyn MessageStream,
 ) -> Result<(), Refused> {
     let mut out = File::create(file.path())
         .await
-        .map_err(|error| on_disk(&error))?;
+        .map_err(|error| disk_error(&error))?;
     let mut at = 0_u64;
     while at < bytes {
         let piece = stream.receive().await.map_err(|error| broken(&error))?;
-        let piece = piece.ok_or_else(|| cut_off(at))?;
+        let piece = piece.ok_or_else(|| bad_piece(at))?;
         let head: PieceHead = piece.header().map_err(|error| unreadable(&error))?;
         let len = piece.payload.len();
         if head.at != at || len == 0 || len > PIECE_BYTES_MAX {
-            return Err(cut_off(at));
+            return Err(bad_piece(at));
         }
         at = at.saturating_add(u64::try_from(len).unwrap_or(u64::MAX));
         if at > bytes {
-            return Err(cut_off(bytes));
+            return Err(bad_piece(bytes));
         }
         out.write_all(&piece.payload)
             .await
-            .map_err(|error| on_disk(&error))?;
+            .map_err(|error| disk_error(&error))?;
     }
-    out.flush().await.map_err(|error| on_disk(&error))
+    out.flush().await.map_err(|error| disk_error(&error))
 }
 
-fn cut_off(at: u64) -> Refused {
+fn bad_piece(at: u64) -> Refused {
     refuse(
         "raft_snapshot_damaged",
         &format!("the snapshot's pieces do not fit together at byte {at}"),
@@ -232,11 +240,11 @@ fn damaged(error: &std::io::Error) -> Refused {
     refuse("raft_snapshot_damaged", &error.to_string(), "send it again")
 }
 
-/// Reads the whole file once: a damaged one must not reach the machine, which could only stop the node then.
-/// And flushes it: the library cuts the log behind it without waiting for the machine.
+/// Verifies the whole file, because a corrupt one would make the state machine stop the node. Also flushes it, because openraft
+/// purges the log without waiting for the state machine.
 fn check(file: &SnapshotFile, meta: &super::types::SnapshotMeta) -> Result<(), Refused> {
     if file.verify().map_err(|error| damaged(&error))? != *meta {
-        return Err(cut_off(0));
+        return Err(bad_piece(0));
     }
-    file.sync().map_err(|error| on_disk(&error))
+    file.sync().map_err(|error| disk_error(&error))
 }

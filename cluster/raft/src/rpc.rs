@@ -6,20 +6,20 @@ use bytes::{Bytes, BytesMut};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use serde::{Deserialize, Serialize};
-use ultrakv_cluster_transport::peer::{Parcel, Refused};
+use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
 
 use super::types::{Batch, Entry, LogId, Membership, RaftId, RaftTypes, SnapshotMeta, Vote};
 
-/// Bytes of log items in one message at most, but always one item: well below what a frame may have.
+/// Maximum bytes of log entries per message, well below the frame limit. A message always holds at least one entry.
 pub(super) const APPEND_BYTES_MAX: usize = 2 << 20;
-/// And at least this many when a slow way makes messages smaller: what passes 1.2 Mbit/s within a heartbeat.
+/// Lower bound when a slow link shrinks messages: the bytes that 1.2 Mbit/s carries in one heartbeat interval.
 pub(super) const APPEND_BYTES_MIN: usize = 8 << 10;
-/// A piece of a snapshot's file.
+/// Maximum size of one piece of a snapshot file.
 pub(super) const PIECE_BYTES_MAX: usize = 512 << 10;
 
-/// Log items, or none for a heartbeat.
+/// Header of an append-entries request. A heartbeat has no entries.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct AppendHead {
     pub(super) to: RaftId,
@@ -43,14 +43,14 @@ enum EntryKind {
     Members(u32),
 }
 
-/// A candidate asks for a vote.
+/// Header of a vote request.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct VoteHead {
     pub(super) to: RaftId,
     pub(super) ask: openraft::raft::VoteRequest<RaftId>,
 }
 
-/// A snapshot follows, piece by piece.
+/// Header of the first message of a snapshot stream. The file follows in pieces.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SnapshotHead {
     pub(super) to: RaftId,
@@ -59,20 +59,20 @@ pub(super) struct SnapshotHead {
     pub(super) file_bytes: u64,
 }
 
-/// A piece of a snapshot's file.
+/// Header of one piece of a snapshot file.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PieceHead {
     pub(super) at: u64,
 }
 
-/// How much of a list of items fits into one message: how many there are, and the last of them.
+/// An encoded append-entries message, which may hold only a prefix of the entries.
 pub(super) struct Packed {
-    pub(super) parcel: Parcel,
-    /// The last item that is in it, when not all are.
+    pub(super) message: PeerMessage,
+    /// The last entry included, if not all entries fit.
     pub(super) cut_at: Option<LogId>,
 }
 
-/// Packs as many items as a message of about so many bytes holds; always one at least.
+/// Encodes as many entries as fit in about `bytes_max` bytes, and always at least one.
 pub(super) fn pack(
     to: RaftId,
     rpc: AppendEntriesRequest<RaftTypes>,
@@ -91,7 +91,7 @@ pub(super) fn pack(
             break;
         }
         let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        let what = match &entry.payload {
+        let kind = match &entry.payload {
             EntryPayload::Blank => EntryKind::Blank,
             EntryPayload::Normal(_) => EntryKind::Batch(len),
             EntryPayload::Membership(_) => EntryKind::Members(len),
@@ -100,7 +100,7 @@ pub(super) fn pack(
         cut_at = Some(entry.log_id);
         entries.push(EntryHead {
             log_id: entry.log_id,
-            what,
+            what: kind,
         });
     }
     let cut_at = cut_at.filter(|_| entries.len() < count);
@@ -112,40 +112,41 @@ pub(super) fn pack(
         entries,
     };
     Ok(Packed {
-        parcel: Parcel::new(Kind::RaftAppend, &head, payload.freeze())?,
+        message: PeerMessage::new(Kind::RaftAppend, &head, payload.freeze())?,
         cut_at,
     })
 }
 
-/// The items of a message again; batches are views of its payload.
+/// Decodes an append-entries request. Batches are slices of the payload.
 pub(super) fn unpack(
     head: AppendHead,
     mut payload: Bytes,
 ) -> Result<AppendEntriesRequest<RaftTypes>, WireError> {
-    let mut cut = |len: u32| {
+    let mut take_payload = |len: u32| {
         let len = usize::try_from(len).unwrap_or(usize::MAX);
         (len <= payload.len())
             .then(|| payload.split_to(len))
-            .ok_or_else(|| wrong("an item is cut off"))
+            .ok_or_else(|| malformed("an item is cut off"))
     };
     let mut entries = Vec::with_capacity(head.entries.len());
-    for EntryHead { log_id, what } in head.entries {
-        let payload = match what {
+    for EntryHead { log_id, what: kind } in head.entries {
+        let payload = match kind {
             EntryKind::Blank => EntryPayload::Blank,
             EntryKind::Batch(len) => {
-                let batch = Batch::new(cut(len)?).map_err(|error| wrong(error.code()))?;
+                let batch =
+                    Batch::new(take_payload(len)?).map_err(|error| malformed(error.code()))?;
                 EntryPayload::Normal(batch)
             }
             EntryKind::Members(len) => {
-                let members: Membership = rmp_serde::from_slice(&cut(len)?)
-                    .map_err(|_| wrong("members that cannot be read"))?;
+                let members: Membership = rmp_serde::from_slice(&take_payload(len)?)
+                    .map_err(|_| malformed("members that cannot be read"))?;
                 EntryPayload::Membership(members)
             }
         };
         entries.push(Entry { log_id, payload });
     }
     if !payload.is_empty() {
-        return Err(wrong("bytes that no item owns"));
+        return Err(malformed("bytes that no item owns"));
     }
     Ok(AppendEntriesRequest {
         vote: head.vote,
@@ -157,27 +158,30 @@ pub(super) fn unpack(
 
 fn encode(members: &Membership) -> Result<Bytes, WireError> {
     let bytes = rmp_serde::to_vec_named(members);
-    let bytes = bytes.map_err(|error| wrong(&error.to_string()))?;
+    let bytes = bytes.map_err(|error| malformed(&error.to_string()))?;
     Ok(bytes.into())
 }
 
-fn wrong(reason: &str) -> WireError {
+fn malformed(reason: &str) -> WireError {
     WireError::Header {
         kind: Kind::RaftAppend,
         reason: reason.to_owned(),
     }
 }
 
-/// Whether a leader's or a candidate's word comes from its own node.
-pub(super) fn is_of(vote: &Vote, peer: NodeId) -> bool {
+/// Whether the leader or candidate in `vote` is the node `peer`.
+pub(super) fn is_vote_of(vote: &Vote, peer: NodeId) -> bool {
     vote.leader_id()
         .voted_for()
         .is_some_and(|id| id.node == peer)
 }
 
-/// Packs an answer.
-pub(super) fn answer(header: &impl Serialize, payload: Bytes) -> Result<Parcel, Refused> {
-    Parcel::new(Kind::Answer, header, payload).map_err(|error| unreadable(&error))
+/// Encodes a response.
+pub(super) fn encode_response(
+    header: &impl Serialize,
+    payload: Bytes,
+) -> Result<PeerMessage, Refused> {
+    PeerMessage::new(Kind::Answer, header, payload).map_err(|error| unreadable(&error))
 }
 
 /// A refusal.
@@ -189,7 +193,7 @@ pub(super) fn refuse(code: &str, message: &str, hint: &str) -> Refused {
     }
 }
 
-/// The refusal of what cannot be read.
+/// The refusal for a message that cannot be decoded.
 pub(super) fn unreadable(error: &WireError) -> Refused {
     refuse(
         "raft_unreadable",

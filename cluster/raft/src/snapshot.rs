@@ -12,13 +12,13 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::types::SnapshotMeta;
 
-/// The most bytes of one chunk, so that a damaged length asks for no more memory than this.
+/// Maximum chunk size, which bounds the allocation that a corrupt length can cause.
 pub const CHUNK_BYTES_MAX: usize = 4 << 20;
 
-/// What is written between two flushes of a snapshot's file.
+/// Bytes written between two flushes of a snapshot file.
 const FLUSH_BYTES: usize = 256 << 10;
-/// After each of them: commits wait for the same disk and the same cores, and nobody waits for a snapshot.
-const FLUSH_REST: Duration = Duration::from_millis(15);
+/// Pause after each flush. Commits need the same disk and cores, while a snapshot is not urgent.
+const FLUSH_PAUSE: Duration = Duration::from_millis(15);
 
 const MAGIC: &[u8; 8] = b"UKVSNAP1";
 const CURRENT: &str = "snapshot";
@@ -65,19 +65,19 @@ fn read_chunk(from: &mut impl Read) -> io::Result<Bytes> {
 /// The chunks of a snapshot's file, in order; an error ends them.
 pub struct Chunks {
     file: BufReader<File>,
-    over: bool,
+    is_done: bool,
 }
 
 impl Iterator for Chunks {
     type Item = io::Result<Bytes>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.over {
+        if self.is_done {
             return None;
         }
         let chunk = read_chunk(&mut self.file);
         // An empty chunk is the end mark: a file without it was cut, and reading it is an error.
-        self.over = !matches!(&chunk, Ok(bytes) if !bytes.is_empty());
+        self.is_done = !matches!(&chunk, Ok(bytes) if !bytes.is_empty());
         chunk.map_or_else(
             |error| Some(Err(error)),
             |bytes| (!bytes.is_empty()).then_some(Ok(bytes)),
@@ -123,12 +123,12 @@ impl SnapshotFile {
         for chunk in chunks.filter(|chunk| !chunk.is_empty()) {
             write_chunk(&mut out, &chunk)?;
             unflushed_bytes += chunk.len();
-            // Little by little: the log, which is on the same disk, is flushed behind what waits here.
+            // Flush incrementally: the log is on the same disk, and its flushes queue behind this data.
             if unflushed_bytes >= FLUSH_BYTES {
                 out.flush()?;
                 out.get_ref().sync_data()?;
                 unflushed_bytes = 0;
-                std::thread::sleep(FLUSH_REST);
+                std::thread::sleep(FLUSH_PAUSE);
             }
         }
         write_chunk(&mut out, &[])?;
@@ -137,10 +137,10 @@ impl SnapshotFile {
             .sync_all()
     }
 
-    /// Reads what the snapshot covers, and gives its chunks.
+    /// Returns the snapshot's metadata and an iterator over its chunks.
     ///
     /// # Errors
-    /// When the file cannot be read or its beginning is damaged.
+    /// If the file cannot be read or its header is corrupt.
     pub fn read(&self) -> io::Result<(SnapshotMeta, Chunks)> {
         let mut file = BufReader::new(File::open(&self.path)?);
         let mut magic = [0; 8];
@@ -151,23 +151,29 @@ impl SnapshotFile {
         let meta = read_chunk(&mut file)?;
         let meta =
             rmp_serde::from_slice(&meta).map_err(|_| damaged("its header cannot be decoded"))?;
-        Ok((meta, Chunks { file, over: false }))
+        Ok((
+            meta,
+            Chunks {
+                file,
+                is_done: false,
+            },
+        ))
     }
 
-    /// Reads all of it, and answers what it covers.
+    /// Reads and checks the whole file, and returns its metadata.
     ///
     /// # Errors
-    /// When the file cannot be read, or is damaged anywhere.
+    /// If the file cannot be read or is corrupt.
     pub fn verify(&self) -> io::Result<SnapshotMeta> {
         let (meta, mut chunks) = self.read()?;
         chunks.try_for_each(|chunk| chunk.map(drop))?;
         Ok(meta)
     }
 
-    /// Makes the file and its name durable.
+    /// Makes the file and its directory entry durable.
     ///
     /// # Errors
-    /// When the disk cannot.
+    /// If either cannot be flushed.
     pub fn sync(&self) -> io::Result<()> {
         let mut file_and_folder = self.path.ancestors().take(2);
         file_and_folder.try_for_each(|path| File::open(path)?.sync_all())

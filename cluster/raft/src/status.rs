@@ -5,19 +5,19 @@ use ultrakv_wire::NodeId;
 
 use super::types::RaftId;
 
-/// What a member does in consensus.
+/// A member's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RaftRole {
-    /// It follows and does not vote.
+    /// Replicates the log without voting.
     Learner,
-    /// It follows and votes.
+    /// Replicates the log and votes.
     Follower,
-    /// It stands for election.
+    /// Is running for election.
     Candidate,
-    /// It leads.
+    /// Leads the cluster.
     Leader,
-    /// It stopped.
+    /// Raft has stopped.
     Stopped,
 }
 
@@ -38,41 +38,41 @@ impl From<ServerState> for RaftRole {
 pub struct RaftStatus {
     /// This member.
     pub id: RaftId,
-    /// What it does.
+    /// This member's role.
     pub role: RaftRole,
     /// The present term.
     pub term: u64,
-    /// Who leads, when somebody does who has a majority.
+    /// The leader, if there is one with a quorum.
     pub leader: Option<NodeId>,
-    /// This member leads, but no majority answers it: it is silent so that another one can be elected.
+    /// This member is the leader but has lost its quorum. It sends nothing, so that another leader can be elected.
     pub is_without_quorum: bool,
-    /// The last log item here.
+    /// Index of the last local log entry.
     pub last_index: u64,
-    /// The last that is applied here.
+    /// Index of the last locally applied entry.
     pub applied_index: u64,
-    /// The last that the newest snapshot covers.
+    /// Index of the last entry that the newest snapshot covers.
     pub snapshot_index: u64,
-    /// The last that is no longer in the log.
+    /// Index of the last purged entry.
     pub purged_index: u64,
-    /// Who votes.
+    /// The voting members.
     pub voters: Vec<RaftId>,
-    /// Who follows without a vote.
+    /// The non-voting members.
     pub learners: Vec<RaftId>,
-    /// A change of the voters is half done.
+    /// A change of voters is in progress (joint consensus).
     pub is_joint: bool,
-    /// How long ago a majority answered; on the leader only, and as old as its last publication.
+    /// Time since a quorum last acknowledged the leader. Set on the leader only, as of its last metrics update.
     pub millis_since_quorum_ack: Option<u64>,
     /// Why consensus stopped; the node must then stop too.
     pub fatal: Option<String>,
 }
 
 impl RaftStatus {
-    /// Whether a majority may need this node.
+    /// Whether `node` is a voter.
     pub fn has_voter(&self, node: NodeId) -> bool {
         self.voters.iter().any(|id| id.node == node)
     }
 
-    /// Whether the log is sent to this node.
+    /// Whether `node` is a voter or a learner.
     pub fn knows(&self, node: NodeId) -> bool {
         self.has_voter(node) || self.learners.iter().any(|id| id.node == node)
     }

@@ -12,14 +12,18 @@ pub use cell::TenureCell;
 use serde::{Deserialize, Serialize};
 pub use service::{TenurePlan, Tenures};
 pub use ultrakv_cluster_protocol::tenure::{
-    ASKS_MAX, Grantor, GrantorTiming, Holder, Round, StillHeld, TenureAsk, TenureGrant, WAITING_MAX,
+    Grantor, GrantorTiming, Holder, REQUESTS_MAX, Round, StillHeld, TenureGrant, TenureRequest,
+    WAITING_MAX,
 };
 
-/// What the leader tells whoever asks once it has confirmed that it leads.
+// Earlier names, which released programs use.
+pub use self::{REQUESTS_MAX as ASKS_MAX, TenureRequest as TenureAsk};
+
+/// The leader's response to a tenure request, sent after it has confirmed its leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct TenureAnswer {
-    /// None for a life that the state does not know as alive.
+struct TenureResponse {
+    /// `None` for an incarnation that the metadata does not list as alive.
     grant: Option<TenureGrant>,
-    /// Whoever has applied this much has everything that was agreed on when the question was sent.
+    /// A node that has applied this index has everything that was committed when the request was sent.
     read_index: u64,
 }

@@ -18,16 +18,16 @@ use tempfile::TempDir;
 use ultrakv_actors::{Clock, Entropy};
 
 use super::log::LogStore;
-use super::machine::{Feeder, Frozen, Machine};
+use super::machine::{Frozen, Machine, MachineAdapter};
 use super::types::{RaftTypes, StorageError};
 
 /// Remembers every batch it was given.
 #[derive(Default)]
-pub(super) struct Toy {
+pub(super) struct ToyMachine {
     batches: Vec<Bytes>,
 }
 
-impl Machine for Toy {
+impl Machine for ToyMachine {
     fn apply(&mut self, index: u64, batch: &Bytes) -> io::Result<Bytes> {
         self.batches.push(batch.clone());
         Ok(index.to_le_bytes().to_vec().into())
@@ -43,36 +43,40 @@ impl Machine for Toy {
     }
 }
 
-struct Fresh;
+struct FreshStoreBuilder;
 
-impl StoreBuilder<RaftTypes, LogStore, Feeder<Toy>, TempDir> for Fresh {
-    async fn build(&self) -> Result<(TempDir, LogStore, Feeder<Toy>), StorageError> {
+impl StoreBuilder<RaftTypes, LogStore, MachineAdapter<ToyMachine>, TempDir> for FreshStoreBuilder {
+    async fn build(&self) -> Result<(TempDir, LogStore, MachineAdapter<ToyMachine>), StorageError> {
         let folder = tempfile::tempdir().unwrap();
         let log = LogStore::open(
             &folder.path().join("log"),
             &Entropy::seeded(1),
             Clock::machine(),
         );
-        let feeder = Feeder::open(&folder.path().join("snapshots"), None, Toy::default());
-        Ok((folder, log.unwrap(), feeder.unwrap()))
+        let adapter = MachineAdapter::open(
+            &folder.path().join("snapshots"),
+            None,
+            ToyMachine::default(),
+        );
+        Ok((folder, log.unwrap(), adapter.unwrap()))
     }
 }
 
 #[test]
 fn storage_passes_the_conformance_suite() {
-    Suite::test_all(Fresh).unwrap();
+    Suite::test_all(FreshStoreBuilder).unwrap();
 }
 
 #[tokio::test]
-async fn a_snapshot_that_came_just_before_a_crash_is_installed_if_the_log_was_cut_for_it() {
+async fn snapshot_received_before_a_crash_is_installed_if_the_log_was_purged() {
     let [leader, follower] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let mut feeder = Feeder::open(leader.path(), None, Toy::default()).unwrap();
-    feeder.apply((0..9).map(kills::entry)).await.unwrap();
-    let mut writer = feeder.get_snapshot_builder().await;
+    let mut adapter = MachineAdapter::open(leader.path(), None, ToyMachine::default()).unwrap();
+    adapter.apply((0..9).map(kills::entry)).await.unwrap();
+    let mut writer = adapter.get_snapshot_builder().await;
     let built = writer.build_snapshot().await.unwrap();
     let last = built.meta.last_log_id;
 
-    let start = |purged| Feeder::open(follower.path(), purged, Toy::default());
+    let start = |purged| MachineAdapter::open(follower.path(), purged, ToyMachine::default());
     assert!(start(last).is_err(), "nothing has what was cut");
     for purged in [None, last] {
         let received = start(None)
@@ -88,17 +92,17 @@ async fn a_snapshot_that_came_just_before_a_crash_is_installed_if_the_log_was_cu
 }
 
 #[tokio::test]
-async fn a_machine_comes_back_from_its_snapshot_and_never_from_half_of_one() {
+async fn machine_is_restored_from_a_complete_snapshot_only() {
     let folder = tempfile::tempdir().unwrap();
-    let mut feeder = Feeder::open(folder.path(), None, Toy::default()).unwrap();
-    feeder.apply((0..9).map(kills::entry)).await.unwrap();
-    let mut writer = feeder.get_snapshot_builder().await;
-    // What is applied after the freeze is not in it.
-    feeder.apply([kills::entry(9)]).await.unwrap();
+    let mut adapter = MachineAdapter::open(folder.path(), None, ToyMachine::default()).unwrap();
+    adapter.apply((0..9).map(kills::entry)).await.unwrap();
+    let mut writer = adapter.get_snapshot_builder().await;
+    // Entries applied after the freeze are not in the snapshot.
+    adapter.apply([kills::entry(9)]).await.unwrap();
     let built = writer.build_snapshot().await.unwrap();
     assert_eq!(built.meta.last_log_id, Some(kills::entry(8).log_id));
 
-    let mut again = Feeder::open(folder.path(), None, Toy::default()).unwrap();
+    let mut again = MachineAdapter::open(folder.path(), None, ToyMachine::default()).unwrap();
     assert_eq!(
         again.applied_state().await.unwrap().0,
         built.meta.last_log_id
@@ -108,13 +112,13 @@ async fn a_machine_comes_back_from_its_snapshot_and_never_from_half_of_one() {
     for cut in [0, 7, 30, whole.len() / 2, whole.len() - 1] {
         std::fs::write(path, &whole[..cut]).unwrap();
         assert!(
-            Feeder::open(folder.path(), None, Toy::default()).is_err(),
+            MachineAdapter::open(folder.path(), None, ToyMachine::default()).is_err(),
             "cut at {cut}"
         );
     }
     std::fs::write(folder.path().join("7.aside"), b"half").unwrap();
     std::fs::write(path, &whole).unwrap();
-    Feeder::open(folder.path(), None, Toy::default()).unwrap();
+    MachineAdapter::open(folder.path(), None, ToyMachine::default()).unwrap();
     assert!(!folder.path().join("7.aside").exists());
 }
 

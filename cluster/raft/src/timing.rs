@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
-/// The clockwork of elections and of what watches over them.
+/// Timeouts for heartbeats, elections and snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// A leader speaks at least about this often, and waits this long for an answer.
+    /// Approximate maximum interval between a leader's messages, and the timeout for each response.
     pub heartbeat: Duration,
-    /// A follower that hears no leader stands after `election_max` plus a draw between the two.
+    /// A follower without a leader starts an election after `election_max` plus a random time between `election_min` and
+    /// `election_max`.
     pub election_min: Duration,
-    /// For this long after it heard its leader a voter refuses its vote. Tenures are nine tenths of it.
+    /// A voter refuses votes for this long after its leader's last message. A tenure lasts nine tenths of it.
     pub election_max: Duration,
     /// A whole snapshot must have been sent and installed within this.
     pub snapshot: Duration,
@@ -28,12 +29,12 @@ impl Default for RaftTiming {
     }
 }
 
-/// When the log is cut.
+/// Log compaction settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotRules {
     /// A snapshot is made when this many bytes were logged since the last, or as many as the state has, if that is more.
     pub log_bytes_min: u64,
-    /// Log items that stay behind a snapshot, so that a member that lags a little needs none.
+    /// Log entries kept behind a snapshot, so that a slightly lagging member does not need the snapshot.
     pub keep_logs: u64,
 }
 
@@ -57,12 +58,12 @@ impl SnapshotRules {
     }
 }
 
-/// Who votes.
+/// Settings for choosing voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoterRules {
-    /// A voter that was not heard for this long is replaced when a learner has caught up.
+    /// A voter that has not responded for this long is replaced once a learner has caught up.
     pub dead_after: Duration,
-    /// How often the members are looked at.
+    /// Interval between membership checks.
     pub every: Duration,
     /// A learner that lacks at most this many log items has caught up.
     pub lag_max: u64,
@@ -78,7 +79,7 @@ impl Default for VoterRules {
     }
 }
 
-/// Log items of one message at most; their bytes are bounded apart.
+/// Maximum log entries per message. Their bytes are limited separately.
 const ITEMS_MAX: u64 = 256;
 /// Log items that are purged together.
 const PURGE_ITEMS: u64 = 256;
@@ -93,8 +94,9 @@ pub(crate) fn micros(duration: Duration) -> u64 {
 }
 
 impl RaftTiming {
-    /// For a cluster of one. Nobody waits for its silence to take over, so its tenure outlasts any pause of a busy machine; a short one
-    /// would only have it refuse its own entries. It leads as soon as it is founded, whatever these times are.
+    /// Timing for a single-node cluster. No other node waits to take over, so the tenure outlasts any pause of a busy machine; a
+    /// short one would only make the node refuse its own entries. The node leads as soon as the cluster is founded, regardless of
+    /// these times.
     #[must_use]
     pub const fn alone() -> Self {
         Self {
@@ -112,8 +114,9 @@ impl RaftTiming {
         self.heartbeat * 9 / 10
     }
 
-    /// What the library is told. A member that may have voted in a former life does not stand at once.
-    pub(super) fn config(&self, snapshots: SnapshotRules, may_stand: bool) -> Config {
+    /// Builds the openraft configuration. A member that may have voted in an earlier incarnation does not start an election
+    /// immediately.
+    pub(super) fn config(&self, snapshots: SnapshotRules, may_campaign: bool) -> Config {
         Config {
             cluster_name: "ultrakv".to_owned(),
             heartbeat_interval: millis(self.heartbeat),
@@ -126,7 +129,7 @@ impl RaftTiming {
             max_in_snapshot_log_to_keep: snapshots.keep_logs,
             snapshot_policy: SnapshotPolicy::Never,
             purge_batch_size: PURGE_ITEMS.min(snapshots.keep_logs.max(1)),
-            enable_elect: may_stand,
+            enable_elect: may_campaign,
             ..Config::default()
         }
     }

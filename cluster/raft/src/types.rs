@@ -14,7 +14,10 @@ use ultrakv_wire::NodeId;
 
 use super::snapshot::SnapshotFile;
 
-/// The most bytes of one batch of commands: larger log items would leave the store's segments for files of their own.
+// Earlier names, which released programs use.
+pub use self::AppendTrace as Traced;
+
+/// Maximum size of a command batch. The store would put larger log entries in separate files instead of its segments.
 pub const BATCH_BYTES_MAX: usize = ultrakv_cluster_protocol::metadata::ENTRY_BYTES_MAX;
 
 /// A member of the consensus: a node, and the disk on which it keeps its votes.
@@ -27,7 +30,7 @@ pub const BATCH_BYTES_MAX: usize = ultrakv_cluster_protocol::metadata::ENTRY_BYT
 pub struct RaftId {
     /// The node, as its certificate names it.
     pub node: NodeId,
-    /// Drawn when the node's store of votes and logs was made.
+    /// Generated randomly when the node's vote and log store was created.
     pub disk: u64,
 }
 
@@ -47,7 +50,7 @@ impl From<u64> for RaftId {
     }
 }
 
-/// Where a member's lanes listen.
+/// The listen addresses of a member's transports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
     /// In order of preference.
@@ -72,23 +75,23 @@ fn as_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Erro
     deserializer.deserialize_bytes(Raw)
 }
 
-/// Whether a batch was handed to this member's log. Known to the process that proposed it only; it never travels.
+/// Records whether a batch was appended to this member's log. It is local to the proposing process and never serialized.
 ///
-/// Consensus says "ask the leader" both for what it never took and for what it took and lost; the first may be
-/// proposed again, the second may still be committed by another leader. This tells them apart.
+/// openraft returns "forward to the leader" both for a batch that it never accepted and for one that it accepted and lost. The
+/// first may be proposed again; the second may still be committed by another leader. This flag distinguishes them.
 #[derive(Clone, Debug, Default)]
-pub struct Traced(Option<Arc<AtomicBool>>);
+pub struct AppendTrace(Option<Arc<AtomicBool>>);
 
-impl PartialEq for Traced {
+impl PartialEq for AppendTrace {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Traced {}
+impl Eq for AppendTrace {}
 
-impl Traced {
-    /// Whether the log was given the batch.
+impl AppendTrace {
+    /// Whether the batch was appended to the log.
     #[must_use]
     pub fn is_logged(&self) -> bool {
         let logged = self.0.as_ref();
@@ -106,7 +109,7 @@ impl Traced {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     bytes: Bytes,
-    trace: Traced,
+    trace: AppendTrace,
 }
 
 /// A batch that is too large to be one log item.
@@ -138,9 +141,9 @@ impl Batch {
     /// When there are more than [`BATCH_BYTES_MAX`].
     pub fn new(bytes: Bytes) -> Result<Self, BatchTooLarge> {
         match bytes.len() {
-            fine if fine <= BATCH_BYTES_MAX => Ok(Self {
+            len if len <= BATCH_BYTES_MAX => Ok(Self {
                 bytes,
-                trace: Traced::default(),
+                trace: AppendTrace::default(),
             }),
             bytes => Err(BatchTooLarge { bytes }),
         }
@@ -152,10 +155,10 @@ impl Batch {
         &self.bytes
     }
 
-    /// Follows the batch from here on, for as long as it stays in this process.
+    /// Returns the batch with a flag that records whether this process logs it.
     #[must_use]
-    pub fn traced(self) -> (Self, Traced) {
-        let trace = Traced(Some(Arc::new(AtomicBool::new(false))));
+    pub fn traced(self) -> (Self, AppendTrace) {
+        let trace = AppendTrace(Some(Arc::new(AtomicBool::new(false))));
         let bytes = self.bytes;
         (
             Self {
@@ -166,7 +169,7 @@ impl Batch {
         )
     }
 
-    pub(super) const fn trace(&self) -> &Traced {
+    pub(super) const fn trace(&self) -> &AppendTrace {
         &self.trace
     }
 }
@@ -183,7 +186,7 @@ impl<'de> Deserialize<'de> for Batch {
     }
 }
 
-/// What a machine answered to a batch.
+/// The state machine's result for a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome(pub Bytes);
 
@@ -209,17 +212,17 @@ openraft::declare_raft_types!(
         SnapshotData = SnapshotFile,
 );
 
-/// An item of the log.
+/// A log entry.
 pub type Entry = openraft::Entry<RaftTypes>;
-/// The id of an item of the log.
+/// The id of a log entry.
 pub type LogId = openraft::LogId<RaftId>;
 /// What a member voted for.
 pub type Vote = openraft::Vote<RaftId>;
 /// What a snapshot covers.
 pub type SnapshotMeta = openraft::SnapshotMeta<RaftId, Addresses>;
-/// Who votes and who learns.
+/// The voters and learners.
 pub type Membership = openraft::Membership<RaftId, Addresses>;
-/// The members, and the log item that made them so.
+/// The membership, and the log entry that established it.
 pub type StoredMembership = openraft::StoredMembership<RaftId, Addresses>;
-/// How storage tells consensus that it must stop.
+/// A fatal storage error, which stops Raft.
 pub type StorageError = openraft::StorageError<RaftId>;

@@ -21,9 +21,9 @@ const VOTERS_KEPT: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MemberView {
     pub(super) id: RaftId,
-    /// It was not heard for so long that another one should vote in its place.
+    /// The member has not responded for so long that it should be replaced as a voter.
     pub(super) is_dead: bool,
-    /// It has nearly all of the log, and is heard.
+    /// The member has nearly all of the log and is responding.
     pub(super) is_caught_up: bool,
 }
 
@@ -34,69 +34,68 @@ pub(super) struct LeaderView {
     pub(super) me: RaftId,
     /// The configurations of voters, more than one while they change.
     pub(super) configs: Vec<BTreeSet<RaftId>>,
-    /// Everybody whom consensus knows.
+    /// All voters and learners in the Raft membership.
     pub(super) known: Vec<MemberView>,
-    /// Everybody who should be known: members that did not leave, by the disk that they have now.
+    /// The target membership: members that have not left, with their current disks.
     pub(super) wanted: BTreeSet<RaftId>,
 }
 
 /// One change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// These vote from now on, also to end a change that somebody else began.
-    Vote(BTreeSet<RaftId>),
-    /// This one learns.
-    Learn(RaftId),
-    /// This one, which does not vote, is told nothing more.
-    Forget(RaftId),
+    /// Sets the voters. Also completes a change that another leader began.
+    SetVoters(BTreeSet<RaftId>),
+    /// Adds a learner.
+    AddLearner(RaftId),
+    /// Removes a non-voting member.
+    Remove(RaftId),
 }
 
-/// The next change; none when all is as it should be.
-pub(super) fn next(scene: &LeaderView) -> Option<Step> {
-    let voters = scene.configs.last()?;
-    if scene.configs.len() > 1 {
-        return Some(Step::Vote(voters.clone()));
+/// Returns the next change, or `None` if the membership is at its target.
+pub(super) fn next(view: &LeaderView) -> Option<Step> {
+    let voters = view.configs.last()?;
+    if view.configs.len() > 1 {
+        return Some(Step::SetVoters(voters.clone()));
     }
-    let known: BTreeSet<RaftId> = scene.known.iter().map(|seen| seen.id).collect();
-    if let Some(id) = scene.wanted.difference(&known).next() {
-        return Some(Step::Learn(*id));
+    let known: BTreeSet<RaftId> = view.known.iter().map(|member| member.id).collect();
+    if let Some(id) = view.wanted.difference(&known).next() {
+        return Some(Step::AddLearner(*id));
     }
-    if let Some(voters) = better(scene, voters) {
-        return Some(Step::Vote(voters));
+    if let Some(voters) = better_voters(view, voters) {
+        return Some(Step::SetVoters(voters));
     }
-    let forgotten = known
+    let removable = known
         .iter()
-        .find(|id| !scene.wanted.contains(id) && !voters.contains(id));
-    forgotten.map(|id| Step::Forget(*id))
+        .find(|id| !view.wanted.contains(id) && !voters.contains(id));
+    removable.map(|id| Step::Remove(*id))
 }
 
-/// Better voters than these, if there are.
-fn better(scene: &LeaderView, voters: &BTreeSet<RaftId>) -> Option<BTreeSet<RaftId>> {
+/// Returns a better voter set, if there is one.
+fn better_voters(view: &LeaderView, voters: &BTreeSet<RaftId>) -> Option<BTreeSet<RaftId>> {
     let is_dead = |id: &RaftId| {
-        scene
-            .known
+        view.known
             .iter()
-            .any(|seen| seen.id == *id && seen.is_dead)
+            .any(|member| member.id == *id && member.is_dead)
     };
-    let mut ready: Vec<RaftId> = scene
+    let mut ready: Vec<RaftId> = view
         .known
         .iter()
-        .filter(|seen| seen.is_caught_up && !seen.is_dead)
-        .map(|seen| seen.id)
-        .filter(|id| scene.wanted.contains(id) && !voters.contains(id))
+        .filter(|member| member.is_caught_up && !member.is_dead)
+        .map(|member| member.id)
+        .filter(|id| view.wanted.contains(id) && !voters.contains(id))
         .rev()
         .collect();
-    // Who left, or lost the disk with its votes, never comes back: it only stands in the way.
-    let gone: BTreeSet<RaftId> = voters.difference(&scene.wanted).copied().collect();
-    let mut next: BTreeSet<RaftId> = voters.difference(&gone).copied().collect();
-    let target = odd(scene.wanted.len());
-    next.extend(ready.split_off(ready.len() - gone.len().min(ready.len())));
-    // One dead voter at a time makes place for one that has caught up, or for nobody while enough remain.
-    if gone.is_empty()
+    // A voter that left or lost its disk never returns, and only makes a quorum harder to reach.
+    let departed: BTreeSet<RaftId> = voters.difference(&view.wanted).copied().collect();
+    let mut next: BTreeSet<RaftId> = voters.difference(&departed).copied().collect();
+    let target = odd_voter_count(view.wanted.len());
+    next.extend(ready.split_off(ready.len() - departed.len().min(ready.len())));
+    // Replace one dead voter at a time with a caught-up learner, or drop it if enough voters remain.
+    if departed.is_empty()
         && let Some(dead) = next
             .iter()
             .copied()
-            .find(|id| *id != scene.me && is_dead(id))
+            .find(|id| *id != view.me && is_dead(id))
         && (!ready.is_empty() || next.len() > VOTERS_KEPT.max(target))
     {
         next.remove(&dead);
@@ -104,20 +103,20 @@ fn better(scene: &LeaderView, voters: &BTreeSet<RaftId>) -> Option<BTreeSet<Raft
     }
     if next.len() < target {
         let missing = target - next.len();
-        let pair = odd(next.len() + ready.len()).saturating_sub(next.len());
+        let pair = odd_voter_count(next.len() + ready.len()).saturating_sub(next.len());
         next.extend(ready.split_off(ready.len() - missing.min(pair).min(ready.len())));
     }
     while next.len() > target {
         let dead = next.iter().copied().find(|id| is_dead(id));
-        let other = next.iter().copied().rev().find(|id| *id != scene.me);
+        let other = next.iter().copied().rev().find(|id| *id != view.me);
         let Some(id) = dead.or(other) else { break };
         next.remove(&id);
     }
     (!next.is_empty() && next != *voters).then_some(next)
 }
 
-/// The largest odd number of voters out of so many members.
-fn odd(members: usize) -> usize {
+/// The largest odd number of voters that `members` members allow.
+fn odd_voter_count(members: usize) -> usize {
     let most = members.min(VOTERS_MAX);
     if most.is_multiple_of(2) {
         most.saturating_sub(1)

@@ -10,58 +10,58 @@ use std::collections::BTreeMap;
 
 use super::types::RaftId;
 
-/// Votes in a row that a candidate gets in vain.
-const VAIN_MAX: u32 = 3;
+/// Consecutive votes that a candidate may get without winning before it is refused.
+const FAILED_VOTES_MAX: u32 = 3;
 
 /// Decides when to refuse a vote: tracks promises not to vote, and candidates that got votes but never won.
 #[derive(Debug)]
 pub(super) struct VoteGuard {
-    bound_us: u64,
-    /// For how long one who stood in vain is refused: the longest time after which this member stands itself.
-    rest_us: u64,
-    /// Votes given to a candidate, and until when it is refused.
-    vain: BTreeMap<RaftId, (u32, u64)>,
+    no_vote_before_us: u64,
+    /// How long a candidate that keeps failing is refused: the longest time before this member starts an election itself.
+    backoff_us: u64,
+    /// Per candidate, the number of votes granted and the time until which it is refused.
+    failed: BTreeMap<RaftId, (u32, u64)>,
 }
 
 impl VoteGuard {
-    /// A member that is bound until an instant.
-    pub(super) const fn new(bound_us: u64, longest_us: u64) -> Self {
+    /// Creates a guard that grants no vote before `no_vote_before_us`.
+    pub(super) const fn new(no_vote_before_us: u64, election_max_us: u64) -> Self {
         Self {
-            bound_us,
-            rest_us: longest_us.saturating_mul(2),
-            vain: BTreeMap::new(),
+            no_vote_before_us,
+            backoff_us: election_max_us.saturating_mul(2),
+            failed: BTreeMap::new(),
         }
     }
 
-    /// Gives nobody a vote before this instant.
-    pub(super) fn bind(&mut self, until_us: u64) {
-        self.bound_us = until_us.max(self.bound_us);
+    /// Promises to grant no vote before `until_us`.
+    pub(super) fn withhold_until(&mut self, until_us: u64) {
+        self.no_vote_before_us = until_us.max(self.no_vote_before_us);
     }
 
     /// Whether a candidate may be given a vote now.
-    pub(super) fn may_give(&mut self, candidate: RaftId, now_us: u64) -> bool {
-        let vain = self.vain.get(&candidate).copied();
-        match vain {
-            _ if now_us < self.bound_us => false,
-            Some((VAIN_MAX.., until_us)) if now_us < until_us => false,
-            Some((VAIN_MAX.., _)) => {
-                self.vain.remove(&candidate);
+    pub(super) fn may_grant(&mut self, candidate: RaftId, now_us: u64) -> bool {
+        let failed = self.failed.get(&candidate).copied();
+        match failed {
+            _ if now_us < self.no_vote_before_us => false,
+            Some((FAILED_VOTES_MAX.., until_us)) if now_us < until_us => false,
+            Some((FAILED_VOTES_MAX.., _)) => {
+                self.failed.remove(&candidate);
                 true
             }
             _ => true,
         }
     }
 
-    /// A candidate was given a vote.
-    pub(super) fn given(&mut self, candidate: RaftId, now_us: u64) {
-        let (count, until_us) = self.vain.entry(candidate).or_default();
+    /// Records a vote granted to a candidate.
+    pub(super) fn record_grant(&mut self, candidate: RaftId, now_us: u64) {
+        let (count, until_us) = self.failed.entry(candidate).or_default();
         *count += 1;
-        *until_us = now_us.saturating_add(self.rest_us);
+        *until_us = now_us.saturating_add(self.backoff_us);
     }
 
-    /// Somebody leads: nobody stood in vain.
-    pub(super) fn led(&mut self) {
-        self.vain.clear();
+    /// Resets the counts once a leader is established.
+    pub(super) fn on_leader_established(&mut self) {
+        self.failed.clear();
     }
 }
 
@@ -70,29 +70,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_bound_gives_nobody_a_vote() {
+    fn no_vote_is_granted_while_promised() {
         let mut book = VoteGuard::new(500, 400);
-        book.bind(300);
-        assert!(!book.may_give(1.into(), 499) && book.may_give(1.into(), 500));
-        book.bind(900);
-        assert!(!book.may_give(1.into(), 899) && book.may_give(2.into(), 900));
+        book.withhold_until(300);
+        assert!(!book.may_grant(1.into(), 499) && book.may_grant(1.into(), 500));
+        book.withhold_until(900);
+        assert!(!book.may_grant(1.into(), 899) && book.may_grant(2.into(), 900));
     }
 
     #[test]
-    fn who_stands_in_vain_rests_and_begins_anew() {
+    fn failing_candidate_is_refused_until_its_backoff_ends() {
         let mut book = VoteGuard::new(0, 400);
         for now_us in [0, 100, 200] {
-            assert!(book.may_give(1.into(), now_us));
-            book.given(1.into(), now_us);
+            assert!(book.may_grant(1.into(), now_us));
+            book.record_grant(1.into(), now_us);
         }
-        assert!(!book.may_give(1.into(), 999) && book.may_give(2.into(), 300));
-        assert!(book.may_give(1.into(), 1_000));
-        book.given(1.into(), 1_000);
-        assert!(book.may_give(1.into(), 1_001), "the count begins anew");
-        book.given(1.into(), 1_001);
-        book.given(1.into(), 1_002);
-        assert!(!book.may_give(1.into(), 1_003));
-        book.led();
-        assert!(book.may_give(1.into(), 1_003));
+        assert!(!book.may_grant(1.into(), 999) && book.may_grant(2.into(), 300));
+        assert!(book.may_grant(1.into(), 1_000));
+        book.record_grant(1.into(), 1_000);
+        assert!(book.may_grant(1.into(), 1_001), "the count begins anew");
+        book.record_grant(1.into(), 1_001);
+        book.record_grant(1.into(), 1_002);
+        assert!(!book.may_grant(1.into(), 1_003));
+        book.on_leader_established();
+        assert!(book.may_grant(1.into(), 1_003));
     }
 }

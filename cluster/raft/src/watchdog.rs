@@ -1,78 +1,82 @@
 //! The quorum watchdog: a pure state machine that silences a leader that has lost its majority, so that another can be elected.
 //!
-//! In openraft 0.9 (issue 2080), a follower that hears a leader refuses to vote, even if that leader receives no responses.
+//! In openraft 0.9 (issue 2080), a follower that receives a leader's heartbeats refuses to vote, even if that leader receives no
+//! responses.
 //!
 //! A silenced leader tries again after a while, because if its majority was only temporarily away, no other node can lead either.
 
 /// This member's Raft state, as the watchdog's input.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation {
-    /// It leads, in this term.
+    /// The term, if this member is the leader.
     pub(super) term: Option<u64>,
-    /// Others vote beside it.
+    /// Whether there are other voters.
     pub(super) has_peers: bool,
-    /// How long ago a majority answered it; none when that never was.
+    /// Time since a quorum last acknowledged this leader. `None` if none ever did.
     pub(super) acked_before_us: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// It does not lead, or a majority answers.
-    Calm,
+    /// This member is not the leader, or has a quorum.
+    Normal,
     Silent {
         until_us: u64,
     },
-    /// It speaks again, and sees who answers.
-    Trying {
+    /// The leader sends again to find out whether a quorum responds.
+    Probing {
         until_us: u64,
     },
 }
 
-/// Decides when a leader is silent.
+/// Decides when a leader must stop sending.
 #[derive(Debug)]
 pub(super) struct Watchdog {
-    longest_us: u64,
+    election_max_us: u64,
     state: State,
-    leads: Option<(u64, u64)>,
+    leadership: Option<(u64, u64)>,
 }
 
 impl Watchdog {
-    /// For a longest election timeout.
-    pub(super) const fn new(longest_us: u64) -> Self {
+    /// Creates a watchdog for the given maximum election timeout.
+    pub(super) const fn new(election_max_us: u64) -> Self {
         Self {
-            longest_us,
-            state: State::Calm,
-            leads: None,
+            election_max_us,
+            state: State::Normal,
+            leadership: None,
         }
     }
 
     /// Whether this member must be silent from now on.
-    pub(super) fn step(&mut self, now_us: u64, sight: Observation) -> bool {
-        let Some(term) = sight.term.filter(|_| sight.has_peers) else {
-            self.state = State::Calm;
-            self.leads = None;
+    pub(super) fn step(&mut self, now_us: u64, observation: Observation) -> bool {
+        let Some(term) = observation.term.filter(|_| observation.has_peers) else {
+            self.state = State::Normal;
+            self.leadership = None;
             return false;
         };
-        let since_us = match self.leads {
+        let since_us = match self.leadership {
             Some((led, since_us)) if led == term => since_us,
             _ => {
-                self.state = State::Calm;
+                self.state = State::Normal;
                 now_us
             }
         };
-        self.leads = Some((term, since_us));
-        let lonely_us = sight
+        self.leadership = Some((term, since_us));
+        let unacked_us = observation
             .acked_before_us
             .unwrap_or(u64::MAX)
             .min(now_us.saturating_sub(since_us));
         self.state = match self.state {
-            State::Calm if lonely_us > self.longest_us.saturating_mul(2) => self.silence(now_us),
-            // Long enough for the others to wait for their lease, to draw their time to stand, and to stand twice.
-            State::Silent { until_us } if now_us >= until_us => State::Trying {
-                until_us: now_us.saturating_add(self.longest_us),
+            State::Normal if unacked_us > self.election_max_us.saturating_mul(2) => {
+                self.silence(now_us)
+            }
+            // The silence was long enough for the others to wait out the leader lease and their random timeout, and to run two
+            // elections.
+            State::Silent { until_us } if now_us >= until_us => State::Probing {
+                until_us: now_us.saturating_add(self.election_max_us),
             },
-            State::Trying { .. } if lonely_us < self.longest_us => State::Calm,
-            State::Trying { until_us } if now_us >= until_us => self.silence(now_us),
+            State::Probing { .. } if unacked_us < self.election_max_us => State::Normal,
+            State::Probing { until_us } if now_us >= until_us => self.silence(now_us),
             same => same,
         };
         matches!(self.state, State::Silent { .. })
@@ -80,7 +84,7 @@ impl Watchdog {
 
     const fn silence(&self, now_us: u64) -> State {
         State::Silent {
-            until_us: now_us.saturating_add(self.longest_us.saturating_mul(4)),
+            until_us: now_us.saturating_add(self.election_max_us.saturating_mul(4)),
         }
     }
 }

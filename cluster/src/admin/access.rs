@@ -19,49 +19,49 @@ use ultrakv_wire::NodeId;
 
 use crate::handle::ClusterHandle;
 
-/// Between two looks at how far the other nodes are: they are told of a change with the next heartbeat.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How long one look waits for a node that does not answer.
-const LOOK_WITHIN: Duration = Duration::from_millis(500);
+/// Interval between polls of the other nodes' applied index. They receive a change with the next heartbeat.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long one poll waits for an unresponsive node.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a token allows, as it is asked for.
+/// The requested name, scopes and expiry of a token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenGrant {
-    /// A name for people; tokens may share one.
+    /// A human-readable name, which need not be unique.
     pub name: String,
-    /// What it allows, in the words of whoever asks for it later: at most 64, of 255 bytes each.
+    /// The token's scopes, which the code that checks them interprets: at most 64, of 255 bytes each.
     pub scopes: BTreeSet<String>,
-    /// From when on it is refused; none for never.
+    /// When the token expires; `None` if it never does.
     pub expires_unix_ms: Option<u64>,
 }
 
-/// How a token stands, as far as this node may say.
+/// The result of looking up a token on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TokenStanding {
-    /// It may be used.
+pub enum TokenStatus {
+    /// The token may be used.
     Valid(Arc<TokenRecord>),
-    /// It could be used once; its time is over.
+    /// The token exists, but has expired.
     Expired(Arc<TokenRecord>),
     /// There is no such token.
     Unknown,
-    /// This node's metadata are older than their lease. The token may have been revoked, or made, since: neither let its
-    /// bearer in nor call it wrong, but say that it is to try again.
+    /// This node's metadata lease has expired, so the token may have been revoked or created since. Neither accept the token nor
+    /// report it as invalid: tell the client to retry.
     Unsure,
 }
 
-/// Why a change of tokens or quotas was not carried out, or not everywhere.
+/// Why a change of tokens or quotas failed, or was not confirmed on every node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
-    /// The metadata refused it: a field, a bound, or a service that is not there.
+    /// The metadata state machine refused the change: an invalid field, an exceeded limit or an unknown service.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// It was not agreed on, or nobody knows whether it was.
+    /// The change was not committed, or its outcome is unknown.
     #[error("the change could not be confirmed as committed: {0}")]
     Unordered(#[from] ControlError),
-    /// It was agreed on, and these nodes may not know it yet.
+    /// The change was committed, but some nodes may not have applied it yet.
     #[error("the change was committed, but these nodes may not have applied it yet: {}", names(.waiting))]
     Unconfirmed {
-        /// Who may not.
+        /// The nodes that have not confirmed the change.
         waiting: Vec<NodeId>,
     },
 }
@@ -72,7 +72,7 @@ fn names(nodes: &[NodeId]) -> String {
 }
 
 impl AccessError {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -82,7 +82,7 @@ impl AccessError {
         }
     }
 
-    /// What the caller can do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -96,49 +96,49 @@ impl AccessError {
 }
 
 impl ClusterHandle {
-    /// How a token stands: local, and cheap enough for every request.
+    /// Looks up a token's status. The lookup is local and cheap enough for every request.
     #[must_use]
-    pub fn token(&self, digest: &TokenDigest) -> TokenStanding {
+    pub fn token(&self, digest: &TokenDigest) -> TokenStatus {
         if !self.metadata_fresh() {
-            return TokenStanding::Unsure;
+            return TokenStatus::Unsure;
         }
-        let directed = &self.inner.directed;
-        let view = directed.consensus.view();
+        let reconciler = &self.inner.reconciler;
+        let view = reconciler.consensus.view();
         let Some(token) = view.access().token(digest) else {
-            return TokenStanding::Unknown;
+            return TokenStatus::Unknown;
         };
-        let now_ms = directed.clock.unix().0;
-        let is_over = token
+        let now_ms = reconciler.clock.unix().0;
+        let is_expired = token
             .expires_unix_ms
             .is_some_and(|expires_ms| expires_ms <= now_ms);
         let token = Arc::clone(token);
-        match is_over {
-            true => TokenStanding::Expired(token),
-            false => TokenStanding::Valid(token),
+        match is_expired {
+            true => TokenStatus::Expired(token),
+            false => TokenStatus::Valid(token),
         }
     }
 
-    /// Whether this node knows everything that was agreed on up to 5 s ago: it hears of a majority. Without that it must
-    /// let nobody in by what the metadata say. A cluster of one always does.
+    /// Returns whether this node is in contact with a majority, and so has everything that was committed up to 5 s ago. If not, it
+    /// must not authenticate clients from its metadata. Always true for a single-node cluster.
     #[must_use]
     pub fn metadata_fresh(&self) -> bool {
-        self.inner.directed.lanes.is_none() || self.inner.tenures.metadata_fresh()
+        self.inner.reconciler.transports.is_none() || self.inner.tenures.metadata_fresh()
     }
 
-    /// Every token by its digest, expired ones among them, as this node knows them.
+    /// Returns all tokens in this node's metadata by digest, including expired ones.
     #[must_use]
     pub fn tokens(&self) -> BTreeMap<TokenDigest, Arc<TokenRecord>> {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let tokens = view.access().tokens();
         tokens
             .map(|(digest, token)| (*digest, Arc::clone(token)))
             .collect()
     }
 
-    /// Makes a token, or gives the one that is there other rights. Every node that serves knows it when this returns.
+    /// Creates a token, or replaces the grant of an existing one. Every serving node has applied the change when this returns.
     ///
     /// # Errors
-    /// [`AccessError`]; doing it again is harmless.
+    /// [`AccessError`]; retrying is safe.
     pub async fn token_set(
         &self,
         digest: TokenDigest,
@@ -155,13 +155,14 @@ impl ClusterHandle {
             })
         };
         let (_, index) = self.change_access(set, deadline).await?;
-        self.spread(index, Propagation::Serving, deadline).await
+        self.wait_for_propagation(index, Propagation::Serving, deadline)
+            .await
     }
 
-    /// Revokes a token: when this returns no node lets anybody in with it. Whether there was one.
+    /// Revokes a token and returns whether it existed. No node accepts the token once this returns.
     ///
     /// # Errors
-    /// [`AccessError`]; doing it again is harmless.
+    /// [`AccessError`]; retrying is safe.
     pub async fn token_remove(
         &self,
         digest: TokenDigest,
@@ -169,14 +170,15 @@ impl ClusterHandle {
     ) -> Result<bool, AccessError> {
         let remove = |_: &Access| Command::TokenRemove { digest };
         let (done, index) = self.change_access(remove, deadline).await?;
-        self.spread(index, Propagation::Everybody, deadline).await?;
+        self.wait_for_propagation(index, Propagation::All, deadline)
+            .await?;
         Ok(done == Done::Set)
     }
 
     /// The quota of every service that has one.
     #[must_use]
     pub fn quotas(&self) -> BTreeMap<String, QuotaRecord> {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let quotas = view.access().quotas();
         quotas
             .map(|(service, quota)| (service.to_owned(), *quota))
@@ -186,15 +188,15 @@ impl ClusterHandle {
     /// The quota of a service; without one it has no limits. Local, and cheap enough for every request.
     #[must_use]
     pub fn quota(&self, service: &str) -> QuotaRecord {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         view.access().quota(service).copied().unwrap_or_default()
     }
 
-    /// Gives a service a quota in place of the one that it had; none takes it away. Every node that serves knows it when this
-    /// returns. [`QuotaRecord::written_index`] is ignored.
+    /// Sets or replaces a service's quota; `None` removes it. Every serving node has applied the change when this returns.
+    /// [`QuotaRecord::written_index`] is ignored.
     ///
     /// # Errors
-    /// [`AccessError`], also when there is no such service; doing it again is harmless.
+    /// [`AccessError`], including for an unknown service; retrying is safe.
     pub async fn quota_set(
         &self,
         service: &str,
@@ -209,17 +211,18 @@ impl ClusterHandle {
             })
         };
         let (_, index) = self.change_access(set, deadline).await?;
-        self.spread(index, Propagation::Serving, deadline).await
+        self.wait_for_propagation(index, Propagation::Serving, deadline)
+            .await
     }
 
-    /// Has a change agreed on that is made from the records as they are: made anew when somebody else was faster. What it did,
-    /// and the log item that whoever knows it has applied.
+    /// Commits a command built from the current records, and rebuilds it if a concurrent change wins. Returns its result and a log
+    /// index at which the change has been applied.
     async fn change_access(
         &self,
         change: impl Fn(&Access) -> Command,
         deadline: Deadline,
     ) -> Result<(Done, u64), AccessError> {
-        let consensus = &self.inner.directed.consensus;
+        let consensus = &self.inner.reconciler.consensus;
         loop {
             consensus.read_point(deadline).await?;
             let command = change(consensus.view().access());
@@ -229,62 +232,64 @@ impl ClusterHandle {
                     return Ok((done, consensus.read_point(deadline).await?));
                 }
                 Some(Outcome::Refused(refusal)) => return Err(refusal.into()),
-                // Each turn means that another change went through.
+                // Each retry means that another change was committed.
                 Some(Outcome::Stale(_)) | None => {}
             }
         }
     }
 
-    /// Waits until other nodes have applied the log up to here. Who does not say so within the metadata lease has lost it:
-    /// that one trusts nothing any more that it does not learn anew.
-    async fn spread(
+    /// Waits until the nodes in `propagation` have applied the log up to `index`. A node that does not confirm within the metadata
+    /// lease has lost its lease, and does not trust its metadata until it has caught up.
+    async fn wait_for_propagation(
         &self,
         index: u64,
-        whom: Propagation,
+        propagation: Propagation,
         deadline: Deadline,
     ) -> Result<(), AccessError> {
-        let directed = &self.inner.directed;
-        let lease_over = directed.clock.deadline(self.inner.tenures.metadata_lease());
+        let reconciler = &self.inner.reconciler;
+        let lease_end = reconciler
+            .clock
+            .deadline(self.inner.tenures.metadata_lease());
         loop {
-            let look = deadline.min(directed.clock.deadline(LOOK_WITHIN));
-            let reports = self.reports(look).await.into_iter();
-            let knows: BTreeSet<NodeId> = reports
-                .filter_map(|answer| answer.report)
+            let poll_deadline = deadline.min(reconciler.clock.deadline(POLL_TIMEOUT));
+            let reports = self.reports(poll_deadline).await.into_iter();
+            let confirmed: BTreeSet<NodeId> = reports
+                .filter_map(|response| response.report)
                 .filter(|report| report.applied_index >= index)
                 .map(|report| report.node_id)
                 .collect();
-            let view = directed.consensus.view();
+            let view = reconciler.consensus.view();
             let members = view.members().present();
             let waiting: Vec<NodeId> = members
-                .filter(|(node, record)| whom.counts(record) && !knows.contains(node))
+                .filter(|(node, record)| propagation.includes(record) && !confirmed.contains(node))
                 .map(|(node, _)| node)
                 .collect();
-            if waiting.is_empty() || directed.clock.remaining(lease_over).is_zero() {
+            if waiting.is_empty() || reconciler.clock.remaining(lease_end).is_zero() {
                 return Ok(());
             }
-            let left = directed.clock.remaining(deadline);
+            let left = reconciler.clock.remaining(deadline);
             if left.is_zero() {
                 return Err(AccessError::Unconfirmed { waiting });
             }
-            tokio::time::sleep(left.min(LOOK_EVERY)).await;
+            tokio::time::sleep(left.min(POLL_INTERVAL)).await;
         }
     }
 }
 
-/// Which nodes must know of a change before it is acknowledged.
+/// Which nodes must apply a change before it is acknowledged.
 #[derive(Clone, Copy)]
 enum Propagation {
-    /// Members that serve: others learn it before they do.
+    /// Members that are serving. The others apply the change before they start to serve.
     Serving,
-    /// Every member: one that is called down may still let callers in.
-    Everybody,
+    /// Every member, because one that is marked down may still accept clients.
+    All,
 }
 
 impl Propagation {
-    const fn counts(self, record: &MemberRecord) -> bool {
+    const fn includes(self, record: &MemberRecord) -> bool {
         match self {
             Self::Serving => record.state.is_alive(),
-            Self::Everybody => true,
+            Self::All => true,
         }
     }
 }

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::handle::ClusterHandle;
 
-/// Clients choose the names, and each is a label of a metric. A service's further models are counted as [`OTHER_MODELS`].
+/// Models tracked per service, limited because clients choose the names and each becomes a metric label. Further models are counted
+/// as [`OTHER_MODELS`].
 const SERVICE_MODELS_MAX: usize = 64;
 const OTHER_MODELS: &str = "(other)";
 const NAME_CHARS_MAX: usize = 128;
@@ -24,14 +25,14 @@ pub struct ModelLookups {
     pub model: String,
     /// Tokens that were cached.
     pub hit_tokens: u64,
-    /// Tokens that were not.
+    /// Tokens that were not cached.
     pub missed_tokens: u64,
 }
 
 /// A model's counts, and its metrics of hits and misses.
 type Row = (ModelLookups, [Counter; 2]);
 
-/// By service and model.
+/// Lookup counters by service and model.
 #[derive(Debug, Default)]
 pub(crate) struct LookupCounters(Mutex<BTreeMap<String, BTreeMap<String, Row>>>);
 

@@ -18,59 +18,59 @@ pub use self::error::OperateError;
 use crate::handle::ClusterHandle;
 use crate::membership::{Origin, Phase};
 
-/// How long stepping aside waits for a change before it looks again.
-const STEP: std::time::Duration = std::time::Duration::from_millis(200);
+/// How long a wait for a metadata change lasts before the condition is checked again.
+const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
 
-/// Where the slots are, and where they are to be.
+/// The current and the target placement of the slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayoutReport {
-    /// The node that answers.
+    /// The node that produced the report.
     pub node_id: NodeId,
-    /// The number of the plan that targets follow; 0 before the first plan.
+    /// The number of the plan that set the targets; 0 before the first plan.
     pub plan: u64,
-    /// Slots that are not yet as the plan wants them.
+    /// Slots that do not match the plan yet.
     pub unsettled: u32,
-    /// Every member that did not leave, by id.
+    /// Every member that has not left, ordered by id.
     pub nodes: Vec<NodeLayout>,
 }
 
 /// One node's part of the layout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLayout {
-    /// The node.
+    /// The node's id.
     pub node_id: NodeId,
-    /// The name it was configured with.
+    /// The node's configured name.
     pub name: String,
     /// Its failure zone; empty when it has no label.
     pub zone: String,
-    /// Whether it serves.
+    /// The node's membership state.
     pub state: MemberState,
     /// Slots that its capacity entitles it to own.
     pub quota: u32,
     /// Slots that it owns.
     pub owned: u32,
-    /// Slots that it holds in sync for another owner.
+    /// Slots for which it is an in-sync follower.
     pub followers: u32,
-    /// Slots that the plan wants it to own.
+    /// Slots that the plan assigns to it as owner.
     pub target_owned: u32,
-    /// Slots, of those that it has or is to have, that are not yet as the plan wants them.
+    /// Its current or target slots that do not match the plan yet.
     pub unsettled: u32,
 }
 
-/// What a job is for.
+/// The kind of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobKind {
-    /// A new member is given its part of the slots.
+    /// Gives a new member its share of the slots.
     Join,
-    /// A member's slots are given to the others.
+    /// Moves a member's slots to the other members.
     Drain,
-    /// Slots are spread as the members' capacities say.
+    /// Distributes the slots in proportion to the members' capacities.
     Rebalance,
 }
 
 impl JobKind {
-    /// The word for it.
+    /// Returns the kind's lowercase name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -81,64 +81,64 @@ impl JobKind {
     }
 }
 
-/// A job, as far as it has come.
+/// A job and its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobReport {
-    /// Its id.
+    /// The job's id.
     pub id: JobId,
-    /// What it is for.
+    /// The job's kind.
     pub kind: JobKind,
-    /// The member it is about; none when it is about all.
+    /// The member that the job concerns; `None` for a cluster-wide job.
     pub node_id: Option<NodeId>,
     /// Whether the member leaves the cluster once it is drained.
     pub leave: bool,
-    /// How it stands.
+    /// The job's state.
     pub state: JobState,
-    /// Why it stands so: what it waits for, what it does, or what keeps it from going on.
+    /// The reason for the state: what the job is doing, waiting for or blocked by.
     pub reason: String,
     /// Slots that are settled, of `total`.
     pub done: u32,
-    /// Slots that it has to settle.
+    /// Slots that the job has to settle.
     pub total: u32,
-    /// The most bytes a second that each node may send while it is under way; none when the nodes' own setting counts.
+    /// The maximum bytes per second that each node may send during the job; `None` to use each node's own setting.
     pub throttle_bytes_per_second: Option<u64>,
-    /// When it was asked for.
+    /// When the job was requested.
     pub created_unix_ms: u64,
 }
 
-/// How a joining node was received.
+/// The result of joining a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinReport {
     /// The node that joined.
     pub node_id: NodeId,
-    /// The cluster, as its certificates name it.
+    /// The cluster's name in its certificates.
     pub cluster: String,
-    /// Members, the new one among them.
+    /// The number of members, including the new one.
     pub members: u32,
-    /// The job that gives it its slots; none while the cluster has not begun one.
+    /// The job that gives the node its slots; `None` if the cluster has not started one yet.
     pub job: Option<JobReport>,
 }
 
-/// What became of a stopping node's slots.
+/// The result of handing over a stopping node's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SteppedAside {
     /// Slots that another member owns now.
     pub handed_over: u32,
-    /// Slots that this node still owns: nobody else had them in sync, or the time was up. Others take those that they
-    /// have once this node's tenure has run out.
+    /// Slots that this node still owns, because they had no in-sync follower or the deadline passed. Followers take over the slots
+    /// that they hold once this node's tenure expires.
     pub kept: u32,
-    /// Slots of which this node is still in sync without owning them: their owners find out by its silence.
+    /// Slots for which this node is still an in-sync follower. Their owners detect the stop when it no longer responds.
     pub following: u32,
-    /// Whether nobody was there to take them.
+    /// Whether no other member was available to take the slots.
     pub alone: bool,
 }
 
 impl ClusterHandle {
-    /// Where the slots are, and where they are to be.
+    /// Returns the current and the target placement of the slots.
     #[must_use]
     pub fn layout(&self) -> LayoutReport {
-        let directed = &self.inner.directed;
-        let view = directed.consensus.view();
+        let reconciler = &self.inner.reconciler;
+        let view = reconciler.consensus.view();
         let slots = view.slots();
         let counts = slots.counts();
         let of = |node: NodeId| counts.get(&node).copied().unwrap_or_default();
@@ -164,7 +164,7 @@ impl ClusterHandle {
             }
         });
         LayoutReport {
-            node_id: directed.me,
+            node_id: reconciler.me,
             plan: slots.plan(),
             unsettled: slots.unsettled(),
             nodes: nodes.collect(),
@@ -173,32 +173,33 @@ impl ClusterHandle {
 
     fn copies(&self) -> usize {
         let member = self.inner.plan.member.as_ref();
-        member.map_or(1, |member| member.steward.copies)
+        member.map_or(1, |member| member.rebalancer.copies)
     }
 
-    /// Every job that is remembered, newest first.
+    /// Returns all jobs in the metadata, newest first.
     #[must_use]
     pub fn jobs(&self) -> Vec<JobReport> {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let mut jobs: Vec<_> = view.jobs().iter().collect();
         jobs.sort_by_key(|job| std::cmp::Reverse((job.created_unix_ms, job.id)));
         jobs.into_iter().map(|job| self.report(job)).collect()
     }
 
-    /// One job.
+    /// Returns a job by its id.
     ///
     /// # Errors
-    /// When no such job is remembered.
+    /// If the metadata has no such job.
     pub fn job(&self, id: JobId) -> Result<JobReport, OperateError> {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let job = view.jobs().get(id).map(|job| self.report(job));
         job.ok_or(OperateError::UnknownJob(id))
     }
 
-    /// Begins to give a member's slots and blocks to the others; with `leave` it is no longer a member afterwards.
+    /// Starts moving a member's slots and blocks to the other members. With `leave`, the member then leaves the cluster.
     ///
     /// # Errors
-    /// When there is no such member, nobody else to take its slots, another job, no majority, or no answer in time.
+    /// If the member is unknown, no other member can take its slots, a conflicting job is running, there is no majority, or the
+    /// deadline passes.
     pub async fn drain(
         &self,
         node: NodeId,
@@ -206,7 +207,7 @@ impl ClusterHandle {
         throttle_bytes_per_second: Option<u64>,
         deadline: Deadline,
     ) -> Result<JobReport, OperateError> {
-        self.look(deadline).await?;
+        self.refresh_metadata(deadline).await?;
         let state = self.member(node)?;
         let needed = "up, draining or down";
         if state == MemberState::Joining {
@@ -223,13 +224,14 @@ impl ClusterHandle {
             node,
             then_leave: leave,
         };
-        self.begin(kind, throttle_bytes_per_second, deadline).await
+        self.create_job(kind, throttle_bytes_per_second, deadline)
+            .await
     }
 
-    /// Begins to spread the slots as the members' capacities say.
+    /// Starts distributing the slots in proportion to the members' capacities.
     ///
     /// # Errors
-    /// On a cluster of one; when another job moves slots, without a majority, or when no answer came in time.
+    /// On a standalone node, or if another job is moving slots, there is no majority, or the deadline passes.
     pub async fn rebalance(
         &self,
         throttle_bytes_per_second: Option<u64>,
@@ -238,15 +240,16 @@ impl ClusterHandle {
         if self.inner.cluster_name.is_none() {
             return Err(OperateError::NoCluster);
         }
-        self.look(deadline).await?;
+        self.refresh_metadata(deadline).await?;
         let kind = metadata::JobKind::Rebalance;
-        self.begin(kind, throttle_bytes_per_second, deadline).await
+        self.create_job(kind, throttle_bytes_per_second, deadline)
+            .await
     }
 
-    /// Asks a job to end: a rebalance stops where it is, a join or a drain is undone.
+    /// Requests cancellation of a job. A rebalance stops where it is; a join or a drain is undone.
     ///
     /// # Errors
-    /// When there is no such job, it is over, there is no majority, or no answer came in time.
+    /// If the job is unknown or has ended, there is no majority, or the deadline passes.
     pub async fn job_cancel(
         &self,
         id: JobId,
@@ -256,7 +259,7 @@ impl ClusterHandle {
             .await
     }
 
-    /// Changes how fast a job moves; none is what the nodes' own setting says.
+    /// Changes a job's transfer rate limit; `None` uses each node's own setting.
     ///
     /// # Errors
     /// As [`Self::job_cancel`].
@@ -273,20 +276,20 @@ impl ClusterHandle {
         self.change_job(id, command, deadline).await
     }
 
-    /// Asks the first of these members that answers for admission to its cluster, and waits until this node is a member.
+    /// Joins the cluster of the first seed that responds, and waits until this node is a member.
     ///
     /// # Errors
-    /// On a node without certificates or one that is a member already, when no seed answers, or when they refuse.
+    /// If this node has no certificates or is already a member, or if no seed responds or admits it.
     pub async fn join(
         &self,
         seeds: &[String],
         deadline: Deadline,
     ) -> Result<JoinReport, OperateError> {
-        let directed = &self.inner.directed;
+        let reconciler = &self.inner.reconciler;
         let Some(cluster) = self.inner.cluster_name.clone() else {
             return Err(OperateError::NoCluster);
         };
-        if *directed.phase.borrow() == Phase::Member {
+        if *reconciler.phase.borrow() == Phase::Member {
             return Err(OperateError::Member { cluster });
         }
         for seed in seeds {
@@ -297,57 +300,57 @@ impl ClusterHandle {
                 return Err(OperateError::BadSeed { seed: seed.clone() });
             }
         }
-        let mut phase = directed.phase.subscribe();
-        *directed.origin.lock() = Origin::Join(seeds.to_vec());
-        // A turn takes it up.
-        directed.stepping_aside.send_if_modified(|_| true);
-        let left = directed.clock.remaining(deadline);
-        let arrived = phase.wait_for(|phase| *phase == Phase::Member);
-        if tokio::time::timeout(left, arrived).await.is_err() {
-            let phase = directed.phase.borrow().clone();
+        let mut phase = reconciler.phase.subscribe();
+        *reconciler.origin.lock() = Origin::Join(seeds.to_vec());
+        // Wakes the reconciler, which starts the join.
+        reconciler.stepping_aside.send_if_modified(|_| true);
+        let left = reconciler.clock.remaining(deadline);
+        let joined = phase.wait_for(|phase| *phase == Phase::Member);
+        if tokio::time::timeout(left, joined).await.is_err() {
+            let phase = reconciler.phase.borrow().clone();
             let reason = match phase {
                 Phase::Entering { reason } => reason,
                 _ => "no answer in time".to_owned(),
             };
             return Err(OperateError::NoSeed { reason });
         }
-        // Its job is made some agreements later, once it is up.
+        // The join job is created a few commits later, once the node is up.
         let is_mine =
-            |job: &JobReport| job.kind == JobKind::Join && job.node_id == Some(directed.me);
-        let is_taken_in = || {
-            let view = directed.consensus.view();
-            let counts = view.slots().counts().get(&directed.me);
+            |job: &JobReport| job.kind == JobKind::Join && job.node_id == Some(reconciler.me);
+        let is_assigned = || {
+            let view = reconciler.consensus.view();
+            let counts = view.slots().counts().get(&reconciler.me);
             counts.is_some_and(|counts| counts.target_owned + counts.target_following > 0)
                 || self
                     .jobs()
                     .iter()
                     .any(|job| is_mine(job) && !job.state.is_over())
         };
-        self.until(is_taken_in, deadline).await?;
-        let view = directed.consensus.view();
+        self.wait_until(is_assigned, deadline).await?;
+        let view = reconciler.consensus.view();
         Ok(JoinReport {
-            node_id: directed.me,
+            node_id: reconciler.me,
             cluster,
             members: u32::try_from(view.members().present().count()).unwrap_or(u32::MAX),
             job: self.jobs().into_iter().find(is_mine),
         })
     }
 
-    /// Lets a member that is drained leave; answers the layout without it.
+    /// Removes a drained member from the cluster, and returns the new layout.
     ///
     /// # Errors
-    /// When there is no such member, it is the last or not drained, without a majority, or when no answer came in time.
+    /// If the member is unknown, the last one or not drained, there is no majority, or the deadline passes.
     pub async fn leave(
         &self,
         node: NodeId,
         deadline: Deadline,
     ) -> Result<LayoutReport, OperateError> {
-        self.look(deadline).await?;
+        self.refresh_metadata(deadline).await?;
         let state = self.member(node)?;
         if !self.has_another(node) {
             return Err(OperateError::LastMember(node));
         }
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let counts = view.slots().counts().get(&node);
         let holds = counts.is_some_and(|counts| counts.owned + counts.following > 0);
         if state != MemberState::Draining || holds {
@@ -357,20 +360,19 @@ impl ClusterHandle {
                 needed: "draining and without slots",
             });
         }
-        self.take_out(node, deadline).await
+        self.remove_member(node, deadline).await
     }
 
-    /// Takes a member that is down, and will not come back, out of the cluster; answers the layout without it. What only
-    /// it held is lost.
+    /// Removes a member that is permanently down, and returns the new layout. Data that only this member held is lost.
     ///
     /// # Errors
-    /// When there is no such member, it is not down, without a majority, or when no answer came in time.
+    /// If the member is unknown or not down, there is no majority, or the deadline passes.
     pub async fn remove_dead(
         &self,
         node: NodeId,
         deadline: Deadline,
     ) -> Result<LayoutReport, OperateError> {
-        self.look(deadline).await?;
+        self.refresh_metadata(deadline).await?;
         let state = self.member(node)?;
         if state != MemberState::Down {
             return Err(OperateError::WrongState {
@@ -379,17 +381,17 @@ impl ClusterHandle {
                 needed: "down",
             });
         }
-        self.take_out(node, deadline).await
+        self.remove_member(node, deadline).await
     }
 
-    /// Hands this node's slots to other members, because it is about to stop. Returns once it owns none and nobody's writes
-    /// wait for its copies, and at the deadline in any case; the node stays a member.
+    /// Hands this node's slots to other members before it stops. Returns once it neither owns nor follows any slot, or at the
+    /// deadline. The node stays a member.
     pub async fn step_aside(&self, deadline: Deadline) -> SteppedAside {
-        let directed = &self.inner.directed;
-        directed.stepping_aside.send_replace(true);
+        let reconciler = &self.inner.reconciler;
+        reconciler.stepping_aside.send_replace(true);
         let held = || {
-            let view = directed.consensus.view();
-            let mine = view.slots().counts().get(&directed.me);
+            let view = reconciler.consensus.view();
+            let mine = view.slots().counts().get(&reconciler.me);
             mine.map_or((0, 0), |counts| (counts.owned, counts.following))
         };
         let (before, _) = held();
@@ -401,15 +403,16 @@ impl ClusterHandle {
                 alone: true,
             };
         }
-        let mut changes = directed.consensus.changes();
+        let mut changes = reconciler.consensus.changes();
         loop {
             changes.mark_unchanged();
-            let is_told = self.ask_to_drain(deadline).await;
+            let is_marked = self.mark_draining(deadline).await;
             let (kept, following) = held();
-            let left = directed.clock.remaining(deadline);
-            // Also those that nobody else has in sync yet: whoever is to have them is copying. Where all stop, nobody waits.
-            let is_over = is_told && kept + following == 0 || !self.has_successor();
-            if is_over || left.is_zero() {
+            let left = reconciler.clock.remaining(deadline);
+            // Also wait for slots without an in-sync follower, since their targets are copying them. If all members are stopping,
+            // none waits.
+            let is_done = is_marked && kept + following == 0 || !self.has_successor();
+            if is_done || left.is_zero() {
                 return SteppedAside {
                     handed_over: before.saturating_sub(kept),
                     kept,
@@ -417,41 +420,41 @@ impl ClusterHandle {
                     alone: false,
                 };
             }
-            // Its outcome is looked at, not whether it was a change or the time.
-            drop(tokio::time::timeout(left.min(STEP), changes.changed()).await);
+            // The next iteration checks the state, whether a change or the timeout ended the wait.
+            drop(tokio::time::timeout(left.min(POLL_INTERVAL), changes.changed()).await);
         }
     }
 
-    /// Tells the cluster that this node is not to be given anything, unless it knows. Whether it does.
-    async fn ask_to_drain(&self, deadline: Deadline) -> bool {
-        let directed = &self.inner.directed;
-        let view = directed.consensus.view();
-        let me = view.members().get(directed.me);
-        let is_up = me.is_some_and(|me| me.boot == directed.boot && me.state == MemberState::Up);
+    /// Commits this node's `Draining` state if it is still up, so that it is assigned nothing more. Returns false if the commit failed.
+    async fn mark_draining(&self, deadline: Deadline) -> bool {
+        let reconciler = &self.inner.reconciler;
+        let view = reconciler.consensus.view();
+        let me = view.members().get(reconciler.me);
+        let is_up = me.is_some_and(|me| me.boot == reconciler.boot && me.state == MemberState::Up);
         if !is_up {
             return true;
         }
         let command = Command::MemberState {
-            life: directed.life(),
+            life: reconciler.incarnation(),
             from: MemberState::Up,
             to: MemberState::Draining,
         };
-        let deadline = deadline.min(directed.clock.deadline(STEP));
-        let asked = directed.consensus.propose(vec![command], deadline).await;
-        if let Err(error) = &asked {
+        let deadline = deadline.min(reconciler.clock.deadline(POLL_INTERVAL));
+        let proposed = reconciler.consensus.propose(vec![command], deadline).await;
+        if let Err(error) = &proposed {
             tracing::debug!(%error, "failed to commit that this node steps aside; retrying");
         }
-        asked.is_ok()
+        proposed.is_ok()
     }
 
-    /// Sees the metadata as it is now, so that what is refused is refused for a present reason.
-    async fn look(&self, deadline: Deadline) -> Result<(), OperateError> {
-        let seen = self.inner.directed.consensus.read_point(deadline).await;
+    /// Waits until the local metadata is up to date, so that no request is refused because of stale state.
+    async fn refresh_metadata(&self, deadline: Deadline) -> Result<(), OperateError> {
+        let seen = self.inner.reconciler.consensus.read_point(deadline).await;
         seen.map(|_| ()).map_err(OperateError::from)
     }
 
     fn member(&self, node: NodeId) -> Result<MemberState, OperateError> {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let record = view.members().get(node);
         match record.map(|record| record.state) {
             None | Some(MemberState::Left) => Err(OperateError::UnknownNode(node)),
@@ -459,40 +462,40 @@ impl ClusterHandle {
         }
     }
 
-    /// Whether somebody else could take a member's slots.
+    /// Returns whether another member that is up could take `node`'s slots.
     fn has_another(&self, node: NodeId) -> bool {
         self.has_other(node, |state| state == MemberState::Up)
     }
 
-    /// Whether somebody could take this node's slots, now or as soon as it has come in.
+    /// Returns whether another member could take this node's slots, now or once it has finished joining.
     fn has_successor(&self) -> bool {
-        self.has_other(self.inner.directed.me, |state| {
+        self.has_other(self.inner.reconciler.me, |state| {
             matches!(state, MemberState::Up | MemberState::Joining)
         })
     }
 
-    fn has_other(&self, node: NodeId, may: impl Fn(MemberState) -> bool) -> bool {
-        let view = self.inner.directed.consensus.view();
+    fn has_other(&self, node: NodeId, is_eligible: impl Fn(MemberState) -> bool) -> bool {
+        let view = self.inner.reconciler.consensus.view();
         let mut others = view.members().present();
-        others.any(|(other, record)| other != node && may(record.state))
+        others.any(|(other, record)| other != node && is_eligible(record.state))
     }
 
-    async fn begin(
+    async fn create_job(
         &self,
         kind: metadata::JobKind,
         throttle_bytes_s: Option<u64>,
         deadline: Deadline,
     ) -> Result<JobReport, OperateError> {
-        let directed = &self.inner.directed;
-        let id = directed.entropy.draw().map(u128::from_le_bytes);
+        let reconciler = &self.inner.reconciler;
+        let id = reconciler.entropy.draw().map(u128::from_le_bytes);
         let id = JobId(id.map_err(|_| RequestError::Stopped)?);
         let create = Command::JobCreate(JobCreate {
             id,
             kind,
             throttle_bytes_s,
-            at_unix_ms: directed.clock.unix().0,
+            at_unix_ms: reconciler.clock.unix().0,
         });
-        self.agree(create, deadline).await?;
+        self.commit_command(create, deadline).await?;
         self.job(id)
     }
 
@@ -502,7 +505,7 @@ impl ClusterHandle {
         command: Command,
         deadline: Deadline,
     ) -> Result<JobReport, OperateError> {
-        self.look(deadline).await?;
+        self.refresh_metadata(deadline).await?;
         let job = self.job(id)?;
         if job.state.is_over() {
             return Err(OperateError::JobOver {
@@ -510,39 +513,40 @@ impl ClusterHandle {
                 state: job.state,
             });
         }
-        self.agree(command, deadline).await?;
+        self.commit_command(command, deadline).await?;
         self.job(id)
     }
 
-    async fn take_out(
+    async fn remove_member(
         &self,
         node: NodeId,
         deadline: Deadline,
     ) -> Result<LayoutReport, OperateError> {
         let boot = {
-            let view = self.inner.directed.consensus.view();
+            let view = self.inner.reconciler.consensus.view();
             let record = view.members().get(node);
             record.map(|record| record.boot)
         };
         let boot = boot.ok_or(OperateError::UnknownNode(node))?;
-        let life = Incarnation { node, boot };
-        self.agree(Command::MemberLeave { life }, deadline).await?;
-        self.until(|| !self.has_left_with_a_vote(node), deadline)
+        let incarnation = Incarnation { node, boot };
+        self.commit_command(Command::MemberLeave { life: incarnation }, deadline)
+            .await?;
+        self.wait_until(|| !self.is_departed_voter(node), deadline)
             .await?;
         Ok(self.layout())
     }
 
-    /// Whether stopping a node that left could still cost the others their majority.
-    fn has_left_with_a_vote(&self, node: NodeId) -> bool {
-        self.member(node).is_err() && self.inner.directed.consensus.status().has_voter(node)
+    /// Returns whether a node has left but is still a voter, so that stopping it could cost the cluster its majority.
+    fn is_departed_voter(&self, node: NodeId) -> bool {
+        self.member(node).is_err() && self.inner.reconciler.consensus.status().has_voter(node)
     }
 
-    /// A job as operators see it: one after which a node leaves lasts until that node may be switched off.
+    /// Builds a job's report. A job after which a node leaves is reported as running until that node can safely be switched off.
     fn report(&self, job: &Job) -> JobReport {
         let mut report = JobReport::of(job);
         if let (JobState::Done, true, Some(node)) = (report.state, report.leave, report.node_id) {
-            let view = self.inner.directed.consensus.view();
-            if view.leaving(node).is_some() || self.has_left_with_a_vote(node) {
+            let view = self.inner.reconciler.consensus.view();
+            if view.leaving(node).is_some() || self.is_departed_voter(node) {
                 report.state = JobState::Running;
                 "the node is leaving".clone_into(&mut report.reason);
             }
@@ -550,33 +554,35 @@ impl ClusterHandle {
         report
     }
 
-    /// Waits until something holds of what was agreed on.
-    async fn until(
+    /// Waits until `holds` returns true, checking it after each metadata change.
+    async fn wait_until(
         &self,
         holds: impl Fn() -> bool,
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        let directed = &self.inner.directed;
-        let mut changes = directed.consensus.changes();
+        let reconciler = &self.inner.reconciler;
+        let mut changes = reconciler.consensus.changes();
         while !holds() {
-            let left = directed.clock.remaining(deadline);
+            let left = reconciler.clock.remaining(deadline);
             if left.is_zero() {
                 return Err(RequestError::Deadline);
             }
-            if let Ok(Err(_)) = tokio::time::timeout(left.min(STEP), changes.changed()).await {
+            if let Ok(Err(_)) =
+                tokio::time::timeout(left.min(POLL_INTERVAL), changes.changed()).await
+            {
                 return Err(RequestError::Stopped);
             }
         }
         Ok(())
     }
 
-    /// Has one command agreed on, and waits until this node sees what it did.
-    pub(crate) async fn agree(
+    /// Commits one command, and waits until this node has applied it.
+    pub(crate) async fn commit_command(
         &self,
         command: Command,
         deadline: Deadline,
     ) -> Result<(), OperateError> {
-        let consensus = &self.inner.directed.consensus;
+        let consensus = &self.inner.reconciler.consensus;
         let outcomes = consensus.propose(vec![command], deadline).await?;
         let outcome = outcomes.into_iter().next();
         consensus.read_point(deadline).await?;
@@ -590,14 +596,14 @@ impl ClusterHandle {
                 })
             }
             Some(Outcome::Stale(Present::Job(job))) => Err(OperateError::JobRunning(job.id)),
-            // Somebody else was faster; what is now can be seen and asked for again.
+            // A concurrent change won. The caller can read the new state and retry.
             Some(Outcome::Stale(_)) | None => Err(RequestError::Busy.into()),
         }
     }
 }
 
 impl JobReport {
-    /// What operators are told of a job.
+    /// Converts a job to its report for operators.
     fn of(job: &Job) -> Self {
         let (kind, leave) = match job.kind {
             metadata::JobKind::Join { .. } => (JobKind::Join, false),

@@ -13,22 +13,22 @@ use crate::admin::access::AccessError;
 use crate::domains::UnknownService;
 use crate::handle::ClusterHandle;
 
-/// Why blocks were not pinned, or not unpinned.
+/// Why pinning or unpinning failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PinError {
     /// No such service.
     #[error(transparent)]
     Unknown(#[from] UnknownService),
-    /// It was not agreed on.
+    /// The change could not be committed.
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// No answer came from a holder.
+    /// A holder did not respond.
     #[error("a node that may hold a block did not respond: {0}")]
     Request(#[from] RequestError),
 }
 
 impl PinError {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -38,7 +38,7 @@ impl PinError {
         }
     }
 
-    /// What the caller can do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -52,23 +52,23 @@ impl PinError {
 /// One hard pin.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct PinReport {
-    /// Whose block it is: `service a`, or `share group g`.
+    /// The block's domain: `service a`, or `share group g`.
     pub shares: String,
     /// The block's key, in hexadecimal digits.
     pub key: String,
-    /// Bytes that it holds.
+    /// The block's size in bytes.
     pub bytes: u64,
     /// When it was pinned.
     pub at_unix_ms: UnixMs,
 }
 
 impl ClusterHandle {
-    /// Keeps blocks that were stored under names of a service, each a run of its own, on every node that has them or gets them
-    /// later; until they are unpinned or the service is purged. What became of each, in order: one that is nowhere is not
-    /// pinned, nor one for which the service's quota or its holders' room for pins is too small.
+    /// Pins a service's named blocks, each of which is its own run, on every current and future holder until they are unpinned or
+    /// the service is purged. Returns one outcome per key. A block is not pinned if it is absent, or exceeds the service's quota or
+    /// its holders' capacity for pins.
     ///
     /// # Errors
-    /// [`PinError`]; some may be pinned, and asking again is harmless.
+    /// [`PinError`]; some blocks may be pinned, and retrying is safe.
     pub async fn pin(
         &self,
         service: &str,
@@ -79,7 +79,7 @@ impl ClusterHandle {
         let blocks = &self.inner.blocks;
         let mut outcomes = Vec::with_capacity(keys.len());
         for key in keys {
-            // One after the other, since each may be large; it is read to know its size, and that it is there.
+            // Read each block to check that it exists and get its size; one at a time, since each may be large.
             let found = blocks.get(domain, &[address(key)], deadline).await?;
             let found = found.into_iter().flatten().next();
             let outcome = match found.map(|block| block.header.payload_bytes) {
@@ -101,7 +101,7 @@ impl ClusterHandle {
         (key, bytes): (&BlockKey, u64),
         deadline: Deadline,
     ) -> Result<PinOutcome, PinError> {
-        match self.record(service, key, Some(bytes), deadline).await {
+        match self.commit_pin(service, key, Some(bytes), deadline).await {
             Err(PinError::Access(AccessError::Refused(Refusal::Full { .. }))) => {
                 return Ok(PinOutcome::QuotaFull);
             }
@@ -112,16 +112,16 @@ impl ClusterHandle {
         let held = blocks.pin(domain, &addresses, Pin::Hard, deadline).await?;
         let outcome = held.first().copied().unwrap_or(PinOutcome::Absent);
         if outcome != PinOutcome::Done {
-            // Nobody keeps it, so nobody is to be told so.
-            self.record(service, key, None, deadline).await?;
+            // No holder pinned the block, so remove the pin from the metadata.
+            self.commit_pin(service, key, None, deadline).await?;
         }
         Ok(outcome)
     }
 
-    /// Lets blocks go that were pinned; answers how many were.
+    /// Unpins blocks, and returns how many were pinned.
     ///
     /// # Errors
-    /// [`PinError`]; some may be unpinned, and asking again is harmless.
+    /// [`PinError`]; some blocks may be unpinned, and retrying is safe.
     pub async fn unpin(
         &self,
         service: &str,
@@ -131,7 +131,7 @@ impl ClusterHandle {
     ) -> Result<usize, PinError> {
         let mut unpinned = 0;
         for key in keys {
-            unpinned += usize::from(self.record(service, key, None, deadline).await?);
+            unpinned += usize::from(self.commit_pin(service, key, None, deadline).await?);
         }
         let addresses: Vec<BlockAddress> = keys.iter().map(address).collect();
         let blocks = &self.inner.blocks;
@@ -139,10 +139,10 @@ impl ClusterHandle {
         Ok(unpinned)
     }
 
-    /// Every hard pin, as this node knows them.
+    /// Returns all hard pins in this node's metadata.
     #[must_use]
     pub fn pins(&self) -> Vec<PinReport> {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let pins = view.access().pins();
         pins.map(|(pin, record)| PinReport {
             shares: pin.sharing.label(),
@@ -153,17 +153,17 @@ impl ClusterHandle {
         .collect()
     }
 
-    /// Has a pin agreed on, or its end; whether that changed anything.
-    async fn record(
+    /// Commits a pin, or its removal if `bytes` is `None`. Returns whether the metadata changed.
+    async fn commit_pin(
         &self,
         service: &str,
         key: &BlockKey,
         bytes: Option<u64>,
         deadline: Deadline,
     ) -> Result<bool, PinError> {
-        let directed = &self.inner.directed;
+        let reconciler = &self.inner.reconciler;
         let (sharing, _) = {
-            let domains = directed.domains.load();
+            let domains = reconciler.domains.load();
             let (sharing, generation) = domains.find(service)?;
             (sharing.clone(), generation)
         };
@@ -173,9 +173,9 @@ impl ClusterHandle {
                 key: *key.as_bytes(),
             },
             bytes,
-            at_unix_ms: directed.clock.unix().0,
+            at_unix_ms: reconciler.clock.unix().0,
         });
-        let outcomes = directed.consensus.propose(vec![command], deadline).await;
+        let outcomes = reconciler.consensus.propose(vec![command], deadline).await;
         let outcome = outcomes.map_err(AccessError::from)?.into_iter().next();
         match outcome {
             Some(Outcome::Refused(refusal)) => Err(AccessError::from(refusal).into()),
@@ -184,7 +184,7 @@ impl ClusterHandle {
     }
 }
 
-/// Names tell nothing of neighbours, so each block is a run of its own.
+/// Returns a named block's address. A name does not identify neighbouring blocks, so each block is its own run.
 const fn address(key: &BlockKey) -> BlockAddress {
     BlockAddress {
         key: *key,

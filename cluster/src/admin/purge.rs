@@ -18,14 +18,13 @@ pub enum PurgeError {
     /// No such service.
     #[error(transparent)]
     Unknown(#[from] UnknownService),
-    /// It was not ordered, or nobody knows whether it was.
+    /// The purge was not committed, or its outcome is unknown.
     #[error("the purge could not be confirmed as committed: {0}")]
     Unordered(#[from] ControlError),
-    /// The purge was ordered, and these nodes have not confirmed it in time. What was stored before is unreachable through
-    /// all others.
+    /// The purge was committed, but some nodes did not confirm it in time. The purged data is unreachable through all other nodes.
     #[error("the purge was not confirmed by {}", names(.waiting))]
     Unconfirmed {
-        /// Who has not.
+        /// The nodes that have not confirmed the purge.
         waiting: Vec<NodeId>,
     },
     /// This node stopped meanwhile.
@@ -39,7 +38,7 @@ fn names(nodes: &[NodeId]) -> String {
 }
 
 impl PurgeError {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -49,7 +48,7 @@ impl PurgeError {
         }
     }
 
-    /// What the caller can do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -66,11 +65,11 @@ impl PurgeError {
 /// What a purge did.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct PurgeReport {
-    /// The service that was asked for.
+    /// The service named in the request.
     pub service: String,
-    /// Whose blocks are gone: a share group is purged as a whole.
+    /// The purged domain. A share group is purged as a whole.
     pub shares: String,
-    /// The generation from now on.
+    /// The domain's new generation.
     pub generation: u64,
     /// Blocks that this node dropped.
     pub blocks: u64,
@@ -89,15 +88,18 @@ impl ClusterHandle {
         service: &str,
         deadline: Deadline,
     ) -> Result<PurgeReport, PurgeError> {
-        let directed = &self.inner.directed;
-        let (sharing, ordered_from) = {
-            let domains = directed.domains.load();
+        let reconciler = &self.inner.reconciler;
+        let (sharing, previous_generation) = {
+            let domains = reconciler.domains.load();
             let (sharing, generation) = domains.find(service)?;
             (sharing.clone(), generation)
         };
-        let generation = self.order(&sharing, ordered_from, deadline).await?;
-        self.confirmed(&sharing, generation, deadline).await?;
-        let purged = directed.purged.lock();
+        let generation = self
+            .commit_purge(&sharing, previous_generation, deadline)
+            .await?;
+        self.wait_for_confirmation(&sharing, generation, deadline)
+            .await?;
+        let purged = reconciler.purged.lock();
         let purged = purged.get(&(sharing.label(), generation));
         let purged = purged.copied().unwrap_or_default();
         Ok(PurgeReport {
@@ -109,8 +111,8 @@ impl ClusterHandle {
         })
     }
 
-    /// Orders it; one that another caller ordered meanwhile serves as well.
-    async fn order(
+    /// Commits the purge and returns the new generation. A concurrent purge by another caller counts as this one.
+    async fn commit_purge(
         &self,
         sharing: &Sharing,
         generation: u64,
@@ -120,7 +122,7 @@ impl ClusterHandle {
             sharing: sharing.clone(),
             generation,
         };
-        let consensus = &self.inner.directed.consensus;
+        let consensus = &self.inner.reconciler.consensus;
         let outcomes = consensus.propose(vec![command], deadline).await?;
         match outcomes.into_iter().next() {
             Some(Outcome::Applied(Done::Purge { generation, .. })) => Ok(generation),
@@ -128,28 +130,28 @@ impl ClusterHandle {
         }
     }
 
-    /// Waits until every life that may serve the former generation has confirmed that it does not, this one among them.
-    pub(crate) async fn confirmed(
+    /// Waits until every incarnation that may serve the previous generation, including this one, has confirmed that it no longer does.
+    pub(crate) async fn wait_for_confirmation(
         &self,
         sharing: &Sharing,
         generation: u64,
         deadline: Deadline,
     ) -> Result<(), PurgeError> {
-        let directed = &self.inner.directed;
-        let mut changes = directed.consensus.changes();
+        let reconciler = &self.inner.reconciler;
+        let mut changes = reconciler.consensus.changes();
         loop {
             changes.mark_unchanged();
-            let view = directed.consensus.view();
+            let view = reconciler.consensus.view();
             let keyring = view.services().keyring(sharing);
-            let is_here = keyring.is_none_or(|keyring| keyring.generation >= generation);
+            let is_applied = keyring.is_none_or(|keyring| keyring.generation >= generation);
             let waiting: Vec<NodeId> = keyring.map_or_else(Vec::new, |keyring| {
                 let waiting = keyring.waiting_for(generation);
-                waiting.map(|life| life.node).collect()
+                waiting.map(|incarnation| incarnation.node).collect()
             });
-            if is_here && waiting.is_empty() {
+            if is_applied && waiting.is_empty() {
                 return Ok(());
             }
-            let left = directed.clock.remaining(deadline);
+            let left = reconciler.clock.remaining(deadline);
             match tokio::time::timeout(left, changes.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return Err(PurgeError::Stopped(RequestError::Stopped)),

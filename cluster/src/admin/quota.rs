@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use ultrakv_actors::{Deadline, RequestError};
-use ultrakv_cache::{DomainPlace, EntryOwner, PolicyKind, Quota};
+use ultrakv_cache::{DomainLocation, EntryOwner, PolicyKind, Quota};
 use ultrakv_cluster_protocol::metadata::{Sharing, View};
 use ultrakv_config::Strategy;
 
@@ -19,10 +19,10 @@ use crate::domains::Domains;
 use crate::handle::ClusterHandle;
 use crate::membership::ReconcilerShared;
 
-/// What a service, or the share group that it is in, may use and does.
+/// The quota and usage of a service, or of its share group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ServiceUse {
-    /// The services whose blocks and entries these are; several where they share.
+    /// The services that own these blocks and entries; several for a share group.
     pub services: Vec<String>,
     /// Bytes that they may use in the whole cluster; none for no limit.
     pub bytes_max: Option<u64>,
@@ -34,47 +34,47 @@ pub struct ServiceUse {
     pub entry_bytes: u64,
     /// Blocks on this node.
     pub blocks: u64,
-    /// Tokens of these.
+    /// Tokens in those blocks.
     pub tokens: u64,
 }
 
-/// What may be used of something, in both measures; none for no limit.
+/// A domain's byte and token limits; `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Share {
+struct DomainLimits {
     bytes_max: Option<u64>,
     tokens_max: Option<u64>,
 }
 
-/// Every domain, the services that share it, and what these may use together.
+/// Returns every domain with the services that share it and the sum of their limits.
 fn shares<'d>(
     domains: &'d Domains,
     settings: &BTreeMap<String, Quota>,
     view: &View,
-) -> BTreeMap<&'d Sharing, (Vec<String>, Share)> {
-    let mut shares: BTreeMap<&Sharing, (Vec<String>, Share)> = BTreeMap::new();
+) -> BTreeMap<&'d Sharing, (Vec<String>, DomainLimits)> {
+    let mut shares: BTreeMap<&Sharing, (Vec<String>, DomainLimits)> = BTreeMap::new();
     for (service, sharing, _) in domains.iter() {
         let own = match (view.access().quota(service), settings.get(service)) {
-            (Some(quota), _) => Share {
+            (Some(quota), _) => DomainLimits {
                 bytes_max: quota.bytes_max,
                 tokens_max: quota.tokens_max,
             },
-            (None, Some(quota)) => Share {
+            (None, Some(quota)) => DomainLimits {
                 bytes_max: Some(quota.bytes_max).filter(|bytes_max| *bytes_max < u64::MAX),
                 tokens_max: quota.tokens_max,
             },
-            (None, None) => Share::default(),
+            (None, None) => DomainLimits::default(),
         };
-        // Who shares without a limit lifts that of all.
+        // One service without a limit makes its whole share group unlimited.
         let sum = |one: Option<u64>, other: Option<u64>| Some(one?.saturating_add(other?));
         let known = shares.entry(sharing).or_insert_with(|| {
-            let nothing = Share {
+            let zero = DomainLimits {
                 bytes_max: Some(0),
                 tokens_max: Some(0),
             };
-            (Vec::new(), nothing)
+            (Vec::new(), zero)
         });
         known.0.push(service.to_owned());
-        known.1 = Share {
+        known.1 = DomainLimits {
             bytes_max: sum(known.1.bytes_max, own.bytes_max),
             tokens_max: sum(known.1.tokens_max, own.tokens_max),
         };
@@ -83,15 +83,15 @@ fn shares<'d>(
 }
 
 impl ReconcilerShared {
-    /// Has the shards hold services to their quotas as they are now.
-    pub(crate) fn follow_quotas(&self, view: &View) {
+    /// Applies the current quotas to this node's shards.
+    pub(crate) fn apply_quotas(&self, view: &View) {
         let domains = self.domains.load();
         let nodes = view.members().present().count();
         let nodes = u64::try_from(nodes).unwrap_or(u64::MAX).max(1);
         let shares = shares(&domains, &self.quotas, view);
         let policy_of =
             |service: &String| match view.services().strategy(service).and_then(Strategy::named) {
-                Some(ordered) => PolicyKind::named(ordered.policy()),
+                Some(strategy) => PolicyKind::named(strategy.policy()),
                 None => self.quotas.get(service)?.policy,
             };
         let quotas = shares
@@ -100,20 +100,20 @@ impl ReconcilerShared {
                 let quota = Quota {
                     bytes_max: share.bytes_max.map_or(u64::MAX, |bytes| bytes / nodes),
                     tokens_max: share.tokens_max.map(|tokens| tokens / nodes),
-                    // Blocks that several share have one order.
+                    // A share group's blocks have a single eviction policy.
                     policy: services.iter().find_map(policy_of),
                 };
-                (quota != Quota::NONE).then_some((domains.place(sharing)?, quota))
+                (quota != Quota::NONE).then_some((domains.location(sharing)?, quota))
             });
         self.cache.set_quotas(&quotas.collect::<Vec<_>>());
     }
 }
 
 impl Domains {
-    /// Where a domain's blocks and entries are.
-    pub(crate) fn place(&self, sharing: &Sharing) -> Option<DomainPlace> {
+    /// Returns the arena of a domain's blocks and the owner tag of its entries.
+    pub(crate) fn location(&self, sharing: &Sharing) -> Option<DomainLocation> {
         let (arena, tag) = self.held(sharing)?;
-        Some(DomainPlace {
+        Some(DomainLocation {
             arena,
             owner: EntryOwner(tag.0),
         })
@@ -121,29 +121,30 @@ impl Domains {
 }
 
 impl ClusterHandle {
-    /// Into how many parts a quota is cut at most: one for each node. What is larger than a part is kept nowhere.
+    /// Returns the maximum number of parts that a quota is split into: one per node. An item larger than a part is not stored on
+    /// any node.
     #[must_use]
     pub fn quota_parts(&self) -> u64 {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         u64::try_from(view.members().present().count())
             .unwrap_or(u64::MAX)
             .max(1)
     }
 
-    /// What every service may use in the cluster, and uses on this node.
+    /// Returns each service's cluster-wide quota and its usage on this node.
     ///
     /// # Errors
-    /// When a shard did not answer.
+    /// If a shard did not respond.
     pub async fn service_uses(&self, deadline: Deadline) -> Result<Vec<ServiceUse>, RequestError> {
-        let directed = &self.inner.directed;
-        let domains = directed.domains.load_full();
-        let view = directed.consensus.view();
-        let shares = shares(&domains, &directed.quotas, &view).into_iter();
-        let (places, shares): (Vec<DomainPlace>, Vec<_>) = shares
-            .filter_map(|(sharing, share)| Some((domains.place(sharing)?, share)))
+        let reconciler = &self.inner.reconciler;
+        let domains = reconciler.domains.load_full();
+        let view = reconciler.consensus.view();
+        let shares = shares(&domains, &reconciler.quotas, &view).into_iter();
+        let (locations, shares): (Vec<DomainLocation>, Vec<_>) = shares
+            .filter_map(|(sharing, share)| Some((domains.location(sharing)?, share)))
             .unzip();
-        let uses = directed.cache.uses(&places, deadline).await?;
-        let told = shares
+        let uses = reconciler.cache.uses(&locations, deadline).await?;
+        let reports = shares
             .into_iter()
             .zip(uses)
             .map(|((services, share), used)| ServiceUse {
@@ -155,6 +156,6 @@ impl ClusterHandle {
                 blocks: used.blocks,
                 tokens: used.tokens,
             });
-        Ok(told.collect())
+        Ok(reports.collect())
     }
 }

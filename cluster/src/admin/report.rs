@@ -17,12 +17,12 @@ use ultrakv_wire::NodeId;
 use crate::block::{BlockMover, Progress};
 use crate::handle::ClusterHandle;
 
-/// One node, as it sees itself.
+/// A node's report on its own state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     /// The node.
     pub node_id: NodeId,
-    /// Its present life.
+    /// The node's current incarnation.
     pub boot_id: BootId,
     /// The name it was configured with.
     pub name: String,
@@ -32,28 +32,28 @@ pub struct NodeReport {
     pub uptime_ms: u64,
     /// Whether it may serve as owner at this moment.
     pub tenure_held: bool,
-    /// The last log item that it applied.
+    /// The index of the last log entry that it applied.
     pub applied_index: u64,
-    /// How old its metadata may be, in milliseconds; none when they never were certain.
+    /// An upper bound on the age of its metadata, in milliseconds; `None` if the metadata was never confirmed as current.
     pub metadata_age_ms: Option<u64>,
-    /// Who leads, as far as it knows.
+    /// The leader, according to this node.
     pub leader: Option<NodeId>,
-    /// Slots that it owns, as it knows.
+    /// Slots that it owns, according to its own metadata.
     pub slots_owned: u32,
-    /// Slots that it is in sync of without owning them.
+    /// Slots for which it is an in-sync follower.
     pub slots_followed: u32,
-    /// How far it is with moving blocks to where they belong; none of a cluster of one.
+    /// Its progress in moving blocks to their target nodes; `None` on a standalone node.
     pub moving: Option<Progress>,
 }
 
-/// A node, and what it said or why it said nothing.
+/// A node's report, or the reason why it is missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct NodeAnswer {
+pub struct NodeReportResult {
     /// The node.
     pub node_id: NodeId,
-    /// What it said.
+    /// The node's report.
     pub report: Option<NodeReport>,
-    /// Why it said nothing: a code.
+    /// The error code, if there is no report.
     pub error: Option<&'static str>,
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct ReportSource {
 }
 
 impl ReportSource {
-    /// What this node says of itself now.
+    /// Builds this node's current report.
     pub(crate) fn report(&self) -> NodeReport {
         let node_id = self.consensus.node();
         let view = self.consensus.view();
@@ -93,45 +93,47 @@ impl ReportSource {
         }
     }
 
-    /// The same for the mesh.
+    /// Returns a callback that encodes the current report for the mesh.
     pub(crate) fn reporter(&self) -> Reporter {
-        let reported = self.clone();
+        let source = self.clone();
         Arc::new(move || {
-            let packed = rmp_serde::to_vec_named(&reported.report());
+            let packed = rmp_serde::to_vec_named(&source.report());
             packed.map(Bytes::from).unwrap_or_default()
         })
     }
 }
 
 impl ClusterHandle {
-    /// What every member says of itself now, this node first.
-    pub async fn reports(&self, deadline: Deadline) -> Vec<NodeAnswer> {
-        let own = self.inner.reported.report();
-        let mut answers = vec![NodeAnswer {
+    /// Collects a current report from every member, this node first.
+    pub async fn reports(&self, deadline: Deadline) -> Vec<NodeReportResult> {
+        let own = self.inner.report_source.report();
+        let mut results = vec![NodeReportResult {
             node_id: own.node_id,
             report: Some(own),
             error: None,
         }];
-        if let Some(mesh) = &self.inner.directed.mesh {
-            let said = mesh.ask_all(deadline).await;
-            let others = said.into_iter().filter(|(node, _)| *node != self.node_id());
-            for (node_id, said) in others {
-                let (report, error) = match said {
+        if let Some(mesh) = &self.inner.reconciler.mesh {
+            let response = mesh.ask_all(deadline).await;
+            let others = response
+                .into_iter()
+                .filter(|(node, _)| *node != self.node_id());
+            for (node_id, response) in others {
+                let (report, error) = match response {
                     Ok(bytes) => match rmp_serde::from_slice(&bytes) {
                         Ok(report) => (Some(report), None),
-                        // A node of another version says it in other words.
+                        // A node of another version may use a different format.
                         Err(_) => (None, Some("report_unreadable")),
                     },
                     Err(error) => (None, Some(error.code())),
                 };
-                answers.push(NodeAnswer {
+                results.push(NodeReportResult {
                     node_id,
                     report,
                     error,
                 });
             }
         }
-        answers
+        results
     }
 }
 

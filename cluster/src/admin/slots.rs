@@ -13,11 +13,11 @@ use crate::handle::ClusterHandle;
 pub struct SlotRange {
     /// The first slot of the range.
     pub first: u16,
-    /// The last slot of the range, which belongs to it.
+    /// The last slot of the range, inclusive.
     pub last: u16,
-    /// The node that orders the range's entries; none while nobody does.
+    /// The node that orders writes to the range's entries; `None` if the range has no owner.
     pub owner: Option<NodeId>,
-    /// Nodes that hold every answered write, the owner first.
+    /// Nodes that hold every acknowledged write, the owner first.
     pub in_sync: Vec<NodeId>,
     /// The version of this record.
     pub epoch: Epoch,
@@ -54,9 +54,9 @@ impl SlotMap {
 }
 
 impl ClusterHandle {
-    /// The holders of every slot, as this node knows them. Long while slots move: thousands of ranges.
+    /// Returns the holders of every slot, from this node's metadata. While slots move, the map can have thousands of ranges.
     #[must_use]
     pub fn slots(&self) -> SlotMap {
-        SlotMap::of(self.inner.directed.consensus.view().slots())
+        SlotMap::of(self.inner.reconciler.consensus.view().slots())
     }
 }

@@ -19,7 +19,7 @@ use crate::start::monitor;
 pub struct BlockTraffic {
     /// Reads that found their block.
     pub found: u64,
-    /// Reads that did not.
+    /// Reads that did not find their block.
     pub not_found: u64,
     /// Writes of blocks that were not cached.
     pub written: u64,
@@ -34,12 +34,12 @@ pub(crate) struct TrafficCounters {
 }
 
 impl ClusterHandle {
-    /// Counts a client's read of `asked` blocks. The handle's own reading methods call it.
-    pub fn count_reads(&self, asked: usize, found: usize) {
+    /// Counts a client's read of `requested` blocks. The handle's own read methods call this.
+    pub fn count_reads(&self, requested: usize, found: usize) {
         let traffic = &self.inner.traffic;
         for (counter, count) in [
             (&traffic.found, found),
-            (&traffic.not_found, asked.saturating_sub(found)),
+            (&traffic.not_found, requested.saturating_sub(found)),
         ] {
             if let Ok(count @ 1..) = u64::try_from(count) {
                 counter.fetch_add(count, Ordering::Relaxed);
@@ -65,13 +65,13 @@ impl ClusterHandle {
     /// If the round trip to a peer is too long for Raft: a description, and the settings that would suit it.
     #[must_use]
     pub fn slow_round_trip(&self) -> Option<(String, String)> {
-        let quic = &self.inner.directed.lanes.as_ref()?.quic;
+        let quic = &self.inner.reconciler.transports.as_ref()?.quic;
         monitor::slow_round_trip(quic, &self.inner.plan.member.as_ref()?.timing)
     }
 
-    /// Answers other members' requests for statistics for as long as `reporter` lives.
+    /// Serves other members' requests for statistics for as long as `reporter` lives.
     pub fn serve_stats(&self, reporter: Weak<StatsReporter>) {
-        if let Some(mesh) = &self.inner.directed.mesh {
+        if let Some(mesh) = &self.inner.reconciler.mesh {
             mesh.serve_stats(reporter);
         }
     }
@@ -79,9 +79,9 @@ impl ClusterHandle {
     /// The statistics of another member; empty if it has none at the moment.
     ///
     /// # Errors
-    /// When the member is not connected, is too old to report statistics, or does not answer in time.
+    /// If the member is not connected, is too old to report statistics, or does not respond in time.
     pub async fn stats_of(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
-        let mesh = self.inner.directed.mesh.as_ref();
+        let mesh = self.inner.reconciler.mesh.as_ref();
         mesh.ok_or(ReportError::Absent)?
             .ask_stats(node, deadline)
             .await

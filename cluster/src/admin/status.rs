@@ -15,55 +15,55 @@ use ultrakv_wire::NodeId;
 use crate::handle::ClusterHandle;
 use crate::membership::Phase;
 
-/// A peer that was silent for longer does not count as reachable.
-const HEARD_MS_MAX: u64 = 3_000;
+/// A peer from which nothing was received for longer than this counts as unreachable.
+const SILENCE_MS_MAX: u64 = 3_000;
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, Serialize)]
 pub struct ClusterStatus {
     /// This node.
     pub node_id: NodeId,
-    /// Its present life.
+    /// This node's current incarnation.
     pub boot_id: BootId,
     /// The name it was configured with.
     pub node_name: String,
     /// The version of its binary.
     pub version: String,
-    /// The cluster, as its certificates name it; none of a node without certificates.
+    /// The cluster's name in its certificates; `None` on a node without certificates.
     pub cluster: Option<String>,
-    /// Where this node is on its way into the cluster: `member` when it has arrived.
+    /// This node's phase in joining the cluster; `member` once it has joined.
     pub phase: &'static str,
-    /// What is in the way, when something is.
+    /// What blocks the node in this phase; empty if nothing does.
     pub phase_reason: String,
     /// Grows with every change to members, slots, services' generations and jobs.
     pub revision: u64,
-    /// Every member that did not leave, this node among them.
+    /// Every member that has not left, including this node.
     pub members: Vec<Member>,
     /// Whether a majority of voters is reachable.
     pub quorum: Quorum,
-    /// Who leads, when somebody does who has a majority.
+    /// The leader, if there is one with a majority.
     pub leader: Option<NodeId>,
-    /// The term of consensus on this node.
+    /// This node's Raft term.
     pub term: u64,
-    /// Consensus on this node.
+    /// This node's Raft status.
     pub raft: RaftStatus,
     /// Slots that this node owns, of 16 384.
     pub slots_owned: u32,
-    /// Slots that nobody serves.
+    /// Slots without an owner.
     pub slots_ownerless: u32,
-    /// Slots that are not yet where the plan wants them.
+    /// Slots that do not match the plan yet.
     pub slots_unsettled: u32,
     /// Whether this node may serve as owner.
     pub tenure_held: bool,
-    /// How old this node's metadata may be, in milliseconds; none when it never was certain.
+    /// An upper bound on the age of this node's metadata, in milliseconds; `None` if it was never confirmed as current.
     pub metadata_age_ms: Option<u64>,
-    /// The nodes that this one speaks with.
+    /// The peers that this node communicates with.
     pub peers: Vec<PeerState>,
     /// Every service and its domain's generation.
     pub services: Vec<ServiceStatus>,
-    /// What this cluster promises when a node is lost.
+    /// The cluster's guarantee when a node is lost.
     pub failover: Failover,
-    /// What outlives a restart.
+    /// What survives a restart.
     pub persistence: Persistence,
 }
 
@@ -72,35 +72,35 @@ pub struct ClusterStatus {
 pub struct Member {
     /// Its id.
     pub node_id: NodeId,
-    /// Its present life; of one that is down, its last.
+    /// Its current incarnation, or its last one if it is down.
     pub boot_id: BootId,
     /// The name it was configured with.
     pub name: String,
     /// The version of its binary.
     pub version: String,
-    /// What it does in the cluster.
+    /// Its Raft role.
     pub role: Role,
-    /// Whether it serves.
+    /// Its membership state.
     pub state: MemberState,
-    /// What it can hold.
+    /// Its storage capacity.
     pub capacity: MemberCapacity,
     /// Where other nodes reach it.
     pub addresses: Addresses,
     /// Its failure zone; empty when it has no label.
     pub zone: String,
-    /// When its present life began.
+    /// When its current incarnation started.
     pub started_unix_ms: UnixMs,
 }
 
-/// What a member does in the cluster.
+/// A member's Raft role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// It counts for the majority, and leads.
+    /// The voter that is the current leader.
     Leader,
-    /// It counts for the majority.
+    /// A member that counts towards the majority.
     Voter,
-    /// It follows and does not vote.
+    /// A member that replicates the log but does not vote.
     Learner,
 }
 
@@ -111,9 +111,9 @@ pub struct Quorum {
     pub voters: usize,
     /// Votes that a change needs.
     pub needed: usize,
-    /// Voters that are up; without a quorum, those that this node hears.
+    /// Voters that are up. Without a quorum, the voters from which this node recently received a message.
     pub reachable: usize,
-    /// Whether somebody leads whom a majority follows, and this node hears of it.
+    /// Whether there is a leader with a majority, and this node is in contact with it.
     pub held: bool,
 }
 
@@ -122,54 +122,54 @@ pub struct Quorum {
 pub struct ServiceStatus {
     /// The service's name.
     pub name: String,
-    /// Whom it shares blocks with: `service a`, or `share group g`.
+    /// Its domain: `service a`, or `share group g`.
     pub shares: String,
     /// How often its domain was purged.
     pub generation: u64,
 }
 
-/// What is promised when a node is lost.
+/// The cluster's guarantee when a node is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Failover {
     /// Whether another node takes over.
     pub promised: bool,
-    /// Why, or why not.
+    /// An explanation for operators.
     pub detail: &'static str,
 }
 
 impl Failover {
-    const OF_FEW: Self = Self {
+    const TOO_FEW_NODES: Self = Self {
         promised: false,
         detail: "not guaranteed with fewer than three nodes: one node of two is not a majority",
     };
-    const OF_ONE_COPY: Self = Self {
+    const SINGLE_COPY: Self = Self {
         promised: false,
         detail: "not guaranteed with one copy of a slot: its entries are lost with their node; undo a drain, add a node or raise \
                  cluster.copies",
     };
-    const OF_MANY: Self = Self {
+    const GUARANTEED: Self = Self {
         promised: true,
         detail: "when a node is lost, the in-sync replicas of its slots take over",
     };
 
-    /// Of so many voters, with these slots each.
+    /// Returns the guarantee for this number of voters and these per-node slot counts.
     fn of<'a>(voters: usize, counts: impl IntoIterator<Item = &'a SlotCounts>) -> Self {
         let mut counts = counts.into_iter();
         match voters {
-            0..=2 => Self::OF_FEW,
-            // Every slot is to have as many copies as any other.
-            _ if counts.any(|of_node| of_node.target_following > 0) => Self::OF_MANY,
-            _ => Self::OF_ONE_COPY,
+            0..=2 => Self::TOO_FEW_NODES,
+            // All slots have the same target number of copies.
+            _ if counts.any(|of_node| of_node.target_following > 0) => Self::GUARANTEED,
+            _ => Self::SINGLE_COPY,
         }
     }
 }
 
-/// What outlives a restart of this node.
+/// What survives a restart of this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Persistence {
     /// Whether this node writes blocks and entries to disk.
     pub durable: bool,
-    /// What that means.
+    /// An explanation for operators.
     pub detail: &'static str,
 }
 
@@ -191,14 +191,14 @@ impl Persistence {
     };
 }
 
-/// One line of the readiness report.
+/// One check of the readiness report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Check {
-    /// What is checked.
+    /// The check's name.
     pub name: &'static str,
-    /// Whether it is as it must be.
+    /// Whether the check passed.
     pub ok: bool,
-    /// Whether only entries and changes to the cluster need it: without it blocks are still read and stored.
+    /// Whether a failure affects only entries and cluster changes, so that blocks can still be read and stored.
     pub entries_only: bool,
     /// What was found.
     pub detail: String,
@@ -209,11 +209,11 @@ impl ClusterHandle {
     #[must_use]
     pub fn status(&self) -> ClusterStatus {
         let inner = &self.inner;
-        let directed = &inner.directed;
-        let view = directed.consensus.view();
-        let raft = directed.consensus.status();
+        let reconciler = &inner.reconciler;
+        let view = reconciler.consensus.view();
+        let raft = reconciler.consensus.status();
         let counts = view.slots().counts();
-        let phase = directed.phase.borrow().clone();
+        let phase = reconciler.phase.borrow().clone();
         let (phase, phase_reason) = match phase {
             Phase::Starting => ("starting", String::new()),
             Phase::Waiting => (
@@ -221,10 +221,10 @@ impl ClusterHandle {
                 "not configured to found a cluster or to join one".into(),
             ),
             Phase::Entering { reason } => ("entering", reason),
-            Phase::Member => ("member", self.second_cluster()),
+            Phase::Member => ("member", self.foreign_cluster_warning()),
             Phase::Left => ("left", String::new()),
         };
-        let services = directed.domains.load();
+        let services = reconciler.domains.load();
         let services = services
             .iter()
             .map(|(name, sharing, generation)| ServiceStatus {
@@ -233,7 +233,7 @@ impl ClusterHandle {
                 generation,
             });
         ClusterStatus {
-            node_id: directed.me,
+            node_id: reconciler.me,
             boot_id: inner.node.boot_id(),
             node_name: inner.plan.node_name.clone(),
             version: inner.plan.version.clone(),
@@ -245,18 +245,18 @@ impl ClusterHandle {
             quorum: self.quorum(&raft),
             leader: raft.leader,
             term: raft.term,
-            slots_owned: counts.get(&directed.me).map_or(0, |counts| counts.owned),
+            slots_owned: counts.get(&reconciler.me).map_or(0, |counts| counts.owned),
             slots_ownerless: view.slots().ownerless(),
             slots_unsettled: view.slots().unsettled(),
             tenure_held: inner.tenures.cell().is_held(),
             metadata_age_ms: inner.tenures.metadata_age_us().map(|age_us| age_us / 1_000),
-            peers: directed
-                .lanes
+            peers: reconciler
+                .transports
                 .as_ref()
-                .map_or_else(Vec::new, |lanes| lanes.quic.peers()),
+                .map_or_else(Vec::new, |transports| transports.quic.peers()),
             services: services.collect(),
             failover: Failover::of(raft.voters.len(), counts.values()),
-            persistence: match (directed.cache.disk(), &inner.plan.member) {
+            persistence: match (reconciler.cache.disk(), &inner.plan.member) {
                 (Some(_), _) => Persistence::DISK,
                 (None, Some(_)) => Persistence::METADATA,
                 (None, None) => Persistence::NONE,
@@ -265,10 +265,10 @@ impl ClusterHandle {
         }
     }
 
-    /// Why this node must not be taken for a member of the cluster that its callers mean; empty when nothing speaks against it.
-    fn second_cluster(&self) -> String {
-        let stranger = self.inner.directed.consensus.stranger();
-        stranger.map_or_else(String::new, |node| {
+    /// Returns a warning if this node has found a peer that belongs to a different cluster; otherwise an empty string.
+    fn foreign_cluster_warning(&self) -> String {
+        let foreign_node = self.inner.reconciler.consensus.stranger();
+        foreign_node.map_or_else(String::new, |node| {
             format!(
                 "{node} belongs to another cluster, which this node was in before it lost its disk; list members of that \
                  cluster in cluster.join, and start this node on an empty node.data"
@@ -277,7 +277,7 @@ impl ClusterHandle {
     }
 
     fn members(&self, raft: &RaftStatus) -> Vec<Member> {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let role = |node: NodeId| {
             if raft.leader == Some(node) {
                 Role::Leader
@@ -303,18 +303,22 @@ impl ClusterHandle {
     }
 
     fn quorum(&self, raft: &RaftStatus) -> Quorum {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let held = raft.leader.is_some() && self.inner.tenures.metadata_fresh();
-        let peers = self.inner.directed.lanes.iter();
-        let peers = peers.flat_map(|lanes| lanes.quic.peers());
-        let heard = peers.filter(|peer| peer.heard_ms_ago.is_some_and(|ms| ms <= HEARD_MS_MAX));
-        let heard: Vec<NodeId> = heard.map(|peer| peer.node).chain([raft.id.node]).collect();
-        // Without a quorum, nobody is declared down.
+        let peers = self.inner.reconciler.transports.iter();
+        let peers = peers.flat_map(|transports| transports.quic.peers());
+        let responsive =
+            peers.filter(|peer| peer.heard_ms_ago.is_some_and(|ms| ms <= SILENCE_MS_MAX));
+        let responsive: Vec<NodeId> = responsive
+            .map(|peer| peer.node)
+            .chain([raft.id.node])
+            .collect();
+        // Without a quorum, no member can be marked down.
         let is_up = |node: NodeId| {
             if held {
                 view.members().is_alive(node)
             } else {
-                heard.contains(&node)
+                responsive.contains(&node)
             }
         };
         let voters = raft.voters.len();
@@ -326,15 +330,15 @@ impl ClusterHandle {
         }
     }
 
-    /// Whether this life of the node is up in the metadata.
+    /// Returns whether this incarnation of the node is up in the metadata.
     pub(crate) fn is_up(&self) -> bool {
-        let directed = &self.inner.directed;
-        let view = directed.consensus.view();
-        let me = view.members().get(directed.me);
-        me.is_some_and(|me| me.boot == directed.boot && me.state == MemberState::Up)
+        let reconciler = &self.inner.reconciler;
+        let view = reconciler.consensus.view();
+        let me = view.members().get(reconciler.me);
+        me.is_some_and(|me| me.boot == reconciler.boot && me.state == MemberState::Up)
     }
 
-    /// Whether this node can serve, line by line.
+    /// Runs the checks that decide whether this node can serve.
     #[must_use]
     pub fn readiness(&self) -> Vec<Check> {
         let actors = self.actors();
@@ -347,8 +351,8 @@ impl ClusterHandle {
         let is_up = self.is_up();
         let mut members = status.members.iter();
         let me = members.find(|member| member.node_id == status.node_id);
-        let state = me.map_or("not a member", |member| word(member.state));
-        // A member that started again is taken back by a majority, so the first one after a power cut lacks nothing else.
+        let state = me.map_or("not a member", |member| state_name(member.state));
+        // A restarted member needs a majority to be readmitted. For the first node up after a power cut, only the quorum is missing.
         let awaits_quorum =
             !status.quorum.held && me.is_some_and(|me| me.boot_id != self.boot_id());
         let mut checks = vec![
@@ -387,7 +391,7 @@ impl ClusterHandle {
                 ),
             },
         ];
-        let log = self.inner.directed.host.log();
+        let log = self.inner.reconciler.host.log();
         if log.is_some_and(|log| log.is_over_budget.load(Ordering::Relaxed)) {
             checks.push(Check {
                 name: "entries",
@@ -416,8 +420,8 @@ fn describe_quorum(status: &ClusterStatus) -> String {
     format!("{reachable} of {voters} voters are up, {needed} needed; {leader}")
 }
 
-/// A member's state in a word.
-const fn word(state: MemberState) -> &'static str {
+/// Returns the lowercase name of a member state.
+const fn state_name(state: MemberState) -> &'static str {
     match state {
         MemberState::Joining => "joining",
         MemberState::Up => "up",

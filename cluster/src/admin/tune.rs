@@ -14,26 +14,26 @@ use crate::domains::UnknownService;
 use crate::handle::ClusterHandle;
 
 impl ClusterHandle {
-    /// What holds for a service's blocks now; none for one that this node's settings lack. An order of a strategy that this node does
-    /// not know changes nothing.
+    /// Returns the storage settings in effect for a service; `None` if this node's settings lack the service. A strategy that this
+    /// node does not recognize is ignored.
     #[must_use]
     pub fn storage(&self, service: &str) -> Option<ServiceStorage> {
-        let settled = *self.inner.plan.storages.get(service)?;
-        let view = self.inner.directed.consensus.view();
+        let configured = *self.inner.plan.storages.get(service)?;
+        let view = self.inner.reconciler.consensus.view();
         let services = view.services();
         Some(match services.strategy(service).and_then(Strategy::named) {
-            None => settled,
-            ordered => settled.under(ordered, services.options(service)),
+            None => configured,
+            strategy => configured.under(strategy, services.options(service)),
         })
     }
 
-    /// The domain of a service's caller, and how its blocks are to be stored.
+    /// Returns the domain for a service's client, and the encoding of its blocks.
     pub(crate) fn tuned_domain(
         &self,
         service: &str,
         salt: Option<&str>,
     ) -> Result<(Domain, Encoding), UnknownService> {
-        let mut domain = self.inner.directed.domains.load().domain(service, salt)?;
+        let mut domain = self.inner.reconciler.domains.load().domain(service, salt)?;
         let Some(storage) = self.storage(service) else {
             return Ok((domain, Encoding::Raw));
         };
@@ -41,66 +41,76 @@ impl ClusterHandle {
         Ok((domain, Encoding::from_settings(&storage.encoding())))
     }
 
-    /// The strategy that was ordered for a service while the cluster runs; none where each node's settings say.
+    /// Returns the strategy that was set for a service at run time; `None` if each node's settings apply.
     #[must_use]
     pub fn strategy(&self, service: &str) -> Option<String> {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         view.services().strategy(service).map(str::to_owned)
     }
 
-    /// Has every node store and evict a service's blocks as a strategy says, or as its settings do. What is stored stays as it is and can be
-    /// read, save where another loss is accepted from now on: such blocks have keys of their own. When this returns it holds on
-    /// this node, and on the others some milliseconds later; so does its order of eviction on all.
+    /// Sets the strategy by which every node stores and evicts a service's blocks; `None` reverts to each node's settings. Stored
+    /// blocks are unchanged and stay readable, unless the accepted loss changes, since that gives blocks different keys. The
+    /// strategy is in effect on this node when this returns, and on the others a few milliseconds later. Its eviction policy
+    /// follows with that delay on all nodes.
     ///
     /// # Errors
-    /// When there is no such service, no majority, or no answer in time.
+    /// If the service is unknown, there is no majority, or the deadline passes.
     pub async fn set_strategy(
         &self,
         service: &str,
-        order: Option<(Strategy, StrategyOptions)>,
+        choice: Option<(Strategy, StrategyOptions)>,
         deadline: Deadline,
     ) -> Result<(), OperateError> {
         let command = Command::StrategySet {
             service: service.to_owned(),
-            strategy: order.map(|(strategy, _)| strategy.name().to_owned()),
-            options: order.map(|(_, options)| options).unwrap_or_default(),
+            strategy: choice.map(|(strategy, _)| strategy.name().to_owned()),
+            options: choice.map(|(_, options)| options).unwrap_or_default(),
         };
-        self.agree(command, deadline).await
+        self.commit_command(command, deadline).await
     }
 
-    /// The limits of this node, as they were last ordered.
+    /// Returns this node's most recently set limits.
     #[must_use]
     pub fn budget(&self) -> Budget {
-        self.inner.directed.cache.budget()
+        self.inner.reconciler.cache.budget()
     }
 
-    /// Gives this node other limits for as long as it runs; see [`ultrakv_actors::CacheHandle::set_budget`].
+    /// Changes this node's limits until it stops; see [`ultrakv_actors::CacheHandle::set_budget`].
     ///
     /// # Errors
-    /// When they cannot be had; nothing has changed then. When a shard did not answer in time, they follow all the same.
+    /// If the limits cannot be met, in which case nothing changes. Also if a shard did not respond in time, in which case they
+    /// still take effect.
     pub async fn set_budget(
         &self,
         budget: Budget,
         deadline: Deadline,
     ) -> Result<bool, BudgetError> {
-        self.inner.directed.cache.set_budget(budget, deadline).await
+        self.inner
+            .reconciler
+            .cache
+            .set_budget(budget, deadline)
+            .await
     }
 
-    /// The order of eviction on this node.
+    /// Returns this node's eviction policy.
     #[must_use]
     pub fn policy(&self) -> PolicyKind {
-        self.inner.directed.cache.policy()
+        self.inner.reconciler.cache.policy()
     }
 
-    /// Gives this node another order of eviction for as long as it runs; see [`ultrakv_actors::CacheHandle::set_policy`].
+    /// Changes this node's eviction policy until it stops; see [`ultrakv_actors::CacheHandle::set_policy`].
     ///
     /// # Errors
-    /// When a shard did not answer in time; it follows all the same.
+    /// If a shard did not respond in time. The policy still takes effect.
     pub async fn set_policy(
         &self,
         policy: PolicyKind,
         deadline: Deadline,
     ) -> Result<u64, RequestError> {
-        self.inner.directed.cache.set_policy(policy, deadline).await
+        self.inner
+            .reconciler
+            .cache
+            .set_policy(policy, deadline)
+            .await
     }
 }

@@ -31,7 +31,7 @@ const VERSION: u32 = 1;
 const PREAMBLE_BYTES: usize = 20;
 const LENGTHS_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 8;
-/// The largest head is the manifest's.
+/// The size limit of a record's head. The manifest has the largest one.
 const HEAD_BYTES_MAX: u32 = 32 << 20;
 const HEAD_DEPTH_MAX: usize = 32;
 /// Smaller pieces are copied together, and larger ones are passed on as they are.
@@ -135,7 +135,7 @@ fn checksum(seed: u64, bytes: &[u8]) -> u64 {
 /// Turns records into the chunks of an archive.
 pub(super) struct Encoder {
     chunks: VecDeque<Bytes>,
-    /// What follows the chunks.
+    /// Buffered bytes that follow `chunks`.
     tail: BytesMut,
     checksum: u64,
 }
@@ -206,13 +206,13 @@ impl Encoder {
 #[derive(Debug, PartialEq)]
 pub(super) enum Item {
     Manifest(Box<Manifest>),
-    /// With its name and value.
+    /// An entry with its name and value.
     Entry(EntryRecord, Bytes, Bytes),
     Block(Box<BlockRecord>, BlockHeader, Bytes),
     End,
 }
 
-/// Checks an archive as its bytes arrive. They may be anything. It holds one record at a time.
+/// Verifies an archive incrementally, buffering one record at a time. The input may be arbitrary bytes.
 #[derive(Default)]
 pub struct Verifier {
     buffer: BytesMut,
@@ -226,7 +226,7 @@ pub struct Verifier {
 }
 
 impl Verifier {
-    /// For a restore at this time, which needs no memory for entries that have expired.
+    /// Creates a verifier for a restore at the given time. Entries that have expired by then do not count towards the memory needed.
     #[must_use]
     pub fn at(now_unix_ms: u64) -> Self {
         Self {

@@ -25,11 +25,11 @@ use crate::handle::ClusterHandle;
 
 const REQUEST_SLOTS_MAX: usize = 1_024;
 const REQUEST_BLOCKS_MAX: usize = 256;
-/// A larger block is read alone.
+/// The payload limit of one read request. A larger block is read alone.
 const REQUEST_BYTES_MAX: u64 = 4 << 20;
 
 /// A block that is still to be read.
-struct Wanted {
+struct PendingBlock {
     node: NodeId,
     tag: DomainTag,
     bytes: u64,
@@ -41,9 +41,9 @@ struct Export {
     cluster: ClusterHandle,
     /// The index of each domain in the manifest.
     domains: BTreeMap<DomainTag, usize>,
-    /// The slots that are still to be read, each with the last key that was.
+    /// The slots that are still to be read, each with the last key read from it.
     slots: BTreeMap<u16, Option<Key>>,
-    blocks: VecDeque<Wanted>,
+    blocks: VecDeque<PendingBlock>,
     missed_blocks: u64,
     encoder: Encoder,
     is_ended: bool,
@@ -157,8 +157,8 @@ impl Export {
     }
 
     async fn list_blocks(&mut self, members: Vec<NodeId>) -> Result<(), BackupError> {
-        // The copy to read of each block; none while no copy knows its run, without which it cannot be addressed.
-        let mut chosen: BTreeMap<[u8; 32], Option<Wanted>> = BTreeMap::new();
+        // The copy to read of each block; `None` while no copy lists the block's run, which is needed to address it.
+        let mut chosen: BTreeMap<[u8; 32], Option<PendingBlock>> = BTreeMap::new();
         for node in members {
             let mut next = Some((0, 0));
             while let Some((shard, from)) = next {
@@ -184,7 +184,7 @@ impl Export {
 
     /// The owner of the first slot that is left, and some of its slots.
     fn next_slots(&self) -> Option<(NodeId, Vec<SlotCursor>)> {
-        let view = self.cluster.inner.directed.consensus.view();
+        let view = self.cluster.inner.reconciler.consensus.view();
         let owner = |slot: u16| Some(view.slots().get(slot)?.ownership.owner()?.node);
         let node = owner(*self.slots.keys().next()?)?;
         let owned = self
@@ -246,7 +246,7 @@ impl Export {
 
     /// Takes the next blocks that one request can read.
     fn next_blocks(&mut self) -> Option<(NodeId, DomainTag, Vec<BlockRecord>)> {
-        let Wanted {
+        let PendingBlock {
             node,
             tag,
             mut bytes,
@@ -293,10 +293,10 @@ impl Export {
     }
 }
 
-/// Chooses this copy of a block if it is the first that can be addressed, or has a stronger pin or knows more of its chain.
-fn choose(chosen: &mut Option<Wanted>, node: NodeId, domain: usize, block: &ListedBlock) {
+/// Chooses this copy of a block if it is the first addressable one, or has a stronger pin, or an equal pin and a greater depth.
+fn choose(chosen: &mut Option<PendingBlock>, node: NodeId, domain: usize, block: &ListedBlock) {
     let is_better =
-        |chosen: &Wanted| (block.pin, block.depth) > (chosen.record.pin, chosen.record.depth);
+        |chosen: &PendingBlock| (block.pin, block.depth) > (chosen.record.pin, chosen.record.depth);
     if let Some(run) = block.run
         && chosen.as_ref().is_none_or(is_better)
     {
@@ -309,7 +309,7 @@ fn choose(chosen: &mut Option<Wanted>, node: NodeId, domain: usize, block: &List
             pin: block.pin,
             expires_unix_ms: None,
         };
-        *chosen = Some(Wanted {
+        *chosen = Some(PendingBlock {
             node,
             tag: block.tag,
             bytes: block.bytes,
@@ -319,16 +319,16 @@ fn choose(chosen: &mut Option<Wanted>, node: NodeId, domain: usize, block: &List
 }
 
 /// Orders blocks depth first, so that parents come before their children and a restore places one chain after the other.
-fn chain_by_chain(mut blocks: Vec<Wanted>) -> Vec<Wanted> {
+fn chain_by_chain(mut blocks: Vec<PendingBlock>) -> Vec<PendingBlock> {
     let keys: BTreeSet<[u8; 32]> = blocks.iter().map(|block| block.record.key).collect();
     blocks.sort_unstable_by_key(|block| Reverse((block.record.depth, block.node, block.tag)));
     let mut ordered = Vec::with_capacity(blocks.len());
-    let mut children: BTreeMap<Option<[u8; 32]>, Vec<Wanted>> = BTreeMap::new();
+    let mut children: BTreeMap<Option<[u8; 32]>, Vec<PendingBlock>> = BTreeMap::new();
     for block in blocks {
         let parent = block.record.parent.filter(|parent| keys.contains(parent));
         children.entry(parent).or_default().push(block);
     }
-    // The roots come first. Only parents that clients named in a ring can leave more.
+    // The roots come first. Blocks remain after them only if clients gave parents that form a cycle.
     while let Some((_, mut stack)) = children.pop_first() {
         while let Some(block) = stack.pop() {
             stack.extend(children.remove(&Some(block.record.key)).unwrap_or_default());

@@ -14,7 +14,7 @@ pub(super) struct Lineage<'a> {
     cluster: &'a ClusterHandle,
     /// The domain of `path`, `run` and `single`.
     domain: Option<&'a Domain>,
-    /// The last block, behind those of its ancestors that led to it.
+    /// The most recent block, preceded by the ancestors through which it was reached.
     path: Vec<BlockAddress>,
     /// The last blocks of `path`, which are not stored yet.
     run: Vec<BlockPut>,
@@ -49,7 +49,7 @@ impl<'a> Lineage<'a> {
         }
     }
 
-    /// Takes the archive's next block. It may be stored only by a later call.
+    /// Adds the archive's next block. Storing it may be deferred to a later call.
     pub(super) async fn add(
         &mut self,
         domain: &'a Domain,
@@ -106,7 +106,8 @@ impl<'a> Lineage<'a> {
         let writes = puts.iter().map(|put| async move {
             let (blocks, until) = (&cluster.inner.blocks, cluster.clock().deadline(RETRY_FOR));
             loop {
-                let write = blocks.put_with(domain, put.clone(), Ack::All, cluster.step_deadline());
+                let write =
+                    blocks.put_with(domain, put.clone(), Ack::All, cluster.request_deadline());
                 match write.await {
                     Ok(outcome) => return Ok(is_stored(outcome)),
                     Err(PutError::Refused(_)) => return Ok(false),
@@ -137,7 +138,7 @@ impl<'a> Lineage<'a> {
                 Err(PutError::Request(_)) if self.cluster.may_retry(until).await => continue,
                 Err(PutError::Request(error)) => return Err(incomplete(error)),
             };
-            // A refusal of several blocks does not say which one was refused.
+            // A refused batch does not identify the refused block, so retry one block at a time.
             let is_refused = stored == 0 && std::mem::replace(&mut count_max, 1) == 1;
             self.stored += u64::try_from(stored).unwrap_or(0);
             self.refused += u64::from(is_refused);
@@ -155,7 +156,7 @@ impl<'a> Lineage<'a> {
         run: &[BlockPut],
         count_max: usize,
     ) -> Result<usize, PutError> {
-        let (first, deadline) = (self.path.len() - run.len(), self.cluster.step_deadline());
+        let (first, deadline) = (self.path.len() - run.len(), self.cluster.request_deadline());
         let mut writer = match self.writer.take().filter(|writer| first < writer.end()) {
             Some(writer) => writer,
             None => {

@@ -10,12 +10,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::{BlockAddress, BlockKey, Pin};
-use ultrakv_cluster_transport::peer::{Caller as _, Parcel, Refused};
+use ultrakv_cluster_transport::peer::{Caller as _, PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
 use super::archive::PinKind;
-use super::{BackupError, RETRY_FOR, STEP};
+use super::{BackupError, REQUEST_TIMEOUT, RETRY_FOR};
 use crate::block::domain_of;
 use crate::entry::SlotCursor;
 use crate::handle::ClusterHandle;
@@ -71,9 +71,9 @@ fn refused(error: impl Display) -> Refused {
     }
 }
 
-fn pack(kind: Kind, content: &impl Serialize) -> Result<Parcel, Refused> {
+fn pack(kind: Kind, content: &impl Serialize) -> Result<PeerMessage, Refused> {
     let payload = rmp_serde::to_vec(content).map_err(refused)?;
-    Parcel::new(kind, &Marker { backup: true }, payload.into()).map_err(refused)
+    PeerMessage::new(kind, &Marker { backup: true }, payload.into()).map_err(refused)
 }
 
 /// The error for a member that gave no usable response.
@@ -82,8 +82,11 @@ pub(super) fn failed(node: NodeId, error: impl Display) -> BackupError {
 }
 
 /// Serves a request of this node or another.
-pub(crate) async fn serve(node: &ReconcilerShared, request: &Parcel) -> Result<Parcel, Refused> {
-    let deadline = node.clock.deadline(STEP);
+pub(crate) async fn serve(
+    node: &ReconcilerShared,
+    request: &PeerMessage,
+) -> Result<PeerMessage, Refused> {
+    let deadline = node.clock.deadline(REQUEST_TIMEOUT);
     let request: Request = rmp_serde::from_slice(&request.payload).map_err(refused)?;
     match request {
         Request::Entries(slots) => {
@@ -100,7 +103,7 @@ async fn list(
     shard: usize,
     from: u32,
     deadline: Deadline,
-) -> Result<Parcel, Refused> {
+) -> Result<PeerMessage, Refused> {
     let page = node
         .cache
         .list_blocks(shard, from, LIST_BLOCKS_MAX, deadline);
@@ -135,7 +138,7 @@ async fn read(
     tag: DomainTag,
     blocks: Vec<([u8; 32], [u8; 32])>,
     deadline: Deadline,
-) -> Result<Parcel, Refused> {
+) -> Result<PeerMessage, Refused> {
     let addresses: Vec<BlockAddress> = blocks
         .into_iter()
         .map(|(key, run)| BlockAddress {
@@ -170,7 +173,7 @@ async fn read(
         [one] => one.clone(),
         several => Bytes::from(several.concat()),
     };
-    Parcel::new(Kind::Answer, &found, payload).map_err(refused)
+    PeerMessage::new(Kind::Answer, &found, payload).map_err(refused)
 }
 
 impl ClusterHandle {
@@ -179,17 +182,17 @@ impl ClusterHandle {
         &self,
         node: NodeId,
         request: &Request,
-    ) -> Result<Parcel, BackupError> {
-        let here = &self.inner.directed;
+    ) -> Result<PeerMessage, BackupError> {
+        let reconciler = &self.inner.reconciler;
         let request = pack(Kind::BlockRead, request).map_err(|error| failed(node, error))?;
         let until = self.clock().deadline(RETRY_FOR);
         loop {
-            let response = match &here.lanes {
-                Some(lanes) if node != here.me => {
-                    let call = lanes.call(node, request.clone(), self.step_deadline());
+            let response = match &reconciler.transports {
+                Some(transports) if node != reconciler.me => {
+                    let call = transports.call(node, request.clone(), self.request_deadline());
                     call.await.map_err(|error| failed(node, error))
                 }
-                _ => serve(here, &request)
+                _ => serve(reconciler, &request)
                     .await
                     .map_err(|error| failed(node, error)),
             };
@@ -203,7 +206,7 @@ impl ClusterHandle {
 /// Decodes the payload of a member's response.
 pub(super) fn unpack<T: DeserializeOwned>(
     node: NodeId,
-    response: &Parcel,
+    response: &PeerMessage,
 ) -> Result<T, BackupError> {
     rmp_serde::from_slice(&response.payload).map_err(|error| failed(node, error))
 }

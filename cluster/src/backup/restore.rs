@@ -73,7 +73,7 @@ impl Plan {
         if let Some(name) = service.filter(|_| plan.commands.is_empty()) {
             return Err(BackupError::Mismatch(format!("it has no service {name:?}")));
         }
-        // The cluster that made the backup knows its tokens better: those that it lacks were revoked.
+        // Tokens are not restored into the cluster that made the backup: those that it lacks were revoked.
         if service.is_none() && view.cluster() != Some(manifest.cluster) {
             plan.add_tokens(view, manifest);
         }
@@ -203,19 +203,22 @@ impl ClusterHandle {
             .filter(|(names, _)| service.is_none_or(|it| names.iter().any(|name| name == it)));
         let (names, bytes): (Vec<_>, Vec<u64>) = restored.cloned().unzip();
         let (names, bytes) = (names.concat(), bytes.into_iter().sum::<u64>());
-        let here = &self.inner.directed;
-        let domains = here.domains.load_full();
+        let reconciler = &self.inner.reconciler;
+        let domains = reconciler.domains.load_full();
         let mut others: BTreeSet<_> = domains.iter().map(|(_, sharing, _)| sharing).collect();
         for (sharing, _) in names.iter().filter_map(|name| domains.find(name).ok()) {
             others.remove(sharing);
         }
-        let places = others
+        let locations = others
             .into_iter()
-            .filter_map(|it| domains.place(it))
+            .filter_map(|it| domains.location(it))
             .collect();
-        let others = here.cache.kept_bytes(places, self.step_deadline()).await;
+        let others = reconciler
+            .cache
+            .kept_bytes(locations, self.request_deadline())
+            .await;
         let others = others.map_err(|error| BackupError::Unavailable(error.to_string()))?;
-        let view = here.consensus.view();
+        let view = reconciler.consensus.view();
         let counts = view.slots().counts().get(&self.node_id());
         let slots = counts.map_or(0, |counts| counts.owned + counts.following);
         let needed = bytes.saturating_mul(slots.into()) / u64::from(SLOT_COUNT);
@@ -288,11 +291,11 @@ impl ClusterHandle {
 
     /// Commits the plan, and waits until every member has dropped the old data, whose keys may be those of the new.
     async fn restore_metadata(&self, plan: &Plan) -> Result<Vec<Option<Domain>>, BackupError> {
-        let here = &self.inner.directed;
+        let reconciler = &self.inner.reconciler;
         for commands in plan.commands.chunks(PROPOSAL_COMMANDS_MAX) {
-            let outcomes = here
+            let outcomes = reconciler
                 .consensus
-                .propose(commands.to_vec(), self.step_deadline());
+                .propose(commands.to_vec(), self.request_deadline());
             let outcomes = outcomes.await.map_err(incomplete)?;
             outcomes
                 .into_iter()
@@ -305,14 +308,15 @@ impl ClusterHandle {
                 domains.push(None);
                 continue;
             };
-            let confirmed = self.confirmed(sharing, *generation, self.step_deadline());
+            let confirmed =
+                self.wait_for_confirmation(sharing, *generation, self.request_deadline());
             confirmed.await.map_err(incomplete)?;
-            let view = here.consensus.view();
+            let view = reconciler.consensus.view();
             let tag = view
                 .services()
                 .keyring(sharing)
                 .map(|keyring| keyring.tag(*generation));
-            let domain = here
+            let domain = reconciler
                 .domains
                 .load()
                 .of(sharing)
@@ -342,13 +346,18 @@ impl ClusterHandle {
         };
         let until = self.clock().deadline(RETRY_FOR);
         loop {
-            // The entries that these replace are gone from disk.
+            // The entries that these replace were deleted from disk, so `kept` ones use the strongest acknowledgement.
             let entries = self.entries(if entry.is_kept {
                 self.strongest_entry_ack()
             } else {
                 EntryAck::All
             });
-            let write = entries.restore(key.clone(), &value, (class, ttl_ms), self.step_deadline());
+            let write = entries.restore(
+                key.clone(),
+                &value,
+                (class, ttl_ms),
+                self.request_deadline(),
+            );
             let Err(error) = write.await else {
                 return Ok(());
             };

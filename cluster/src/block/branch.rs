@@ -10,7 +10,7 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Admission, BlockPut, BlockWriter, Domain, PutError, RequestError, Stored};
 use ultrakv_cache::placement::{self, Affinity};
 use ultrakv_cache::{BlockAddress, Pin, PutRefusal};
-use ultrakv_cluster_protocol::directory::Place;
+use ultrakv_cluster_protocol::directory::RecordLocation;
 use ultrakv_cluster_transport::trace;
 use ultrakv_wire::NodeId;
 
@@ -23,10 +23,10 @@ use super::survey::Survey;
 use super::telemetry;
 use super::write::count_offered;
 
-/// By this time the directory lists a stored block.
+/// The time within which the directory lists a newly stored block.
 const LISTED_WITHIN: Duration = Duration::from_secs(1);
 
-/// The new blocks of a chain, as they go to one node and to the nodes of their further copies.
+/// The new blocks of a chain, which are stored on one node and on the nodes that hold their extra copies.
 pub(crate) struct Branch {
     router: Arc<Inner>,
     domain: Domain,
@@ -51,7 +51,7 @@ impl Branch {
         deadline: Deadline,
     ) -> Result<Self, RequestError> {
         let (me, clock) = (router.parts.me, &router.parts.clock);
-        // The parent and the first block are enough, unless other nodes have a part in it.
+        // Checking the parent and the first block is enough, unless other nodes hold part of the chain.
         let near = chain
             .get(first.saturating_sub(1)..=first)
             .unwrap_or_default();
@@ -105,7 +105,8 @@ impl Branch {
         branch.has_parent &= branch.is_local();
         // A lookup probes the parent's holder anyway, if there is only one and the directory lists it.
         let parent = first.checked_sub(1).and_then(|parent| chain.get(parent));
-        let listed = parent.map(|parent| (router.parts.directory)().holders(Place::of(parent)));
+        let listed =
+            parent.map(|parent| (router.parts.directory)().holders(RecordLocation::of(parent)));
         if listed.is_none_or(|holders| holders.is_empty())
             || !survey
                 .parent_holders(first)
@@ -116,7 +117,7 @@ impl Branch {
         Ok(branch)
     }
 
-    /// Takes the best nodes, one for each copy and from different zones where there are some.
+    /// Selects the best-ranked nodes, one per copy, from different zones where possible.
     fn select(
         &mut self,
         mut ranked: Vec<(NodeId, Load)>,
@@ -156,7 +157,7 @@ impl Branch {
         }
     }
 
-    /// Gives a node the blocks of the span that it lacks before the last of `chain`. Returns whether it has them all.
+    /// Copies to a node the span's blocks that it lacks before the last block of `chain`. Returns whether it then has them all.
     async fn copy_head(
         &self,
         node: NodeId,
@@ -168,7 +169,7 @@ impl Branch {
         let holder = survey
             .parent_holders(first)
             .find(|holder| *holder != router.parts.me);
-        // Only leaves are evicted, so it has everything before a block that it holds.
+        // Only leaves are evicted, so a node that holds a block also holds all blocks before it.
         let held = (self.span.start..first).rev().find(|depth| {
             router.read_directory(survey, chain, *depth);
             survey.holds(node, *depth)
@@ -230,8 +231,8 @@ impl Branch {
             .filter(|(_, block)| block.is_none());
         let wants = missing.map(|(address, _)| WantedBlock {
             address: *address,
-            holders: router.others(address),
-            brought: holder,
+            holders: router.other_holders(address),
+            written_to: holder,
         });
         let wants: Vec<WantedBlock> = wants.collect();
         let mut fetched = router
@@ -259,19 +260,24 @@ impl Branch {
         puts.collect()
     }
 
-    /// Tells the owner of the first block's slot where it goes, beside the transfer.
+    /// Notifies the owner of the first block's slot of the chosen node, concurrently with the transfer.
     fn announce(&mut self) {
         let (Some(first), Some(&node)) = (self.first, self.nodes.first()) else {
             return;
         };
         let (router, domain) = (Arc::clone(&self.router), self.domain);
-        router.parts.reports.announced.lock().note(first.key, node);
+        router
+            .parts
+            .reports
+            .announced
+            .lock()
+            .record(first.key, node);
         let owner = router
             .slot_owner(&first)
             .filter(|owner| ![node, router.parts.me].contains(owner));
         self.announcement = owner.map(|owner| {
-            // Bounded by the time of a probe.
-            tokio::spawn(trace::carried(async move {
+            // The probe's own timeout bounds this task.
+            tokio::spawn(trace::propagate(async move {
                 let deadline = router.parts.clock.deadline(Duration::MAX);
                 router
                     .probe(owner, &domain, &[first], Some(node), deadline)
@@ -284,7 +290,7 @@ impl Branch {
         &self.domain
     }
 
-    /// The depth at which the chain goes on with another branch.
+    /// Returns the depth at which the chain continues with another branch.
     pub(crate) const fn end(&self) -> usize {
         self.span.end
     }
@@ -366,10 +372,10 @@ impl Branch {
         Ok(outcomes)
     }
 
-    /// Counts blocks that this node was asked to reserve, or would have been but for an earlier one that it declined.
+    /// Adds to this node's load the bytes that it was offered, including blocks that were skipped because it declined an earlier one.
     pub(super) async fn count_offered(&self, bytes: u64, deadline: Deadline) {
         if self.is_local() && !self.router.is_alone() {
-            // A load that is not counted only misplaces a later branch.
+            // Failing to count the load only makes the placement of a later branch less accurate.
             let _busy = self.router.own_load(&self.domain, bytes, deadline).await;
         }
     }
@@ -390,7 +396,10 @@ impl Branch {
                 self.announce();
                 codes = self.write(me, run, deadline).await;
                 let stored = codes.iter().filter(|code| **code == Code::Done).count();
-                telemetry::count(telemetry::STRAYED, u64::try_from(stored).unwrap_or(0));
+                telemetry::count(
+                    telemetry::STORED_OFF_TARGET,
+                    u64::try_from(stored).unwrap_or(0),
+                );
             }
         }
         self.has_parent = true;
@@ -400,7 +409,7 @@ impl Branch {
             Code::Known => Ok(Stored::Known),
             Code::TooLarge => Err(PutRefusal::TooLarge.into()),
             Code::Malformed => Err(PutRefusal::Malformed.into()),
-            Code::NoRoom if index == 0 => Err(PutRefusal::NoRoom.into()),
+            Code::NoCapacity if index == 0 => Err(PutRefusal::NoRoom.into()),
             Code::Quota if index == 0 => Err(PutRefusal::Quota.into()),
             Code::Unsure if index == 0 => Err(RequestError::Busy.into()),
             _ => Ok(Stored::NotAdmitted),
@@ -424,7 +433,7 @@ impl Branch {
         if let Some(last) = run.last().filter(|_| self.nodes.len() > 1) {
             let parts = &self.router.parts;
             let copies = (self.nodes.clone(), parts.clock.deadline(LISTED_WITHIN));
-            parts.reports.copied.lock().note(last.address.key, copies);
+            parts.reports.copied.lock().record(last.address.key, copies);
         }
         results
             .into_iter()
@@ -439,7 +448,7 @@ impl Branch {
         if node != router.parts.me && !run.is_empty() {
             let sent = router
                 .writer
-                .bring(node, &self.domain, run, false, deadline)
+                .send_with_timeout(node, &self.domain, run, false, deadline)
                 .await;
             let bytes = run.iter().map(|put| put.header.payload_bytes).sum();
             router

@@ -8,7 +8,7 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_actors::{Admission, BlockPut, Domain, Encoding, PutError, RequestError, Stored};
 use ultrakv_cache::placement::Affinity;
 use ultrakv_cache::{BlockAddress, BlockKey};
-use ultrakv_cluster_protocol::directory::{DirectoryKey, Place};
+use ultrakv_cluster_protocol::directory::{DirectoryKey, RecordLocation};
 use ultrakv_wire::NodeId;
 
 use super::branch::Branch;
@@ -20,9 +20,9 @@ use crate::handle::ClusterHandle;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ChainLocation {
-    /// A holder of each block, up to the first missing one. They are as few different nodes as possible.
+    /// A holder of each block, up to the first missing one, using as few distinct nodes as possible.
     pub holders: Vec<NodeId>,
-    /// Where the rest should be stored, if there is one.
+    /// The node that should store the missing blocks, if any are missing.
     pub target: Option<NodeId>,
 }
 
@@ -74,10 +74,11 @@ impl Inner {
         Ok(location)
     }
 
-    /// A holder of each block from `start` to the survey's end: from the end, the best holder for as long as it has the blocks.
+    /// Chooses a holder for each block from `start` to the survey's end. Works backwards, and keeps the best holder for as long as
+    /// it has the blocks.
     fn fewest_holders(&self, survey: &Survey, start: usize) -> Vec<NodeId> {
         let me = self.parts.me;
-        // Among equals each node prefers another, so that the holders of a hot chain share its readers.
+        // Each node breaks ties differently, so that reads of a hot chain are spread over its holders.
         let rank = |node: &NodeId| {
             (
                 *node != me,
@@ -102,11 +103,11 @@ impl Inner {
 }
 
 impl ClusterHandle {
-    /// Where the blocks of a chain are from depth `start` on, and where the missing ones belong. It sees every completed store, and
-    /// counts as no use. `affinity` is that of this node to the client.
+    /// Locates the blocks of a chain from depth `start` on, and chooses a node for the missing ones. It sees every completed store,
+    /// and does not count as an access. `affinity` is that of this node to the client.
     ///
     /// # Errors
-    /// When this node's cache gave no answer.
+    /// If this node's cache did not respond.
     pub async fn locate_chain(
         &self,
         domain: &Domain,
@@ -120,10 +121,11 @@ impl ClusterHandle {
             .await
     }
 
-    /// The nodes that hold a block of this node and its ancestors here, this node first. For operators: it uses the directory alone.
+    /// Returns the nodes that hold a local block or its local ancestors, this node first. Meant for operators: it uses only the
+    /// directory.
     ///
     /// # Errors
-    /// When this node's cache gave no answer.
+    /// If this node's cache did not respond.
     pub async fn chain_parts(
         &self,
         key: BlockKey,
@@ -134,7 +136,7 @@ impl ClusterHandle {
         while let Some(key) = next.filter(|key| seen.insert(*key))
             && let Some((block, _)) = parts.cache.describe(key, deadline).await?
         {
-            let listed = (parts.directory)().holders(Place {
+            let listed = (parts.directory)().holders(RecordLocation {
                 slot: block.slot,
                 key: DirectoryKey::of(&key),
             });
@@ -148,10 +150,10 @@ impl ClusterHandle {
                 .for_each(|node| *counts.entry(node).or_insert(0) += 1);
             next = block.parent;
         }
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let held = counts
             .into_iter()
-            .filter(|(node, _)| self.inner.blocks.inner.is_there(*node));
+            .filter(|(node, _)| self.inner.blocks.inner.is_available(*node));
         let held = held.map(|(node, blocks)| ChainPart {
             node,
             name: view
@@ -170,7 +172,7 @@ impl ClusterHandle {
     /// to that block, and `affinity` is that of this node to the writer.
     ///
     /// # Errors
-    /// When this node's cache gave no answer.
+    /// If this node's cache did not respond.
     pub async fn write_chain(
         &self,
         domain: &Domain,
@@ -281,7 +283,7 @@ impl ChainWriter {
     }
 
     fn counted(&self, outcomes: Vec<Stored>) -> Vec<Stored> {
-        // Those behind a declined block were never tried.
+        // Blocks after a declined one were never tried.
         let tried = outcomes
             .split_inclusive(|stored| *stored == Stored::NotAdmitted)
             .next();

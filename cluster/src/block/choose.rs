@@ -11,14 +11,14 @@ use super::loads::Load;
 use super::router::Inner;
 use super::survey::Survey;
 
-/// Nodes drawn as candidates, beside this one and the parent's holders. With a few and not all, writers that know the same loads do
-/// not crowd one node.
+/// Randomly drawn candidates, in addition to this node and the parent's holders. Sampling a few keeps writers that see the same
+/// loads from all choosing one node.
 const DRAWN_NODES: usize = 3;
-/// Candidates among the node that had the blocks before and the holders of their parent.
+/// The maximum number of candidates taken from the blocks' previous node and the holders of their parent.
 const RELATED_MAX: usize = 5;
 
 impl Inner {
-    /// This node's load, after it was offered so many more bytes.
+    /// Returns this node's load after adding `offered_bytes` to it.
     pub(super) async fn own_load(
         &self,
         domain: &Domain,

@@ -1,7 +1,7 @@
-//! Deleting blocks so that no disk brings them back.
+//! Durable deletion of blocks, so that no disk restores them.
 //!
-//! The directory can lag behind a member's disk, so with a disk tier every member is asked. For those that are down, the deletion
-//! is committed to the metadata, and they apply it when they return.
+//! The directory can lag behind a member's disk, so with a disk tier the request goes to every member. For those that are down, the
+//! deletion is committed to the metadata, and they apply it when they return.
 
 use ultrakv_actors::{Deadline, Domain, RequestError};
 use ultrakv_cache::BlockAddress;
@@ -10,21 +10,21 @@ use ultrakv_wire::NodeId;
 
 use crate::handle::ClusterHandle;
 
-/// The blocks of one command, which must fit a log entry beside 1 024 members.
+/// Blocks per command, which must fit in one log entry together with the ids of 1 024 members.
 const COMMAND_BLOCKS_MAX: usize = 128;
 
 impl ClusterHandle {
-    /// Drops blocks, wherever they are; answers how many there were on the members that are up.
+    /// Deletes blocks on all nodes, and returns how many existed on the members that are up.
     ///
     /// # Errors
-    /// When no answer came.
+    /// If no response arrived.
     pub async fn remove(
         &self,
         domain: &Domain,
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<usize, RequestError> {
-        let consensus = &self.inner.directed.consensus;
+        let consensus = &self.inner.reconciler.consensus;
         let (mut up, mut down): (Vec<NodeId>, Vec<NodeId>) = Default::default();
         if self
             .inner

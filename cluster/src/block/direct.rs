@@ -36,7 +36,7 @@ impl ClusterHandle {
     /// How clients reach a member.
     #[must_use]
     pub fn endpoint(&self, id: NodeId) -> Endpoint {
-        let view = self.inner.directed.consensus.view();
+        let view = self.inner.reconciler.consensus.view();
         let member = view.members().get(id);
         let address = member.map(|member| member.addresses.door.clone());
         Endpoint {
@@ -48,17 +48,17 @@ impl ClusterHandle {
     /// This node, then the other members that are alive.
     #[must_use]
     pub fn endpoints(&self) -> Vec<Endpoint> {
-        let (view, me) = (self.inner.directed.consensus.view(), self.node_id());
+        let (view, me) = (self.inner.reconciler.consensus.view(), self.node_id());
         let members = view.members().iter();
         let others = members.filter(|(id, member)| *id != me && member.state.is_alive());
         let ids = std::iter::once(me).chain(others.map(|(id, _)| id));
         ids.map(|id| self.endpoint(id)).collect()
     }
 
-    /// Where each of these blocks is, from this node's cache and directory. It costs no hop and counts as no use.
+    /// Locates each block from this node's cache and directory. It makes no network request and does not count as an access.
     ///
     /// # Errors
-    /// When this node's cache gave no answer.
+    /// If this node's cache did not respond.
     pub async fn locate(
         &self,
         addresses: &[BlockAddress],
@@ -66,7 +66,7 @@ impl ClusterHandle {
     ) -> Result<Vec<Location>, RequestError> {
         let (router, me) = (&self.inner.blocks.inner, self.node_id());
         let is_here = router.parts.cache.contains(addresses, deadline).await?;
-        let is_alone = self.inner.directed.lanes.is_none();
+        let is_alone = self.inner.reconciler.transports.is_none();
         let locate = |(address, is_cached): (&BlockAddress, bool)| {
             if is_cached || is_alone {
                 return Location {
@@ -75,11 +75,11 @@ impl ClusterHandle {
                 };
             }
             let holders = router
-                .others(address)
+                .other_holders(address)
                 .into_iter()
                 .map(|holder| holder.life.node);
             let holder = holders
-                .filter(|node| router.is_there(*node))
+                .filter(|node| router.is_available(*node))
                 .min_by_key(|node| router.parts.layout.standing(*node));
             let target = || router.writer.targets(address.slot()).first().copied();
             Location {
@@ -90,10 +90,11 @@ impl ClusterHandle {
         Ok(addresses.iter().zip(is_here).map(locate).collect())
     }
 
-    /// As [`ClusterHandle::get`], without copying raw blocks that are here. Unless `is_use`, this node's policy does not hear of it.
+    /// As [`ClusterHandle::get`], without copying local raw blocks. This node's eviction policy records an access only if `is_use`
+    /// is set.
     ///
     /// # Errors
-    /// When no answer came; the caller treats all as missing.
+    /// If no response arrived; the caller treats all blocks as missing.
     pub async fn lend(
         &self,
         domain: &Domain,
@@ -105,7 +106,7 @@ impl ClusterHandle {
         let cache = &router.parts.cache;
         let mut leases = cache.lend(domain, addresses, is_use, deadline).await?;
         let wants = router.wants(addresses, &leases);
-        router.tell_demand(domain, addresses, (&leases, &wants), Order::Loose);
+        router.report_demand(domain, addresses, (&leases, &wants), Order::Loose);
         let needs_coder = |lease: &mut BlockLease| {
             lease.header.codec != Codec::Raw || !domain.encoding().takes(&lease.header)
         };
@@ -125,18 +126,18 @@ impl ClusterHandle {
         Ok(leases)
     }
 
-    /// Counts one use of those of these blocks that are here. For readers that lend a long chain part by part, which would
-    /// otherwise count as many requests. Returns for each whether it is in memory.
+    /// Records one access to those of the blocks that are on this node, and returns for each whether it is in memory. For readers
+    /// that lease a long chain in parts, which would otherwise count as many requests.
     ///
     /// # Errors
-    /// When this node's cache gave no answer.
+    /// If this node's cache did not respond.
     pub async fn touch(
         &self,
         domain: &Domain,
         addresses: &[BlockAddress],
         deadline: Deadline,
     ) -> Result<Vec<bool>, RequestError> {
-        let cache = &self.inner.directed.cache;
+        let cache = &self.inner.reconciler.cache;
         let leases = cache
             .lend_resident(domain, addresses, true, deadline)
             .await?;
@@ -148,8 +149,8 @@ impl ClusterHandle {
         Ok(leases.iter().map(Option::is_some).collect())
     }
 
-    /// Reserves pages for a block that is stored here only and as it comes. For any other it returns none: collect the
-    /// payload and call [`ClusterHandle::put`].
+    /// Reserves pages for a block that is stored only on this node and without encoding. Returns `None` for any other block:
+    /// collect the payload and call [`ClusterHandle::put`].
     ///
     /// # Errors
     /// As [`ClusterHandle::put`].
@@ -175,6 +176,6 @@ impl ClusterHandle {
     /// This node's cache, for its limits.
     #[must_use]
     pub fn cache(&self) -> &ultrakv_actors::CacheHandle {
-        &self.inner.directed.cache
+        &self.inner.reconciler.cache
     }
 }

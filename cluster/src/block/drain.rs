@@ -1,4 +1,4 @@
-//! What a drain remembers from one round of the mover to the next. Other rounds remember their copies only until they end.
+//! The state that a drain keeps from one round of the mover to the next. Rounds outside a drain track their copies only until they end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,15 +14,15 @@ const HANDED_OVER_MAX: usize = 1 << 18;
 pub(super) struct Drain {
     /// Whether the last round had blocks that were declined, or handed over and not listed.
     pub(super) had_unwanted: bool,
-    /// Whether a round has left no block behind, in any tier.
+    /// Whether a round has finished with no block left to copy, in any tier.
     pub(super) is_copied: bool,
-    /// For each receiver, its shards' incarnations when it took the first block, and the keys.
+    /// For each receiver, its shards' incarnations when it accepted the first block, and the keys that it accepted.
     handed_over: BTreeMap<NodeId, (Vec<BootId>, BTreeSet<BlockKey>)>,
 }
 
 impl Drain {
-    /// Notes that a node has taken a block.
-    pub(super) fn note(
+    /// Records that a node has accepted a block.
+    pub(super) fn record(
         &mut self,
         node: NodeId,
         key: BlockKey,
@@ -35,13 +35,13 @@ impl Drain {
         }
     }
 
-    /// The nodes that have taken a block, even if they have evicted it since.
-    pub(super) fn takers(&self, key: &BlockKey) -> impl Iterator<Item = NodeId> {
+    /// Returns the nodes that have accepted a block, even if they have evicted it since.
+    pub(super) fn receivers_of(&self, key: &BlockKey) -> impl Iterator<Item = NodeId> {
         let receivers = self.handed_over.iter();
         receivers.filter_map(move |(node, (_, keys))| keys.contains(key).then_some(*node))
     }
 
-    /// Forgets what a node has taken if it has restarted, or is away and so has no incarnations.
+    /// Drops the records of receivers that have restarted, or are unavailable and so have no incarnations.
     pub(super) fn forget(&mut self, boots: impl Fn(NodeId) -> Option<Vec<BootId>>) {
         self.handed_over
             .retain(|node, (known, _)| boots(*node).is_some_and(|it| it == *known));
@@ -60,10 +60,10 @@ mod tests {
         );
         let boots = |boot| vec![BootId::from_u128(boot)];
         let mut drain = Drain::default();
-        drain.note(node, key, || boots(1));
+        drain.record(node, key, || boots(1));
         drain.forget(|_| Some(boots(1)));
-        assert!(drain.takers(&key).eq([node]));
+        assert!(drain.receivers_of(&key).eq([node]));
         drain.forget(|_| Some(boots(2)));
-        assert_eq!(drain.takers(&key).count(), 0);
+        assert_eq!(drain.receivers_of(&key).count(), 0);
     }
 }

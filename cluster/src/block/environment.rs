@@ -11,28 +11,28 @@ use ultrakv_cache::ArenaId;
 use ultrakv_cluster_protocol::directory::{Applied, Directory};
 use ultrakv_wire::NodeId;
 
-/// How another node stands with this one.
+/// A node's availability for block requests, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
-    /// It answers.
+pub enum NodeAvailability {
+    /// Responsive.
     Up,
-    /// It is about to leave: read from, not written to.
+    /// About to leave: used for reads, but not for writes.
     Draining,
-    /// It has begun and is not ready: read from, not written to.
+    /// Started but not ready: used for reads, but not for writes.
     Starting,
-    /// It seems not to be reached just now: asked last.
+    /// Currently seems unreachable, and is tried last.
     Doubted,
-    /// It is declared down, or is no member: what it held is lost until it says otherwise.
+    /// Declared down, or not a member. Its blocks count as lost until it reports them again.
     Down,
 }
 
-/// Where blocks belong, and how nodes stand.
+/// The target nodes of slots, and the availability of nodes.
 pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
-    /// The nodes that a slot is for, the wanted owner first. Those among them that are away for a while keep their place.
+    /// Returns a slot's target nodes, the intended owner first. Temporarily unavailable nodes keep their position.
     fn targets(&self, slot: u16) -> Vec<NodeId>;
 
-    /// How a node stands; also this one.
-    fn standing(&self, node: NodeId) -> Standing;
+    /// Returns the availability of a node, which may be this one.
+    fn standing(&self, node: NodeId) -> NodeAvailability;
 
     /// The incarnations of a node's shards. They change when it may have lost its blocks.
     fn shard_boots(&self, _node: NodeId) -> Vec<BootId> {
@@ -49,35 +49,35 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Told whenever targets or standings change.
+    /// Returns a receiver that is notified whenever targets or node availability change.
     fn changes(&self) -> watch::Receiver<u64>;
 }
 
-/// Whose blocks lie in which arena of this node.
+/// Maps domains to this node's arenas and back.
 pub trait BlockArenas: fmt::Debug + Send + Sync + 'static {
-    /// The arena of a domain's generation; none when this node knows no such generation (any more, or yet).
+    /// Returns the arena of a domain's generation; `None` if this node does not have that generation yet, or any more.
     fn arena(&self, tag: DomainTag) -> Option<ArenaId>;
 
-    /// The domain's generation of an arena; none when it was purged.
+    /// Returns the domain generation that an arena holds; `None` if it was purged.
     fn tag(&self, arena: ArenaId) -> Option<DomainTag>;
 }
 
-/// A batch was not agreed on, or nobody knows whether it was; sending it again is harmless.
+/// A batch was not committed, or its outcome is unknown. Resending it is safe.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a directory batch is not known to be committed: {reason}")]
 pub struct SinkError {
-    /// Why.
+    /// The cause of the failure.
     pub reason: String,
 }
 
-/// Where batches of the directory are agreed on.
+/// Commits batches of directory records.
 pub trait RecordSink: fmt::Debug + Send + Sync + 'static {
-    /// Has a batch agreed on; answers what it did.
+    /// Commits a batch, and returns the result of applying it.
     fn propose(&self, batch: Vec<u8>) -> BoxFuture<'static, Result<Applied, SinkError>>;
 
-    /// Told after batches were applied to this node's directory.
+    /// Returns a receiver that is notified after batches are applied to this node's directory.
     fn applied(&self) -> watch::Receiver<u64>;
 }
 
-/// This node's directory of the moment; another one after a snapshot was installed.
+/// Returns this node's current directory, which is replaced when a snapshot is installed.
 pub type DirectorySource = Arc<dyn Fn() -> Arc<Directory> + Send + Sync>;

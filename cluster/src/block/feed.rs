@@ -15,8 +15,8 @@ use ultrakv_actors::clock::{Deadline, Now};
 use ultrakv_actors::{BlockWatcher, BootId};
 use ultrakv_cache::{BlockKey, Codec};
 use ultrakv_cluster_protocol::directory::{
-    Applied, BATCH_RECORDS_MAX, BatchBuilder, DirectoryKey, Dropped, Form, Life, Place,
-    ReportOutcome, Reporter, Section, Tier,
+    Applied, BATCH_RECORDS_MAX, BatchBuilder, DirectoryIncarnation, DirectoryKey, Dropped, Form,
+    RecordLocation, ReportOutcome, Reporter, Section, Tier,
 };
 use ultrakv_wire::NodeId;
 
@@ -25,36 +25,36 @@ use super::message::ShardMark;
 use super::recent::RecentWrites;
 use super::telemetry;
 
-/// Sections of one life in one batch.
+/// Sections of one shard incarnation per batch.
 const SECTIONS_MAX: usize = 4;
-/// Corrections that wait; more are dropped, since the next reader finds the same.
+/// The limit on queued corrections. Further ones are dropped, since the next reader finds the same error.
 const CORRECTIONS_MAX: usize = 4_096;
-/// Corrections of one batch, so that reports have the most of it.
-const CORRECTIONS_A_BATCH: usize = 256;
-/// Time before a batch of unknown fate, or one that found no number for its life, is sent again.
+/// Corrections per batch, limited so that reports get most of the space.
+const CORRECTIONS_PER_BATCH: usize = 256;
+/// The delay before resending a batch whose outcome is unknown, or for whose incarnation the directory had no free number.
 const RETRY_MS: u64 = 250;
-/// Time between two inventories of one shard: each costs the log as much as the shard holds.
+/// The minimum time between two inventories of one shard, since each writes a record of every block to the log.
 const INVENTORY_MS: u64 = 1_000;
-/// Changes under one lock, which a shard in its turn may wait for: some tens of microseconds.
+/// Changes taken per section while the lock is held. A shard may wait for that lock, for some tens of microseconds.
 const CUT_RECORDS: usize = 256;
 
-/// Who is woken when there is something to tell.
+/// Wakes the reporting actor when there are changes to report.
 pub(super) trait Wake: Send + Sync {
-    /// Something waits; when it is enough for a batch, `full`.
+    /// Signals that changes are pending. `full` is set if they fill a batch.
     fn wake(&self, full: bool);
 }
 
-/// What this node's shards have to tell the directory. Give it to [`ultrakv_actors::NodePlan::watcher`].
+/// The changes of this node's shards that are still to be reported to the directory. Pass it to [`ultrakv_actors::NodePlan::watcher`].
 pub struct BlockReports {
     /// One for each host shard, one for the disk tier, which stays empty on a node without one, and one for each GPU.
     shards: Box<[Mutex<Option<Feed>>]>,
-    /// The number of the disk tier.
+    /// The disk tier's index in `shards`.
     disk: usize,
     tier: Tier,
     waiting_max: usize,
-    corrections: Mutex<BTreeMap<(BootId, Place), u64>>,
+    corrections: Mutex<BTreeMap<(BootId, RecordLocation), u64>>,
     waker: Mutex<Option<Box<dyn Wake>>>,
-    /// Set from a first change until the actor cuts, so that it is woken once.
+    /// Set from the first change until the actor builds a batch, so that it is woken only once.
     woken: AtomicBool,
     full: AtomicBool,
     /// Has a clone for each writer that waits for its block to be listed.
@@ -66,13 +66,13 @@ pub struct BlockReports {
     pub(super) loads: Mutex<Loads>,
 }
 
-/// One life of a shard.
+/// The reporting state of one shard incarnation.
 struct Feed {
     boot: BootId,
     reporter: Reporter,
-    /// Whether the directory is known to know this life.
+    /// Whether the directory has confirmed that it knows this incarnation.
     opened: bool,
-    /// What is on its way, or is to be sent again.
+    /// The sections that are in flight or are to be resent.
     outstanding: Option<Outstanding>,
     listing: Option<Listing>,
     inventories: u64,
@@ -86,21 +86,21 @@ struct Outstanding {
     retry_at: Option<Now>,
 }
 
-/// How far an inventory is.
+/// The progress of an inventory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Listing {
-    /// Which inventory of this life: a page of an earlier one is nothing to it.
+    /// The inventory's number within this incarnation, so that pages of an earlier one are ignored.
     number: u64,
     from: u32,
-    /// A page was asked for and has not come.
-    asked: bool,
+    /// Whether a requested page is still outstanding.
+    is_requested: bool,
 }
 
-/// A batch, and whose sections it has: as many times as the answer will name each.
+/// An encoded batch, and the incarnation of each of its sections, matching the outcomes in the response.
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) bytes: Vec<u8>,
-    pub(super) lives: Vec<BootId>,
+    pub(super) incarnations: Vec<BootId>,
 }
 
 /// A request for one page of a shard's inventory.
@@ -113,7 +113,8 @@ pub(super) struct PageRequest {
 }
 
 impl BlockReports {
-    /// For a node of so many shards, whose blocks are in this tier; each shard may have `waiting_max` changes waiting.
+    /// Creates the buffers for a node with `shards` shards, whose blocks are in `tier`. Each shard may have `waiting_max` pending
+    /// changes.
     #[must_use]
     pub fn new(shards: usize, tier: Tier, waiting_max: usize) -> Self {
         Self {
@@ -132,25 +133,25 @@ impl BlockReports {
         }
     }
 
-    /// Tells peers from now on which machine this node is on, since clients there reach it through shared memory.
-    pub(crate) fn name_machine(&self) {
+    /// Includes this node's machine id in its load reports from now on, since clients on that machine reach it through shared memory.
+    pub(crate) fn set_machine_id(&self) {
         self.loads.lock().machine = machine_id();
     }
 
-    /// With room for so many GPU shards.
+    /// Adds buffers for `gpus` GPU shards.
     pub(crate) fn with_gpus(mut self, gpus: usize) -> Self {
         self.shards = (0..=self.disk + gpus).map(|_| Mutex::new(None)).collect();
         self
     }
 
-    /// Whether a life is the present one of a shard here.
+    /// Returns whether `boot` is the current incarnation of one of this node's shards.
     #[must_use]
     pub fn is_present(&self, boot: BootId) -> bool {
         let mut feeds = self.shards.iter();
         feeds.any(|feed| feed.lock().as_ref().is_some_and(|feed| feed.boot == boot))
     }
 
-    /// Changes that wait to be told.
+    /// Returns the number of changes that are waiting to be reported.
     #[must_use]
     pub fn waiting(&self) -> usize {
         let waiting = |feed: &Mutex<Option<Feed>>| {
@@ -161,8 +162,8 @@ impl BlockReports {
         self.shards.iter().map(waiting).sum()
     }
 
-    /// The present lives and the last reports that they cut. Whoever asks a shard *after* this and finds a block absent may
-    /// correct the directory with it: a block that appeared since is in a later report.
+    /// Returns the current incarnations and the sequence number of each one's last report. A caller that queries a shard *after*
+    /// this and finds a block absent may use the mark to correct the directory: a block that appeared since is in a later report.
     pub(super) fn marks(&self) -> Vec<ShardMark> {
         let feeds = self.shards.iter().filter_map(|feed| {
             feed.lock().as_ref().map(|feed| ShardMark {
@@ -173,11 +174,11 @@ impl BlockReports {
         feeds.collect()
     }
 
-    /// A holder has a block no more that the directory lists.
-    pub(super) fn correct(&self, boot: BootId, sequence: u64, place: Place) {
+    /// Queues a correction: a holder no longer has a block that the directory lists.
+    pub(super) fn correct(&self, boot: BootId, sequence: u64, location: RecordLocation) {
         let mut corrections = self.corrections.lock();
-        if corrections.len() < CORRECTIONS_MAX || corrections.contains_key(&(boot, place)) {
-            let known = corrections.entry((boot, place)).or_insert(sequence);
+        if corrections.len() < CORRECTIONS_MAX || corrections.contains_key(&(boot, location)) {
+            let known = corrections.entry((boot, location)).or_insert(sequence);
             *known = sequence.max(*known);
         }
         drop(corrections);
@@ -185,8 +186,8 @@ impl BlockReports {
         self.wake(false);
     }
 
-    /// Has changes reported without a pause for as long as the result is kept.
-    pub(super) fn hurry(&self) -> Arc<()> {
+    /// Reports changes without the batching delay for as long as the returned guard is held.
+    pub(super) fn expedite(&self) -> Arc<()> {
         let waiter = Arc::clone(&self.waiters);
         self.wake(true);
         waiter
@@ -196,7 +197,7 @@ impl BlockReports {
         Arc::strong_count(&self.waiters) > 1
     }
 
-    /// Who is woken from now on. What waits already is told at once.
+    /// Sets the waker, and wakes it at once for changes that are already pending.
     pub(super) fn attach(&self, waker: Box<dyn Wake>) {
         *self.waker.lock() = Some(waker);
         self.woken.store(false, Ordering::SeqCst);
@@ -263,9 +264,9 @@ impl BlockReports {
     }
 }
 
-/// The actor's side.
+/// Methods for the reporting actor.
 impl BlockReports {
-    /// A new life of the actor: nobody hears of batches that the last one sent, so they are sent again.
+    /// Prepares for a new incarnation of the actor. The outcomes of its predecessor's batches are lost, so they are resent.
     pub(super) fn resume(&self, now: Now) {
         for feed in &self.shards {
             if let Some(feed) = &mut *feed.lock() {
@@ -273,26 +274,26 @@ impl BlockReports {
                     outstanding.retry_at = Some(now);
                 }
                 if let Some(listing) = &mut feed.listing {
-                    listing.asked = false;
+                    listing.is_requested = false;
                 }
             }
         }
     }
 
-    /// The actor is about to cut: what comes from here on wakes it again.
+    /// Called before the actor builds batches, so that later changes wake it again.
     pub(super) fn rearm(&self) {
         self.woken.store(false, Ordering::SeqCst);
         self.full.store(false, Ordering::SeqCst);
     }
 
-    /// The next batch, of every life that has none on its way; `None` when there is nothing to tell. `turn` makes another
-    /// shard the first each time.
-    pub(super) fn cut(&self, node: NodeId, turn: usize, now: Now) -> Option<Batch> {
+    /// Builds the next batch from every incarnation that has none in flight; `None` if there is nothing to report. `rotation`
+    /// rotates which shard comes first.
+    pub(super) fn cut(&self, node: NodeId, rotation: usize, now: Now) -> Option<Batch> {
         let mut batch = BatchBuilder::new();
-        let mut lives = Vec::new();
+        let mut incarnations = Vec::new();
         // The disk goes first, and the shards wait for it: a demoted block must be listed there before it is removed here.
         let (disk, others) = (self.disk, self.shards.len() - 1);
-        let is_held_up = |feed: &Feed| {
+        let is_blocked = |feed: &Feed| {
             feed.outstanding
                 .as_ref()
                 .is_some_and(|sent| sent.retry_at.is_none())
@@ -302,38 +303,44 @@ impl BlockReports {
         let waits = self
             .shards
             .get(disk)
-            .is_some_and(|feed| feed.lock().as_ref().is_some_and(is_held_up));
+            .is_some_and(|feed| feed.lock().as_ref().is_some_and(is_blocked));
         let shards = (0..others)
             .filter(|_| !waits)
-            .map(|offset| (turn + offset) % others)
+            .map(|offset| (rotation + offset) % others)
             .map(|shard| shard + usize::from(shard >= disk));
         for shard in [disk].into_iter().chain(shards) {
             let Some(slot) = self.shards.get(shard) else {
                 continue;
             };
-            let Some(life) = u16::try_from(shard).ok() else {
+            let Some(shard_index) = u16::try_from(shard).ok() else {
                 continue;
             };
-            Self::cut_one(slot, node, life, now, (&mut batch, &mut lives));
+            Self::cut_one(
+                slot,
+                node,
+                shard_index,
+                now,
+                (&mut batch, &mut incarnations),
+            );
         }
         let mut corrections = self.corrections.lock();
-        for _ in 0..CORRECTIONS_A_BATCH {
+        for _ in 0..CORRECTIONS_PER_BATCH {
             if batch.room() == 0 {
                 break;
             }
-            let Some(((boot, place), sequence)) = corrections.pop_first() else {
+            let Some(((boot, location), sequence)) = corrections.pop_first() else {
                 break;
             };
             batch.push(&Section::Correction {
                 boot,
                 sequence,
-                place,
+                place: location,
             });
         }
         drop(corrections);
         (!batch.is_empty()).then(|| Batch {
             bytes: batch.finish(),
-            lives,
+            incarnations,
         })
     }
 
@@ -342,7 +349,7 @@ impl BlockReports {
         node: NodeId,
         shard: u16,
         now: Now,
-        (batch, lives): (&mut BatchBuilder, &mut Vec<BootId>),
+        (batch, incarnations): (&mut BatchBuilder, &mut Vec<BootId>),
     ) {
         let mut slot = slot.lock();
         let Some(feed) = &mut *slot else {
@@ -357,13 +364,13 @@ impl BlockReports {
             outstanding.retry_at = None;
             for section in &outstanding.sections {
                 batch.push(section);
-                lives.push(boot);
+                incarnations.push(boot);
             }
             return;
         }
         let mut sections = Vec::new();
         if !feed.opened {
-            sections.push(Section::Open(Life { node, shard, boot }));
+            sections.push(Section::Open(DirectoryIncarnation { node, shard, boot }));
         }
         if feed.reporter.inventory_due() && feed.listing.is_none() && feed.inventory_after <= now {
             feed.reporter.begin_inventory();
@@ -372,20 +379,20 @@ impl BlockReports {
             feed.listing = Some(Listing {
                 number: feed.inventories,
                 from: 0,
-                asked: false,
+                is_requested: false,
             });
             telemetry::count(telemetry::INVENTORIES, 1);
         }
-        let mut room = batch
+        let mut capacity = batch
             .room()
             .saturating_sub(sections.iter().map(Section::records).sum());
         if batch.room() == 0 {
             return;
         }
         while sections.len() < SECTIONS_MAX
-            && let Some(section) = feed.reporter.cut(room.min(CUT_RECORDS))
+            && let Some(section) = feed.reporter.cut(capacity.min(CUT_RECORDS))
         {
-            room -= section.records();
+            capacity -= section.records();
             sections.push(section);
         }
         if sections.is_empty() {
@@ -393,7 +400,7 @@ impl BlockReports {
         }
         for section in &sections {
             batch.push(section);
-            lives.push(boot);
+            incarnations.push(boot);
         }
         feed.outstanding = Some(Outstanding {
             sections,
@@ -401,10 +408,10 @@ impl BlockReports {
         });
     }
 
-    /// What a batch did, or that nobody knows.
-    pub(super) fn settle(&self, lives: &[BootId], applied: Option<&Applied>, now: Now) {
+    /// Records the outcome of a batch; `applied` is `None` if it is unknown.
+    pub(super) fn settle(&self, incarnations: &[BootId], applied: Option<&Applied>, now: Now) {
         let mut outcomes: BTreeMap<BootId, Vec<ReportOutcome>> = BTreeMap::new();
-        for boot in lives {
+        for boot in incarnations {
             outcomes.entry(*boot).or_default();
         }
         if let Some(applied) = applied {
@@ -421,36 +428,37 @@ impl BlockReports {
         }
     }
 
-    /// Pages of inventories to be asked for now.
+    /// Returns the inventory pages to request now.
     pub(super) fn pages(&self) -> Vec<PageRequest> {
-        let mut asks = Vec::new();
+        let mut requests = Vec::new();
         for (shard, slot) in self.shards.iter().enumerate() {
             let mut slot = slot.lock();
             let Some(feed) = &mut *slot else {
                 continue;
             };
-            // Half of what is free, so that the shard's own changes find room meanwhile.
-            let room = feed.reporter.room().div_ceil(2);
+            // Use half of the free capacity, to leave space for the shard's own changes meanwhile.
+            let capacity = feed.reporter.room().div_ceil(2);
             let Some(listing) = &mut feed.listing else {
                 continue;
             };
-            if listing.asked || room == 0 {
+            if listing.is_requested || capacity == 0 {
                 continue;
             }
-            listing.asked = true;
-            asks.push(PageRequest {
+            listing.is_requested = true;
+            requests.push(PageRequest {
                 shard,
                 number: listing.number,
                 from: listing.from,
-                blocks_max: u32::try_from(room.min(CUT_RECORDS)).unwrap_or(1),
+                blocks_max: u32::try_from(capacity.min(CUT_RECORDS)).unwrap_or(1),
             });
         }
-        asks
+        requests
     }
 
-    /// A page was told, up to `next`; or the shard gave no answer, and is to be asked again.
-    pub(super) fn paged(&self, ask: PageRequest, told: Option<(BootId, Option<u32>)>) {
-        let Some(slot) = self.shards.get(ask.shard) else {
+    /// Records that a page was reported, with the shard's incarnation and next position. With `None` the shard did not respond, and
+    /// the page is requested again.
+    pub(super) fn paged(&self, request: PageRequest, response: Option<(BootId, Option<u32>)>) {
+        let Some(slot) = self.shards.get(request.shard) else {
             return;
         };
         let mut slot = slot.lock();
@@ -460,12 +468,12 @@ impl BlockReports {
         let Some(listing) = &mut feed.listing else {
             return;
         };
-        if listing.number != ask.number {
+        if listing.number != request.number {
             return;
         }
-        listing.asked = false;
-        match told {
-            // Another life: its own feed began empty, and this one's page is nothing to it.
+        listing.is_requested = false;
+        match response {
+            // A different incarnation, whose feed started empty: ignore the page.
             Some((boot, _)) if boot != feed.boot => {}
             Some((_, Some(next))) => listing.from = next,
             Some((_, None)) => {
@@ -476,7 +484,7 @@ impl BlockReports {
         }
     }
 
-    /// Whether something waits that no batch on its way has; and whether it fills one.
+    /// Returns whether changes are pending beyond those in flight, and whether they fill a batch.
     pub(super) fn has_more(&self) -> (bool, bool) {
         let (mut any, mut full) = (!self.corrections.lock().is_empty(), false);
         for slot in &self.shards {
@@ -500,7 +508,7 @@ impl Feed {
         let later = Some(now.add_ms(RETRY_MS));
         let is_known = outcomes.len() == outstanding.sections.len();
         if !is_known || outcomes.contains(&ReportOutcome::LivesFull) {
-            // As it was: what was applied already is old then, and changes nothing.
+            // Resend unchanged: sections that were already applied are then stale and have no effect.
             outstanding.retry_at = later;
             return;
         }
@@ -510,7 +518,7 @@ impl Feed {
         };
         self.opened = !outcomes.contains(&ReportOutcome::Unknown);
         if outcomes.iter().any(is_lost) {
-            // An inventory under way lost a part of itself, so it begins again.
+            // An inventory in progress has lost some records, so it restarts.
             self.listing = None;
             self.reporter.require_inventory();
         }
@@ -518,15 +526,15 @@ impl Feed {
 }
 
 impl BlockWatcher for BlockReports {
-    fn began(&self, shard: usize, life: BootId) {
-        let mut reporter = Reporter::new(life, self.waiting_max);
+    fn began(&self, shard: usize, boot_id: BootId) {
+        let mut reporter = Reporter::new(boot_id, self.waiting_max);
         if self.is_disk(shard) {
-            // Unlike a shard, it does not begin empty.
+            // Unlike a shard, the disk tier does not start empty.
             reporter.require_inventory();
         }
         if let Some(slot) = self.shards.get(shard) {
             *slot.lock() = Some(Feed {
-                boot: life,
+                boot: boot_id,
                 reporter,
                 opened: false,
                 outstanding: None,
@@ -540,24 +548,26 @@ impl BlockWatcher for BlockReports {
     }
 
     fn appeared(&self, shard: usize, key: &BlockKey, run: &BlockKey, codec: Codec) {
-        let place = Place {
+        let location = RecordLocation {
             slot: run.slot(),
             key: DirectoryKey::of(key),
         };
         let form = self.form(shard, codec);
-        self.with(shard, |feed| feed.reporter.add(place, form, true));
+        self.with(shard, |feed| feed.reporter.add(location, form, true));
     }
 
     fn vanished(&self, shard: usize, key: &BlockKey, slot: u16) {
         let key = DirectoryKey::of(key);
-        self.with(shard, |feed| feed.reporter.remove(Place { slot, key }));
+        self.with(shard, |feed| {
+            feed.reporter.remove(RecordLocation { slot, key })
+        });
     }
 
     fn listed(&self, shard: usize, key: &BlockKey, slot: u16, codec: Codec) {
         let key = DirectoryKey::of(key);
         let form = self.form(shard, codec);
         self.with(shard, |feed| {
-            feed.reporter.add(Place { slot, key }, form, false);
+            feed.reporter.add(RecordLocation { slot, key }, form, false);
         });
     }
 }

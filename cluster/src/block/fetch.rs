@@ -15,37 +15,36 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{BootId, Domain, DomainTag, LeasedBlock};
-use ultrakv_cache::{ArenaId, BlockAddress, BlockHeader, BlockKey, Codec};
-use ultrakv_cluster_protocol::directory::{BlockHolder, Place};
-use ultrakv_cluster_transport::peer::{Callers, Parcel, PeerError};
+use ultrakv_cache::{ArenaId, BlockAddress, BlockKey, Codec};
+use ultrakv_cluster_protocol::directory::{BlockHolder, RecordLocation};
+use ultrakv_cluster_transport::peer::{Callers, PeerError, PeerMessage};
 use ultrakv_cluster_transport::trace;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::environment::{BlockLayout, Standing};
+use super::environment::{BlockLayout, NodeAvailability};
 use super::feed::BlockReports;
 use super::hedge::{DELAY_MAX, LatencyTracker};
-use super::message::{
-    BlockReadRequest, BlockReadResponse, Found, NAMES_MAX, Pieces, ShardMark, pack_places,
-    unpack_found,
-};
+use super::message::{BlockReadRequest, BlockReadResponse, NAMES_MAX, ShardMark, pack_addresses};
 use super::options::BlockOptions;
 use super::peer_limits::PeerLimits;
 use super::telemetry;
+use super::verify::{BlockResult, VerifiedResponse, check};
 
-/// Blocks on their way at once; what is more is a miss.
+/// The limit on blocks being fetched at once. Further blocks count as misses.
 const FLIGHTS_MAX: usize = 16_384;
 /// Holders tried for one block.
 const TRIES_MAX: usize = 6;
-/// Holders asked at one time for one block: the first and a hedge.
-const ASKED_AT_ONCE: usize = 2;
-/// Questions whose answer is waited for though others gave all of its blocks: how long holders take is learnt from slow ones, too.
+/// Concurrent requests for one block: the first and a hedge.
+const CONCURRENT_REQUESTS_MAX: usize = 2;
+/// Requests that are still awaited although other holders have supplied all their blocks, so that latency samples include slow
+/// responses.
 const OVERDUE_MAX: usize = 32;
-/// Frames up to this are checked where they arrive; larger ones on a thread that may block.
+/// Frames up to this size are verified inline; larger ones on a blocking thread.
 const CHECK_INLINE_BYTES_MAX: usize = 256 << 10;
 
-/// The codecs that this build reads: stored bytes travel as they are, and whoever wants numbers decodes them.
+/// The codecs that this build reads. Blocks are transferred as they are stored, and decoded by the consumer.
 pub(super) const CODECS: [u8; Codec::ALL.len()] = [
     Codec::Raw.code(),
     Codec::Exponent.code(),
@@ -61,10 +60,10 @@ pub(super) const CODECS: [u8; Codec::ALL.len()] = [
 #[derive(Clone, Debug)]
 pub(super) struct WantedBlock {
     pub(super) address: BlockAddress,
-    /// Who is said to hold it; this node not among them.
+    /// The holders that the directory lists, excluding this node.
     pub(super) holders: Vec<BlockHolder>,
-    /// Where it was brought a moment ago, perhaps before anybody lists it.
-    pub(super) brought: Option<NodeId>,
+    /// The node that the block was recently written to, which the directory may not list yet.
+    pub(super) written_to: Option<NodeId>,
 }
 
 /// The outcome of fetching one block.
@@ -72,13 +71,13 @@ pub(super) struct WantedBlock {
 enum FetchOutcome {
     Block(LeasedBlock),
     Missed,
-    /// The first caller's time was over; another's may not be.
+    /// The first caller's deadline passed; another caller's may not have.
     Late,
 }
 
 type Flights = Mutex<BTreeMap<(ArenaId, BlockKey), watch::Receiver<Option<FetchOutcome>>>>;
 
-/// Fetches blocks.
+/// Fetches blocks from other nodes.
 pub(super) struct Fetcher {
     me: NodeId,
     callers: Callers,
@@ -86,14 +85,14 @@ pub(super) struct Fetcher {
     layout: Arc<dyn BlockLayout>,
     reports: Arc<BlockReports>,
     options: BlockOptions,
-    pub(super) pace: LatencyTracker,
+    pub(super) latency: LatencyTracker,
     flights: Arc<Flights>,
-    gates: Arc<PeerLimits>,
+    peer_limits: Arc<PeerLimits>,
     reads: Arc<Semaphore>,
     overdue: Semaphore,
 }
 
-/// What a fetcher is made of.
+/// The dependencies of a [`Fetcher`].
 pub(super) struct FetcherParts {
     pub(super) me: NodeId,
     pub(super) callers: Callers,
@@ -101,7 +100,7 @@ pub(super) struct FetcherParts {
     pub(super) layout: Arc<dyn BlockLayout>,
     pub(super) reports: Arc<BlockReports>,
     pub(super) options: BlockOptions,
-    pub(super) gates: Arc<PeerLimits>,
+    pub(super) peer_limits: Arc<PeerLimits>,
 }
 
 impl Fetcher {
@@ -113,7 +112,7 @@ impl Fetcher {
             layout,
             reports,
             options,
-            gates,
+            peer_limits,
         } = parts;
         let reads = options.reads_in_flight_max.clamp(1, Semaphore::MAX_PERMITS);
         Self {
@@ -123,15 +122,15 @@ impl Fetcher {
             layout,
             reports,
             options,
-            pace: LatencyTracker::new(Duration::from_millis(options.hedge_ms_default)),
+            latency: LatencyTracker::new(Duration::from_millis(options.hedge_ms_default)),
             flights: Arc::default(),
-            gates,
+            peer_limits,
             reads: Arc::new(Semaphore::new(reads)),
             overdue: Semaphore::new(OVERDUE_MAX),
         }
     }
 
-    /// Each of these blocks, where somebody gave it in time.
+    /// Fetches the blocks. The result is `None` for each one that no holder supplied in time.
     pub(super) async fn fetch(
         self: &Arc<Self>,
         domain: &Domain,
@@ -140,25 +139,25 @@ impl Fetcher {
     ) -> Vec<Option<LeasedBlock>> {
         let mut blocks: Vec<Option<LeasedBlock>> = vec![None; wants.len()];
         let mut left: Vec<usize> = (0..wants.len()).collect();
-        // A flight of another caller may end with that one's deadline: then this one's own begins.
+        // A shared fetch may end at another caller's deadline, in which case this caller starts its own.
         while !left.is_empty() && !deadline.passed(self.clock.now()) {
-            let flights = self.board(domain, wants, &left, deadline);
+            let flights = self.join_or_start(domain, wants, &left, deadline);
             left.clear();
-            for (place, mut flight) in flights {
-                let landed = flight.wait_for(Option::is_some);
+            for (index, mut flight) in flights {
+                let outcome = flight.wait_for(Option::is_some);
                 let wait = self.clock.remaining(deadline);
-                let landed = match tokio::time::timeout(wait, landed).await {
-                    Ok(Ok(landed)) => landed.clone().unwrap_or(FetchOutcome::Missed),
-                    // The flight ended without a word, or the time is over.
+                let outcome = match tokio::time::timeout(wait, outcome).await {
+                    Ok(Ok(outcome)) => outcome.clone().unwrap_or(FetchOutcome::Missed),
+                    // The fetch ended without a result, or the deadline passed.
                     Ok(Err(_)) | Err(_) => FetchOutcome::Missed,
                 };
-                match landed {
+                match outcome {
                     FetchOutcome::Block(block) => {
-                        if let Some(to) = blocks.get_mut(place) {
+                        if let Some(to) = blocks.get_mut(index) {
                             *to = Some(block);
                         }
                     }
-                    FetchOutcome::Late => left.push(place),
+                    FetchOutcome::Late => left.push(index),
                     FetchOutcome::Missed => {}
                 }
             }
@@ -166,74 +165,74 @@ impl Fetcher {
         blocks
     }
 
-    /// Joins the flights under way and begins the others, in one chase.
-    fn board(
+    /// Joins the fetches in progress, and starts one task for the remaining blocks.
+    fn join_or_start(
         self: &Arc<Self>,
         domain: &Domain,
         wants: &[WantedBlock],
         left: &[usize],
         deadline: Deadline,
     ) -> Vec<(usize, watch::Receiver<Option<FetchOutcome>>)> {
-        let mut boarded = Vec::with_capacity(left.len());
-        let mut led = Vec::new();
+        let mut joined = Vec::with_capacity(left.len());
+        let mut started = Vec::new();
         let mut shared = 0;
         let mut flights = self.flights.lock();
-        for place in left {
-            let Some(want) = wants.get(*place) else {
+        for index in left {
+            let Some(want) = wants.get(*index) else {
                 continue;
             };
             let name = (domain.arena, want.address.key);
             if let Some(flight) = flights.get(&name) {
                 shared += 1;
-                boarded.push((*place, flight.clone()));
+                joined.push((*index, flight.clone()));
                 continue;
             }
             if flights.len() >= FLIGHTS_MAX {
                 continue;
             }
-            let (land, flight) = watch::channel(None);
+            let (sender, flight) = watch::channel(None);
             flights.insert(name, flight.clone());
-            boarded.push((*place, flight));
-            let landing = FlightGuard {
+            joined.push((*index, flight));
+            let guard = FlightGuard {
                 flights: Arc::clone(&self.flights),
                 name,
-                land,
+                sender,
             };
-            led.push((want, landing));
+            started.push((want, guard));
         }
         drop(flights);
         telemetry::count(telemetry::SHARED, shared);
-        if led.is_empty() {
-            return boarded;
+        if started.is_empty() {
+            return joined;
         }
-        // Before anybody is chosen, so that no later word of a node's end is missed.
+        // Subscribe before choosing holders, so that no later report of a node going down is missed.
         let changes = self.layout.changes();
-        // Whom to ask is found out without the lock that every read of this node takes.
-        let chased = led.into_iter().map(|(want, landing)| PendingBlock {
+        // Choose holders outside the lock, which every read on this node takes.
+        let pending = started.into_iter().map(|(want, guard)| PendingBlock {
             address: want.address,
             boots: boots(&want.holders),
             candidates: self.candidates(want),
             tries: 0,
-            asked: 0,
-            landing: Some(landing),
+            in_flight: 0,
+            guard: Some(guard),
         });
-        let chase = FetchTask {
+        let task = FetchTask {
             fetcher: Arc::clone(self),
             tag: domain.tag,
             deadline,
-            blocks: chased.collect(),
+            blocks: pending.collect(),
             changes,
             running: FuturesUnordered::new(),
             open: BTreeMap::new(),
             groups: 0,
         };
         // Bounded by its deadline and by the number of flights.
-        tokio::spawn(trace::carried(chase.run()));
-        boarded
+        tokio::spawn(trace::propagate(task.run()));
+        joined
     }
 
-    /// The nodes to ask, best first: reached before doubted, fast tiers before slow ones, and among equals another one for
-    /// each reader and run, so that holders of a hot run share its readers.
+    /// Returns the nodes to try, best first: reachable before suspect, then fast tiers before slow ones. Ties are broken by a hash
+    /// of reader and run, to spread reads of a hot run over its holders.
     fn candidates(&self, want: &WantedBlock) -> VecDeque<NodeId> {
         let seed = u64::try_from(self.me.to_u128() & u128::from(u64::MAX)).unwrap_or(0);
         let mut ranked: Vec<_> = want
@@ -241,85 +240,86 @@ impl Fetcher {
             .iter()
             .filter_map(|holder| {
                 let node = holder.life.node;
-                let standing = self.layout.standing(node);
+                let availability = self.layout.standing(node);
                 let score = xxh3_64_with_seed(want.address.run.as_bytes(), seed ^ low(node));
-                let rank = (standing, holder.form.tier(), score, node);
-                (standing != Standing::Down && node != self.me).then_some(rank)
+                let rank = (availability, holder.form.tier(), score, node);
+                (availability != NodeAvailability::Down && node != self.me).then_some(rank)
             })
             .collect();
         ranked.sort_unstable();
         let mut nodes: Vec<NodeId> = ranked.into_iter().map(|(_, _, _, node)| node).collect();
-        let brought = want
-            .brought
-            .filter(|node| !nodes.contains(node) && self.layout.standing(*node) != Standing::Down);
-        nodes.extend(brought);
+        let written_to = want.written_to.filter(|node| {
+            !nodes.contains(node) && self.layout.standing(*node) != NodeAvailability::Down
+        });
+        nodes.extend(written_to);
         // A node can be listed with a block in memory and on disk.
         let mut seen = BTreeSet::new();
         nodes.retain(|node| seen.insert(*node));
         nodes.into()
     }
 
-    /// Asks one node for some blocks; tells when its turn came, and then when the question left. The turn is given back as soon as the
-    /// need is over: behind a holder that is silent others wait for it.
-    async fn ask(
+    /// Requests blocks from one node. Signals when it gets its permit, and again when the request is sent. It releases the permit
+    /// as soon as the response is no longer needed, so that an unresponsive holder does not block other requests.
+    async fn request_blocks(
         self: Arc<Self>,
         node: NodeId,
         tag: DomainTag,
         addresses: Vec<BlockAddress>,
         deadline: Deadline,
-        (came, mut need): (
+        (admitted, mut need): (
             oneshot::Sender<oneshot::Receiver<()>>,
             oneshot::Receiver<()>,
         ),
-    ) -> Result<Answer, PeerError> {
-        let (left, has_left) = oneshot::channel();
+    ) -> Result<VerifiedResponse, PeerError> {
+        let (sent, is_sent) = oneshot::channel();
         let entered = async {
-            let turn = self.gates.enter(node).await;
-            let _ = came.send(has_left);
-            (turn, self.reads.acquire().await)
+            let permit = self.peer_limits.acquire(node).await;
+            let _ = admitted.send(is_sent);
+            (permit, self.reads.acquire().await)
         };
-        let turn = tokio::select! {
+        let permit = tokio::select! {
             biased;
             _ = &mut need => return Err(PeerError::Busy { peer: node }),
-            turn = entered => turn,
+            permit = entered => permit,
         };
         let within = self.clock.remaining(deadline).as_millis();
-        let ask = BlockReadRequest {
+        let request = BlockReadRequest {
             domain: tag,
-            places: pack_places(&addresses),
+            places: pack_addresses(&addresses),
             codecs: CODECS.to_vec(),
             bytes_max: self.options.frame_bytes_max,
             within_ms: u32::try_from(within).unwrap_or(u32::MAX),
         };
         let protocol = |error| PeerError::Protocol { peer: node, error };
-        let parcel = Parcel::new(Kind::BlockRead, &ask, Bytes::new()).map_err(protocol)?;
+        let message =
+            PeerMessage::new(Kind::BlockRead, &request, Bytes::new()).map_err(protocol)?;
         let watch = self.clock.stopwatch();
-        let _ = left.send(());
-        let mut call = self.callers.call(node, parcel, deadline);
-        let answer = tokio::select! {
+        let _ = sent.send(());
+        let mut call = self.callers.call(node, message, deadline);
+        let response = tokio::select! {
             biased;
-            answer = &mut call => answer?,
+            response = &mut call => response?,
             _ = &mut need => {
-                let places = (self.gates.stay(node), self.overdue.try_acquire());
-                let (Some(_place), Ok(_overdue)) = places else {
-                    // The question is withdrawn first, and its turn given back then.
+                let indices = (self.peer_limits.try_acquire_overdue(node), self.overdue.try_acquire());
+                let (Some(_peer_permit), Ok(_overdue)) = indices else {
+                    // The request is cancelled first, and its permit is released after that.
                     return Err(PeerError::Busy { peer: node });
                 };
-                drop(turn);
+                drop(permit);
                 call.await?
             }
         };
-        self.pace.note(watch.elapsed());
-        let header: BlockReadResponse = answer.header().map_err(protocol)?;
-        let payload = answer.payload;
+        self.latency.record(watch.elapsed());
+        let header: BlockReadResponse = response.header().map_err(protocol)?;
+        let payload = response.payload;
         let is_small = payload.len() <= CHECK_INLINE_BYTES_MAX;
         let read = move || check(&header, &payload, &addresses);
-        let taken = if is_small {
+        let results = if is_small {
             Some(read())
         } else {
             tokio::task::spawn_blocking(read).await.ok()
         };
-        taken.ok_or(PeerError::Unreachable {
+        results.ok_or(PeerError::Unreachable {
             peer: node,
             reason: "this node is stopping".to_owned(),
         })
@@ -337,86 +337,27 @@ fn boots(holders: &[BlockHolder]) -> Vec<(NodeId, BootId)> {
         .collect()
 }
 
-/// What a node's answer says of each block asked for.
-struct Answer {
-    taken: Vec<Taken>,
-    lives: Vec<ShardMark>,
-}
-
-enum Taken {
-    Block(LeasedBlock),
-    Absent,
-    /// Bytes that are not those of the key: wrong from now on, whoever sends them.
-    Wrong,
-    Later,
-    Unsure,
-}
-
-/// Compares every block with its key. An answer that cannot be read says nothing of any block.
-fn check(header: &BlockReadResponse, payload: &Bytes, addresses: &[BlockAddress]) -> Answer {
-    let unsure = || addresses.iter().map(|_| Taken::Unsure).collect();
-    let mut pieces = Pieces::new(payload);
-    let taken = unpack_found(&header.found, addresses.len()).and_then(|found| {
-        let taken = found.iter().zip(addresses).map(|(found, address)| {
-            Ok(match found {
-                Found::Absent => Taken::Absent,
-                Found::Later => Taken::Later,
-                Found::Unsure => Taken::Unsure,
-                Found::Here(header, ttl_ms) => {
-                    let bytes = pieces.next(header.payload_bytes)?;
-                    judge(header, *ttl_ms, bytes, address)
-                }
-            })
-        });
-        taken.collect::<Result<Vec<_>, _>>()
-    });
-    let is_whole = pieces.end().is_ok();
-    Answer {
-        taken: taken.ok().filter(|_| is_whole).unwrap_or_else(unsure),
-        lives: header.lives.clone(),
-    }
-}
-
-fn judge(
-    header: &BlockHeader,
-    ttl_ms: Option<u64>,
-    payload: Bytes,
-    address: &BlockAddress,
-) -> Taken {
-    if !CODECS.contains(&header.codec.code()) {
-        return Taken::Unsure;
-    }
-    if !header.is_consistent() || !header.verify(&address.key, &payload) {
-        return Taken::Wrong;
-    }
-    Taken::Block(LeasedBlock {
-        header: *header,
-        payload,
-        ttl_ms,
-    })
-}
-
 /// Publishes the outcome of a block's fetch. If the fetch task ends early, waiters see the sender dropped, so none hangs.
 struct FlightGuard {
     flights: Arc<Flights>,
     name: (ArenaId, BlockKey),
-    land: watch::Sender<Option<FetchOutcome>>,
+    sender: watch::Sender<Option<FetchOutcome>>,
 }
 
 impl FlightGuard {
-    fn tell(self, landed: FetchOutcome) {
+    fn publish(self, outcome: FetchOutcome) {
         self.flights.lock().remove(&self.name);
-        self.land.send_replace(Some(landed));
+        self.sender.send_replace(Some(outcome));
     }
 }
 
 impl Drop for FlightGuard {
     fn drop(&mut self) {
-        // Only this flight's own entry: another one may have begun since it landed.
+        // Remove only this fetch's own entry: another fetch may have started since it completed.
         let mut flights = self.flights.lock();
         let is_own = flights
             .get(&self.name)
-            .is_some_and(|flight| flight.same_channel(&self.land.subscribe()));
+            .is_some_and(|flight| flight.same_channel(&self.sender.subscribe()));
         if is_own {
             flights.remove(&self.name);
         }
@@ -426,33 +367,33 @@ impl Drop for FlightGuard {
 /// One block that is being fetched.
 struct PendingBlock {
     address: BlockAddress,
-    /// The lives that the directory named.
+    /// The incarnations that the directory lists as holders.
     boots: Vec<(NodeId, BootId)>,
     candidates: VecDeque<NodeId>,
     tries: usize,
-    /// Holders that are asked just now.
-    asked: usize,
-    /// None once it landed.
-    landing: Option<FlightGuard>,
+    /// The number of requests in flight for this block.
+    in_flight: usize,
+    /// `None` once the fetch has completed.
+    guard: Option<FlightGuard>,
 }
 
-/// A group of blocks whose answer is awaited.
-struct Open {
-    /// Of whom.
+/// A request in flight for a group of blocks.
+struct OpenRequest {
+    /// The node that the request was sent to.
     node: NodeId,
-    places: Vec<usize>,
-    /// Dropped when others gave all of them.
+    indices: Vec<usize>,
+    /// Dropped once other holders have supplied all the blocks.
     need: Option<oneshot::Sender<()>>,
 }
 
 enum Step {
-    Answered {
+    Responded {
         group: u64,
         node: NodeId,
-        places: Vec<usize>,
-        answer: Result<Answer, PeerError>,
+        indices: Vec<usize>,
+        response: Result<VerifiedResponse, PeerError>,
     },
-    /// A group's answer should have come by now.
+    /// A group's hedge delay has passed.
     Slow { group: u64 },
 }
 
@@ -462,10 +403,10 @@ struct FetchTask {
     tag: DomainTag,
     deadline: Deadline,
     blocks: Vec<PendingBlock>,
-    /// Tells when a node may have been declared down.
+    /// Notified when a node may have been declared down.
     changes: watch::Receiver<u64>,
     running: FuturesUnordered<BoxFuture<'static, Step>>,
-    open: BTreeMap<u64, Open>,
+    open: BTreeMap<u64, OpenRequest>,
     groups: u64,
 }
 
@@ -473,24 +414,24 @@ impl FetchTask {
     async fn run(mut self) {
         let wait = self.fetcher.clock.remaining(self.deadline);
         let is_late = {
-            let chase = async {
+            let task = async {
                 self.launch((0..self.blocks.len()).collect());
                 while !self.open.is_empty() {
                     tokio::select! {
                         biased;
                         Some(step) = self.running.next() => self.step(step),
-                        Ok(()) = self.changes.changed() => self.leave_the_dead(),
+                        Ok(()) = self.changes.changed() => self.abandon_down_holders(),
                         else => break,
                     }
                 }
             };
-            tokio::time::timeout(wait, chase).await.is_err()
+            tokio::time::timeout(wait, task).await.is_err()
         };
         let mut missed = 0;
         for block in &mut self.blocks {
-            if let Some(landing) = block.landing.take() {
+            if let Some(guard) = block.guard.take() {
                 missed += 1;
-                landing.tell(if is_late {
+                guard.publish(if is_late {
                     FetchOutcome::Late
                 } else {
                     FetchOutcome::Missed
@@ -500,66 +441,68 @@ impl FetchTask {
         telemetry::count(telemetry::MISSED, missed);
     }
 
-    /// Asks the next holder of each of these blocks, one frame a node for as many as it may have. A block that nobody else could
-    /// have is missed at once: who waits for it alone need not wait for the others.
-    fn launch(&mut self, places: Vec<usize>) {
+    /// Requests each of these blocks from its next holder, batched into frames per node. A block without further holders is
+    /// reported as missed at once, so that its waiters need not wait for the other blocks.
+    fn launch(&mut self, indices: Vec<usize>) {
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         let layout = &self.fetcher.layout;
-        for place in places {
-            let Some(block) = self.blocks.get_mut(place) else {
+        for index in indices {
+            let Some(block) = self.blocks.get_mut(index) else {
                 continue;
             };
-            if block.landing.is_none() || block.asked >= ASKED_AT_ONCE {
+            if block.guard.is_none() || block.in_flight >= CONCURRENT_REQUESTS_MAX {
                 continue;
             }
             if let Some(node) = block.next_holder(&**layout) {
-                block.asked += 1;
-                by_node.entry(node).or_default().push(place);
-            } else if block.asked == 0
-                && let Some(landing) = block.landing.take()
+                block.in_flight += 1;
+                by_node.entry(node).or_default().push(index);
+            } else if block.in_flight == 0
+                && let Some(guard) = block.guard.take()
             {
                 telemetry::count(telemetry::MISSED, 1);
-                landing.tell(FetchOutcome::Missed);
+                guard.publish(FetchOutcome::Missed);
             }
         }
         let frame_blocks_max = self.fetcher.options.frame_blocks_max.clamp(1, NAMES_MAX);
-        for (node, places) in by_node {
-            for places in places.chunks(frame_blocks_max) {
-                self.ask(node, places.to_vec());
+        for (node, indices) in by_node {
+            for indices in indices.chunks(frame_blocks_max) {
+                self.request_blocks(node, indices.to_vec());
             }
         }
     }
 
-    fn ask(&mut self, node: NodeId, places: Vec<usize>) {
+    fn request_blocks(&mut self, node: NodeId, indices: Vec<usize>) {
         self.groups += 1;
         let group = self.groups;
-        let addresses = places.iter().filter_map(|place| self.blocks.get(*place));
+        let addresses = indices.iter().filter_map(|index| self.blocks.get(*index));
         let addresses: Vec<_> = addresses.map(|block| block.address).collect();
         let fetcher = Arc::clone(&self.fetcher);
-        let delay = fetcher.pace.delay();
-        let (came, has_come) = oneshot::channel();
+        let delay = fetcher.latency.delay();
+        let (admitted, is_admitted) = oneshot::channel();
         let (need, needed) = oneshot::channel();
-        let asked = fetcher.ask(node, self.tag, addresses, self.deadline, (came, needed));
-        let open = Open {
+        let in_flight =
+            fetcher.request_blocks(node, self.tag, addresses, self.deadline, (admitted, needed));
+        let open = OpenRequest {
             node,
-            places: places.clone(),
+            indices: indices.clone(),
             need: Some(need),
         };
         self.open.insert(group, open);
         self.running.push(Box::pin(async move {
-            let answer = asked.await;
-            Step::Answered {
+            let response = in_flight.await;
+            Step::Responded {
                 group,
                 node,
-                places,
-                answer,
+                indices,
+                response,
             }
         }));
         self.running.push(Box::pin(async move {
-            // Time spent waiting for a turn is no fault of the holder, unless it is silent to those who have theirs. What comes between a
-            // turn and its question is this node's own limit, for which a second question would only wait, too.
-            if let Ok(Ok(has_left)) = tokio::time::timeout(DELAY_MAX, has_come).await {
-                let _ = has_left.await;
+            // Start the hedge delay when the request is sent. Waiting for the peer's permit is not the holder's fault, unless it
+            // takes so long that the holder must be unresponsive. The wait after that is for this node's own limit, which would
+            // delay a hedged request too.
+            if let Ok(Ok(is_sent)) = tokio::time::timeout(DELAY_MAX, is_admitted).await {
+                let _ = is_sent.await;
             }
             tokio::time::sleep(delay).await;
             Step::Slow { group }
@@ -569,129 +512,140 @@ impl FetchTask {
     fn step(&mut self, step: Step) {
         match step {
             Step::Slow { group } => {
-                let Some(places) = self.open.get(&group).map(|open| open.places.clone()) else {
+                let Some(indices) = self.open.get(&group).map(|open| open.indices.clone()) else {
                     return;
                 };
                 let before = self.groups;
-                self.launch(places);
+                self.launch(indices);
                 telemetry::count(telemetry::HEDGED, self.groups - before);
             }
-            Step::Answered {
+            Step::Responded {
                 group,
                 node,
-                places,
-                answer,
+                indices,
+                response,
             } => {
-                // Whoever was given up is not listened to any more.
+                // Ignore responses from holders that were abandoned.
                 if self.open.remove(&group).is_some() {
-                    self.answered(node, &places, answer);
-                    self.end_needs();
-                    self.go_on(&places);
+                    self.handle_response(node, &indices, response);
+                    self.release_unneeded();
+                    self.try_next_holders(&indices);
                 }
             }
         }
     }
 
-    /// Waits no more for holders that were declared down since they were asked: one that hangs would keep its readers until their
+    /// Abandons requests to holders that have since been declared down. A hung holder would otherwise block its readers until their
     /// deadline.
-    fn leave_the_dead(&mut self) {
+    fn abandon_down_holders(&mut self) {
         let layout = &self.fetcher.layout;
-        let dead = self
-            .open
-            .extract_if(.., |_, open| layout.standing(open.node) == Standing::Down);
-        let dead: Vec<_> = dead.map(|(_, open)| open.places).collect();
-        for places in dead {
-            self.unask(&places);
-            self.go_on(&places);
+        let dead = self.open.extract_if(.., |_, open| {
+            layout.standing(open.node) == NodeAvailability::Down
+        });
+        let dead: Vec<_> = dead.map(|(_, open)| open.indices).collect();
+        for indices in dead {
+            self.clear_in_flight(&indices);
+            self.try_next_holders(&indices);
         }
     }
 
-    fn unask(&mut self, places: &[usize]) {
-        for place in places {
-            if let Some(block) = self.blocks.get_mut(*place) {
-                block.asked -= 1;
+    fn clear_in_flight(&mut self, indices: &[usize]) {
+        for index in indices {
+            if let Some(block) = self.blocks.get_mut(*index) {
+                block.in_flight -= 1;
             }
         }
     }
 
-    /// Tells the questions of which every block has landed that nobody needs their answer any more.
-    fn end_needs(&mut self) {
+    /// Signals to each request whose blocks have all completed that its response is no longer needed.
+    fn release_unneeded(&mut self) {
         let blocks = &self.blocks;
-        let is_missing = |place: &usize| {
-            let block = blocks.get(*place);
-            block.is_some_and(|block| block.landing.is_some())
+        let is_missing = |index: &usize| {
+            let block = blocks.get(*index);
+            block.is_some_and(|block| block.guard.is_some())
         };
         for open in self.open.values_mut() {
-            if !open.places.iter().any(is_missing) {
+            if !open.indices.iter().any(is_missing) {
                 drop(open.need.take());
             }
         }
     }
 
-    /// Has the next holders asked for those of these blocks that nobody is asked for now.
-    fn go_on(&mut self, places: &[usize]) {
-        let is_idle = |place: &usize| {
-            let block = self.blocks.get(*place);
-            block.is_some_and(|block| block.landing.is_some() && block.asked == 0)
+    /// Tries the next holder for each of these blocks that has no request in flight.
+    fn try_next_holders(&mut self, indices: &[usize]) {
+        let is_idle = |index: &usize| {
+            let block = self.blocks.get(*index);
+            block.is_some_and(|block| block.guard.is_some() && block.in_flight == 0)
         };
-        let next = places.iter().copied().filter(is_idle).collect();
+        let next = indices.iter().copied().filter(is_idle).collect();
         self.launch(next);
     }
 
-    fn answered(&mut self, node: NodeId, places: &[usize], answer: Result<Answer, PeerError>) {
-        self.unask(places);
-        let Ok(Answer { taken, lives }) = answer else {
+    fn handle_response(
+        &mut self,
+        node: NodeId,
+        indices: &[usize],
+        response: Result<VerifiedResponse, PeerError>,
+    ) {
+        self.clear_in_flight(indices);
+        let Ok(VerifiedResponse {
+            results,
+            incarnations,
+        }) = response
+        else {
             return;
         };
-        let has_any = taken.iter().any(|taken| matches!(taken, Taken::Block(_)));
-        for (place, taken) in places.iter().zip(taken) {
-            let Some(block) = self.blocks.get_mut(*place) else {
+        let has_any = results
+            .iter()
+            .any(|result| matches!(result, BlockResult::Block(_)));
+        for (index, results) in indices.iter().zip(results) {
+            let Some(block) = self.blocks.get_mut(*index) else {
                 continue;
             };
-            match taken {
-                Taken::Block(found) => {
-                    if let Some(landing) = block.landing.take() {
+            match results {
+                BlockResult::Block(found) => {
+                    if let Some(guard) = block.guard.take() {
                         telemetry::count(telemetry::FETCHED, 1);
-                        landing.tell(FetchOutcome::Block(found));
+                        guard.publish(FetchOutcome::Block(found));
                     }
                 }
-                Taken::Absent => block.correct(&self.fetcher.reports, node, &lives),
-                Taken::Wrong => {
+                BlockResult::Absent => block.correct(&self.fetcher.reports, node, &incarnations),
+                BlockResult::Corrupt => {
                     tracing::warn!(%node, key = ?block.address.key, "a block arrived damaged");
                     telemetry::count(telemetry::CORRUPT, 1);
-                    block.correct(&self.fetcher.reports, node, &lives);
+                    block.correct(&self.fetcher.reports, node, &incarnations);
                 }
-                // The same node once more, as long as each frame brings something.
-                Taken::Later if has_any => {
+                // Retry the same node, as long as each frame delivers at least one block.
+                BlockResult::Later if has_any => {
                     block.candidates.push_front(node);
                     block.tries = block.tries.saturating_sub(1);
                 }
-                Taken::Later | Taken::Unsure => {}
+                BlockResult::Later | BlockResult::Unsure => {}
             }
         }
     }
 }
 
 impl PendingBlock {
-    /// Whom to ask next, without those that were declared down since the first was.
+    /// Returns the next holder to try, skipping those that were declared down since the first attempt.
     fn next_holder(&mut self, layout: &dyn BlockLayout) -> Option<NodeId> {
         while self.tries < TRIES_MAX {
             let node = self.candidates.pop_front()?;
             self.tries += 1;
-            if self.tries == 1 || layout.standing(node) != Standing::Down {
+            if self.tries == 1 || layout.standing(node) != NodeAvailability::Down {
                 return Some(node);
             }
         }
         None
     }
 
-    /// Tells the directory that a node does not have what it is listed with.
-    fn correct(&self, reports: &BlockReports, node: NodeId, lives: &[ShardMark]) {
+    /// Queues a directory correction: `node` does not have this block, although it is listed.
+    fn correct(&self, reports: &BlockReports, node: NodeId, incarnations: &[ShardMark]) {
         for (_, boot) in self.boots.iter().filter(|(holder, _)| *holder == node) {
-            let mark = lives.iter().find(|mark| mark.boot == *boot);
-            // A life that the node does not know any more is over, and reports nothing more.
+            let mark = incarnations.iter().find(|mark| mark.boot == *boot);
+            // An incarnation that the node no longer lists has ended, and sends no more reports.
             let sequence = mark.map_or(u64::MAX, |mark| mark.sequence);
-            reports.correct(*boot, sequence, Place::of(&self.address));
+            reports.correct(*boot, sequence, RecordLocation::of(&self.address));
         }
     }
 }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Answers remembered: enough for a 95th percentile, few enough that a change of weather shows within a second.
+/// The number of samples kept: enough for a 95th percentile, and few enough to reflect a change in conditions within a second.
 const SAMPLES: usize = 64;
-/// Below this many answers the default counts.
+/// With fewer samples than this, the default delay is used.
 const SAMPLES_MIN: usize = 8;
-/// Less than this would double requests for the jitter of a scheduler.
+/// A shorter delay would duplicate requests because of scheduler jitter.
 const DELAY_MIN: Duration = Duration::from_millis(2);
-/// More than this is no hedge: a block must be there within 200 ms of its holder's death, also where every answer is slow.
+/// A longer delay would defeat hedging: a block must arrive within 200 ms of its holder's failure, even if all responses are slow.
 pub(super) const DELAY_MAX: Duration = Duration::from_millis(100);
 
 /// Recent response times.
@@ -22,7 +22,7 @@ pub(super) struct LatencyTracker {
 
 #[derive(Debug)]
 struct Samples {
-    took: [Duration; SAMPLES],
+    elapsed: [Duration; SAMPLES],
     count: usize,
 }
 
@@ -31,34 +31,34 @@ impl LatencyTracker {
         Self {
             default,
             samples: Mutex::new(Samples {
-                took: [Duration::ZERO; SAMPLES],
+                elapsed: [Duration::ZERO; SAMPLES],
                 count: 0,
             }),
         }
     }
 
-    /// Notes how long an answer took.
-    pub(super) fn note(&self, took: Duration) {
+    /// Records a response time.
+    pub(super) fn record(&self, elapsed: Duration) {
         let mut samples = self.samples.lock();
-        let place = samples.count % SAMPLES;
-        if let Some(slot) = samples.took.get_mut(place) {
-            *slot = took;
+        let index = samples.count % SAMPLES;
+        if let Some(slot) = samples.elapsed.get_mut(index) {
+            *slot = elapsed;
         }
         samples.count += 1;
     }
 
-    /// The time after which another holder is asked: about the 95th percentile.
+    /// Returns the delay after which a second holder is tried: about the 95th percentile.
     pub(super) fn delay(&self) -> Duration {
         let samples = self.samples.lock();
         let known = samples.count.min(SAMPLES);
         if known < SAMPLES_MIN {
             return self.default;
         }
-        let mut took = samples.took;
+        let mut elapsed = samples.elapsed;
         drop(samples);
-        let took = took.get_mut(..known).unwrap_or_default();
-        let place = (known * 95 / 100).min(known - 1);
-        let (_, percentile, _) = took.select_nth_unstable(place);
+        let elapsed = elapsed.get_mut(..known).unwrap_or_default();
+        let index = (known * 95 / 100).min(known - 1);
+        let (_, percentile, _) = elapsed.select_nth_unstable(index);
         (*percentile).clamp(DELAY_MIN, DELAY_MAX)
     }
 }
@@ -68,15 +68,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_delay_follows_the_slow_answers_and_forgets_old_ones() {
-        let pace = LatencyTracker::new(Duration::from_millis(20));
-        assert_eq!(pace.delay(), Duration::from_millis(20));
-        (1..=100).for_each(|ms| pace.note(Duration::from_millis(ms)));
-        let delay = pace.delay();
+    fn delay_follows_slow_responses_and_forgets_old_ones() {
+        let latency = LatencyTracker::new(Duration::from_millis(20));
+        assert_eq!(latency.delay(), Duration::from_millis(20));
+        (1..=100).for_each(|ms| latency.record(Duration::from_millis(ms)));
+        let delay = latency.delay();
         assert!((90..=100).contains(&delay.as_millis()), "{delay:?}");
-        (0..64).for_each(|_| pace.note(Duration::ZERO));
-        assert_eq!(pace.delay(), DELAY_MIN);
-        (0..64).for_each(|_| pace.note(Duration::from_secs(9)));
-        assert_eq!(pace.delay(), DELAY_MAX);
+        (0..64).for_each(|_| latency.record(Duration::ZERO));
+        assert_eq!(latency.delay(), DELAY_MIN);
+        (0..64).for_each(|_| latency.record(Duration::from_secs(9)));
+        assert_eq!(latency.delay(), DELAY_MAX);
     }
 }

@@ -12,26 +12,26 @@ use ultrakv_cache::{BlockAddress, Pin, PinOutcome};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
-use super::environment::Standing;
+use super::environment::NodeAvailability;
 use super::message::{
-    ActionRequest, BlockAction, Code, CodesResponse, NAMES_MAX, pack_places, pin_number,
+    ActionRequest, BlockAction, Code, CodesResponse, NAMES_MAX, pack_addresses, pin_number,
 };
 use super::router::{BlockRouter, Inner};
 use super::serve::{act_here, held_here};
 use super::write::request_error;
 
-/// Which blocks are cached somewhere, and what keeps them.
+/// Which blocks are cached on any node, and the leases that keep them.
 #[derive(Clone, Debug, Default)]
 pub struct Exists {
-    /// For each block, whether it is there.
+    /// For each block, whether it is cached.
     pub present: Vec<bool>,
-    /// The blocks of the leading run that are here, on loan; keep them for as long as the lease lasts. Those of it that are
-    /// elsewhere stay by themselves for the time that was asked for.
+    /// Leases on the local blocks of the leading run; hold them for the lease's duration. Other nodes keep their blocks of the run
+    /// for the requested time.
     pub held: Vec<LeasedBlock>,
 }
 
 impl Exists {
-    /// Blocks that are there from the first on, without a gap.
+    /// Returns the number of consecutive cached blocks from the first on.
     #[must_use]
     pub fn prefix_blocks(&self) -> usize {
         self.present.iter().take_while(|there| **there).count()
@@ -39,11 +39,11 @@ impl Exists {
 }
 
 impl BlockRouter {
-    /// Which of these blocks are cached somewhere. Without a lease it costs no hop and is a hint; with one, each block of
-    /// the leading run was promised by a holder: one hop a node.
+    /// Returns which of these blocks are cached on any node. Without a lease, the result is a hint and needs no network request.
+    /// With one, a holder has confirmed each block of the leading run, at one round trip per node.
     ///
     /// # Errors
-    /// When this node's cache gave no answer.
+    /// If this node's cache did not respond.
     pub async fn exists(
         &self,
         domain: &Domain,
@@ -52,7 +52,7 @@ impl BlockRouter {
         deadline: Deadline,
     ) -> Result<Exists, RequestError> {
         let inner = &self.inner;
-        // Who asks for a whole chain here may read it piece by piece afterwards. What is not heard is not read ahead.
+        // A client that checks a whole chain may read it in parts afterwards. If the prefetcher is busy, the chain is not read ahead.
         let _busy = inner.parts.cache.prefetch().listed(domain, addresses);
         let cache = &inner.parts.cache;
         let here = cache.hold(domain, addresses, deadline).await?;
@@ -63,45 +63,46 @@ impl BlockRouter {
         cache.read_ahead(domain, absent.map(|(address, _)| address));
         let mut present = held_here(cache, domain, addresses, &here, lease_ms.is_some());
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        for (place, address) in addresses.iter().enumerate() {
-            if present.get(place) != Some(&false) {
+        for (index, address) in addresses.iter().enumerate() {
+            if present.get(index) != Some(&false) {
                 continue;
             }
-            let holders = inner.others(address);
-            let standing = |node| inner.parts.layout.standing(node);
+            let holders = inner.other_holders(address);
+            let availability = |node| inner.parts.layout.standing(node);
             let best = holders
                 .iter()
                 .map(|holder| {
                     (
-                        standing(holder.life.node),
+                        availability(holder.life.node),
                         holder.form.tier(),
                         holder.life.node,
                     )
                 })
                 .min()
-                .filter(|(standing, _, _)| *standing != Standing::Down);
-            let brought = inner.writer.brought(&address.key);
-            let brought = brought.filter(|node| standing(*node) != Standing::Down);
-            let node = best.map(|(_, _, node)| node).or(brought);
+                .filter(|(availability, _, _)| *availability != NodeAvailability::Down);
+            let written_to = inner.writer.recent_writes(&address.key);
+            let written_to =
+                written_to.filter(|node| availability(*node) != NodeAvailability::Down);
+            let node = best.map(|(_, _, node)| node).or(written_to);
             if let Some(node) = node {
-                by_node.entry(node).or_default().push(place);
+                by_node.entry(node).or_default().push(index);
             }
-            if let Some(there) = present.get_mut(place) {
+            if let Some(there) = present.get_mut(index) {
                 *there = node.is_some();
             }
         }
         if let Some(ms) = lease_ms {
-            // Only the leading run is kept, so only that is worth a hop; what is behind a gap stays a hint.
+            // Only the leading run is leased, so only it needs a request. Results after a gap remain hints.
             let leading = present.iter().take_while(|there| **there).count();
-            for places in by_node.values_mut() {
-                places.retain(|place| *place < leading);
+            for indices in by_node.values_mut() {
+                indices.retain(|index| *index < leading);
             }
-            let asked =
-                inner.ask_each(domain, BlockAction::Lease(ms), addresses, by_node, deadline);
-            for (_, places, codes) in asked.await {
-                let codes = codes.unwrap_or_else(|_| vec![Code::Unsure; places.len()]);
-                for (place, code) in places.into_iter().zip(codes) {
-                    if let Some(there) = present.get_mut(place) {
+            let call =
+                inner.request_each(domain, BlockAction::Lease(ms), addresses, by_node, deadline);
+            for (_, indices, codes) in call.await {
+                let codes = codes.unwrap_or_else(|_| vec![Code::Unsure; indices.len()]);
+                for (index, code) in indices.into_iter().zip(codes) {
+                    if let Some(there) = present.get_mut(index) {
                         *there = code == Code::Done;
                     }
                 }
@@ -119,11 +120,11 @@ impl BlockRouter {
         })
     }
 
-    /// Pins blocks, or unpins them, wherever they are; answers what became of each, in order. A block is pinned when one of
-    /// its holders has the pin.
+    /// Pins or unpins blocks on all their holders, and returns one outcome per block. A block counts as pinned if any holder has
+    /// pinned it.
     ///
     /// # Errors
-    /// When a holder gave no answer; some pins may have changed.
+    /// If a holder did not respond; some pins may have changed.
     pub async fn pin(
         &self,
         domain: &Domain,
@@ -144,10 +145,10 @@ impl BlockRouter {
         Ok(codes.into_iter().map(outcome).collect())
     }
 
-    /// Says that a chain is expected to be used in about so many milliseconds, wherever it is. A hint.
+    /// Hints to a chain's holders that it will be used in about `ms` milliseconds.
     ///
     /// # Errors
-    /// When a holder gave no answer; others may have heard of it.
+    /// If a holder did not respond; others may have received the hint.
     pub async fn expect(
         &self,
         domain: &Domain,
@@ -155,16 +156,16 @@ impl BlockRouter {
         ms: u64,
         deadline: Deadline,
     ) -> Result<(), RequestError> {
-        let told = self
+        let sent = self
             .inner
             .act(domain, BlockAction::Expect(ms), addresses, &[], deadline);
-        told.await.map(drop)
+        sent.await.map(drop)
     }
 
-    /// Drops blocks wherever they are; answers how many there were.
+    /// Removes blocks from all their holders, and returns how many existed.
     ///
     /// # Errors
-    /// When a holder gave no answer; some blocks may be gone.
+    /// If a holder did not respond; some blocks may have been removed.
     pub async fn remove(
         &self,
         domain: &Domain,
@@ -174,7 +175,7 @@ impl BlockRouter {
         self.remove_also_at(&[], domain, addresses, deadline).await
     }
 
-    /// As [`BlockRouter::remove`], and asks these nodes whether or not they are known to hold a block.
+    /// As [`BlockRouter::remove`], but also sends the request to `nodes`, whether or not they are known to hold a block.
     pub(super) async fn remove_also_at(
         &self,
         nodes: &[NodeId],
@@ -194,8 +195,8 @@ impl BlockRouter {
 type HolderResponse = (NodeId, Vec<usize>, Result<Vec<Code>, RequestError>);
 
 impl Inner {
-    /// Does something with blocks at all their holders. The targets of a slot are asked even when the directory does not
-    /// list them: a block that was stored a moment ago may not be reported yet.
+    /// Applies an action to blocks on all their holders. A slot's targets are included even if the directory does not list them,
+    /// since a recently stored block may not be reported yet.
     async fn act(
         &self,
         domain: &Domain,
@@ -205,33 +206,33 @@ impl Inner {
         deadline: Deadline,
     ) -> Result<Vec<Code>, RequestError> {
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        for (place, address) in addresses.iter().enumerate() {
-            let holders = self.others(address).into_iter();
+        for (index, address) in addresses.iter().enumerate() {
+            let holders = self.other_holders(address).into_iter();
             let mut nodes: Vec<NodeId> = holders.map(|holder| holder.life.node).collect();
             nodes.extend(self.writer.targets(address.slot()));
-            nodes.extend(self.writer.brought(&address.key));
+            nodes.extend(self.writer.recent_writes(&address.key));
             nodes.sort_unstable();
             nodes.dedup();
             nodes.retain(|node| {
-                let is_down = || self.parts.layout.standing(*node) == Standing::Down;
+                let is_down = || self.parts.layout.standing(*node) == NodeAvailability::Down;
                 *node != self.parts.me && !is_down()
             });
             nodes.retain(|node| !also.contains(node));
             for &node in nodes.iter().chain(also) {
-                by_node.entry(node).or_default().push(place);
+                by_node.entry(node).or_default().push(index);
             }
         }
         let here = act_here(&self.parts.cache, domain, act, addresses, deadline);
-        let there = self.ask_each(domain, act, addresses, by_node, deadline);
+        let there = self.request_each(domain, act, addresses, by_node, deadline);
         let (here, there) = futures::join!(here, there);
         let mut codes = here?;
-        for (_, places, answer) in there {
-            for (place, code) in places.into_iter().zip(answer?) {
-                let Some(known) = codes.get_mut(place) else {
+        for (_, indices, response) in there {
+            for (index, code) in indices.into_iter().zip(response?) {
+                let Some(known) = codes.get_mut(index) else {
                     continue;
                 };
                 match (*known, code) {
-                    // A holder whose shard gave no answer may have the block as it was.
+                    // A holder whose shard did not respond may still have the block unchanged.
                     (_, Code::Unsure) => return Err(RequestError::Busy),
                     (Code::Done, _) | (_, Code::Absent) => {}
                     _ => *known = code,
@@ -241,8 +242,8 @@ impl Inner {
         Ok(codes)
     }
 
-    /// Asks nodes about their places, all at once, in frames of bounded length.
-    async fn ask_each(
+    /// Sends the action to all nodes concurrently, each for its blocks' indices, in frames of bounded length.
+    async fn request_each(
         &self,
         domain: &Domain,
         act: BlockAction,
@@ -250,35 +251,35 @@ impl Inner {
         by_node: BTreeMap<NodeId, Vec<usize>>,
         deadline: Deadline,
     ) -> Vec<HolderResponse> {
-        let mut asks = Vec::new();
-        for (node, places) in by_node {
-            for places in places.chunks(NAMES_MAX) {
-                let places = places.to_vec();
-                asks.push(async move {
-                    let named = places.iter().filter_map(|place| addresses.get(*place));
+        let mut requests = Vec::new();
+        for (node, indices) in by_node {
+            for indices in indices.chunks(NAMES_MAX) {
+                let indices = indices.to_vec();
+                requests.push(async move {
+                    let named = indices.iter().filter_map(|index| addresses.get(*index));
                     let within = self.parts.clock.remaining(deadline).as_millis();
-                    let ask = ActionRequest {
+                    let request = ActionRequest {
                         domain: domain.tag,
                         act,
-                        places: pack_places(named),
+                        places: pack_addresses(named),
                         within_ms: u32::try_from(within).unwrap_or(u32::MAX),
                     };
-                    let asked = self.writer.call::<CodesResponse>(
+                    let call = self.writer.call::<CodesResponse>(
                         node,
                         Kind::BlockAsk,
-                        &ask,
+                        &request,
                         Bytes::new(),
                         deadline,
                     );
-                    let codes = match asked.await {
-                        Ok(answer) => Code::unpack(&answer.codes, places.len())
+                    let codes = match call.await {
+                        Ok(response) => Code::unpack(&response.codes, indices.len())
                             .map_err(|_| RequestError::Stopped),
                         Err(error) => Err(request_error(&error)),
                     };
-                    (node, places, codes)
+                    (node, indices, codes)
                 });
             }
         }
-        join_all(asks).await
+        join_all(requests).await
     }
 }

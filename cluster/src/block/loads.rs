@@ -12,9 +12,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// A peer's report is renewed after this long, before a branch is placed by it.
 const FRESH_MS: u64 = 250;
-/// A peer that gave no report is not asked for one, and gets no new branch, for this long.
+/// For this long, a peer that gave no report is not probed again and gets no new branch.
 const SILENT_MS: u64 = 1_000;
-/// Reports and quota turnovers that are kept. Beyond that they start anew.
+/// The limit on stored reports and quota turnovers. Beyond it they are cleared.
 const ROWS_MAX: usize = 8_192;
 
 /// A node's load, as one domain sees it.
@@ -32,7 +32,7 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// The part of its memory that so many bytes are.
+    /// Returns `bytes` as a fraction of the node's memory.
     #[expect(clippy::as_conversions, reason = "an estimate needs no exact digits")]
     pub(super) fn share(&self, bytes: u64) -> f64 {
         bytes as f64 / self.memory_bytes.max(1) as f64
@@ -44,7 +44,7 @@ pub(super) struct Loads {
     pub(super) machine: Option<u64>,
     /// The node's turnover, and that of each domain which its quota limits first.
     turnovers: BTreeMap<Option<ArenaId>, f64>,
-    /// Each report, if the peer gave one, and until when it holds.
+    /// Each peer's report, if it gave one, and when the entry expires.
     peers: BTreeMap<(NodeId, DomainTag), (Option<Load>, Now)>,
 }
 
@@ -57,8 +57,8 @@ impl Loads {
         self.turnovers.entry(arena).or_default()
     }
 
-    /// This node's load, after it was offered so many more bytes. Declined bytes count too, or a node that declines everything
-    /// would attract everything.
+    /// Adds `offered_bytes` to this node's load, and returns it. Declined bytes count too, or a node that declines everything would
+    /// attract everything.
     pub(super) fn own(&mut self, domain: &Domain, capacity: &Capacity, offered_bytes: u64) -> Load {
         let mut load = Load {
             turnover: 0.0,
@@ -97,7 +97,8 @@ impl Loads {
         self.peers.insert((node, domain.tag), (load, until));
     }
 
-    /// Counts bytes that are about to go to a peer, until its next report. If their number is unknown, that report is due.
+    /// Adds bytes that are about to be sent to a peer to its load, until its next report. If their number is unknown (0), the
+    /// report is marked stale.
     pub(super) fn expect(&mut self, node: NodeId, domain: &Domain, bytes: u64) {
         if let Some((Some(load), until)) = self.peers.get_mut(&(node, domain.tag)) {
             load.turnover += load.share(bytes).min(LAG_MAX);

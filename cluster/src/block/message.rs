@@ -13,16 +13,16 @@ use ultrakv_wire::NodeId;
 
 use super::loads::Load;
 
-/// Blocks that one frame may name, whatever its sender wishes: with 150 bytes each a header stays under 256 KiB.
+/// The limit on blocks per frame, whatever the sender requests. At 150 bytes each, a header stays under 256 KiB.
 pub(super) const NAMES_MAX: usize = 1_024;
 /// Bytes of a key and its run.
-const PLACE_BYTES: usize = 64;
-/// Bytes of a found block's description: state, header, time left.
+const ADDRESS_BYTES: usize = 64;
+/// Bytes of one block's record in a read response: state, header and TTL.
 const FOUND_BYTES: usize = 1 + HEADER_BYTES + 8;
-/// Bytes of a brought block's description: key and run, whether there is a parent, it, header, pin, time left.
-const BROUGHT_BYTES: usize = PLACE_BYTES + 1 + 32 + 4 + HEADER_BYTES + 1 + 8;
+/// Bytes of one block's record in a write request: key, run, parent flag, parent, depth, header, pin and TTL.
+const PUT_RECORD_BYTES: usize = ADDRESS_BYTES + 1 + 32 + 4 + HEADER_BYTES + 1 + 8;
 
-/// Bytes that MessagePack keeps together.
+/// A byte string that is serialized as MessagePack binary, not as an array.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Packed(pub(super) Vec<u8>);
 
@@ -50,27 +50,27 @@ impl<'de> Deserialize<'de> for Packed {
     }
 }
 
-/// Bytes that are not what they should be.
+/// A packed list is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a list of blocks cannot be read")]
-pub(super) struct Unreadable;
+pub(super) struct MalformedList;
 
 /// A request to read blocks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct BlockReadRequest {
-    /// Whose.
+    /// The blocks' domain.
     pub(super) domain: DomainTag,
-    /// Which.
+    /// The packed addresses of the blocks.
     pub(super) places: Packed,
-    /// Codecs that the reader takes.
+    /// The codecs that the reader accepts.
     pub(super) codecs: Vec<u8>,
-    /// Bytes of blocks that the answer may have, unless a single block is larger.
+    /// The limit on the response's block bytes, unless a single block is larger.
     pub(super) bytes_max: u64,
-    /// Milliseconds that the reader waits.
+    /// The reader's timeout, in milliseconds.
     pub(super) within_ms: u32,
 }
 
-/// An incarnation of one of the responder's shards, and the last report that it had cut before the request.
+/// An incarnation of one of the responder's shards, and the sequence number of its last report before the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ShardMark {
     pub(super) boot: BootId,
@@ -80,37 +80,38 @@ pub(super) struct ShardMark {
 /// The result for each requested block. The payload is the blocks' bytes, concatenated.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct BlockReadResponse {
-    /// For each block asked for, a description.
+    /// A packed [`Found`] for each requested block.
     pub(super) found: Packed,
-    /// The lives that answer.
+    /// The incarnations of the responder's shards.
     pub(super) lives: Vec<ShardMark>,
 }
 
-/// What became of one block asked for.
+/// The result of reading one block.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Found {
-    /// It is not here.
+    /// The node does not have the block.
     Absent,
-    /// Its bytes are in the payload.
+    /// The block's header and TTL. Its bytes are in the payload.
     Here(BlockHeader, Option<u64>),
-    /// It is here, but this answer is full.
+    /// The node has the block, but the response is full.
     Later,
-    /// Nobody can say: the domain is not known, the codec not wanted, or the shard busy.
+    /// No result: the domain is unknown, the reader does not accept the codec, or the shard is busy.
     Unsure,
 }
 
 /// A request to store blocks. The payload is their bytes, concatenated.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct BlockWriteRequest {
-    /// Whose.
+    /// The blocks' domain.
     pub(super) domain: DomainTag,
-    /// How they may be stored, as [`ultrakv_actors::Encoding::pack`] says; as they come where it says nothing.
+    /// The encoding that the blocks may be stored in, packed by [`ultrakv_actors::Encoding::pack`]. If it is empty, they are stored
+    /// as they arrive.
     pub(super) encoding: Packed,
-    /// Descriptions.
+    /// The packed records that describe the blocks.
     pub(super) blocks: Packed,
-    /// Whether to answer only when the directory's records are agreed on.
+    /// Whether to respond only after the directory records are committed.
     pub(super) committed: bool,
-    /// Milliseconds that the writer waits.
+    /// The writer's timeout, in milliseconds.
     pub(super) within_ms: u32,
 }
 
@@ -127,15 +128,15 @@ pub(super) enum BlockAction {
     Remove,
     /// Change their pins: 0 none, 1 soft, 2 hard.
     Pin(u8),
-    /// Keep them for so many milliseconds.
+    /// Keep them for this many milliseconds.
     Lease(u32),
-    /// They are expected to be used in so many milliseconds.
+    /// Hint that they will be used in this many milliseconds.
     Expect(u64),
     /// Describe them with a [`ProbeResponse`]. A node of an earlier release refuses this.
     Probe {
         /// Announces that the first of them is being stored on this node.
         stored_at: Option<NodeId>,
-        /// The sender's.
+        /// The sender's turnover.
         turnover: f64,
     },
 }
@@ -155,50 +156,50 @@ pub(super) struct ProbeResponse {
 /// A request to apply a [`BlockAction`] to blocks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ActionRequest {
-    /// Whose.
+    /// The blocks' domain.
     pub(super) domain: DomainTag,
-    /// What.
+    /// The action to apply.
     pub(super) act: BlockAction,
-    /// Which.
+    /// The packed addresses of the blocks.
     pub(super) places: Packed,
-    /// Milliseconds that the asker waits.
+    /// The sender's timeout, in milliseconds.
     pub(super) within_ms: u32,
 }
 
-/// What became of one block.
+/// The result of a write or an action for one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Code {
-    /// It is not here.
+    /// The node does not have the block.
     Absent,
-    /// Done, stored.
+    /// The block was stored, or the action was applied.
     Done,
     /// It was stored already.
     Known,
-    /// Not wanted now.
+    /// The cache declined the block for now.
     NotAdmitted,
     /// Larger than the whole budget.
     TooLarge,
-    /// Everything is in use.
-    NoRoom,
+    /// All capacity is in use.
+    NoCapacity,
     /// The quota of hard pins is full.
     PinQuota,
-    /// Header and bytes disagree.
+    /// The payload does not match the header.
     Malformed,
-    /// No answer of the shard; nobody knows.
+    /// The shard did not respond, so the outcome is unknown.
     Unsure,
-    /// The service has used up its quota there, and nothing of it may go.
+    /// The service has used up its quota on that node, and none of its blocks can be evicted.
     Quota,
 }
 
 impl Code {
-    /// Numbers on the wire: a new one comes last.
+    /// All codes, in the order of their wire numbers. Add new ones at the end.
     const ALL: [Self; 10] = [
         Self::Absent,
         Self::Done,
         Self::Known,
         Self::NotAdmitted,
         Self::TooLarge,
-        Self::NoRoom,
+        Self::NoCapacity,
         Self::PinQuota,
         Self::Malformed,
         Self::Unsure,
@@ -211,9 +212,9 @@ impl Code {
     }
 
     fn number(self) -> u8 {
-        let place = Self::ALL.iter().position(|code| *code == self);
-        place
-            .and_then(|place| u8::try_from(place).ok())
+        let index = Self::ALL.iter().position(|code| *code == self);
+        index
+            .and_then(|index| u8::try_from(index).ok())
             .unwrap_or(0)
     }
 
@@ -221,10 +222,10 @@ impl Code {
         Packed(codes.iter().map(|code| code.number()).collect())
     }
 
-    /// The codes of an answer about so many blocks.
-    pub(super) fn unpack(packed: &Packed, count: usize) -> Result<Vec<Self>, Unreadable> {
+    /// Decodes the codes of a response for `count` blocks.
+    pub(super) fn unpack(packed: &Packed, count: usize) -> Result<Vec<Self>, MalformedList> {
         if packed.0.len() != count {
-            return Err(Unreadable);
+            return Err(MalformedList);
         }
         let codes = packed.0.iter();
         codes
@@ -232,29 +233,32 @@ impl Code {
                 Self::ALL
                     .get(usize::from(*number))
                     .copied()
-                    .ok_or(Unreadable)
+                    .ok_or(MalformedList)
             })
             .collect()
     }
 }
 
-pub(super) fn pack_places<'a>(places: impl IntoIterator<Item = &'a BlockAddress>) -> Packed {
+pub(super) fn pack_addresses<'a>(addresses: impl IntoIterator<Item = &'a BlockAddress>) -> Packed {
     let mut bytes = Vec::new();
-    for place in places {
-        bytes.extend_from_slice(place.key.as_bytes());
-        bytes.extend_from_slice(place.run.as_bytes());
+    for address in addresses {
+        bytes.extend_from_slice(address.key.as_bytes());
+        bytes.extend_from_slice(address.run.as_bytes());
     }
     Packed(bytes)
 }
 
-pub(super) fn unpack_places(packed: &Packed) -> Result<Vec<BlockAddress>, Unreadable> {
-    let (places, []) = packed.0.as_chunks::<PLACE_BYTES>() else {
-        return Err(Unreadable);
+pub(super) fn unpack_addresses(packed: &Packed) -> Result<Vec<BlockAddress>, MalformedList> {
+    let (addresses, []) = packed.0.as_chunks::<ADDRESS_BYTES>() else {
+        return Err(MalformedList);
     };
-    if places.len() > NAMES_MAX {
-        return Err(Unreadable);
+    if addresses.len() > NAMES_MAX {
+        return Err(MalformedList);
     }
-    places.iter().map(|place| Reader(place).address()).collect()
+    addresses
+        .iter()
+        .map(|address| Reader(address).address())
+        .collect()
 }
 
 pub(super) fn pack_found(found: &[Found]) -> Packed {
@@ -273,12 +277,12 @@ pub(super) fn pack_found(found: &[Found]) -> Packed {
     Packed(bytes)
 }
 
-pub(super) fn unpack_found(packed: &Packed, count: usize) -> Result<Vec<Found>, Unreadable> {
+pub(super) fn unpack_found(packed: &Packed, count: usize) -> Result<Vec<Found>, MalformedList> {
     let (found, []) = packed.0.as_chunks::<FOUND_BYTES>() else {
-        return Err(Unreadable);
+        return Err(MalformedList);
     };
     if found.len() != count {
-        return Err(Unreadable);
+        return Err(MalformedList);
     }
     let read = |bytes: &[u8; FOUND_BYTES]| {
         let mut reader = Reader(bytes);
@@ -287,13 +291,13 @@ pub(super) fn unpack_found(packed: &Packed, count: usize) -> Result<Vec<Found>, 
             1 => Ok(Found::Here(reader.header()?, reader.ttl()?)),
             2 => Ok(Found::Later),
             3 => Ok(Found::Unsure),
-            _ => Err(Unreadable),
+            _ => Err(MalformedList),
         }
     };
     found.iter().map(read).collect()
 }
 
-pub(super) fn pack_brought<'a>(blocks: impl IntoIterator<Item = &'a BlockPut>) -> Packed {
+pub(super) fn pack_puts<'a>(blocks: impl IntoIterator<Item = &'a BlockPut>) -> Packed {
     let mut bytes = Vec::new();
     for put in blocks {
         bytes.extend_from_slice(put.address.key.as_bytes());
@@ -309,27 +313,27 @@ pub(super) fn pack_brought<'a>(blocks: impl IntoIterator<Item = &'a BlockPut>) -
     Packed(bytes)
 }
 
-/// The blocks of a write, each with its part of the payload; an error when they do not use up the payload.
-pub(super) fn unpack_brought(
+/// Decodes the blocks of a write, each with its part of the payload. Fails unless they cover the payload exactly.
+pub(super) fn unpack_puts(
     packed: &Packed,
     payload: &Bytes,
-) -> Result<Vec<BlockPut>, Unreadable> {
-    let (brought, []) = packed.0.as_chunks::<BROUGHT_BYTES>() else {
-        return Err(Unreadable);
+) -> Result<Vec<BlockPut>, MalformedList> {
+    let (records, []) = packed.0.as_chunks::<PUT_RECORD_BYTES>() else {
+        return Err(MalformedList);
     };
-    if brought.len() > NAMES_MAX {
-        return Err(Unreadable);
+    if records.len() > NAMES_MAX {
+        return Err(MalformedList);
     }
     let mut pieces = Pieces::new(payload);
-    let mut blocks = Vec::with_capacity(brought.len());
-    for bytes in brought {
+    let mut blocks = Vec::with_capacity(records.len());
+    for bytes in records {
         let mut reader = Reader(bytes);
         let address = reader.address()?;
         let has_parent = reader.byte()?;
         let parent = reader.key()?;
         let depth = reader.count()?;
         let header = reader.header()?;
-        let pin = pin_of(reader.byte()?).ok_or(Unreadable)?;
+        let pin = pin_of(reader.byte()?).ok_or(MalformedList)?;
         blocks.push(BlockPut {
             address,
             parent: (has_parent == 1).then_some(parent),
@@ -344,7 +348,7 @@ pub(super) fn unpack_brought(
     Ok(blocks)
 }
 
-/// Cuts a payload into the blocks that lie in it.
+/// Splits a payload into its blocks.
 pub(super) struct Pieces<'a> {
     payload: &'a Bytes,
     at: usize,
@@ -355,23 +359,23 @@ impl<'a> Pieces<'a> {
         Self { payload, at: 0 }
     }
 
-    /// The next piece, a view.
-    pub(super) fn next(&mut self, bytes: u64) -> Result<Bytes, Unreadable> {
-        let length = usize::try_from(bytes).map_err(|_| Unreadable)?;
-        let end = self.at.checked_add(length).ok_or(Unreadable)?;
+    /// Returns the next `bytes` bytes, without copying.
+    pub(super) fn next(&mut self, bytes: u64) -> Result<Bytes, MalformedList> {
+        let length = usize::try_from(bytes).map_err(|_| MalformedList)?;
+        let end = self.at.checked_add(length).ok_or(MalformedList)?;
         if end > self.payload.len() {
-            return Err(Unreadable);
+            return Err(MalformedList);
         }
         let piece = self.payload.slice(self.at..end);
         self.at = end;
         Ok(piece)
     }
 
-    pub(super) const fn end(&self) -> Result<(), Unreadable> {
+    pub(super) const fn end(&self) -> Result<(), MalformedList> {
         if self.at == self.payload.len() {
             Ok(())
         } else {
-            Err(Unreadable)
+            Err(MalformedList)
         }
     }
 }
@@ -393,41 +397,41 @@ pub(super) const fn pin_of(number: u8) -> Option<Pin> {
     }
 }
 
-/// Takes fields off the front.
+/// Reads fields from the front of a slice.
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], Unreadable> {
-        let (field, rest) = self.0.split_first_chunk::<N>().ok_or(Unreadable)?;
+    fn take<const N: usize>(&mut self) -> Result<[u8; N], MalformedList> {
+        let (field, rest) = self.0.split_first_chunk::<N>().ok_or(MalformedList)?;
         self.0 = rest;
         Ok(*field)
     }
 
-    fn byte(&mut self) -> Result<u8, Unreadable> {
+    fn byte(&mut self) -> Result<u8, MalformedList> {
         self.take::<1>().map(|[byte]| byte)
     }
 
-    fn count(&mut self) -> Result<u32, Unreadable> {
+    fn count(&mut self) -> Result<u32, MalformedList> {
         self.take().map(u32::from_le_bytes)
     }
 
-    fn key(&mut self) -> Result<BlockKey, Unreadable> {
+    fn key(&mut self) -> Result<BlockKey, MalformedList> {
         self.take().map(BlockKey::from_bytes)
     }
 
-    fn address(&mut self) -> Result<BlockAddress, Unreadable> {
+    fn address(&mut self) -> Result<BlockAddress, MalformedList> {
         Ok(BlockAddress {
             key: self.key()?,
             run: self.key()?,
         })
     }
 
-    fn header(&mut self) -> Result<BlockHeader, Unreadable> {
+    fn header(&mut self) -> Result<BlockHeader, MalformedList> {
         let bytes: [u8; HEADER_BYTES] = self.take()?;
-        BlockHeader::decode(&bytes).map_err(|_| Unreadable)
+        BlockHeader::decode(&bytes).map_err(|_| MalformedList)
     }
 
-    fn ttl(&mut self) -> Result<Option<u64>, Unreadable> {
+    fn ttl(&mut self) -> Result<Option<u64>, MalformedList> {
         let ms = u64::from_le_bytes(self.take()?);
         Ok((ms != u64::MAX).then_some(ms))
     }
@@ -463,16 +467,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_packed_is_unpacked(
+        fn packed_lists_round_trip(
             blocks in prop::collection::vec((any::<u8>(), any::<bool>(), prop::option::of(0..1_000_000_u64)), 0..20),
             codes in prop::collection::vec(0..Code::ALL.len(), 0..20),
         ) {
             let blocks: Vec<_> = blocks.into_iter().map(|(byte, parent, ttl)| put(byte, parent, ttl)).collect();
             let payload = Bytes::from(blocks.iter().flat_map(|put| put.payload.to_vec()).collect::<Vec<_>>());
-            let again = unpack_brought(&pack_brought(&blocks), &payload).unwrap();
+            let again = unpack_puts(&pack_puts(&blocks), &payload).unwrap();
             prop_assert_eq!(format!("{blocks:?}"), format!("{again:?}"));
-            let places: Vec<_> = blocks.iter().map(|put| put.address).collect();
-            prop_assert_eq!(unpack_places(&pack_places(&places)), Ok(places));
+            let addresses: Vec<_> = blocks.iter().map(|put| put.address).collect();
+            prop_assert_eq!(unpack_addresses(&pack_addresses(&addresses)), Ok(addresses));
             let found: Vec<_> = blocks.iter().map(|put| Found::Here(put.header, put.ttl_ms))
                 .chain([Found::Absent, Found::Later, Found::Unsure]).collect();
             prop_assert_eq!(unpack_found(&pack_found(&found), found.len()), Ok(found));
@@ -486,14 +490,14 @@ mod tests {
             count in 0..20_usize,
         ) {
             let (packed, payload) = (Packed(bytes), Bytes::from(payload));
-            let _ = unpack_places(&packed);
+            let _ = unpack_addresses(&packed);
             if let Ok(found) = unpack_found(&packed, count) {
                 prop_assert_eq!(found.len(), count);
             }
             if let Ok(codes) = Code::unpack(&packed, count) {
                 prop_assert_eq!(codes.len(), count);
             }
-            if let Ok(blocks) = unpack_brought(&packed, &payload) {
+            if let Ok(blocks) = unpack_puts(&packed, &payload) {
                 prop_assert_eq!(blocks.iter().map(|put| put.payload.len()).sum::<usize>(), payload.len());
             }
         }
@@ -502,11 +506,11 @@ mod tests {
     #[test]
     fn a_payload_that_is_too_short_or_too_long_is_refused() {
         let block = put(9, true, None);
-        let packed = pack_brought([&block]);
+        let packed = pack_puts([&block]);
         for payload in [vec![9; 9], vec![9; 11], vec![]] {
-            assert!(unpack_brought(&packed, &payload.into()).is_err());
+            assert!(unpack_puts(&packed, &payload.into()).is_err());
         }
-        let more = pack_places(vec![&block.address; NAMES_MAX + 1]);
-        assert_eq!(unpack_places(&more), Err(Unreadable));
+        let more = pack_addresses(vec![&block.address; NAMES_MAX + 1]);
+        assert_eq!(unpack_addresses(&more), Err(MalformedList));
     }
 }

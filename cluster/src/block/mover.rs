@@ -34,26 +34,26 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Limits;
 
 use super::drain::Drain;
-use super::environment::{BlockArenas, BlockLayout, DirectorySource, Standing};
+use super::environment::{BlockArenas, BlockLayout, DirectorySource, NodeAvailability};
 use super::message::{Code, NAMES_MAX};
 use super::options::BlockOptions;
 use super::progress::Progress;
 use super::serve::domain_of;
-use super::shortfall::Lacks;
+use super::shortfall::Shortfall;
 use super::telemetry;
 use super::write::Writer;
 use crate::throttle::Throttle;
 
-/// Blocks looked at in one turn: their lookups are some tens of microseconds, and a drain stops within one.
+/// Blocks checked per step. Their lookups take some tens of microseconds, and a drain stops within one step.
 const PAGE_BLOCKS: u32 = 64;
-/// Time for a page, and for bringing one frame.
-const STEP: Duration = Duration::from_secs(10);
-/// Time before a round that left something behind is made again.
-const AGAIN_MS: u64 = 1_000;
-/// Time before a drain that brought everything away looks whether the directory lists it.
+/// The timeout for listing a page, and for sending one frame.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay before repeating a round that left blocks uncopied.
+const RETRY_MS: u64 = 1_000;
+/// The delay before a drain that copied everything checks that the directory lists the copies.
 const CONFIRM_MS: u64 = 50;
 
-/// What a mover is made of.
+/// The dependencies of a [`BlockMover`].
 pub(super) struct MoverParts {
     pub(super) me: NodeId,
     pub(super) cache: CacheHandle,
@@ -66,7 +66,7 @@ pub(super) struct MoverParts {
     pub(super) options: BlockOptions,
 }
 
-/// The mover, and the actor that drives it; clones are the same one.
+/// The block mover and its actor. Clones share the same state.
 #[derive(Clone)]
 pub struct BlockMover {
     inner: Arc<Inner>,
@@ -78,35 +78,35 @@ struct Inner {
     progress: watch::Sender<Progress>,
 }
 
-/// The round under way, and what begins the next one.
+/// The state of the current round, and the conditions that start the next one.
 #[derive(Debug, Default)]
 struct Round {
     /// The shard and its next page, if there is one; none between rounds.
     at: Option<(usize, Option<u32>)>,
-    /// Copies that are planned, parents first. They stay until they were sent, so that a mover that dies meanwhile misses none.
+    /// Planned copies, parents first. They are removed only once sent, so that a mover that restarts meanwhile misses none.
     planned: VecDeque<(NodeId, Listed)>,
-    /// What the layout said at the last beginning.
+    /// The layout's revision when the last round started.
     seen: Option<u64>,
-    again_at: Option<Now>,
+    retry_at: Option<Now>,
     down_since: BTreeMap<NodeId, Now>,
-    /// Nodes that were down long enough when the last round began.
+    /// Nodes that counted as lost when the last round started.
     lost: BTreeSet<NodeId>,
-    /// Whether this round began after the order to drain.
+    /// Whether this round started after the drain was requested.
     is_for_drain: bool,
-    /// Blocks that this round had to copy, without those that nobody took.
+    /// Blocks that this round had to copy, excluding those that no node accepted.
     copied: u64,
-    /// Blocks that nobody took in this round, for want of room or since they were there or were taken before.
+    /// Blocks that no node accepted in this round, for lack of capacity or because they were already held or handed over.
     unwanted: u64,
     drain: Drain,
-    /// What others lacked in this round.
-    lacks: Lacks,
-    /// When what was sent is paid for by time, and more may be.
+    /// The resources that receivers lacked in this round.
+    lacks: Shortfall,
+    /// When the rate limit allows the next transfer.
     ready_at: Now,
     began_at: Now,
 }
 
-/// How long so many bytes take at a rate.
-fn time_of(bytes: u64, bytes_per_s: u64) -> u64 {
+/// Returns the milliseconds that `bytes` take at the given rate.
+fn transfer_ms(bytes: u64, bytes_per_s: u64) -> u64 {
     let ms = u128::from(bytes) * 1_000 / u128::from(bytes_per_s.max(1));
     u64::try_from(ms).unwrap_or(u64::MAX)
 }
@@ -124,26 +124,26 @@ struct Copy {
 struct CopyResults {
     /// Bytes that were sent.
     sent_bytes: u64,
-    /// Blocks that a node did not take, and will not take if it is asked again.
+    /// Blocks that a node declined, and would decline again.
     unwanted: BTreeSet<BlockKey>,
-    /// Blocks of which some node said anything else.
+    /// Blocks for which some node returned any other result.
     others: BTreeSet<BlockKey>,
-    /// Of these, those that a node had already.
+    /// Those of `others` that a node already had.
     known: BTreeSet<BlockKey>,
     /// Copies that were stored, and where.
     taken: Vec<(NodeId, BlockKey)>,
-    lacks: Lacks,
+    lacks: Shortfall,
 }
 
 impl CopyResults {
-    /// Blocks that nobody took.
+    /// Returns the number of blocks that every node declined.
     fn unwanted(&self) -> u64 {
         let unwanted = self.unwanted.difference(&self.others);
         u64::try_from(unwanted.count()).unwrap_or(0)
     }
 }
 
-/// What a page is looked at with.
+/// The state against which a page of blocks is checked.
 struct View {
     is_draining: bool,
     lost: BTreeSet<NodeId>,
@@ -160,22 +160,22 @@ impl BlockMover {
         }
     }
 
-    /// The actor that drives this, as a child of a supervisor.
+    /// Returns the mover's actor as a supervisor child.
     #[must_use]
     pub fn child(&self) -> ChildSpec {
         let actor = self.clone();
         ChildSpec::actor("mover", "RepairActor", move |_| (actor.clone(), ()))
     }
 
-    /// Begins to empty this node of blocks that nobody else has, or ends that.
+    /// Starts or stops handing over the blocks that no other node has.
     ///
-    /// What was copied stays copied, and a drain that is begun again goes on from there.
+    /// Completed copies remain, and a restarted drain continues from there.
     pub fn drain(&self, is_wanted: bool) {
         let mut round = self.inner.round.lock();
         if self.inner.progress.borrow().is_draining == is_wanted {
             return;
         }
-        // A round that began for another end proves nothing.
+        // A round that started in the other mode is not valid for this one.
         round.at = None;
         round.seen = None;
         round.drain = Drain::default();
@@ -186,13 +186,13 @@ impl BlockMover {
         });
     }
 
-    /// How far it is.
+    /// Returns the current progress.
     #[must_use]
     pub fn progress(&self) -> Progress {
         *self.inner.progress.borrow()
     }
 
-    /// Told of every change of its progress.
+    /// Returns a receiver that is notified of every change in progress.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<Progress> {
         self.inner.progress.subscribe()
@@ -200,18 +200,19 @@ impl BlockMover {
 }
 
 impl Inner {
-    /// When so many bytes are paid for that were sent just now. A job's limit takes the place of the node's own.
+    /// Accounts for `bytes` that were just sent, and returns when this node's rate limit allows more. A job's limit replaces the
+    /// node's own.
     fn ready_at(&self, bytes: u64, now: Now) -> Now {
         let throttle = &self.parts.throttle;
         throttle.sent(bytes, now);
         if throttle.is_limited() {
             return now;
         }
-        now.add_ms(time_of(bytes, self.parts.options.move_bytes_per_s))
+        now.add_ms(transfer_ms(bytes, self.parts.options.move_bytes_per_s))
     }
 
-    /// Begins a round if there is a reason; tells whether one is under way.
-    async fn is_under_way(&self) -> bool {
+    /// Starts a round if one is due, and returns whether a round is in progress.
+    async fn ensure_round(&self) -> bool {
         let parts = &self.parts;
         let now = parts.clock.now();
         let revision = *parts.layout.changes().borrow();
@@ -223,14 +224,14 @@ impl Inner {
             let lost = self.lost(&mut round, now);
             let is_due = round.seen != Some(revision)
                 || round.lost != lost
-                || round.again_at.is_some_and(|at| at <= now)
+                || round.retry_at.is_some_and(|at| at <= now)
                 || now.0.saturating_sub(round.began_at.0) >= parts.options.move_rescan_ms;
             if !is_due {
                 return false;
             }
             round.lost = lost;
         }
-        let deadline = parts.clock.deadline(STEP);
+        let deadline = parts.clock.deadline(STEP_TIMEOUT);
         let Ok(stats) = parts.cache.stats(deadline).await else {
             return false;
         };
@@ -243,10 +244,10 @@ impl Inner {
         let others = gpus.iter().map(|gpu| gpu.blocks).chain(disk);
         let total_blocks = blocks.chain(others.filter(|_| with_other_tiers)).sum();
         round.seen = Some(revision);
-        round.again_at = None;
+        round.retry_at = None;
         round.at = Some((0, Some(0)));
         round.planned.clear();
-        let boots = |node| (!self.is_away(node)).then(|| parts.layout.shard_boots(node));
+        let boots = |node| (!self.is_unavailable(node)).then(|| parts.layout.shard_boots(node));
         round.drain.forget(boots);
         if !is_draining {
             round.drain = Drain::default();
@@ -254,7 +255,7 @@ impl Inner {
         round.began_at = now;
         round.is_for_drain = is_draining;
         (round.copied, round.unwanted) = (0, 0);
-        round.lacks = Lacks::default();
+        round.lacks = Shortfall::default();
         drop(round);
         self.progress.send_modify(|progress| {
             progress.is_running = true;
@@ -266,16 +267,19 @@ impl Inner {
         true
     }
 
-    fn is_away(&self, node: NodeId) -> bool {
-        let standing = self.parts.layout.standing(node);
-        matches!(standing, Standing::Down | Standing::Starting)
+    fn is_unavailable(&self, node: NodeId) -> bool {
+        let availability = self.parts.layout.standing(node);
+        matches!(
+            availability,
+            NodeAvailability::Down | NodeAvailability::Starting
+        )
     }
 
-    /// Nodes that have been down for so long that their copies count no more.
+    /// Returns the nodes that have been down for so long that their copies no longer count.
     fn lost(&self, round: &mut Round, now: Now) -> BTreeSet<NodeId> {
         let after_ms = self.parts.options.repair_after_ms;
         let layout = &self.parts.layout;
-        let is_down = |node: &NodeId| layout.standing(*node) == Standing::Down;
+        let is_down = |node: &NodeId| layout.standing(*node) == NodeAvailability::Down;
         round.down_since.retain(|node, _| is_down(node));
         let directory = (self.parts.directory)();
         for node in directory.nodes() {
@@ -288,8 +292,8 @@ impl Inner {
         lost.map(|(node, _)| *node).collect()
     }
 
-    /// One page; gives how long to wait for the next one, none at the end of the round.
-    async fn turn(&self) -> Option<Duration> {
+    /// Processes one page. Returns the delay before the next one, or `None` at the end of the round.
+    async fn step(&self) -> Option<Duration> {
         let now = self.parts.clock.now();
         let (at, ready_at) = {
             let round = self.round.lock();
@@ -304,28 +308,28 @@ impl Inner {
         let is_draining = self.progress.borrow().is_draining;
         let lost = self.round.lock().lost.clone();
         let view = View { is_draining, lost };
-        let (mut looked, mut next) = (0, from);
+        let (mut checked, mut next) = (0, from);
         let is_planned = !self.round.lock().planned.is_empty();
         if let Some(from) = from.filter(|_| !is_planned) {
             let Some(planned) = self.plan_page(shard, from, &view).await else {
                 return Some(Duration::from_millis(self.parts.options.move_tick_ms));
             };
-            (looked, next) = planned;
+            (checked, next) = planned;
         }
         let (copies, bytes) = self.send_planned().await;
         self.progress
-            .send_modify(|progress| progress.done_blocks += looked);
+            .send_modify(|progress| progress.done_blocks += checked);
         let progress = *self.progress.borrow();
-        telemetry::show(
+        telemetry::set_gauge(
             telemetry::MOVE_LEFT,
             progress.total_blocks.saturating_sub(progress.done_blocks),
         );
 
         let mut round = self.round.lock();
         let now = self.parts.clock.now();
-        // Paid for in any case: by the round that follows where this one ends.
+        // Always charge the bytes, even if the round ends here: the next round then waits.
         round.ready_at = self.ready_at(bytes, now);
-        // An order came in between: the round begins again.
+        // A drain was started or stopped meanwhile, so the round restarts.
         round.at.filter(|at| *at == (shard, from))?;
         let copies = copies.min(round.planned.len());
         round.planned.drain(..copies);
@@ -347,26 +351,26 @@ impl Inner {
 
     /// Plans the copies of one page. Returns how many blocks it had and where the list goes on; none while the shard is too busy.
     async fn plan_page(&self, shard: usize, from: u32, view: &View) -> Option<(u64, Option<u32>)> {
-        let (cache, deadline) = (&self.parts.cache, self.parts.clock.deadline(STEP));
+        let (cache, deadline) = (&self.parts.cache, self.parts.clock.deadline(STEP_TIMEOUT));
         let planned = async {
             let page = cache
                 .list_blocks(shard, from, PAGE_BLOCKS, deadline)
                 .await?;
-            let looked = u64::try_from(page.blocks.len()).unwrap_or(0);
-            Ok((self.plan(page.blocks, view).await?, looked, page.next))
+            let checked = u64::try_from(page.blocks.len()).unwrap_or(0);
+            Ok((self.plan(page.blocks, view).await?, checked, page.next))
         };
         match planned.await {
-            Ok((plan, looked, next)) => {
+            Ok((plan, checked, next)) => {
                 self.fail(plan.stuck);
                 self.progress
                     .send_modify(|progress| progress.stranded_blocks += plan.stranded);
                 let mut round = self.round.lock();
                 round.unwanted += plan.unlisted;
                 round.planned = plan.copies.into();
-                Some((looked, next))
+                Some((checked, next))
             }
             Err(RequestError::Busy | RequestError::Deadline) => None,
-            // A shard that is being restarted has nothing; its next life is looked at by the next round.
+            // A restarting shard has no blocks. The next round checks its new incarnation.
             Err(RequestError::Stopped) => {
                 self.fail(1);
                 Some((0, None))
@@ -376,29 +380,29 @@ impl Inner {
 
     fn end(&self, round: &mut Round, now: Now) {
         let (is_for_drain, copied) = (round.is_for_drain, round.copied);
-        // Asked once more before it is believed: a node that has just come may not know whose a block is.
-        let is_sure = round.unwanted == 0 || round.drain.had_unwanted;
+        // Trust a refusal only after a second round: a node that has just joined may not know the block's domain yet.
+        let is_confirmed = round.unwanted == 0 || round.drain.had_unwanted;
         let mut left = 0;
         self.progress.send_modify(|progress| {
             progress.rounds += 1;
             progress.is_running = false;
             left = progress.left_blocks;
             progress.lacks = round.lacks;
-            // Reads keep bringing blocks here, so a round without any copy may never come.
-            let is_over = left == 0 && is_sure && (copied == 0 || round.drain.is_copied);
+            // Reads keep copying blocks to this node, so a round without any copy may never occur.
+            let is_over = left == 0 && is_confirmed && (copied == 0 || round.drain.is_copied);
             progress.is_drained = is_for_drain && progress.is_draining && is_over;
         });
         round.drain.had_unwanted = is_for_drain && round.unwanted > 0;
-        round.drain.is_copied |= is_for_drain && left == 0 && is_sure;
-        if left > 0 || is_for_drain && !is_sure {
-            round.again_at = Some(now.add_ms(AGAIN_MS));
+        round.drain.is_copied |= is_for_drain && left == 0 && is_confirmed;
+        if left > 0 || is_for_drain && !is_confirmed {
+            round.retry_at = Some(now.add_ms(RETRY_MS));
         } else if is_for_drain && copied > 0 && !self.progress.borrow().is_drained {
-            // What was brought counts when the directory says so too.
-            round.again_at = Some(now.add_ms(CONFIRM_MS));
+            // The copies count only once the directory lists them.
+            round.retry_at = Some(now.add_ms(CONFIRM_MS));
         }
     }
 
-    /// Sends the next planned copies; gives how many they were, and the bytes sent.
+    /// Sends the next planned copies, and returns their number and the bytes sent.
     async fn send_planned(&self) -> (usize, u64) {
         let next: Vec<(NodeId, Listed)> = {
             let round = self.round.lock();
@@ -418,30 +422,30 @@ impl Inner {
             }
         }
         let copied = u64::try_from(keys.len()).unwrap_or(0);
-        let mut fates = CopyResults::default();
+        let mut results = CopyResults::default();
         for ((node, _), copies) in copies {
             for frame in self.frames(copies) {
-                self.bring(node, frame, &mut fates).await;
+                self.send_frame(node, frame, &mut results).await;
             }
         }
-        let unwanted = fates.unwanted();
+        let unwanted = results.unwanted();
         self.progress
             .send_modify(|progress| progress.stranded_blocks += unwanted);
         let mut round = self.round.lock();
-        // A directory that is full never lists what the other side has: that is believed as a refusal is, the second time.
-        let known = u64::try_from(fates.known.len()).unwrap_or(0);
+        // A full directory never lists the receiver's copy. Treat `Known` like a refusal, which is trusted the second time.
+        let known = u64::try_from(results.known.len()).unwrap_or(0);
         round.copied += copied - unwanted - known;
         round.unwanted += unwanted + known;
-        round.lacks.add(fates.lacks);
-        for (node, key) in fates.taken {
+        round.lacks.add(results.lacks);
+        for (node, key) in results.taken {
             let boots = || self.parts.layout.shard_boots(node);
-            round.drain.note(node, key, boots);
+            round.drain.record(node, key, boots);
         }
         drop(round);
-        (next.len(), fates.sent_bytes)
+        (next.len(), results.sent_bytes)
     }
 
-    /// A block as it is sent; none if it cannot be.
+    /// Prepares a block for sending; `None` if it cannot be sent.
     fn copy_of(&self, listed: Listed) -> Option<Copy> {
         let fits = listed.payload_bytes <= u64::from(Limits::BULK.payload_bytes_max);
         Some(Copy {
@@ -462,7 +466,7 @@ impl Inner {
         }
     }
 
-    /// Cuts copies into frames.
+    /// Splits copies into frames.
     fn frames(&self, copies: Vec<Copy>) -> Vec<Vec<Copy>> {
         let options = &self.parts.options;
         let mut frames: Vec<Vec<Copy>> = Vec::new();
@@ -486,22 +490,22 @@ impl Inner {
         frames
     }
 
-    /// Brings one frame to a node, and notes what became of its blocks.
-    async fn bring(&self, node: NodeId, frame: Vec<Copy>, fates: &mut CopyResults) {
+    /// Sends one frame to a node, and records the result of each block.
+    async fn send_frame(&self, node: NodeId, frame: Vec<Copy>, results: &mut CopyResults) {
         let parts = &self.parts;
         let Some((tag, arena)) = frame.first().map(|copy| (copy.tag, copy.arena)) else {
             return;
         };
-        let deadline = parts.clock.deadline(STEP);
+        let deadline = parts.clock.deadline(STEP_TIMEOUT);
         let addresses: Vec<_> = frame.iter().map(|copy| copy.address).collect();
         let domain = domain_of(tag, arena);
         let Ok(blocks) = parts.cache.peek(&domain, &addresses, deadline).await else {
             self.fail(u64::try_from(frame.len()).unwrap_or(0));
             let keys = frame.iter().map(|copy| copy.address.key);
-            fates.others.extend(keys);
+            results.others.extend(keys);
             return;
         };
-        // What was evicted meanwhile needs no copy.
+        // Blocks that were evicted meanwhile need no copy.
         let puts = frame.iter().zip(blocks).filter_map(|(copy, block)| {
             let block = block?;
             Some(BlockPut {
@@ -519,10 +523,10 @@ impl Inner {
             .writer
             .send(node, &domain, &puts, false, deadline)
             .await;
-        // What a node did not keep was sent all the same, and counts against what may be.
+        // Declined blocks were still sent, and count against the rate limit.
         if !matches!(&sent, Err(error) if error.is_unsent()) {
             let payloads = puts.iter().map(|put| put.header.payload_bytes);
-            fates.sent_bytes += payloads.sum::<u64>();
+            results.sent_bytes += payloads.sum::<u64>();
         }
         let codes = sent.unwrap_or_else(|error| {
             tracing::debug!(%error, "blocks were not moved");
@@ -533,24 +537,24 @@ impl Inner {
             let key = put.address.key;
             match code {
                 Code::Done => {
-                    fates.taken.push((node, key));
+                    results.taken.push((node, key));
                     moved += 1;
                     bytes += put.header.payload_bytes;
                 }
                 Code::Known => {
-                    fates.known.insert(key);
+                    results.known.insert(key);
                 }
-                // Its cache has no place for it and will have none: to ask again and again would only send it again and again.
+                // The receiver's cache will not accept the block later either, so a retry would only resend it.
                 Code::NotAdmitted | Code::TooLarge => {
-                    fates.unwanted.insert(key);
+                    results.unwanted.insert(key);
                     continue;
                 }
                 _ => {
                     failed += 1;
-                    fates.lacks.note(code);
+                    results.lacks.record(code);
                 }
             }
-            fates.others.insert(key);
+            results.others.insert(key);
         }
         telemetry::count(telemetry::MOVED, moved);
         telemetry::count(telemetry::MOVED_BYTES, bytes);
@@ -562,10 +566,10 @@ impl Inner {
     }
 }
 
-/// What the actor is told: one message at a time, by itself.
+/// The mover actor's message, which it sends to itself, one at a time.
 #[derive(Debug)]
 pub enum MoverMsg {
-    /// Look whether something must move, or go on.
+    /// Start a round if one is due, or continue the current one.
     Turn,
 }
 
@@ -592,12 +596,12 @@ impl Actor for BlockMover {
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
         let tick = Duration::from_millis(self.inner.parts.options.move_tick_ms.max(1));
-        let wait = if self.inner.is_under_way().await {
-            self.inner.turn().await.unwrap_or(Duration::ZERO)
+        let wait = if self.inner.ensure_round().await {
+            self.inner.step().await.unwrap_or(Duration::ZERO)
         } else {
             tick
         };
-        // A long wait is waited in pieces, so that orders are seen.
+        // Split long waits, so that drain requests are noticed.
         myself.send_after(wait.min(tick), || MoverMsg::Turn);
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The limits and timeouts of the block code, with the reasons for their defaults.
 
-/// When a write is answered.
+/// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ack {
     /// As soon as one copy is stored; the others follow.
@@ -8,48 +8,48 @@ pub enum Ack {
     One,
     /// When every wanted copy was tried.
     All,
-    /// When one copy is stored and the directory's record of it is agreed on, so that every node finds it.
+    /// When one copy is stored and its directory record is committed, so that every node finds it.
     Committed,
 }
 
-/// Everything that can be set about blocks of many nodes.
+/// Settings of the distributed block cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockOptions {
-    /// Copies that a block is stored in, at different nodes.
+    /// The number of copies of a block, each on a different node.
     pub copies: usize,
     /// Whether a block that was fetched a second time is stored here too.
     pub copy_on_second_hit: bool,
-    /// Changes of one shard that wait for their report: about 100 bytes each.
+    /// The limit on one shard's unreported changes, of about 100 bytes each.
     pub report_waiting_max: usize,
-    /// How long a report may wait for company; ten times as long under a sustained load.
+    /// How long a report may be delayed for batching; ten times as long under a sustained load.
     pub report_ms: u64,
-    /// Batches of reports on their way at once.
+    /// The limit on report batches in flight.
     pub batches_in_flight_max: usize,
-    /// How long a holder has before another is asked too, until enough answers were timed.
+    /// The delay before a read is hedged to another holder, until enough response times have been measured.
     pub hedge_ms_default: u64,
-    /// Blocks asked for, or brought, in one frame.
+    /// The limit on blocks read or written in one frame.
     pub frame_blocks_max: usize,
     /// Bytes of blocks in one frame, unless a single block is larger.
     pub frame_bytes_max: u64,
-    /// Frames of this node on their way to other nodes at once; together with the bytes of a frame a bound on memory.
+    /// The limit on this node's read frames in flight. With the frame size, it bounds their memory.
     pub reads_in_flight_max: usize,
-    /// Requests of one peer that are worked on at once: the others' turn must come too.
+    /// The limit on one peer's requests that are served concurrently, so that other peers are served too.
     pub peer_requests_max: usize,
     /// The longest time that another node's write may take before the block is stored here instead.
     pub write_ms_max: u64,
     /// How long a node must be down before its blocks are copied again.
     pub repair_after_ms: u64,
-    /// Bytes a second that repair and moves may send.
+    /// The bytes per second that repair and moves may send.
     pub move_bytes_per_s: u64,
-    /// Time after which all blocks are looked at again though nothing changed: some were stored off their target while that
-    /// was not reached.
+    /// The interval at which all blocks are checked even if nothing changed, since some were stored elsewhere while their target
+    /// was unreachable.
     pub move_rescan_ms: u64,
-    /// Time between looks at whether something must move.
+    /// The interval between checks for whether blocks must move.
     pub move_tick_ms: u64,
 }
 
 impl Default for BlockOptions {
-    /// 16 MiB a frame are some blocks of a large model, and 15 ms on a 10 Gbit/s wire; 64 such frames are a gibibyte.
+    /// A 16 MiB frame holds a few blocks of a large model, and takes 15 ms on a 10 Gbit/s link; 64 such frames are 1 GiB.
     fn default() -> Self {
         Self {
             copies: 1,

@@ -15,45 +15,47 @@ use ultrakv_wire::NodeId;
 /// The concurrency limits for one peer.
 #[derive(Clone, Debug)]
 struct PeerLimit {
-    turns: Arc<Semaphore>,
-    /// Places of questions whose answer nobody needs any more.
+    permits: Arc<Semaphore>,
+    /// Permits for requests whose response is no longer needed.
     overdue: Arc<Semaphore>,
 }
 
 /// One [`PeerLimit`] for each peer that was ever sent a request. Only cluster members are, which bounds the map.
 #[derive(Debug)]
 pub(super) struct PeerLimits {
-    turns: usize,
+    permits: usize,
     overdue: usize,
-    gates: Mutex<BTreeMap<NodeId, PeerLimit>>,
+    limits: Mutex<BTreeMap<NodeId, PeerLimit>>,
 }
 
 impl PeerLimits {
-    /// So many turns at each peer, and so many places for questions that are overdue.
-    pub(super) fn new(turns: usize, overdue: usize) -> Self {
+    /// Creates limits of `permits` active requests and `overdue` overdue requests per peer.
+    pub(super) fn new(permits: usize, overdue: usize) -> Self {
         Self {
-            turns: turns.clamp(1, Semaphore::MAX_PERMITS),
+            permits: permits.clamp(1, Semaphore::MAX_PERMITS),
             overdue: overdue.min(Semaphore::MAX_PERMITS),
-            gates: Mutex::default(),
+            limits: Mutex::default(),
         }
     }
 
-    fn gate(&self, peer: NodeId) -> PeerLimit {
-        let mut gates = self.gates.lock();
-        let gate = gates.entry(peer).or_insert_with(|| PeerLimit {
-            turns: Arc::new(Semaphore::new(self.turns)),
+    fn limit(&self, peer: NodeId) -> PeerLimit {
+        let mut limits = self.limits.lock();
+        let limit = limits.entry(peer).or_insert_with(|| PeerLimit {
+            permits: Arc::new(Semaphore::new(self.permits)),
             overdue: Arc::new(Semaphore::new(self.overdue)),
         });
-        gate.clone()
+        limit.clone()
     }
 
-    /// Waits for a turn at a peer; whoever waits bounds the time. None never happens: gates are not closed.
-    pub(super) async fn enter(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
-        self.gate(peer).turns.acquire_owned().await.ok()
+    /// Waits for a permit to send a request to a peer. The caller must bound the wait. Never returns `None`, since the semaphores
+    /// are never closed.
+    pub(super) async fn acquire(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
+        self.limit(peer).permits.acquire_owned().await.ok()
     }
 
-    /// A place for a question that gives its turn away while the peer still has it; none when all are taken.
-    pub(super) fn stay(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
-        self.gate(peer).overdue.try_acquire_owned().ok()
+    /// Takes an overdue permit, for a request that releases its normal permit while the peer is still handling it. Returns `None`
+    /// if all are taken.
+    pub(super) fn try_acquire_overdue(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
+        self.limit(peer).overdue.try_acquire_owned().ok()
     }
 }

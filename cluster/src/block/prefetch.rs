@@ -7,13 +7,13 @@ use std::sync::{Arc, Weak};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ultrakv_actors::clock::Deadline;
-use ultrakv_actors::{BlockPut, Domain, PrefetchSink, Stored, Whereabouts};
-use ultrakv_cache::prefetch::{Held, Landing, LinkId, Wanted};
+use ultrakv_actors::{BlockPut, Domain, PrefetchLocation, PrefetchSink, Stored};
+use ultrakv_cache::prefetch::{BlockLocation, FetchOutcome, LinkId, Wanted};
 use ultrakv_cache::{BlockAddress, Pin};
-use ultrakv_cluster_protocol::directory::Place;
+use ultrakv_cluster_protocol::directory::RecordLocation;
 use ultrakv_wire::NodeId;
 
-use super::environment::Standing;
+use super::environment::NodeAvailability;
 use super::fetch::{CODECS, WantedBlock};
 use super::router::{Inner, Order};
 
@@ -27,12 +27,12 @@ impl fmt::Debug for RouterSink {
 }
 
 impl PrefetchSink for RouterSink {
-    fn locate(&self, blocks: &[BlockAddress]) -> Vec<Whereabouts> {
+    fn locate(&self, blocks: &[BlockAddress]) -> Vec<PrefetchLocation> {
         let inner = self.0.upgrade();
         inner.map_or_else(Vec::new, |inner| {
             blocks
                 .iter()
-                .map(|block| inner.whereabouts(block))
+                .map(|block| inner.locate_block(block))
                 .collect()
         })
     }
@@ -42,11 +42,11 @@ impl PrefetchSink for RouterSink {
         domain: Domain,
         blocks: Vec<Wanted>,
         deadline: Deadline,
-    ) -> BoxFuture<'static, Vec<Landing>> {
+    ) -> BoxFuture<'static, Vec<FetchOutcome>> {
         let inner = self.0.upgrade();
         async move {
             match inner {
-                Some(inner) => inner.bring(domain, &blocks, deadline).await,
+                Some(inner) => inner.fetch_and_store(domain, &blocks, deadline).await,
                 None => Vec::new(),
             }
         }
@@ -54,52 +54,52 @@ impl PrefetchSink for RouterSink {
     }
 }
 
-/// The link that leads to a node. Two nodes whose ids end alike share what is measured, and nothing else.
+/// Returns the id of the link to a node. Nodes whose ids have the same low 64 bits only share their measurements.
 fn link(node: NodeId) -> LinkId {
     LinkId(u64::try_from(node.to_u128() & u128::from(u64::MAX)).unwrap_or(0))
 }
 
 impl Inner {
-    fn whereabouts(&self, address: &BlockAddress) -> Whereabouts {
+    fn locate_block(&self, address: &BlockAddress) -> PrefetchLocation {
         let me = self.parts.me;
         let directory = (self.parts.directory)();
-        let holders = directory.holders(Place::of(address));
+        let holders = directory.holders(RecordLocation::of(address));
         if holders.iter().any(|holder| holder.life.node == me) {
-            return Whereabouts::Here;
+            return PrefetchLocation::Here;
         }
         let readable = holders
             .iter()
             .filter(|holder| CODECS.contains(&holder.form.codec()));
         let rank = |node| (self.parts.layout.standing(node), node);
         let best = readable.map(|holder| rank(holder.life.node)).min();
-        let brought = self.writer.brought(&address.key).map(rank);
-        let best = best.or(brought);
-        match best.filter(|(standing, _)| *standing != Standing::Down) {
-            Some((_, node)) => Whereabouts::There(link(node)),
-            None => Whereabouts::Nowhere,
+        let written_to = self.writer.recent_writes(&address.key).map(rank);
+        let best = best.or(written_to);
+        match best.filter(|(availability, _)| *availability != NodeAvailability::Down) {
+            Some((_, node)) => PrefetchLocation::There(link(node)),
+            None => PrefetchLocation::Nowhere,
         }
     }
 
     /// Fetches blocks and stores them here, in order, so that each finds its parent.
-    async fn bring(
+    async fn fetch_and_store(
         self: &Arc<Self>,
         domain: Domain,
         blocks: &[Wanted],
         deadline: Deadline,
-    ) -> Vec<Landing> {
+    ) -> Vec<FetchOutcome> {
         let wants = blocks.iter().map(|wanted| WantedBlock {
             address: wanted.address,
-            holders: self.others(&wanted.address),
-            brought: self.writer.brought(&wanted.address.key),
+            holders: self.other_holders(&wanted.address),
+            written_to: self.writer.recent_writes(&wanted.address.key),
         });
         let wants: Vec<WantedBlock> = wants.collect();
         let fetched = self.fetcher.fetch(&domain, &wants, deadline).await;
         // The domain is that of the arena's last caller, who may accept a greater loss than these blocks' keys stand for.
         let domain = domain.for_bytes(domain.encoding());
-        let mut landings = Vec::with_capacity(blocks.len());
+        let mut outcomes = Vec::with_capacity(blocks.len());
         for (wanted, block) in blocks.iter().zip(fetched) {
             let Some(block) = block else {
-                landings.push(Landing::Failed);
+                outcomes.push(FetchOutcome::Failed);
                 continue;
             };
             let bytes = block.header.payload_bytes;
@@ -113,45 +113,45 @@ impl Inner {
                 ttl_ms: block.ttl_ms,
             };
             let stored = self.parts.cache.put(&domain, put, deadline).await;
-            landings.push(match stored {
-                Ok(Stored::Copies(_)) => Landing::Stored { bytes },
-                Ok(Stored::Known) => Landing::Known,
-                Ok(Stored::NotAdmitted) | Err(_) => Landing::Failed,
+            outcomes.push(match stored {
+                Ok(Stored::Copies(_)) => FetchOutcome::Stored { bytes },
+                Ok(Stored::Known) => FetchOutcome::Known,
+                Ok(Stored::NotAdmitted) | Err(_) => FetchOutcome::Failed,
             });
         }
-        landings
+        outcomes
     }
 
-    /// Tells the prefetch actor what a request asks for, what of it is here, and what is wanted of others.
-    pub(super) fn tell_demand<B>(
+    /// Reports to the prefetch actor which blocks a request needs, which of them are local, and which will be fetched from other nodes.
+    pub(super) fn report_demand<B>(
         &self,
         domain: &Domain,
-        asked: &[BlockAddress],
+        requested: &[BlockAddress],
         (here, wants): (&[Option<B>], &[(usize, WantedBlock)]),
         order: Order,
     ) {
         let prefetch = self.parts.cache.prefetch();
-        if !prefetch.wants_demand(asked.len()) {
+        if !prefetch.wants_demand(requested.len()) {
             return;
         }
-        let is_there = |place: usize| wants.binary_search_by_key(&place, |(at, _)| *at).is_ok();
-        let found = here.iter().enumerate().map(|(place, block)| match block {
-            Some(_) => Held::Here,
-            None if is_there(place) => ELSEWHERE,
-            None => Held::Nowhere,
+        let is_there = |index: usize| wants.binary_search_by_key(&index, |(at, _)| *at).is_ok();
+        let found = here.iter().enumerate().map(|(index, block)| match block {
+            Some(_) => BlockLocation::Here,
+            None if is_there(index) => ELSEWHERE,
+            None => BlockLocation::Nowhere,
         });
-        // What is not heard is not counted, and nothing else.
+        // If the prefetcher is busy, the only effect is that this demand is not counted.
         let _ = prefetch.demanded(
             domain,
-            asked.to_vec(),
+            requested.to_vec(),
             found.collect(),
             order == Order::Chain,
         );
     }
 }
 
-/// Somewhere else: who asks for a block now does not say how it comes.
-const ELSEWHERE: Held = Held::There {
+/// A block on another node. A demand read does not report the link or the size.
+const ELSEWHERE: BlockLocation = BlockLocation::There {
     link: LinkId(0),
     bytes: 0,
 };

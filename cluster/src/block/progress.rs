@@ -1,33 +1,34 @@
 //! What the block mover reports about its work.
 
-use super::shortfall::Lacks;
+use super::shortfall::Shortfall;
 
-/// How far the mover is.
+/// The block mover's progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Progress {
-    /// Rounds over all blocks that were finished since the node began.
+    /// Rounds over all blocks completed since the node started.
     pub rounds: u64,
     /// Whether a round is under way.
     pub is_running: bool,
-    /// Blocks that the present round, or the last one, looked at.
+    /// Blocks checked in the current or last round.
     pub done_blocks: u64,
-    /// Blocks that this node held when it began.
+    /// Blocks that this node held when the round started.
     pub total_blocks: u64,
-    /// Blocks that were copied to other nodes since the node began.
+    /// Blocks copied to other nodes since the node started.
     pub moved_blocks: u64,
     /// Their bytes.
     pub moved_bytes: u64,
-    /// Blocks of the present round, or the last one, that could not be copied where they should be; tried again.
+    /// Blocks of the current or last round that could not be copied to their targets. They are retried.
     pub left_blocks: u64,
-    /// Blocks that cannot be copied at all: the blocks between them and the head of their run are gone, so that no prefix
-    /// reaches them, their domain was purged, no frame is long enough for them, or nobody takes them: a full cache keeps what
-    /// it has where that is worth more.
+    /// Blocks that cannot be copied at all. Either the blocks between them and the head of their run are gone, so that no prefix
+    /// reaches them, or their domain was purged, or they exceed the frame size, or no node accepts them because a full cache keeps
+    /// its more valuable blocks.
     pub stranded_blocks: u64,
-    /// What kept others of the last round from being copied. A build that does not know this says nothing of it.
+    /// The resources whose lack kept other blocks from being copied in the last round. Builds without this field omit it.
     #[serde(default)]
-    pub lacks: Lacks,
-    /// Whether this node is to be emptied.
+    pub lacks: Shortfall,
+    /// Whether this node is being drained.
     pub is_draining: bool,
-    /// Whether a whole round, begun after the order to drain, found every block held elsewhere or handed over, stranded ones aside.
+    /// Whether a whole round, started after the drain was requested, found every block held elsewhere or handed over, except
+    /// stranded ones.
     pub is_drained: bool,
 }

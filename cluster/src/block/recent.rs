@@ -17,7 +17,7 @@ pub(super) struct SeenOnce {
 }
 
 impl SeenOnce {
-    /// Notes a block; tells whether it was seen before, and forgets it then.
+    /// Records a block, and returns whether it was seen before, in which case it is forgotten.
     pub(super) fn is_second(&mut self, arena: ArenaId, key: BlockKey) -> bool {
         let seen = (arena, key);
         if self.seen.remove(&seen) {
@@ -25,7 +25,7 @@ impl SeenOnce {
         }
         self.seen.insert(seen);
         self.order.push_back(seen);
-        // What was forgotten by its second sight still stands in the order; at most as often as there is room.
+        // Blocks removed at their second fetch stay in `order`, which is bounded by the same limit.
         while self.order.len() > SEEN_MAX {
             if let Some(oldest) = self.order.pop_front() {
                 self.seen.remove(&oldest);
@@ -35,8 +35,8 @@ impl SeenOnce {
     }
 }
 
-/// Blocks remembered after they were brought elsewhere: their records are agreed on within some milliseconds.
-const BROUGHT_MAX: usize = 8_192;
+/// The number of recent writes to other nodes that are remembered. Their directory records are committed within a few milliseconds.
+const RECENT_WRITES_MAX: usize = 8_192;
 
 /// The nodes that new blocks were recently written to; the oldest are forgotten first. Like the directory, only a hint.
 #[derive(Debug)]
@@ -55,19 +55,19 @@ impl<N> Default for RecentWrites<N> {
 }
 
 impl<N: Clone> RecentWrites<N> {
-    /// A block was brought to a node.
-    pub(super) fn note(&mut self, key: BlockKey, node: N) {
+    /// Records that a block was written to a node.
+    pub(super) fn record(&mut self, key: BlockKey, node: N) {
         if self.nodes.insert(key, node).is_none() {
             self.order.push_back(key);
         }
-        while self.order.len() > BROUGHT_MAX {
+        while self.order.len() > RECENT_WRITES_MAX {
             if let Some(oldest) = self.order.pop_front() {
                 self.nodes.remove(&oldest);
             }
         }
     }
 
-    /// Where a block was brought of late.
+    /// Returns where a block was recently written.
     pub(super) fn node(&self, key: &BlockKey) -> Option<N> {
         self.nodes.get(key).cloned()
     }
@@ -96,18 +96,18 @@ mod tests {
     }
 
     #[test]
-    fn where_a_block_was_brought_last_is_known_for_a_while() {
-        let mut brought = RecentWrites::default();
+    fn last_write_of_a_block_is_remembered_for_a_while() {
+        let mut writes = RecentWrites::default();
         let node = |id| NodeId::from_u128(id);
-        brought.note(key(1), node(7));
-        brought.note(key(1), node(8));
-        assert_eq!(brought.node(&key(1)), Some(node(8)));
-        assert_eq!(brought.node(&key(2)), None);
-        (10..10 + BROUGHT_MAX).for_each(|number| brought.note(key(number), node(9)));
-        assert_eq!(brought.node(&key(1)), None);
+        writes.record(key(1), node(7));
+        writes.record(key(1), node(8));
+        assert_eq!(writes.node(&key(1)), Some(node(8)));
+        assert_eq!(writes.node(&key(2)), None);
+        (10..10 + RECENT_WRITES_MAX).for_each(|number| writes.record(key(number), node(9)));
+        assert_eq!(writes.node(&key(1)), None);
         assert_eq!(
-            (brought.nodes.len(), brought.order.len()),
-            (BROUGHT_MAX, BROUGHT_MAX)
+            (writes.nodes.len(), writes.order.len()),
+            (RECENT_WRITES_MAX, RECENT_WRITES_MAX)
         );
     }
 }

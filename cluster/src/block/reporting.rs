@@ -16,53 +16,53 @@ use super::feed::{BlockReports, PageRequest, Wake};
 use super::options::BlockOptions;
 use super::telemetry;
 
-/// Time between looks for what is to be sent again, and for inventories.
+/// The interval between checks for batches to resend, and for inventories.
 const TICK: Duration = Duration::from_millis(100);
-/// Each batch is a Raft commit, which costs every node a flush. So many batches may follow each other quickly, and each tick
-/// allows some more. Beyond that, changes wait longer for company, unless a writer waits for them.
+/// The number of batches that may be sent in a burst; each tick allows some more. Each batch is a Raft commit, which costs every
+/// node a flush. Beyond the burst, changes are batched for longer, unless a writer waits for them.
 const QUICK_BATCHES_MAX: u32 = 4;
-const QUICK_BATCHES_A_TICK: u32 = 1;
+const QUICK_BATCHES_PER_TICK: u32 = 1;
 const LOADED_PAUSE_FACTOR: u32 = 10;
-/// Time that a batch may take until its fate counts as unknown.
-const PROPOSE: Duration = Duration::from_secs(10);
-/// Time that a shard has for a page of its inventory.
-const PAGE: Duration = Duration::from_secs(5);
+/// The time after which a batch's outcome counts as unknown.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for one page of a shard's inventory.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the actor is told.
+/// The reporting actor's messages.
 #[derive(Debug)]
 pub enum ReportingMsg {
-    /// Something waits; at most twice until it was looked at.
+    /// Changes are pending. Sent at most twice until the actor builds batches.
     Woken {
-        /// It is enough for a batch.
+        /// Whether they fill a batch.
         full: bool,
     },
-    /// A report has waited for company long enough.
+    /// The batching delay has passed.
     Cut,
-    /// A batch's fate; one for each batch, whose number is limited.
+    /// A batch's outcome. Sent once per batch, and the batches in flight are limited.
     Settled {
-        /// Whose sections it had.
+        /// The incarnations of the batch's sections.
         lives: Vec<BootId>,
-        /// What it did, if that is known.
+        /// The result of applying the batch, if it is known.
         applied: Option<Applied>,
     },
-    /// A page of an inventory came; one for each shard at most.
+    /// An inventory page arrived. At most one is outstanding per shard.
     Paged,
-    /// Time has passed.
+    /// The periodic timer fired.
     Tick,
 }
 
 impl ractor::Message for ReportingMsg {}
 
-/// The actor, with what all its lives are given.
+/// The directory reporting actor, with the dependencies that all its incarnations share.
 #[derive(Clone)]
 pub struct DirectoryReporting {
-    /// What the shards told.
+    /// The shards' pending changes.
     pub reports: Arc<BlockReports>,
-    /// Where batches are agreed on.
+    /// Commits the batches.
     pub sink: Arc<dyn RecordSink>,
     /// The shards, for inventories.
     pub cache: CacheHandle,
-    /// The time.
+    /// The node's clock.
     pub clock: Clock,
     /// This node.
     pub node: NodeId,
@@ -70,12 +70,12 @@ pub struct DirectoryReporting {
     pub options: BlockOptions,
 }
 
-/// One life's counts.
+/// The state of one incarnation of the reporting actor.
 #[derive(Debug, Default)]
-pub struct Sending {
-    flying: usize,
-    turn: usize,
-    /// A cut is due after the pause for company.
+pub struct ReportingState {
+    in_flight: usize,
+    rotation: usize,
+    /// Whether a `Cut` is scheduled for the end of the batching delay.
     is_due: bool,
     /// Batches sent beyond what the ticks allow, up to [`QUICK_BATCHES_MAX`] and one tick's worth.
     excess: u32,
@@ -88,20 +88,20 @@ impl DirectoryReporting {
         ChildSpec::actor("directory", "DirectoryActor", move |_| (self.clone(), ()))
     }
 
-    /// Sends what waits, as far as batches may be on their way.
-    fn cut(&self, myself: &ActorRef<ReportingMsg>, state: &mut Sending) {
+    /// Sends the pending changes, up to the limit on batches in flight.
+    fn cut(&self, myself: &ActorRef<ReportingMsg>, state: &mut ReportingState) {
         self.reports.rearm();
-        while state.flying < self.options.batches_in_flight_max.max(1) {
-            state.turn = state.turn.wrapping_add(1);
+        while state.in_flight < self.options.batches_in_flight_max.max(1) {
+            state.rotation = state.rotation.wrapping_add(1);
             let now = self.clock.now();
-            let Some(batch) = self.reports.cut(self.node, state.turn, now) else {
+            let Some(batch) = self.reports.cut(self.node, state.rotation, now) else {
                 break;
             };
-            state.flying += 1;
-            state.excess = (state.excess + 1).min(QUICK_BATCHES_MAX + QUICK_BATCHES_A_TICK);
-            let proposed = tokio::time::timeout(PROPOSE, self.sink.propose(batch.bytes));
-            let (myself, lives) = (myself.clone(), batch.lives);
-            // Bounded by the number of batches in flight and by the time of one.
+            state.in_flight += 1;
+            state.excess = (state.excess + 1).min(QUICK_BATCHES_MAX + QUICK_BATCHES_PER_TICK);
+            let proposed = tokio::time::timeout(PROPOSE_TIMEOUT, self.sink.propose(batch.bytes));
+            let (myself, incarnations) = (myself.clone(), batch.incarnations);
+            // Bounded by the limit on batches in flight and by their timeout.
             tokio::spawn(async move {
                 let applied = match proposed.await {
                     Ok(Ok(applied)) => Some(applied),
@@ -112,37 +112,40 @@ impl DirectoryReporting {
                     Err(_) => None,
                 };
                 telemetry::count(telemetry::BATCHES_FAILED, u64::from(applied.is_none()));
-                let _ = myself.send_message(ReportingMsg::Settled { lives, applied });
+                let _ = myself.send_message(ReportingMsg::Settled {
+                    lives: incarnations,
+                    applied,
+                });
             });
         }
-        for ask in self.reports.pages() {
-            self.page(myself, ask);
+        for request in self.reports.pages() {
+            self.page(myself, request);
         }
     }
 
-    /// Has a shard tell a page of what it holds.
-    fn page(&self, myself: &ActorRef<ReportingMsg>, ask: PageRequest) {
+    /// Makes a shard report one page of its inventory.
+    fn page(&self, myself: &ActorRef<ReportingMsg>, request: PageRequest) {
         let (cache, reports, myself) = (
             self.cache.clone(),
             Arc::clone(&self.reports),
             myself.clone(),
         );
-        let deadline = self.clock.deadline(PAGE);
+        let deadline = self.clock.deadline(PAGE_TIMEOUT);
         // One for each shard at most, bounded by its deadline.
         tokio::spawn(async move {
-            let page = cache.tell_blocks(ask.shard, ask.from, ask.blocks_max, deadline);
-            let told = page.await.ok().map(|page| (page.life, page.next));
-            let has_come = told.is_some();
-            reports.paged(ask, told);
-            // A shard that gave no answer is asked again with the next tick, not at once.
-            if has_come {
+            let page = cache.tell_blocks(request.shard, request.from, request.blocks_max, deadline);
+            let response = page.await.ok().map(|page| (page.life, page.next));
+            let has_responded = response.is_some();
+            reports.paged(request, response);
+            // A shard that did not respond is retried at the next tick, not at once.
+            if has_responded {
                 let _ = myself.send_message(ReportingMsg::Paged);
             }
         });
     }
 
-    /// Cuts soon, so that changes that come together go together.
-    fn cut_soon(&self, myself: &ActorRef<ReportingMsg>, state: &mut Sending) {
+    /// Schedules a batch after the batching delay, so that changes close in time are sent together.
+    fn cut_soon(&self, myself: &ActorRef<ReportingMsg>, state: &mut ReportingState) {
         if !state.is_due {
             state.is_due = true;
             let mut pause = Duration::from_millis(self.options.report_ms);
@@ -165,25 +168,25 @@ impl Wake for ActorWaker {
 
 impl Actor for DirectoryReporting {
     type Msg = ReportingMsg;
-    type State = Sending;
+    type State = ReportingState;
     type Arguments = ();
 
     async fn pre_start(
         &self,
         myself: ActorRef<ReportingMsg>,
         (): (),
-    ) -> Result<Sending, ActorProcessingErr> {
+    ) -> Result<ReportingState, ActorProcessingErr> {
         self.reports.resume(self.clock.now());
         self.reports.attach(Box::new(ActorWaker(myself.clone())));
         myself.send_after(TICK, || ReportingMsg::Tick);
-        Ok(Sending::default())
+        Ok(ReportingState::default())
     }
 
     async fn handle(
         &self,
         myself: ActorRef<ReportingMsg>,
         message: ReportingMsg,
-        state: &mut Sending,
+        state: &mut ReportingState,
     ) -> Result<(), ActorProcessingErr> {
         match message {
             ReportingMsg::Woken { full: true } => self.cut(&myself, state),
@@ -192,10 +195,13 @@ impl Actor for DirectoryReporting {
                 state.is_due = false;
                 self.cut(&myself, state);
             }
-            ReportingMsg::Settled { lives, applied } => {
-                state.flying = state.flying.saturating_sub(1);
+            ReportingMsg::Settled {
+                lives: incarnations,
+                applied,
+            } => {
+                state.in_flight = state.in_flight.saturating_sub(1);
                 self.reports
-                    .settle(&lives, applied.as_ref(), self.clock.now());
+                    .settle(&incarnations, applied.as_ref(), self.clock.now());
                 match self.reports.has_more() {
                     (_, true) => self.cut(&myself, state),
                     (true, false) if self.reports.is_awaited() => self.cut(&myself, state),
@@ -205,7 +211,7 @@ impl Actor for DirectoryReporting {
             }
             ReportingMsg::Paged => self.cut(&myself, state),
             ReportingMsg::Tick => {
-                state.excess = state.excess.saturating_sub(QUICK_BATCHES_A_TICK);
+                state.excess = state.excess.saturating_sub(QUICK_BATCHES_PER_TICK);
                 if !state.is_due {
                     self.cut(&myself, state);
                 }

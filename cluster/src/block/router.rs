@@ -13,11 +13,11 @@ use ultrakv_actors::{
     BlockPut, CacheHandle, ChildSpec, Domain, LeasedBlock, PutError, RequestError, Stored,
 };
 use ultrakv_cache::{BlockAddress, BlockKey, Pin};
-use ultrakv_cluster_protocol::directory::{Accept, BlockHolder, Place, Prefix};
+use ultrakv_cluster_protocol::directory::{Accept, BlockHolder, Prefix, RecordLocation};
 use ultrakv_cluster_transport::peer::Callers;
 use ultrakv_wire::NodeId;
 
-use super::environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink, Standing};
+use super::environment::{BlockArenas, BlockLayout, DirectorySource, NodeAvailability, RecordSink};
 use super::feed::BlockReports;
 use super::fetch::{CODECS, Fetcher, FetcherParts, WantedBlock};
 use super::mover::{BlockMover, MoverParts};
@@ -31,12 +31,12 @@ use super::telemetry;
 use super::write::Writer;
 use crate::throttle::Throttle;
 
-/// Calls whose second hits are being copied here at one time.
+/// The limit on concurrent tasks that store local copies of blocks fetched a second time.
 const COPIERS_MAX: usize = 4;
-/// Time for those copies.
-const COPY: Duration = Duration::from_secs(10);
+/// The timeout of one such task.
+const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What blocks of many nodes are made of.
+/// The dependencies of the distributed block cache.
 #[derive(Clone)]
 pub struct BlockParts {
     /// This node.
@@ -45,26 +45,26 @@ pub struct BlockParts {
     pub cache: CacheHandle,
     /// Its clock.
     pub clock: Clock,
-    /// What its shards told; the same that the node's plan has as its watcher.
+    /// Its shards' pending changes. This must be the watcher in the node's plan.
     pub reports: Arc<BlockReports>,
     /// Its directory.
     pub directory: DirectorySource,
-    /// Where batches of the directory are agreed on.
+    /// Commits batches of directory records.
     pub sink: Arc<dyn RecordSink>,
-    /// Where blocks belong.
+    /// The blocks' target nodes.
     pub layout: Arc<dyn BlockLayout>,
-    /// Whose they are.
+    /// The mapping between domains and arenas.
     pub arenas: Arc<dyn BlockArenas>,
-    /// The way to other nodes.
+    /// Sends requests to other nodes.
     pub callers: Callers,
-    /// What jobs let it send.
+    /// The rate limit that jobs set on transfers.
     pub throttle: Arc<Throttle>,
     /// Limits.
     pub options: BlockOptions,
 }
 
 impl BlockParts {
-    /// The side that answers other nodes.
+    /// Creates the service that handles other nodes' requests.
     #[must_use]
     pub fn service(&self) -> BlockService {
         BlockService::new(ServiceParts {
@@ -79,13 +79,13 @@ impl BlockParts {
         })
     }
 
-    /// The side that doors use.
+    /// Creates the router that this node's client APIs use.
     #[must_use]
     pub fn router(&self) -> BlockRouter {
-        // Of what a peer takes a quarter is left: a half of it for answers that nobody needs any more, the rest for the mover and
-        // for questions that were withdrawn a moment ago.
+        // Leave a quarter of the peer's limit unused: half of it for requests whose response is no longer needed, and the rest for
+        // the mover and for recently cancelled requests.
         let peer_max = self.options.peer_requests_max;
-        let gates = Arc::new(PeerLimits::new(peer_max * 3 / 4, peer_max / 8));
+        let peer_limits = Arc::new(PeerLimits::new(peer_max * 3 / 4, peer_max / 8));
         let fetcher = FetcherParts {
             me: self.me,
             callers: Arc::clone(&self.callers),
@@ -93,19 +93,19 @@ impl BlockParts {
             layout: Arc::clone(&self.layout),
             reports: Arc::clone(&self.reports),
             options: self.options,
-            gates: Arc::clone(&gates),
+            peer_limits: Arc::clone(&peer_limits),
         };
         let inner = Arc::new(Inner {
             parts: self.clone(),
             fetcher: Arc::new(Fetcher::new(fetcher)),
-            writer: Writer::new(self, gates),
+            writer: Writer::new(self, peer_limits),
             seen: Mutex::default(),
             copiers: Arc::new(Semaphore::new(COPIERS_MAX)),
         });
         BlockRouter { inner }
     }
 
-    /// Gives the node's prefetch actor the way to other nodes that a router of these parts has. Once a node.
+    /// Connects the node's prefetch actor to other nodes through `router`. Call it once per node.
     pub fn prefetch_through(&self, router: &BlockRouter) {
         let sink = RouterSink(Arc::downgrade(&router.inner));
         self.cache.prefetch().connect(Arc::new(sink));
@@ -127,7 +127,7 @@ impl BlockParts {
         })
     }
 
-    /// The actor that tells the directory what the shards told, as a child of a supervisor.
+    /// Returns the actor that reports the shards' changes to the directory, as a supervisor child.
     #[must_use]
     pub fn reporting(&self) -> ChildSpec {
         let reporting = DirectoryReporting {
@@ -150,7 +150,7 @@ impl fmt::Debug for BlockParts {
     }
 }
 
-/// The cluster's blocks; clones are the same one.
+/// Reads and writes blocks across the cluster. Clones share the same state.
 #[derive(Clone)]
 pub struct BlockRouter {
     pub(super) inner: Arc<Inner>,
@@ -165,10 +165,10 @@ pub(super) struct Inner {
 }
 
 impl BlockRouter {
-    /// How many leading blocks of a chain are cached somewhere. A hint; it costs no hop.
+    /// Returns how many leading blocks of a chain are cached on any node. The result is a hint, and needs no network request.
     ///
     /// # Errors
-    /// When this node's cache gave no answer; the caller computes as if none were.
+    /// If this node's cache did not respond; the caller proceeds as if none were cached.
     pub async fn match_prefix(
         &self,
         domain: &Domain,
@@ -181,10 +181,10 @@ impl BlockRouter {
         Ok(here + self.inner.listed(rest))
     }
 
-    /// Each of these blocks, where it is cached somewhere.
+    /// Reads each of these blocks from any node that has it.
     ///
     /// # Errors
-    /// When this node's cache gave no answer; the caller treats all as missing.
+    /// If this node's cache did not respond; the caller treats all blocks as missing.
     pub async fn get(
         &self,
         domain: &Domain,
@@ -194,16 +194,16 @@ impl BlockRouter {
         let inner = &self.inner;
         let blocks = inner.parts.cache.get(domain, addresses, deadline).await?;
         let (wants, order) = (inner.wants(addresses, &blocks), Order::Loose);
-        inner.tell_demand(domain, addresses, (&blocks, &wants), order);
+        inner.report_demand(domain, addresses, (&blocks, &wants), order);
         Ok(inner
             .fill(domain, addresses, (order, deadline), (blocks, wants))
             .await)
     }
 
-    /// The leading blocks of a chain that are cached somewhere.
+    /// Reads the leading blocks of a chain that are cached on any node.
     ///
     /// # Errors
-    /// When this node's cache gave no answer; the caller computes as if none were.
+    /// If this node's cache did not respond; the caller proceeds as if none were cached.
     pub async fn get_prefix(
         &self,
         domain: &Domain,
@@ -220,12 +220,12 @@ impl BlockRouter {
         }
         blocks.truncate(end);
         let wants = inner.wants(chain, &blocks);
-        inner.tell_demand(domain, chain, (&blocks, &wants), Order::Chain);
+        inner.report_demand(domain, chain, (&blocks, &wants), Order::Chain);
         let found = inner.fill(domain, chain, (Order::Chain, deadline), (blocks, wants));
         Ok(found.await.into_iter().map_while(|block| block).collect())
     }
 
-    /// Stores a block. When this returns it can be read from here, and from everywhere once its record is agreed on, some
+    /// Stores a block. When this returns it can be read from here, and from everywhere once its directory record is committed, some
     /// milliseconds later; see [`Ack::Committed`].
     ///
     /// # Errors
@@ -239,12 +239,12 @@ impl BlockRouter {
         self.put_with(domain, put, Ack::default(), deadline).await
     }
 
-    /// Stores a block at the nodes that its slot is for, and answers as asked. For chains, see [`super::ChainWriter`].
+    /// Stores a block on its slot's target nodes, and returns when `ack` is satisfied. For chains, see [`super::ChainWriter`].
     ///
-    /// `Copies` says in how many places it is when this returns.
+    /// `Copies` has the number of nodes that hold the block when this returns.
     ///
     /// # Errors
-    /// When it fits nowhere, when everything is in use, or when no answer came: it may then be stored or not.
+    /// If the block fits on no node, or all capacity is in use. Also if no response arrived, in which case it may or may not be stored.
     pub async fn put_with(
         &self,
         domain: &Domain,
@@ -256,25 +256,25 @@ impl BlockRouter {
     }
 }
 
-/// What the order of a request's blocks says.
+/// How the blocks of a request are related.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Order {
-    /// Nothing.
+    /// They are unrelated.
     Loose,
     /// They are a whole chain, from its root.
     Chain,
 }
 
 impl Order {
-    /// The block before the one at a place of the request, and how many are before it, where that is known.
-    fn before(self, addresses: &[BlockAddress], place: usize) -> (Option<BlockKey>, u32) {
+    /// Returns the parent and the depth of the block at an index of the request, if they are known.
+    fn before(self, addresses: &[BlockAddress], index: usize) -> (Option<BlockKey>, u32) {
         if self == Self::Loose {
             return (None, 0);
         }
-        let parent = place.checked_sub(1).and_then(|at| addresses.get(at));
+        let parent = index.checked_sub(1).and_then(|at| addresses.get(at));
         (
             parent.map(|parent| parent.key),
-            u32::try_from(place).unwrap_or(u32::MAX),
+            u32::try_from(index).unwrap_or(u32::MAX),
         )
     }
 }
@@ -288,13 +288,16 @@ impl Inner {
         let mut found = Prefix::default();
         let directory = (self.parts.directory)();
         directory.longest_prefix(chain, Accept::codecs(&CODECS), &mut found);
-        // Nodes that are down hold nothing: the prefix ends where nobody else has a block.
+        // Nodes that are down do not count as holders: the prefix ends at the first block that no other node has.
         let mut blocks = 0;
         for run in found.runs() {
             let held = found.holders(run).iter().fold(0_u16, |held, holder| {
-                let node = found.lives().get(holder.life).map(|life| life.node);
-                let is_there = node.is_some_and(|node| self.is_there(node));
-                held | if is_there { holder.held } else { 0 }
+                let node = found
+                    .lives()
+                    .get(holder.life)
+                    .map(|incarnation| incarnation.node);
+                let is_available = node.is_some_and(|node| self.is_available(node));
+                held | if is_available { holder.held } else { 0 }
             });
             let leading = usize::try_from(held.trailing_ones()).unwrap_or(0);
             blocks += leading.min(run.blocks);
@@ -305,12 +308,12 @@ impl Inner {
         // What this node stored elsewhere a moment ago may not be listed yet.
         let rest = chain.get(blocks..).unwrap_or_default();
         let known = rest.iter().take_while(|address| {
-            let brought = self.writer.brought(&address.key);
-            brought.is_some_and(|node| self.is_there(node))
+            let written_to = self.writer.recent_writes(&address.key);
+            written_to.is_some_and(|node| self.is_available(node))
                 || self
-                    .others(address)
+                    .other_holders(address)
                     .iter()
-                    .any(|holder| self.is_there(holder.life.node))
+                    .any(|holder| self.is_available(holder.life.node))
         });
         blocks + known.count()
     }
@@ -321,49 +324,49 @@ impl Inner {
     }
 
     pub(super) fn is_writable(&self, node: NodeId) -> bool {
-        self.parts.layout.standing(node) == Standing::Up
+        self.parts.layout.standing(node) == NodeAvailability::Up
     }
 
-    pub(super) fn is_there(&self, node: NodeId) -> bool {
-        node == self.parts.me || self.parts.layout.standing(node) != Standing::Down
+    pub(super) fn is_available(&self, node: NodeId) -> bool {
+        node == self.parts.me || self.parts.layout.standing(node) != NodeAvailability::Down
     }
 
-    /// Who else holds a block, as the directory says.
-    pub(super) fn others(&self, address: &BlockAddress) -> Vec<BlockHolder> {
+    /// Returns the other nodes that hold a block, according to the directory.
+    pub(super) fn other_holders(&self, address: &BlockAddress) -> Vec<BlockHolder> {
         let directory = (self.parts.directory)();
-        let mut holders = directory.holders(Place::of(address));
+        let mut holders = directory.holders(RecordLocation::of(address));
         holders.retain(|holder| {
             holder.life.node != self.parts.me && CODECS.contains(&holder.form.codec())
         });
         holders
     }
 
-    /// What is to be asked of others beside the blocks that are here, by place.
+    /// Returns the blocks that are not local and may be fetched from other nodes, each with its index.
     pub(super) fn wants<B>(
         &self,
         addresses: &[BlockAddress],
         here: &[Option<B>],
     ) -> Vec<(usize, WantedBlock)> {
         let mut wants = Vec::new();
-        for (place, (address, here)) in addresses.iter().zip(here).enumerate() {
+        for (index, (address, here)) in addresses.iter().zip(here).enumerate() {
             if here.is_none() {
-                let holders = self.others(address);
-                let brought = self.writer.brought(&address.key);
-                if !holders.is_empty() || brought.is_some() {
+                let holders = self.other_holders(address);
+                let written_to = self.writer.recent_writes(&address.key);
+                if !holders.is_empty() || written_to.is_some() {
                     let address = *address;
                     let want = WantedBlock {
                         address,
                         holders,
-                        brought,
+                        written_to,
                     };
-                    wants.push((place, want));
+                    wants.push((index, want));
                 }
             }
         }
         wants
     }
 
-    /// The same blocks with what others gave.
+    /// Fetches the wanted blocks from other nodes, and fills them into `blocks`.
     pub(super) async fn fill(
         self: &Arc<Self>,
         domain: &Domain,
@@ -374,15 +377,15 @@ impl Inner {
         if wants.is_empty() {
             return blocks;
         }
-        let (places, wants): (Vec<usize>, Vec<WantedBlock>) = wants.into_iter().unzip();
+        let (indices, wants): (Vec<usize>, Vec<WantedBlock>) = wants.into_iter().unzip();
         let fetched = self.fetcher.fetch(domain, &wants, deadline).await;
         let mut copies = Vec::new();
-        for (place, block) in places.into_iter().zip(fetched) {
-            if let (Some(block), Some(address)) = (&block, addresses.get(place)) {
-                let before = order.before(addresses, place);
-                self.note(domain, address, before, block, &mut copies);
+        for (index, block) in indices.into_iter().zip(fetched) {
+            if let (Some(block), Some(address)) = (&block, addresses.get(index)) {
+                let before = order.before(addresses, index);
+                self.record_fetch(domain, address, before, block, &mut copies);
             }
-            if let Some(to) = blocks.get_mut(place) {
+            if let Some(to) = blocks.get_mut(index) {
                 *to = block;
             }
         }
@@ -390,8 +393,8 @@ impl Inner {
         blocks
     }
 
-    /// Notes a fetched block; at its second time it is to be stored here too.
-    fn note(
+    /// Records a fetched block. On its second fetch, adds it to the `copies` to store locally.
+    fn record_fetch(
         &self,
         domain: &Domain,
         address: &BlockAddress,
@@ -414,24 +417,24 @@ impl Inner {
         }
     }
 
-    /// Stores copies here, in the order of their chain, beside the answer. What finds no room is no loss.
+    /// Stores copies locally in the background, in chain order. Copies for which there is no capacity are skipped.
     fn copy(self: &Arc<Self>, domain: Domain, copies: Vec<BlockPut>) {
         if copies.is_empty() {
             return;
         }
-        let Ok(turn) = Arc::clone(&self.copiers).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.copiers).try_acquire_owned() else {
             return;
         };
         let (cache, clock) = (self.parts.cache.clone(), self.parts.clock.clone());
-        // Bounded by the number of turns and by its deadline.
+        // Bounded by the number of permits and by its deadline.
         tokio::spawn(async move {
-            let deadline = clock.deadline(COPY);
+            let deadline = clock.deadline(COPY_TIMEOUT);
             for put in copies {
                 let stored = cache.put(&domain, put, deadline).await;
                 let is_new = matches!(stored, Ok(Stored::Copies(_)));
                 telemetry::count(telemetry::COPIED, u64::from(is_new));
             }
-            drop(turn);
+            drop(permit);
         });
     }
 }

@@ -14,7 +14,7 @@ use ultrakv_actors::{
     CacheHandle, Domain, DomainTag, Encoding, LeasedBlock, PutError, RequestError, Stored,
 };
 use ultrakv_cache::{EffectiveDomain, PinOutcome, PutRefusal};
-use ultrakv_cluster_transport::peer::{Parcel, Refused};
+use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits, WireError};
 
@@ -22,23 +22,23 @@ use super::environment::{BlockArenas, DirectorySource, RecordSink};
 use super::feed::BlockReports;
 use super::message::{
     ActionRequest, BlockAction, BlockReadRequest, BlockReadResponse, BlockWriteRequest, Code,
-    CodesResponse, Found, Packed, ProbeResponse, Unreadable, pack_found, pin_of, unpack_brought,
-    unpack_places,
+    CodesResponse, Found, MalformedList, Packed, ProbeResponse, pack_found, pin_of,
+    unpack_addresses, unpack_puts,
 };
 use super::options::BlockOptions;
 use super::telemetry;
 use super::write::{committed, count_offered};
 
-/// Peers whose requests are counted at one time; those that ask nothing are forgotten first.
+/// The limit on peers whose requests are tracked at once. Idle peers are dropped first.
 const PEERS_MAX: usize = 256;
-/// The longest time that a request is worked on, whatever its sender wishes.
+/// The limit on a request's processing time, whatever timeout its sender gives.
 const WITHIN_MS_MAX: u32 = 30_000;
-/// Bytes gathered for answers at one time, in KiB: half a gibibyte.
+/// The limit on bytes concatenated for responses at once, in KiB: 512 MiB.
 const GATHER_KIB_MAX: usize = 512 << 10;
-/// Answers up to this are put together where the caller stands.
+/// Responses up to this size are concatenated inline, not on a blocking thread.
 const GATHER_INLINE_BYTES_MAX: usize = 256 << 10;
 
-/// Answers [`Kind::BlockRead`], [`Kind::BlockWrite`] and [`Kind::BlockAsk`].
+/// Serves [`Kind::BlockRead`], [`Kind::BlockWrite`] and [`Kind::BlockAsk`].
 #[derive(Clone)]
 pub struct BlockService {
     inner: Arc<Inner>,
@@ -57,7 +57,7 @@ struct Inner {
     gather: Arc<Semaphore>,
 }
 
-/// What a service is made of.
+/// The dependencies of a [`BlockService`].
 pub(super) struct ServiceParts {
     pub(super) me: NodeId,
     pub(super) cache: CacheHandle,
@@ -69,7 +69,7 @@ pub(super) struct ServiceParts {
     pub(super) options: BlockOptions,
 }
 
-/// A domain of which only the arena counts: blocks are named by keys, which nobody derives here.
+/// Returns a domain with only its arena and tag set. Requests carry block keys, so none is derived here.
 pub(crate) const fn domain_of(tag: DomainTag, arena: ultrakv_cache::ArenaId) -> Domain {
     Domain::new(EffectiveDomain::from_bytes([0; 32]), arena, tag)
 }
@@ -102,22 +102,22 @@ impl BlockService {
         }
     }
 
-    /// Answers one request of a peer.
+    /// Serves one request of a peer.
     ///
     /// # Errors
-    /// When it cannot be read, is of another kind, or too much is under way for this peer: the refusal as it travels.
-    pub async fn serve(&self, peer: NodeId, ask: Parcel) -> Result<Parcel, Refused> {
+    /// The refusal to send back, if the request is malformed or of another kind, or the peer has too many in progress.
+    pub async fn serve(&self, peer: NodeId, request: PeerMessage) -> Result<PeerMessage, Refused> {
         let inner = &self.inner;
-        let Some(_turn) = inner.turn(peer) else {
+        let Some(_permit) = inner.acquire_permit(peer) else {
             telemetry::count(telemetry::REFUSED, 1);
             return Err(busy(
                 "this node works on as many block requests of yours as it may",
             ));
         };
-        match ask.kind {
-            Kind::BlockRead => inner.read(&ask).await,
-            Kind::BlockWrite => inner.write(&ask).await,
-            Kind::BlockAsk => inner.act(&ask).await,
+        match request.kind {
+            Kind::BlockRead => inner.read(&request).await,
+            Kind::BlockWrite => inner.write(&request).await,
+            Kind::BlockAsk => inner.act(&request).await,
             kind => Err(Refused {
                 code: "kind_unexpected".to_owned(),
                 message: format!("a request of kind {kind:?} is none about blocks"),
@@ -136,22 +136,22 @@ impl std::fmt::Debug for BlockService {
 }
 
 impl Inner {
-    /// A peer's turn; none when it has as many as it may.
-    fn turn(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
-        let turns = self
+    /// Acquires a request permit for a peer; `None` if the peer is at its limit.
+    fn acquire_permit(&self, peer: NodeId) -> Option<OwnedSemaphorePermit> {
+        let permits = self
             .options
             .peer_requests_max
             .clamp(1, Semaphore::MAX_PERMITS);
         let mut peers = self.peers.lock();
         if !peers.contains_key(&peer) && peers.len() >= PEERS_MAX {
-            peers.retain(|_, turn| turn.available_permits() < turns);
+            peers.retain(|_, permit| permit.available_permits() < permits);
             if peers.len() >= PEERS_MAX {
                 return None;
             }
         }
         let semaphore = peers
             .entry(peer)
-            .or_insert_with(|| Arc::new(Semaphore::new(turns)));
+            .or_insert_with(|| Arc::new(Semaphore::new(permits)));
         Arc::clone(semaphore).try_acquire_owned().ok()
     }
 
@@ -160,11 +160,11 @@ impl Inner {
         self.clock.deadline(within)
     }
 
-    async fn read(&self, ask: &Parcel) -> Result<Parcel, Refused> {
-        let header: BlockReadRequest = ask.header().map_err(unreadable)?;
-        let addresses = unpack_places(&header.places).map_err(|_| no_list())?;
-        // Before the shards are asked: a block that appears after this is in a later report.
-        let lives = self.reports.marks();
+    async fn read(&self, request: &PeerMessage) -> Result<PeerMessage, Refused> {
+        let header: BlockReadRequest = request.header().map_err(unreadable)?;
+        let addresses = unpack_addresses(&header.places).map_err(|_| malformed_list())?;
+        // Take the marks before querying the shards, so that a block that appears after this is in a later report.
+        let incarnations = self.reports.marks();
         let arena = self.arenas.arena(header.domain);
         let blocks = match arena {
             None => None,
@@ -178,15 +178,15 @@ impl Inner {
         };
         let Some(blocks) = blocks else {
             let found = vec![Found::Unsure; addresses.len()];
-            return self.answer_read(&found, lives, Bytes::new());
+            return self.read_response(&found, incarnations, Bytes::new());
         };
         let (mut found, lent) = choose(blocks, &header, self.options.frame_bytes_max);
         found.resize(addresses.len(), Found::Later);
         let payload = self.gather(lent).await?;
-        self.answer_read(&found, lives, payload)
+        self.read_response(&found, incarnations, payload)
     }
 
-    /// How many of these blocks to look up for one frame, so that none is read from another tier only to be asked for again.
+    /// Returns how many of these blocks to look up for one frame, so that none is read from another tier only to be requested again.
     fn frame_length(&self, addresses: &[ultrakv_cache::BlockAddress]) -> usize {
         if !self.cache.has_other_tiers() {
             return addresses.len();
@@ -200,28 +200,28 @@ impl Inner {
         fitting.count()
     }
 
-    fn answer_read(
+    fn read_response(
         &self,
         found: &[Found],
-        lives: Vec<super::message::ShardMark>,
+        incarnations: Vec<super::message::ShardMark>,
         payload: Bytes,
-    ) -> Result<Parcel, Refused> {
-        let answer = BlockReadResponse {
+    ) -> Result<PeerMessage, Refused> {
+        let response = BlockReadResponse {
             found: pack_found(found),
-            lives,
+            lives: incarnations,
         };
-        Parcel::new(Kind::Answer, &answer, payload).map_err(unreadable)
+        PeerMessage::new(Kind::Answer, &response, payload).map_err(unreadable)
     }
 
-    /// The blocks' bytes one after the other. One block is handed on as it lies, and its lease lasts until it was sent;
-    /// several are copied together, which a frame's one payload asks for.
+    /// Concatenates the blocks' bytes. A single block is passed on without copying, and stays leased until it is sent. Several are
+    /// copied, since a frame has one payload.
     async fn gather(&self, mut blocks: Vec<LeasedBlock>) -> Result<Bytes, Refused> {
         if blocks.len() <= 1 {
             return Ok(blocks.pop().map(|block| block.payload).unwrap_or_default());
         }
         let bytes: usize = blocks.iter().map(|block| block.payload.len()).sum();
         let kib = bytes.div_ceil(1 << 10).min(GATHER_KIB_MAX);
-        let room = Arc::clone(&self.gather)
+        let permit = Arc::clone(&self.gather)
             .try_acquire_many_owned(u32::try_from(kib).unwrap_or(u32::MAX))
             .map_err(|_| busy("this node gathers as many bytes for answers as it may"))?;
         let copy = move || {
@@ -231,7 +231,7 @@ impl Inner {
             }
             Bytes::from_owner(Gathered {
                 bytes: gathered,
-                _room: room,
+                _permit: permit,
             })
         };
         if bytes <= GATHER_INLINE_BYTES_MAX {
@@ -241,19 +241,19 @@ impl Inner {
         gathered.map_err(|_| busy("this node is stopping"))
     }
 
-    async fn write(&self, ask: &Parcel) -> Result<Parcel, Refused> {
-        let header: BlockWriteRequest = ask.header().map_err(unreadable)?;
-        let blocks = unpack_brought(&header.blocks, &ask.payload).map_err(|_| no_list())?;
+    async fn write(&self, request: &PeerMessage) -> Result<PeerMessage, Refused> {
+        let header: BlockWriteRequest = request.header().map_err(unreadable)?;
+        let blocks = unpack_puts(&header.blocks, &request.payload).map_err(|_| malformed_list())?;
         let deadline = self.deadline(header.within_ms);
         let Some(arena) = self.arenas.arena(header.domain) else {
-            return answer_codes(&vec![Code::NotAdmitted; blocks.len()]);
+            return codes_response(&vec![Code::NotAdmitted; blocks.len()]);
         };
         let encoding = <[u8; 6]>::try_from(&*header.encoding.0).ok();
         let encoding = encoding.and_then(Encoding::unpack).unwrap_or_default();
         let domain = domain_of(header.domain, arena).for_made(encoding);
         count_offered((&self.cache, &self.reports), &domain, &blocks, deadline).await;
         let mut codes = Vec::with_capacity(blocks.len());
-        // In order, so that a parent that comes along is here before its child.
+        // Store in order, so that a parent in the same request precedes its child.
         for put in blocks {
             let address = put.address;
             let stored = self.cache.put(&domain, put, deadline).await;
@@ -268,15 +268,15 @@ impl Inner {
             }
             codes.push(code);
         }
-        answer_codes(&codes)
+        codes_response(&codes)
     }
 
-    async fn act(&self, ask: &Parcel) -> Result<Parcel, Refused> {
-        let header: ActionRequest = ask.header().map_err(unreadable)?;
-        let addresses = unpack_places(&header.places).map_err(|_| no_list())?;
+    async fn act(&self, request: &PeerMessage) -> Result<PeerMessage, Refused> {
+        let header: ActionRequest = request.header().map_err(unreadable)?;
+        let addresses = unpack_addresses(&header.places).map_err(|_| malformed_list())?;
         let deadline = self.deadline(header.within_ms);
         let Some(arena) = self.arenas.arena(header.domain) else {
-            return answer_codes(&vec![Code::Absent; addresses.len()]);
+            return codes_response(&vec![Code::Absent; addresses.len()]);
         };
         let domain = domain_of(header.domain, arena);
         if let BlockAction::Probe {
@@ -285,15 +285,15 @@ impl Inner {
         } = header.act
         {
             if let Some((node, first)) = stored_at.zip(addresses.first()) {
-                self.reports.announced.lock().note(first.key, node);
+                self.reports.announced.lock().record(first.key, node);
             }
             let response = self.probe(&domain, &addresses, turnover, deadline).await;
             let response = response.map_err(|error| busy(&error.to_string()))?;
-            return Parcel::new(Kind::Answer, &response, Bytes::new()).map_err(unreadable);
+            return PeerMessage::new(Kind::Answer, &response, Bytes::new()).map_err(unreadable);
         }
         let done = act_here(&self.cache, &domain, header.act, &addresses, deadline).await;
         let codes = done.unwrap_or_else(|_| vec![Code::Unsure; addresses.len()]);
-        answer_codes(&codes)
+        codes_response(&codes)
     }
 
     async fn probe(
@@ -326,8 +326,8 @@ impl Inner {
     }
 }
 
-/// Does something with blocks of a domain that are here. Removal and pins do not look at domains, so it is asked first
-/// whose the blocks are.
+/// Applies an action to a domain's local blocks. Removal and pinning ignore domains, so this first checks that the blocks belong to
+/// the domain.
 pub(super) async fn act_here(
     cache: &CacheHandle,
     domain: &Domain,
@@ -341,7 +341,7 @@ pub(super) async fn act_here(
         return Ok(held.into_iter().map(code).collect());
     }
     if let BlockAction::Expect(ms) = act {
-        // Keys are secrets, and a hint changes nothing that anybody can read: whose they are need not be asked.
+        // Keys are secret, and a hint changes nothing readable, so the blocks' domain need not be checked.
         cache.expect(domain, addresses, ms, deadline).await?;
         return Ok(vec![Code::Done; addresses.len()]);
     }
@@ -349,7 +349,7 @@ pub(super) async fn act_here(
     if let Some(disk) = disk {
         disk.loaded(deadline).await?;
     }
-    // Before the host is asked too, or a block that is demoted from a GPU meanwhile would be found in neither place.
+    // Also check the other tiers before host memory, or a block that is demoted from a GPU meanwhile would be found in neither.
     let mut found = Vec::with_capacity(addresses.len());
     for address in addresses {
         found.push(cache.holds_outside(domain, &address.key, false));
@@ -359,7 +359,7 @@ pub(super) async fn act_here(
     for (is_found, is_found_later) in found.iter_mut().zip(later) {
         *is_found |= is_found_later;
     }
-    let theirs: Vec<_> = addresses
+    let owned: Vec<_> = addresses
         .iter()
         .zip(&found)
         .filter(|(_, is_found)| **is_found)
@@ -367,17 +367,17 @@ pub(super) async fn act_here(
         .collect();
     let mut codes = match act {
         BlockAction::Remove => {
-            cache.remove(domain, &theirs, deadline).await?;
+            cache.remove(domain, &owned, deadline).await?;
             // A block that is not found may still have to be erased on disk, if an earlier attempt failed.
-            if let Some(disk) = disk.filter(|_| theirs.len() < addresses.len()) {
+            if let Some(disk) = disk.filter(|_| owned.len() < addresses.len()) {
                 let keys = addresses.iter().map(|address| address.key).collect();
                 disk.erase(keys, deadline).await?;
             }
-            vec![Code::Done; theirs.len()]
+            vec![Code::Done; owned.len()]
         }
         BlockAction::Pin(number) => {
             let pin = pin_of(number).unwrap_or_default();
-            let outcomes = cache.pin(domain, &theirs, pin, deadline).await?;
+            let outcomes = cache.pin(domain, &owned, pin, deadline).await?;
             outcomes.into_iter().map(code_of_pin).collect()
         }
         BlockAction::Lease(_) | BlockAction::Expect(_) | BlockAction::Probe { .. } => Vec::new(),
@@ -414,14 +414,17 @@ const fn code_of_pin(outcome: PinOutcome) -> Code {
     }
 }
 
-/// What an answer says of each block, and those whose bytes it has.
+/// Returns the result for each block of a read, and the blocks whose bytes fit in the response.
 fn choose(
     blocks: Vec<Option<LeasedBlock>>,
-    ask: &BlockReadRequest,
+    request: &BlockReadRequest,
     frame_bytes_max: u64,
 ) -> (Vec<Found>, Vec<LeasedBlock>) {
-    let lane_bytes_max = u64::from(Limits::BULK.payload_bytes_max);
-    let bytes_max = ask.bytes_max.min(frame_bytes_max).min(lane_bytes_max);
+    let transport_bytes_max = u64::from(Limits::BULK.payload_bytes_max);
+    let bytes_max = request
+        .bytes_max
+        .min(frame_bytes_max)
+        .min(transport_bytes_max);
     let mut bytes = 0_u64;
     let mut lent = Vec::new();
     let found = blocks.into_iter().map(|block| {
@@ -429,7 +432,7 @@ fn choose(
             return Found::Absent;
         };
         let length = block.header.payload_bytes;
-        if !ask.codecs.contains(&block.header.codec.code()) || length > lane_bytes_max {
+        if !request.codecs.contains(&block.header.codec.code()) || length > transport_bytes_max {
             return Found::Unsure;
         }
         if bytes > 0 && bytes.saturating_add(length) > bytes_max {
@@ -449,7 +452,7 @@ pub(super) const fn code_of(stored: &Result<Stored, PutError>) -> Code {
         Ok(Stored::Known) => Code::Known,
         Ok(Stored::NotAdmitted) => Code::NotAdmitted,
         Err(PutError::Refused(PutRefusal::TooLarge)) => Code::TooLarge,
-        Err(PutError::Refused(PutRefusal::NoRoom)) => Code::NoRoom,
+        Err(PutError::Refused(PutRefusal::NoRoom)) => Code::NoCapacity,
         Err(PutError::Refused(PutRefusal::Quota)) => Code::Quota,
         Err(PutError::Refused(PutRefusal::PinQuota)) => Code::PinQuota,
         Err(PutError::Refused(PutRefusal::Malformed)) => Code::Malformed,
@@ -457,17 +460,17 @@ pub(super) const fn code_of(stored: &Result<Stored, PutError>) -> Code {
     }
 }
 
-fn answer_codes(codes: &[Code]) -> Result<Parcel, Refused> {
-    let answer = CodesResponse {
+fn codes_response(codes: &[Code]) -> Result<PeerMessage, Refused> {
+    let response = CodesResponse {
         codes: Code::pack(codes),
     };
-    Parcel::new(Kind::Answer, &answer, Bytes::new()).map_err(unreadable)
+    PeerMessage::new(Kind::Answer, &response, Bytes::new()).map_err(unreadable)
 }
 
-/// Gathered bytes, counted until they were sent.
+/// A concatenated payload, which holds its memory permit until it has been sent.
 struct Gathered {
     bytes: BytesMut,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl AsRef<[u8]> for Gathered {
@@ -484,10 +487,10 @@ fn busy(message: &str) -> Refused {
     }
 }
 
-fn no_list() -> Refused {
+fn malformed_list() -> Refused {
     Refused {
         code: "blocks_unreadable".to_owned(),
-        message: Unreadable.to_string(),
+        message: MalformedList.to_string(),
         hint: "report it with the versions of both nodes".to_owned(),
     }
 }

@@ -4,22 +4,22 @@ use serde::{Deserialize, Serialize};
 
 use super::message::Code;
 
-/// How often other nodes refused a block, by what they lack. All of these are tried again.
+/// Counts of blocks that other nodes refused, by the resource that they lacked. All of these are retried.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lacks {
-    /// Room: all that is there is leased, pinned or kept.
+pub struct Shortfall {
+    /// Refusals for lack of capacity: all data there is leased, pinned or kept.
     pub room: u64,
-    /// Room for hard pins.
+    /// Refusals for lack of capacity for hard pins.
     pub pin_room: u64,
-    /// Quota of the block's service.
+    /// Refusals because the block's service has used up its quota.
     pub quota: u64,
 }
 
-impl Lacks {
-    /// Notes what a node answered.
-    pub(super) const fn note(&mut self, code: Code) {
+impl Shortfall {
+    /// Counts a node's response code.
+    pub(super) const fn record(&mut self, code: Code) {
         match code {
-            Code::NoRoom => self.room += 1,
+            Code::NoCapacity => self.room += 1,
             Code::PinQuota => self.pin_room += 1,
             Code::Quota => self.quota += 1,
             _ => {}
@@ -32,16 +32,16 @@ impl Lacks {
         self.quota += other.quota;
     }
 
-    /// The same for people, without the numbers, which change all the time; empty while nothing is lacking.
+    /// Describes the lacking resources for operators, without the counts, which change constantly. Empty if nothing is lacking.
     #[must_use]
     pub fn reason(&self) -> String {
-        let lacks = [
+        let shortfall = [
             (self.room, "other nodes are full of leased or pinned data"),
             (self.pin_room, "other nodes are at their pin limit"),
             (self.quota, "a service has used up its quota elsewhere"),
         ];
-        let said = lacks.into_iter().filter(|(count, _)| *count > 0);
-        said.map(|(_, why)| why).collect::<Vec<_>>().join("; ")
+        let present = shortfall.into_iter().filter(|(count, _)| *count > 0);
+        present.map(|(_, why)| why).collect::<Vec<_>>().join("; ")
     }
 }
 
@@ -50,27 +50,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_lacking_is_said_once_and_fits_a_jobs_reason() {
-        let mut lacks = Lacks::default();
-        lacks.note(Code::Done);
-        lacks.note(Code::Unsure);
-        assert_eq!(lacks.reason(), "");
-        lacks.note(Code::PinQuota);
-        lacks.note(Code::PinQuota);
-        assert_eq!(lacks.reason(), "other nodes are at their pin limit");
-        lacks.note(Code::NoRoom);
-        lacks.note(Code::Quota);
-        let mut all = lacks;
-        all.add(lacks);
+    fn reason_names_each_shortfall_once_and_fits_a_job_record() {
+        let mut shortfall = Shortfall::default();
+        shortfall.record(Code::Done);
+        shortfall.record(Code::Unsure);
+        assert_eq!(shortfall.reason(), "");
+        shortfall.record(Code::PinQuota);
+        shortfall.record(Code::PinQuota);
+        assert_eq!(shortfall.reason(), "other nodes are at their pin limit");
+        shortfall.record(Code::NoCapacity);
+        shortfall.record(Code::Quota);
+        let mut all = shortfall;
+        all.add(shortfall);
         assert_eq!((all.room, all.pin_room, all.quota), (2, 4, 2));
-        let told = format!(
+        let reason = format!(
             "{}; {}",
             ultrakv_cluster_protocol::rebalance::DRAIN_BLOCKS,
             all.reason()
         );
         assert!(
-            told.len() <= ultrakv_cluster_protocol::metadata::TEXT_BYTES_MAX,
-            "{told}"
+            reason.len() <= ultrakv_cluster_protocol::metadata::TEXT_BYTES_MAX,
+            "{reason}"
         );
     }
 }

@@ -16,12 +16,12 @@ use ultrakv_cache::BlockAddress;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
-use super::environment::Standing;
-use super::message::{ActionRequest, BlockAction, NAMES_MAX, ProbeResponse, pack_places};
+use super::environment::NodeAvailability;
+use super::message::{ActionRequest, BlockAction, NAMES_MAX, ProbeResponse, pack_addresses};
 use super::router::Inner;
 
-/// How long a peer has for a probe. By then the directory lists what the probe would have found.
-const PROBE_WITHIN: Duration = Duration::from_millis(250);
+/// The timeout of a probe. By then the directory lists what the probe would have found.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// A probe names this many blocks before the first missing one, to find those that were evicted, and at first as many after it.
 const WINDOW_BLOCKS: usize = 64;
 /// Enough to follow a chain of the greatest length, none of which is listed.
@@ -104,7 +104,8 @@ impl Inner {
         Ok(survey)
     }
 
-    /// The holders of the block before depth `first` by the directory alone, for when it `is_here` or there is none.
+    /// Finds the holders of the block before depth `first` from the directory alone. For use when that block is local (`is_here`),
+    /// or there is none.
     pub(super) fn survey_parent(
         &self,
         chain: &[BlockAddress],
@@ -133,10 +134,10 @@ impl Inner {
         let Some(address) = chain.get(depth) else {
             return false;
         };
-        for holder in self.others(address) {
+        for holder in self.other_holders(address) {
             let node = holder.life.node;
-            // A node that holds the block before has been checked.
-            let is_up = || depth > 0 && survey.holds(node, depth - 1) || self.is_there(node);
+            // A node that holds the previous block is already known to be available.
+            let is_up = || depth > 0 && survey.holds(node, depth - 1) || self.is_available(node);
             if !survey.was_probed(node, depth) && is_up() {
                 survey.set(node, depth, true);
             }
@@ -174,12 +175,12 @@ impl Inner {
                 .iter()
                 .map(|node| self.probe(*node, domain, blocks, None, deadline));
             for (node, response) in nodes.iter().zip(join_all(probes).await) {
-                // Without a response, the directory's records of the node stand.
+                // Without a response, the directory's records for the node remain valid.
                 let depths = response
                     .as_ref()
                     .map_or(survey.end..survey.end + 1, |_| window.clone());
                 if let Some(response) = response {
-                    self.learn(survey, (*node, response), blocks, window.start);
+                    self.apply_probe(survey, (*node, response), blocks, window.start);
                 }
                 survey.probed.push((*node, depths));
             }
@@ -190,7 +191,7 @@ impl Inner {
         }
     }
 
-    /// The nodes that may know of the block at the survey's end, and have not been asked.
+    /// Returns the nodes that may know of the block at the survey's end, and have not been probed.
     fn nodes_to_probe(&self, chain: &[BlockAddress], survey: &mut Survey) -> Vec<NodeId> {
         let end = survey.end;
         let Some(missing) = chain.get(end) else {
@@ -207,19 +208,19 @@ impl Inner {
         let mut nodes: Vec<NodeId> = holders.collect();
         nodes.extend(self.slot_owner(missing));
         nodes.extend(survey.announced.get(&end));
-        nodes.extend(self.writer.brought(&missing.key));
+        nodes.extend(self.writer.recent_writes(&missing.key));
         nodes.extend(self.parts.reports.announced.lock().node(&missing.key));
         nodes.sort_unstable();
         nodes.dedup();
         nodes.retain(|node| {
             *node != self.parts.me
                 && !survey.was_probed(*node, end)
-                && self.parts.layout.standing(*node) < Standing::Doubted
+                && self.parts.layout.standing(*node) < NodeAvailability::Doubted
         });
         nodes
     }
 
-    fn learn(
+    fn apply_probe(
         &self,
         survey: &mut Survey,
         (node, response): (NodeId, ProbeResponse),
@@ -232,8 +233,8 @@ impl Inner {
             if held == 1 {
                 deepest = Some(depth);
                 if depth >= survey.end {
-                    // So that this node can relay a load of it.
-                    self.writer.note_brought(block.key, node);
+                    // Remember the holder, so that this node can relay a read of the block.
+                    self.writer.record_write(block.key, node);
                 }
             }
         }
@@ -250,10 +251,10 @@ impl Inner {
     /// The node to which a store that begins with this block is announced.
     pub(super) fn slot_owner(&self, address: &BlockAddress) -> Option<NodeId> {
         let mut targets = self.parts.layout.targets(address.slot()).into_iter();
-        targets.find(|node| self.parts.layout.standing(*node) < Standing::Starting)
+        targets.find(|node| self.parts.layout.standing(*node) < NodeAvailability::Starting)
     }
 
-    /// Asks a peer which of these blocks it holds, and records its load. With `stored_at`, announces where the first block goes.
+    /// Probes which of these blocks a peer holds, and records its load. With `stored_at`, announces where the first block goes.
     pub(super) async fn probe(
         &self,
         node: NodeId,
@@ -263,7 +264,7 @@ impl Inner {
         deadline: Deadline,
     ) -> Option<ProbeResponse> {
         let clock = &self.parts.clock;
-        let deadline = deadline.min(clock.deadline(PROBE_WITHIN));
+        let deadline = deadline.min(clock.deadline(PROBE_TIMEOUT));
         let capacity = self.parts.cache.capacity(domain, deadline).await.ok();
         let loads = &self.parts.reports.loads;
         let turnover = capacity.map_or(0.0, |it| loads.lock().own(domain, &it, 0).turnover);
@@ -273,7 +274,7 @@ impl Inner {
                 stored_at,
                 turnover,
             },
-            places: pack_places(blocks),
+            places: pack_addresses(blocks),
             within_ms: u32::try_from(clock.remaining(deadline).as_millis()).unwrap_or(u32::MAX),
         };
         let call = self
@@ -285,7 +286,7 @@ impl Inner {
             response.filter(|it| it.held.0.len() == blocks.len() && it.load.turnover.is_finite());
         let load = response.as_ref().map(|response| response.load);
         let mut loads = loads.lock();
-        // A node that gets all the writes is probed by no other.
+        // Catch up here too, since a node that gets all the writes is never probed by others.
         if let Some((capacity, load)) = capacity.zip(load) {
             loads.catch_up(domain, &capacity, load.turnover);
         }

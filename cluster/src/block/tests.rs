@@ -29,9 +29,9 @@ use ultrakv_cache::{
     DomainSecret, Dtype, KeyInputs, KeySpace, Pin,
 };
 use ultrakv_cluster_protocol::directory::{
-    Applied, Directory, Place, ReportOutcome, Section, Tier, decode,
+    Applied, Directory, RecordLocation, ReportOutcome, Section, Tier, decode,
 };
-use ultrakv_cluster_transport::peer::{Caller, Parcel, ParcelStream, PeerError};
+use ultrakv_cluster_transport::peer::{Caller, MessageStream, PeerError, PeerMessage};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
@@ -48,7 +48,7 @@ const BLOCK_TOKENS: u32 = 4;
 const PAYLOAD_BYTES: usize = 512;
 const PAGE: u32 = 1_024;
 const PLENTY: u64 = 1 << 30;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 const A: usize = 0;
 const B: usize = 1;
@@ -58,18 +58,18 @@ fn node(index: usize) -> NodeId {
     NodeId::from_u128(0x10 + u128::try_from(index).unwrap())
 }
 
-type Flaw = Box<dyn FnMut(&mut Parcel) + Send>;
+type Corruption = Box<dyn FnMut(&mut PeerMessage) + Send>;
 
-/// The wires.
+/// The simulated network.
 #[derive(Default)]
 struct Net {
     services: Mutex<BTreeMap<NodeId, BlockService>>,
     cut: Mutex<BTreeSet<NodeId>>,
-    flaw: Mutex<Option<Flaw>>,
+    corruption: Mutex<Option<Corruption>>,
     reads: AtomicU64,
-    /// Questions that were refused.
+    /// The number of refused requests.
     refused: AtomicU64,
-    /// Answers wait while this is true.
+    /// Responses are delayed while this is true.
     held: watch::Sender<bool>,
 }
 
@@ -90,9 +90,9 @@ impl Caller for TestCaller {
     fn call(
         &self,
         peer: NodeId,
-        ask: Parcel,
+        request: PeerMessage,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Parcel, PeerError>> {
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
         Box::pin(async move {
             let unreachable = || PeerError::Unreachable {
                 peer,
@@ -101,48 +101,48 @@ impl Caller for TestCaller {
             let service = self.net.services.lock().get(&peer).cloned();
             let service = service.filter(|_| !self.net.is_cut(self.me, peer));
             let service = service.ok_or_else(unreachable)?;
-            if ask.kind == Kind::BlockRead {
+            if request.kind == Kind::BlockRead {
                 self.net.reads.fetch_add(1, Ordering::SeqCst);
             }
-            let _ = deadline; // What a lane would do with it; the service has its own from the header.
-            let answer = service.serve(self.me, ask).await;
-            let refused = u64::from(answer.is_err());
+            let _ = deadline; // A real transport would enforce the deadline; the service takes its own from the header.
+            let response = service.serve(self.me, request).await;
+            let refused = u64::from(response.is_err());
             self.net.refused.fetch_add(refused, Ordering::SeqCst);
             let mut held = self.net.held.subscribe();
             held.wait_for(|held| !held).await.unwrap();
-            let mut answer = answer.map_err(|refused| PeerError::Refused { peer, refused })?;
-            if let Some(flaw) = &mut *self.net.flaw.lock() {
-                flaw(&mut answer);
+            let mut response = response.map_err(|refused| PeerError::Refused { peer, refused })?;
+            if let Some(corruption) = &mut *self.net.corruption.lock() {
+                corruption(&mut response);
             }
             if self.net.is_cut(self.me, peer) {
                 return Err(unreachable());
             }
-            Ok(answer)
+            Ok(response)
         })
     }
 
-    fn post(&self, _peer: NodeId, _parcel: Parcel) -> bool {
+    fn post(&self, _peer: NodeId, _message: PeerMessage) -> bool {
         false
     }
 
     fn open(
         &self,
         peer: NodeId,
-        _first: Parcel,
+        _first: PeerMessage,
         _deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Box<dyn ParcelStream>, PeerError>> {
+    ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>> {
         Box::pin(async move { Err(PeerError::Busy { peer }) })
     }
 }
 
-/// The log: batches in one order, applied to every node's directory.
+/// The simulated Raft log: applies batches in one order to every node's directory.
 #[derive(Debug)]
 struct Log {
     directories: Vec<Arc<Directory>>,
     order: Mutex<()>,
     applied: watch::Sender<u64>,
-    /// Batches that are said to be applied and are not.
-    swallow: AtomicU64,
+    /// The number of upcoming report batches to acknowledge without applying them.
+    batches_to_drop: AtomicU64,
     batches: AtomicU64,
 }
 
@@ -150,7 +150,7 @@ struct Log {
 #[derive(Debug)]
 struct LogSink {
     log: Arc<Log>,
-    /// Nothing is agreed on while this is true.
+    /// Nothing is committed while this is true.
     held: watch::Sender<bool>,
 }
 
@@ -180,12 +180,12 @@ impl RecordSink for LogSink {
                 .iter()
                 .all(|section| matches!(section, Section::Report { .. }));
             let take = |left: u64| left.checked_sub(1);
-            let swallowed = is_report
+            let is_dropped = is_report
                 && log
-                    .swallow
+                    .batches_to_drop
                     .fetch_update(Ordering::SeqCst, Ordering::SeqCst, take)
                     .is_ok();
-            if !swallowed {
+            if !is_dropped {
                 return Ok(log.apply(&sections));
             }
             log.applied.send_modify(|count| *count += 1);
@@ -205,17 +205,17 @@ impl RecordSink for LogSink {
     }
 }
 
-/// Where blocks belong: the nodes in turn, the first by the slot, unless told otherwise.
+/// The test layout: a slot's targets are `nodes`, rotated by the slot number.
 #[derive(Debug)]
 struct Map {
     nodes: Mutex<Vec<NodeId>>,
-    standings: Mutex<BTreeMap<NodeId, Standing>>,
+    availabilities: Mutex<BTreeMap<NodeId, NodeAvailability>>,
     changed: watch::Sender<u64>,
 }
 
 impl Map {
-    fn set(&self, index: usize, standing: Standing) {
-        self.standings.lock().insert(node(index), standing);
+    fn set(&self, index: usize, availability: NodeAvailability) {
+        self.availabilities.lock().insert(node(index), availability);
         self.changed.send_modify(|count| *count += 1);
     }
 
@@ -228,14 +228,14 @@ impl Map {
 impl BlockLayout for Map {
     fn targets(&self, slot: u16) -> Vec<NodeId> {
         let mut nodes = self.nodes.lock().clone();
-        let turn = usize::from(slot) % nodes.len();
-        nodes.rotate_left(turn);
+        let rotation = usize::from(slot) % nodes.len();
+        nodes.rotate_left(rotation);
         nodes
     }
 
-    fn standing(&self, node: NodeId) -> Standing {
-        let known = self.standings.lock().get(&node).copied();
-        known.unwrap_or(Standing::Down)
+    fn standing(&self, node: NodeId) -> NodeAvailability {
+        let known = self.availabilities.lock().get(&node).copied();
+        known.unwrap_or(NodeAvailability::Down)
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
@@ -259,7 +259,7 @@ impl BlockArenas for Tags {
     }
 }
 
-/// One node of the rig.
+/// One node of the fixture.
 struct Member {
     node: Node,
     cache: CacheHandle,
@@ -267,18 +267,18 @@ struct Member {
     router: BlockRouter,
     mover: BlockMover,
     tags: Arc<Tags>,
-    pen: Arc<LogSink>,
+    log_sink: Arc<LogSink>,
     directory: Arc<Directory>,
 }
 
-struct Rig {
+struct Fixture {
     net: Arc<Net>,
     log: Arc<Log>,
     map: Arc<Map>,
     members: Vec<Member>,
 }
 
-impl Rig {
+impl Fixture {
     async fn start(options: BlockOptions) -> Self {
         Self::with_bytes(options, 4 << 20).await
     }
@@ -290,14 +290,14 @@ impl Rig {
             directories: (0..count).map(|_| Directory::new(PLENTY)).collect(),
             order: Mutex::default(),
             applied: watch::Sender::new(0),
-            swallow: AtomicU64::new(0),
+            batches_to_drop: AtomicU64::new(0),
             batches: AtomicU64::new(0),
         });
         let map = Arc::new(Map {
             nodes: Mutex::new((0..count).map(node).collect()),
-            standings: Mutex::new(
+            availabilities: Mutex::new(
                 (0..count)
-                    .map(|index| (node(index), Standing::Up))
+                    .map(|index| (node(index), NodeAvailability::Up))
                     .collect(),
             ),
             changed: watch::Sender::new(0),
@@ -314,13 +314,13 @@ impl Rig {
         }
     }
 
-    /// The same domain as a node knows it.
+    /// Returns the domain with this secret, as node `at` maps it.
     fn domain(&self, at: usize, secret: u8) -> Domain {
         self.members[at].domain(secret)
     }
 
     fn deadline(&self, at: usize) -> Deadline {
-        self.members[at].parts.clock.deadline(PATIENCE)
+        self.members[at].parts.clock.deadline(TIMEOUT)
     }
 
     async fn get(&self, at: usize, addresses: &[BlockAddress]) -> Vec<Option<LeasedBlock>> {
@@ -330,11 +330,11 @@ impl Rig {
         blocks.unwrap()
     }
 
-    /// Asserts that a node reads all of these, rightly.
+    /// Asserts that a node reads all these blocks with the correct bytes.
     async fn reads_all(&self, at: usize, addresses: &[BlockAddress]) {
         let blocks = self.get(at, addresses).await;
         for (address, block) in addresses.iter().zip(blocks) {
-            assert_right(address, &block.expect("it is cached"));
+            assert_intact(address, &block.expect("it is cached"));
         }
     }
 
@@ -353,7 +353,7 @@ impl Rig {
         }
     }
 
-    /// Blocks that a node's own cache holds.
+    /// Returns how many of these blocks a node's own cache holds.
     async fn held(&self, at: usize, addresses: &[BlockAddress]) -> usize {
         let domain = self.domain(at, 1);
         let cache = &self.members[at].cache;
@@ -362,23 +362,25 @@ impl Rig {
     }
 
     fn holders(&self, address: &BlockAddress) -> BTreeSet<NodeId> {
-        let holders = self.members[A].directory.holders(Place::of(address));
+        let holders = self.members[A]
+            .directory
+            .holders(RecordLocation::of(address));
         holders.into_iter().map(|holder| holder.life.node).collect()
     }
 
-    /// Waits until the directory, or something that changes with it, is like this.
-    async fn until(&self, what: &str, like: impl Fn() -> bool) {
+    /// Waits until `condition` returns true, checking it after each directory change.
+    async fn until(&self, what: &str, condition: impl Fn() -> bool) {
         let mut applied = self.log.applied.subscribe();
         let wait = async {
             loop {
                 applied.borrow_and_update();
-                if like() {
+                if condition() {
                     return;
                 }
                 applied.changed().await.unwrap();
             }
         };
-        let waited = tokio::time::timeout(PATIENCE, wait).await;
+        let waited = tokio::time::timeout(TIMEOUT, wait).await;
         assert!(waited.is_ok(), "never {what}");
     }
 
@@ -388,37 +390,40 @@ impl Rig {
     }
 
     /// Waits until each node's directory lists exactly what its cache holds.
-    async fn until_right(&self) {
-        let deadline = self.members[A].parts.clock.deadline(PATIENCE);
+    async fn until_consistent(&self) {
+        let deadline = self.members[A].parts.clock.deadline(TIMEOUT);
         let mut applied = self.log.applied.subscribe();
-        while !self.is_right().await {
+        while !self.is_consistent().await {
             assert!(
                 !deadline.passed(self.members[A].parts.clock.now()),
                 "never right"
             );
-            // An inventory's pages change nothing that can be awaited, so time is a reason to look again.
+            // Inventory pages trigger no notification, so also poll on a timer.
             let _ = tokio::time::timeout(Duration::from_millis(20), applied.changed()).await;
         }
     }
 
-    async fn is_right(&self) -> bool {
+    async fn is_consistent(&self) -> bool {
         let mut held = BTreeSet::new();
         for member in &self.members {
             for shard in 0..member.cache.shards() {
                 let mut from = Some(0);
                 while let Some(at) = from {
-                    let deadline = member.parts.clock.deadline(PATIENCE);
+                    let deadline = member.parts.clock.deadline(TIMEOUT);
                     let page = member.cache.list_blocks(shard, at, 100, deadline).await;
                     let Ok(page) = page else { return false };
-                    let place = |key, slot| Place {
+                    let location = |key, slot| RecordLocation {
                         slot,
                         key: ultrakv_cluster_protocol::directory::DirectoryKey::of(&key),
                     };
-                    let places = page
-                        .blocks
-                        .iter()
-                        .map(|listed| (place(listed.key, listed.slot), member.parts.me, page.life));
-                    held.extend(places);
+                    let locations = page.blocks.iter().map(|listed| {
+                        (
+                            location(listed.key, listed.slot),
+                            member.parts.me,
+                            page.life,
+                        )
+                    });
+                    held.extend(locations);
                     from = page.next;
                 }
             }
@@ -426,24 +431,24 @@ impl Rig {
         let mut listed = BTreeSet::new();
         let directory = &self.members[A].directory;
         for slot in 0..ultrakv_cache::SLOT_COUNT {
-            let first = Place {
+            let first = RecordLocation {
                 slot,
                 key: ultrakv_cluster_protocol::directory::DirectoryKey::default(),
             };
             let (listings, _) = directory.list(first, usize::MAX);
             for listing in listings {
-                let place = Place {
+                let location = RecordLocation {
                     slot,
                     key: listing.key,
                 };
                 let holders = listing.holders.iter();
-                listed.extend(holders.map(|holder| (place, holder.life.node, holder.life.boot)));
+                listed.extend(holders.map(|holder| (location, holder.life.node, holder.life.boot)));
             }
         }
         held == listed
     }
 
-    /// Kills a shard and waits for its next life.
+    /// Kills a shard and waits for it to restart.
     async fn kill_shard(&self, at: usize, shard: usize) {
         let path = format!("node/cache/shard-{shard}");
         self.kill(at, &path).await;
@@ -458,7 +463,7 @@ impl Rig {
         let before = restarts(&node.tree()).0;
         assert!(node.kill(path));
         let back = node.wait_for_tree(|tree| restarts(tree).0 > before && restarts(tree).1);
-        tokio::time::timeout(PATIENCE, back).await.unwrap();
+        tokio::time::timeout(TIMEOUT, back).await.unwrap();
     }
 }
 
@@ -487,7 +492,7 @@ impl Member {
             let arena = cache.open_arena();
             tags.0.lock().insert(DomainTag([secret; 16]), arena);
         }
-        let pen = Arc::new(LogSink {
+        let log_sink = Arc::new(LogSink {
             log: Arc::clone(log),
             held: watch::Sender::new(false),
         });
@@ -499,7 +504,7 @@ impl Member {
             clock: this.clock().clone(),
             reports,
             directory: Arc::new(move || Arc::clone(&source)),
-            sink: Arc::<LogSink>::clone(&pen),
+            sink: Arc::<LogSink>::clone(&log_sink),
             layout: Arc::<Map>::clone(map),
             arenas: Arc::<Tags>::clone(&tags),
             callers: Arc::new(TestCaller {
@@ -520,7 +525,7 @@ impl Member {
             cache,
             mover,
             tags,
-            pen,
+            log_sink,
             directory,
             parts,
         }
@@ -547,7 +552,7 @@ fn chain_of(secret: u8, seed: u32, blocks: u32) -> Vec<BlockAddress> {
     in_long_runs(KeySpace::new(&effective, &inputs).chain(&tokens.collect::<Vec<_>>()))
 }
 
-/// With runs as long as they are far from the root, so that a short chain lies at one node.
+/// Gives a chain full-length runs, as it would have far from the root, so that a short chain is placed on one node.
 fn in_long_runs(mut chain: Vec<BlockAddress>) -> Vec<BlockAddress> {
     for run in chain.chunks_mut(ultrakv_cache::PLACEMENT_RUN_BLOCKS) {
         let head = run[0].key;
@@ -578,16 +583,16 @@ fn block(address: &BlockAddress, parent: Option<ultrakv_cache::BlockKey>) -> Blo
     }
 }
 
-fn assert_right(address: &BlockAddress, block: &LeasedBlock) {
+fn assert_intact(address: &BlockAddress, block: &LeasedBlock) {
     assert_eq!(block.payload, payload(address), "wrong bytes");
     assert!(block.header.verify(&address.key, &block.payload));
 }
 
 /// A chain whose first block's slot has this node as its first target.
-fn chain_at(rig: &Rig, at: usize, from_seed: u32, blocks: u32) -> Vec<BlockAddress> {
+fn chain_at(fixture: &Fixture, at: usize, from_seed: u32, blocks: u32) -> Vec<BlockAddress> {
     let is_there = |chain: &Vec<BlockAddress>| {
         let mut blocks = chain.iter();
-        blocks.all(|address| rig.map.targets(address.slot())[0] == node(at))
+        blocks.all(|address| fixture.map.targets(address.slot())[0] == node(at))
     };
     (from_seed..)
         .map(|seed| chain(seed, blocks))

@@ -11,15 +11,15 @@ use tokio::sync::Semaphore;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{BlockPut, CacheHandle, Domain, PutError, RequestError, Stored};
 use ultrakv_cache::{BlockAddress, BlockKey, PutRefusal};
-use ultrakv_cluster_protocol::directory::Place;
-use ultrakv_cluster_transport::peer::{Callers, Parcel, PeerError};
+use ultrakv_cluster_protocol::directory::RecordLocation;
+use ultrakv_cluster_transport::peer::{Callers, PeerError, PeerMessage};
 use ultrakv_cluster_transport::trace;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits};
 
-use super::environment::{BlockLayout, DirectorySource, RecordSink, Standing};
+use super::environment::{BlockLayout, DirectorySource, NodeAvailability, RecordSink};
 use super::feed::BlockReports;
-use super::message::{BlockWriteRequest, Code, CodesResponse, Packed, pack_brought};
+use super::message::{BlockWriteRequest, Code, CodesResponse, Packed, pack_puts};
 use super::options::{Ack, BlockOptions};
 use super::peer_limits::PeerLimits;
 use super::recent::RecentWrites;
@@ -27,15 +27,15 @@ use super::router::BlockParts;
 use super::serve::code_of;
 use super::telemetry;
 
-/// Bytes up to this are copied where the caller stands.
+/// Payloads up to this size are copied inline, not on a blocking thread.
 const COPY_INLINE_BYTES_MAX: usize = 256 << 10;
-/// Bytes, in KiB, of copies on their way that nobody waits for: a quarter of a gibibyte.
-const BEHIND_KIB_MAX: usize = 256 << 10;
+/// The limit on copies that continue in the background, in KiB: 256 MiB.
+const BACKGROUND_KIB_MAX: usize = 256 << 10;
 
-/// The speed that a write to another node is given time for, about half a gigabit a second.
+/// The link speed assumed for the timeout of a remote write, about 0.5 Gbit/s.
 const SLOW_LINK_BYTES_PER_MS: u64 = 64 << 10;
 
-/// Writes blocks, here and elsewhere.
+/// Writes blocks to this node and to others.
 #[derive(Clone)]
 pub(super) struct Writer {
     me: NodeId,
@@ -47,22 +47,22 @@ pub(super) struct Writer {
     directory: DirectorySource,
     sink: Arc<dyn RecordSink>,
     options: BlockOptions,
-    gates: Arc<PeerLimits>,
-    brought: Arc<Mutex<RecentWrites>>,
-    /// Bytes, in KiB, of copies that go on after their writer was answered.
-    behind: Arc<Semaphore>,
+    peer_limits: Arc<PeerLimits>,
+    recent_writes: Arc<Mutex<RecentWrites>>,
+    /// Permits, in KiB, for copies that continue after their write was acknowledged.
+    background: Arc<Semaphore>,
 }
 
-/// What one place made of a block.
+/// The result of writing a block to one node.
 struct Written {
     node: NodeId,
     code: Code,
-    /// Why nothing is known.
+    /// The error, if the outcome is unknown.
     error: Option<RequestError>,
 }
 
 impl Writer {
-    pub(super) fn new(parts: &BlockParts, gates: Arc<PeerLimits>) -> Self {
+    pub(super) fn new(parts: &BlockParts, peer_limits: Arc<PeerLimits>) -> Self {
         Self {
             me: parts.me,
             cache: parts.cache.clone(),
@@ -73,21 +73,21 @@ impl Writer {
             directory: Arc::clone(&parts.directory),
             sink: Arc::clone(&parts.sink),
             options: parts.options,
-            gates,
-            brought: Arc::default(),
-            behind: Arc::new(Semaphore::new(BEHIND_KIB_MAX)),
+            peer_limits,
+            recent_writes: Arc::default(),
+            background: Arc::new(Semaphore::new(BACKGROUND_KIB_MAX)),
         }
     }
 
     /// The nodes that should get a new block of a slot: its first targets that can be written to.
     pub(super) fn targets(&self, slot: u16) -> Vec<NodeId> {
         let mut targets = self.layout.targets(slot);
-        targets.retain(|node| self.layout.standing(*node) == Standing::Up);
+        targets.retain(|node| self.layout.standing(*node) == NodeAvailability::Up);
         targets.truncate(self.options.copies.max(1));
         targets
     }
 
-    /// Stores a block where it belongs; where that fails, here.
+    /// Stores a block on its target nodes, or locally if that fails.
     pub(super) async fn put(
         &self,
         domain: &Domain,
@@ -98,9 +98,9 @@ impl Writer {
         if u64::try_from(put.payload.len()).ok() != Some(put.header.payload_bytes) {
             return Err(PutRefusal::Malformed.into());
         }
-        let lane_bytes_max = u64::from(Limits::BULK.payload_bytes_max);
+        let transport_bytes_max = u64::from(Limits::BULK.payload_bytes_max);
         let mut targets = self.targets(put.address.slot());
-        if put.header.payload_bytes > lane_bytes_max {
+        if put.header.payload_bytes > transport_bytes_max {
             targets.retain(|node| *node == self.me);
         }
         let kib = put.header.payload_bytes.div_ceil(1 << 10);
@@ -110,48 +110,51 @@ impl Writer {
             .into_iter()
             .map(|node| self.write(node, *domain, put.clone(), ack, deadline))
             .collect();
-        let mut sum = Sum::default();
+        let mut summary = WriteSummary::default();
         while let Some(written) = writes.next().await {
-            sum.add(&written);
-            if ack != Ack::All && sum.places > 0 {
+            summary.add(&written);
+            if ack != Ack::All && summary.copies > 0 {
                 break;
             }
         }
-        if sum.places == 0 && !is_here && sum.may_stay_here() {
+        if summary.copies == 0 && !is_here && summary.may_store_locally() {
             let written = self.write(self.me, *domain, put, ack, deadline).await;
-            telemetry::count(telemetry::STRAYED, u64::from(written.code == Code::Done));
-            sum.add(&written);
+            telemetry::count(
+                telemetry::STORED_OFF_TARGET,
+                u64::from(written.code == Code::Done),
+            );
+            summary.add(&written);
         }
         if !writes.is_empty() {
-            let room = Arc::clone(&self.behind).try_acquire_many_owned(kib);
+            let permit = Arc::clone(&self.background).try_acquire_many_owned(kib);
             let rest = async move { while writes.next().await.is_some() {} };
-            match room {
-                // The other copies go on, until the deadline at most.
-                Ok(room) => {
-                    tokio::spawn(trace::carried(async move {
+            match permit {
+                // The other copies continue in the background, until the deadline at most.
+                Ok(permit) => {
+                    tokio::spawn(trace::propagate(async move {
                         rest.await;
-                        drop(room);
+                        drop(permit);
                     }));
                 }
-                // As much as may be goes on already: this writer waits for its own, which slows it down.
+                // The background limit is reached, so this writer waits for its copies, which applies backpressure.
                 Err(_) => rest.await,
             }
         }
-        sum.into_outcome()
+        summary.into_outcome()
     }
 
-    /// Where a block was brought a moment ago.
-    pub(super) fn brought(&self, key: &BlockKey) -> Option<NodeId> {
-        self.brought.lock().node(key)
+    /// Returns the node that a block was recently written to.
+    pub(super) fn recent_writes(&self, key: &BlockKey) -> Option<NodeId> {
+        self.recent_writes.lock().node(key)
     }
 
-    /// Notes that another node holds a block, which the directory may not list yet.
-    pub(super) fn note_brought(&self, key: BlockKey, node: NodeId) {
-        self.brought.lock().note(key, node);
+    /// Records that another node holds a block, which the directory may not list yet.
+    pub(super) fn record_write(&self, key: BlockKey, node: NodeId) {
+        self.recent_writes.lock().record(key, node);
     }
 
     /// Sends a client's blocks to another node, and leaves enough time to store them here instead.
-    pub(super) async fn bring(
+    pub(super) async fn send_with_timeout(
         &self,
         node: NodeId,
         domain: &Domain,
@@ -170,7 +173,7 @@ impl Writer {
             .zip(&codes)
             .filter(|(_, code)| code.is_stored())
         {
-            self.note_brought(put.address.key, node);
+            self.record_write(put.address.key, node);
         }
         Ok(codes)
     }
@@ -193,7 +196,7 @@ impl Writer {
                     .await
             } else {
                 match writer
-                    .bring(node, &domain, &[put], is_committed, deadline)
+                    .send_with_timeout(node, &domain, &[put], is_committed, deadline)
                     .await
                 {
                     Ok(codes) => (codes.first().copied().unwrap_or(Code::Unsure), None),
@@ -229,7 +232,7 @@ impl Writer {
         (code, error)
     }
 
-    /// Brings blocks to another node, in one frame; gives what became of each.
+    /// Sends blocks to another node in one frame, and returns a code for each.
     pub(super) async fn send(
         &self,
         node: NodeId,
@@ -239,10 +242,10 @@ impl Writer {
         deadline: Deadline,
     ) -> Result<Vec<Code>, PeerError> {
         let within = self.clock.remaining(deadline).as_millis();
-        let ask = BlockWriteRequest {
+        let request = BlockWriteRequest {
             domain: domain.tag,
             encoding: Packed(domain.encoding().pack().to_vec()),
-            blocks: pack_brought(blocks),
+            blocks: pack_puts(blocks),
             committed,
             within_ms: u32::try_from(within).unwrap_or(u32::MAX),
         };
@@ -250,13 +253,13 @@ impl Writer {
             [one] => one.payload.clone(),
             several => {
                 let pieces = several.iter().map(|put| put.payload.clone()).collect();
-                together(pieces).await.ok_or(PeerError::Unreachable {
+                concatenated(pieces).await.ok_or(PeerError::Unreachable {
                     peer: node,
                     reason: "this node is stopping".to_owned(),
                 })?
             }
         };
-        let codes = self.call(node, Kind::BlockWrite, &ask, payload, deadline);
+        let codes = self.call(node, Kind::BlockWrite, &request, payload, deadline);
         let codes: CodesResponse = codes.await?;
         Code::unpack(&codes.codes, blocks.len()).map_err(|_| PeerError::Deadline { peer: node })
     }
@@ -266,17 +269,17 @@ impl Writer {
         &self,
         node: NodeId,
         kind: Kind,
-        ask: &impl serde::Serialize,
+        request: &impl serde::Serialize,
         payload: Bytes,
         deadline: Deadline,
     ) -> Result<R, PeerError> {
         let protocol = |error| PeerError::Protocol { peer: node, error };
-        let parcel = Parcel::new(kind, ask, payload).map_err(protocol)?;
+        let message = PeerMessage::new(kind, request, payload).map_err(protocol)?;
         let wait = self.clock.remaining(deadline);
-        let turn = tokio::time::timeout(wait, self.gates.enter(node)).await;
-        let _turn = turn.map_err(|_| PeerError::Busy { peer: node })?;
-        let answer = self.callers.call(node, parcel, deadline).await?;
-        answer.header().map_err(protocol)
+        let permit = tokio::time::timeout(wait, self.peer_limits.acquire(node)).await;
+        let _permit = permit.map_err(|_| PeerError::Busy { peer: node })?;
+        let response = self.callers.call(node, message, deadline).await?;
+        response.header().map_err(protocol)
     }
 }
 
@@ -287,22 +290,22 @@ pub(super) async fn count_offered(
     blocks: &[BlockPut],
     deadline: Deadline,
 ) {
-    // A load that is not counted only misplaces a later branch.
+    // Failing to count the load only makes the placement of a later branch less accurate.
     if let Ok(capacity) = cache.capacity(domain, deadline).await {
         let bytes = blocks.iter().map(|put| put.header.payload_bytes).sum();
         reports.loads.lock().own(domain, &capacity, bytes);
     }
 }
 
-/// The bytes of several blocks, copied one after the other; many of them where it may take its time.
-async fn together(pieces: Vec<Bytes>) -> Option<Bytes> {
+/// Concatenates the payloads of several blocks, on a blocking thread if they are large.
+async fn concatenated(pieces: Vec<Bytes>) -> Option<Bytes> {
     let bytes = pieces.iter().map(Bytes::len).sum();
     let copy = move || {
-        let mut together = BytesMut::with_capacity(bytes);
+        let mut concatenated = BytesMut::with_capacity(bytes);
         pieces
             .iter()
-            .for_each(|piece| together.extend_from_slice(piece));
-        together.freeze()
+            .for_each(|piece| concatenated.extend_from_slice(piece));
+        concatenated.freeze()
     };
     if bytes <= COPY_INLINE_BYTES_MAX {
         return Some(copy());
@@ -311,7 +314,7 @@ async fn together(pieces: Vec<Bytes>) -> Option<Bytes> {
     tokio::task::spawn_blocking(copy).await.ok()
 }
 
-/// Why a peer gave no answer, as doors know it.
+/// Converts a peer error to the error that the client APIs report.
 pub(super) const fn request_error(error: &PeerError) -> RequestError {
     match error {
         PeerError::Busy { .. } => RequestError::Busy,
@@ -323,47 +326,47 @@ pub(super) const fn request_error(error: &PeerError) -> RequestError {
     }
 }
 
-/// Waits until this node's directory lists a block at one of this node's shards: its record was then agreed on.
+/// Waits until this node's directory lists a block at one of this node's shards, which means that its record is committed.
 pub(super) async fn committed(
     directory: &DirectorySource,
     sink: &dyn RecordSink,
     (me, reports): (NodeId, &BlockReports),
     address: &BlockAddress,
 ) {
-    let _waiter = reports.hurry();
+    let _waiter = reports.expedite();
     let mut applied = sink.applied();
     loop {
         applied.borrow_and_update();
-        let holders = directory().holders(Place::of(address));
+        let holders = directory().holders(RecordLocation::of(address));
         let mut here = holders.iter().filter(|holder| holder.life.node == me);
         if here.any(|holder| reports.is_present(holder.life.boot)) {
             return;
         }
         if applied.changed().await.is_err() {
-            // Nothing is applied any more; the caller's time decides.
+            // No more batches will be applied; the caller's timeout ends the wait.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// What all places together made of a block.
+/// The combined result of writing a block to all its nodes.
 #[derive(Default)]
-struct Sum {
-    places: u32,
+struct WriteSummary {
+    copies: u32,
     stored: u32,
-    /// The most telling failure so far.
+    /// The most informative failure so far.
     failure: Option<Code>,
     error: Option<RequestError>,
 }
 
-impl Sum {
+impl WriteSummary {
     fn add(&mut self, written: &Written) {
         match written.code {
             Code::Done => {
-                self.places += 1;
+                self.copies += 1;
                 self.stored += 1;
             }
-            Code::Known => self.places += 1,
+            Code::Known => self.copies += 1,
             code => {
                 tracing::debug!(node = %written.node, ?code, "a copy was not stored");
                 if self.failure.is_none_or(|known| known == Code::Unsure) {
@@ -374,9 +377,9 @@ impl Sum {
         }
     }
 
-    /// Whether what failed elsewhere may do here: not where the block or its pin is at fault, nor where a policy
-    /// declined it, since it would push out better blocks here too.
-    fn may_stay_here(&self) -> bool {
+    /// Returns whether a failed write may be stored locally instead. It may not if the block or its pin is at fault, or if a policy
+    /// declined it, since it would evict better blocks here too.
+    fn may_store_locally(&self) -> bool {
         !matches!(
             self.failure,
             Some(Code::Malformed | Code::PinQuota | Code::NotAdmitted)
@@ -385,15 +388,15 @@ impl Sum {
 
     fn into_outcome(self) -> Result<Stored, PutError> {
         if self.stored > 0 {
-            return Ok(Stored::Copies(self.places));
+            return Ok(Stored::Copies(self.copies));
         }
-        if self.places > 0 {
+        if self.copies > 0 {
             return Ok(Stored::Known);
         }
         match self.failure {
             Some(Code::NotAdmitted) => Ok(Stored::NotAdmitted),
             Some(Code::TooLarge) => Err(PutRefusal::TooLarge.into()),
-            Some(Code::NoRoom) => Err(PutRefusal::NoRoom.into()),
+            Some(Code::NoCapacity) => Err(PutRefusal::NoRoom.into()),
             Some(Code::Quota) => Err(PutRefusal::Quota.into()),
             Some(Code::PinQuota) => Err(PutRefusal::PinQuota.into()),
             Some(Code::Malformed) => Err(PutRefusal::Malformed.into()),

@@ -6,8 +6,8 @@
 //! ```text
 //!   metadata view ──learn, set_roll──► SlotStates ◄──learn── Moved responses
 //!                                        │ changed slots, by shard
-//!   EntryRouter ──request────► GuestPort ▼
-//!   peers ──Kind::EntryNote──►  ShardExtension (in the shard's step) ── Replica × slot ── EntryTable
+//!   EntryRouter ──request────► port      ▼
+//!   peers ──Kind::EntryNote──►  EntryShard (in the shard's step) ── Replica × slot ── EntryTable
 //!                                 │
 //!                                 └──► responses · messages to peers · Proposer (SlotChange, SlotClaim)
 //! ```
@@ -17,9 +17,9 @@
 
 mod extension;
 mod log;
-mod note;
 mod pace;
 mod replicas;
+mod replication_message;
 mod replies;
 mod round_robin;
 mod slot_states;
@@ -38,20 +38,20 @@ pub use extension::count::EntryCounts;
 pub(super) use extension::direct::Direct;
 pub(crate) use extension::export::{SlotCursor, SlotPage};
 pub(super) use extension::scan::{Names, SLOT_SHIFT, Scan};
-use extension::{ExtensionMsg, ShardExtension};
+use extension::{EntryShard, ExtensionMsg};
 use parking_lot::Mutex;
 use slot_states::SlotStates;
-pub use slot_states::{Roll, SlotWord};
+pub use slot_states::{LiveMembers, SlotState};
 use tokio::sync::{oneshot, watch};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_actors::{
-    BootId, CacheHandle, DomainTag, GuestFactory, GuestPort, RequestError, ShardGuest,
+    BootId, CacheHandle, DomainTag, ExtensionFactory, ExtensionPort, RequestError, ShardExtension,
 };
 use ultrakv_cache::{EntryBox, SLOT_COUNT};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::metadata::View;
-use ultrakv_cluster_protocol::replica::{Answer, Haste, Proposal, Request, Timing};
-use ultrakv_cluster_transport::peer::{Callers, Parcel};
+use ultrakv_cluster_protocol::replica::{Proposal, Request, SlotResponse, Timing, Urgency};
+use ultrakv_cluster_transport::peer::{Callers, PeerMessage};
 use ultrakv_wire::{Incarnation, NodeId};
 
 use super::EntryAck;
@@ -65,11 +65,11 @@ const INLINE_BYTES_MAX: usize = 64 << 10;
 pub struct HostPlan {
     /// This node.
     pub me: NodeId,
-    /// The replicas' patience.
+    /// The replicas' timeouts.
     pub timing: Timing,
-    /// Slots that may copy into this node at a time: each has a part of 256 KiB on its way.
+    /// The limit on slots being copied to this node at once. Each has a chunk of 256 KiB in flight.
     pub joins_max: usize,
-    /// A question is given up after this long without anybody to answer it; longer than it takes others to take over.
+    /// How long a request is retried while no owner serves its slot. This must be longer than a failover.
     pub unserved_ms_max: u64,
 }
 
@@ -86,62 +86,62 @@ impl HostPlan {
     }
 }
 
-/// Takes what slots ask of Raft. Called within a shard's turn: it must not wait. What it gives up is asked again.
+/// Accepts the slots' proposals for Raft. It is called within a shard step and must not wait. A proposal that it drops is submitted
+/// again.
 pub trait Proposer: Send + Sync + 'static {
-    /// Asks for a change of a slot; whether the same question does not wait already.
-    fn propose_slot(&self, slot: u16, proposal: Proposal, haste: Haste) -> bool;
+    /// Proposes a change of a slot. Returns false if the same proposal is already pending.
+    fn propose_slot(&self, slot: u16, proposal: Proposal, haste: Urgency) -> bool;
 
-    /// Asks for a slot that nobody holds, at this epoch.
+    /// Proposes to claim a slot without holders, at this epoch.
     fn claim_slot(&self, slot: u16, epoch: Epoch, member: Incarnation);
 
-    /// Asks to restore a slot that nobody holds from this node's entry log, at this epoch.
+    /// Proposes to restore a slot without holders from this node's entry log, at this epoch.
     fn restore_slot(&self, _slot: u16, _epoch: Epoch, _member: Incarnation) {}
 }
 
 /// Whether this node may serve as owner.
-pub trait Tenured: Send + Sync + 'static {
-    /// Whether its tenure holds at the moment of the call, by a clock read inside the call. Called within a shard's turn:
-    /// it must not wait.
+pub trait TenureCheck: Send + Sync + 'static {
+    /// Returns whether the tenure is held now, by a clock read inside the call. It is called within a shard step and must not wait.
     fn is_held(&self) -> bool;
 }
 
-/// What the host is connected with.
+/// The dependencies of an [`EntryHost`].
 #[derive(Clone)]
 pub struct HostLinks {
     /// The shards.
     pub cache: CacheHandle,
-    /// The time.
+    /// The node's clock.
     pub clock: Clock,
-    /// The way to other nodes.
+    /// Sends messages to other nodes.
     pub callers: Callers,
-    /// The way to Raft.
+    /// Submits proposals to Raft.
     pub proposer: Arc<dyn Proposer>,
     /// The node's tenure.
-    pub tenure: Arc<dyn Tenured>,
-    /// What jobs let this node send.
+    pub tenure: Arc<dyn TenureCheck>,
+    /// The rate limit that jobs set on this node's transfers.
     pub throttle: Arc<Throttle>,
 }
 
-/// The slots' replicas of one node; clones are the same.
+/// Hosts the slot replicas of one node. Clones share the same state.
 #[derive(Clone)]
 pub struct EntryHost {
     shared: Arc<Shared>,
 }
 
-/// What all guests of a node share.
+/// The state shared by all shard extensions of a node.
 pub(super) struct Shared {
     pub(super) plan: HostPlan,
     pub(super) links: HostLinks,
-    pub(super) words: SlotStates,
-    /// The latest metadata, for what it says about entry logs.
+    pub(super) slot_states: SlotStates,
+    /// The latest metadata, used for the state of the entry logs.
     pub(super) view: ArcSwap<View>,
     /// The address of this node's RESP listener.
     pub(super) resp_address: Mutex<Option<SocketAddr>>,
     log: OnceLock<Arc<EntryLog>>,
     /// The shard of each slot.
     shards: Vec<u16>,
-    ports: Vec<GuestPort>,
-    lives: watch::Sender<Vec<Option<BootId>>>,
+    ports: Vec<ExtensionPort>,
+    incarnations: watch::Sender<Vec<Option<BootId>>>,
 }
 
 /// Why a request got no response: it was not submitted, or its response was lost.
@@ -154,7 +154,7 @@ pub(super) enum SubmitError {
 }
 
 impl EntryHost {
-    /// A host for a node's shards. Nothing lives in them before [`EntryHost::admit`].
+    /// Creates a host for a node's shards. No replica runs in them before [`EntryHost::admit`].
     #[must_use]
     pub fn new(plan: HostPlan, links: HostLinks) -> Self {
         telemetry::describe();
@@ -162,13 +162,13 @@ impl EntryHost {
         let shards: Vec<u16> = (0..SLOT_COUNT)
             .map(|slot| u16::try_from(cache.box_shard(EntryBox(slot))).unwrap_or(u16::MAX))
             .collect();
-        let ports: Vec<GuestPort> = (0..cache.shards())
+        let ports: Vec<ExtensionPort> = (0..cache.shards())
             .filter_map(|shard| cache.guest(shard))
             .collect();
-        let lives = watch::Sender::new(vec![None; ports.len()]);
+        let incarnations = watch::Sender::new(vec![None; ports.len()]);
         Self {
             shared: Arc::new(Shared {
-                words: SlotStates::new(ports.len()),
+                slot_states: SlotStates::new(ports.len()),
                 view: ArcSwap::default(),
                 resp_address: Mutex::new(None),
                 log: OnceLock::new(),
@@ -176,63 +176,63 @@ impl EntryHost {
                 links,
                 shards,
                 ports,
-                lives,
+                incarnations,
             }),
         }
     }
 
-    /// Lets the replicas into the shards; gives whether nobody was there before.
+    /// Installs the shard extensions that run the replicas. Returns false if the shards already had an extension.
     pub fn admit(&self) -> bool {
         let factory = Factory(Arc::clone(&self.shared));
         self.shared.links.cache.admit(Arc::new(factory))
     }
 
-    /// Takes in what Raft and the plan say of slots now: all of them once, then those that changed. Older epochs are ignored; a
-    /// word of the same epoch is taken for another plan's, so views must come one after the other.
-    pub fn learn(&self, words: impl IntoIterator<Item = SlotWord>) {
-        self.shared.learn(words);
+    /// Applies the slots' current ownership and targets: all slots once, then those that changed. Older epochs are ignored. A state
+    /// with the same epoch is treated as a new plan, so views must be applied in order.
+    pub fn learn(&self, slot_states: impl IntoIterator<Item = SlotState>) {
+        self.shared.learn(slot_states);
     }
 
-    /// Takes in who lives: the lives that the metadata lists for this node's shards, the nodes that are alive, and the
-    /// retired domains. Rolls must come one after the other, each before the words that rest on it.
-    pub fn set_roll(&self, roll: Roll) {
-        if self.shared.words.set_roll(roll) {
+    /// Sets the live members: the incarnations that the metadata lists for this node's shards, the nodes that are alive, and the
+    /// retired domains. Updates must be applied in order, each before the slot states that depend on it.
+    pub fn set_roll(&self, live_members: LiveMembers) {
+        if self.shared.slot_states.set_live_members(live_members) {
             self.shared.wake_all();
         }
     }
 
-    /// The lives of this node's shards that run, in order; none for one that has not begun. The metadata must list a life,
-    /// and so end the former one, before its replicas do anything.
+    /// Returns the incarnations of this node's running shards, in order; `None` for one that has not started. The metadata must
+    /// list an incarnation, which ends the previous one, before its replicas do anything.
     #[must_use]
     pub fn lives(&self) -> watch::Receiver<Vec<Option<BootId>>> {
-        self.shared.lives.subscribe()
+        self.shared.incarnations.subscribe()
     }
 
-    /// Voids all entries of a domain's generation on this node, and answers how many it dropped, once all are gone. They can
-    /// be neither read nor written from the call on.
+    /// Drops all entries of a domain's generation on this node, and returns their number once all are gone. They cannot be read or
+    /// written from the call on.
     ///
     /// # Errors
-    /// When a shard did not finish in time; it goes on nevertheless, and asking again is harmless.
+    /// If a shard did not finish in time. The sweep continues, and retrying is safe.
     pub async fn retire(&self, tag: DomainTag, deadline: Deadline) -> Result<u64, RequestError> {
         let shared = &self.shared;
-        shared.words.retire(tag);
-        let mut answers = Vec::with_capacity(shared.ports.len());
+        shared.slot_states.retire(tag);
+        let mut responses = Vec::with_capacity(shared.ports.len());
         for port in &shared.ports {
-            let (reply, answer) = oneshot::channel();
-            let told = ExtensionMsg::Retire { tag, reply };
+            let (reply, response) = oneshot::channel();
+            let message = ExtensionMsg::Retire { tag, reply };
             let permit = port.order()?;
-            match port.try_send(permit, Box::new(told)) {
-                Ok(()) => answers.push(answer),
-                // A life that ended took its entries along.
+            match port.try_send(permit, Box::new(message)) {
+                Ok(()) => responses.push(response),
+                // A stopped shard has lost its entries already.
                 Err(RequestError::Stopped) => {}
                 Err(error) => return Err(error),
             }
         }
         let mut dropped = 0;
-        for answer in answers {
+        for response in responses {
             let left = shared.links.clock.remaining(deadline);
-            match tokio::time::timeout(left, answer).await {
-                Ok(answer) => dropped += answer.unwrap_or(0),
+            match tokio::time::timeout(left, response).await {
+                Ok(response) => dropped += response.unwrap_or(0),
                 Err(_) => return Err(RequestError::Deadline),
             }
         }
@@ -243,32 +243,36 @@ impl EntryHost {
         &self.shared
     }
 
-    /// Takes what replicas of a peer say. Never waits; what finds no room is lost, and said again.
-    pub fn take_note(&self, peer: NodeId, parcel: &Parcel) {
-        let notes = match note::unpack(peer, self.shared.plan.me, parcel) {
-            Ok(notes) => notes,
+    /// Passes a peer's replication messages to the shards. It never waits: messages for which there is no capacity are dropped, and
+    /// the peer resends them.
+    pub fn take_note(&self, peer: NodeId, frame: &PeerMessage) {
+        let messages = match replication_message::unpack(peer, self.shared.plan.me, frame) {
+            Ok(messages) => messages,
             Err(error) => {
                 tracing::warn!(%peer, %error, "dropped invalid replication messages from a peer");
                 return;
             }
         };
         let shared = &self.shared;
-        let mut by_shard: Vec<Vec<note::Note>> = vec![Vec::new(); shared.ports.len()];
-        for note in notes {
-            let shard = shared.shard_of(note.slot);
+        let mut by_shard: Vec<Vec<replication_message::ReplicationMessage>> =
+            vec![Vec::new(); shared.ports.len()];
+        for received in messages {
+            let shard = shared.shard_of(received.slot);
             if let Some(list) = shard.and_then(|shard| by_shard.get_mut(shard)) {
-                list.push(note);
+                list.push(received);
             }
         }
-        let bytes = u64::try_from(parcel.payload.len()).unwrap_or(u64::MAX);
-        for (port, notes) in shared.ports.iter().zip(by_shard) {
-            if notes.is_empty() {
+        let bytes = u64::try_from(frame.payload.len()).unwrap_or(u64::MAX);
+        for (port, messages) in shared.ports.iter().zip(by_shard) {
+            if messages.is_empty() {
                 continue;
             }
             // Copying a slot takes long, so only the messages of ordinary writes are handled on the transport's thread.
-            let is_quick = parcel.payload.len() <= INLINE_BYTES_MAX
-                && notes.iter().all(note::Note::is_append_or_ack);
-            let message = Box::new(ExtensionMsg::Notes(notes));
+            let is_quick = frame.payload.len() <= INLINE_BYTES_MAX
+                && messages
+                    .iter()
+                    .all(replication_message::ReplicationMessage::is_append_or_ack);
+            let message = Box::new(ExtensionMsg::Replication(messages));
             // A message that is dropped here is sent again.
             let _ = port.note(bytes).and_then(|permit| match is_quick {
                 true => port.run_or_send(permit, message),
@@ -291,43 +295,45 @@ impl Shared {
         self.shards.get(usize::from(slot)).copied().map(usize::from)
     }
 
-    /// The slots that live in a shard.
+    /// Returns the slots that a shard hosts.
     fn slots_of(&self, shard: usize) -> impl Iterator<Item = u16> + '_ {
         (0..SLOT_COUNT).filter(move |slot| self.shard_of(*slot) == Some(shard))
     }
 
-    /// Slots that may copy into one shard at a time.
+    /// Returns the limit on slots being copied to one shard at once.
     fn joins_max(&self) -> usize {
         self.plan.joins_max.div_ceil(self.ports.len().max(1)).max(1)
     }
 
-    fn learn(&self, words: impl IntoIterator<Item = SlotWord>) {
-        let words = words.into_iter().map(|word| (word.slot, word));
-        self.take_in(words, |_, word, shard| self.words.learn(word, shard));
+    fn learn(&self, slot_states: impl IntoIterator<Item = SlotState>) {
+        let slot_states = slot_states.into_iter().map(|state| (state.slot, state));
+        self.apply_updates(slot_states, |_, state, shard| {
+            self.slot_states.learn(state, shard)
+        });
     }
 
-    /// Takes in newer records that replicas told.
+    /// Applies newer ownership records that replicas reported.
     pub(super) fn learn_ownerships(
         &self,
         newer: impl IntoIterator<Item = (u16, super::Ownership)>,
     ) {
-        self.take_in(newer, |slot, ownership, shard| {
-            self.words.learn_ownership(slot, ownership, shard)
+        self.apply_updates(newer, |slot, ownership, shard| {
+            self.slot_states.learn_ownership(slot, ownership, shard)
         });
     }
 
-    /// Tells the shards and everybody who waits for a word, once for all that is taken in.
-    fn take_in<T>(
+    /// Applies the updates, then wakes the affected shards and all tasks that wait for a slot state, once for the whole batch.
+    fn apply_updates<T>(
         &self,
-        news: impl IntoIterator<Item = (u16, T)>,
+        updates: impl IntoIterator<Item = (u16, T)>,
         is_new: impl Fn(u16, T, usize) -> bool,
     ) {
         let mut touched = vec![false; self.ports.len()];
-        for (slot, what) in news {
+        for (slot, update) in updates {
             let Some(shard) = self.shard_of(slot) else {
                 continue;
             };
-            if is_new(slot, what, shard)
+            if is_new(slot, update, shard)
                 && let Some(touched) = touched.get_mut(shard)
             {
                 *touched = true;
@@ -341,52 +347,52 @@ impl Shared {
         {
             port.wake();
         }
-        self.words.tell();
+        self.slot_states.notify();
     }
 
     fn wake_all(&self) {
-        self.ports.iter().for_each(GuestPort::wake);
+        self.ports.iter().for_each(ExtensionPort::wake);
     }
 
-    /// A shard begins a life.
-    fn began(&self, shard: usize, life: BootId) {
-        self.words
-            .forget_told(shard, |slot| self.shard_of(slot) == Some(shard));
-        self.lives.send_modify(|lives| {
-            if let Some(place) = lives.get_mut(shard) {
-                *place = Some(life);
+    /// Records that a shard has started a new incarnation.
+    fn began(&self, shard: usize, boot_id: BootId) {
+        self.slot_states
+            .mark_all_updated(shard, |slot| self.shard_of(slot) == Some(shard));
+        self.incarnations.send_modify(|incarnations| {
+            if let Some(current) = incarnations.get_mut(shard) {
+                *current = Some(boot_id);
             }
         });
     }
 
-    /// Asks this node's replica of a slot, and waits for its answer until the deadline.
-    pub(super) async fn ask(
+    /// Submits a request to this node's replica of a slot, and waits for the response until the deadline.
+    pub(super) async fn submit(
         &self,
         slot: u16,
         (request, ack): (Request, EntryAck),
         deadline: Deadline,
-    ) -> Result<Answer, SubmitError> {
+    ) -> Result<SlotResponse, SubmitError> {
         let sent = self
-            .ask_window(vec![(slot, request, ())], ack, deadline)
+            .submit_window(vec![(slot, request, ())], ack, deadline)
             .pop();
-        let answer = sent.map_or(Err(RequestError::Stopped), |((), sent)| sent);
-        let answer = answer.map_err(SubmitError::Unsent)?;
+        let response = sent.map_or(Err(RequestError::Stopped), |((), sent)| sent);
+        let response = response.map_err(SubmitError::Unsent)?;
         let left = self.links.clock.remaining(deadline);
-        match tokio::time::timeout(left, answer).await {
-            Ok(Ok(answer)) => Ok(answer),
+        match tokio::time::timeout(left, response).await {
+            Ok(Ok(response)) => Ok(response),
             Ok(Err(_)) => Err(SubmitError::InDoubt(RequestError::Stopped)),
             Err(_) => Err(SubmitError::InDoubt(RequestError::Deadline)),
         }
     }
 }
 
-/// Makes the shards' guests.
+/// Creates the shard extensions.
 struct Factory(Arc<Shared>);
 
-impl GuestFactory for Factory {
-    fn begin(&self, shard: usize, life: BootId) -> Box<dyn ShardGuest> {
-        self.0.began(shard, life);
-        Box::new(ShardExtension::new(Arc::clone(&self.0), shard, life))
+impl ExtensionFactory for Factory {
+    fn begin(&self, shard: usize, boot_id: BootId) -> Box<dyn ShardExtension> {
+        self.0.began(shard, boot_id);
+        Box::new(EntryShard::new(Arc::clone(&self.0), shard, boot_id))
     }
 }
 
@@ -396,7 +402,7 @@ impl std::fmt::Debug for Factory {
     }
 }
 
-/// Bytes of what is written as MessagePack with named fields.
+/// Serializes a value as MessagePack with named fields.
 pub(super) fn packed(
     value: &impl serde::Serialize,
 ) -> Result<Bytes, ultrakv_wire::frame::WireError> {

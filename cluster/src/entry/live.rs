@@ -26,13 +26,13 @@ const TIMING: Timing = Timing {
     silence_ms_max: 150,
     propose_ms: 30,
 };
-/// For who counts copies: a machine that others use too keeps a thread waiting for longer than a silence may last above.
-const PATIENT: Timing = Timing {
+/// Timing for tests that count copies. A shared machine can stall a thread for longer than the silence limit of `TIMING`.
+const LENIENT_TIMING: Timing = Timing {
     silence_ms_max: 5_000,
     ..TIMING
 };
 
-/// One node of the rig.
+/// One node of the fixture.
 struct Member {
     id: NodeId,
     node: Node,
@@ -42,7 +42,7 @@ struct Member {
 }
 
 /// A small cluster.
-struct Rig {
+struct Fixture {
     clock: Clock,
     net: Arc<Net>,
     register: Arc<Register>,
@@ -63,13 +63,13 @@ fn node_plan(clock: &Clock) -> NodePlan {
     plan
 }
 
-impl Rig {
-    /// Nodes that host the slots of these names, all of them targets, the first the owner of all.
+impl Fixture {
+    /// Starts nodes that are all targets for the slots of these names, with the first node as their owner.
     async fn start(nodes: usize, names: &[&[u8]], plan: impl Fn(&Clock) -> NodePlan) -> Self {
         Self::with(TIMING, nodes, names, plan).await
     }
 
-    /// The same, whose replicas have this patience.
+    /// As [`Self::start`], with this timing for the replicas.
     async fn with(
         timing: Timing,
         nodes: usize,
@@ -110,7 +110,7 @@ impl Rig {
                 tenure,
             });
         }
-        let rig = Self {
+        let fixture = Self {
             clock,
             net,
             register,
@@ -121,35 +121,35 @@ impl Rig {
                 DomainTag([7; 16]),
             ),
         };
-        rig.until_settled().await;
-        rig
+        fixture.until_settled().await;
+        fixture
     }
 
     fn deadline(&self, ms: u64) -> Deadline {
         self.clock.deadline(Duration::from_millis(ms))
     }
 
-    /// Waits until every slot is held as the plan says.
+    /// Waits until every slot has the holders that the plan assigns.
     async fn until_settled(&self) {
         let settled = self.register.until(Register::is_settled);
         let settled = tokio::time::timeout(Duration::from_secs(120), settled).await;
         settled.unwrap_or_else(|_| panic!("never settled: {:?}", self.register));
     }
 
-    /// Waits until every node has heard the register's last word about the slots of these names.
-    async fn until_heard(&self, names: &[&[u8]]) {
+    /// Waits until every node has the register's latest state of the slots of these names.
+    async fn until_propagated(&self, names: &[&[u8]]) {
         for slot in names.iter().map(|name| entry_slot(name)) {
             for member in &self.members {
                 let shared = member.host.shared();
-                let mut changes = shared.words.changes();
-                let heard = async {
-                    let last = self.register.word(slot);
-                    while shared.words.get(slot).as_deref() != Some(&last) {
+                let mut changes = shared.slot_states.changes();
+                let received = async {
+                    let last = self.register.slot_state(slot);
+                    while shared.slot_states.get(slot).as_deref() != Some(&last) {
                         changes.changed().await.unwrap();
                     }
                 };
-                let heard = tokio::time::timeout(Duration::from_secs(60), heard).await;
-                heard.expect("everybody hears");
+                let received = tokio::time::timeout(Duration::from_secs(60), received).await;
+                received.expect("everybody hears");
             }
         }
     }
@@ -180,7 +180,7 @@ impl Rig {
         Ok(found.map(|found| found.value.to_vec()))
     }
 
-    /// Entries that a node stores, whoever owns them.
+    /// Returns the number of entries that a node stores, as owner or follower.
     async fn stored(&self, at: usize) -> u64 {
         let reports = self.members[at]
             .node

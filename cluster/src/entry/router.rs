@@ -26,35 +26,34 @@ use ultrakv_actors::{Domain, RequestError, telemetry};
 use ultrakv_cache::{EntryClass, entry_slot};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    Answer, Delay, Found, GUARDS_SINCE, Key, OnlyIf, Op, Ownership, Refusal, Request, Version,
+    Delay, Found, GUARDS_SINCE, Key, OnlyIf, Op, Ownership, Refusal, Request, SlotResponse, Version,
 };
-use ultrakv_cluster_transport::peer::{Parcel, PeerError, Refused};
+use ultrakv_cluster_transport::peer::{PeerError, PeerMessage, Refused};
 use ultrakv_wire::{Incarnation, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::host::{EntryHost, Shared, SlotWord, SubmitError};
+use super::host::{EntryHost, Shared, SlotState, SubmitError};
 
-/// Counter: questions about entries that were asked again. Labels: `cause`.
+/// Counter: entry requests that were retried. Labels: `cause`.
 const RETRIES: &str = "ultrakv_entry_retries_total";
 
-/// The shortest and the longest wait before a question is asked again.
+/// The shortest and the longest delay before a retry.
 const WAIT_MS_MIN: u64 = 2;
 const WAIT_MS_MAX: u64 = 50;
 
-/// How long the answer to a write is still waited for when its owner holds the slot no more. An owner that gives a slot away
-/// answers first.
+/// How long a write's response is still awaited after its owner has lost the slot. An owner that hands a slot over responds first.
 const LATE_MS_MAX: u64 = 50;
-/// So many times as long while its node is not down: on a busy machine its answer may come well behind the news of the slot.
-const LATE_TIMES_ALIVE: u32 = 20;
+/// The factor on that wait while the owner's node is not down. On a busy machine the response may arrive well after the slot update.
+const LATE_FACTOR_ALIVE: u32 = 20;
 
-/// Redirections followed at once; after that there is a wait before each.
+/// Redirects that are followed at once. Each further one is preceded by a delay.
 const REDIRECTS_MAX: u32 = 4;
 
-/// Refusals that say that nothing was carried out.
+/// Refusal codes which guarantee that nothing was applied.
 const BUSY: &str = "busy";
 const MALFORMED: &str = "entry_malformed";
 
-/// The way to every entry of the cluster; clones are the same.
+/// Routes requests to every entry of the cluster. Clones share the same state.
 #[derive(Clone)]
 pub struct EntryRouter {
     inner: Arc<Inner>,
@@ -69,7 +68,7 @@ struct Inner {
     jitter: AtomicU64,
 }
 
-/// Time from call to answer, by operation.
+/// Request latency, by operation.
 struct Latencies {
     get: Histogram,
     put: Histogram,
@@ -79,25 +78,25 @@ struct Latencies {
 
 /// How one attempt ended.
 enum Attempt {
-    Answered(Answer),
-    /// Certainly not carried out; asking again may help.
-    Again(Cause),
-    /// Nothing was carried out, and that is the answer.
+    Responded(SlotResponse),
+    /// Certainly not applied; a retry may succeed.
+    Retry(Cause),
+    /// Not applied, and the error is final.
     Failed(EntryError),
-    /// It may have been carried out.
+    /// The request may have been applied.
     InDoubt(RequestError),
 }
 
-/// Why a question is asked again.
+/// Why a request is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
     /// Another owner was named.
     Moved,
-    /// Nobody serves the slot.
+    /// No node serves the slot.
     Unserved,
-    /// The owner is not reached.
-    Unreached,
-    /// The owner has as much under way as may be.
+    /// The owner is unreachable.
+    Unreachable,
+    /// The owner is at its limit of concurrent requests.
     Busy,
 }
 
@@ -106,21 +105,21 @@ impl Cause {
         match self {
             Self::Moved => "moved",
             Self::Unserved => "unserved",
-            Self::Unreached => "unreached",
+            Self::Unreachable => "unreached",
             Self::Busy => "busy",
         }
     }
 
     const fn error(self) -> EntryError {
         match self {
-            Self::Moved | Self::Unserved | Self::Unreached => EntryError::Unavailable,
+            Self::Moved | Self::Unserved | Self::Unreachable => EntryError::Unavailable,
             Self::Busy => EntryError::Request(RequestError::Busy),
         }
     }
 }
 
 impl EntryRouter {
-    /// A router over a node's own replicas and its way to others.
+    /// Creates a router over a node's own replicas and its connections to other nodes.
     #[must_use]
     pub fn new(host: &EntryHost) -> Self {
         let seconds = |operation: &'static str| histogram!(telemetry::REQUEST_SECONDS, "operation" => operation);
@@ -143,7 +142,7 @@ impl EntryRouter {
         }
     }
 
-    /// The same router, with writes that are acknowledged like this.
+    /// Returns a router whose writes are acknowledged as `ack` specifies.
     #[must_use]
     pub fn with_ack(&self, ack: EntryAck) -> Self {
         let inner = Arc::clone(&self.inner);
@@ -156,10 +155,10 @@ impl EntryRouter {
         self.inner.shared.view.load().version() >= GUARDS_SINCE
     }
 
-    /// An entry.
+    /// Reads an entry.
     ///
     /// # Errors
-    /// When no answer came; never to be taken for "absent".
+    /// If no response arrived. This never means that the entry is absent.
     pub async fn get(
         &self,
         domain: &Domain,
@@ -167,18 +166,21 @@ impl EntryRouter {
         deadline: Deadline,
     ) -> Result<Option<EntryFound>, EntryError> {
         let watch = self.inner.clock.stopwatch();
-        let found = match self.ask(Key::of(domain, name), Op::Get, deadline).await? {
+        let found = match self
+            .execute(Key::of(domain, name), Op::Get, deadline)
+            .await?
+        {
             Outcome::Found(found) => found.map(EntryFound::from),
-            Outcome::Done { .. } => return Err(EntryError::Unavailable), // No replica says so to a read.
+            Outcome::Done { .. } => return Err(EntryError::Unavailable), // No replica responds to a read with `Done`.
         };
         self.inner.seconds.get.record(watch.elapsed());
         Ok(found)
     }
 
-    /// Writes an entry; answers its version.
+    /// Writes an entry, and returns its version.
     ///
     /// # Errors
-    /// When it was refused, or when it is not known whether it was carried out.
+    /// If the write was refused, or its outcome is unknown.
     pub async fn put(
         &self,
         domain: &Domain,
@@ -188,7 +190,7 @@ impl EntryRouter {
         deadline: Deadline,
     ) -> Result<u64, EntryError> {
         let op = Op::Put {
-            // The one copy of an entry: the caller's buffer may be part of something larger.
+            // The value's only copy, made because the caller's buffer may be part of a larger one.
             value: Arc::from(&*value),
             class: options.class,
             ttl_ms: options.ttl_ms,
@@ -200,10 +202,10 @@ impl EntryRouter {
         Ok(version.0)
     }
 
-    /// Deletes an entry; answers whether there was one.
+    /// Deletes an entry, and returns whether it existed.
     ///
     /// # Errors
-    /// When its condition does not hold, or when it is not known whether it was carried out.
+    /// If its condition does not hold, or the outcome is unknown.
     pub async fn delete(
         &self,
         domain: &Domain,
@@ -218,10 +220,10 @@ impl EntryRouter {
         Ok(existed)
     }
 
-    /// Gives an entry another time to live; answers its version, which stays.
+    /// Changes an entry's TTL, and returns its version, which is unchanged.
     ///
     /// # Errors
-    /// When there is none or its condition does not hold, or when it is not known whether it was carried out.
+    /// If the entry is absent, its condition does not hold, or the outcome is unknown.
     pub async fn touch(
         &self,
         domain: &Domain,
@@ -237,23 +239,27 @@ impl EntryRouter {
         Ok(version.0)
     }
 
-    /// Answers a peer's question from this node's replicas; never asks a third node.
+    /// Serves a peer's request from this node's replicas. It never forwards to a third node.
     ///
     /// # Errors
-    /// When the question is malformed, or as much is under way here as may be. Nothing was carried out then.
-    pub async fn serve_entry(&self, peer: NodeId, parcel: Parcel) -> Result<Parcel, Refused> {
+    /// If the request is malformed, or this node is at its request limit. Nothing was applied then.
+    pub async fn serve_entry(
+        &self,
+        peer: NodeId,
+        peer_message: PeerMessage,
+    ) -> Result<PeerMessage, Refused> {
         let refused = |code: &str, message: String, hint: &str| Refused {
             code: code.to_owned(),
             message,
             hint: hint.to_owned(),
         };
-        let asked = wire::read_ask(&parcel);
-        if asked.is_err()
-            && let Some(answer) = self.serve_query(&parcel).await
+        let result = wire::decode_request(&peer_message);
+        if result.is_err()
+            && let Some(response) = self.serve_query(&peer_message).await
         {
-            return Ok(answer);
+            return Ok(response);
         }
-        let (slot, wait_ms, request) = asked.map_err(|error| {
+        let (slot, wait_ms, request) = result.map_err(|error| {
             tracing::warn!(%peer, %error, "refused a malformed entry request from a peer");
             refused(
                 MALFORMED,
@@ -265,24 +271,24 @@ impl EntryRouter {
         let deadline = self.inner.clock.deadline(Duration::from_millis(wait_ms));
         let (shared, (Request { epoch, key, op, .. }, ack)) = (&self.inner.shared, &request);
         // A sender with an older epoch is redirected by the replica.
-        let at_once = match shared.words.is_newer(slot, *epoch) {
-            false => shared.ask_now(slot, (key, op), *ack, deadline).await,
+        let immediate = match shared.slot_states.is_newer(slot, *epoch) {
+            false => shared.serve_one_now(slot, (key, op), *ack, deadline).await,
             true => None,
         };
-        let asked = match at_once {
-            Some(answer) => Ok(answer),
-            None => shared.ask(slot, request, deadline).await,
+        let result = match immediate {
+            Some(response) => Ok(response),
+            None => shared.submit(slot, request, deadline).await,
         };
-        let answer = match asked {
-            Ok(answer) => answer,
+        let response = match result {
+            Ok(response) => response,
             Err(SubmitError::Unsent(RequestError::Busy)) => {
                 let message = RequestError::Busy.to_string();
                 return Err(refused(BUSY, message, RequestError::Busy.hint()));
             }
-            Err(SubmitError::InDoubt(_)) if !is_read => Answer::Unknown,
-            Err(_) => Answer::Retry(Delay::Ownerless),
+            Err(SubmitError::InDoubt(_)) if !is_read => SlotResponse::Unknown,
+            Err(_) => SlotResponse::Retry(Delay::Ownerless),
         };
-        wire::answer(slot, &answer)
+        wire::encode_response(slot, &response)
             .map_err(|error| refused("entry_answer", error.to_string(), "report this as a fault"))
     }
 
@@ -312,64 +318,73 @@ impl EntryRouter {
         op: Op,
         deadline: Deadline,
     ) -> Result<(Version, bool), EntryError> {
-        match self.ask(key, op, deadline).await? {
+        match self.execute(key, op, deadline).await? {
             Outcome::Done { version, existed } => Ok((version, existed)),
-            // No replica says so to a write; if one did, nobody could tell what it had done.
+            // No replica responds to a write with `Found`. If one did, the outcome would be unknown.
             Outcome::Found(_) => Err(EntryError::OutcomeUnknown(RequestError::Stopped)),
         }
     }
 
-    async fn ask(&self, key: Key, op: Op, deadline: Deadline) -> Result<Outcome, EntryError> {
+    async fn execute(&self, key: Key, op: Op, deadline: Deadline) -> Result<Outcome, EntryError> {
         let (shared, slot) = (&self.inner.shared, entry_slot(&key.name));
-        let answer = shared.ask_now(slot, (&key, &op), self.ack, deadline).await;
-        match answer.map(concluded) {
-            Some(Concluded::Yes(outcome)) => outcome,
-            _ => Box::pin(self.ask_owner(key, op, deadline)).await,
+        let response = shared
+            .serve_one_now(slot, (&key, &op), self.ack, deadline)
+            .await;
+        match response.map(classify) {
+            Some(Disposition::Final(outcome)) => outcome,
+            _ => Box::pin(self.send_to_owner(key, op, deadline)).await,
         }
     }
 
-    /// Asks until there is an answer, or no more time.
-    async fn ask_owner(&self, key: Key, op: Op, deadline: Deadline) -> Result<Outcome, EntryError> {
+    /// Sends a request to the slot's owner, and retries until it gets a final response or time runs out.
+    async fn send_to_owner(
+        &self,
+        key: Key,
+        op: Op,
+        deadline: Deadline,
+    ) -> Result<Outcome, EntryError> {
         let inner = &self.inner;
         let slot = entry_slot(&key.name);
         let is_read = op == Op::Get;
-        let patience = Duration::from_millis(inner.shared.plan.unserved_ms_max);
-        let give_up = deadline.min(inner.clock.deadline(patience));
+        let timeout = Duration::from_millis(inner.shared.plan.unserved_ms_max);
+        let give_up = deadline.min(inner.clock.deadline(timeout));
         let ack = if is_read { EntryAck::All } else { self.ack };
         for attempt in 0_u32.. {
             if inner.lacks_disk(slot, &key, &op, ack) {
                 return Err(EntryRefusal::DiskUnavailable.into());
             }
-            let word = inner.shared.words.get(slot);
+            let state = inner.shared.slot_states.get(slot);
             let request = Request {
                 ticket: 0,
-                epoch: word.as_ref().map_or(Epoch(0), |word| word.ownership.epoch),
+                epoch: state
+                    .as_ref()
+                    .map_or(Epoch(0), |state| state.ownership.epoch),
                 key: key.clone(),
                 op: op.clone(),
             };
             let cause = match inner
-                .attempt(slot, word.as_deref(), (request, ack), deadline)
+                .attempt(slot, state.as_deref(), (request, ack), deadline)
                 .await
             {
-                Attempt::Answered(answer) => match concluded(answer) {
-                    Concluded::Yes(outcome) => return outcome,
-                    Concluded::Moved(ownership) => {
+                Attempt::Responded(response) => match classify(response) {
+                    Disposition::Final(outcome) => return outcome,
+                    Disposition::Moved(ownership) => {
                         inner.shared.learn_ownerships([(slot, ownership)]);
                         Cause::Moved
                     }
-                    Concluded::Again(cause) => cause,
+                    Disposition::Retry(cause) => cause,
                 },
-                Attempt::Again(cause) => cause,
+                Attempt::Retry(cause) => cause,
                 Attempt::Failed(error) => return Err(error),
                 Attempt::InDoubt(RequestError::Deadline) if is_read => {
                     return Err(RequestError::Deadline.into());
                 }
-                Attempt::InDoubt(_) if is_read => Cause::Unreached,
+                Attempt::InDoubt(_) if is_read => Cause::Unreachable,
                 Attempt::InDoubt(error) => return Err(EntryError::OutcomeUnknown(error)),
             };
             counter!(RETRIES, "cause" => cause.label()).increment(1);
             inner
-                .wait(slot, word.as_deref(), (cause, attempt), give_up)
+                .wait(slot, state.as_deref(), (cause, attempt), give_up)
                 .await;
             if give_up.passed(inner.clock.now()) {
                 return Err(cause.error());
@@ -401,30 +416,37 @@ impl Inner {
     async fn attempt(
         &self,
         slot: u16,
-        word: Option<&SlotWord>,
+        state: Option<&SlotState>,
         request: (Request, EntryAck),
         deadline: Deadline,
     ) -> Attempt {
-        let owner = word.and_then(|word| word.ownership.owner());
+        let owner = state.and_then(|state| state.ownership.owner());
         let node = owner.map(|owner| tracing::field::display(owner.node));
         tracing::debug!(target: ROUTE, slot, owner = node, "sending the request to the slot's owner");
         match owner {
-            Some(owner) if owner.node == self.me => self.here(slot, request, deadline).await,
-            Some(owner) => self.there(slot, owner, &request, deadline).await,
-            None => Attempt::Again(Cause::Unserved),
+            Some(owner) if owner.node == self.me => {
+                self.attempt_local(slot, request, deadline).await
+            }
+            Some(owner) => self.attempt_remote(slot, owner, &request, deadline).await,
+            None => Attempt::Retry(Cause::Unserved),
         }
     }
 
-    async fn here(&self, slot: u16, request: (Request, EntryAck), deadline: Deadline) -> Attempt {
-        match self.shared.ask(slot, request, deadline).await {
-            Ok(answer) => Attempt::Answered(answer),
-            Err(SubmitError::Unsent(RequestError::Stopped)) => Attempt::Again(Cause::Unserved),
+    async fn attempt_local(
+        &self,
+        slot: u16,
+        request: (Request, EntryAck),
+        deadline: Deadline,
+    ) -> Attempt {
+        match self.shared.submit(slot, request, deadline).await {
+            Ok(response) => Attempt::Responded(response),
+            Err(SubmitError::Unsent(RequestError::Stopped)) => Attempt::Retry(Cause::Unserved),
             Err(SubmitError::Unsent(error)) => Attempt::Failed(error.into()),
             Err(SubmitError::InDoubt(error)) => Attempt::InDoubt(error),
         }
     }
 
-    async fn there(
+    async fn attempt_remote(
         &self,
         slot: u16,
         owner: Incarnation,
@@ -436,21 +458,25 @@ impl Inner {
             return Attempt::Failed(RequestError::Deadline.into());
         }
         let wait_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-        let Ok(parcel) = wire::ask(slot, wait_ms, request, *ack) else {
+        let Ok(peer_message) = wire::encode_request(slot, wait_ms, request, *ack) else {
             return Attempt::Failed(EntryError::Unavailable);
         };
-        let call = self.shared.links.callers.call(owner.node, parcel, deadline);
+        let call = self
+            .shared
+            .links
+            .callers
+            .call(owner.node, peer_message, deadline);
         let called = if request.op == Op::Get {
-            // A read need not wait for an owner that is one no more.
+            // A read need not wait for a node that is no longer the owner.
             tokio::select! {
                 biased;
                 called = call => called,
-                () = self.replaced(slot, |word| word.owner() == Some(owner)) => {
-                    return Attempt::Again(Cause::Moved);
+                () = self.replaced(slot, |state| state.owner() == Some(owner)) => {
+                    return Attempt::Retry(Cause::Moved);
                 }
             }
         } else {
-            // Nor need a write wait for one that was declared down, but its outcome is known no more.
+            // Nor need a write wait for an owner that was declared down, but its outcome is then unknown.
             tokio::select! {
                 biased;
                 called = call => called,
@@ -458,35 +484,35 @@ impl Inner {
             }
         };
         match called {
-            Ok(parcel) => match wire::read_answer(slot, &parcel) {
-                Ok(answer) => Attempt::Answered(answer),
+            Ok(peer_message) => match wire::decode_response(slot, &peer_message) {
+                Ok(response) => Attempt::Responded(response),
                 Err(error) => {
                     tracing::warn!(node = %owner.node, %error, "failed to decode the slot owner's response");
                     Attempt::InDoubt(RequestError::Stopped)
                 }
             },
             Err(PeerError::Refused { refused, .. }) if refused.code == BUSY => {
-                Attempt::Again(Cause::Busy)
+                Attempt::Retry(Cause::Busy)
             }
             Err(PeerError::Refused { refused, .. }) if refused.code == MALFORMED => {
-                Attempt::Again(Cause::Unreached)
+                Attempt::Retry(Cause::Unreachable)
             }
-            Err(PeerError::Busy { .. }) => Attempt::Again(Cause::Busy),
-            Err(PeerError::Unreachable { .. }) => Attempt::Again(Cause::Unreached),
+            Err(PeerError::Busy { .. }) => Attempt::Retry(Cause::Busy),
+            Err(PeerError::Unreachable { .. }) => Attempt::Retry(Cause::Unreachable),
             Err(PeerError::Deadline { .. }) => Attempt::InDoubt(RequestError::Deadline),
-            // Nor is it known what a lane had done before it refused for reasons of its own.
+            // For any other refusal too, it is unknown what the transport did before.
             Err(
                 PeerError::Lost { .. } | PeerError::Protocol { .. } | PeerError::Refused { .. },
             ) => Attempt::InDoubt(RequestError::Stopped),
         }
     }
 
-    /// Waits until what is said of a slot's entries is so no more.
-    async fn replaced(&self, slot: u16, is_so: impl Fn(&Ownership) -> bool) {
-        let mut changes = self.shared.words.changes();
+    /// Waits until `condition` no longer holds for a slot's ownership.
+    async fn replaced(&self, slot: u16, condition: impl Fn(&Ownership) -> bool) {
+        let mut changes = self.shared.slot_states.changes();
         loop {
-            let word = self.shared.words.get(slot);
-            if word.is_some_and(|word| !is_so(&word.ownership)) {
+            let state = self.shared.slot_states.get(slot);
+            if state.is_some_and(|state| !condition(&state.ownership)) {
                 return;
             }
             if changes.changed().await.is_err() {
@@ -495,37 +521,43 @@ impl Inner {
         }
     }
 
-    /// Waits until an owner has nothing of a slot any more, and is late with its answer.
+    /// Waits until an owner has left the slot's in-sync set, and its response is overdue.
     async fn lost(&self, slot: u16, owner: Incarnation) {
-        self.replaced(slot, |word| word.in_sync.contains(&owner))
+        self.replaced(slot, |state| state.in_sync.contains(&owner))
             .await;
-        for _ in 0..LATE_TIMES_ALIVE {
+        for _ in 0..LATE_FACTOR_ALIVE {
             tokio::time::sleep(Duration::from_millis(LATE_MS_MAX)).await;
-            if !self.shared.words.roll().alive.contains(&owner.node) {
+            if !self
+                .shared
+                .slot_states
+                .live_members()
+                .alive
+                .contains(&owner.node)
+            {
                 return;
             }
         }
     }
 
-    /// Waits a moment before a question is asked again: until the slot's record is another one, or longer each time.
+    /// Waits before a retry, until the slot's epoch changes or an exponential backoff has passed.
     async fn wait(
         &self,
         slot: u16,
-        word: Option<&SlotWord>,
+        state: Option<&SlotState>,
         (cause, attempt): (Cause, u32),
         give_up: Deadline,
     ) {
-        let epoch = |word: Option<&SlotWord>| word.map(|word| word.ownership.epoch);
-        let known = epoch(word);
-        let has_changed = || epoch(self.shared.words.get(slot).as_deref()) != known;
+        let epoch = |state: Option<&SlotState>| state.map(|state| state.ownership.epoch);
+        let known = epoch(state);
+        let has_changed = || epoch(self.shared.slot_states.get(slot).as_deref()) != known;
         if cause == Cause::Moved && attempt < REDIRECTS_MAX && has_changed() {
             return;
         }
         let longest_ms = (WAIT_MS_MIN << attempt.min(8)).min(WAIT_MS_MAX);
-        let turn = self.jitter.fetch_add(1, Ordering::Relaxed);
-        let wait_ms = WAIT_MS_MIN / 2 + xxh3_64(&turn.to_le_bytes()) % longest_ms;
+        let counter = self.jitter.fetch_add(1, Ordering::Relaxed);
+        let wait_ms = WAIT_MS_MIN / 2 + xxh3_64(&counter.to_le_bytes()) % longest_ms;
         let wait = Duration::from_millis(wait_ms).min(self.clock.remaining(give_up));
-        let mut changes = self.shared.words.changes();
+        let mut changes = self.shared.slot_states.changes();
         let change = async {
             while !has_changed() || attempt >= REDIRECTS_MAX {
                 if changes.changed().await.is_err() {
@@ -533,7 +565,7 @@ impl Inner {
                 }
             }
         };
-        // Either way it is asked again.
+        // The request is retried either way.
         let _ = tokio::time::timeout(wait, change).await;
     }
 }
@@ -544,36 +576,36 @@ impl std::fmt::Debug for EntryRouter {
     }
 }
 
-/// What was carried out.
+/// The result of an applied request.
 enum Outcome {
     Found(Option<Found>),
     Done { version: Version, existed: bool },
 }
 
-/// Whether an answer ends a question.
-enum Concluded {
-    Yes(Result<Outcome, EntryError>),
+/// Whether a response is final, a redirect or a reason to retry.
+enum Disposition {
+    Final(Result<Outcome, EntryError>),
     Moved(Ownership),
-    Again(Cause),
+    Retry(Cause),
 }
 
-fn concluded(answer: Answer) -> Concluded {
-    let error = match answer {
-        Answer::Found(found) => return Concluded::Yes(Ok(Outcome::Found(found))),
-        Answer::Done { version, existed } => {
-            return Concluded::Yes(Ok(Outcome::Done { version, existed }));
+fn classify(response: SlotResponse) -> Disposition {
+    let error = match response {
+        SlotResponse::Found(found) => return Disposition::Final(Ok(Outcome::Found(found))),
+        SlotResponse::Done { version, existed } => {
+            return Disposition::Final(Ok(Outcome::Done { version, existed }));
         }
-        Answer::Moved(ownership) => return Concluded::Moved(ownership),
-        Answer::Retry(Delay::Busy) => return Concluded::Again(Cause::Busy),
-        Answer::Retry(
+        SlotResponse::Moved(ownership) => return Disposition::Moved(ownership),
+        SlotResponse::Retry(Delay::Busy) => return Disposition::Retry(Cause::Busy),
+        SlotResponse::Retry(
             Delay::NoTenure
             | Delay::Reconciling
             | Delay::HandingOver
             | Delay::Behind
             | Delay::Ownerless,
-        ) => return Concluded::Again(Cause::Unserved),
-        Answer::Unknown => EntryError::OutcomeUnknown(RequestError::Stopped),
-        Answer::Refused(refusal) => match refusal {
+        ) => return Disposition::Retry(Cause::Unserved),
+        SlotResponse::Unknown => EntryError::OutcomeUnknown(RequestError::Stopped),
+        SlotResponse::Refused(refusal) => match refusal {
             Refusal::Condition { version } => EntryError::Conflict {
                 version: version.map(|version| version.0),
             },
@@ -583,5 +615,5 @@ fn concluded(answer: Answer) -> Concluded {
             Refusal::Purged => EntryError::DomainPurged,
         },
     };
-    Concluded::Yes(Err(error))
+    Disposition::Final(Err(error))
 }

@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use ultrakv_actors::UnixMs;
 
-/// From one instant to the next.
+/// The interval between beats.
 pub(crate) const BEAT_MS: u64 = 500;
 
-/// How long after a beat the last take their step: a shard has a turn every ten milliseconds.
+/// How long after a beat the last shards take their step. A shard steps every ten milliseconds.
 const LATE_MS: u64 = 15;
 
-/// Whether an instant belongs to a beat.
-pub(crate) const fn is_now(now: UnixMs) -> bool {
+/// Returns whether `now` falls within a beat.
+pub(crate) const fn is_beat(now: UnixMs) -> bool {
     now.0 % BEAT_MS < LATE_MS
 }
 
-/// How long until everybody has taken a step at a beat, the next time.
-pub(crate) const fn rest(now: UnixMs) -> Duration {
+/// Returns the time until all shards have taken their step of the next beat.
+pub(crate) const fn until_beat_end(now: UnixMs) -> Duration {
     let since_ms = now.0.saturating_add(BEAT_MS - LATE_MS) % BEAT_MS;
     Duration::from_millis(BEAT_MS - since_ms)
 }
@@ -30,12 +30,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_waits_does_so_until_a_beat_is_just_over() {
+    fn wait_lasts_until_just_after_a_beat() {
         for now_ms in 1_000_000..1_001_000 {
-            let rest_ms = u64::try_from(rest(UnixMs(now_ms)).as_millis()).unwrap();
+            let rest_ms = u64::try_from(until_beat_end(UnixMs(now_ms)).as_millis()).unwrap();
             assert!((1..=BEAT_MS).contains(&rest_ms));
             let over_ms = now_ms + rest_ms;
-            assert!(!is_now(UnixMs(over_ms)) && is_now(UnixMs(over_ms - 1)));
+            assert!(!is_beat(UnixMs(over_ms)) && is_beat(UnixMs(over_ms - 1)));
         }
     }
 }

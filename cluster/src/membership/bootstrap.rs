@@ -10,18 +10,18 @@ use std::time::Duration;
 use futures::future::join_all;
 use ultrakv_actors::Deadline;
 use ultrakv_cluster_protocol::metadata::MemberState;
-use ultrakv_cluster_raft::Standing;
+use ultrakv_cluster_raft::JoinStatus;
 use ultrakv_wire::NodeId;
 
 use super::ReconcilerShared;
-use super::join::TRY_WITHIN;
+use super::join::ATTEMPT_TIMEOUT;
 use crate::network::addresses::resolve;
 
-/// The longest time that the first slot plan waits for the initial members. Shorter than `ENTER_WITHIN`, so that a founder
+/// The longest time that the first slot plan waits for the initial members. Shorter than `ENTER_TIMEOUT`, so that a founder
 /// that nobody joins still has its slots when its listeners open.
-const INITIAL_MEMBERS_WITHIN: Duration = Duration::from_secs(10);
+const INITIAL_MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The nodes that answered the founder just before it founded the cluster, and that are therefore about to join.
+/// The nodes that responded to the founder just before it founded the cluster, and that are therefore about to join.
 pub(crate) struct InitialMembers {
     nodes: Vec<NodeId>,
     until: Deadline,
@@ -30,33 +30,35 @@ pub(crate) struct InitialMembers {
 /// The responses and failures from querying one seed address.
 #[derive(Default)]
 struct SeedResponses {
-    said: Vec<(NodeId, Standing)>,
-    /// Why others said nothing.
+    statuses: Vec<(NodeId, JoinStatus)>,
+    /// Why the other addresses gave no response.
     reasons: Vec<String>,
 }
 
-/// What follows from what the others say.
+/// The decision that follows from the other nodes' responses.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// These are in a cluster.
+    /// Join through these nodes, which are in a cluster.
     Join(Vec<NodeId>),
-    /// Nobody is who answers, and those are so many that no cluster of the named nodes has a majority.
+    /// Found a cluster: no responding node is in one, and they are so many that no cluster of the seeds could have a majority.
     Found,
-    /// Neither is known.
+    /// Wait, for the given reason.
     Wait(String),
 }
 
-/// Judges by what some of the other nodes say, of which so many places are named.
-fn verdict(named: usize, said: &BTreeMap<NodeId, Standing>) -> Verdict {
-    let of = |wanted: Standing| {
-        let nodes = said.iter().filter(move |(_, is)| **is == wanted);
+/// Decides from the responses of some of the other nodes. `named` is the number of other seeds.
+fn verdict(named: usize, statuses: &BTreeMap<NodeId, JoinStatus>) -> Verdict {
+    let of = |wanted: JoinStatus| {
+        let nodes = statuses
+            .iter()
+            .filter(move |(_, status)| **status == wanted);
         nodes.map(|(node, _)| *node)
     };
-    let members: Vec<NodeId> = of(Standing::InOne).collect();
+    let members: Vec<NodeId> = of(JoinStatus::InOne).collect();
     if !members.is_empty() {
         return Verdict::Join(members);
     }
-    if let Some(rival) = of(Standing::Founds).next() {
+    if let Some(rival) = of(JoinStatus::Founds).next() {
         return Verdict::Wait(format!(
             "{rival} is also configured to found a cluster: set cluster.found on one node only"
         ));
@@ -65,13 +67,13 @@ fn verdict(named: usize, said: &BTreeMap<NodeId, Standing>) -> Verdict {
         let why = "cluster.join names no other node: omit it if there is none";
         return Verdict::Wait(why.to_owned());
     }
-    if said.len().saturating_mul(2) > named {
+    if statuses.len().saturating_mul(2) > named {
         return Verdict::Found;
     }
     Verdict::Wait(format!(
         "{} of {named} other nodes in cluster.join report that they are in no cluster; more than half must do so before \
          this node founds a cluster",
-        said.len()
+        statuses.len()
     ))
 }
 
@@ -92,27 +94,27 @@ impl ReconcilerShared {
             && !(is_up(&self.me) && initial.nodes.iter().all(is_up))
     }
 
-    /// Founds a cluster, unless one of these nodes is in one: then this node was in it, too, before it lost its store.
+    /// Founds a cluster, unless one of the seeds is in one, which means that this node was a member before it lost its store.
     pub(super) async fn found_or_join(&self, seeds: &[String]) -> Result<(), String> {
-        // Before anybody is asked, so that of two that are told to found a cluster one at least sees the other.
+        // Announce before querying any seed, so that of two nodes configured to found a cluster, at least one sees the other.
         self.consensus.announce_founding();
-        let deadline = self.clock.deadline(TRY_WITHIN);
-        let mine = resolve(&self.about.addresses.control).await;
-        let asked = seeds
+        let deadline = self.clock.deadline(ATTEMPT_TIMEOUT);
+        let mine = resolve(&self.join_info.addresses.control).await;
+        let queried = seeds
             .iter()
-            .map(|seed| self.ask_around(seed, &mine, deadline));
-        let (mut named, mut said, mut reasons) = (0, BTreeMap::new(), Vec::new());
-        for asked in join_all(asked).await.into_iter().flatten() {
+            .map(|seed| self.query_seed(seed, &mine, deadline));
+        let (mut named, mut statuses, mut reasons) = (0, BTreeMap::new(), Vec::new());
+        for queried in join_all(queried).await.into_iter().flatten() {
             named += 1;
-            said.extend(asked.said);
-            reasons.extend(asked.reasons);
+            statuses.extend(queried.statuses);
+            reasons.extend(queried.reasons);
         }
-        match verdict(named, &said) {
-            Verdict::Join(via) => self.ask_in(&via).await,
+        match verdict(named, &statuses) {
+            Verdict::Join(via) => self.request_admission(&via).await,
             Verdict::Found => {
                 self.initial_members.get_or_init(|| InitialMembers {
-                    nodes: said.into_keys().collect(),
-                    until: self.clock.deadline(INITIAL_MEMBERS_WITHIN),
+                    nodes: statuses.into_keys().collect(),
+                    until: self.clock.deadline(INITIAL_MEMBERS_TIMEOUT),
                 });
                 self.found().await
             }
@@ -121,44 +123,45 @@ impl ReconcilerShared {
         }
     }
 
-    /// How whoever is at a named place stands to clusters; nothing where that is this node alone.
-    async fn ask_around(
+    /// Queries the cluster status of the nodes at a seed address. Returns `None` if the address is only this node's.
+    async fn query_seed(
         &self,
         seed: &str,
         mine: &[SocketAddr],
         deadline: Deadline,
     ) -> Option<SeedResponses> {
-        let mut asked = SeedResponses::default();
+        let mut queried = SeedResponses::default();
         let mut addresses = resolve(seed).await;
         if addresses.is_empty() {
-            asked.reasons.push(format!("{seed} cannot be resolved"));
-            return Some(asked);
+            queried.reasons.push(format!("{seed} cannot be resolved"));
+            return Some(queried);
         }
         addresses.retain(|address| !mine.contains(address));
         if addresses.is_empty() {
             return None;
         }
         for address in addresses {
-            match self.standing_at(address, deadline).await {
-                Ok(said) => asked.said.push(said),
-                Err(reason) => asked.reasons.push(format!("{seed}: {reason}")),
+            match self.status_at(address, deadline).await {
+                Ok(statuses) => queried.statuses.push(statuses),
+                Err(reason) => queried.reasons.push(format!("{seed}: {reason}")),
             }
         }
-        Some(asked)
+        Some(queried)
     }
 
-    async fn standing_at(
+    async fn status_at(
         &self,
         address: SocketAddr,
         deadline: Deadline,
-    ) -> Result<(NodeId, Standing), String> {
-        let lanes = self.lanes.as_ref();
-        let lanes = lanes.ok_or("this node has no certificates to contact other nodes with")?;
-        let node = lanes.quic.introduce(address, deadline).await;
+    ) -> Result<(NodeId, JoinStatus), String> {
+        let transports = self.transports.as_ref();
+        let transports =
+            transports.ok_or("this node has no certificates to contact other nodes with")?;
+        let node = transports.quic.introduce(address, deadline).await;
         let node = node.map_err(|error| error.to_string())?;
-        let standing = self.consensus.standing(node, deadline).await;
-        let standing = standing.map_err(|error| error.to_string())?;
-        Ok((node, standing))
+        let status = self.consensus.standing(node, deadline).await;
+        let status = status.map_err(|error| error.to_string())?;
+        Ok((node, status))
     }
 }
 
@@ -166,22 +169,22 @@ impl ReconcilerShared {
 mod tests {
     use super::*;
 
-    /// What is done where so many places are named, and these answer.
-    fn check(named: usize, said: &[Standing], expected: Option<Verdict>) {
-        let said: BTreeMap<NodeId, Standing> = (1..)
+    /// Checks the verdict for `named` seeds and these responses.
+    fn check(named: usize, statuses: &[JoinStatus], expected: Option<Verdict>) {
+        let statuses: BTreeMap<NodeId, JoinStatus> = (1..)
             .map(NodeId::from_u128)
-            .zip(said.iter().copied())
+            .zip(statuses.iter().copied())
             .collect();
-        let found = verdict(named, &said);
+        let found = verdict(named, &statuses);
         match expected {
-            Some(expected) => assert_eq!(found, expected, "{named} {said:?}"),
-            None => assert!(matches!(found, Verdict::Wait(_)), "{named} {said:?}"),
+            Some(expected) => assert_eq!(found, expected, "{named} {statuses:?}"),
+            None => assert!(matches!(found, Verdict::Wait(_)), "{named} {statuses:?}"),
         }
     }
 
     #[test]
     fn a_cluster_is_founded_only_when_most_of_the_others_are_in_none() {
-        use Standing::{Founds, InNone, InOne};
+        use JoinStatus::{Founds, InNone, InOne};
         let join = |node| Some(Verdict::Join(vec![NodeId::from_u128(node)]));
         // All start at once.
         check(2, &[InNone, InNone], Some(Verdict::Found));
@@ -191,12 +194,12 @@ mod tests {
         check(2, &[InOne], join(1));
         check(4, &[InNone, InOne], join(2));
         check(2, &[Founds, InOne], join(2));
-        // Who does not answer may be in a cluster.
+        // A node that does not respond may be in a cluster.
         check(2, &[], None);
         check(2, &[InNone], None);
         check(4, &[InNone, InNone], None);
         check(0, &[], None);
-        // Another one means to found a cluster.
+        // Another node intends to found a cluster.
         check(2, &[InNone, Founds], None);
     }
 }

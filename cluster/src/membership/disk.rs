@@ -20,10 +20,10 @@ use ultrakv_wire::{BootId, DomainTag};
 
 use super::{Reconciler, ReconcilerShared};
 
-/// The time for one step; a failed one is repeated by a later turn.
-const STEP: Duration = Duration::from_secs(10);
-/// The time that a turn waits for the secrets to be saved.
-const SECRETS_WITHIN: Duration = Duration::from_secs(5);
+/// The timeout of one operation. A later pass retries a failed one.
+const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a pass waits for the secrets to be saved.
+const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Blocks that one message to the shards removes.
 const REMOVE_BLOCKS_MAX: usize = 1_024;
 
@@ -46,11 +46,12 @@ struct DiskState {
 /// The share group of each service that has one.
 type ShareGroups = BTreeMap<String, String>;
 
-/// What a start finds out about the disk tier.
+/// The disk tier's state as found at startup.
 #[derive(Debug, Default)]
 pub(crate) struct FoundDisk {
     saved: DiskState,
-    /// If it differs from the saved one, the member ran without this folder, whose blocks may have been deleted meanwhile.
+    /// The token in the data folder. If it differs from the saved one, the member ran without this disk tier, whose blocks may have
+    /// been deleted meanwhile.
     token: Option<String>,
     /// Whether the last attempt of this run left a state file; `None` before the first.
     is_saved: Mutex<Option<bool>>,
@@ -101,17 +102,16 @@ impl FoundDisk {
 impl Reconciler {
     /// Loads the disk tier and applies missed deletions, in the background.
     pub(super) fn follow_disk(&mut self, view: &View) {
-        let directed = Arc::clone(&self.directed);
+        let shared = Arc::clone(&self.shared);
         // A view that has this incarnation has everything that was committed before it started.
-        let me = view.members().get(directed.me);
-        let is_current = me.is_some_and(|me| me.boot == directed.boot)
-            && directed
+        let me = view.members().get(shared.me);
+        let is_current = me.is_some_and(|me| me.boot == shared.boot)
+            && shared
                 .services
                 .keys()
                 .all(|name| view.services().find(name).is_some());
-        let missed = view.missed_deletions(directed.me);
-        let is_due =
-            missed.is_some() || directed.cache.disk().is_some_and(|disk| !disk.is_loaded());
+        let missed = view.missed_deletions(shared.me);
+        let is_due = missed.is_some() || shared.cache.disk().is_some_and(|disk| !disk.is_loaded());
         if is_current
             && is_due
             && self
@@ -120,7 +120,7 @@ impl Reconciler {
                 .is_none_or(|task| task.is_finished())
         {
             let missed = missed.cloned();
-            self.disk_task = Some(tokio::spawn(async move { directed.catch_up(missed).await }));
+            self.disk_task = Some(tokio::spawn(async move { shared.catch_up(missed).await }));
         }
     }
 }
@@ -136,7 +136,7 @@ impl ReconcilerShared {
             .saved
             .domains
             .iter()
-            .filter(|_| self.lanes.is_none());
+            .filter(|_| self.transports.is_none());
         let (_, secret, generation) = domains.find(|(saved, ..)| saved == sharing)?;
         let mut restored = self.disk.saved.restored.iter();
         let restored = restored.find(|(saved, _)| saved == sharing);
@@ -154,7 +154,7 @@ impl ReconcilerShared {
             token,
             ..DiskState::default()
         };
-        for (_, sharing, keyring) in view.services().iter().filter(|_| self.lanes.is_none()) {
+        for (_, sharing, keyring) in view.services().iter().filter(|_| self.transports.is_none()) {
             state
                 .domains
                 .push((sharing.clone(), keyring.secret(), keyring.generation));
@@ -166,7 +166,7 @@ impl ReconcilerShared {
         let groups: ShareGroups = (self.services.iter())
             .filter_map(|(service, group)| Some((service.clone(), group.clone()?)))
             .collect();
-        if self.lanes.is_none() && !groups.is_empty() {
+        if self.transports.is_none() && !groups.is_empty() {
             state.extend(rmp_serde::to_vec(&groups).unwrap_or_default());
         }
         let is_safe = disk.save_state(state, deadline).await;
@@ -183,7 +183,7 @@ impl ReconcilerShared {
         let services = view.services();
         // Saving earlier would drop the secrets of those that are missing.
         let are_all_set = self.services.keys().all(|it| services.find(it).is_some());
-        if self.lanes.is_some() || !are_all_set {
+        if self.transports.is_some() || !are_all_set {
             return true;
         }
         let is_saved = || {
@@ -192,7 +192,7 @@ impl ReconcilerShared {
             is_saved.unwrap_or_else(|| sharings.all(|it| self.saved_domain(it).is_some()))
         };
         if !is_saved() {
-            let deadline = self.clock.deadline(SECRETS_WITHIN);
+            let deadline = self.clock.deadline(SECRETS_TIMEOUT);
             self.save_disk_state(deadline).await;
         }
         is_saved()
@@ -222,7 +222,7 @@ impl ReconcilerShared {
             );
         }
         if disk.is_loaded() {
-            return deleted.is_some() || disk.clear(self.clock.deadline(STEP)).await;
+            return deleted.is_some() || disk.clear(self.clock.deadline(STEP_TIMEOUT)).await;
         }
         let deleted = deleted.filter(|_| self.disk.saved.token == self.disk.token);
         let keys = deleted.map(|blocks| blocks.iter().map(|block| block.key).collect());
@@ -233,7 +233,7 @@ impl ReconcilerShared {
         for blocks in blocks.chunks(REMOVE_BLOCKS_MAX) {
             let removed = self
                 .cache
-                .remove_anywhere(blocks, self.clock.deadline(STEP));
+                .remove_anywhere(blocks, self.clock.deadline(STEP_TIMEOUT));
             if removed.await.is_err() {
                 return false;
             }
@@ -246,7 +246,7 @@ impl ReconcilerShared {
 mod tests {
     use super::*;
 
-    /// Users' state files hold such bytes, so they must always be read like this.
+    /// Users' state files contain this format, so it must stay readable.
     #[test]
     fn the_state_of_version_1_is_read() {
         let golden = [

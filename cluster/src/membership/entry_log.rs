@@ -5,7 +5,8 @@ use ultrakv_cluster_protocol::metadata::{Command, EntryLogState, View};
 use super::ReconcilerShared;
 
 impl ReconcilerShared {
-    /// What the metadata must learn about the log before this incarnation registers anything else.
+    /// Returns the commands that update the metadata's record of the log. They must be committed before this incarnation registers
+    /// anything else.
     pub(super) async fn entry_log_commands(&self, view: &View) -> Vec<Command> {
         let log = self.host.log();
         let is_reachable = log.is_none() || self.save_secrets(view).await;
@@ -13,14 +14,17 @@ impl ReconcilerShared {
             is_failing: state.is_failing || !is_reachable,
             ..state
         });
-        let life = self.life();
-        let set = Command::EntryLogSet { life, state };
+        let incarnation = self.incarnation();
+        let set = Command::EntryLogSet {
+            life: incarnation,
+            state,
+        };
         let mut commands = Vec::new();
         if set.since() <= view.version() && view.entry_log(self.me) != state {
             commands.push(set);
         }
         let first = view.slots().get(0);
-        let is_new = self.lanes.is_none() && first.is_some_and(|it| it.ownership.epoch.0 == 0);
+        let is_new = self.transports.is_none() && first.is_some_and(|it| it.ownership.epoch.0 == 0);
         if let Some(log) = log.filter(|_| is_new) {
             let (node, epoch) = (self.me, log.reserved());
             commands.push(Command::SlotsResume { node, epoch });

@@ -15,42 +15,42 @@ use ultrakv_wire::NodeId;
 use super::ReconcilerShared;
 use crate::network::addresses::resolve;
 
-/// The time for one try.
-pub(super) const TRY_WITHIN: Duration = Duration::from_secs(3);
+/// The timeout of one attempt.
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How a node comes into its cluster when its store is new.
+/// How a node with an empty store enters its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// It founds one.
+    /// Founds a cluster.
     Found,
-    /// It founds one, unless one of these nodes is in one already, which it then joins: `host:port` each.
+    /// Founds a cluster, unless one of these seeds (`host:port`) is already in one, which it then joins.
     FoundOrJoin(Vec<String>),
-    /// It asks one of these members, `host:port` each.
+    /// Joins through one of these members (`host:port`).
     Join(Vec<String>),
-    /// It waits until somebody tells it which.
+    /// Waits for a request to join a cluster.
     Wait,
 }
 
-/// How far this life is on its way.
+/// This incarnation's progress in entering its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// It has not tried yet.
+    /// No attempt has been made yet.
     Starting,
-    /// Its store is new and nobody has told it where to go.
+    /// The store is empty, and the node has not been told which cluster to join.
     Waiting,
-    /// It tries; the last try ended so.
+    /// The node is trying to enter the cluster.
     Entering {
-        /// Why the last try failed; empty before the first has.
+        /// Why the last attempt failed; empty before the first failure.
         reason: String,
     },
-    /// It is a member.
+    /// The node is a member.
     Member,
-    /// It was one, and left.
+    /// The node has left the cluster.
     Left,
 }
 
 impl ReconcilerShared {
-    /// Takes one step on the way, unless this life has arrived.
+    /// Makes one attempt to enter the cluster, unless this incarnation is already registered.
     pub(super) async fn enter(&self, view: &View) {
         let me = view.members().get(self.me);
         if let Some(me) = me.filter(|record| record.boot == self.boot) {
@@ -77,7 +77,7 @@ impl ReconcilerShared {
                 }
             }
         } else {
-            self.come_back(view, &origin).await
+            self.rejoin(view, &origin).await
         };
         if let Err(reason) = tried {
             tracing::warn!(reason, "this node has not joined its cluster yet; retrying");
@@ -87,9 +87,9 @@ impl ReconcilerShared {
 
     fn set_phase(&self, phase: Phase) {
         self.phase.send_if_modified(|known| {
-            let is_news = *known != phase;
+            let is_changed = *known != phase;
             *known = phase;
-            is_news
+            is_changed
         });
     }
 
@@ -99,12 +99,12 @@ impl ReconcilerShared {
             cluster: ClusterId(u128::from_le_bytes(draw)),
             version: COMMANDS_VERSION,
             directory_bytes_max: self.directory_bytes_max,
-            at_unix_ms: self.about.at_unix_ms,
+            at_unix_ms: self.join_info.at_unix_ms,
         };
-        let deadline = self.clock.deadline(TRY_WITHIN);
+        let deadline = self.clock.deadline(ATTEMPT_TIMEOUT);
         let founded = self
             .consensus
-            .found(found, self.about.clone(), deadline)
+            .found(found, self.join_info.clone(), deadline)
             .await;
         match founded {
             Ok(Ok(())) => Ok(()),
@@ -114,21 +114,21 @@ impl ReconcilerShared {
     }
 
     async fn join(&self, seeds: &[String]) -> Result<(), String> {
-        let lanes = self
-            .lanes
+        let transports = self
+            .transports
             .as_ref()
             .ok_or("this node has no certificates to join a cluster with")?;
-        let deadline = self.clock.deadline(TRY_WITHIN);
-        // All at once: seeds that are silent must not use up the time of one that answers.
+        let deadline = self.clock.deadline(ATTEMPT_TIMEOUT);
+        // Dial all seeds concurrently, so that unresponsive ones do not use up the time for one that responds.
         let dialled = seeds.iter().map(|seed| async move {
             let addresses = resolve(seed).await.into_iter();
-            let met = addresses.map(|address| lanes.quic.introduce(address, deadline));
-            (seed, join_all(met).await)
+            let introduced = addresses.map(|address| transports.quic.introduce(address, deadline));
+            (seed, join_all(introduced).await)
         });
         let (mut via, mut reasons) = (Vec::new(), Vec::new());
-        for (seed, met) in join_all(dialled).await {
-            for met in met {
-                match met {
+        for (seed, introduced) in join_all(dialled).await {
+            for introduced in introduced {
+                match introduced {
                     Ok(node) => via.push(node),
                     Err(error) => reasons.push(format!("{seed}: {error}")),
                 }
@@ -140,31 +140,34 @@ impl ReconcilerShared {
             }
             return Err(reasons.join("; "));
         }
-        self.ask_in(&via).await
+        self.request_admission(&via).await
     }
 
-    /// A store that is not new knows the members; the seeds help when all of them have moved.
-    async fn come_back(&self, view: &View, origin: &Origin) -> Result<(), String> {
+    /// Rejoins through the members in the existing store, and falls back to the seeds in case all of them have moved.
+    async fn rejoin(&self, view: &View, origin: &Origin) -> Result<(), String> {
         let members = view.members().present().map(|(node, _)| node);
         let via: Vec<NodeId> = members.filter(|node| *node != self.me).collect();
-        let back = self.ask_in(&via).await;
-        match (back, origin) {
-            (Err(_), Origin::Join(seeds)) if self.lanes.is_some() => self.join(seeds).await,
-            // What a crash cut short between the first vote and the founding's command.
+        let rejoined = self.request_admission(&via).await;
+        match (rejoined, origin) {
+            (Err(_), Origin::Join(seeds)) if self.transports.is_some() => self.join(seeds).await,
+            // Resume a founding that a crash interrupted between the first vote and the `Found` command.
             (Err(_), Origin::Found) if view.cluster().is_none() => self.found().await,
             (Err(_), Origin::FoundOrJoin(seeds)) => match self.join(seeds).await {
                 Err(_) if view.cluster().is_none() => self.found().await,
                 joined => joined,
             },
-            (back, _) => back,
+            (rejoined, _) => rejoined,
         }
     }
 
-    pub(super) async fn ask_in(&self, via: &[NodeId]) -> Result<(), String> {
-        let deadline = self.clock.deadline(TRY_WITHIN);
-        let joined = self.consensus.join(via, self.about.clone(), deadline).await;
+    pub(super) async fn request_admission(&self, via: &[NodeId]) -> Result<(), String> {
+        let deadline = self.clock.deadline(ATTEMPT_TIMEOUT);
+        let joined = self
+            .consensus
+            .join(via, self.join_info.clone(), deadline)
+            .await;
         let joined = joined.map_err(|error| match error {
-            // That is the response of a seed, and not about this node.
+            // This error describes a seed, not this node.
             ControlError::NotLeader { .. } => ControlError::Unavailable,
             error => error,
         });
@@ -179,14 +182,14 @@ impl ReconcilerShared {
                 refusal.code(),
                 refusal.hint()
             )),
-            // Another life of this node came in between; the next try sees it.
+            // Another incarnation of this node registered in between; the next attempt sees it.
             Outcome::Stale(_) => {
                 Err("another incarnation of this node registered first".to_owned())
             }
         }
     }
 
-    /// Services of the settings that the cluster does not know yet.
+    /// Returns the commands that register the configured services that the cluster does not have yet.
     pub(super) fn missing_services(&self, view: &View) -> Vec<Command> {
         let missing = self
             .services
@@ -209,7 +212,7 @@ impl ReconcilerShared {
                     generation,
                     restored,
                 },
-                // Drawn here and used only by whoever is first with this sharing.
+                // This new secret is used only if the command is the first to register its domain.
                 None => Command::ServiceSet(set(Secret::from_bytes(self.entropy.draw().ok()?))),
             })
         });

@@ -13,14 +13,14 @@ use ultrakv_cluster_protocol::metadata::{MemberState, View};
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::NodeId;
 
-use crate::block::{BlockArenas, BlockLayout, Standing};
+use crate::block::{BlockArenas, BlockLayout, NodeAvailability};
 use crate::domains::Domains;
 use crate::network::dispatch::Transports;
 
-/// A peer that was not heard for this long is asked last. Connections that live are heard every second.
+/// A peer from which nothing was received for this long is tried last. A live connection receives something every second.
 const SILENCE_MS_MAX: u64 = 1_500;
 
-/// The nodes that a slot's blocks are for. Who is away keeps its place, other than for entries.
+/// Returns the target nodes of a slot's blocks. Unlike for entries, an unavailable node keeps its position.
 fn targets(view: &View, slot: u16) -> Vec<NodeId> {
     let record = view.slots().get(slot);
     record.map_or_else(Vec::new, |record| record.targets.to_vec())
@@ -31,10 +31,10 @@ fn targets(view: &View, slot: u16) -> Vec<NodeId> {
 pub(crate) struct ClusterView {
     pub(crate) consensus: Consensus,
     pub(crate) domains: Arc<ArcSwap<Domains>>,
-    pub(crate) lanes: Option<Arc<Transports>>,
+    pub(crate) transports: Option<Arc<Transports>>,
     pub(crate) revision: watch::Sender<u64>,
-    /// Up to where this node's replicas have heard the log.
-    pub(crate) told: watch::Sender<u64>,
+    /// The log index up to which this node's replicas have the slot states.
+    pub(crate) published_index: watch::Sender<u64>,
 }
 
 impl fmt::Debug for ClusterView {
@@ -44,10 +44,10 @@ impl fmt::Debug for ClusterView {
 }
 
 impl ClusterView {
-    /// Whether a peer seems not to be reached: it was spoken with, and is silent.
+    /// Returns whether a peer that was contacted before has stopped responding.
     fn is_silent(&self, node: NodeId) -> bool {
-        let lanes = self.lanes.as_ref();
-        lanes.is_some_and(|lanes| lanes.quic.is_silent(node, SILENCE_MS_MAX))
+        let transports = self.transports.as_ref();
+        transports.is_some_and(|transports| transports.quic.is_silent(node, SILENCE_MS_MAX))
     }
 }
 
@@ -56,18 +56,18 @@ impl BlockLayout for ClusterView {
         targets(&self.consensus.view(), slot)
     }
 
-    fn standing(&self, node: NodeId) -> Standing {
+    fn standing(&self, node: NodeId) -> NodeAvailability {
         let view = self.consensus.view();
         let state = view.members().get(node).map(|record| record.state);
         match state {
             Some(MemberState::Up | MemberState::Joining) if node == self.consensus.node() => {
-                Standing::Up
+                NodeAvailability::Up
             }
-            Some(MemberState::Up) if self.is_silent(node) => Standing::Doubted,
-            Some(MemberState::Up) => Standing::Up,
-            Some(MemberState::Joining) => Standing::Starting,
-            Some(MemberState::Draining) => Standing::Draining,
-            Some(MemberState::Down | MemberState::Left) | None => Standing::Down,
+            Some(MemberState::Up) if self.is_silent(node) => NodeAvailability::Doubted,
+            Some(MemberState::Up) => NodeAvailability::Up,
+            Some(MemberState::Joining) => NodeAvailability::Starting,
+            Some(MemberState::Draining) => NodeAvailability::Draining,
+            Some(MemberState::Down | MemberState::Left) | None => NodeAvailability::Down,
         }
     }
 
@@ -83,7 +83,7 @@ impl BlockLayout for ClusterView {
     }
 
     fn is_standalone(&self) -> bool {
-        self.lanes.is_none()
+        self.transports.is_none()
     }
 
     fn changes(&self) -> watch::Receiver<u64> {
@@ -114,7 +114,7 @@ mod tests {
 
     const SLOT: u16 = 3;
 
-    fn life(number: u128) -> Incarnation {
+    fn incarnation(number: u128) -> Incarnation {
         Incarnation {
             node: NodeId::from_u128(number),
             boot: BootId::from_u128(number),
@@ -122,7 +122,7 @@ mod tests {
     }
 
     fn join(number: u128) -> Command {
-        let Incarnation { node, boot } = life(number);
+        let Incarnation { node, boot } = incarnation(number);
         Command::MemberJoin(MemberJoin {
             node,
             disk: 1,
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_that_is_away_keeps_its_place_for_blocks_and_not_for_entries() {
+    fn unavailable_target_keeps_its_position_for_blocks_but_not_for_entries() {
         let mut state = State::new();
         let mut index = 0;
         let mut apply = |command: Command| {
@@ -160,12 +160,12 @@ mod tests {
         for number in [1, 2] {
             apply(join(number));
             apply(Command::MemberState {
-                life: life(number),
+                life: incarnation(number),
                 from: MemberState::Joining,
                 to: MemberState::Up,
             });
         }
-        let plan: Arc<[NodeId]> = [2, 1].map(|number| life(number).node).into();
+        let plan: Arc<[NodeId]> = [2, 1].map(|number| incarnation(number).node).into();
         let view = apply(Command::SlotsStage(SlotsStage::new(
             0,
             SLOT,
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(targets(&view, SLOT), plan.to_vec());
         assert_eq!(ready(&view), plan.to_vec());
         let view = apply(Command::NodeDown {
-            life: life(2),
+            life: incarnation(2),
             changed_index: view.members().get(plan[0]).unwrap().changed_index,
         });
         assert_eq!(targets(&view, SLOT), plan.to_vec());

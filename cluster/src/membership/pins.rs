@@ -13,56 +13,56 @@ use ultrakv_cluster_protocol::metadata::{Access, PinKey, Sharing, View};
 
 use super::{Reconciler, ReconcilerShared};
 
-/// How often it is looked for blocks that came here since they were pinned.
-const KEEP_EVERY_MS: u64 = 5_000;
-/// Blocks asked about at once.
+/// The interval at which pins are applied again, for blocks that arrived after they were pinned.
+const REAPPLY_INTERVAL_MS: u64 = 5_000;
+/// Blocks per pin request.
 const BLOCKS_MAX: usize = 1_024;
-/// The time for them.
-const KEEP_WITHIN: Duration = Duration::from_secs(1);
+/// The timeout of one pin request.
+const PIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pinned blocks, by whose they are.
+/// Pinned blocks, by domain.
 type Pinned = BTreeMap<Sharing, Vec<BlockAddress>>;
 
-/// What was carried out last, and when.
-type Kept = Option<(Arc<Access>, u64)>;
+/// The pins that were last applied, and when.
+type AppliedPins = Option<(Arc<Access>, u64)>;
 
 /// The hard pins that were last applied, and the task that is applying them now.
 #[derive(Default)]
 pub(super) struct PinKeeper {
-    /// What was carried out last, as a whole, and when.
-    kept: Arc<Mutex<Kept>>,
-    /// At most one at a time.
+    /// The last set of pins that was applied completely, and when.
+    applied: Arc<Mutex<AppliedPins>>,
+    /// The task that applies pins; at most one runs at a time.
     task: Option<JoinHandle<()>>,
 }
 
 impl Reconciler {
-    /// Has somebody pin what is to be kept and is here, and let go what is not any more.
+    /// Starts a task that releases removed pins and applies the current ones to local blocks.
     pub(super) fn follow_pins(&mut self, view: &View) {
-        let keeper = &mut self.keeper;
+        let keeper = &mut self.pin_keeper;
         if keeper.task.as_ref().is_some_and(|task| !task.is_finished()) {
-            return; // The next turn looks again.
+            return; // The next pass tries again.
         }
-        let now_ms = self.directed.clock.now().0;
+        let now_ms = self.shared.clock.now().0;
         let access = Arc::<Access>::clone(view.shared_access());
-        let former = keeper.kept.lock().clone();
-        let is_fresh = former.as_ref().is_some_and(|(kept, at_ms)| {
-            Arc::ptr_eq(kept, &access) && now_ms.saturating_sub(*at_ms) < KEEP_EVERY_MS
+        let former = keeper.applied.lock().clone();
+        let is_fresh = former.as_ref().is_some_and(|(applied, at_ms)| {
+            Arc::ptr_eq(applied, &access) && now_ms.saturating_sub(*at_ms) < REAPPLY_INTERVAL_MS
         });
         if is_fresh {
             return;
         }
-        let ended = former.map_or_else(Pinned::new, |(kept, _)| {
-            let pins = kept.pins().map(|(pin, _)| pin);
+        let ended = former.map_or_else(Pinned::new, |(applied, _)| {
+            let pins = applied.pins().map(|(pin, _)| pin);
             pinned(pins.filter(|pin| access.pin(pin).is_none()))
         });
-        let (directed, kept) = (Arc::clone(&self.directed), Arc::clone(&keeper.kept));
+        let (shared, applied) = (Arc::clone(&self.shared), Arc::clone(&keeper.applied));
         // Bounded by the number of pins and the time for each batch.
         keeper.task = Some(tokio::spawn(async move {
-            // First what is to be let go: were more pinned before that is done, it could not be told what was.
-            if directed.set_pins(ended, Pin::None).await {
+            // Release removed pins first. If more were pinned before that succeeded, the record of what is pinned would be lost.
+            if shared.set_pins(ended, Pin::None).await {
                 let pins = pinned(access.pins().map(|(pin, _)| pin));
-                directed.set_pins(pins, Pin::Hard).await;
-                *kept.lock() = Some((access, now_ms));
+                shared.set_pins(pins, Pin::Hard).await;
+                *applied.lock() = Some((access, now_ms));
             }
         }));
     }
@@ -84,7 +84,8 @@ fn pinned<'a>(pins: impl Iterator<Item = &'a PinKey>) -> Pinned {
 }
 
 impl ReconcilerShared {
-    /// Whether every shard heard of it. A block that is not here, or for whose pin there is no room, is looked for again later.
+    /// Sets the pin of these blocks, and returns whether every shard responded. A block that is absent, or exceeds the capacity for
+    /// pins, is tried again later.
     async fn set_pins(&self, pins: Pinned, pin: Pin) -> bool {
         let domains = self.domains.load_full();
         let mut is_done = true;
@@ -93,7 +94,7 @@ impl ReconcilerShared {
                 continue;
             };
             for blocks in blocks.chunks(BLOCKS_MAX) {
-                let deadline = self.clock.deadline(KEEP_WITHIN);
+                let deadline = self.clock.deadline(PIN_TIMEOUT);
                 if let Err(error) = self.cache.pin(&domain, blocks, pin, deadline).await {
                     tracing::debug!(%error, "failed to apply hard pins; retrying");
                     is_done = false;

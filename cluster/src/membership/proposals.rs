@@ -16,7 +16,7 @@ use ultrakv_cluster_protocol::directory::Applied;
 use ultrakv_cluster_protocol::metadata::{
     Command, DirectoryBatch, Done, Outcome, SlotChange, SlotClaim,
 };
-use ultrakv_cluster_protocol::replica::{Haste, Proposal};
+use ultrakv_cluster_protocol::replica::{Proposal, Urgency};
 use ultrakv_cluster_raft::Consensus;
 use ultrakv_wire::Incarnation;
 
@@ -24,34 +24,34 @@ use crate::block::{RecordSink, SinkError};
 use crate::entry::{Proposer, ticks};
 use crate::membership::worker::Failed;
 
-/// Slots whose questions wait: as many as there are, since each has one at most.
+/// Slot commands per Raft proposal. The number that wait is bounded by the number of slots, since each has at most one.
 const CHUNK: usize = 512;
-/// The time for having one chunk agreed on. Whoever asked asks again long before.
-const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
-/// The time for having a batch of the directory agreed on.
-const RECORD_WITHIN: Duration = Duration::from_secs(5);
-/// How long somebody who waits does so for the company of others: as long as all shards of a node take to have a turn.
-const COMPANY: Duration = Duration::from_millis(10);
-/// Between two tries while nobody leads.
-const REST: Duration = Duration::from_millis(20);
+/// The timeout for committing one chunk. Its originators propose again long before that.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for committing a directory batch.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+/// The batching delay for a proposal of `Urgency::Soon`: the time in which all shards of a node take a step.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// The delay after a failed proposal, such as while there is no leader.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The questions about slots that wait.
+/// The pending slot commands.
 #[derive(Default)]
 struct Waiting {
-    /// The latest of each slot.
+    /// The latest command for each slot.
     commands: BTreeMap<u16, Command>,
-    /// Of the one that is in the greatest hurry.
-    haste: Haste,
+    /// The highest urgency among them.
+    haste: Urgency,
 }
 
-/// The way of questions about slots to the leader.
+/// Batches slot commands and proposes them to the leader.
 #[derive(Default)]
 pub(crate) struct SlotProposals {
     waiting: Mutex<Waiting>,
-    /// Something waits.
-    news: Notify,
-    /// Something waits that is in more of a hurry than all before.
-    hurry: Notify,
+    /// Notified when a command is pending.
+    pending: Notify,
+    /// Notified when a command is more urgent than all that were pending.
+    escalated: Notify,
 }
 
 impl fmt::Debug for SlotProposals {
@@ -62,19 +62,19 @@ impl fmt::Debug for SlotProposals {
     }
 }
 
-/// How long what waits may go on waiting for company; none when it may not.
-const fn rest(haste: Haste, now: UnixMs) -> Option<Duration> {
+/// Returns how long pending commands may wait for batching; `None` if they must be sent now.
+const fn batch_delay(haste: Urgency, now: UnixMs) -> Option<Duration> {
     match haste {
-        Haste::Now => None,
-        Haste::Soon => Some(COMPANY),
-        Haste::Later => Some(ticks::rest(now)),
+        Urgency::Now => None,
+        Urgency::Soon => Some(BATCH_DELAY),
+        Urgency::Later => Some(ticks::until_beat_end(now)),
     }
 }
 
 impl SlotProposals {
-    /// Whether the same question does not wait already: whoever asks again before it was brought to the leader asked once.
-    fn put(&self, slot: u16, command: Command, haste: Haste) -> bool {
-        let (is_new, is_in_a_hurry) = {
+    /// Queues a command. Returns false if the same one is already pending, in which case it is proposed only once.
+    fn put(&self, slot: u16, command: Command, haste: Urgency) -> bool {
+        let (is_new, is_more_urgent) = {
             let mut waiting = self.waiting.lock();
             let is_new = waiting.commands.get(&slot) != Some(&command);
             waiting.commands.insert(slot, command);
@@ -82,21 +82,21 @@ impl SlotProposals {
             let former = std::mem::replace(&mut waiting.haste, haste);
             (is_new, haste > former)
         };
-        self.news.notify_one();
-        if is_in_a_hurry {
-            self.hurry.notify_one();
+        self.pending.notify_one();
+        if is_more_urgent {
+            self.escalated.notify_one();
         }
         is_new
     }
 
-    /// Waits for as long as everybody can who asked.
+    /// Waits for as long as the most urgent pending command allows.
     async fn gather(&self, clock: &Clock) {
         loop {
             let haste = self.waiting.lock().haste;
-            let Some(rest) = rest(haste, clock.unix()) else {
+            let Some(batch_delay) = batch_delay(haste, clock.unix()) else {
                 return;
             };
-            if tokio::time::timeout(rest, self.hurry.notified())
+            if tokio::time::timeout(batch_delay, self.escalated.notified())
                 .await
                 .is_err()
             {
@@ -113,35 +113,39 @@ impl SlotProposals {
         {
             taken.push(command);
         }
-        // What is left of them has waited as long.
+        // The remaining commands have already waited as long, so send them at once.
         let is_over = waiting.commands.is_empty();
-        waiting.haste = if is_over { Haste::Later } else { Haste::Now };
+        waiting.haste = if is_over {
+            Urgency::Later
+        } else {
+            Urgency::Now
+        };
         if !is_over {
-            self.news.notify_one();
+            self.pending.notify_one();
         }
         taken
     }
 
-    /// Brings what waits to the leader, one chunk after the other.
+    /// Proposes the pending commands, one chunk at a time.
     pub(crate) async fn run(&self, consensus: &Consensus) -> Failed {
         loop {
-            self.news.notified().await;
+            self.pending.notified().await;
             self.gather(consensus.clock()).await;
             let commands = self.take();
             if commands.is_empty() {
                 continue;
             }
-            let deadline = consensus.clock().deadline(PROPOSE_WITHIN);
+            let deadline = consensus.clock().deadline(PROPOSE_TIMEOUT);
             if let Err(error) = consensus.propose(commands, deadline).await {
                 tracing::debug!(%error, "failed to commit slot changes; they will be proposed again");
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
 impl Proposer for SlotProposals {
-    fn propose_slot(&self, slot: u16, proposal: Proposal, haste: Haste) -> bool {
+    fn propose_slot(&self, slot: u16, proposal: Proposal, haste: Urgency) -> bool {
         let change = SlotChange::of(slot, &proposal);
         self.put(slot, Command::SlotChange(change), haste)
     }
@@ -152,7 +156,7 @@ impl Proposer for SlotProposals {
             epoch,
             member,
         };
-        self.put(slot, Command::SlotClaim(claim), Haste::Now);
+        self.put(slot, Command::SlotClaim(claim), Urgency::Now);
     }
 
     fn restore_slot(&self, slot: u16, epoch: Epoch, member: Incarnation) {
@@ -161,11 +165,11 @@ impl Proposer for SlotProposals {
             epoch,
             member,
         };
-        self.put(slot, Command::SlotRestore(claim), Haste::Now);
+        self.put(slot, Command::SlotRestore(claim), Urgency::Now);
     }
 }
 
-/// Has batches of the directory agreed on.
+/// Commits directory batches through Raft.
 #[derive(Clone)]
 pub(crate) struct Records(pub(crate) Consensus);
 
@@ -180,7 +184,7 @@ impl RecordSink for Records {
         let consensus = self.0.clone();
         async move {
             let failed = |reason: String| SinkError { reason };
-            let deadline = consensus.clock().deadline(RECORD_WITHIN);
+            let deadline = consensus.clock().deadline(RECORD_TIMEOUT);
             let command = Command::Directory(DirectoryBatch(batch));
             let outcomes = consensus.propose(vec![command], deadline).await;
             match outcomes.map_err(|error| failed(error.to_string()))?.pop() {
@@ -201,13 +205,13 @@ mod tests {
     use std::pin::pin;
 
     use ultrakv_actors::BootId;
-    use ultrakv_cluster_protocol::replica::Why;
+    use ultrakv_cluster_protocol::replica::ProposalReason;
     use ultrakv_wire::NodeId;
 
     use super::*;
 
     #[test]
-    fn a_question_that_waits_is_one_however_often_it_is_asked() {
+    fn repeated_pending_proposal_is_queued_once() {
         let member = |node| Incarnation {
             node: NodeId::from_u128(node),
             boot: BootId::from_u128(1),
@@ -215,15 +219,15 @@ mod tests {
         let proposal = |epoch| Proposal {
             epoch: Epoch(epoch),
             in_sync: vec![member(1), member(2)],
-            why: Why::Add(member(2)),
+            why: ProposalReason::Add(member(2)),
         };
         let proposals = SlotProposals::default();
-        let asked = [(7, 1), (7, 1), (8, 1), (7, 2), (7, 2)]
-            .map(|(slot, epoch)| proposals.propose_slot(slot, proposal(epoch), Haste::Later));
-        assert_eq!(asked, [true, false, true, true, false]);
+        let queued = [(7, 1), (7, 1), (8, 1), (7, 2), (7, 2)]
+            .map(|(slot, epoch)| proposals.propose_slot(slot, proposal(epoch), Urgency::Later));
+        assert_eq!(queued, [true, false, true, true, false]);
         assert_eq!(proposals.take().len(), 2, "the latest of each slot");
         assert!(
-            proposals.propose_slot(7, proposal(2), Haste::Later),
+            proposals.propose_slot(7, proposal(2), Urgency::Later),
             "brought, and asked again"
         );
     }
@@ -240,40 +244,41 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn company_is_waited_for_until_somebody_is_in_a_hurry() {
+    async fn batching_waits_until_a_proposal_is_urgent() {
         let (proposals, clock) = (SlotProposals::default(), Clock::machine());
-        // Whether all that ask one after the other still wait after the last. No time passes for the runtime meanwhile.
-        let wait = |asked: &[Haste]| {
+        // Queues commands in order, and returns whether the batch is still waiting after the last. No time passes for the runtime
+        // meanwhile.
+        let wait = |queued: &[Urgency]| {
             let mut gathering = pin!(proposals.gather(&clock));
             let mut is_over = false;
-            for (slot, haste) in (0..).zip(asked) {
+            for (slot, haste) in (0..).zip(queued) {
                 proposals.put(slot, claim(slot), *haste);
                 is_over = gathering.as_mut().now_or_never().is_some();
             }
             proposals.take();
             !is_over
         };
-        assert!(!wait(&[Haste::Now]));
-        assert!(wait(&[Haste::Soon]) && wait(&[Haste::Later]));
-        assert!(wait(&[Haste::Later, Haste::Soon, Haste::Later]));
-        assert!(!wait(&[Haste::Later, Haste::Now]));
-        assert!(!wait(&[Haste::Soon, Haste::Soon, Haste::Now]));
-        // It ends by itself.
-        for haste in [Haste::Soon, Haste::Later] {
+        assert!(!wait(&[Urgency::Now]));
+        assert!(wait(&[Urgency::Soon]) && wait(&[Urgency::Later]));
+        assert!(wait(&[Urgency::Later, Urgency::Soon, Urgency::Later]));
+        assert!(!wait(&[Urgency::Later, Urgency::Now]));
+        assert!(!wait(&[Urgency::Soon, Urgency::Soon, Urgency::Now]));
+        // The wait ends by itself.
+        for haste in [Urgency::Soon, Urgency::Later] {
             proposals.put(1, claim(1), haste);
             proposals.gather(&clock).await;
         }
     }
 
     #[test]
-    fn what_does_not_fit_is_brought_at_once_after_the_rest() {
+    fn commands_beyond_a_chunk_follow_without_delay() {
         let proposals = SlotProposals::default();
         for slot in 0..600 {
-            proposals.put(slot, claim(slot), Haste::Later);
+            proposals.put(slot, claim(slot), Urgency::Later);
         }
         assert_eq!(proposals.take().len(), CHUNK);
-        assert_eq!(proposals.waiting.lock().haste, Haste::Now);
+        assert_eq!(proposals.waiting.lock().haste, Urgency::Now);
         assert_eq!(proposals.take().len(), 600 - CHUNK);
-        assert_eq!(proposals.waiting.lock().haste, Haste::Later);
+        assert_eq!(proposals.waiting.lock().haste, Urgency::Later);
     }
 }

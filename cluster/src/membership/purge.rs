@@ -9,11 +9,11 @@ use tokio::task::JoinHandle;
 use ultrakv_cluster_protocol::metadata::{Command, PurgeConfirm, View};
 
 use super::{Reconciler, ReconcilerShared};
-use crate::domains::Ended;
+use crate::domains::EndedDomain;
 
-/// The time for freeing one domain; what is left is tried again.
-const FREE_WITHIN: Duration = Duration::from_secs(1);
-/// Reports of purges that are kept for who asked.
+/// The timeout for freeing one domain. The remainder is retried.
+const FREE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The limit on purge results that are kept for their callers.
 const REPORTS_MAX: usize = 1_024;
 
 /// What a purge dropped on this node.
@@ -23,11 +23,11 @@ pub(crate) struct Purged {
     pub(crate) entries: u64,
 }
 
-/// Domains that ended and are to be freed, whichever life of the director saw them end.
+/// Ended domains that are still to be freed. They survive restarts of the reconciler.
 #[derive(Default)]
 pub(crate) struct Leftovers {
-    waiting: Vec<Ended>,
-    /// Who frees them; at most one at a time.
+    waiting: Vec<EndedDomain>,
+    /// The task that frees them; at most one runs at a time.
     task: Option<JoinHandle<()>>,
 }
 
@@ -43,54 +43,53 @@ impl Leftovers {
 }
 
 impl Reconciler {
-    /// Takes in the domains of the metadata, and has those freed that ended. Nobody waits for that here: a shard that is stuck
-    /// takes its time, and slots may have to change hands meanwhile.
+    /// Applies the metadata's domains, and frees the ended ones in the background, so that a stuck shard does not delay slot handovers.
     pub(super) fn follow_domains(&self, view: &View) {
-        let directed = &self.directed;
-        let before = directed.domains.load_full();
-        let (now, ended) = before.follow(view.shared_services(), || directed.cache.open_arena());
-        if let Some(disk) = directed.cache.disk() {
+        let shared = &self.shared;
+        let before = shared.domains.load_full();
+        let (now, ended) = before.follow(view.shared_services(), || shared.cache.open_arena());
+        if let Some(disk) = shared.cache.disk() {
             disk.set_domains(now.tags());
         }
-        // Published first: from here on nothing of an old generation is named by this node's doors.
-        directed.domains.store(Arc::new(now));
-        let mut leftovers = directed.leftovers.lock();
+        // Publish first, so that from here on this node's client APIs no longer address an old generation.
+        shared.domains.store(Arc::new(now));
+        let mut leftovers = shared.leftovers.lock();
         leftovers.waiting.extend(ended);
         if leftovers.is_idle() && !leftovers.waiting.is_empty() {
-            leftovers.task = Some(tokio::spawn(free_all(Arc::clone(directed))));
+            leftovers.task = Some(tokio::spawn(free_all(Arc::clone(shared))));
         }
     }
 }
 
-/// Frees what waits. What could not be freed in time waits for another turn.
-async fn free_all(directed: Arc<ReconcilerShared>) {
+/// Frees the pending domains. Those that time out wait for a later pass.
+async fn free_all(shared: Arc<ReconcilerShared>) {
     let mut left = Vec::new();
     while left.is_empty() {
         let waiting = {
-            let mut leftovers = directed.leftovers.lock();
+            let mut leftovers = shared.leftovers.lock();
             if leftovers.waiting.is_empty() {
-                // Under the lock, so that whatever comes from here on is taken up by another.
+                // Clear this under the lock, so that domains added from here on start a new task.
                 leftovers.task = None;
                 return;
             }
             std::mem::take(&mut leftovers.waiting)
         };
         for ended in waiting {
-            match directed.free(&ended).await {
-                Some(purged) => directed.confirm(&ended, purged).await,
+            match shared.free(&ended).await {
+                Some(purged) => shared.confirm(&ended, purged).await,
                 None => left.push(ended),
             }
         }
     }
-    let mut leftovers = directed.leftovers.lock();
+    let mut leftovers = shared.leftovers.lock();
     leftovers.waiting.append(&mut left);
     leftovers.task = None;
 }
 
 impl ReconcilerShared {
-    /// Frees a domain that ended; nothing when that was not done in time.
-    async fn free(&self, ended: &Ended) -> Option<Purged> {
-        let deadline = self.clock.deadline(FREE_WITHIN);
+    /// Frees an ended domain; `None` if it did not finish in time.
+    async fn free(&self, ended: &EndedDomain) -> Option<Purged> {
+        let deadline = self.clock.deadline(FREE_TIMEOUT);
         let freed = self.cache.purge(ended.held.arena, deadline).await;
         let entries = self.host.retire(ended.held.tag, deadline).await;
         let is_saved = self.save_disk_state(deadline).await;
@@ -107,7 +106,7 @@ impl ReconcilerShared {
         }
     }
 
-    async fn confirm(&self, ended: &Ended, purged: Purged) {
+    async fn confirm(&self, ended: &EndedDomain, purged: Purged) {
         let Some(generation) = ended.next else {
             return;
         };
@@ -131,13 +130,13 @@ impl ReconcilerShared {
             .keyring(&ended.sharing)
             .is_some_and(|keyring| {
                 let mut waiting = keyring.waiting_for(generation);
-                waiting.any(|life| life == self.life())
+                waiting.any(|incarnation| incarnation == self.incarnation())
             });
         if waits {
             self.propose(vec![Command::PurgeConfirm(PurgeConfirm {
                 sharing: ended.sharing.clone(),
                 generation,
-                life: self.life(),
+                life: self.incarnation(),
             })])
             .await;
         }

@@ -9,7 +9,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::JoinHandle;
 use ultrakv_actors::ChildSpec;
 
-/// Why a life of a duty ended by itself.
+/// The reason why a worker's task ended.
 pub(crate) type Failed = String;
 
 type Work = Arc<dyn Fn() -> BoxFuture<'static, Failed> + Send + Sync>;
@@ -35,16 +35,16 @@ impl Drop for WorkGuard {
     }
 }
 
-/// An actor whose every life runs `begin` anew. The work ends only by failing: the supervisor's limit on restarts then says
-/// when it is not worth trying.
-pub(crate) fn duty<B, W>(name: &'static str, kind: &'static str, begin: B) -> ChildSpec
+/// Returns an actor that calls `begin` on each start and runs the resulting task. The task ends only by failing, and the
+/// supervisor's restart limit decides when to give up.
+pub(crate) fn worker<B, W>(name: &'static str, kind: &'static str, begin: B) -> ChildSpec
 where
     B: Fn() -> W + Send + Sync + 'static,
     W: Future<Output = Failed> + Send + 'static,
 {
     let work: Work = Arc::new(move || begin().boxed());
-    let duty = Worker { work };
-    ChildSpec::actor(name, kind, move |_| (duty.clone(), ()))
+    let worker = Worker { work };
+    ChildSpec::actor(name, kind, move |_| (worker.clone(), ()))
 }
 
 impl Actor for Worker {
@@ -61,7 +61,7 @@ impl Actor for Worker {
         let task = tokio::spawn(async move {
             let ended = AssertUnwindSafe(work).catch_unwind().await;
             let why = ended.unwrap_or_else(|_| "it panicked".to_owned());
-            // An actor that is gone needs no telling.
+            // The actor may have stopped already.
             let _ = myself.send_message(WorkerMsg::Ended(why));
         });
         Ok(WorkGuard(task))

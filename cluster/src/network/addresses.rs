@@ -11,13 +11,13 @@ use parking_lot::RwLock;
 use ultrakv_cluster_transport::AddressBook;
 use ultrakv_wire::NodeId;
 
-/// The time for resolving one name.
-const RESOLVE_WITHIN: Duration = Duration::from_secs(2);
+/// The timeout for resolving one name.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default)]
 struct Listed {
-    /// `host:port` as the member told it.
-    told: String,
+    /// The `host:port` that the member advertises.
+    advertised: String,
     resolved: Vec<SocketAddr>,
 }
 
@@ -28,19 +28,24 @@ pub(crate) struct PeerAddresses {
 }
 
 impl PeerAddresses {
-    /// Takes the members' addresses as they are told now; who is not among them is forgotten. Resolves names, and keeps
-    /// what a name meant before when it cannot be resolved.
-    pub(crate) async fn list(&self, told: BTreeMap<NodeId, String>) {
+    /// Replaces all addresses with these advertised ones, and resolves them. A name that cannot be resolved keeps its previous result.
+    pub(crate) async fn update(&self, advertised: BTreeMap<NodeId, String>) {
         let mut listed = BTreeMap::new();
-        for (node, told) in told {
+        for (node, advertised) in advertised {
             let known = self.listed.read().get(&node).cloned().unwrap_or_default();
-            let resolved = resolve(&told).await;
-            let resolved = if resolved.is_empty() && known.told == told {
+            let resolved = resolve(&advertised).await;
+            let resolved = if resolved.is_empty() && known.advertised == advertised {
                 known.resolved
             } else {
                 resolved
             };
-            listed.insert(node, Listed { told, resolved });
+            listed.insert(
+                node,
+                Listed {
+                    advertised,
+                    resolved,
+                },
+            );
         }
         *self.listed.write() = listed;
     }
@@ -56,15 +61,15 @@ impl AddressBook for PeerAddresses {
     }
 }
 
-/// What `host:port` means now; nothing when nobody knows, or not in time.
-pub(crate) async fn resolve(told: &str) -> Vec<SocketAddr> {
-    if let Ok(address) = told.parse() {
+/// Resolves `host:port`. The result is empty if resolution fails or times out.
+pub(crate) async fn resolve(advertised: &str) -> Vec<SocketAddr> {
+    if let Ok(address) = advertised.parse() {
         return vec![address];
     }
-    match tokio::time::timeout(RESOLVE_WITHIN, tokio::net::lookup_host(told)).await {
+    match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(advertised)).await {
         Ok(Ok(found)) => found.collect(),
         Ok(Err(error)) => {
-            tracing::debug!(told, %error, "a member's address cannot be resolved");
+            tracing::debug!(told = advertised, %error, "a member's address cannot be resolved");
             Vec::new()
         }
         Err(_) => Vec::new(),
@@ -76,17 +81,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn names_and_numbers_are_found_and_those_who_left_are_not() {
+    async fn names_and_ip_addresses_resolve_and_removed_members_do_not() {
         let book = PeerAddresses::default();
         let (one, other) = (NodeId::from_u128(1), NodeId::from_u128(2));
-        let told = [(one, "127.0.0.1:7"), (other, "localhost:9")];
-        let told: BTreeMap<_, _> = told.map(|(node, at)| (node, at.to_owned())).into();
-        book.list(told.clone()).await;
+        let advertised = [(one, "127.0.0.1:7"), (other, "localhost:9")];
+        let advertised: BTreeMap<_, _> = advertised.map(|(node, at)| (node, at.to_owned())).into();
+        book.update(advertised.clone()).await;
         assert_eq!(book.addresses(one), ["127.0.0.1:7".parse().unwrap()]);
         assert!(book.addresses(other).iter().all(|at| at.port() == 9));
         assert!(!book.addresses(other).is_empty());
 
-        book.list(told.into_iter().take(1).collect()).await;
+        book.update(advertised.into_iter().take(1).collect()).await;
         assert!(book.addresses(other).is_empty());
         assert!(resolve("no port").await.is_empty());
     }

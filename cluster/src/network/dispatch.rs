@@ -14,9 +14,9 @@ use ultrakv_cluster_raft::Consensus;
 use ultrakv_cluster_raft::tenure::Tenures;
 use ultrakv_cluster_transport::mesh::Mesh;
 use ultrakv_cluster_transport::peer::{
-    Caller, Parcel, ParcelStream, PeerError, Refused, Responder,
+    Caller, MessageStream, PeerError, PeerMessage, Refused, Responder,
 };
-use ultrakv_cluster_transport::{BulkLane, QuicLane, trace};
+use ultrakv_cluster_transport::{BulkTransport, QuicTransport, trace};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
@@ -29,8 +29,8 @@ use crate::rate::Rates;
 
 /// Sends to other nodes: block bytes over the bulk transport, entries over its link if one is open, and everything else over QUIC.
 pub(crate) struct Transports {
-    pub(crate) quic: QuicLane,
-    pub(crate) bulk: BulkLane,
+    pub(crate) quic: QuicTransport,
+    pub(crate) bulk: BulkTransport,
 }
 
 impl Transports {
@@ -46,33 +46,33 @@ impl Caller for Transports {
     fn call(
         &self,
         peer: NodeId,
-        ask: Parcel,
+        request: PeerMessage,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Parcel, PeerError>> {
-        let ask = trace::marked(ask);
-        if ask.kind == Kind::Entry
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
+        let request = trace::inject(request);
+        if request.kind == Kind::Entry
             && let Some(link) = self.bulk.entry_link(peer)
         {
-            return link.call(ask, deadline).boxed();
+            return link.call(request, deadline).boxed();
         }
-        self.of(ask.kind).call(peer, ask, deadline)
+        self.of(request.kind).call(peer, request, deadline)
     }
 
-    fn post(&self, peer: NodeId, parcel: Parcel) -> bool {
-        if parcel.kind == Kind::EntryNote
+    fn post(&self, peer: NodeId, message: PeerMessage) -> bool {
+        if message.kind == Kind::EntryNote
             && let Some(link) = self.bulk.entry_link(peer)
         {
-            return link.post(&parcel);
+            return link.post(&message);
         }
-        self.of(parcel.kind).post(peer, parcel)
+        self.of(message.kind).post(peer, message)
     }
 
     fn open(
         &self,
         peer: NodeId,
-        first: Parcel,
+        first: PeerMessage,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Box<dyn ParcelStream>, PeerError>> {
+    ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>> {
         self.of(first.kind).open(peer, first, deadline)
     }
 }
@@ -81,7 +81,7 @@ impl Caller for Transports {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NoPeers;
 
-fn alone(peer: NodeId) -> PeerError {
+fn no_peers(peer: NodeId) -> PeerError {
     PeerError::Unreachable {
         peer,
         reason: "this node is a single-node cluster".to_owned(),
@@ -92,23 +92,23 @@ impl Caller for NoPeers {
     fn call(
         &self,
         peer: NodeId,
-        _ask: Parcel,
+        _request: PeerMessage,
         _deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Parcel, PeerError>> {
-        async move { Err(alone(peer)) }.boxed()
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
+        async move { Err(no_peers(peer)) }.boxed()
     }
 
-    fn post(&self, _peer: NodeId, _parcel: Parcel) -> bool {
+    fn post(&self, _peer: NodeId, _message: PeerMessage) -> bool {
         false
     }
 
     fn open(
         &self,
         peer: NodeId,
-        _first: Parcel,
+        _first: PeerMessage,
         _deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Box<dyn ParcelStream>, PeerError>> {
-        async move { Err(alone(peer)) }.boxed()
+    ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>> {
+        async move { Err(no_peers(peer)) }.boxed()
     }
 }
 
@@ -131,7 +131,7 @@ impl fmt::Debug for Handlers {
     }
 }
 
-fn not_yet() -> Refused {
+fn not_ready() -> Refused {
     Refused {
         code: "node_starting".to_owned(),
         message: "this node is not ready to answer that yet".to_owned(),
@@ -148,39 +148,39 @@ fn misplaced(kind: Kind) -> Refused {
 }
 
 impl Handlers {
-    async fn serve(&self, peer: NodeId, ask: Parcel) -> Result<Parcel, Refused> {
-        match ask.kind {
+    async fn serve(&self, peer: NodeId, request: PeerMessage) -> Result<PeerMessage, Refused> {
+        match request.kind {
             Kind::RaftAppend | Kind::RaftVote | Kind::Forward => {
-                let consensus = self.consensus.get().ok_or_else(not_yet)?;
-                consensus.serve(peer, ask).await
+                let consensus = self.consensus.get().ok_or_else(not_ready)?;
+                consensus.serve(peer, request).await
             }
             Kind::Tenure => {
-                let tenures = self.tenures.get().ok_or_else(not_yet)?;
-                tenures.serve(peer, &ask).await
+                let tenures = self.tenures.get().ok_or_else(not_ready)?;
+                tenures.serve(peer, &request).await
             }
             Kind::Entry => {
-                let (entries, _) = self.entries.get().ok_or_else(not_yet)?;
-                entries.serve_entry(peer, ask).await
+                let (entries, _) = self.entries.get().ok_or_else(not_ready)?;
+                entries.serve_entry(peer, request).await
             }
             // Only a backup's requests have a payload.
-            Kind::BlockRead if !ask.payload.is_empty() => {
+            Kind::BlockRead if !request.payload.is_empty() => {
                 let node = self
                     .backup
                     .get()
                     .and_then(Weak::upgrade)
-                    .ok_or_else(not_yet)?;
-                backup::serve(&node, &ask).await
+                    .ok_or_else(not_ready)?;
+                backup::serve(&node, &request).await
             }
             Kind::BlockRead | Kind::BlockWrite | Kind::BlockAsk => {
-                let blocks = self.blocks.get().ok_or_else(not_yet)?;
-                blocks.serve(peer, ask).await
+                let blocks = self.blocks.get().ok_or_else(not_ready)?;
+                blocks.serve(peer, request).await
             }
-            Kind::Rate if ask.header == routing::HEADER => {
+            Kind::Rate if request.header == routing::HEADER => {
                 let router = self.router.get().and_then(Weak::upgrade);
-                let response = router.ok_or_else(not_yet)?(ask.payload);
-                Ok(routing::parcel(Kind::Answer, response.await))
+                let response = router.ok_or_else(not_ready)?(request.payload);
+                Ok(routing::message(Kind::Answer, response.await))
             }
-            Kind::Rate => self.rates.get().ok_or_else(not_yet)?.serve(&ask),
+            Kind::Rate => self.rates.get().ok_or_else(not_ready)?.serve(&request),
             kind @ (Kind::Hello
             | Kind::RaftSnapshot
             | Kind::Answer
@@ -192,34 +192,38 @@ impl Handlers {
 }
 
 impl Responder for Handlers {
-    fn answer(&self, peer: NodeId, ask: Parcel) -> BoxFuture<'_, Result<Parcel, Refused>> {
-        let Some(origin) = trace::mark(&ask) else {
-            return self.serve(peer, ask).boxed();
+    fn answer(
+        &self,
+        peer: NodeId,
+        request: PeerMessage,
+    ) -> BoxFuture<'_, Result<PeerMessage, Refused>> {
+        let Some(origin) = trace::extract(&request) else {
+            return self.serve(peer, request).boxed();
         };
         let span = tracing::debug_span!(
-            target: ROUTE, "peer_request", %peer, kind = ?ask.kind, request_id = &*origin.request,
+            target: ROUTE, "peer_request", %peer, kind = ?request.kind, request_id = &*origin.request,
             trace_id = %format_args!("{:032x}", origin.trace),
         );
         let served = async move {
-            let answer = self.serve(peer, ask).await;
-            let refused = answer.as_ref().err().map(|refused| refused.code.as_str());
+            let response = self.serve(peer, request).await;
+            let refused = response.as_ref().err().map(|refused| refused.code.as_str());
             tracing::debug!(target: ROUTE, refused, "responded to a peer");
-            answer
+            response
         };
         trace::within(origin, served).instrument(span).boxed()
     }
 
-    fn take(&self, peer: NodeId, parcel: Parcel) {
-        if let (Kind::EntryNote, Some((_, host))) = (parcel.kind, self.entries.get()) {
-            host.take_note(peer, &parcel);
+    fn take(&self, peer: NodeId, message: PeerMessage) {
+        if let (Kind::EntryNote, Some((_, host))) = (message.kind, self.entries.get()) {
+            host.take_note(peer, &message);
         }
     }
 
     fn stream(
         &self,
         peer: NodeId,
-        first: Parcel,
-        mut stream: Box<dyn ParcelStream>,
+        first: PeerMessage,
+        mut stream: Box<dyn MessageStream>,
     ) -> BoxFuture<'_, ()> {
         async move {
             match (first.kind, self.consensus.get(), self.mesh.get()) {
@@ -229,7 +233,7 @@ impl Responder for Handlers {
                 (Kind::Mesh, _, Some(mesh)) => mesh.accept(peer, first, stream).await,
                 (kind, ..) => {
                     if let Ok(refusal) =
-                        Parcel::new(Kind::Refusal, &misplaced(kind), bytes::Bytes::new())
+                        PeerMessage::new(Kind::Refusal, &misplaced(kind), bytes::Bytes::new())
                     {
                         // A peer that is gone needs no refusal.
                         drop(stream.send(refusal).await);

@@ -9,12 +9,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ClientKey;
 
-/// Places of a set: one look at a few cache lines.
+/// Records per set, so that a lookup scans only a few cache lines.
 const WAYS: usize = 16;
 
-/// What is known of a client. The default says nothing.
+/// A client's record. The default value means that nothing is known about the client.
 pub trait Record: Copy + Default {
-    /// From when on it says no more than the default.
+    /// Returns the time from which the record is equivalent to the default.
     fn over_at(&self) -> Now;
 }
 
@@ -24,14 +24,15 @@ struct ClientRecord<T> {
     record: T,
 }
 
-/// A table with a fixed number of sets, each of which is allocated when its first client comes.
-pub struct Crowd<T> {
+/// A table with a fixed number of sets, each of which is allocated when its first client arrives.
+pub struct ClientTable<T> {
     sets: Vec<Option<Box<[ClientRecord<T>; WAYS]>>>,
     seed: u64,
 }
 
-impl<T: Record> Crowd<T> {
-    /// Room for that many clients, in whole sets. Whoever knows the seed can choose who drives out whom.
+impl<T: Record> ClientTable<T> {
+    /// Creates a table for `clients_max` clients, rounded up to whole sets. The seed must be secret, since it lets an attacker
+    /// choose which client is evicted.
     #[must_use]
     pub fn new(clients_max: usize, seed: u64) -> Self {
         let sets = clients_max.div_ceil(WAYS).max(1);
@@ -41,7 +42,7 @@ impl<T: Record> Crowd<T> {
         }
     }
 
-    /// A client's record; a new one takes the place of the one that is over first.
+    /// Returns a client's record. A new one replaces the record in its set that expires first.
     #[expect(
         clippy::indexing_slicing,
         reason = "there is a set, and places of a set are numbered by itself"
@@ -49,31 +50,31 @@ impl<T: Record> Crowd<T> {
     pub fn of(&mut self, client: &ClientKey) -> &mut T {
         let at = self.set_of(client);
         let set = self.sets[at].get_or_insert_default();
-        let mut first_over = 0;
-        for (index, place) in set.iter().enumerate() {
-            if place.client == *client {
+        let mut first_to_expire = 0;
+        for (index, entry) in set.iter().enumerate() {
+            if entry.client == *client {
                 return &mut set[index].record;
             }
-            if place.record.over_at() < set[first_over].record.over_at() {
-                first_over = index;
+            if entry.record.over_at() < set[first_to_expire].record.over_at() {
+                first_to_expire = index;
             }
         }
-        set[first_over] = ClientRecord {
+        set[first_to_expire] = ClientRecord {
             client: *client,
             record: T::default(),
         };
-        &mut set[first_over].record
+        &mut set[first_to_expire].record
     }
 
-    /// What is known of a client, if anything is. Nobody is driven out by the question.
+    /// Returns a client's record, if it has one, without evicting any other.
     #[must_use]
     pub fn find(&self, client: &ClientKey) -> Option<&T> {
         let mut set = self.sets.get(self.set_of(client))?.as_ref()?.iter();
-        set.find(|place| place.client == *client)
-            .map(|place| &place.record)
+        set.find(|entry| entry.client == *client)
+            .map(|entry| &entry.record)
     }
 
-    /// The number of a client's set.
+    /// Returns the index of a client's set.
     #[expect(
         clippy::as_conversions,
         clippy::cast_possible_truncation,

@@ -4,48 +4,48 @@
 
 use ultrakv_cache::Now;
 
-use super::crowd::{Crowd, Record};
+use super::crowd::{ClientTable, Record};
 use super::meter::Draw;
 use super::{Allowance, ClientKey};
 
-/// How long what was borrowed is good for. A client that stays away longer finds its bucket filled again where it is kept, and
-/// shall not find the rest of a loan beside it.
+/// How long borrowed tokens are valid. The bucket of a client that is idle for longer has refilled at the lender, and the client
+/// must not get the rest of a loan in addition.
 const LOAN_MS: u64 = 10_000;
 
-/// How long a node goes by what the lender said of a client that pays afterwards.
-const STANDING_MS: u64 = 1_000;
+/// How long a node relies on the lender's last response for a client that is charged after use.
+const BALANCE_VALID_MS: u64 = 1_000;
 
-/// The first request in this last part of a loan's time has it renewed, while what is left is spent: longer than the lender may
-/// take, so that whoever asks steadily never waits for one, least of all for one that has died.
+/// The first request in this final part of a loan's lifetime renews it in the background. It is longer than the lender's timeout,
+/// so that a steady client never waits for a lender, even one that has failed.
 const RENEW_MS: u64 = 1_500;
 
-/// How long a node counts alone after the lender did not answer.
-const ALONE_MS: u64 = 1_000;
+/// How long a node counts locally after the lender failed to respond.
+const LOCAL_COUNTING_MS: u64 = 1_000;
 
 /// This node's local token bucket for one client.
 #[derive(Clone, Copy, Default)]
 struct LocalBucket {
     tokens: u32,
-    /// What the lender kept back when it lent last.
+    /// The tokens that the lender had left after its last loan.
     lender_left: u32,
-    good_until: Now,
-    /// The lender was asked for the next loan already.
+    valid_until: Now,
+    /// Whether the next loan has already been requested.
     is_renewed: bool,
     full_at: Now,
     refused_until: Now,
-    alone_until: Now,
+    count_locally_until: Now,
 }
 
 impl Record for LocalBucket {
     fn over_at(&self) -> Now {
-        self.good_until
+        self.valid_until
             .max(self.refused_until)
-            .max(self.alone_until)
+            .max(self.count_locally_until)
     }
 }
 
 impl LocalBucket {
-    /// What was said when there was nothing, while that holds.
+    /// Returns the lender's last refusal, while it is still valid.
     fn refusal(&self, now: Now) -> Option<Allowance> {
         (now < self.refused_until).then(|| Allowance {
             is_granted: false,
@@ -56,113 +56,116 @@ impl LocalBucket {
     }
 }
 
-/// What can be said of a request without asking anybody.
+/// The result of checking a request against the local bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Known {
-    /// This, and that is all.
+pub(super) enum LocalDecision {
+    /// The allowance, with nothing more to do.
     Settled(Allowance),
-    /// This, and the lender is to be asked for more, though nobody waits for that. Said once a loan.
-    Due(Allowance),
-    /// The lender did not answer a moment ago: count alone.
-    Alone,
-    /// Nothing: ask the lender.
-    Nothing,
+    /// The allowance, and the loan must be renewed in the background. Returned once per loan.
+    RenewalDue(Allowance),
+    /// The lender recently failed to respond, so count locally.
+    CountLocally,
+    /// There is no local result, so contact the lender.
+    Unknown,
 }
 
 /// The local token buckets of all clients, in a fixed amount of memory.
 pub(super) struct LocalBuckets {
-    purses: Crowd<LocalBucket>,
+    buckets: ClientTable<LocalBucket>,
 }
 
 impl LocalBuckets {
-    /// Room for that many clients.
+    /// Creates buckets for `clients_max` clients.
     pub(super) fn new(clients_max: usize, seed: u64) -> Self {
         Self {
-            purses: Crowd::new(clients_max, seed),
+            buckets: ClientTable::new(clients_max, seed),
         }
     }
 
-    /// Takes one request out of what was borrowed for a client.
-    pub(super) fn spend(&mut self, client: &ClientKey, now: Now) -> Known {
-        let purse = self.purses.of(client);
-        let full_ms = purse.full_at.0.saturating_sub(now.0);
-        if purse.tokens > 0 && now < purse.good_until {
-            purse.tokens -= 1;
+    /// Takes one token from those borrowed for a client.
+    pub(super) fn spend(&mut self, client: &ClientKey, now: Now) -> LocalDecision {
+        let bucket = self.buckets.of(client);
+        let full_ms = bucket.full_at.0.saturating_sub(now.0);
+        if bucket.tokens > 0 && now < bucket.valid_until {
+            bucket.tokens -= 1;
             let allowance = Allowance {
                 is_granted: true,
-                left: purse.tokens.saturating_add(purse.lender_left),
+                left: bucket.tokens.saturating_add(bucket.lender_left),
                 wait_ms: 0,
                 full_ms,
             };
-            let is_due = !purse.is_renewed && now.add_ms(RENEW_MS) >= purse.good_until;
-            purse.is_renewed |= is_due;
+            let is_due = !bucket.is_renewed && now.add_ms(RENEW_MS) >= bucket.valid_until;
+            bucket.is_renewed |= is_due;
             return if is_due {
-                Known::Due(allowance)
+                LocalDecision::RenewalDue(allowance)
             } else {
-                Known::Settled(allowance)
+                LocalDecision::Settled(allowance)
             };
         }
-        if now < purse.alone_until {
-            return Known::Alone;
+        if now < bucket.count_locally_until {
+            return LocalDecision::CountLocally;
         }
-        purse.refusal(now).map_or(Known::Nothing, Known::Settled)
+        bucket
+            .refusal(now)
+            .map_or(LocalDecision::Unknown, LocalDecision::Settled)
     }
 
-    /// How a client stands that pays afterwards, by what the lender said last.
-    pub(super) fn standing(&mut self, client: &ClientKey, now: Now) -> Known {
-        let purse = self.purses.of(client);
-        if now < purse.alone_until {
-            return Known::Alone;
+    /// Returns the allowance of a client that is charged after use, from the lender's last response.
+    pub(super) fn allowance(&mut self, client: &ClientKey, now: Now) -> LocalDecision {
+        let bucket = self.buckets.of(client);
+        if now < bucket.count_locally_until {
+            return LocalDecision::CountLocally;
         }
-        if now < purse.good_until {
-            return Known::Settled(Allowance {
+        if now < bucket.valid_until {
+            return LocalDecision::Settled(Allowance {
                 is_granted: true,
-                left: purse.lender_left,
+                left: bucket.lender_left,
                 wait_ms: 0,
-                full_ms: purse.full_at.0.saturating_sub(now.0),
+                full_ms: bucket.full_at.0.saturating_sub(now.0),
             });
         }
-        purse.refusal(now).map_or(Known::Nothing, Known::Settled)
+        bucket
+            .refusal(now)
+            .map_or(LocalDecision::Unknown, LocalDecision::Settled)
     }
 
-    /// Notes what the lender said of such a client.
-    pub(super) fn stands(&mut self, client: &ClientKey, said: &Draw, now: Now) {
-        let purse = self.purses.of(client);
-        purse.lender_left = said.left;
-        purse.full_at = now.add_ms(said.full_ms);
-        (purse.good_until, purse.refused_until) = if said.left > 0 {
-            (now.add_ms(STANDING_MS), Now(0))
+    /// Records the lender's response for a client that is charged after use.
+    pub(super) fn record_balance(&mut self, client: &ClientKey, draw: &Draw, now: Now) {
+        let bucket = self.buckets.of(client);
+        bucket.lender_left = draw.left;
+        bucket.full_at = now.add_ms(draw.full_ms);
+        (bucket.valid_until, bucket.refused_until) = if draw.left > 0 {
+            (now.add_ms(BALANCE_VALID_MS), Now(0))
         } else {
-            (Now(0), now.add_ms(said.wait_ms.max(1)))
+            (Now(0), now.add_ms(draw.wait_ms.max(1)))
         };
     }
 
-    /// Puts a loan into a client's purse, in the place of what is left of a loan that it renews; one of nothing says when to ask
-    /// again.
+    /// Adds a loan to a client's bucket; a renewal replaces the rest of the previous loan. An empty loan sets when to request again.
     pub(super) fn put(&mut self, client: &ClientKey, loan: &Draw, now: Now) {
-        let purse = self.purses.of(client);
-        if now >= purse.good_until || purse.is_renewed && loan.taken > 0 {
-            purse.tokens = 0;
+        let bucket = self.buckets.of(client);
+        if now >= bucket.valid_until || bucket.is_renewed && loan.taken > 0 {
+            bucket.tokens = 0;
         }
-        purse.tokens = purse.tokens.saturating_add(loan.taken);
-        purse.lender_left = loan.left;
-        purse.full_at = now.add_ms(loan.full_ms);
+        bucket.tokens = bucket.tokens.saturating_add(loan.taken);
+        bucket.lender_left = loan.left;
+        bucket.full_at = now.add_ms(loan.full_ms);
         if loan.taken == 0 {
-            purse.refused_until = now.add_ms(loan.wait_ms.max(1));
+            bucket.refused_until = now.add_ms(loan.wait_ms.max(1));
         } else {
-            purse.good_until = now.add_ms(LOAN_MS);
-            purse.is_renewed = false;
+            bucket.valid_until = now.add_ms(LOAN_MS);
+            bucket.is_renewed = false;
         }
     }
 
-    /// The lender did not answer. What is left of a loan is spent first.
-    pub(super) fn leave_alone(&mut self, client: &ClientKey, now: Now) {
-        let purse = self.purses.of(client);
-        let from = if purse.tokens > 0 {
-            now.max(purse.good_until)
+    /// Records that the lender did not respond. The rest of a loan is spent before local counting starts.
+    pub(super) fn mark_lender_unreachable(&mut self, client: &ClientKey, now: Now) {
+        let bucket = self.buckets.of(client);
+        let from = if bucket.tokens > 0 {
+            now.max(bucket.valid_until)
         } else {
             now
         };
-        purse.alone_until = from.add_ms(ALONE_MS);
+        bucket.count_locally_until = from.add_ms(LOCAL_COUNTING_MS);
     }
 }

@@ -13,25 +13,25 @@ use serde::{Deserialize, Serialize};
 use ultrakv_cache::Now;
 use ultrakv_config::Rate;
 
-use super::crowd::{Crowd, Record};
+use super::crowd::{ClientTable, Record};
 use super::{Allowance, ClientKey};
 
-/// What was taken out of a bucket, and how it stands then.
+/// The tokens taken from a bucket, and its state afterwards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Draw {
-    /// Requests that were taken out.
+    /// Tokens that were taken.
     pub(super) taken: u32,
-    /// Requests that are left in it.
+    /// Tokens that are left.
     pub(super) left: u32,
-    /// Milliseconds until there is one in it; 0 when there is.
+    /// Milliseconds until a token is available; 0 if one is now.
     pub(super) wait_ms: u64,
     /// Milliseconds until it is full.
     pub(super) full_ms: u64,
 }
 
 impl Draw {
-    /// How somebody stands who pays afterwards: he may go on while anything is left.
-    pub(super) fn standing(self) -> Allowance {
+    /// Returns the allowance of a client that is charged after use, which is granted while any token is left.
+    pub(super) fn allowance(self) -> Allowance {
         Allowance {
             is_granted: self.left > 0,
             ..self.into()
@@ -39,7 +39,7 @@ impl Draw {
     }
 }
 
-/// When a bucket is full again.
+/// A token bucket, stored as the time at which it is full again.
 #[derive(Clone, Copy, Default)]
 struct Bucket {
     full_at_ns: u64,
@@ -53,18 +53,18 @@ impl Record for Bucket {
 
 /// The buckets of all clients, in a fixed amount of memory.
 pub(super) struct Meter {
-    buckets: Crowd<Bucket>,
+    buckets: ClientTable<Bucket>,
 }
 
 impl Meter {
-    /// Room for that many clients.
+    /// Creates buckets for `clients_max` clients.
     pub(super) fn new(clients_max: usize, seed: u64) -> Self {
         Self {
-            buckets: Crowd::new(clients_max, seed),
+            buckets: ClientTable::new(clients_max, seed),
         }
     }
 
-    /// Takes as many requests as `wants` says of those that are there, if there are so many.
+    /// Takes as many tokens as `wants` returns for the number available, up to that number.
     pub(super) fn draw(
         &mut self,
         client: &ClientKey,
@@ -72,17 +72,17 @@ impl Meter {
         now: Now,
         wants: impl FnOnce(u32) -> u32,
     ) -> Draw {
-        let (window_ns, each_ns) = spans(rate);
+        let (window_ns, each_ns) = refill_times(rate);
         let now_ns = now.0.saturating_mul(1_000_000);
         let bucket = self.buckets.of(client);
         // Neither a debt nor a rate that was changed leaves a client waiting longer than the window.
         let missing_ns_max = window_ns.saturating_add(window_ns.saturating_sub(each_ns));
         let missing_ns = bucket.full_at_ns.saturating_sub(now_ns).min(missing_ns_max);
-        let there = whole(window_ns.saturating_sub(missing_ns) / each_ns).min(rate.requests);
-        let taken = wants(there).min(there);
+        let available = whole(window_ns.saturating_sub(missing_ns) / each_ns).min(rate.requests);
+        let taken = wants(available).min(available);
         let missing_ns = missing_ns + u64::from(taken) * each_ns;
         bucket.full_at_ns = now_ns.saturating_add(missing_ns);
-        let left = there - taken;
+        let left = available - taken;
         let wait_ns = missing_ns.saturating_add(each_ns).saturating_sub(window_ns);
         Draw {
             taken,
@@ -96,9 +96,9 @@ impl Meter {
         }
     }
 
-    /// Takes out what was used already, whether it is there or not.
+    /// Charges past usage, even if it exceeds the available tokens.
     pub(super) fn charge(&mut self, client: &ClientKey, rate: Rate, now: Now, used: u32) -> Draw {
-        let (window_ns, each_ns) = spans(rate);
+        let (window_ns, each_ns) = refill_times(rate);
         let now_ns = now.0.saturating_mul(1_000_000);
         let bucket = self.buckets.of(client);
         let owed_ns = u64::from(used).saturating_mul(each_ns);
@@ -125,8 +125,8 @@ impl Meter {
     }
 }
 
-/// The time in which a bucket fills, and that in which one of it flows in, in nanoseconds.
-fn spans(rate: Rate) -> (u64, u64) {
+/// Returns the refill time of a whole bucket and of one token, in nanoseconds.
+fn refill_times(rate: Rate) -> (u64, u64) {
     let window_ns = u64::try_from(rate.window.as_nanos()).unwrap_or(u64::MAX);
     let each_ns = (window_ns / u64::from(rate.requests.max(1))).max(1);
     (window_ns, each_ns)

@@ -10,17 +10,17 @@ use std::path::Path;
 
 use rustix::fs::{Access, FlockOperation};
 use ultrakv_actors::clock::Clock;
-use ultrakv_cluster_transport::LaneError;
+use ultrakv_cluster_transport::TransportError;
 use ultrakv_cluster_transport::tls::{Credentials, Identity};
 
 use crate::start::plan::{ClusterPlan, MemberPlan};
 use crate::start::{ClusterStartError, log_folder};
 
 impl ClusterPlan {
-    /// Whether a member could start with this plan, as far as that can be told at once.
+    /// Checks whether a member could start with this plan, as far as that can be determined quickly.
     ///
     /// # Errors
-    /// What the start would say later.
+    /// The error that the start would return later.
     pub fn check(&self, clock: &Clock) -> Result<(), ClusterStartError> {
         let Some(member) = &self.member else {
             return Ok(());
@@ -35,16 +35,16 @@ impl ClusterPlan {
     }
 }
 
-fn ports(member: &MemberPlan) -> Result<(), LaneError> {
+fn ports(member: &MemberPlan) -> Result<(), TransportError> {
     let free = |address: SocketAddr, bound: io::Result<()>| {
-        bound.map_err(|source| LaneError::Bind { address, source })
+        bound.map_err(|source| TransportError::Bind { address, source })
     };
     free(member.bind, UdpSocket::bind(member.bind).map(drop))?;
     let bulk = TcpListener::bind(member.bulk_bind);
     free(member.bulk_bind, bulk.map(drop))
 }
 
-/// Whether this process may write there, and no other one does.
+/// Checks that this process can write to the data folder, and that no other node uses it.
 fn folder(data: &Path) -> io::Result<()> {
     fs::create_dir_all(data)?;
     rustix::fs::access(data, Access::WRITE_OK | Access::EXEC_OK)?;

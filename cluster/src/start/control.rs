@@ -10,14 +10,14 @@ use std::sync::Once;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Threads: one that waits for nobody while another is busy with a long batch.
+/// Two threads, so that one is free while the other is busy with a long batch.
 const THREADS: usize = 2;
-/// How far ahead they go, as `nice` counts; it needs `CAP_SYS_NICE`, or an `RLIMIT_NICE` of 30.
+/// The threads' `nice` value. Setting it needs `CAP_SYS_NICE`, or an `RLIMIT_NICE` of 30.
 const NICE: i32 = -10;
 
-/// Threads for what must not wait. Ended with it, without waiting for them.
+/// The runtime for latency-critical control tasks. Dropping it stops its threads without waiting for them.
 pub(crate) struct ControlRuntime {
-    /// Taken at the drop only.
+    /// Taken only on drop.
     runtime: Option<Runtime>,
     handle: Handle,
 }
@@ -27,12 +27,12 @@ impl ControlRuntime {
     /// that could declare it down.
     ///
     /// # Errors
-    /// When the system gives none.
+    /// If the threads cannot be created.
     pub(crate) fn start(is_member: bool) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(THREADS)
             .thread_name("control")
-            .on_thread_start(move || go_ahead(is_member))
+            .on_thread_start(move || raise_priority(is_member))
             .enable_all()
             .build()?;
         Ok(Self {
@@ -41,7 +41,7 @@ impl ControlRuntime {
         })
     }
 
-    /// Runs something there, and with it whatever it spawns; none when it panicked.
+    /// Runs a future, and every task that it spawns, on this runtime. Returns `None` if it panicked.
     pub(crate) async fn run<F>(&self, work: F) -> Option<F::Output>
     where
         F: Future + Send + 'static,
@@ -52,7 +52,7 @@ impl ControlRuntime {
 }
 
 impl Drop for ControlRuntime {
-    /// A runtime that is dropped waits for its threads, which a task must not.
+    /// Shuts down in the background, because dropping a runtime blocks until its threads end, which a task must not do.
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -60,8 +60,8 @@ impl Drop for ControlRuntime {
     }
 }
 
-/// Moves the calling thread ahead; on Linux the priority of "this process" is the thread's own.
-fn go_ahead(is_member: bool) {
+/// Raises the calling thread's priority. On Linux, setting the priority of "this process" affects only the calling thread.
+fn raise_priority(is_member: bool) {
     static LOGGED: Once = Once::new();
     if let Err(error) = rustix::process::setpriority_process(None, NICE)
         && is_member

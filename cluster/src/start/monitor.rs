@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use ultrakv_actors::{ChildSpec, Clock};
 use ultrakv_cluster_raft::RaftTiming;
-use ultrakv_cluster_transport::QuicLane;
+use ultrakv_cluster_transport::QuicTransport;
 
 use crate::membership::ReconcilerShared;
-use crate::membership::worker::{Failed, duty};
+use crate::membership::worker::{Failed, worker};
 use crate::start::plan::ClusterPlan;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
@@ -22,7 +22,7 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 struct Monitor {
-    quic: QuicLane,
+    quic: QuicTransport,
     certs: PathBuf,
     timing: RaftTiming,
     clock: Clock,
@@ -32,12 +32,12 @@ struct Monitor {
 pub(super) fn child(plan: &ClusterPlan, shared: &Arc<ReconcilerShared>) -> Option<ChildSpec> {
     let member = plan.member.as_ref()?;
     let monitor = Monitor {
-        quic: shared.lanes.as_ref()?.quic.clone(),
+        quic: shared.transports.as_ref()?.quic.clone(),
         certs: member.certs.clone(),
         timing: member.timing,
         clock: shared.clock.clone(),
     };
-    Some(duty("monitor", "MonitorActor", move || {
+    Some(worker("monitor", "MonitorActor", move || {
         monitor.clone().run()
     }))
 }
@@ -88,7 +88,10 @@ impl Monitor {
 }
 
 /// If the slowest peer is too slow: a description, and the settings that would suit it.
-pub(crate) fn slow_round_trip(quic: &QuicLane, timing: &RaftTiming) -> Option<(String, String)> {
+pub(crate) fn slow_round_trip(
+    quic: &QuicTransport,
+    timing: &RaftTiming,
+) -> Option<(String, String)> {
     let peers = quic.peers().into_iter();
     let measured = peers.filter_map(|peer| Some((peer.rtt_us?, peer.node)));
     let (round_trip_us, peer) = measured.max()?;

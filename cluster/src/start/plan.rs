@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ultrakv_cache::{PolicyKind, Quota};
-use ultrakv_cluster_protocol::rebalance::StewardRules;
+use ultrakv_cluster_protocol::rebalance::RebalancerRules;
 use ultrakv_cluster_raft::RaftTiming;
 use ultrakv_config::{ClusterSettings, ServiceStorage};
 
 use crate::block::{BlockOptions, BlockReports};
 use crate::membership::Origin;
 
-/// Where a node belongs.
+/// A node's cluster configuration.
 #[derive(Clone, Debug)]
 pub struct ClusterPlan {
     /// The name of this node in status and logs.
@@ -23,18 +23,18 @@ pub struct ClusterPlan {
     pub version: String,
     /// Every service, and its share group when it has one.
     pub services: BTreeMap<String, Option<String>>,
-    /// How each service's blocks are stored; as they come where nothing is said.
+    /// How each service's blocks are stored. Those of a service without an entry are stored unencoded.
     pub storages: BTreeMap<String, ServiceStorage>,
-    /// What each service may use in the whole cluster, where the cluster itself has no word on it.
+    /// Each service's cluster-wide quota, used if the metadata sets none.
     pub quotas: BTreeMap<String, Quota>,
-    /// The cluster that it is a member of; none for a cluster of its own that ends with the process.
+    /// The membership configuration; `None` for a standalone node, whose cluster ends with the process.
     pub member: Option<MemberPlan>,
-    /// What the shards tell of their blocks: the same that the node was started with as its watcher. None on a node whose
-    /// blocks nobody else ever asks for.
+    /// The buffer for the shards' block changes, which must be the watcher that the node was started with. `None` on a node whose
+    /// blocks no other node requests.
     pub reports: Option<Arc<BlockReports>>,
 }
 
-/// What a member of a cluster is told.
+/// The configuration of a cluster member.
 #[derive(Clone, Debug)]
 pub struct MemberPlan {
     pub(crate) certs: PathBuf,
@@ -49,7 +49,7 @@ pub struct MemberPlan {
     pub(crate) origin: Origin,
     pub(crate) zone: String,
     pub(crate) timing: RaftTiming,
-    pub(crate) steward: StewardRules,
+    pub(crate) rebalancer: RebalancerRules,
     pub(crate) blocks: BlockOptions,
     pub(crate) directory_bytes_max: u64,
     /// Whether members keep blocks on disk.
@@ -59,7 +59,7 @@ pub struct MemberPlan {
 }
 
 impl ClusterPlan {
-    /// The plan that the settings ask for.
+    /// Builds the plan from the settings.
     #[must_use]
     pub fn from_settings(settings: &ultrakv_config::Settings, version: &str) -> Self {
         let (services, names) = (settings.services.iter(), settings.services.keys());
@@ -160,10 +160,10 @@ fn member(settings: &ClusterSettings, data: PathBuf, is_persistent: bool) -> Opt
             election_max: millis(settings.election_ms_max),
             ..RaftTiming::default()
         },
-        steward: StewardRules {
+        rebalancer: RebalancerRules {
             copies: wide(settings.copies),
             grace_ms: delay_ms,
-            ..StewardRules::default()
+            ..RebalancerRules::default()
         },
         blocks: BlockOptions {
             copies: wide(settings.block_copies),

@@ -6,100 +6,97 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use ultrakv_actors::{ChildSpec, Node};
 use ultrakv_cluster_protocol::metadata::{Command, JobId};
-use ultrakv_cluster_protocol::rebalance::{Steward, StewardRules, StewardWorld};
+use ultrakv_cluster_protocol::rebalance::{Rebalancer, RebalancerContext, RebalancerRules};
 use ultrakv_cluster_raft::Consensus;
 
 use crate::membership::ReconcilerShared;
-use crate::membership::worker::{Failed, duty};
+use crate::membership::worker::{Failed, worker};
 use crate::start::plan::ClusterPlan;
 
-/// The leader looks after the cluster at least this often.
-const STEWARD_EVERY: Duration = Duration::from_millis(250);
-/// Between two of its looks, so that a burst of changes is taken in together: a look visits every slot, and while slots move
-/// every few milliseconds bring a change. Nobody waits for one.
-const STEWARD_REST: Duration = Duration::from_millis(100);
-/// The time for having what it decides agreed on.
-const STEWARD_WITHIN: Duration = Duration::from_secs(2);
+/// The longest interval between planning passes.
+const PASS_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause between passes, so that a burst of changes is handled together. A pass visits every slot, and while slots move there
+/// is a change every few milliseconds. No request waits for a pass.
+const PASS_PAUSE: Duration = Duration::from_millis(100);
+/// The timeout for committing a pass's commands.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) fn child(
-    plan: &ClusterPlan,
-    node: &Node,
-    directed: &Arc<ReconcilerShared>,
-) -> ChildSpec {
+pub(super) fn child(plan: &ClusterPlan, node: &Node, shared: &Arc<ReconcilerShared>) -> ChildSpec {
     let rules = plan
         .member
         .as_ref()
-        .map_or_else(StewardRules::default, |member| member.steward);
-    let (node, directed) = (node.clone(), Arc::clone(directed));
-    duty("rebalance", "RebalanceActor", move || {
-        steward(rules, node.clone(), Arc::clone(&directed))
+        .map_or_else(RebalancerRules::default, |member| member.rebalancer);
+    let (node, shared) = (node.clone(), Arc::clone(shared));
+    worker("rebalance", "RebalanceActor", move || {
+        rebalancer(rules, node.clone(), Arc::clone(&shared))
     })
 }
 
-/// Looks after the cluster while this node leads it.
-async fn steward(rules: StewardRules, node: Node, directed: Arc<ReconcilerShared>) -> Failed {
-    let consensus = &directed.consensus;
+/// Runs the rebalancer while this node is the leader.
+async fn rebalancer(rules: RebalancerRules, node: Node, shared: Arc<ReconcilerShared>) -> Failed {
+    let consensus = &shared.consensus;
     let mut changes = consensus.changes();
-    let mut present: Option<(u64, Steward)> = None;
-    let mut due = tokio::time::interval(STEWARD_EVERY);
+    let mut present: Option<(u64, Rebalancer)> = None;
+    let mut due = tokio::time::interval(PASS_INTERVAL);
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut seen = None;
     loop {
-        tokio::time::sleep(STEWARD_REST).await;
+        tokio::time::sleep(PASS_PAUSE).await;
         let is_due = tokio::select! {
             biased;
             _ = due.tick() => true,
             _ = changes.changed() => false,
         };
         let revision = Some(consensus.view().revision());
-        // The directory's records, which change all the time, are none of its business.
+        // Ignore changes of only the directory's records, which happen constantly.
         if !is_due && seen == revision {
             continue;
         }
         seen = revision;
-        if directed.awaits_initial_members() {
+        if shared.awaits_initial_members() {
             continue;
         }
         let Some(term) = consensus.leading() else {
             present = None;
             continue;
         };
-        let mut steward = match present.take() {
-            Some((known, steward)) if known == term => steward,
-            _ => Steward::new(rules),
+        let mut rebalancer = match present.take() {
+            Some((known, rebalancer)) if known == term => rebalancer,
+            _ => Rebalancer::new(rules),
         };
         let (node, at) = (node.clone(), consensus.clone());
-        // A look visits every slot, and the death of a node asks for a plan of all of them: no request may wait for that.
-        let looked = tokio::task::spawn_blocking(move || {
-            let commands = see_to(&mut steward, &node, &at);
-            (steward, commands)
+        // Plan on a blocking thread, so that no request waits: a pass visits every slot, and a node failure needs a new plan for
+        // all of them.
+        let planned = tokio::task::spawn_blocking(move || {
+            let commands = plan_once(&mut rebalancer, &node, &at);
+            (rebalancer, commands)
         });
-        let (mut steward, commands) = match looked.await {
-            Ok(looked) => looked,
+        let (mut rebalancer, commands) = match planned.await {
+            Ok(planned) => planned,
             Err(error) => return format!("the rebalancer's planning task failed: {error}"),
         };
         if !commands.is_empty() {
-            let deadline = consensus.clock().deadline(STEWARD_WITHIN);
+            let deadline = consensus.clock().deadline(PROPOSE_TIMEOUT);
             if let Err(error) = consensus.propose(commands, deadline).await {
                 tracing::debug!(%error, "failed to commit the rebalancer's commands; planning again");
-                steward.plan_again();
+                rebalancer.plan_again();
             }
         }
-        present = Some((term, steward));
+        present = Some((term, rebalancer));
     }
 }
 
-/// One look of the leader after the cluster.
-fn see_to(steward: &mut Steward, node: &Node, consensus: &Consensus) -> Vec<Command> {
+/// Runs one planning pass, and returns the commands to propose.
+fn plan_once(rebalancer: &mut Rebalancer, node: &Node, consensus: &Consensus) -> Vec<Command> {
     let mut draw = || {
-        // Without randomness there is no id of its own, and the metadata refuses what has another job's.
+        // Without entropy the id is 0, and the metadata refuses a job whose id is already taken.
         let drawn = node.entropy().draw().unwrap_or_default();
         JobId(u128::from_le_bytes(drawn))
     };
-    let mut world = StewardWorld {
+    let mut world = RebalancerContext {
         now: consensus.clock().now(),
         unix_ms: consensus.clock().unix().0,
         draw: &mut draw,
     };
-    steward.decide(&consensus.view(), &mut world)
+    rebalancer.decide(&consensus.view(), &mut world)
 }

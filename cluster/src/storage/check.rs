@@ -16,8 +16,8 @@ use crate::membership::{saved_groups, saved_tags};
 use crate::network::dispatch::Transports;
 
 /// How long a member with a damaged log waits for the others to connect.
-const PEERS_WITHIN: Duration = Duration::from_secs(30);
-const PEERS_EVERY: Duration = Duration::from_millis(200);
+const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
+const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Loads the entry log; `None` for a node without a disk tier. Blocks.
 pub(crate) fn load(
@@ -54,7 +54,7 @@ pub(crate) fn load(
     if member.is_none() && !damage.is_none() {
         return Err(StorageError::Damaged);
     } else if !damage.lost.is_empty() {
-        give_up(&journal, folders, consensus, transports)?;
+        set_aside_damaged_log(&journal, folders, consensus, transports)?;
         image = LogImage::default();
     } else if marker.read().is_some_and(|id| Some(id) != image.id(member)) {
         return Err(StorageError::Missing);
@@ -73,13 +73,13 @@ pub(crate) fn load(
 
 /// Sets a member's damaged log aside, once running members have all its slots. A member dials only after its own log has passed
 /// this check, so two damaged ones never count on each other.
-fn give_up(
+fn set_aside_damaged_log(
     journal: &Journal,
     folders: &Folders,
     raft: &Consensus,
     transports: Option<&Transports>,
 ) -> Result<(), StorageError> {
-    let deadline = raft.clock().deadline(PEERS_WITHIN);
+    let deadline = raft.clock().deadline(PEERS_TIMEOUT);
     loop {
         let peers = transports.into_iter().flat_map(|it| it.quic.peers());
         let running: Vec<NodeId> = peers
@@ -96,7 +96,7 @@ fn give_up(
         if deadline.passed(raft.clock().now()) {
             return Err(StorageError::Damaged);
         }
-        std::thread::sleep(PEERS_EVERY);
+        std::thread::sleep(PEERS_POLL_INTERVAL);
     }
     folders.marker().remove()?;
     let file = journal.set_aside("damaged")?;

@@ -24,7 +24,7 @@ use crate::start::consensus_folder;
 pub struct Salvaged {
     /// The entries that the log has now.
     pub entries: usize,
-    /// Places that were repaired exactly.
+    /// The number of damaged spots that were repaired exactly.
     pub repaired: u64,
     /// The bytes of the original that could not be read.
     pub lost: Vec<Range<u64>>,
@@ -48,7 +48,7 @@ pub struct Discarded {
 pub struct NewCluster {
     /// Its only member.
     pub node_id: NodeId,
-    /// Slots of which that has no current copy on disk. They start empty.
+    /// Slots of which that member has no current copy on disk. They start empty.
     pub slots_lost: usize,
     /// Where the old Raft store is.
     pub original: PathBuf,

@@ -1,4 +1,4 @@
-//! Why a node's stored entries cannot be used, and the ways out.
+//! Why a node's stored entries cannot be used, and how to resolve it.
 
 use std::io;
 
@@ -19,10 +19,10 @@ pub enum StorageError {
         "node.data records that this node has entries, but their log is not in persistence.path"
     )]
     Missing,
-    /// The node has entries on disk, and is told not to use it.
+    /// The node has entries on disk, but persistence is disabled.
     #[error("this node has entries on disk, but persistence.enabled is false")]
     Disabled,
-    /// The log is that of the node that is described.
+    /// The log belongs to another node, which the text describes.
     #[error("the entries in persistence.path belong to {0}")]
     OtherNode(String),
     /// A member has entries, but not the metadata that they belong to.
@@ -46,7 +46,7 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// The one that refused a start, if any did.
+    /// Returns the storage error that caused a start to be refused, if any.
     #[must_use]
     pub fn of(error: &ClusterStartError) -> Option<&Self> {
         match error {
@@ -55,7 +55,7 @@ impl StorageError {
         }
     }
 
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -70,7 +70,7 @@ impl StorageError {
         }
     }
 
-    /// What the operator can do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ultrakv_actors::{Clock, Deadline, Node, NodePlan};
 use ultrakv_cache::Budget;
-use ultrakv_cluster_protocol::rebalance::StewardRules;
+use ultrakv_cluster_protocol::rebalance::RebalancerRules;
 use ultrakv_cluster_raft::RaftTiming;
 use ultrakv_cluster_transport::tls::{Authority, ClusterName, Credentials, Subject};
 use ultrakv_wire::NodeId;
@@ -14,8 +14,8 @@ use crate::handle::ClusterHandle;
 use crate::membership::Origin;
 use crate::start::plan::{ClusterPlan, MemberPlan};
 
-/// Clocks for tests that share two cores with others: nobody is called down for being slow.
-const PATIENT: RaftTiming = RaftTiming {
+/// Raft timing for tests that share two cores with others, so that no member is declared down for being slow.
+const LENIENT_TIMING: RaftTiming = RaftTiming {
     heartbeat: Duration::from_millis(100),
     election_min: Duration::from_millis(1_000),
     election_max: Duration::from_millis(2_500),
@@ -24,7 +24,7 @@ const PATIENT: RaftTiming = RaftTiming {
 
 /// A member.
 pub(crate) struct Member {
-    /// Its actors run as long as this is there.
+    /// The node, whose actors run until it is dropped.
     node: Node,
     pub(crate) cluster: ClusterHandle,
 }
@@ -61,7 +61,7 @@ impl Members {
         }
     }
 
-    /// As many members, each of which serves its slots, with one service named `a`.
+    /// Starts `count` members with one service named `a`, and waits until each serves its slots.
     pub(crate) async fn start(count: usize) -> Self {
         let mut members = Self::prepare(count);
         for number in 0..count {
@@ -76,7 +76,7 @@ impl Members {
         members
     }
 
-    /// Ends a member, and starts it with nothing but its certificates, told to found a cluster and who the others are.
+    /// Stops a member and restarts it with only its certificates, configured to found a cluster with the others as seeds.
     pub(crate) async fn found_again(&mut self, number: usize) {
         let deadline = self.deadline();
         let former = self.members.remove(number);
@@ -151,10 +151,10 @@ async fn a_founder_takes_all_slots_when_an_initial_member_never_joins() {
     assert_eq!(owned, u32::from(ultrakv_cache::SLOT_COUNT));
 }
 
-/// Waits for what is not told by an event that a test could wait for.
-pub(crate) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+/// Polls a condition for which no event is available.
+pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let waited = async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -177,10 +177,10 @@ fn plan(home: &Path, data: &str, origin: Origin) -> MemberPlan {
         bulk_plain: false,
         origin,
         zone: String::new(),
-        timing: PATIENT,
-        steward: StewardRules {
+        timing: LENIENT_TIMING,
+        rebalancer: RebalancerRules {
             copies: 1,
-            ..StewardRules::default()
+            ..RebalancerRules::default()
         },
         blocks: crate::block::BlockOptions::default(),
         directory_bytes_max: 16 << 20,

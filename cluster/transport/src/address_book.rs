@@ -4,32 +4,32 @@ use std::net::SocketAddr;
 
 use ultrakv_wire::NodeId;
 
-/// Where nodes are to be found; asked at each dial, so that a node may move.
+/// Resolves nodes to addresses. Queried at each dial, so that a node may move.
 pub trait AddressBook: Send + Sync + 'static {
-    /// The addresses of a node's lane, the likeliest first; none when nobody knows.
+    /// The addresses of a node's transport, the most likely first. Empty if none is known.
     fn addresses(&self, node: NodeId) -> Vec<SocketAddr>;
 }
 
-/// Why a lane could not start.
+/// Why a transport could not start.
 #[derive(Debug, thiserror::Error)]
-pub enum LaneError {
-    /// The port cannot be had.
+pub enum TransportError {
+    /// The port cannot be bound.
     #[error("cannot listen on {address}")]
     Bind {
-        /// What was asked for.
+        /// The requested address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: std::io::Error,
     },
-    /// A library below does not take these settings.
+    /// An underlying library rejected the settings.
     #[error("the transport settings are invalid: {reason}")]
     Settings {
-        /// What it said.
+        /// The library's error message.
         reason: String,
     },
 }
 
-impl LaneError {
+impl TransportError {
     /// A stable name for machines.
     #[must_use]
     pub const fn code(&self) -> &'static str {
@@ -53,58 +53,58 @@ impl LaneError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Direction {
-    /// This node did.
+    /// This node dialled.
     Out,
-    /// The peer did.
+    /// The peer dialled.
     In,
 }
 
-/// What happened to a connection.
+/// A change of a connection's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LaneChange {
-    /// It stands, and the peer's certificate was believed.
+pub enum ConnectionChange {
+    /// The connection is established and the peer's certificate verified.
     Up,
-    /// It ended.
+    /// The connection ended.
     Down {
-        /// Why.
+        /// The reason.
         reason: String,
     },
 }
 
-/// A connection came or went; told to whoever listens, and lost to a listener that is far behind.
+/// A connection was established or ended. Events are broadcast, and a subscriber that lags far behind misses some.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LaneEvent {
-    /// With whom.
+pub struct ConnectionEvent {
+    /// The peer.
     pub node: NodeId,
-    /// Who dialled.
+    /// Which side dialled.
     pub direction: Direction,
-    /// What happened.
-    pub change: LaneChange,
+    /// The change.
+    pub change: ConnectionChange,
 }
 
-/// What a lane knows of a peer, for status.
+/// The state of a peer's connections, for status reports.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct PeerState {
-    /// Who.
+    /// The peer.
     pub node: NodeId,
-    /// Whether this node's own connection to it stands.
+    /// Whether this node's outgoing connection to the peer is established.
     pub connected: bool,
-    /// Where that leads.
+    /// The remote address of that connection.
     pub address: Option<String>,
-    /// How long it has stood.
+    /// The age of that connection.
     pub connected_ms: Option<u64>,
     /// Connections that the peer dialled.
     pub inbound: usize,
-    /// A round trip on this node's connection.
+    /// The round-trip time on this node's connection.
     pub rtt_us: Option<u64>,
-    /// How long ago anything came from it, on any connection; exact to half a second.
+    /// Time since anything was received from the peer on any connection, accurate to half a second.
     pub heard_ms_ago: Option<u64>,
-    /// The version of its build, as it said.
+    /// The build version that the peer reported.
     pub version: Option<String>,
-    /// Requests that it owes an answer.
+    /// Requests that await its response.
     pub calls: usize,
-    /// Dials that failed since the last that did not.
+    /// Consecutive failed dials.
     pub failures: u32,
-    /// Why the last connection ended or did not come about.
+    /// Why the last connection ended or failed to open.
     pub last_error: Option<String>,
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ultrakv_actors::clock::{Clock, Now};
 
-/// How often dials failed lately, and until when nobody tries again.
+/// The number of recent dial failures, and the time before which no dial is attempted.
 #[derive(Debug)]
 pub(super) struct Backoff {
     min: Duration,
@@ -25,29 +25,29 @@ impl Backoff {
         }
     }
 
-    /// A dial failed, or what it made ended at once.
+    /// Records a failed dial, or a connection that ended immediately.
     pub(super) fn failed(&mut self, clock: &Clock, reason: String) {
-        let longer = 1_u32.checked_shl(self.failures.min(16)).unwrap_or(1);
-        let pause = self.min.saturating_mul(longer).min(self.max);
+        let factor = 1_u32.checked_shl(self.failures.min(16)).unwrap_or(1);
+        let pause = self.min.saturating_mul(factor).min(self.max);
         self.failures = self.failures.saturating_add(1);
         self.until = Some(clock.deadline(pause).at);
         self.reason = Some(reason);
     }
 
-    /// What a dial made was good for a while, and ended.
+    /// Records the end of a connection that was stable for a while.
     pub(super) fn ended(&mut self, reason: String) {
-        self.settled();
+        self.reset();
         self.reason = Some(reason);
     }
 
-    /// A dial succeeded for good.
-    pub(super) fn settled(&mut self) {
+    /// Resets the backoff after a successful dial.
+    pub(super) fn reset(&mut self) {
         self.failures = 0;
         self.until = None;
     }
 
-    /// Why nobody dials now, during a pause.
-    pub(super) fn pauses(&self, now: Now) -> Option<String> {
+    /// Returns the last failure's reason while dialling is paused.
+    pub(super) fn pause_reason(&self, now: Now) -> Option<String> {
         self.until
             .is_some_and(|until| now < until)
             .then(|| self.reason.clone().unwrap_or_default())
@@ -71,16 +71,22 @@ mod tests {
         let clock = Clock::manual();
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(300));
         for pause in [50, 100, 200, 300, 300] {
-            assert_eq!(backoff.pauses(clock.now()), None);
+            assert_eq!(backoff.pause_reason(clock.now()), None);
             backoff.failed(&clock, "no route".to_owned());
             clock.advance(Duration::from_millis(pause - 1));
-            assert_eq!(backoff.pauses(clock.now()).as_deref(), Some("no route"));
+            assert_eq!(
+                backoff.pause_reason(clock.now()).as_deref(),
+                Some("no route")
+            );
             clock.advance(Duration::from_millis(1));
         }
         for _ in 0..100 {
             backoff.failed(&clock, String::new());
         }
-        backoff.settled();
-        assert_eq!((backoff.failures(), backoff.pauses(clock.now())), (0, None));
+        backoff.reset();
+        assert_eq!(
+            (backoff.failures(), backoff.pause_reason(clock.now())),
+            (0, None)
+        );
     }
 }

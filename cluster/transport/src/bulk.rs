@@ -30,44 +30,44 @@ use ultrakv_actors::{BootId, Deadline};
 use ultrakv_wire::NodeId;
 
 use self::pool::Pool;
-use super::address_book::{AddressBook, LaneError};
+use super::address_book::{AddressBook, TransportError};
 use super::hello::Hello;
 use super::telemetry::TransportMetrics;
 use super::tls::Identity;
-use crate::peer::{Caller, Parcel, ParcelStream, PeerError, Responder};
+use crate::peer::{Caller, MessageStream, PeerError, PeerMessage, Responder};
 
-/// The bounds of a bulk lane.
+/// The limits of a bulk transport.
 #[derive(Clone, Copy, Debug)]
 pub struct BulkLimits {
     /// Connections that peers may hold, all together.
     pub connections_max: usize,
-    /// Connections of strangers in the making; a quarter of it for one address.
+    /// Concurrent handshakes with unauthenticated peers. One address may use a quarter.
     pub handshakes_max: usize,
-    /// The time for making a connection, on either side; for the dialling side, for each address.
+    /// Handshake timeout, on either side. When dialling, it applies to each address.
     pub handshake_within: Duration,
     /// The shortest pause after a dial that failed; it doubles with each.
     pub backoff_min: Duration,
     /// The longest pause.
     pub backoff_max: Duration,
-    /// Connections to one peer, and so requests that travel at once.
+    /// Connections to one peer, and so concurrent requests to it.
     pub connections_per_peer_max: usize,
-    /// Connections that one peer may hold of this node.
+    /// Incoming connections from one peer.
     pub inbound_per_peer_max: usize,
-    /// Requests to one peer that travel or wait for a connection.
+    /// Requests to one peer that are in flight or wait for a connection.
     pub calls_per_peer_max: usize,
-    /// Their bytes.
+    /// Total bytes of those requests.
     pub call_bytes_per_peer_max: usize,
-    /// Bytes of requests longer than 16 KiB that are brought or answered at once, of all peers together.
+    /// Total bytes of incoming requests longer than 16 KiB that are being received or served, over all peers.
     pub request_bytes_max: usize,
-    /// The time for bringing a whole request, or for taking a whole answer.
+    /// Timeout for receiving a whole request, or for sending a whole response.
     pub transfer_within: Duration,
-    /// The time for answering.
+    /// Timeout for producing a response.
     pub answer_within: Duration,
-    /// How long an answer that nobody waits for any more may still take, so that its connection is used again.
+    /// How long an abandoned request may still run, so that its connection can be reused.
     pub drain_within: Duration,
-    /// How long this side keeps a connection that it does not use; the other side waits three times as long.
+    /// How long the dialling side keeps an idle connection. The accepting side waits three times as long.
     pub idle: Duration,
-    /// After which silence of the other machine's kernel a connection is over.
+    /// A connection ends after this long without a TCP-level response from the other machine.
     pub silence: Duration,
 }
 
@@ -82,7 +82,7 @@ impl Default for BulkLimits {
             connections_per_peer_max: 8,
             inbound_per_peer_max: 16,
             calls_per_peer_max: 256,
-            // The largest block with its header, and others beside it.
+            // Fits the largest block with its header, and other requests besides.
             call_bytes_per_peer_max: 512 * 1024 * 1024,
             request_bytes_max: 512 * 1024 * 1024,
             transfer_within: Duration::from_secs(20),
@@ -94,14 +94,14 @@ impl Default for BulkLimits {
     }
 }
 
-/// How a bulk lane proves who is at the other end.
+/// How a bulk transport authenticates its peers.
 #[derive(Clone, Debug)]
 pub enum BulkSecurity {
     /// Mutual TLS.
     Tls(Identity),
-    /// Nothing: whoever reaches the port is believed to be who it says. For machines that nobody else can reach.
+    /// No authentication: a peer's claimed id is trusted. Only for machines that no other host can reach.
     Plain {
-        /// Who this node says it is.
+        /// The id that this node claims.
         node: NodeId,
     },
 }
@@ -115,47 +115,47 @@ impl BulkSecurity {
     }
 }
 
-/// What a lane is told at its start.
+/// The startup configuration of a bulk transport.
 pub struct BulkPlan {
-    /// How peers are known.
+    /// How peers are authenticated.
     pub security: BulkSecurity,
-    /// This life of the node.
+    /// This node's incarnation.
     pub boot: BootId,
     /// Where to listen; port 0 takes a free one.
     pub bind: SocketAddr,
-    /// Its bounds.
+    /// The limits.
     pub limits: BulkLimits,
-    /// The time.
+    /// The clock.
     pub clock: Clock,
 }
 
-/// What the lane knows of a peer, for status.
+/// The state of a peer's connection pool, for status reports.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct BulkPeer {
-    /// Who.
+    /// The peer.
     pub node: NodeId,
     /// Connections that this node dialled.
     pub connections: usize,
-    /// Requests that travel or wait for a connection.
+    /// Requests that are in flight or wait for a connection.
     pub calls: usize,
-    /// Dials that failed since the last that did not.
+    /// Consecutive failed dials.
     pub failures: u32,
     /// Why the last dial failed.
     pub last_error: Option<String>,
 }
 
-/// A node's bulk lane. Clones are one lane; it ends with the last of them, or with [`BulkLane::close`].
+/// A node's bulk transport. Clones share one transport, which ends with the last of them or with [`BulkTransport::close`].
 ///
-/// It carries requests only: [`Caller::post`] drops and [`Caller::open`] refuses.
+/// It carries requests only: [`Caller::post`] drops its message and [`Caller::open`] fails.
 #[derive(Clone)]
-pub struct BulkLane {
+pub struct BulkTransport {
     shared: Arc<Shared>,
     address: SocketAddr,
-    /// Tasks that wait for the next request end when it goes.
+    /// Tasks that wait for the next request end when this sender is dropped.
     stop: Arc<watch::Sender<bool>>,
 }
 
-/// The open entry link to one peer; see [`BulkLane::entry_link`].
+/// The open entry link to one peer; see [`BulkTransport::entry_link`].
 pub struct EntryLink<'a> {
     shared: &'a Shared,
     link: Arc<link::Link>,
@@ -166,22 +166,26 @@ impl EntryLink<'_> {
     ///
     /// # Errors
     /// If the link is full or closes, the peer refuses the request, or the deadline passes.
-    pub async fn call(self, request: Parcel, deadline: Deadline) -> Result<Parcel, PeerError> {
+    pub async fn call(
+        self,
+        request: PeerMessage,
+        deadline: Deadline,
+    ) -> Result<PeerMessage, PeerError> {
         let response = self.link.call(self.shared, request, deadline).await;
         match &response {
-            Ok(_) => self.shared.meters.asked.increment(1),
+            Ok(_) => self.shared.meters.requests_out.increment(1),
             Err(error) => self.shared.meters.call_failed(error.code()),
         }
         response
     }
 
     /// As [`Caller::post`].
-    pub fn post(&self, message: &Parcel) -> bool {
+    pub fn post(&self, message: &PeerMessage) -> bool {
         self.link.post(self.shared, message)
     }
 }
 
-/// What every task of the lane knows.
+/// State shared by all tasks of the transport.
 struct Shared {
     security: BulkSecurity,
     hello: Hello,
@@ -193,8 +197,8 @@ struct Shared {
     meters: TransportMetrics,
     requests: AtomicU64,
     stopping: AtomicBool,
-    /// In kibibytes.
-    request_room: Arc<Semaphore>,
+    /// Budget for long incoming requests, in kibibytes.
+    request_budget: Arc<Semaphore>,
     inbound: serve::Inbound,
     links: link::Links,
 }
@@ -224,16 +228,16 @@ impl Shared {
     }
 }
 
-impl BulkLane {
-    /// Starts a lane: listens, and answers through the responder.
+impl BulkTransport {
+    /// Starts the transport: listens, and serves requests through the responder.
     ///
     /// # Errors
-    /// When the port cannot be had.
+    /// If the port cannot be bound.
     pub fn start(
         plan: BulkPlan,
         responder: Arc<dyn Responder>,
         book: Arc<dyn AddressBook>,
-    ) -> Result<Self, LaneError> {
+    ) -> Result<Self, TransportError> {
         let BulkPlan {
             security,
             boot,
@@ -241,7 +245,7 @@ impl BulkLane {
             limits,
             clock,
         } = plan;
-        let failed = |source| LaneError::Bind {
+        let failed = |source| TransportError::Bind {
             address: bind,
             source,
         };
@@ -258,7 +262,7 @@ impl BulkLane {
             meters: TransportMetrics::new("bulk"),
             requests: AtomicU64::new(1),
             stopping: AtomicBool::new(false),
-            request_room: Arc::new(Semaphore::new(kibibytes.min(Semaphore::MAX_PERMITS))),
+            request_budget: Arc::new(Semaphore::new(kibibytes.min(Semaphore::MAX_PERMITS))),
             inbound: serve::Inbound::new(&limits),
             links: RwLock::default(),
             limits,
@@ -273,19 +277,19 @@ impl BulkLane {
         })
     }
 
-    /// Where it listens.
+    /// The listen address.
     #[must_use]
     pub const fn local_addr(&self) -> SocketAddr {
         self.address
     }
 
-    /// Who this node is to its peers.
+    /// This node's id.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.shared.me()
     }
 
-    /// Every peer that was asked, for status.
+    /// The state of every peer that was called, for status reports.
     #[must_use]
     pub fn peers(&self) -> Vec<BulkPeer> {
         let pools: Vec<Arc<Pool>> = self.shared.pools.read().values().map(Arc::clone).collect();
@@ -309,31 +313,31 @@ impl BulkLane {
         Some(EntryLink { shared, link })
     }
 
-    /// Stops: refuses what is new, waits for answers under way until the deadline, then ends every connection.
+    /// Stops the transport: refuses new requests, waits until the deadline for those being served, then ends every connection.
     pub async fn close(&self, deadline: Deadline) {
         let shared = &self.shared;
         shared.stopping.store(true, Ordering::Release);
         self.stop.send_replace(true);
         shared.pools.write().clear();
         let left = shared.clock.remaining(deadline);
-        // Whoever is not answered by then sees its connection end, which is an answer too.
+        // A caller without a response by then sees its connection end.
         drop(timeout(left, shared.inbound.idle()).await);
         shared.inbound.end();
     }
 }
 
-impl Caller for BulkLane {
+impl Caller for BulkTransport {
     fn call(
         &self,
         peer: NodeId,
-        ask: Parcel,
+        request: PeerMessage,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Parcel, PeerError>> {
-        pool::call(&self.shared, peer, ask, deadline).boxed()
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
+        pool::call(&self.shared, peer, request, deadline).boxed()
     }
 
-    fn post(&self, peer: NodeId, parcel: Parcel) -> bool {
-        tracing::debug!(%peer, kind = ?parcel.kind, "dropped a one-way message: the bulk transport carries requests only");
+    fn post(&self, peer: NodeId, message: PeerMessage) -> bool {
+        tracing::debug!(%peer, kind = ?message.kind, "dropped a one-way message: the bulk transport carries requests only");
         self.shared.meters.posts_dropped.increment(1);
         false
     }
@@ -341,9 +345,9 @@ impl Caller for BulkLane {
     fn open(
         &self,
         peer: NodeId,
-        _first: Parcel,
+        _first: PeerMessage,
         _deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Box<dyn ParcelStream>, PeerError>> {
+    ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>> {
         let reason = "the bulk transport carries only requests".to_owned();
         std::future::ready(Err(PeerError::Unreachable { peer, reason })).boxed()
     }

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use ultrakv_actors::BootId;
 use ultrakv_wire::frame::{Kind, WireError};
 
-use crate::peer::{Parcel, Refused};
+use crate::peer::{PeerMessage, Refused};
 
-/// Who speaks: which life of the node, and which build.
+/// Identifies the sender's incarnation and build.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Hello {
-    /// The life; a peer that meets a new one gives up what it had with the former.
+    /// The node's incarnation. A peer that sees a new one drops its state for the previous one.
     pub(super) boot: BootId,
-    /// The version of the build, for people.
+    /// The build version, for display.
     pub(super) version: String,
 }
 
@@ -23,12 +23,12 @@ impl Hello {
         }
     }
 
-    pub(super) fn parcel(&self, kind: Kind) -> Result<Parcel, WireError> {
-        Parcel::new(kind, self, Bytes::new())
+    pub(super) fn to_message(&self, kind: Kind) -> Result<PeerMessage, WireError> {
+        PeerMessage::new(kind, self, Bytes::new())
     }
 }
 
-/// A refusal in the lane's own name.
+/// Builds a refusal that originates in the transport.
 pub(super) fn refused(code: &str, message: impl Into<String>, hint: &str) -> Refused {
     Refused {
         code: code.to_owned(),
@@ -37,14 +37,14 @@ pub(super) fn refused(code: &str, message: impl Into<String>, hint: &str) -> Ref
     }
 }
 
-/// A refusal of bytes that are no frame, or not the one that was due.
+/// The refusal for an invalid or unexpected frame.
 pub(super) fn refused_frame(error: &WireError) -> Refused {
     refused(error.code(), error.to_string(), error.hint())
 }
 
-/// A refusal as a parcel. Three strings can always be written, and an empty header is refused by its reader.
-pub(super) fn refusal(refused: &Refused) -> Parcel {
-    Parcel::new(Kind::Refusal, refused, Bytes::new()).unwrap_or(Parcel {
+/// Encodes a refusal as a message. Encoding three strings cannot fail, and the receiver would reject the empty fallback header.
+pub(super) fn refusal(refused: &Refused) -> PeerMessage {
+    PeerMessage::new(Kind::Refusal, refused, Bytes::new()).unwrap_or(PeerMessage {
         kind: Kind::Refusal,
         header: Bytes::new(),
         payload: Bytes::new(),

@@ -1,4 +1,4 @@
-//! The transports between nodes (*lanes*): QUIC for small messages and TCP for block bytes.
+//! The transports between nodes: QUIC for small messages and TCP for block bytes.
 //!
 //! This crate handles peer identity, connections, limits and deadlines. Higher crates define the meaning of headers and choose
 //! which node to call.
@@ -23,6 +23,14 @@ mod golden;
 #[cfg(test)]
 mod tests;
 
-pub use address_book::{AddressBook, Direction, LaneChange, LaneError, LaneEvent, PeerState};
-pub use bulk::{BulkLane, BulkLimits, BulkPeer, BulkPlan, BulkSecurity, EntryLink};
-pub use quic::{QuicLane, QuicLimits, QuicPlan};
+pub use address_book::{
+    AddressBook, ConnectionChange, ConnectionEvent, Direction, PeerState, TransportError,
+};
+pub use bulk::{BulkLimits, BulkPeer, BulkPlan, BulkSecurity, BulkTransport, EntryLink};
+pub use quic::{QuicLimits, QuicPlan, QuicTransport};
+
+// Earlier names, which released programs use.
+pub use self::{
+    BulkTransport as BulkLane, ConnectionChange as LaneChange, ConnectionEvent as LaneEvent,
+    QuicTransport as QuicLane, TransportError as LaneError,
+};

@@ -34,38 +34,38 @@ use ultrakv_wire::frame::Kind;
 use self::node::{MeshActor, MeshMsg};
 use self::report::ReportMsg;
 use super::tls::ClusterName;
-use crate::peer::{Callers, Parcel, ParcelStream};
+use crate::peer::{Callers, MessageStream, PeerMessage};
 
 /// Presence events that wait for a slow listener.
 const EVENTS_MAX: usize = 1024;
 
-/// Makes a node's report of itself: some kilobytes, at once, from figures at hand.
+/// Builds a node's report of itself: a few kilobytes, immediately, from statistics already at hand.
 pub type Reporter = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
 /// Makes a node's statistics: some kilobytes, within a bounded time.
 pub type StatsReporter = dyn Fn() -> BoxFuture<'static, Bytes> + Send + Sync;
 
-/// What the mesh is told at its start.
+/// The startup configuration of the mesh.
 #[derive(Clone)]
 pub struct MeshPlan {
     /// The cluster; nodes of another have no session.
     pub cluster: ClusterName,
     /// This node.
     pub node: NodeId,
-    /// The lane that carries streams; QUIC.
+    /// The QUIC transport that carries the streams.
     pub lane: Callers,
-    /// What the node says of itself.
+    /// Builds this node's report.
     pub reporter: Reporter,
-    /// The time.
+    /// The clock.
     pub clock: Clock,
 }
 
-/// A peer's session came or went: a hint for suspicion, never proof of death.
+/// A peer's session began or ended. A lost session suggests a failure but never proves one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// Its actors can be asked.
+    /// The peer's actors can be called.
     Seen(NodeId),
-    /// They cannot any more.
+    /// The peer's actors can no longer be called.
     Lost(NodeId),
 }
 
@@ -75,7 +75,7 @@ pub enum ReportError {
     /// There is no session with it.
     #[error("there is no session with the node")]
     Absent,
-    /// It did not answer in time.
+    /// The peer did not respond in time.
     #[error("the node did not answer in time")]
     Deadline,
     /// Its session or its actor ended meanwhile.
@@ -110,11 +110,11 @@ pub struct Mesh {
     shared: Arc<Shared>,
 }
 
-/// What outlives the lives of the mesh's actor.
+/// State that survives restarts of the mesh actor.
 struct Shared {
     plan: MeshPlan,
     peers: watch::Sender<Arc<[NodeId]>>,
-    life: ArcSwapOption<MeshInstance>,
+    instance: ArcSwapOption<MeshInstance>,
     /// Sessions that are ready, and their numbers in the library.
     ready: Mutex<BTreeMap<NodeId, u64>>,
     presence: broadcast::Sender<Presence>,
@@ -133,7 +133,7 @@ impl Shared {
     }
 
     /// Where a node's statistics actor is found. The name carries the version of their format, so a node without that
-    /// version is never asked.
+    /// version is never called.
     fn stats_group(&self, node: NodeId) -> String {
         format!("{}/stats-v1", self.group(node))
     }
@@ -147,14 +147,14 @@ impl Shared {
         }
     }
 
-    /// Who listens to nothing loses nothing.
-    fn tell(&self, presence: Presence) {
+    /// Broadcasts a presence event. Having no subscriber is not an error.
+    fn broadcast_presence(&self, presence: Presence) {
         drop(self.presence.send(presence));
     }
 
     fn seen(&self, node: NodeId, session: u64) {
         if self.ready.lock().insert(node, session).is_none() {
-            self.tell(Presence::Seen(node));
+            self.broadcast_presence(Presence::Seen(node));
         }
     }
 
@@ -163,14 +163,14 @@ impl Shared {
         if ready.get(&node) == Some(&session) {
             ready.remove(&node);
             drop(ready);
-            self.tell(Presence::Lost(node));
+            self.broadcast_presence(Presence::Lost(node));
         }
     }
 
     fn all_lost(&self) {
         let lost = std::mem::take(&mut *self.ready.lock());
         for node in lost.into_keys() {
-            self.tell(Presence::Lost(node));
+            self.broadcast_presence(Presence::Lost(node));
         }
     }
 }
@@ -183,7 +183,7 @@ impl Mesh {
             shared: Arc::new(Shared {
                 plan,
                 peers: watch::Sender::new(Arc::from([])),
-                life: ArcSwapOption::empty(),
+                instance: ArcSwapOption::empty(),
                 ready: Mutex::default(),
                 presence: broadcast::Sender::new(EVENTS_MAX),
                 stats: Mutex::default(),
@@ -200,47 +200,47 @@ impl Mesh {
         })
     }
 
-    /// Which nodes there are; told at each change of the members. Of two nodes the one with the lower id opens the stream.
+    /// Sets the cluster's nodes; call it on each membership change. Of two nodes, the one with the lower id opens the stream.
     pub fn set_peers(&self, peers: impl Into<Arc<[NodeId]>>) {
         self.shared.peers.send_replace(peers.into());
     }
 
     /// Takes a stream of kind [`Kind::Mesh`] that a peer opened, until its end; for the node's responder.
-    pub async fn accept(&self, peer: NodeId, first: Parcel, stream: Box<dyn ParcelStream>) {
+    pub async fn accept(&self, peer: NodeId, first: PeerMessage, stream: Box<dyn MessageStream>) {
         if first.kind != Kind::Mesh || peer >= self.shared.plan.node {
             tracing::debug!(%peer, "ignored an unexpected mesh stream");
             return;
         }
-        let Some(life) = self.shared.life.load_full() else {
+        let Some(instance) = self.shared.instance.load_full() else {
             return;
         };
-        let (io, carried) = stream::carry(peer, stream);
+        let (io, forwarding) = stream::carry(peer, stream);
         // An actor that stops drops the other end, and the stream ends at once.
-        if life.actor.cast(MeshMsg::Accepted { peer, io }).is_ok() {
-            carried.await;
+        if instance.actor.cast(MeshMsg::Accepted { peer, io }).is_ok() {
+            forwarding.await;
         }
     }
 
-    /// Nodes whose actors can be asked now.
+    /// The nodes whose actors can be called now.
     #[must_use]
     pub fn present(&self) -> Vec<NodeId> {
         self.shared.ready.lock().keys().copied().collect()
     }
 
-    /// Who comes and goes, from now on. A listener that falls 1 024 behind is told how many it missed.
+    /// Subscribes to presence events. A subscriber that lags by 1 024 events is notified of how many it missed.
     #[must_use]
     pub fn presence(&self) -> broadcast::Receiver<Presence> {
         self.shared.presence.subscribe()
     }
 
-    /// Has every node report itself, at once; this node and all of [`Mesh::set_peers`], in order of their ids.
+    /// Requests the reports of this node and of all nodes of [`Mesh::set_peers`] concurrently, and returns them in id order.
     pub async fn ask_all(&self, deadline: Deadline) -> Vec<(NodeId, Result<Bytes, ReportError>)> {
         let me = self.shared.plan.node;
         let mut nodes: Vec<NodeId> = self.shared.peers.borrow().to_vec();
         nodes.push(me);
         nodes.sort_unstable();
         nodes.dedup();
-        let asks = nodes.into_iter().map(|node| async move {
+        let requests = nodes.into_iter().map(|node| async move {
             let report = if node == me {
                 Ok((self.shared.plan.reporter)())
             } else {
@@ -248,18 +248,18 @@ impl Mesh {
             };
             (node, report)
         });
-        join_all(asks).await
+        join_all(requests).await
     }
 
-    /// Has one node report itself.
+    /// Requests one node's report.
     ///
     /// # Errors
-    /// When it is not present, or does not answer in time.
+    /// If the node is not present or does not respond in time.
     pub async fn ask(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
         self.call(node, self.shared.group(node), deadline).await
     }
 
-    /// Answers [`Mesh::ask_stats`] of other nodes for as long as `reporter` lives.
+    /// Serves other nodes' [`Mesh::ask_stats`] for as long as `reporter` exists.
     pub fn serve_stats(&self, reporter: Weak<StatsReporter>) {
         *self.shared.stats.lock() = Some(reporter);
     }
@@ -281,7 +281,7 @@ impl Mesh {
     ) -> Result<Bytes, ReportError> {
         let session = self.shared.ready.lock().get(&node).copied();
         let session = session.ok_or(ReportError::Absent)?;
-        // Groups are told by peers; only what came through the node's own session is the node's.
+        // Peers announce group members themselves, so trust only an actor from that node's own session.
         let found = pg::get_members(&group).into_iter();
         let mut found = found.filter(
             |actor| matches!(actor.get_id(), ActorId::Remote { node_id, .. } if node_id == session),
@@ -295,7 +295,7 @@ impl Mesh {
         }
     }
 
-    /// Starts its actor under nobody.
+    /// Starts the mesh actor without a supervisor.
     #[cfg(test)]
     pub(super) async fn start_alone(&self) -> ractor::ActorCell {
         let actor = MeshActor::new(Arc::clone(&self.shared));

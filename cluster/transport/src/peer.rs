@@ -13,10 +13,13 @@ use ultrakv_actors::Deadline;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, WireError};
 
-/// One message without its envelope: what it is for, its header as MessagePack with named fields, and raw bytes.
+// Earlier names, which released programs use.
+pub use self::{MessageStream as ParcelStream, PeerMessage as Parcel};
+
+/// One message without its envelope: its kind, its header as MessagePack with named fields, and raw bytes.
 #[derive(Clone, Debug)]
-pub struct Parcel {
-    /// What it is for, and so which header it has.
+pub struct PeerMessage {
+    /// The message kind, which determines the header type.
     pub kind: Kind,
     /// The header, encoded.
     pub header: Bytes,
@@ -24,7 +27,7 @@ pub struct Parcel {
     pub payload: Bytes,
 }
 
-impl Parcel {
+impl PeerMessage {
     /// Encodes a header.
     ///
     /// # Errors
@@ -52,7 +55,7 @@ impl Parcel {
         })
     }
 
-    /// What it takes of a bound on bytes.
+    /// The size that counts against byte limits.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.header.len().saturating_add(self.payload.len())
@@ -68,57 +71,57 @@ fn describe(peer: &NodeId) -> String {
     }
 }
 
-/// Why a peer was not asked, or gave no answer.
+/// Why a request was not sent to a peer, or got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// Nothing was sent: no address, no connection, or this node is stopping.
     #[error("{} is unreachable: {reason}", describe(.peer))]
     Unreachable {
-        /// Who.
+        /// The peer.
         peer: NodeId,
-        /// Why.
+        /// The reason.
         reason: String,
     },
-    /// As much is under way to this peer as may be; nothing was sent.
+    /// The limit on requests in flight to this peer is reached. Nothing was sent.
     #[error("too many requests to node {peer} are in flight")]
     Busy {
-        /// Who.
+        /// The peer.
         peer: NodeId,
     },
-    /// No answer came in time; it may have been carried out.
+    /// No response arrived in time. The request may have been executed.
     #[error("node {peer} did not answer in time")]
     Deadline {
-        /// Who.
+        /// The peer.
         peer: NodeId,
     },
-    /// The connection ended before the answer came; it may have been carried out.
+    /// The connection ended before the response arrived. The request may have been executed.
     #[error("the connection to node {peer} ended: {reason}")]
     Lost {
-        /// Who.
+        /// The peer.
         peer: NodeId,
-        /// Why.
+        /// The reason.
         reason: String,
     },
     /// The peer understood, and refused.
     #[error("node {peer} refused: {refused}")]
     Refused {
-        /// Who.
+        /// The peer.
         peer: NodeId,
-        /// Its words.
+        /// The peer's refusal.
         refused: Refused,
     },
-    /// The peer sent what is no frame, or not the one that was due.
+    /// The peer sent an invalid or unexpected frame.
     #[error("node {peer} broke the protocol: {error}")]
     Protocol {
-        /// Who.
+        /// The peer.
         peer: NodeId,
-        /// How.
+        /// The protocol error.
         error: WireError,
     },
 }
 
 impl PeerError {
-    /// Whether it is certain that the peer never got the question.
+    /// Whether the peer certainly never received the request.
     #[must_use]
     pub const fn is_unsent(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Busy { .. })
@@ -151,71 +154,75 @@ impl PeerError {
     }
 }
 
-/// A refusal as it travels: the answer of kind [`Kind::Refusal`].
+/// The header of a response of kind [`Kind::Refusal`].
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
 #[error("{message} ({code})")]
 pub struct Refused {
     /// A stable name for machines.
     pub code: String,
-    /// One sentence for people.
+    /// A human-readable sentence.
     pub message: String,
     /// What to do about it.
     pub hint: String,
 }
 
 /// A stream of frames between two nodes, in order, each way. Dropping it ends it.
-pub trait ParcelStream: Send {
-    /// Sends the next one, and waits while the peer is slower.
+pub trait MessageStream: Send {
+    /// Sends the next message, waiting while the peer applies backpressure.
     ///
     /// # Errors
-    /// When the stream ended.
-    fn send(&mut self, parcel: Parcel) -> BoxFuture<'_, Result<(), PeerError>>;
+    /// If the stream has ended.
+    fn send(&mut self, message: PeerMessage) -> BoxFuture<'_, Result<(), PeerError>>;
 
-    /// The next one; none when the peer has said everything.
+    /// Receives the next message, or `None` once the peer has finished sending.
     ///
     /// # Errors
-    /// When the stream broke.
-    fn receive(&mut self) -> BoxFuture<'_, Result<Option<Parcel>, PeerError>>;
+    /// If the stream broke.
+    fn receive(&mut self) -> BoxFuture<'_, Result<Option<PeerMessage>, PeerError>>;
 }
 
-/// Reaches other nodes. Who is where, it knows by itself.
+/// The client side of RPCs to other nodes. It resolves their addresses itself.
 pub trait Caller: Send + Sync + 'static {
-    /// Asks, and waits for the answer until the deadline at most.
+    /// Sends a request and waits for the response until the deadline.
     fn call(
         &self,
         peer: NodeId,
-        ask: Parcel,
+        request: PeerMessage,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Parcel, PeerError>>;
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>>;
 
-    /// Says something that needs no answer and may be lost; never waits. Tells whether there was room for it.
-    fn post(&self, peer: NodeId, parcel: Parcel) -> bool;
+    /// Sends a one-way message that may be lost, without waiting. Returns whether it was queued.
+    fn post(&self, peer: NodeId, message: PeerMessage) -> bool;
 
     /// Opens a stream of frames whose first is `first`.
     fn open(
         &self,
         peer: NodeId,
-        first: Parcel,
+        first: PeerMessage,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Box<dyn ParcelStream>, PeerError>>;
+    ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>>;
 }
 
-/// Answers other nodes. Who asks was proven by its certificate.
+/// The server side of RPCs. The transport has authenticated `peer` by its certificate.
 pub trait Responder: Send + Sync + 'static {
-    /// Answers a question.
-    fn answer(&self, peer: NodeId, ask: Parcel) -> BoxFuture<'_, Result<Parcel, Refused>>;
+    /// Handles a request.
+    fn answer(
+        &self,
+        peer: NodeId,
+        request: PeerMessage,
+    ) -> BoxFuture<'_, Result<PeerMessage, Refused>>;
 
-    /// Takes what needs no answer; must not wait.
-    fn take(&self, peer: NodeId, parcel: Parcel);
+    /// Handles a one-way message. Must not block.
+    fn take(&self, peer: NodeId, message: PeerMessage);
 
-    /// Takes a stream that a peer opened with `first`, until its end.
+    /// Serves a stream that a peer opened with `first`, until it ends.
     fn stream(
         &self,
         peer: NodeId,
-        first: Parcel,
-        stream: Box<dyn ParcelStream>,
+        first: PeerMessage,
+        stream: Box<dyn MessageStream>,
     ) -> BoxFuture<'_, ()>;
 }
 
-/// The way to other nodes, shared.
+/// A shared [`Caller`].
 pub type Callers = Arc<dyn Caller>;

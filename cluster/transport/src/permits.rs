@@ -15,7 +15,7 @@ pub(super) struct Capacity {
 /// A share of a [`Capacity`], released on drop.
 #[derive(Debug)]
 pub(super) struct CapacityPermit {
-    room: Arc<Capacity>,
+    capacity: Arc<Capacity>,
     bytes: usize,
 }
 
@@ -29,7 +29,7 @@ impl Capacity {
         })
     }
 
-    /// A place for one thing, or none when there is no room.
+    /// Acquires a permit for one item of `bytes`, or returns `None` if a limit would be exceeded.
     pub(super) fn take(self: &Arc<Self>, bytes: usize) -> Option<CapacityPermit> {
         grow(&self.count, 1, self.count_max)?;
         if grow(&self.bytes, bytes, self.bytes_max).is_none() {
@@ -37,12 +37,12 @@ impl Capacity {
             return None;
         }
         Some(CapacityPermit {
-            room: Arc::clone(self),
+            capacity: Arc::clone(self),
             bytes,
         })
     }
 
-    /// How many things are under way.
+    /// The number of items in flight.
     pub(super) fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
@@ -50,13 +50,13 @@ impl Capacity {
 
 impl Drop for CapacityPermit {
     fn drop(&mut self) {
-        self.room.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.room.count.fetch_sub(1, Ordering::Relaxed);
+        self.capacity.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.capacity.count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 fn grow(counter: &AtomicUsize, by: usize, max: usize) -> Option<usize> {
-    // A counter of its own guards nothing else, so no order between counters is needed.
+    // The counters guard no other memory, so relaxed ordering is enough.
     counter
         .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |now| {
             now.checked_add(by).filter(|next| *next <= max)
@@ -69,17 +69,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_room_takes_nothing_and_a_place_left_is_taken_again() {
-        let room = Capacity::new(2, 100);
-        let first = room.take(60).unwrap();
-        assert!(room.take(41).is_none(), "too many bytes");
-        assert_eq!(room.count(), 1, "what was refused left nothing behind");
-        let second = room.take(40).unwrap();
-        assert!(room.take(0).is_none(), "too many things");
+    fn full_capacity_refuses_and_released_permits_are_reused() {
+        let capacity = Capacity::new(2, 100);
+        let first = capacity.take(60).unwrap();
+        assert!(capacity.take(41).is_none(), "too many bytes");
+        assert_eq!(capacity.count(), 1, "what was refused left nothing behind");
+        let second = capacity.take(40).unwrap();
+        assert!(capacity.take(0).is_none(), "too many things");
         drop(first);
-        assert!(room.take(usize::MAX).is_none());
-        let third = room.take(60).unwrap();
+        assert!(capacity.take(usize::MAX).is_none());
+        let third = capacity.take(60).unwrap();
         drop((second, third));
-        assert_eq!(room.count(), 0);
+        assert_eq!(capacity.count(), 0);
     }
 }

@@ -12,10 +12,10 @@
 //! frames on one long-lived unidirectional stream. A frame stream is a bidirectional stream whose request ids have the top bit
 //! set.
 
-mod answer;
 mod call;
 mod code;
 pub(crate) mod endpoint;
+mod handler;
 mod link;
 mod post;
 mod serve;
@@ -38,58 +38,58 @@ use ultrakv_actors::{BootId, Deadline};
 use ultrakv_wire::NodeId;
 
 use self::link::Peer;
-use super::address_book::{AddressBook, LaneError, LaneEvent, PeerState};
+use super::address_book::{AddressBook, ConnectionEvent, PeerState, TransportError};
 use super::hello::Hello;
 use super::telemetry::TransportMetrics;
 use super::tls::Identity;
-use crate::peer::{Caller, Parcel, ParcelStream, PeerError, Responder};
+use crate::peer::{Caller, MessageStream, PeerError, PeerMessage, Responder};
 
-/// Events that wait for a slow listener; the connections of a large cluster, once.
+/// Events buffered for a slow subscriber: enough for each connection of a large cluster once.
 const EVENTS_MAX: usize = 1024;
 /// Connections to addresses whose node is not known yet that may be dialled at once.
 const INTRODUCTIONS_MAX: usize = 8;
 
-/// The bounds of a QUIC lane.
+/// The limits of a QUIC transport.
 #[derive(Clone, Copy, Debug)]
 pub struct QuicLimits {
     /// Connections that peers may hold, all together.
     pub connections_max: usize,
-    /// Connections that one peer may hold; the oldest makes room for a new one.
+    /// Incoming connections from one peer. A new one replaces the oldest.
     pub connections_per_peer_max: usize,
-    /// Connections of strangers in the making. From half of it on, a stranger must show that its address is its own, and
-    /// one address gets a quarter of it at most.
+    /// Concurrent handshakes with unauthenticated peers. Above half of it, a peer must validate its address. One address may use at
+    /// most a quarter.
     pub handshakes_max: usize,
-    /// The time for making a connection, on either side; for the dialling side, for each address.
+    /// Handshake timeout, on either side. When dialling, it applies to each address.
     pub handshake_within: Duration,
     /// The shortest pause after a dial that failed; it doubles with each.
     pub backoff_min: Duration,
     /// The longest pause.
     pub backoff_max: Duration,
-    /// Requests of ours under way to one peer.
+    /// Outgoing requests in flight to one peer.
     pub calls_per_peer_max: usize,
-    /// Their bytes.
+    /// Total bytes of those requests.
     pub call_bytes_per_peer_max: usize,
-    /// Messages that need no answer waiting for one peer.
+    /// One-way messages queued for one peer.
     pub posts_per_peer_max: usize,
-    /// Their bytes.
+    /// Total bytes of those messages.
     pub post_bytes_per_peer_max: usize,
-    /// Requests of one connection that are brought or answered at once.
+    /// Incoming requests per connection that are being received or served.
     pub requests_per_connection_max: u32,
     /// Streams of frames that one connection may have open.
     pub streams_per_connection_max: usize,
-    /// Bytes of requests longer than 16 KiB that are brought or answered at once, of all peers together.
+    /// Total bytes of incoming requests longer than 16 KiB that are being received or served, over all peers.
     pub request_bytes_max: usize,
-    /// The time for bringing a whole request.
+    /// Timeout for receiving a whole request.
     pub read_within: Duration,
-    /// The time for answering it, and for bringing the answer away.
+    /// Timeout for producing a response, and again for sending it.
     pub answer_within: Duration,
     /// The longest time that a stream of frames waits for a peer that does not read.
     pub stall_within: Duration,
-    /// How often a quiet connection is proven to live.
+    /// Keep-alive interval of an idle connection.
     pub keep_alive: Duration,
-    /// After which silence a connection is over.
+    /// A connection ends after this long without any packet.
     pub idle: Duration,
-    /// What each socket buffer is asked to be; the system may give less.
+    /// The requested size of each socket buffer. The system may grant less.
     pub socket_buffer_bytes: usize,
     /// The largest packet that is tried. Ten packets go to the kernel at once and must fit 65 507 bytes.
     pub packet_bytes_max: u16,
@@ -122,28 +122,28 @@ impl Default for QuicLimits {
     }
 }
 
-/// What a lane is told at its start.
+/// The startup configuration of a QUIC transport.
 pub struct QuicPlan {
-    /// What the node shows, and whom it believes.
+    /// The certificates that the node presents and trusts.
     pub identity: Identity,
-    /// This life of the node.
+    /// This node's incarnation.
     pub boot: BootId,
     /// Where to listen; port 0 takes a free one.
     pub bind: SocketAddr,
-    /// Its bounds.
+    /// The limits.
     pub limits: QuicLimits,
-    /// The time.
+    /// The clock.
     pub clock: Clock,
 }
 
-/// A node's QUIC lane. Clones are one lane; it ends with the last of them, or with [`QuicLane::close`].
+/// A node's QUIC transport. Clones share one transport, which ends with the last of them or with [`QuicTransport::close`].
 #[derive(Clone)]
-pub struct QuicLane {
+pub struct QuicTransport {
     shared: Arc<Shared>,
-    _end: Arc<End>,
+    _close_guard: Arc<CloseGuard>,
 }
 
-/// What every task of the lane knows.
+/// State shared by all tasks of the transport.
 struct Shared {
     identity: Identity,
     hello: Hello,
@@ -154,12 +154,12 @@ struct Shared {
     responder: Arc<dyn Responder>,
     book: Arc<dyn AddressBook>,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
-    events: broadcast::Sender<LaneEvent>,
+    events: broadcast::Sender<ConnectionEvent>,
     meters: TransportMetrics,
     requests: AtomicU64,
     stopping: AtomicBool,
-    /// In kibibytes.
-    request_room: Arc<Semaphore>,
+    /// Budget for long incoming requests, in kibibytes.
+    request_budget: Arc<Semaphore>,
     introductions: Semaphore,
     inbound: serve::Inbound,
 }
@@ -170,7 +170,7 @@ impl Shared {
     }
 
     fn next_request(&self) -> u64 {
-        // Beginning anew after 2^63 requests reaches none that is still under way.
+        // Wrapping after 2^63 requests cannot collide with one that is still in flight.
         self.requests.fetch_add(1, Ordering::Relaxed) & !stream::STREAM_BIT
     }
 
@@ -185,8 +185,8 @@ impl Shared {
         Arc::clone(peer)
     }
 
-    /// A node that knows of nobody listening loses nothing.
-    fn tell(&self, event: LaneEvent) {
+    /// Broadcasts a connection event. Having no subscriber is not an error.
+    fn broadcast_event(&self, event: ConnectionEvent) {
         drop(self.events.send(event));
     }
 
@@ -195,27 +195,27 @@ impl Shared {
     }
 }
 
-/// Ends the lane with its last clone; the tasks hold only what they share.
-struct End {
+/// Closes the endpoint when the transport's last clone is dropped. The tasks hold only the shared state.
+struct CloseGuard {
     endpoint: Endpoint,
 }
 
-impl Drop for End {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         self.endpoint.close(code::STOPPED, b"the node stops");
     }
 }
 
-impl QuicLane {
-    /// Starts a lane: listens, and answers through the responder.
+impl QuicTransport {
+    /// Starts the transport: listens, and serves requests through the responder.
     ///
     /// # Errors
-    /// When the port cannot be had, or a library below refuses the settings.
+    /// If the port cannot be bound, or an underlying library rejects the settings.
     pub fn start(
         plan: QuicPlan,
         responder: Arc<dyn Responder>,
         book: Arc<dyn AddressBook>,
-    ) -> Result<Self, LaneError> {
+    ) -> Result<Self, TransportError> {
         let QuicPlan {
             identity,
             boot,
@@ -237,7 +237,7 @@ impl QuicLane {
             meters: TransportMetrics::new("quic"),
             requests: AtomicU64::new(1),
             stopping: AtomicBool::new(false),
-            request_room: Arc::new(Semaphore::new(kibibytes.min(Semaphore::MAX_PERMITS))),
+            request_budget: Arc::new(Semaphore::new(kibibytes.min(Semaphore::MAX_PERMITS))),
             introductions: Semaphore::new(INTRODUCTIONS_MAX),
             inbound: serve::Inbound::new(&limits),
             endpoint: endpoint.clone(),
@@ -246,19 +246,19 @@ impl QuicLane {
         tokio::spawn(serve::accept(Arc::clone(&shared)));
         Ok(Self {
             shared,
-            _end: Arc::new(End { endpoint }),
+            _close_guard: Arc::new(CloseGuard { endpoint }),
         })
     }
 
-    /// Where it listens.
+    /// The listen address.
     ///
     /// # Errors
-    /// When the system does not say.
+    /// If the operating system cannot report it.
     pub fn local_addr(&self) -> Result<SocketAddr, std::io::Error> {
         self.shared.endpoint.local_addr()
     }
 
-    /// Who this node is to its peers.
+    /// This node's id.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.shared.me()
@@ -270,25 +270,25 @@ impl QuicLane {
         &self.shared.identity
     }
 
-    /// Asks whoever is at an address, and tells who that was; for a node that joins through a seed.
+    /// Sends a request to the node at an address, and returns its id with the response. Used to join through a seed.
     ///
     /// # Errors
-    /// As [`Caller::call`]. While it is not known who is there, errors name node 0 and give the address as a reason.
+    /// As [`Caller::call`]. Until the peer's id is known, errors name node 0 and give the address in their reason.
     pub async fn call_address(
         &self,
         address: SocketAddr,
-        ask: Parcel,
+        request: PeerMessage,
         deadline: Deadline,
-    ) -> Result<(NodeId, Parcel), PeerError> {
+    ) -> Result<(NodeId, PeerMessage), PeerError> {
         let node = link::introduce(&self.shared, address, deadline).await?;
-        let answer = call::call(&self.shared, node, ask, deadline).await?;
-        Ok((node, answer))
+        let response = call::call(&self.shared, node, request, deadline).await?;
+        Ok((node, response))
     }
 
-    /// Makes a connection to whoever is at an address, and tells who that is; it can be asked from then on.
+    /// Connects to the node at an address and returns its id, by which it can be called from then on.
     ///
     /// # Errors
-    /// As [`QuicLane::call_address`].
+    /// As [`QuicTransport::call_address`].
     pub async fn introduce(
         &self,
         address: SocketAddr,
@@ -297,7 +297,7 @@ impl QuicLane {
         link::introduce(&self.shared, address, deadline).await
     }
 
-    /// Every peer that was spoken with, for status.
+    /// The state of every peer contacted so far, for status reports.
     #[must_use]
     pub fn peers(&self) -> Vec<PeerState> {
         let peers: Vec<Arc<Peer>> = self.shared.peers.read().values().map(Arc::clone).collect();
@@ -305,8 +305,8 @@ impl QuicLane {
         peers.iter().map(|peer| peer.state(now)).collect()
     }
 
-    /// Whether a peer that was spoken with seems not to be reached now, or said nothing for so long. Costs next to nothing:
-    /// it is asked for every block that others hold.
+    /// Whether a known peer seems unreachable, or has sent nothing for `silence_ms_max`. Very cheap, because it is called for every
+    /// block that other nodes hold.
     #[must_use]
     pub fn is_silent(&self, node: NodeId, silence_ms_max: u64) -> bool {
         let now = self.shared.clock.now();
@@ -315,7 +315,7 @@ impl QuicLane {
         peer.is_some_and(|peer| peer.is_silent(now, silence_ms_max))
     }
 
-    /// Ends everything with a peer that is no member any more, and forgets it.
+    /// Closes all connections with a former member and forgets it.
     pub fn forget(&self, node: NodeId) {
         let peer = self.shared.peers.write().remove(&node);
         if let Some(peer) = peer {
@@ -324,54 +324,54 @@ impl QuicLane {
         self.shared.inbound.close(node, "no member any more");
     }
 
-    /// Connections that come and go, from now on. A listener that falls 1 024 behind is told how many it missed.
+    /// Subscribes to connection events. A subscriber that lags by 1 024 events is notified of how many it missed.
     #[must_use]
-    pub fn events(&self) -> broadcast::Receiver<LaneEvent> {
+    pub fn events(&self) -> broadcast::Receiver<ConnectionEvent> {
         self.shared.events.subscribe()
     }
 
-    /// Stops: refuses what is new, waits for answers under way until the deadline, then ends every connection.
+    /// Stops the transport: refuses new requests, waits until the deadline for those being served, then ends every connection.
     pub async fn close(&self, deadline: Deadline) {
         let shared = &self.shared;
         shared.stopping.store(true, Ordering::Release);
         shared.endpoint.set_server_config(None);
         let left = shared.clock.remaining(deadline);
-        // Whoever is not answered by then sees its connection end, which is an answer too.
+        // A caller without a response by then sees its connection end.
         drop(timeout(left, shared.inbound.idle()).await);
-        // An answer written just before the lane began to stop did not wait for its receipt.
+        // A response written just before the shutdown began did not wait for its acknowledgement.
         if shared.inbound.is_used() {
-            tokio::time::sleep(FAREWELL).await;
+            tokio::time::sleep(CLOSE_GRACE).await;
         }
         shared.endpoint.close(code::STOPPED, b"the node stops");
-        // Peers that do not take the news find out by silence.
-        let left = shared.clock.remaining(deadline).max(FAREWELL);
+        // Peers that miss the close find out by their idle timeout.
+        let left = shared.clock.remaining(deadline).max(CLOSE_GRACE);
         drop(timeout(left, shared.endpoint.wait_idle()).await);
     }
 }
 
-/// The time for peers to take last answers and the news that the connection ends, also when the deadline is over.
-const FAREWELL: Duration = Duration::from_millis(100);
+/// Time for peers to receive the last responses and the connection close, even after the deadline.
+const CLOSE_GRACE: Duration = Duration::from_millis(100);
 
-impl Caller for QuicLane {
+impl Caller for QuicTransport {
     fn call(
         &self,
         peer: NodeId,
-        ask: Parcel,
+        request: PeerMessage,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Parcel, PeerError>> {
-        call::call(&self.shared, peer, ask, deadline).boxed()
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
+        call::call(&self.shared, peer, request, deadline).boxed()
     }
 
-    fn post(&self, peer: NodeId, parcel: Parcel) -> bool {
-        post::post(&self.shared, peer, parcel)
+    fn post(&self, peer: NodeId, message: PeerMessage) -> bool {
+        post::post(&self.shared, peer, message)
     }
 
     fn open(
         &self,
         peer: NodeId,
-        first: Parcel,
+        first: PeerMessage,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Box<dyn ParcelStream>, PeerError>> {
+    ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>> {
         call::open(&self.shared, peer, first, deadline).boxed()
     }
 }

@@ -9,22 +9,22 @@ use ultrakv_wire::NodeId;
 
 use super::hello::refused;
 use super::telemetry::TransportMetrics;
-use crate::peer::{Parcel, Refused, Responder};
+use crate::peer::{PeerMessage, Refused, Responder};
 
-/// The responder's answer, or why there is none.
+/// Returns the responder's response, or a refusal if it panics or times out.
 pub(super) async fn respond(
     responder: &dyn Responder,
     meters: &TransportMetrics,
     within: Duration,
     node: NodeId,
-    ask: Parcel,
-) -> Result<Parcel, Refused> {
-    // The call itself is inside, since a responder may panic before it gives its future.
-    let answer = AssertUnwindSafe(async { responder.answer(node, ask).await }).catch_unwind();
-    match timeout(within, answer).await {
-        Ok(Ok(answer)) => answer,
+    request: PeerMessage,
+) -> Result<PeerMessage, Refused> {
+    // The call itself is inside, because a responder may panic before it returns its future.
+    let response = AssertUnwindSafe(async { responder.answer(node, request).await }).catch_unwind();
+    match timeout(within, response).await {
+        Ok(Ok(response)) => response,
         Ok(Err(_)) => {
-            meters.answer_failed("lane_panic");
+            meters.response_failed("lane_panic");
             tracing::error!(peer = %node, "the handler of a peer's request panicked");
             Err(refused(
                 "lane_panic",
@@ -33,7 +33,7 @@ pub(super) async fn respond(
             ))
         }
         Err(_) => {
-            meters.answer_failed("lane_late");
+            meters.response_failed("lane_late");
             Err(refused(
                 "lane_late",
                 "the node did not answer in time",
@@ -43,7 +43,7 @@ pub(super) async fn respond(
     }
 }
 
-/// What a lane that stops says to whoever asks.
+/// The refusal that a stopping transport sends.
 pub(super) fn stopping() -> Refused {
     refused(
         "lane_stopping",

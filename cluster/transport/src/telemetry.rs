@@ -4,22 +4,22 @@ use std::sync::Once;
 
 use metrics::{Counter, Gauge, Unit};
 
-/// Counter: requests sent or answered. Labels: `lane`, `direction` (`out`, `in`).
+/// Counter: requests sent or served. Labels: `lane`, `direction` (`out`, `in`).
 const REQUESTS: &str = "ultrakv_lane_requests_total";
-/// Counter: requests that ended without an answer. Labels: `lane`, `direction`, `code`.
+/// Counter: requests that ended without a response. Labels: `lane`, `direction`, `code`.
 const REQUESTS_FAILED: &str = "ultrakv_lane_requests_failed_total";
 /// Counter: frames that were refused. Labels: `lane`, `code`.
 const FRAMES_REFUSED: &str = "ultrakv_lane_frames_refused_total";
 /// Counter: connections that were refused or never finished. Labels: `lane`, `code`.
 const HANDSHAKES_FAILED: &str = "ultrakv_lane_handshakes_failed_total";
-/// Gauge: connections that stand. Labels: `lane`, `direction`.
+/// Gauge: open connections. Labels: `lane`, `direction`.
 const CONNECTIONS: &str = "ultrakv_lane_connections";
-/// Counter: messages that need no answer and were dropped. Labels: `lane`.
+/// Counter: dropped one-way messages. Labels: `lane`.
 const POSTS_DROPPED: &str = "ultrakv_lane_posts_dropped_total";
 /// Counter: payload and header bytes of whole frames. Labels: `lane`, `direction`.
 const BYTES: &str = "ultrakv_lane_bytes_total";
 
-/// Tells the recorder what the metrics mean; once a process.
+/// Registers the metrics' descriptions, once per process.
 fn describe() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -48,9 +48,9 @@ fn describe() {
 
 /// The metrics of one transport, looked up once.
 pub(super) struct TransportMetrics {
-    lane: &'static str,
-    pub(super) asked: Counter,
-    pub(super) answered: Counter,
+    transport: &'static str,
+    pub(super) requests_out: Counter,
+    pub(super) requests_in: Counter,
     pub(super) posts_dropped: Counter,
     pub(super) connections_out: Gauge,
     pub(super) connections_in: Gauge,
@@ -59,44 +59,44 @@ pub(super) struct TransportMetrics {
 }
 
 impl TransportMetrics {
-    pub(super) fn new(lane: &'static str) -> Self {
+    pub(super) fn new(transport: &'static str) -> Self {
         describe();
         Self {
-            lane,
-            asked: metrics::counter!(REQUESTS, "lane" => lane, "direction" => "out"),
-            answered: metrics::counter!(REQUESTS, "lane" => lane, "direction" => "in"),
-            posts_dropped: metrics::counter!(POSTS_DROPPED, "lane" => lane),
-            connections_out: metrics::gauge!(CONNECTIONS, "lane" => lane, "direction" => "out"),
-            connections_in: metrics::gauge!(CONNECTIONS, "lane" => lane, "direction" => "in"),
-            bytes_out: metrics::counter!(BYTES, "lane" => lane, "direction" => "out"),
-            bytes_in: metrics::counter!(BYTES, "lane" => lane, "direction" => "in"),
+            transport,
+            requests_out: metrics::counter!(REQUESTS, "lane" => transport, "direction" => "out"),
+            requests_in: metrics::counter!(REQUESTS, "lane" => transport, "direction" => "in"),
+            posts_dropped: metrics::counter!(POSTS_DROPPED, "lane" => transport),
+            connections_out: metrics::gauge!(CONNECTIONS, "lane" => transport, "direction" => "out"),
+            connections_in: metrics::gauge!(CONNECTIONS, "lane" => transport, "direction" => "in"),
+            bytes_out: metrics::counter!(BYTES, "lane" => transport, "direction" => "out"),
+            bytes_in: metrics::counter!(BYTES, "lane" => transport, "direction" => "in"),
         }
     }
 
-    /// A request of ours got no answer.
+    /// Counts an outgoing request that got no response.
     pub(super) fn call_failed(&self, code: &'static str) {
-        metrics::counter!(REQUESTS_FAILED, "lane" => self.lane, "direction" => "out", "code" => code)
+        metrics::counter!(REQUESTS_FAILED, "lane" => self.transport, "direction" => "out", "code" => code)
             .increment(1);
     }
 
-    /// A peer's request got no answer of its responder.
-    pub(super) fn answer_failed(&self, code: &'static str) {
-        metrics::counter!(REQUESTS_FAILED, "lane" => self.lane, "direction" => "in", "code" => code)
+    /// Counts an incoming request for which the responder's response was not sent.
+    pub(super) fn response_failed(&self, code: &'static str) {
+        metrics::counter!(REQUESTS_FAILED, "lane" => self.transport, "direction" => "in", "code" => code)
             .increment(1);
     }
 
     /// A frame was refused.
     pub(super) fn frame_refused(&self, code: &'static str) {
-        metrics::counter!(FRAMES_REFUSED, "lane" => self.lane, "code" => code).increment(1);
+        metrics::counter!(FRAMES_REFUSED, "lane" => self.transport, "code" => code).increment(1);
     }
 
     /// A connection was refused, or never finished.
     pub(super) fn handshake_failed(&self, code: &'static str) {
-        metrics::counter!(HANDSHAKES_FAILED, "lane" => self.lane, "code" => code).increment(1);
+        metrics::counter!(HANDSHAKES_FAILED, "lane" => self.transport, "code" => code).increment(1);
     }
 }
 
-/// A count as the recorder takes it.
+/// Converts a count for the recorder.
 pub(super) fn count(bytes: usize) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }

@@ -1,7 +1,7 @@
 //! Propagates a client request's trace context and request id to other nodes, for their logs.
 //!
 //! Both are task-local instead of being passed as arguments, so that the code between a listener and a transport need not handle
-//! them. Use [`within`] for a request's task, and [`carried`] for the tasks that it spawns. Work that serves no client request
+//! them. Use [`within`] for a request's task, and [`propagate`] for the tasks that it spawns. Work that serves no client request
 //! carries no context. Only that difference affects behaviour: slot moves yield to client requests, but not to the nodes' own
 //! requests.
 //!
@@ -27,89 +27,92 @@ use futures::future::Either;
 use tracing::Instrument as _;
 use ultrakv_wire::frame::Kind;
 
-use crate::peer::Parcel;
+use crate::peer::PeerMessage;
 
-/// How the field begins: a string of five letters, then bytes whose number follows.
+// Earlier names, which released programs use.
+pub use self::{extract as mark, inject as marked, propagate as carried};
+
+/// The field's MessagePack prefix: the five-letter key, then the marker of a byte string whose length follows.
 const FIELD: &[u8] = b"\xa5trace\xc4";
-/// The version of the bytes.
+/// The version of the encoding.
 const VERSION: u8 = 1;
-/// Everything before the request's name.
+/// Size of the fields before the request id.
 const FIXED_BYTES: usize = 26;
-/// The longest name of a request that travels.
+/// Maximum length of a propagated request id.
 const REQUEST_BYTES_MAX: usize = 128;
 
 tokio::task_local! {
     static CURRENT: Origin;
 }
 
-/// A client's request, as everything that is done for it is told of it. Cheap to clone.
+/// The trace context and id of a client's request. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// The trace that it belongs to.
+    /// The trace id.
     pub trace: u128,
-    /// The step in it that is ours.
+    /// The id of this node's span.
     pub span: u64,
-    /// What the trace's beginner wishes: bit 0, that it is recorded.
+    /// The trace flags. Bit 0 requests that the trace is recorded.
     pub flags: u8,
-    /// Its name.
+    /// The request id.
     pub request: Arc<str>,
 }
 
-/// Does the work of a request.
+/// Runs a future with `origin` as its request context.
 pub fn within<F: Future>(origin: Origin, work: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(origin, work)
 }
 
-/// The request that this task works for, if it does for one.
+/// The context of the request that this task serves, if any.
 #[must_use]
 pub fn current() -> Option<Origin> {
     CURRENT.try_with(Clone::clone).ok()
 }
 
-/// Whether this task works for a client's request, and not for the node's own ends.
+/// Whether this task serves a client's request rather than the node's own work.
 pub fn is_for_a_client() -> bool {
     CURRENT.try_with(|_| ()).is_ok()
 }
 
-/// Work that another task is to do for the request of this one.
-pub fn carried<F: Future>(work: F) -> impl Future<Output = F::Output> {
+/// Wraps a future so that it keeps this task's request context when another task runs it.
+pub fn propagate<F: Future>(work: F) -> impl Future<Output = F::Output> {
     match current() {
         Some(origin) => Either::Left(within(origin, work.in_current_span())),
         None => Either::Right(work),
     }
 }
 
-/// A question that says for which request it is asked, where there is one.
-pub fn marked(ask: Parcel) -> Parcel {
-    // Their headers are maps of few fields; those of consensus are asked for nobody in particular.
+/// Adds the current request context, if any, to a message's header.
+pub fn inject(message: PeerMessage) -> PeerMessage {
+    // These kinds have headers that are small maps. Raft messages belong to no client request.
     let is_for_a_request = matches!(
-        ask.kind,
+        message.kind,
         Kind::Entry | Kind::BlockRead | Kind::BlockWrite | Kind::BlockAsk | Kind::Rate
     );
-    let marked = current()
+    let injected = current()
         .filter(|_| is_for_a_request)
-        .and_then(|origin| origin.put(&ask.header));
-    match marked {
-        Some(header) => Parcel {
+        .and_then(|origin| origin.put(&message.header));
+    match injected {
+        Some(header) => PeerMessage {
             header: header.into(),
-            ..ask
+            ..message
         },
-        None => ask,
+        None => message,
     }
 }
 
-/// The request that a question is asked for, if it says so. Total: any bytes are a header without one.
-pub fn mark(ask: &Parcel) -> Option<Origin> {
-    let field = ask.header.get(1..)?.strip_prefix(FIELD)?;
+/// Reads the request context from a message's header. Returns `None` if it is absent or malformed.
+pub fn extract(message: &PeerMessage) -> Option<Origin> {
+    let field = message.header.get(1..)?.strip_prefix(FIELD)?;
     let (length, field) = field.split_first()?;
     let (version, field) = field.get(..usize::from(*length))?.split_first()?;
     let (trace, field) = field.split_first_chunk::<16>()?;
     let (span, field) = field.split_first_chunk::<8>()?;
     let (flags, request) = field.split_first()?;
-    let is_sound = *version == VERSION
+    let is_valid = *version == VERSION
         && request.len() <= REQUEST_BYTES_MAX
         && request.iter().all(u8::is_ascii_graphic);
-    let request = std::str::from_utf8(request).ok().filter(|_| is_sound)?;
+    let request = std::str::from_utf8(request).ok().filter(|_| is_valid)?;
     Some(Origin {
         trace: u128::from_be_bytes(*trace),
         span: u64::from_be_bytes(*span),
@@ -119,23 +122,24 @@ pub fn mark(ask: &Parcel) -> Option<Origin> {
 }
 
 impl Origin {
-    /// A header with this in front of its other fields; none when it is no map with room for one more in its first byte.
+    /// Returns the header with this context as its first field, or `None` unless it is a MessagePack fixmap that can take one more
+    /// field.
     fn put(&self, header: &[u8]) -> Option<Vec<u8>> {
         let (map, fields) = header.split_first()?;
         let map = (0x80..0x8f).contains(map).then(|| *map + 1)?;
         let request = self.request.as_bytes();
         let request = request.get(..request.len().min(REQUEST_BYTES_MAX))?;
         let length = u8::try_from(FIXED_BYTES + request.len()).ok()?;
-        let mut marked = Vec::with_capacity(header.len() + FIELD.len() + 1 + usize::from(length));
-        marked.push(map);
-        marked.extend_from_slice(FIELD);
-        marked.extend_from_slice(&[length, VERSION]);
-        marked.extend_from_slice(&self.trace.to_be_bytes());
-        marked.extend_from_slice(&self.span.to_be_bytes());
-        marked.push(self.flags);
-        marked.extend_from_slice(request);
-        marked.extend_from_slice(fields);
-        Some(marked)
+        let mut injected = Vec::with_capacity(header.len() + FIELD.len() + 1 + usize::from(length));
+        injected.push(map);
+        injected.extend_from_slice(FIELD);
+        injected.extend_from_slice(&[length, VERSION]);
+        injected.extend_from_slice(&self.trace.to_be_bytes());
+        injected.extend_from_slice(&self.span.to_be_bytes());
+        injected.push(self.flags);
+        injected.extend_from_slice(request);
+        injected.extend_from_slice(fields);
+        Some(injected)
     }
 }
 
@@ -163,56 +167,59 @@ mod tests {
         }
     }
 
-    fn asked() -> OldHeader {
+    fn old_header() -> OldHeader {
         OldHeader {
             slot: 7,
             names: vec!["a".to_owned()],
         }
     }
 
-    fn parcel(kind: Kind) -> Parcel {
-        Parcel::new(kind, &asked(), Bytes::from_static(b"payload")).unwrap()
+    fn test_message(kind: Kind) -> PeerMessage {
+        PeerMessage::new(kind, &old_header(), Bytes::from_static(b"payload")).unwrap()
     }
 
     #[tokio::test]
-    async fn a_question_tells_its_request_and_older_builds_read_it_all_the_same() {
-        let plain = parcel(Kind::Entry);
-        assert_eq!(marked(plain.clone()).header, plain.header, "for nobody");
-        let told = within(origin("r-1"), async { marked(parcel(Kind::Entry)) }).await;
-        assert_eq!(mark(&told), Some(origin("r-1")));
-        assert_eq!(told.header::<OldHeader>().unwrap(), asked());
-        assert_eq!(told.payload, plain.payload);
-        assert_eq!(mark(&plain), None);
-        let vote = within(origin("r-1"), async { marked(parcel(Kind::RaftVote)) }).await;
-        assert_eq!(mark(&vote), None);
+    async fn message_carries_its_context_and_older_builds_still_read_it() {
+        let plain = test_message(Kind::Entry);
+        assert_eq!(inject(plain.clone()).header, plain.header, "for nobody");
+        let traced = within(origin("r-1"), async { inject(test_message(Kind::Entry)) }).await;
+        assert_eq!(extract(&traced), Some(origin("r-1")));
+        assert_eq!(traced.header::<OldHeader>().unwrap(), old_header());
+        assert_eq!(traced.payload, plain.payload);
+        assert_eq!(extract(&plain), None);
+        let vote = within(origin("r-1"), async {
+            inject(test_message(Kind::RaftVote))
+        })
+        .await;
+        assert_eq!(extract(&vote), None);
     }
 
     #[tokio::test]
-    async fn tasks_that_a_request_begins_work_for_it_too() {
+    async fn spawned_tasks_inherit_the_request_context() {
         let request = || async { current().map(|origin| origin.request) };
         let spawned = within(origin("r-2"), async {
-            let carried = tokio::spawn(carried(request()));
+            let propagate = tokio::spawn(propagate(request()));
             (
-                carried.await.unwrap(),
+                propagate.await.unwrap(),
                 tokio::spawn(request()).await.unwrap(),
             )
         });
         assert_eq!(spawned.await, (Some("r-2".into()), None));
-        assert_eq!(carried(request()).await, None);
+        assert_eq!(propagate(request()).await, None);
     }
 
     proptest! {
         #[test]
-        fn any_name_travels_and_any_bytes_are_a_header(
+        fn any_request_id_round_trips_and_any_header_is_parsed_safely(
             request in "[!-~]{0,200}", bytes in proptest::collection::vec(any::<u8>(), 0..64),
         ) {
-            let header = parcel(Kind::Entry).header;
-            let marked = origin(&request).put(&header).unwrap();
-            let told = Parcel { header: marked.into(), ..parcel(Kind::Entry) };
+            let header = test_message(Kind::Entry).header;
+            let injected = origin(&request).put(&header).unwrap();
+            let traced = PeerMessage { header: injected.into(), ..test_message(Kind::Entry) };
             let cut = &request[..request.len().min(REQUEST_BYTES_MAX)];
-            prop_assert_eq!(mark(&told), Some(origin(cut)));
+            prop_assert_eq!(extract(&traced), Some(origin(cut)));
             let hostile = [&[0x82][..], FIELD, &bytes].concat();
-            let _ = mark(&Parcel { header: hostile.into(), ..told });
+            let _ = extract(&PeerMessage { header: hostile.into(), ..traced });
         }
     }
 }

@@ -4,19 +4,19 @@ use crate::address::Addresses;
 use crate::problem::{Origin, Problem, Warning};
 use crate::settle::Loaded;
 
-/// Every contradiction among them.
+/// Finds all contradictions in the cluster settings.
 pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
-    check_beats(loaded, problems);
+    check_timeouts(loaded, problems);
     if loaded.settings.cluster.is_member() {
         check_member(loaded, problems);
-        check_places(loaded, problems);
+        check_addresses(loaded, problems);
     } else {
-        check_alone(loaded, problems);
+        check_standalone(loaded, problems);
     }
 }
 
-/// What is right and still worth a word.
-pub(super) fn advise(loaded: &Loaded, warnings: &mut Vec<Warning>) {
+/// Warns about cluster settings that are valid but questionable.
+pub(super) fn add_warnings(loaded: &Loaded, warnings: &mut Vec<Warning>) {
     let cluster = &loaded.settings.cluster;
     let mut warn = |code: &'static str, key: &str, message: &str, hint: &str| {
         warnings.push(Warning {
@@ -28,10 +28,10 @@ pub(super) fn advise(loaded: &Loaded, warnings: &mut Vec<Warning>) {
         });
     };
     if !cluster.is_member() {
-        // Founding and joining are more than a warning.
-        let told = ["cluster.found", "cluster.join"];
+        // These two are errors, not warnings.
+        let errors = ["cluster.found", "cluster.join"];
         let of_members = |key: &&String| {
-            key.starts_with("cluster.") && !told.contains(&key.as_str()) || *key == "node.data"
+            key.starts_with("cluster.") && !errors.contains(&key.as_str()) || *key == "node.data"
         };
         for key in loaded.origins.keys().filter(of_members) {
             warn(
@@ -51,13 +51,13 @@ pub(super) fn advise(loaded: &Loaded, warnings: &mut Vec<Warning>) {
     }
 }
 
-/// Refuses a key that somebody typed, or the first of those named that somebody did.
-fn refuse(loaded: &Loaded, problems: &mut Vec<Problem>, keys: [&str; 2], told: (String, &str)) {
-    let typed = keys
+/// Reports a contradiction under the first of `keys` that was set explicitly, or else under the first key.
+fn refuse(loaded: &Loaded, problems: &mut Vec<Problem>, keys: [&str; 2], message: (String, &str)) {
+    let explicit = keys
         .into_iter()
         .find(|key| loaded.origins.contains_key(*key));
-    let key = typed.unwrap_or(keys[0]);
-    let (reason, hint) = told;
+    let key = explicit.unwrap_or(keys[0]);
+    let (reason, hint) = message;
     problems.push(super::problem(
         loaded,
         key,
@@ -67,18 +67,18 @@ fn refuse(loaded: &Loaded, problems: &mut Vec<Problem>, keys: [&str; 2], told: (
     ));
 }
 
-fn check_beats(loaded: &Loaded, problems: &mut Vec<Problem>) {
+fn check_timeouts(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let cluster = &loaded.settings.cluster;
-    let (beat, min, max) = (
+    let (heartbeat, min, max) = (
         cluster.heartbeat_ms,
         cluster.election_ms_min,
         cluster.election_ms_max,
     );
-    // One lost heartbeat must not be an election.
-    if beat >= min / 2 {
+    // One lost heartbeat must not start an election.
+    if heartbeat >= min / 2 {
         let keys = ["cluster.heartbeat_ms", "cluster.election_ms_min"];
         let reason = format!(
-            "cluster.heartbeat_ms, which is {beat}, must be below half of cluster.election_ms_min, which is {min}"
+            "cluster.heartbeat_ms, which is {heartbeat}, must be below half of cluster.election_ms_min, which is {min}"
         );
         let hint =
             "use values such as 60 and 200, so that one lost heartbeat does not start an election";
@@ -95,15 +95,15 @@ fn check_beats(loaded: &Loaded, problems: &mut Vec<Problem>) {
     }
 }
 
-/// Founding and joining are for members.
-fn check_alone(loaded: &Loaded, problems: &mut Vec<Problem>) {
+/// Rejects founding or joining on a standalone node.
+fn check_standalone(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let cluster = &loaded.settings.cluster;
-    let asked = [
+    let is_set = [
         ("cluster.found", cluster.found),
         ("cluster.join", !cluster.join.is_empty()),
     ];
-    for (key, asked) in asked {
-        if asked {
+    for (key, is_set) in is_set {
+        if is_set {
             let reason = "needs cluster.certs, which is not set: nodes authenticate each other with certificates";
             let hint = "create them with `ultrakv certs`, then set cluster.certs (--certs) and node.data (--data)";
             refuse(loaded, problems, [key; 2], (reason.to_owned(), hint));
@@ -133,8 +133,8 @@ fn check_member(loaded: &Loaded, problems: &mut Vec<Problem>) {
     }
 }
 
-/// Where a member listens, and where others dial.
-fn check_places(loaded: &Loaded, problems: &mut Vec<Problem>) {
+/// Validates a member's bind and advertised addresses.
+fn check_addresses(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let settings = &loaded.settings;
     let cluster = &settings.cluster;
     let dialled = [
@@ -151,8 +151,8 @@ fn check_places(loaded: &Loaded, problems: &mut Vec<Problem>) {
             &cluster.bulk_advertise,
         ),
     ];
-    for (key, bind, advertise, said) in dialled {
-        if bind.ip().is_unspecified() && said.is_none() {
+    for (key, bind, advertise, advertised) in dialled {
+        if bind.ip().is_unspecified() && advertised.is_none() {
             let reason = format!(
                 "{bind} is a wildcard address that peers cannot connect to, and {advertise} is not set"
             );
@@ -163,18 +163,18 @@ fn check_places(loaded: &Loaded, problems: &mut Vec<Problem>) {
             refuse(loaded, problems, [key, advertise], (reason, &hint));
         }
     }
-    // The other lane is UDP, which shares no port with TCP.
-    for (door, bind) in [
+    // `cluster.bind` is UDP, so it cannot conflict with a TCP port.
+    for (listener, bind) in [
         ("http.bind", settings.http.bind),
         ("admin.bind", settings.admin.bind),
     ] {
         if cluster.bulk_bind == bind && bind.port() != 0 {
-            let reason = format!("{bind} is also used by {door}");
+            let reason = format!("{bind} is also used by {listener}");
             let hint = "give each listener its own port";
             refuse(
                 loaded,
                 problems,
-                ["cluster.bulk_bind", door],
+                ["cluster.bulk_bind", listener],
                 (reason, hint),
             );
         }

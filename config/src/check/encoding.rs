@@ -3,7 +3,9 @@
 
 use super::problem;
 use crate::problem::{Origin, Problem, Warning};
-use crate::settings::{KvDtype, Rung, ServiceStorage, Settings, Strategy, StrategyOptions, share};
+use crate::settings::{
+    CodecLevel, KvDtype, ServiceStorage, Settings, Strategy, StrategyOptions, share,
+};
 use crate::settle::Loaded;
 
 const CONTRADICTION: &str = "config.contradiction";
@@ -11,23 +13,23 @@ const NODE: &str = "cache";
 const BITS: &str = "quantization_bits";
 const RATIO: &str = "compression_ratio";
 
-/// What one section of the settings says: the node's, or a service's.
+/// The encoding options of one settings section: the node's or a service's.
 struct Section<'s> {
     path: String,
     strategy: Option<Strategy>,
-    said: StrategyOptions,
-    /// The services for which its bits and its ratio count.
+    options: StrategyOptions,
+    /// The services to which its bits and ratio apply.
     services: Vec<(&'s str, ServiceStorage)>,
 }
 
-/// A word of a section that cannot be had, why not, and what to do.
+/// A setting that cannot be satisfied: its name, the reason, and a hint.
 type Contradiction = (&'static str, String, String);
 
 fn sections(settings: &Settings) -> Vec<Section<'_>> {
     let mut node = Section {
         path: NODE.to_owned(),
         strategy: Some(settings.cache.strategy),
-        said: settings.node_storage().options,
+        options: settings.node_storage().options,
         services: Vec::new(),
     };
     let mut sections = Vec::new();
@@ -35,10 +37,10 @@ fn sections(settings: &Settings) -> Vec<Section<'_>> {
         let mut own = Section {
             path: format!("services.{name}"),
             strategy: service.strategy,
-            said: service.options,
+            options: service.options,
             services: Vec::new(),
         };
-        let counts = if own.said.names_rung() {
+        let counts = if own.options.selects_level() {
             &mut own
         } else {
             &mut node
@@ -50,61 +52,66 @@ fn sections(settings: &Settings) -> Vec<Section<'_>> {
     sections
 }
 
-/// Every contradiction.
+/// Finds all contradictions in the encoding settings.
 pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let dtype = loaded.settings.model.kv_dtype;
     for section in sections(&loaded.settings) {
         let found = section.against_strategy().into_iter();
-        for (word, reason, hint) in found.chain(section.out_of_reach(dtype)) {
-            let key = format!("{}.{word}", section.path);
+        for (setting, reason, hint) in found.chain(section.out_of_reach(dtype)) {
+            let key = format!("{}.{setting}", section.path);
             problems.push(problem(loaded, &key, CONTRADICTION, reason, &hint));
         }
     }
 }
 
-/// An order that names a rung which nothing heeds. Settings get a warning for that; an order has no place for one.
-pub(super) fn check_order(
+/// Rejects a run-time command that sets bits or a ratio without effect. Settings get a warning for that, but a command cannot
+/// return one.
+pub(super) fn check_command(
     loaded: &Loaded,
     service: &str,
-    ordered: StrategyOptions,
+    requested: StrategyOptions,
     problems: &mut Vec<Problem>,
 ) {
     let storage = loaded.settings.storage(service);
-    let word = match (ordered.bits, ordered.ratio_ppm) {
-        _ if storage.heeds_error() => return,
+    let setting = match (requested.bits, requested.ratio_ppm) {
+        _ if storage.uses_error_bound() => return,
         (Some(_), _) => BITS,
         (None, Some(_)) if !storage.is_encoded() => RATIO,
         _ => return,
     };
     let reason = "would have no effect under this strategy".to_owned();
     let hint = "also enable `quantize`, or `compress` for a lossless ratio";
-    problems.push(problem(loaded, word, CONTRADICTION, reason, hint));
+    problems.push(problem(loaded, setting, CONTRADICTION, reason, hint));
 }
 
 impl Section<'_> {
-    fn any_service(&self, is_so: impl Fn(&ServiceStorage) -> bool) -> bool {
-        self.services.iter().any(|(_, storage)| is_so(storage))
+    fn any_service(&self, predicate: impl Fn(&ServiceStorage) -> bool) -> bool {
+        self.services.iter().any(|(_, storage)| predicate(storage))
     }
 
     fn against_strategy(&self) -> Option<Contradiction> {
         let strategy = self.strategy?;
-        let (word, instead) = match strategy {
-            Strategy::Compressed if self.said.compress == Some(false) => (
+        let (setting, instead) = match strategy {
+            Strategy::Compressed if self.options.compress == Some(false) => (
                 "compress",
                 "`adaptive` has the same eviction order and stores raw blocks",
             ),
-            Strategy::Quantized if self.said.quantize == Some(false) => {
+            Strategy::Quantized if self.options.quantize == Some(false) => {
                 ("quantize", "`compressed` compresses blocks losslessly")
             }
             _ => return None,
         };
         let name = strategy.name();
         let reason = format!("is false, but the strategy `{name}` requires it");
-        Some((word, reason, format!("remove one of the two; {instead}")))
+        Some((setting, reason, format!("remove one of the two; {instead}")))
     }
 
     fn out_of_reach(&self, dtype: KvDtype) -> Vec<Contradiction> {
-        if let Some(bits) = self.said.bits.filter(|bits| Rung::of_bits(*bits).is_none()) {
+        if let Some(bits) = self
+            .options
+            .bits
+            .filter(|bits| CodecLevel::of_bits(*bits).is_none())
+        {
             let reason = format!("there is no codec with {bits} bits per number");
             return vec![(BITS, reason, "use 8 or 4".to_owned())];
         }
@@ -119,22 +126,27 @@ impl Section<'_> {
         bound.into_iter().filter_map(beyond).collect()
     }
 
-    /// The services that a wish must be possible for. For a service's own that is itself, if it heeds an error. For the node's, of those
-    /// whose blocks are quantized, the ones that state what they accept, or else one with the default of all.
+    /// Returns the services whose error limits must allow this section's target. For a service's section, that is the service
+    /// itself if its error limit applies. For the node's section, it is the quantized services with an explicit limit, or else one
+    /// with the default limit.
     fn bound_services(&self) -> Vec<(&str, ServiceStorage)> {
         let services = self.services.iter().copied();
         if self.path != NODE {
-            return services.filter(|(_, own)| own.heeds_error()).collect();
+            return services.filter(|(_, own)| own.uses_error_bound()).collect();
         }
-        let (stated, mut silent): (Vec<_>, Vec<_>) = services
+        let (explicit, mut defaulted): (Vec<_>, Vec<_>) = services
             .filter(|(_, storage)| storage.quantizes() && storage.error_ppm() > 0)
             .partition(|(_, storage)| storage.options.error_ppm.is_some());
-        silent.truncate(1);
-        if stated.is_empty() { silent } else { stated }
+        defaulted.truncate(1);
+        if explicit.is_empty() {
+            defaulted
+        } else {
+            explicit
+        }
     }
 
     fn beyond_exact(&self, dtype: KvDtype) -> Option<Contradiction> {
-        let (wanted, best) = (self.said.ratio()?, best_exact(dtype));
+        let (wanted, best) = (self.options.ratio()?, best_exact(dtype));
         (wanted < best && self.any_service(ServiceStorage::is_encoded)).then(|| {
             let reason = format!(
                 "{wanted} of the original size is unreachable with lossless compression: {best} is the best ratio possible for {}",
@@ -150,10 +162,10 @@ impl Section<'_> {
     }
 
     fn beyond_lossy(&self, dtype: KvDtype) -> Option<Contradiction> {
-        let by_bits = self.said.bits.and_then(Rung::of_bits);
-        let best = by_bits.unwrap_or(Rung::Entropy).ratio(dtype);
-        let wanted = self.said.ratio().filter(|wanted| *wanted < best)?;
-        let (why, hint) = match self.said.bits {
+        let by_bits = self.options.bits.and_then(CodecLevel::of_bits);
+        let best = by_bits.unwrap_or(CodecLevel::Entropy).ratio(dtype);
+        let wanted = self.options.ratio().filter(|wanted| *wanted < best)?;
+        let (why, hint) = match self.options.bits {
             Some(bits) => (
                 format!("is unreachable with {bits} bits per number: the best ratio is {best}"),
                 format!("remove {}.{BITS}, or raise the ratio", self.path),
@@ -173,44 +185,46 @@ fn beyond_contract(
     storage: &ServiceStorage,
     dtype: KvDtype,
 ) -> Option<Contradiction> {
-    let word = match (storage.options.ratio(), storage.options.bits) {
+    let setting = match (storage.options.ratio(), storage.options.bits) {
         (Some(wanted), _) if wanted < best_exact(dtype) => RATIO,
         (None, Some(_)) => BITS,
         _ => return None,
     };
-    let (rung, accepted) = (storage.coarsest_lossy(), storage.error_ppm());
-    if accepted >= rung.error_ppm() {
+    let (level, accepted) = (storage.coarsest_lossy(), storage.error_ppm());
+    if accepted >= level.error_ppm() {
         return None;
     }
-    let (needed, best) = (share(rung.error_ppm()), best_lossy(dtype, accepted));
+    let (needed, best) = (share(level.error_ppm()), best_lossy(dtype, accepted));
     let reason = format!(
         "requires {}, which causes a relative error of about {needed} in the attention output, but the service `{service}` \
          accepts {}: {best} is the best ratio possible for it",
-        rung.name(),
+        level.name(),
         share(accepted),
     );
     let hint =
         format!("raise services.{service}.error_max to {needed}, or choose a ratio that it allows");
-    Some((word, reason, hint))
+    Some((setting, reason, hint))
 }
 
 fn best_exact(dtype: KvDtype) -> f64 {
-    let ratios = Rung::EXACT.into_iter().map(|rung| rung.ratio(dtype));
+    let ratios = CodecLevel::EXACT
+        .into_iter()
+        .map(|level| level.ratio(dtype));
     ratios.fold(1.0, f64::min)
 }
 
 fn best_lossy(dtype: KvDtype, accepted_ppm: u32) -> f64 {
-    let kept = |rung: &Rung| rung.error_ppm() <= accepted_ppm;
-    let ratios = Rung::LOSSY.into_iter().filter(kept);
-    let ratios = ratios.map(|rung| rung.ratio(dtype));
+    let kept = |level: &CodecLevel| level.error_ppm() <= accepted_ppm;
+    let ratios = CodecLevel::LOSSY.into_iter().filter(kept);
+    let ratios = ratios.map(|level| level.ratio(dtype));
     ratios.fold(best_exact(dtype), f64::min)
 }
 
-/// Words that nothing heeds.
-pub(super) fn advise(loaded: &Loaded, warnings: &mut Vec<Warning>) {
+/// Warns about settings that have no effect.
+pub(super) fn add_warnings(loaded: &Loaded, warnings: &mut Vec<Warning>) {
     let settings = &loaded.settings;
-    let mut unheeded = |key: &str, message: &str| {
-        // What nobody typed needs no word.
+    let mut warn_no_effect = |key: &str, message: &str| {
+        // Only explicitly set keys get a warning.
         if let Some(origin) = loaded.origins.get(key) {
             warnings.push(warning(key, origin, message));
         }
@@ -220,19 +234,19 @@ pub(super) fn advise(loaded: &Loaded, warnings: &mut Vec<Warning>) {
     let none_ahead =
         "has no effect: read-ahead is off on this node (cache.prefetch, cache.prefetch_blocks)";
     for section in sections(settings) {
-        if !section.any_service(ServiceStorage::heeds_error) {
-            unheeded(&format!("{}.{BITS}", section.path), not_quantized);
+        if !section.any_service(ServiceStorage::uses_error_bound) {
+            warn_no_effect(&format!("{}.{BITS}", section.path), not_quantized);
             if !section.any_service(ServiceStorage::is_encoded) {
-                unheeded(&format!("{}.{RATIO}", section.path), raw);
+                warn_no_effect(&format!("{}.{RATIO}", section.path), raw);
             }
         }
     }
     for service in settings.services.keys() {
-        if !settings.storage(service).heeds_error() {
-            unheeded(&format!("services.{service}.error_max"), not_quantized);
+        if !settings.storage(service).uses_error_bound() {
+            warn_no_effect(&format!("services.{service}.error_max"), not_quantized);
         }
         if settings.node_storage().prefetch_blocks() == 0 {
-            unheeded(&format!("services.{service}.prefetch_blocks"), none_ahead);
+            warn_no_effect(&format!("services.{service}.prefetch_blocks"), none_ahead);
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::settings::ModelSource;
 use crate::settle::Loaded;
 use crate::suggest::closest;
 
-/// Targets without an address, and a model that nobody can answer for.
+/// Finds targets without a URL, invalid webhooks, and invalid model server settings.
 pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let targets = &loaded.settings.outbound.targets;
     for (name, target) in targets {
@@ -46,11 +46,13 @@ pub(super) fn check(loaded: &Loaded, problems: &mut Vec<Problem>) {
     }
 }
 
-/// Whoever is told of tasks must be a target, and able to tell our messages from others'.
+/// Requires each webhook to be a configured target with a secret, so that the receiver can verify its messages.
 fn webhooks(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let settings = &loaded.settings;
-    for (service, told) in &settings.services {
-        let Some(name) = &told.webhook else { continue };
+    for (service, service_settings) in &settings.services {
+        let Some(name) = &service_settings.webhook else {
+            continue;
+        };
         let (reason, hint) = match settings.outbound.targets.get(name) {
             None => unknown(loaded, name),
             Some(target) if target.secret_file.is_none() => (
@@ -66,7 +68,7 @@ fn webhooks(loaded: &Loaded, problems: &mut Vec<Problem>) {
     }
 }
 
-/// Why a name is no target, and which may be meant.
+/// Returns the reason and hint for an unknown target name.
 fn unknown(loaded: &Loaded, name: &str) -> (String, String) {
     let targets = &loaded.settings.outbound.targets;
     let hint = match closest(name, targets.keys().map(String::as_str)) {

@@ -10,7 +10,7 @@ use crate::suggest::closest;
 /// The largest page that the strategy `paged` accepts.
 const PAGED_PAGE_BYTES: u32 = 16 << 10;
 
-/// An unknown policy, and services that ask for pages of another size.
+/// Rejects an unknown policy, and services that need another page size.
 pub(super) fn check(loaded: &Loaded, policies: &[&'static str], problems: &mut Vec<Problem>) {
     let cache = &loaded.settings.cache;
     if let Some(name) = &cache.policy
@@ -22,7 +22,7 @@ pub(super) fn check(loaded: &Loaded, policies: &[&'static str], problems: &mut V
     check_services(loaded, problems);
 }
 
-/// Services that ask for smaller pages than the node has.
+/// Rejects services that need smaller pages than the node has.
 pub(super) fn check_services(loaded: &Loaded, problems: &mut Vec<Problem>) {
     let cache = &loaded.settings.cache;
     if cache.page_bytes <= PAGED_PAGE_BYTES || cache.strategy == Strategy::Paged {
@@ -63,7 +63,7 @@ fn unknown(loaded: &Loaded, name: &str, policies: &[&'static str]) -> Problem {
 mod tests {
     use crate::source::{FlagValue, Sources};
 
-    /// The codes of the problems, with the keys that they are about, and what is in force when there are none.
+    /// Loads the flags and returns the policy's name, or the formatted problems.
     fn found(flags: &[(&str, &str)]) -> Result<String, Vec<String>> {
         let flag = |(key, value): &(&str, &str)| FlagValue {
             key: (*key).to_owned(),
@@ -100,16 +100,19 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_that_nobody_registered_is_refused_with_the_nearest_name() {
-        let told = found(&[("cache.policy", "s3fifo")]).expect_err("unknown");
+    fn unknown_policy_is_refused_with_the_nearest_name() {
+        let problems = found(&[("cache.policy", "s3fifo")]).expect_err("unknown");
         assert_eq!(
-            told,
+            problems,
             [
                 "error[config.unknown_policy]: cache.policy: is not a known eviction policy\n  --> flag --set\n  given: s3fifo\n  hint: did you mean `s3-fifo`? Possible: `lru`, `lfuda`, `s3-fifo`, `adaptive`"
             ]
         );
-        let told = found(&[("cache.policy", "oracle")]).expect_err("unknown");
-        assert!(told[0].contains("hint: possible: `lru`"), "{told:?}");
+        let problems = found(&[("cache.policy", "oracle")]).expect_err("unknown");
+        assert!(
+            problems[0].contains("hint: possible: `lru`"),
+            "{problems:?}"
+        );
     }
 
     #[test]
@@ -119,9 +122,9 @@ mod tests {
             flags.push(("services.bul.strategy", strategy));
             let found = found(&flags);
             assert_eq!(found.is_ok(), is_accepted, "{flags:?}: {found:?}");
-            for told in found.err().unwrap_or_default() {
-                assert!(told.contains("services.bul.strategy"), "{told}");
-                assert!(told.contains("hint: remove it"), "{told}");
+            for problem in found.err().unwrap_or_default() {
+                assert!(problem.contains("services.bul.strategy"), "{problem}");
+                assert!(problem.contains("hint: remove it"), "{problem}");
             }
         };
         for strategy in super::Strategy::ALL.map(super::Strategy::name) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::ours::{count, setting};
+use super::native::{count, setting};
 use super::{Key, Meaning};
 use crate::plain::Plain;
 use crate::value::{Kind, Value};
@@ -53,7 +53,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
 ];
 
-/// Converts a count of units of so many hours to a time within the bounds.
+/// Converts a count of units, each `unit_hours` long, to a duration between one unit and `HOURS_MAX`.
 pub(super) fn hours(value: Value, unit_hours: u64) -> Value {
     match value {
         Value::Count(units) => {

@@ -1,14 +1,15 @@
 //! Keys of the `cluster` section. They apply only if `cluster.certs` is set.
 
-use super::ours::{BYTES_MAX, TIME, bytes, count, setting};
+use super::native::{BYTES_MAX, TIME, bytes, count, setting};
 use super::{Key, Meaning};
 use crate::plain::{ByteCount, Plain};
 use crate::value::{Kind, Value};
 
-/// More copies than any cluster of the declared size needs.
+/// Largest replication factor; more than a cluster of any supported size needs.
 const COPIES_MAX: u32 = 7;
-/// Heartbeats and elections: below this a scheduler's pause is an election, above it nobody notices a failure.
-const BEAT_MS: Kind = Kind::Count {
+/// Bounds of heartbeat and election times. Below them a scheduler pause triggers an election; above them failures go undetected for
+/// too long.
+const RAFT_TIME_MS: Kind = Kind::Count {
     min: 10,
     max: 60_000,
 };
@@ -95,19 +96,19 @@ pub(super) const KEYS: &[Key] = &[
     ),
     setting!(
         "cluster.heartbeat_ms",
-        BEAT_MS,
+        RAFT_TIME_MS,
         cluster.heartbeat_ms,
         "Raft heartbeat interval; below half of cluster.election_ms_min."
     ),
     setting!(
         "cluster.election_ms_min",
-        BEAT_MS,
+        RAFT_TIME_MS,
         cluster.election_ms_min,
         "Shortest election timeout; equal on all nodes."
     ),
     setting!(
         "cluster.election_ms_max",
-        BEAT_MS,
+        RAFT_TIME_MS,
         cluster.election_ms_max,
         "Longest election timeout; equal on all nodes. Failover takes two to three times this."
     ),

@@ -2,7 +2,7 @@
 //!
 //! Each key either takes effect or causes a warning. The bounds are those of the original documentation.
 
-use super::{Key, Meaning, PRESETS, alias, always, not_yet, ours};
+use super::{Key, Meaning, PRESETS, alias, always, native, not_yet};
 use crate::value::{Kind, Value};
 
 const NO_ADAPTING: &str =
@@ -14,18 +14,18 @@ const NO_WARMUP: &str = "the cache starts cold, unless persistence.enabled is se
 const NO_BATCHES: &str =
     "requests are not batched; process.generations_concurrent_max sets how many run at once";
 
-/// `max_tokens` and its old name: below 128 nothing useful fits.
+/// Bounds of `max_tokens` and its old name. Nothing useful fits in fewer than 128 tokens.
 const TOKENS: Kind = Kind::Count {
     min: 128,
     max: 1 << 48,
 };
-/// A small count of anything.
+/// Bounds of a generic small count.
 const SMALL: Kind = Kind::Count {
     min: 0,
     max: 1 << 20,
 };
 
-/// A documented number of the model's shape.
+/// Defines a key for one dimension of the model's shape.
 const fn shape(path: &'static str, doc: &'static str) -> Key {
     Key {
         path,
@@ -39,7 +39,7 @@ const fn shape(path: &'static str, doc: &'static str) -> Key {
     }
 }
 
-/// Every documented word of the section.
+/// Every key of the section.
 pub(super) const KEYS: &[Key] = &[
     Key {
         path: "kv_cache.preset",
@@ -70,13 +70,13 @@ pub(super) const KEYS: &[Key] = &[
     ),
     alias(
         "kv_cache.block_size",
-        ours::BLOCK_TOKENS,
+        native::BLOCK_TOKENS,
         "cache.block_tokens",
         "Tokens per block; sets cache.block_tokens.",
     ),
     alias(
         "kv_cache.cache_strategy",
-        Kind::Choice(ours::STRATEGIES),
+        Kind::Choice(native::STRATEGIES),
         "cache.strategy",
         "Eviction policy and block encoding; sets cache.strategy.",
     ),
@@ -98,7 +98,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     alias(
         "kv_cache.compression_ratio",
-        ours::COMPRESSION_RATIO,
+        native::COMPRESSION_RATIO,
         "cache.compression_ratio",
         "Ratio of stored to original bytes; sets cache.compression_ratio.",
     ),
@@ -120,7 +120,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     alias(
         "kv_cache.quantization_bits",
-        ours::QUANTIZATION_BITS,
+        native::QUANTIZATION_BITS,
         "cache.quantization_bits",
         "Bits per number, 8 or 4; sets cache.quantization_bits.",
     ),
@@ -164,7 +164,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     alias(
         "kv_cache.dtype",
-        Kind::Choice(ours::DTYPES),
+        Kind::Choice(native::DTYPES),
         "model.kv_dtype",
         "K/V data type; sets model.kv_dtype.",
     ),
@@ -195,7 +195,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     alias(
         "kv_cache.prefetch_size",
-        ours::PREFETCH_BLOCKS,
+        native::PREFETCH_BLOCKS,
         "cache.prefetch_blocks",
         "Blocks to read ahead; sets cache.prefetch_blocks.",
     ),
@@ -233,7 +233,7 @@ pub(super) const KEYS: &[Key] = &[
     ),
     not_yet("kv_cache.enable_warmup", Kind::Flag, NO_WARMUP),
     not_yet("kv_cache.warmup_samples", SMALL, NO_WARMUP),
-    // Words that only the original guides used; its own configuration did not have them.
+    // Keys that appeared only in the original system's guides, not in its configuration.
     alias(
         "kv_cache.cache_size",
         TOKENS,

@@ -1,6 +1,6 @@
 //! The keys of the `persistence` section.
 
-use super::ours::{BYTES_MAX, setting};
+use super::native::{BYTES_MAX, setting};
 use super::{Key, Meaning};
 use crate::plain::{ByteCount, Plain};
 use crate::value::{Kind, Value};

@@ -1,34 +1,34 @@
 //! Per-service keys, valid under `services.<name>` and, with lower precedence, under `settings` in a service profile.
 
-use super::ours::{
+use super::native::{
     BYTES_MAX, COMPRESSION_RATIO, PREFETCH_BLOCKS, QUANTIZATION_BITS, STRATEGIES, TIME, count,
 };
 use crate::plain::{ByteCount, Plain};
 use crate::settings::{ServiceSettings, millionths, share};
 use crate::value::{Kind, Value};
 
-/// One word of a service's settings.
+/// A per-service configuration key.
 pub(crate) struct ServiceKey {
-    /// The word.
-    pub(crate) word: &'static str,
-    /// What it accepts.
+    /// Key name.
+    pub(crate) name: &'static str,
+    /// Accepted type and bounds.
     pub(crate) kind: Kind,
-    /// One sentence for the operator.
+    /// One-sentence description for the operator.
     pub(crate) doc: &'static str,
     /// Reads the setting.
     pub(crate) get: fn(&ServiceSettings) -> Value,
-    /// Writes it; `None` when the value is of another kind.
+    /// Writes the setting; returns `None` if the value has the wrong type.
     pub(crate) set: fn(&mut ServiceSettings, &Value) -> Option<()>,
 }
 
-/// The spellings of a priority, most urgent first.
+/// Accepted priority names, most urgent first.
 const PRIORITIES: &[&str] = &["critical", "high", "normal", "low", "background"];
 
-/// A setting kept in a field whose type says how it is read.
+/// Defines a setting whose conversion follows from the type of its field.
 macro_rules! setting {
-    ($word:literal, $kind:expr, $($field:ident).+, $doc:literal) => {
+    ($name:literal, $kind:expr, $($field:ident).+, $doc:literal) => {
         ServiceKey {
-            word: $word,
+            name: $name,
             kind: $kind,
             doc: $doc,
             get: |service| Plain::to_value(&service.$($field).+),
@@ -54,7 +54,7 @@ const KEYS: &[ServiceKey] = &[
         "Overrides cache.strategy."
     ),
     ServiceKey {
-        word: "error_max",
+        name: "error_max",
         kind: Kind::Ratio { min: 0.0, max: 1.0 },
         doc: "Accepted relative error of the attention output when quantizing. Default: 0.02; 0 is lossless.",
         get: |service| service.options.error_ppm.map(share).to_value(),
@@ -82,7 +82,7 @@ const KEYS: &[ServiceKey] = &[
         "Overrides cache.quantization_bits and cache.compression_ratio."
     ),
     ServiceKey {
-        word: "compression_ratio",
+        name: "compression_ratio",
         kind: COMPRESSION_RATIO,
         doc: "Overrides cache.compression_ratio and cache.quantization_bits.",
         get: |service| service.options.ratio_ppm.map(share).to_value(),
@@ -125,7 +125,7 @@ const KEYS: &[ServiceKey] = &[
         "Most concurrent requests per node."
     ),
     ServiceKey {
-        word: "bytes_max",
+        name: "bytes_max",
         kind: Kind::Bytes {
             min: 0,
             max: BYTES_MAX,
@@ -196,12 +196,12 @@ const KEYS: &[ServiceKey] = &[
     ),
 ];
 
-/// All of them.
+/// Returns every per-service key.
 pub(crate) const fn keys() -> &'static [ServiceKey] {
     KEYS
 }
 
-/// The key of this word.
-pub(crate) fn find(word: &str) -> Option<&'static ServiceKey> {
-    KEYS.iter().find(|key| key.word == word)
+/// Returns the key with this name.
+pub(crate) fn find(name: &str) -> Option<&'static ServiceKey> {
+    KEYS.iter().find(|key| key.name == name)
 }

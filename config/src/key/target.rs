@@ -2,83 +2,83 @@
 //!
 //! They are under `outbound.targets.<name>`, with a name that the operator chooses, so they are not in the table of fixed paths.
 
-use super::ours::{BYTES_MAX, TIME, count};
+use super::native::{BYTES_MAX, TIME, count};
 use crate::plain::{ByteCount, Plain};
 use crate::settings::TargetSettings;
 use crate::value::{Kind, Value};
 
-/// Where targets stand.
+/// Path of the section that contains the targets.
 pub(crate) const TARGETS_PATH: &str = "outbound.targets";
 
-/// One word of a target.
+/// A configuration key of an outbound target.
 pub(crate) struct TargetKey {
-    /// The word.
-    pub(crate) word: &'static str,
-    /// What it accepts.
+    /// Key name.
+    pub(crate) name: &'static str,
+    /// Accepted type and bounds.
     pub(crate) kind: Kind,
-    /// One sentence for the operator.
+    /// One-sentence description for the operator.
     pub(crate) doc: &'static str,
     /// Reads the setting.
     pub(crate) get: fn(&TargetSettings) -> Value,
-    /// Writes it; `None` when the value is of another kind.
+    /// Writes the setting; returns `None` if the value has the wrong type.
     pub(crate) set: fn(&mut TargetSettings, &Value) -> Option<()>,
 }
 
-macro_rules! word {
-    ($word:ident, $kind:expr, $doc:literal) => {
+macro_rules! target_key {
+    ($field:ident, $kind:expr, $doc:literal) => {
         TargetKey {
-            word: stringify!($word),
+            name: stringify!($field),
             kind: $kind,
             doc: $doc,
-            get: |target| Plain::to_value(&target.$word),
+            get: |target| Plain::to_value(&target.$field),
             set: |target, value| {
-                target.$word = Plain::from_value(value)?;
+                target.$field = Plain::from_value(value)?;
                 Some(())
             },
         }
     };
 }
 
-/// Every word.
+/// Every key of a target.
 pub(crate) const TARGET_KEYS: &[TargetKey] = &[
-    word!(
+    target_key!(
         url,
         Kind::Url,
         "Base URL; calls stay below it. See docs/outbound.md."
     ),
-    word!(
+    target_key!(
         networks,
         Kind::Networks,
         "Private networks that its host name may resolve to."
     ),
-    word!(
+    target_key!(
         token_file,
         Kind::Path,
         "File with the bearer token to send."
     ),
-    word!(
+    target_key!(
         secret_file,
         Kind::Path,
         "File with the signing secret (`whsec_…`); two lines during rotation."
     ),
-    word!(
+    target_key!(
         timeout,
         TIME,
         "Longest wait for response headers or the next part of the body."
     ),
-    word!(
+    target_key!(
         retries,
         Kind::Count { min: 0, max: 10 },
         "Retries of a call that is safe to repeat."
     ),
-    word!(calls_max, count(1 << 16), "Most concurrent calls."),
-    word!(
+    target_key!(calls_max, count(1 << 16), "Most concurrent calls."),
+    target_key!(
         system,
         Kind::Flag,
         "Let clients use it in routed calls, workflow steps and webhooks."
     ),
     TargetKey {
-        word: "answer_bytes_max",
+        name: "answer_bytes_max",
         kind: Kind::Bytes {
             min: 1 << 10,
             max: BYTES_MAX,
@@ -92,9 +92,9 @@ pub(crate) const TARGET_KEYS: &[TargetKey] = &[
     },
 ];
 
-/// The key of a word.
-pub(crate) fn find(word: &str) -> Option<&'static TargetKey> {
-    TARGET_KEYS.iter().find(|key| key.word == word)
+/// Returns the key with this name.
+pub(crate) fn find(name: &str) -> Option<&'static TargetKey> {
+    TARGET_KEYS.iter().find(|key| key.name == name)
 }
 
 #[cfg(test)]
@@ -102,12 +102,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_word_writes_what_it_reads() {
+    fn every_key_writes_what_it_reads() {
         let mut target = TargetSettings::default();
         for key in TARGET_KEYS {
             let value = (key.get)(&target);
-            assert_eq!((key.set)(&mut target, &value), Some(()), "{}", key.word);
-            assert!(key.doc.ends_with('.'), "{}: a sentence", key.word);
+            assert_eq!((key.set)(&mut target, &value), Some(()), "{}", key.name);
+            assert!(key.doc.ends_with('.'), "{}: a sentence", key.name);
         }
         assert_eq!(target, TargetSettings::default());
     }

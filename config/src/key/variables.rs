@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{DATABASE_URL, Key, Meaning, alias, always, backup, not_yet};
 use crate::value::{Kind, Value};
 
-/// Documented names for keys of the table.
+/// The original system's variable names for keys in the table.
 pub(super) const ALIASES: &[(&str, &str)] = &[
     ("KV_CACHE_STRATEGY", "kv_cache.cache_strategy"),
     ("KV_CACHE_MODE", "kv_cache.cache_mode"),
@@ -28,7 +28,7 @@ const KEY_DECIDES: &str = "a JWT is verified with the algorithm of its key";
 const NO_POOL: &str = "each node uses one database connection";
 const NO_ECHO: &str = "statements are not logged; use the server's log_statement";
 const NO_REDIS: &str = "Redis is not used; the node holds all state";
-const NO_NEIGHBOUR: &str =
+const NO_EXTERNAL_SERVICES: &str =
     "these services are built in; configure external ones under outbound.targets";
 const NO_REMOTE_MODEL: &str =
     "list remote model servers in model.servers, each with its own token file";
@@ -39,7 +39,7 @@ const NO_UPLOAD: &str = "there are no file uploads; limits.body_bytes_max limits
 const NO_COOKIES: &str = "cookies are not used; web pages send their token in a header";
 const NO_MAIL: &str = "no mail is sent";
 
-/// A documented secret of a feature that does not exist yet.
+/// Defines a secret variable of the original system whose feature is not implemented.
 const fn secret(path: &'static str, instead: &'static str) -> Key {
     let key = not_yet(path, Kind::Text, instead);
     Key {
@@ -54,7 +54,7 @@ const COUNT: Kind = Kind::Count {
     max: u64::MAX,
 };
 
-/// Every documented variable without a file key.
+/// The original system's variables that have no file key.
 pub(super) const KEYS: &[Key] = &[
     not_yet("APP_NAME", Kind::Text, NO_LABEL),
     not_yet("APP_VERSION", Kind::Text, NO_LABEL),
@@ -117,12 +117,20 @@ pub(super) const KEYS: &[Key] = &[
         COUNT,
         "process.response_ttl sets how long responses are cached",
     ),
-    not_yet("INTEGRATION_SYSTEM_ENDPOINT", Kind::Text, NO_NEIGHBOUR),
-    not_yet("CONTENT_REDUNDANCY_ENDPOINT", Kind::Text, NO_NEIGHBOUR),
-    not_yet("BUL_ENDPOINT", Kind::Text, NO_NEIGHBOUR),
-    not_yet("GAMMA_APP_ENDPOINT", Kind::Text, NO_NEIGHBOUR),
-    not_yet("BUSINESS_AGENTS_ENDPOINT", Kind::Text, NO_NEIGHBOUR),
-    not_yet("EXPORT_IA_ENDPOINT", Kind::Text, NO_NEIGHBOUR),
+    not_yet(
+        "INTEGRATION_SYSTEM_ENDPOINT",
+        Kind::Text,
+        NO_EXTERNAL_SERVICES,
+    ),
+    not_yet(
+        "CONTENT_REDUNDANCY_ENDPOINT",
+        Kind::Text,
+        NO_EXTERNAL_SERVICES,
+    ),
+    not_yet("BUL_ENDPOINT", Kind::Text, NO_EXTERNAL_SERVICES),
+    not_yet("GAMMA_APP_ENDPOINT", Kind::Text, NO_EXTERNAL_SERVICES),
+    not_yet("BUSINESS_AGENTS_ENDPOINT", Kind::Text, NO_EXTERNAL_SERVICES),
+    not_yet("EXPORT_IA_ENDPOINT", Kind::Text, NO_EXTERNAL_SERVICES),
     secret("OPENAI_API_KEY", NO_REMOTE_MODEL),
     secret("ANTHROPIC_API_KEY", NO_REMOTE_MODEL),
     secret("OPENROUTER_API_KEY", NO_REMOTE_MODEL),

@@ -14,8 +14,8 @@ use crate::settings::{Devices, KvDtype, Settings, Strategy};
 use crate::source::FlagValue;
 use crate::{effective, to_yaml};
 
-/// Settles a file called `kv.yaml`, variables and flags.
-fn settled(
+/// Loads settings from a file named `kv.yaml`, variables and flags.
+fn load_from(
     yaml: &str,
     env: &[(&str, &str)],
     flags: &[(&str, &str)],
@@ -52,20 +52,20 @@ fn settled(
     })
 }
 
-fn meant(yaml: &str) -> Settings {
-    settled(yaml, &[], &[])
+fn settings_of(yaml: &str) -> Settings {
+    load_from(yaml, &[], &[])
         .unwrap_or_else(|error| panic!("{yaml}\n{error}"))
         .settings
 }
 
 #[track_caller]
-fn refused(yaml: &str, expected: &str) {
-    let error = settled(yaml, &[], &[]).expect_err(yaml);
+fn assert_refused(yaml: &str, expected: &str) {
+    let error = load_from(yaml, &[], &[]).expect_err(yaml);
     assert_eq!(error.to_string(), expected, "for\n{yaml}");
 }
 
 #[test]
-fn nothing_typed_is_the_default_node() {
+fn empty_input_gives_the_defaults() {
     for yaml in [
         "",
         "\n",
@@ -75,7 +75,7 @@ fn nothing_typed_is_the_default_node() {
         "kv_cache: {}\nservices:\n",
         "null",
     ] {
-        assert_eq!(meant(yaml), Settings::default(), "{yaml:?}");
+        assert_eq!(settings_of(yaml), Settings::default(), "{yaml:?}");
     }
     assert_eq!(
         load(&Sources::default()).expect("defaults").settings,
@@ -84,11 +84,11 @@ fn nothing_typed_is_the_default_node() {
 }
 
 #[test]
-fn documented_words_and_ours_mean_the_same() {
-    let documented = meant(
+fn original_and_native_keys_are_equivalent() {
+    let documented = settings_of(
         "kv_cache: {max_tokens: 4_096, max_memory_mb: 200, block_size: 128, cache_strategy: lfu, dtype: bfloat16, gc_threshold: 0.5, enabled: no}",
     );
-    let ours = meant(
+    let ours = settings_of(
         "cache: {tokens_max: 4096, bytes_max: 200MiB, block_tokens: 128, strategy: LFU, watermark_high: 0.5, enabled: false}\nmodel: {kv_dtype: bfloat16}",
     );
     assert_eq!(documented, ours);
@@ -107,7 +107,7 @@ fn documented_words_and_ours_mean_the_same() {
 fn a_flag_wins_over_a_variable_over_a_file_over_a_preset() {
     let yaml = "preset: production\nkv_cache: {max_tokens: 1000}\n";
     let tokens = |env: &[(&str, &str)], flags: &[(&str, &str)]| {
-        let loaded = settled(yaml, env, flags).expect("settles");
+        let loaded = load_from(yaml, env, flags).expect("settles");
         (
             loaded.settings.cache.tokens_max,
             loaded.origins["cache.tokens_max"].clone(),
@@ -121,7 +121,7 @@ fn a_flag_wins_over_a_variable_over_a_file_over_a_preset() {
         (value, origin.to_string().as_str()),
         (Some(3_000), "flag --set")
     );
-    let preset = settled("preset: production", &[], &[]).expect("settles");
+    let preset = load_from("preset: production", &[], &[]).expect("settles");
     assert_eq!(preset.settings.cache.tokens_max, Some(16_384));
     assert_eq!(preset.settings.cache.bytes_max, 8 << 30);
     assert_eq!(preset.warnings, []);
@@ -129,7 +129,7 @@ fn a_flag_wins_over_a_variable_over_a_file_over_a_preset() {
         ("KV_CACHE_PRESET", "memory_efficient"),
         ("ULTRAKV_CACHE__BYTES_MAX", "64MiB"),
     ];
-    let chosen = settled("preset: production", &env, &[])
+    let chosen = load_from("preset: production", &env, &[])
         .expect("settles")
         .settings;
     assert_eq!(
@@ -172,7 +172,7 @@ fn targets_are_named_by_files_variables_and_flags_and_are_shown() {
     let yaml = "outbound:\n  targets:\n    vllm.0: {url: 'http://10.0.0.7:8000', networks: [10.0.0.0/8], timeout: 2m}\n    b: {url: 'https://b.example'}\nmodel: {servers: [vllm.0, b], name: llama}\n";
     let env = [("ULTRAKV_OUTBOUND__TARGETS__B__RETRIES", "0")];
     let flags = [("outbound.targets.c.url", "http://c.example/v2")];
-    let loaded = settled(yaml, &env, &flags).expect("settles");
+    let loaded = load_from(yaml, &env, &flags).expect("settles");
     let targets = &loaded.settings.outbound.targets;
     let url = |name: &str| targets[name].url.as_ref().map(url::Url::as_str);
     assert_eq!(url("vllm.0"), Some("http://10.0.0.7:8000/"));
@@ -181,45 +181,45 @@ fn targets_are_named_by_files_variables_and_flags_and_are_shown() {
     assert_eq!(targets["vllm.0"].networks.len(), 1);
     assert_eq!(loaded.settings.model.servers, ["vllm.0", "b"]);
     let shown = to_yaml(&loaded);
-    let again = settled(&shown, &[], &[]).unwrap_or_else(|error| panic!("{shown}\n{error}"));
+    let again = load_from(&shown, &[], &[]).unwrap_or_else(|error| panic!("{shown}\n{error}"));
     assert_eq!(again.settings, loaded.settings, "{shown}");
 }
 
 #[test]
 fn a_target_has_an_address_and_a_model_has_servers_that_are_targets() {
-    refused(
+    assert_refused(
         "outbound: {targets: {a: {retries: 1}}}",
         "error[config.missing]: outbound.targets.a: has no `url`\n  --> kv.yaml:1:22\n  hint: add its address, such as `url: http://10.0.0.7:8000`",
     );
-    refused(
+    assert_refused(
         "outbound: {targets: {a: {ulr: x}}}",
         "error[config.unknown_key]: outbound.targets.a.ulr: is not a setting\n  --> kv.yaml:1:26\n  hint: a target has `url`, `networks`, `token_file`, `secret_file`, `timeout`, `retries`, `calls_max`, `system`, `answer_bytes_max`",
     );
-    refused(
+    assert_refused(
         "outbound: {target: {}}",
         "error[config.unknown_key]: outbound.target: is not a setting\n  --> kv.yaml:1:12\n  hint: `outbound` has `targets`: servers by name, each with its `url`",
     );
-    refused(
+    assert_refused(
         "outbound: {targets: {vllm: {url: 'http://a'}}}\nmodel: {servers: vlm, name: m}",
         "error[config.contradiction]: model.servers: names `vlm`, which is not a configured target\n  --> kv.yaml:2:18\n  hint: did you mean `vllm`?",
     );
-    refused(
+    assert_refused(
         "outbound: {targets: {vllm: {url: 'http://a'}}}\nmodel: {servers: vllm}",
         "error[config.contradiction]: model.servers: needs model.name, the model to request from these servers\n  --> kv.yaml:2:18\n  hint: set model.name to a name that their /v1/models lists",
     );
 }
 
 #[test]
-fn paged_is_in_small_pages_unless_somebody_says_how_large() {
-    let page = |yaml: &str| meant(yaml).cache.page_bytes;
+fn paged_strategy_defaults_to_small_pages() {
+    let page = |yaml: &str| settings_of(yaml).cache.page_bytes;
     assert_eq!(page("cache: {strategy: adaptive}"), 1 << 10);
     assert_eq!(page("cache: {strategy: paged}"), 1 << 10);
     assert_eq!(page("cache: {strategy: paged, page_bytes: 4KiB}"), 4 << 10);
 }
 
 #[test]
-fn host_and_port_each_set_a_part_of_the_main_door() {
-    let bind = |env: &[(&str, &str)]| settled("", env, &[]).expect("settles").settings.http.bind;
+fn host_and_port_each_set_part_of_the_main_listener_address() {
+    let bind = |env: &[(&str, &str)]| load_from("", env, &[]).expect("settles").settings.http.bind;
     assert_eq!(bind(&[("PORT", "0")]).to_string(), "127.0.0.1:0");
     assert_eq!(
         bind(&[("PORT", "81"), ("HOST", "127.0.0.2")]).to_string(),
@@ -230,10 +230,10 @@ fn host_and_port_each_set_a_part_of_the_main_door() {
 
 #[test]
 fn a_plain_scalar_keeps_its_spelling() {
-    let settings = meant("model: {name: 1.10}\nlog: {level: \"info\"}\nnode: {name: 0755}");
+    let settings = settings_of("model: {name: 1.10}\nlog: {level: \"info\"}\nnode: {name: 0755}");
     assert_eq!(settings.model.name.as_deref(), Some("1.10"));
     assert_eq!(settings.node.name, "0755");
-    let aliased = meant("cache: {lease_ms_max: &a 0_500}\nprocess: {queue_max: *a}");
+    let aliased = settings_of("cache: {lease_ms_max: &a 0_500}\nprocess: {queue_max: *a}");
     assert_eq!(
         (aliased.cache.lease_ms_max, aliased.process.queue_max),
         (500, 500)
@@ -241,80 +241,80 @@ fn a_plain_scalar_keeps_its_spelling() {
 }
 
 #[test]
-fn wrong_input_is_answered_with_its_place_and_advice() {
-    refused(
+fn invalid_input_is_reported_with_location_and_hint() {
+    assert_refused(
         "kv_cache:\n  max_token: 4096\n",
         "error[config.unknown_key]: kv_cache.max_token: is not a setting\n  --> kv.yaml:2:3\n  hint: did you mean `max_tokens`?",
     );
-    refused(
+    assert_refused(
         "kvcache:\n  max_tokens: 4096\n",
         "error[config.unknown_key]: kvcache: is not a setting\n  --> kv.yaml:1:1\n  hint: did you mean `kv_cache`?",
     );
-    refused(
+    assert_refused(
         "max_tokens: 4096\n",
         "error[config.unknown_key]: max_tokens: is not a setting\n  --> kv.yaml:1:1\n  hint: did you mean `kv_cache.max_tokens`?",
     );
-    refused(
+    assert_refused(
         "cache:\n  max_memory_mb: 200\n",
         "error[config.unknown_key]: cache.max_memory_mb: is not a setting\n  --> kv.yaml:2:3\n  hint: did you mean `kv_cache.max_memory_mb`?",
     );
-    refused(
+    assert_refused(
         "cache:\n  bytes_max: 0\n",
         "error[config.out_of_range]: cache.bytes_max: must be at least 1\n  --> kv.yaml:2:14\n  given: 0",
     );
-    refused(
+    assert_refused(
         "kv_cache: {max_tokens: 127}",
         "error[config.out_of_range]: kv_cache.max_tokens: must be at least 128\n  --> kv.yaml:1:24\n  given: 127",
     );
-    refused(
+    assert_refused(
         "kv_cache: {max_memory_mb: 99}",
         "error[config.out_of_range]: kv_cache.max_memory_mb: must be at least 100\n  --> kv.yaml:1:27\n  given: 99",
     );
-    refused(
+    assert_refused(
         "kv_cache: {cache_strategy: lruu}",
         "error[config.wrong_type]: kv_cache.cache_strategy: is not one of the allowed values\n  --> kv.yaml:1:28\n  given: lruu\n  hint: did you mean `lru`? Possible: `lru`, `lfu`, `adaptive`, `paged`, `compressed`, `quantized`",
     );
-    refused(
+    assert_refused(
         "limits: {request_timeout: 30}",
         "error[config.wrong_type]: limits.request_timeout: is not a duration\n  --> kv.yaml:1:27\n  given: 30\n  hint: use a number with a unit, such as `500ms`, `30s` or `1h`",
     );
-    refused(
+    assert_refused(
         "http: {bind: 0.0.0.0:7800}",
         "error[config.exposed_without_token]: http.bind: 0.0.0.0:7800 is reachable from other machines, and without auth.token_file there is no authentication\n  --> kv.yaml:1:14\n  hint: set auth.token_file (lines of `service token`), or bind 127.0.0.1",
     );
-    refused(
+    assert_refused(
         "admin: {bind: 127.0.0.1:7800}",
         "error[config.contradiction]: admin.bind: 127.0.0.1:7800 is also used by http.bind\n  --> kv.yaml:1:15\n  hint: give each listener its own port",
     );
-    refused(
+    assert_refused(
         "cache: {watermark_high: 0.5, watermark_low: 0.6}",
         "error[config.contradiction]: cache.watermark_low: 0.6 is not below cache.watermark_high, which is 0.5\n  --> kv.yaml:1:45\n  hint: eviction must stop below the level where it starts",
     );
-    refused(
+    assert_refused(
         "cache: {bytes_max: 200MiB}\nkv_cache: {max_memory_mb: 300}",
         "error[config.conflict]: kv_cache.max_memory_mb: conflicts with cache.bytes_max (kv.yaml:1:20); both set cache.bytes_max\n  --> kv.yaml:2:27\n  given: 300\n  hint: keep one of the two",
     );
-    refused(
+    assert_refused(
         "cache: [1, 2]",
         "error[config.wrong_type]: cache: must be a mapping of settings\n  --> kv.yaml:1:8",
     );
-    refused(
+    assert_refused(
         "cache: {devices: [1]}",
         "error[config.wrong_type]: cache.devices: must be one value, not a list\n  --> kv.yaml:1:18",
     );
-    refused(
+    assert_refused(
         "services: {Bul: {}}",
         "error[config.wrong_type]: services.Bul: is not a name\n  --> kv.yaml:1:12\n  given: Bul\n  hint: use 1 to 63 characters from a-z, 0-9, `-`, `_` and `.`",
     );
-    refused(
+    assert_refused(
         "services: {bul: {group: x}}",
         "error[config.unknown_key]: services.bul.group: is not a setting\n  --> kv.yaml:1:18\n  hint: a service has: share_group, strategy, error_max, compress, quantize, quantization_bits, compression_ratio, prefetch_blocks, port, response_ttl, priority, requests_concurrent_max, bytes_max, tokens_max, rate, weight, wait_max, allow, deny, webhook, ack, resp_values",
     );
 }
 
 #[test]
-fn yaml_that_is_not_yaml_is_told_with_its_place() {
-    for (yaml, place, word) in [
+fn invalid_yaml_is_reported_with_its_location() {
+    for (yaml, location, fragment) in [
         ("cache: {bytes_max: 1GiB", "kv.yaml:1:", ""),
         (
             "cache:\n  bytes_max: 1\n  bytes_max: 2\n",
@@ -325,14 +325,14 @@ fn yaml_that_is_not_yaml_is_told_with_its_place() {
         ("cache:\n\tbytes_max: 1\n", "kv.yaml:2:", ""),
         ("cache: *nobody\n", "kv.yaml:1:8", "unknown anchor"),
     ] {
-        let error = settled(yaml, &[], &[]).expect_err(yaml);
+        let error = load_from(yaml, &[], &[]).expect_err(yaml);
         assert_eq!(error.code(), "config.bad_yaml", "{yaml:?}: {error}");
-        let told = error.to_string();
+        let text = error.to_string();
         assert!(
-            told.contains(place) && told.contains(word),
-            "{yaml:?}: {told}"
+            text.contains(location) && text.contains(fragment),
+            "{yaml:?}: {text}"
         );
-        assert_eq!(told.lines().count(), 2, "{told}");
+        assert_eq!(text.lines().count(), 2, "{text}");
     }
 }
 
@@ -344,13 +344,13 @@ fn a_bomb_of_aliases_is_refused() {
         bomb.push_str(&format!("a{level}: &a{level} [*a{below}, *a{below}, *a{below}, *a{below}, *a{below}, *a{below}, *a{below}, *a{below}]\n"));
     }
     assert_eq!(
-        settled(&bomb, &[], &[]).expect_err("a bomb").code(),
+        load_from(&bomb, &[], &[]).expect_err("a bomb").code(),
         "config.bad_yaml"
     );
 }
 
 #[test]
-fn a_file_of_any_depth_and_width_is_refused_in_few_words() {
+fn deep_or_wide_file_is_refused_with_a_short_error() {
     let nested = |levels: usize| -> String {
         let line = |level| format!("{}a:\n", " ".repeat(level));
         (0..levels).map(line).collect()
@@ -358,37 +358,37 @@ fn a_file_of_any_depth_and_width_is_refused_in_few_words() {
     let too_deep =
         "error[config.bad_yaml]: is nested more than 16 levels deep\n  --> kv.yaml:17:17";
     for levels in [17, 60, 1_000] {
-        refused(&nested(levels), too_deep);
+        assert_refused(&nested(levels), too_deep);
     }
     for opener in ["[", "{a: ", "- ", "? "] {
-        let error = settled(&opener.repeat(200_000), &[], &[]).expect_err(opener);
+        let error = load_from(&opener.repeat(200_000), &[], &[]).expect_err(opener);
         assert!(error.to_string().len() < 300, "{error}");
     }
     let long = format!("cache: {{bytes_max: {}}}", "1".repeat(900_000));
-    let error = settled(&long, &[], &[]).expect_err("too long");
+    let error = load_from(&long, &[], &[]).expect_err("too long");
     assert!(error.to_string().len() < 300);
 }
 
 #[test]
-fn every_problem_is_told_at_once() {
+fn all_problems_are_reported_together() {
     let env = [
         ("KV_CACHE_MAX_TOKNS", "1"),
         ("ULTRAKV_CACHE__DEVICES", "none"),
         ("ULTRAKV_PORT", "7800"),
     ];
-    let error = settled(
+    let error = load_from(
         "cache: {bytes_max: x}\nlog: {colour: red}\n",
         &env,
         &[("a.b", "1")],
     )
     .expect_err("four problems");
-    let told: Vec<(&str, &str)> = error
+    let reported: Vec<(&str, &str)> = error
         .problems
         .iter()
         .map(|problem| (problem.code, problem.key.as_str()))
         .collect();
     assert_eq!(
-        told,
+        reported,
         [
             ("config.wrong_type", "cache.bytes_max"),
             ("config.unknown_key", "log.colour"),
@@ -409,7 +409,7 @@ fn every_problem_is_told_at_once() {
 }
 
 #[test]
-fn variables_of_kubernetes_and_of_others_are_passed_over() {
+fn kubernetes_and_foreign_variables_are_skipped() {
     let env = [
         ("ULTRAKV_SERVICE_HOST", "10.0.0.1"),
         ("ULTRAKV_PORT", "tcp://10.0.0.1:7800"),
@@ -419,7 +419,7 @@ fn variables_of_kubernetes_and_of_others_are_passed_over() {
         ("PATH", "/bin"),
         ("CACHE_BYTES_MAX", "1"),
     ];
-    let loaded = settled("", &env, &[]).expect("settles");
+    let loaded = load_from("", &env, &[]).expect("settles");
     assert_eq!(
         (loaded.settings, loaded.warnings),
         (Settings::default(), Vec::new())
@@ -427,21 +427,21 @@ fn variables_of_kubernetes_and_of_others_are_passed_over() {
 }
 
 #[test]
-fn what_does_nothing_yet_is_a_warning_that_says_what_happens() {
+fn unimplemented_key_warns_and_describes_the_actual_behavior() {
     let env = [
         ("DATABASE_URL", "mysql://u:hunter2@db/x"),
         ("KV_CACHE_COMPRESSION", "true"),
         ("BACKUP_ENABLED", "false"),
     ];
     let yaml = "kv_cache: {cache_strategy: quantized, use_compression: false, adaptive_quantization: true, tenant_isolation: false, max_tokens: 400}";
-    let loaded = settled(yaml, &env, &[]).expect("settles");
-    let told: Vec<(&str, &str)> = loaded
+    let loaded = load_from(yaml, &env, &[]).expect("settles");
+    let reported: Vec<(&str, &str)> = loaded
         .warnings
         .iter()
         .map(|warning| (warning.code, warning.key.as_str()))
         .collect();
     assert_eq!(
-        told,
+        reported,
         [
             ("config.not_yet", "kv_cache.adaptive_quantization"),
             ("config.not_possible", "kv_cache.tenant_isolation"),
@@ -473,7 +473,7 @@ fn a_secret_that_is_refused_is_not_shown() {
 }
 
 #[test]
-fn files_that_cannot_be_read_say_why() {
+fn unreadable_file_is_reported_with_the_reason() {
     let folder = tempfile::tempdir().expect("a folder");
     let latin = folder.path().join("latin.yaml");
     std::fs::write(&latin, b"node: {name: \xe9}").expect("a file");
@@ -525,8 +525,11 @@ fn every_key_of_the_original_system_is_accepted() {
         Some("/data/kv_cache".into())
     );
     for key in crate::key::file_keys() {
-        if let Some(word) = key.path.strip_prefix("kv_cache.") {
-            assert!(text.contains(&format!("{word}: ")), "the file lacks {word}");
+        if let Some(field) = key.path.strip_prefix("kv_cache.") {
+            assert!(
+                text.contains(&format!("{field}: ")),
+                "the file lacks {field}"
+            );
         }
     }
 }
@@ -547,7 +550,7 @@ fn every_variable_of_the_original_system_is_accepted() {
     assert_eq!(loaded.settings.http.bind.to_string(), "127.0.0.1:7800");
     assert_eq!(loaded.settings.log.level, "info");
     for name in crate::key::documented_variables() {
-        // Two names that the original never had: they follow from the pattern.
+        // Two names that the original system never had; they follow its naming pattern.
         let derived = ["KV_CACHE_MODE", "ULTRAKV_PRESET"].contains(&name);
         assert!(
             derived || text.contains(&format!("{name}=")),
@@ -557,11 +560,11 @@ fn every_variable_of_the_original_system_is_accepted() {
 }
 
 #[test]
-fn what_is_shown_reads_back_as_what_is_in_force() {
+fn shown_settings_load_back_unchanged() {
     let yaml = "preset: bulk_processing\nnode: {name: null}\nmodel: {folder: '/m: odd # path', name: 'true'}\nservices: {a.b: {share_group: g}, c: }\nlimits: {request_timeout: 1500ms}\nlog: {level: 'info,a=debug'}\n";
-    let loaded = settled(yaml, &[("KV_CACHE_ENABLED", "false")], &[]).expect("settles");
+    let loaded = load_from(yaml, &[("KV_CACHE_ENABLED", "false")], &[]).expect("settles");
     let shown = to_yaml(&loaded);
-    let again = settled(&shown, &[], &[]).unwrap_or_else(|error| panic!("{shown}\n{error}"));
+    let again = load_from(&shown, &[], &[]).unwrap_or_else(|error| panic!("{shown}\n{error}"));
     assert_eq!(again.settings, loaded.settings, "{shown}");
     assert!(
         shown.contains("enabled: false  # environment variable KV_CACHE_ENABLED"),
@@ -586,7 +589,7 @@ fn the_schema_names_every_key_and_allows_no_other() {
     let properties = &schema["properties"];
     for key in crate::key::file_keys() {
         let found = match key.path.split_once('.') {
-            Some((section, word)) => &properties[section]["properties"][word],
+            Some((section, field)) => &properties[section]["properties"][field],
             None => &properties[key.path],
         };
         assert_eq!(found["description"], key.doc, "{}", key.path);
@@ -602,14 +605,14 @@ fn the_schema_names_every_key_and_allows_no_other() {
 proptest! {
     #[test]
     fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..256)) {
-        let mut heard = Heard::default();
-        yaml::read("x", &String::from_utf8_lossy(&bytes), Layer::File(0), &mut heard);
-        let _ = settle(heard);
+        let mut collector = Collector::default();
+        yaml::read("x", &String::from_utf8_lossy(&bytes), Layer::File(0), &mut collector);
+        let _ = resolve(collector);
     }
 
     #[test]
     fn no_yaml_like_text_panics(
-        words in proptest::collection::vec(
+        fragments in proptest::collection::vec(
             prop_oneof![
                 Just("kv_cache"), Just("cache"), Just("services"), Just("preset"), Just("max_tokens"), Just(":"),
                 Just(": "), Just("\n"), Just("\n  "), Just("- "), Just("{"), Just("}"), Just("["), Just("]"),
@@ -619,16 +622,16 @@ proptest! {
             0..40,
         ),
     ) {
-        let mut heard = Heard::default();
-        yaml::read("x", &words.concat(), Layer::File(0), &mut heard);
-        let _ = settle(heard);
+        let mut collector = Collector::default();
+        yaml::read("x", &fragments.concat(), Layer::File(0), &mut collector);
+        let _ = resolve(collector);
     }
 
     #[test]
     fn no_variable_panics(name in "(ULTRAKV_|KV_CACHE_|)[A-Z_]{0,24}", value in ".{0,32}") {
-        let mut heard = Heard::default();
-        environment::read(&name, &value, Origin::Default, Layer::Environment, &mut heard);
-        let _ = settle(heard);
+        let mut collector = Collector::default();
+        environment::read(&name, &value, Origin::Default, Layer::Environment, &mut collector);
+        let _ = resolve(collector);
     }
 
     #[test]
@@ -636,9 +639,9 @@ proptest! {
         bytes in 0_u64..1 << 34, page in 0_u32..1 << 20, high in 0.0_f64..1.2, tokens in 0_u64..1 << 20,
     ) {
         let yaml = format!("cache: {{bytes_max: {bytes}, page_bytes: {page}, watermark_high: {high}, tokens_max: {tokens}}}");
-        let mut heard = Heard::default();
-        yaml::read("x", &yaml, Layer::File(0), &mut heard);
-        if let Ok(loaded) = settle(heard) {
+        let mut collector = Collector::default();
+        yaml::read("x", &yaml, Layer::File(0), &mut collector);
+        if let Ok(loaded) = resolve(collector) {
             let cache = loaded.settings.cache;
             prop_assert!(cache.bytes_max >= u64::from(cache.page_bytes));
             prop_assert!(cache.page_bytes.is_power_of_two());

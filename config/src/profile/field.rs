@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::Words;
+use super::LocalizedText;
 
 /// Fields by name.
 pub type Fields = BTreeMap<String, Field>;
 
-/// What kind of JSON value a field is.
+/// The JSON type of a field.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FieldKind {
-    /// A text.
+    /// A string.
     #[default]
     String,
     /// A whole number.
@@ -28,44 +28,44 @@ pub enum FieldKind {
     Boolean,
     /// A list of `items`.
     Array,
-    /// An object of `properties`; of anything where those are not told.
+    /// An object with the given `properties`, or with any if none are given.
     Object,
     /// Any JSON.
     Any,
 }
 
-/// One field.
+/// The definition of one request field.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Field {
-    /// What it is.
+    /// JSON type.
     #[serde(default, rename = "type")]
     pub kind: FieldKind,
-    /// Whether it must be there.
+    /// Whether the field must be present.
     #[serde(default)]
     pub required: bool,
-    /// What it is when it is not there.
+    /// Value used if the field is absent.
     #[serde(default)]
     pub default: Option<Value>,
-    /// A sentence about it.
+    /// One-sentence description.
     #[serde(default)]
-    pub description: Option<Words>,
-    /// The only texts it may be.
+    pub description: Option<LocalizedText>,
+    /// Allowed string values.
     #[serde(default, rename = "enum")]
     pub choices: Vec<String>,
-    /// Texts among these that are documented and not built: they are answered with 501.
+    /// Those of `choices` that are documented but not implemented; they get status 501.
     #[serde(default)]
     pub not_built: Vec<String>,
-    /// Fewest characters of a text.
+    /// Minimum length of a string, in characters.
     #[serde(default)]
     pub min_length: Option<u32>,
-    /// Most characters of a text.
+    /// Maximum length of a string, in characters.
     #[serde(default)]
     pub max_length: Option<u32>,
-    /// The least number.
+    /// Minimum value of a number.
     #[serde(default)]
     pub minimum: Option<f64>,
-    /// The greatest number.
+    /// Maximum value of a number.
     #[serde(default)]
     pub maximum: Option<f64>,
     /// Fewest items of a list.
@@ -74,13 +74,13 @@ pub struct Field {
     /// Most items of a list.
     #[serde(default)]
     pub max_items: Option<u32>,
-    /// What a list holds; anything where it is not told.
+    /// Type of a list's items; any if `None`.
     #[serde(default)]
     pub items: Option<Box<Self>>,
-    /// What an object holds, and nothing else.
+    /// An object's properties; no others are allowed.
     #[serde(default)]
     pub properties: Option<Fields>,
-    /// A value for readers.
+    /// Example value for the documentation.
     #[serde(default)]
     pub example: Option<Value>,
 }

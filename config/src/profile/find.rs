@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use super::{Profile, read};
 use crate::key::SERVICES_SECTION;
 use crate::problem::Origin;
-use crate::settings::ServiceDoorSettings;
-use crate::source::{Heard, Layer, Place};
+use crate::settings::ServiceListenerSettings;
+use crate::source::{Collector, InputLocation, Layer};
 use crate::value::Value;
 use crate::yaml;
 
-/// The profiles of the house, each under the name of its file.
+/// The built-in profiles, by file name.
 pub(crate) const EMBEDDED: [(&str, &str); 6] = [
     ("bul.yaml", include_str!("../../services/bul.yaml")),
     (
@@ -37,64 +37,64 @@ pub(crate) const EMBEDDED: [(&str, &str); 6] = [
     ),
 ];
 
-/// The most profiles of a folder.
+/// Most profiles in one folder.
 const PROFILES_MAX: usize = 256;
 
-/// Reads the profiles where the doors of services are to be opened.
-pub(crate) fn hear(heard: &mut Heard) {
-    let default = ServiceDoorSettings::default();
-    let opens = match heard.winner("service_doors.open") {
+/// Loads the profiles, if `service_doors.open` is set.
+pub(crate) fn collect(collector: &mut Collector) {
+    let default = ServiceListenerSettings::default();
+    let is_enabled = match collector.winner("service_doors.open") {
         Some(Value::Flag(flag)) => *flag,
         _ => default.open,
     };
-    if !opens {
+    if !is_enabled {
         return;
     }
-    let folder = match heard.winner("service_doors.profiles") {
+    let folder = match collector.winner("service_doors.profiles") {
         Some(Value::Path(folder)) => Some(folder.clone()),
         _ => default.profiles,
     };
     let mut found = Vec::new();
-    for file in folder.map_or_else(Vec::new, |folder| files(&folder, heard)) {
-        if let Some(text) = crate::load::open(&file, heard) {
-            add(&file.display().to_string(), &text, &mut found, heard);
+    for file in folder.map_or_else(Vec::new, |folder| files(&folder, collector)) {
+        if let Some(text) = crate::load::open(&file, collector) {
+            add(&file.display().to_string(), &text, &mut found, collector);
         }
     }
-    let own = found.len();
+    let operator_count = found.len();
     for (name, text) in EMBEDDED {
-        add(&format!("services/{name}"), text, &mut found, heard);
+        add(&format!("services/{name}"), text, &mut found, collector);
     }
-    // A profile of the house gives way to the operator's of the same name.
+    // An operator's profile replaces the built-in one of the same name.
     let mut kept: Vec<Profile> = Vec::new();
     for (index, profile) in found.into_iter().enumerate() {
         let name = &profile.name;
         match kept.iter().find(|other| other.name == *name) {
             None => kept.push(profile),
-            Some(other) if index < own => {
+            Some(other) if index < operator_count => {
                 let reason = format!("defines `{name}`, which {} also defines", other.file);
                 let problem = read::problem(&profile.file, None, "name", reason);
-                heard.problems.push(problem);
+                collector.problems.push(problem);
             }
             Some(_) => {}
         }
     }
     for profile in kept {
-        settings(&profile, heard);
-        heard.profiles.push(profile);
+        settings(&profile, collector);
+        collector.profiles.push(profile);
     }
 }
 
-/// The profiles of a folder, by name.
-fn files(folder: &Path, heard: &mut Heard) -> Vec<PathBuf> {
+/// Returns the profile files in a folder, sorted by name.
+fn files(folder: &Path, collector: &mut Collector) -> Vec<PathBuf> {
     let listed = std::fs::read_dir(folder).and_then(|entries| {
         entries
             .map(|entry| entry.map(|entry| entry.path()))
             .collect::<Result<Vec<PathBuf>, _>>()
     });
     let mut refuse = |reason: String| {
-        let place = folder.display().to_string();
-        let problem = read::problem(&place, None, "service_doors.profiles", reason);
-        heard.problems.push(problem);
+        let location = folder.display().to_string();
+        let problem = read::problem(&location, None, "service_doors.profiles", reason);
+        collector.problems.push(problem);
     };
     let mut files = match listed {
         Ok(files) => files,
@@ -116,25 +116,25 @@ fn files(folder: &Path, heard: &mut Heard) -> Vec<PathBuf> {
 }
 
 /// Reads one profile.
-fn add(file: &str, text: &str, found: &mut Vec<Profile>, heard: &mut Heard) {
+fn add(file: &str, text: &str, found: &mut Vec<Profile>, collector: &mut Collector) {
     match read::read(file, text) {
         Ok(profile) => found.push(profile),
-        Err(problem) => heard.problems.push(*problem),
+        Err(problem) => collector.problems.push(*problem),
     }
 }
 
-/// Hears the settings of a profile as what they are: settings.
-fn settings(profile: &Profile, heard: &mut Heard) {
+/// Collects a profile's `settings` as values of `services.<name>`.
+fn settings(profile: &Profile, collector: &mut Collector) {
     let origin = Origin::File {
         path: profile.file.clone(),
         line: 1,
         column: 1,
     };
-    let place = Place {
+    let location = InputLocation {
         written: format!("{SERVICES_SECTION}.{}", profile.name),
         origin,
         layer: Layer::Profile,
     };
-    heard.hear_service(&profile.name, place);
-    yaml::read_service(&profile.file, &profile.text, &profile.name, heard);
+    collector.add_service(&profile.name, location);
+    yaml::read_service(&profile.file, &profile.text, &profile.name, collector);
 }

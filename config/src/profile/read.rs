@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 use serde_saphyr::{Budget, Location, Spanned};
 
-use super::{Fields, Keep, Method, Mount, Profile, Route, Words};
+use super::{Fields, Keep, LocalizedText, Method, Mount, Profile, Route};
 use crate::key::SERVICES_SECTION;
 use crate::plain::Plain;
 use crate::problem::{Origin, Problem};
@@ -16,19 +16,19 @@ use crate::suggest::closest;
 use crate::value::Kind;
 use crate::yaml::{PROFILE_LEVELS_MAX, plain_reason};
 
-/// How long an answer may be kept: up to a year.
+/// Bounds of a stored response's TTL: one second to one year.
 const TTL: Kind = Kind::Time {
     min_ms: 1_000,
     max_ms: 365 * 86_400 * 1_000,
 };
 
-/// A profile as it is written.
+/// A profile as deserialized, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct RawProfile {
     name: Spanned<String>,
-    title: Words,
-    summary: Words,
+    title: LocalizedText,
+    summary: LocalizedText,
     #[serde(default)]
     system: Option<String>,
     #[serde(default)]
@@ -39,21 +39,21 @@ struct Written {
     webhooks: bool,
     #[serde(default)]
     mounts: Vec<Mount>,
-    /// Read as settings are, see `find`.
+    /// Parsed separately as settings; see the `find` module.
     #[serde(default, rename = "settings")]
     _settings: Option<IgnoredAny>,
-    routes: Vec<Spanned<WrittenRoute>>,
+    routes: Vec<Spanned<RawRoute>>,
 }
 
-/// A route as it is written.
+/// A route as deserialized, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WrittenRoute {
+struct RawRoute {
     /// `POST /documents/generate`.
     route: String,
     #[serde(default)]
     also: Vec<String>,
-    summary: Words,
+    summary: LocalizedText,
     #[serde(default)]
     query: Fields,
     #[serde(default)]
@@ -61,7 +61,7 @@ struct WrittenRoute {
     #[serde(default)]
     find: Option<String>,
     #[serde(default)]
-    keep: Option<WrittenKeep>,
+    keep: Option<RawKeep>,
     action: String,
     #[serde(default)]
     with: Value,
@@ -71,10 +71,10 @@ struct WrittenRoute {
     status: Option<u16>,
 }
 
-/// How an answer is kept, as it is written.
+/// A route's `keep` section as deserialized, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct WrittenKeep {
+struct RawKeep {
     name: String,
     #[serde(default)]
     value: Value,
@@ -86,39 +86,39 @@ struct WrittenKeep {
     told_as: Option<String>,
 }
 
-/// Reads the profile that `text` of the file `file` describes.
+/// Parses and validates the profile in `text`, which came from `file`.
 pub(super) fn read(file: &str, text: &str) -> Result<Profile, Box<Problem>> {
     let mut budget = Budget::default();
     budget.max_depth = PROFILE_LEVELS_MAX;
     let options = serde_saphyr::options! { with_snippet: false, budget: Some(budget) };
-    let written = serde_saphyr::from_str_with_options::<Written>(text, options);
-    let written = written.map_err(|error| Box::new(wrong(file, &error)))?;
+    let raw = serde_saphyr::from_str_with_options::<RawProfile>(text, options);
+    let raw = raw.map_err(|error| Box::new(parse_problem(file, &error)))?;
     let refuse =
         |at: Location, key: &str, reason: String| Box::new(problem(file, Some(at), key, reason));
 
-    let name = &written.name;
+    let name = &raw.name;
     let valid = Kind::Name.parse(&name.value).is_ok();
     if !valid || [ADMIN_SERVICE, DEFAULT_SERVICE].contains(&name.value.as_str()) {
         let reason = format!("`{}` is not a valid service name", name.value);
         return Err(refuse(name.referenced, "name", reason));
     }
-    let prefixes = match written.prefixes {
+    let prefixes = match raw.prefixes {
         None => vec![String::new()],
         Some(prefixes) => {
-            let wrong = prefixes.value.iter().find(|prefix| !is_prefix(prefix));
-            if let Some(wrong) = wrong {
+            let invalid = prefixes.value.iter().find(|prefix| !is_prefix(prefix));
+            if let Some(invalid) = invalid {
                 let reason = format!(
-                    "`{wrong}` is not a valid prefix: use `\"\"`, or a path without a trailing `/`"
+                    "`{invalid}` is not a valid prefix: use `\"\"`, or a path without a trailing `/`"
                 );
                 return Err(refuse(prefixes.referenced, "prefixes", reason));
             }
             prefixes.value
         }
     };
-    let mut routes = Vec::with_capacity(written.routes.len());
+    let mut routes = Vec::with_capacity(raw.routes.len());
     for Spanned {
         value, referenced, ..
-    } in written.routes
+    } in raw.routes
     {
         let line = referenced.line();
         let route = route(value, line).map_err(|(key, reason)| refuse(referenced, key, reason))?;
@@ -127,47 +127,47 @@ pub(super) fn read(file: &str, text: &str) -> Result<Profile, Box<Problem>> {
     Ok(Profile {
         file: file.to_owned(),
         text: text.to_owned(),
-        name: written.name.value,
-        title: written.title,
-        summary: written.summary,
-        system: written.system,
+        name: raw.name.value,
+        title: raw.title,
+        summary: raw.summary,
+        system: raw.system,
         prefixes,
-        kv_cache: written.kv_cache,
-        webhooks: written.webhooks,
-        mounts: written.mounts,
+        kv_cache: raw.kv_cache,
+        webhooks: raw.webhooks,
+        mounts: raw.mounts,
         routes,
     })
 }
 
-/// What a written route means, or the key that is wrong and why.
-fn route(written: WrittenRoute, line: u64) -> Result<Route, (&'static str, String)> {
-    let (method, path) = written.route.split_once(' ').unwrap_or_default();
+/// Validates a route; the error is the invalid key and the reason.
+fn route(raw: RawRoute, line: u64) -> Result<Route, (&'static str, String)> {
+    let (method, path) = raw.route.split_once(' ').unwrap_or_default();
     let Some(method) = Method::from_name(method) else {
         let reason = format!(
             "`{}` is not a route such as `POST /documents/generate`",
-            written.route
+            raw.route
         );
         return Err(("route", reason));
     };
     let mut paths = vec![path.trim().to_owned()];
-    paths.extend(written.also);
-    if let Some(wrong) = paths.iter().find(|path| !is_path(path)) {
-        return Err(("route", format!("`{wrong}` is not a valid route path")));
+    paths.extend(raw.also);
+    if let Some(invalid) = paths.iter().find(|path| !is_path(path)) {
+        return Err(("route", format!("`{invalid}` is not a valid route path")));
     }
-    let status = written.status.unwrap_or(200);
+    let status = raw.status.unwrap_or(200);
     if !(200..300).contains(&status) {
         return Err(("status", format!("{status} is not a success status (2xx)")));
     }
-    let body = written.body.iter().flat_map(Fields::keys);
+    let body = raw.body.iter().flat_map(Fields::keys);
     let parameters = paths.iter().flat_map(|path| Route::parameters(path));
     let in_paths: Vec<&str> = parameters.collect();
-    let mut twice =
-        body.filter(|name| written.query.contains_key(*name) || in_paths.contains(&name.as_str()));
-    if let Some(name) = twice.next() {
+    let mut duplicates =
+        body.filter(|name| raw.query.contains_key(*name) || in_paths.contains(&name.as_str()));
+    if let Some(name) = duplicates.next() {
         let reason = format!("`{name}` is defined both in the body and in the path or query");
         return Err(("body", reason));
     }
-    let keep = match written.keep {
+    let keep = match raw.keep {
         None => None,
         Some(keep) => {
             let ttl = keep.ttl.as_deref().map(|text| TTL.parse(text)).transpose();
@@ -185,41 +185,41 @@ fn route(written: WrittenRoute, line: u64) -> Result<Route, (&'static str, Strin
         line,
         method,
         paths,
-        summary: written.summary,
-        query: written.query,
-        body: written.body,
-        find: written.find,
+        summary: raw.summary,
+        query: raw.query,
+        body: raw.body,
+        find: raw.find,
         keep,
-        action: written.action,
-        with: written.with,
-        answer: written.answer,
+        action: raw.action,
+        with: raw.with,
+        answer: raw.answer,
         status,
     })
 }
 
-/// Empty, or a path that others can be appended to.
+/// Returns whether `text` is empty, or a path that other paths can be appended to.
 fn is_prefix(text: &str) -> bool {
     text.is_empty() || (is_path(text) && !text.ends_with('/') && !text.contains('{'))
 }
 
-/// Segments of plain letters, or of one name in braces.
+/// Returns whether `text` is a path whose segments are unreserved URL characters or one name in braces.
 fn is_path(text: &str) -> bool {
     let plain = |part: &str| {
         part.bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte))
     };
-    let sound = |part: &str| match part.strip_prefix('{') {
+    let is_valid_segment = |part: &str| match part.strip_prefix('{') {
         Some(rest) => rest
             .strip_suffix('}')
             .is_some_and(|name| !name.is_empty() && plain(name)),
         None => plain(part),
     };
     text.strip_prefix('/')
-        .is_some_and(|rest| rest.split('/').all(sound))
+        .is_some_and(|rest| rest.split('/').all(is_valid_segment))
 }
 
-/// The parser's error as a problem of the file.
-fn wrong(file: &str, error: &serde_saphyr::Error) -> Problem {
+/// Converts a parser error to a [`Problem`].
+fn parse_problem(file: &str, error: &serde_saphyr::Error) -> Problem {
     match error.without_snippet() {
         serde_saphyr::Error::SerdeUnknownField {
             field, expected, ..
@@ -239,9 +239,9 @@ fn wrong(file: &str, error: &serde_saphyr::Error) -> Problem {
     }
 }
 
-/// A problem at a place of a profile.
+/// Builds a problem at a location in a profile.
 pub(super) fn problem(file: &str, at: Option<Location>, key: &str, reason: String) -> Problem {
-    let (line, column) = at.map_or((0, 0), |place| (place.line(), place.column()));
+    let (line, column) = at.map_or((0, 0), |location| (location.line(), location.column()));
     Problem {
         code: "config.bad_profile",
         key: key.to_owned(),

@@ -11,7 +11,7 @@ const GOOD: &str = "name: echo\ntitle: {en: Echo, es: Eco}\nsummary: {en: Says i
     routes:\n  - route: POST /echo/{id}\n    summary: {en: Says it again., es: Lo repite.}\n    body: {text: {required: true, maxLength: 9}}\n    \
     action: generate\n";
 
-fn settled(folder: Option<&str>, flags: &[(&str, &str)]) -> Result<Settings, String> {
+fn load_with(folder: Option<&str>, flags: &[(&str, &str)]) -> Result<Settings, String> {
     let mut all = vec![("service_doors.open", "true")];
     all.extend(folder.map(|folder| ("service_doors.profiles", folder)));
     all.extend(flags);
@@ -30,33 +30,33 @@ fn settled(folder: Option<&str>, flags: &[(&str, &str)]) -> Result<Settings, Str
 }
 
 #[test]
-fn every_profile_of_the_house_is_in_the_binary_and_stands_on_its_port() {
+fn built_in_profiles_are_embedded_and_use_their_ports() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/services");
     let files = std::fs::read_dir(folder).expect("the folder").count();
     assert_eq!(files, EMBEDDED.len());
-    let settings = settled(None, &[]).expect("settles");
-    let doors: BTreeMap<&str, u16> = settings
+    let settings = load_with(None, &[]).expect("settles");
+    let service_ports: BTreeMap<&str, u16> = settings
         .services
         .iter()
         .filter(|(_, service)| service.profile.is_some())
         .filter_map(|(name, service)| Some((name.as_str(), service.port?)))
         .collect();
-    for (name, port) in &doors {
+    for (name, port) in &service_ports {
         assert!(
             ports::SERVICES.contains(&(*name, *port)),
             "{name} on {port}"
         );
     }
-    assert_eq!(doors.len(), EMBEDDED.len());
+    assert_eq!(service_ports.len(), EMBEDDED.len());
 }
 
 #[test]
-fn settings_of_a_profile_give_way_to_whatever_an_operator_types() {
+fn operator_settings_override_profile_settings() {
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::write(folder.path().join("echo.yaml"), GOOD).expect("written");
     let path = folder.path().to_str();
     let echo = |flags: &[(&str, &str)]| {
-        let mut settings = settled(path, flags).expect("settles");
+        let mut settings = load_with(path, flags).expect("settles");
         settings.services.remove("echo").expect("the service")
     };
     let plain = echo(&[]);
@@ -76,20 +76,23 @@ fn settings_of_a_profile_give_way_to_whatever_an_operator_types() {
 }
 
 #[test]
-fn closed_doors_have_no_profiles() {
+fn profiles_are_not_loaded_without_service_listeners() {
     let settings = load(&Sources::default()).expect("settles").settings;
     assert_eq!(settings, Settings::default());
 }
 
 #[test]
-fn a_wrong_word_is_told_with_its_place_and_what_was_meant() {
-    let check = |good: &str, bad: &str, place: &str, says: &str| {
+fn invalid_key_is_reported_with_location_and_suggestion() {
+    let check = |good: &str, bad: &str, location: &str, expected: &str| {
         let text = GOOD.replace(good, bad);
         assert_ne!(text, GOOD, "{good}");
         let problem = read("echo.yaml", &text).expect_err(bad);
-        let told = problem.to_string();
-        assert!(told.contains(&format!("--> echo.yaml:{place}")), "{told}");
-        assert!(told.contains(says), "{told}");
+        let message = problem.to_string();
+        assert!(
+            message.contains(&format!("--> echo.yaml:{location}")),
+            "{message}"
+        );
+        assert!(message.contains(expected), "{message}");
     };
     check("    action", "    acton", "9:", "did you mean `action`?");
     check("maxLength", "maxLenght", "8:", "did you mean `maxLength`?");
@@ -116,28 +119,28 @@ fn a_wrong_word_is_told_with_its_place_and_what_was_meant() {
 }
 
 #[test]
-fn a_wrong_setting_of_a_profile_is_told_as_settings_are() {
+fn invalid_profile_setting_is_reported_like_any_setting() {
     let folder = tempfile::tempdir().expect("a folder");
     std::fs::write(
         folder.path().join("echo.yaml"),
         GOOD.replace("strategy", "stratgy"),
     )
     .expect("written");
-    let told = settled(folder.path().to_str(), &[]).expect_err("refused");
+    let message = load_with(folder.path().to_str(), &[]).expect_err("refused");
     assert!(
-        told.contains("services.echo.stratgy") && told.contains("echo.yaml:4:"),
-        "{told}"
+        message.contains("services.echo.stratgy") && message.contains("echo.yaml:4:"),
+        "{message}"
     );
-    assert!(told.contains("did you mean `strategy`?"), "{told}");
+    assert!(message.contains("did you mean `strategy`?"), "{message}");
 }
 
 #[test]
-fn two_profiles_of_one_name_are_refused_and_one_replaces_the_houses() {
+fn duplicate_profiles_are_refused_and_one_replaces_the_built_in() {
     let folder = tempfile::tempdir().expect("a folder");
     let write =
         |file: &str, text: &str| std::fs::write(folder.path().join(file), text).expect("written");
     write("a.yaml", &GOOD.replace("name: echo", "name: gamma_app"));
-    let settings = settled(folder.path().to_str(), &[]).expect("settles");
+    let settings = load_with(folder.path().to_str(), &[]).expect("settles");
     let gamma = &settings.services["gamma_app"];
     assert_eq!(gamma.port, Some(8123));
     assert_eq!(
@@ -145,6 +148,6 @@ fn two_profiles_of_one_name_are_refused_and_one_replaces_the_houses() {
         "nothing is left of the one it replaced"
     );
     write("b.yaml", &GOOD.replace("name: echo", "name: gamma_app"));
-    let told = settled(folder.path().to_str(), &[]).expect_err("refused");
-    assert!(told.contains("also defines"), "{told}");
+    let message = load_with(folder.path().to_str(), &[]).expect_err("refused");
+    assert!(message.contains("also defines"), "{message}");
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::ports;
 
-/// How a node belongs to a cluster.
+/// Cluster membership and replication settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
     /// The node's certificates, as `ultrakv certs node` writes them; the node is a cluster of one without them.
@@ -15,44 +15,44 @@ pub struct ClusterSettings {
     pub address: Option<String>,
     /// Where Raft, control messages and the mesh listen, over QUIC (UDP); port 0 lets the system choose.
     pub bind: SocketAddr,
-    /// Where block bytes are asked for, over TCP; port 0 lets the system choose.
+    /// Address of the listener for block transfers, over TCP; port 0 lets the system choose.
     pub bulk_bind: SocketAddr,
-    /// The `host:port` by which others reach [`Self::bind`]; the bound address when none is given. A name is looked up
-    /// each time somebody dials.
+    /// The `host:port` by which others reach [`Self::bind`]; the bound address when none is given. A host name is resolved for each
+    /// connection.
     pub advertise: Option<String>,
     /// The `host:port` by which others reach [`Self::bulk_bind`]; the bound address when none is given.
     pub bulk_advertise: Option<String>,
-    /// Members to ask when the data folder knows no cluster yet: `host:port` of their [`Self::bind`], names allowed. A
-    /// node's own address among them is to be passed over.
+    /// Seed members to contact while the data folder holds no cluster: the `host:port` of their [`Self::bind`]; host names are
+    /// allowed. The node's own address is skipped.
     pub join: Vec<String>,
-    /// Whether to found a cluster when the data folder knows none yet, and most of [`Self::join`] say that they are in none.
+    /// Whether to create a cluster if the data folder holds none and a majority of [`Self::join`] report that they belong to none.
     pub found: bool,
-    /// What fails together with this node; copies are kept in different zones where there are several.
+    /// The node's failure zone; copies are spread across zones if there are several.
     pub zone: Option<String>,
     /// Copies of each entry, the owner's among them; never more than there are nodes.
     pub copies: u32,
     /// Copies of each block at its first commit.
     pub block_copies: u32,
-    /// Whether a node keeps what it fetches for the second time.
+    /// Whether a node keeps a local copy of a remote block on its second fetch.
     pub copy_on_second_hit: bool,
     /// Whether block bytes travel without TLS.
     pub bulk_plain: bool,
-    /// Between two heartbeats of the Raft leader.
+    /// Interval between heartbeats of the Raft leader.
     pub heartbeat_ms: u32,
-    /// The shortest time without a heartbeat after which a voter stands for election.
+    /// Shortest election timeout: the time without a heartbeat after which a voter starts an election.
     pub election_ms_min: u32,
-    /// The longest; tenures are nine tenths of it.
+    /// Longest election timeout; a tenure lasts nine tenths of it.
     pub election_ms_max: u32,
-    /// How long a member may be down before what it held is copied again.
+    /// How long a member may be down before its data is re-replicated.
     pub repair_delay: Duration,
-    /// What moving and repairing may take of this node's network, unless a job says otherwise.
+    /// This node's bandwidth limit for moves and repair, unless a job sets its own.
     pub move_bytes_per_second: u64,
-    /// The memory that the directory of blocks may take; every member needs the same.
+    /// Memory limit of the block directory; must be equal on all members.
     pub directory_bytes_max: u64,
 }
 
 impl ClusterSettings {
-    /// Whether the node is a member of a cluster, rather than one of its own.
+    /// Returns whether the node is a cluster member rather than standalone.
     #[must_use]
     pub const fn is_member(&self) -> bool {
         self.certs.is_some()

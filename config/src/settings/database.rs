@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DatabaseSettings {
-    /// Where it is.
+    /// Connection URL.
     pub url: Option<DatabaseUrl>,
 }
 
@@ -15,10 +15,10 @@ pub struct DatabaseSettings {
 pub struct DatabaseUrl(String);
 
 impl DatabaseUrl {
-    /// What is displayed in its place.
+    /// Placeholder that is displayed instead of the URL.
     pub(crate) const HIDDEN: &str = "(hidden)";
 
-    /// None for another scheme. A driver's name, as in `postgresql+asyncpg://`, is dropped.
+    /// Returns `None` unless the scheme is PostgreSQL's. A driver name, as in `postgresql+asyncpg://`, is dropped.
     pub(crate) fn new(text: &str) -> Option<Self> {
         let (scheme, rest) = text.split_once("://")?;
         let scheme = scheme.split_once('+').map_or(scheme, |(name, _)| name);

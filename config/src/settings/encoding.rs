@@ -5,22 +5,22 @@
 
 use super::{KvDtype, Settings, Strategy, StrategyOptions};
 
-/// The error of the attention output that is accepted, in millionths, where blocks are to be quantized and a service does not
-/// say: two percent. Eight bits are promised to cost 0.6 to 1.2 percent, so nearly every block reaches them.
+/// Default accepted error of the attention output for quantized blocks, in millionths: two percent. The error bound of eight bits
+/// is 0.6 to 1.2 percent, so nearly every block reaches that level.
 pub const ERROR_PPM_DEFAULT: u32 = 20_000;
 
-/// What the operator asked for.
+/// The node's block encoding options.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EncodingSettings {
-    /// Whether blocks are made smaller without loss; as the strategy says where nothing is said.
+    /// Whether blocks are compressed losslessly; `None` follows the strategy.
     pub compress: Option<bool>,
-    /// Whether blocks may lose what their service accepts; as the strategy says where nothing is said.
+    /// Whether blocks are quantized within their service's error bound; `None` follows the strategy.
     pub quantize: Option<bool>,
-    /// Whether raw blocks of `adaptive` are made smaller before they would go: without loss, unless their service states what it accepts.
+    /// Whether `adaptive` encodes raw blocks before evicting them: losslessly, unless their service sets an error bound.
     pub shrink: bool,
-    /// Bits of a number: 8 or 4. Blocks become no smaller than that.
+    /// Fewest bits per number: 8 or 4.
     pub bits: Option<u32>,
-    /// Stored bytes over original bytes that are wanted. Blocks become no smaller than the rung that reaches it.
+    /// Target ratio of stored to original bytes. Encoding stops at the first codec level that reaches it.
     pub ratio: Option<f64>,
 }
 
@@ -36,9 +36,9 @@ impl Default for EncodingSettings {
     }
 }
 
-/// A rung of the ladder that settings may end at.
+/// A codec level that the settings can select as the coarsest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rung {
+pub enum CodecLevel {
     /// Frequent exponents in four bits.
     Exponent,
     /// Byte planes, compressed.
@@ -47,43 +47,43 @@ pub enum Rung {
     Int8,
     /// Four bits a number.
     Int4,
-    /// Steps of half a deviation, entropy-coded.
+    /// Quantization in steps of half a standard deviation, entropy-coded.
     Entropy,
 }
 
-/// What the blocks of a service become.
+/// How a service's blocks are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockEncoding {
-    /// They stay as they are.
+    /// Not encoded.
     Raw,
-    /// Smaller, with every bit.
+    /// Compressed losslessly.
     Exact {
-        /// The smallest rung that is wanted.
-        coarsest: Rung,
+        /// The coarsest codec level to use.
+        coarsest: CodecLevel,
     },
     /// As small as the accepted error allows.
     Lossy {
         /// The accepted relative error of the attention output, in millionths.
         error_ppm: u32,
-        /// The smallest rung that is wanted.
-        coarsest: Rung,
+        /// The coarsest codec level to use.
+        coarsest: CodecLevel,
     },
-    /// They stay as they are while there is room, and become smaller before they would go.
+    /// Stored raw until memory runs short, then encoded before they would be evicted.
     Late {
-        /// What may be lost then, in millionths as above; 0 for nothing.
+        /// The accepted error of that encoding, in millionths; 0 is lossless.
         error_ppm: u32,
-        /// The smallest rung that is wanted.
-        coarsest: Rung,
+        /// The coarsest codec level to use.
+        coarsest: CodecLevel,
     },
 }
 
-impl Rung {
-    /// The rungs that lose nothing.
+impl CodecLevel {
+    /// The lossless levels.
     pub(crate) const EXACT: [Self; 2] = [Self::Exponent, Self::Planes];
-    /// The rungs that lose something.
+    /// The lossy levels.
     pub(crate) const LOSSY: [Self; 3] = [Self::Int8, Self::Int4, Self::Entropy];
 
-    /// The rung with so many bits a number.
+    /// Returns the level with this many bits per number.
     pub(crate) const fn of_bits(bits: u32) -> Option<Self> {
         match bits {
             8 => Some(Self::Int8),
@@ -122,7 +122,8 @@ impl Rung {
         }
     }
 
-    /// The accepted error, in millionths, at which nearly all blocks of a trained model reach this rung: `ultrakv lab codecs --built-in`.
+    /// The accepted error, in millionths, at which nearly all blocks of a trained model reach this level: `ultrakv lab codecs
+    /// --built-in`.
     #[must_use]
     pub const fn error_ppm(self) -> u32 {
         match self {
@@ -134,13 +135,13 @@ impl Rung {
     }
 }
 
-/// All that is said of one service's blocks: an order over the service's settings, and those over the node's.
+/// A service's effective storage settings. A runtime override takes precedence over the service's settings, and those over the node's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServiceStorage {
-    /// What the node says, and what is said of the service: apart, since an order takes back words of the second only.
+    /// The node's options. Kept apart from the service's in `own`, because an override resets only the latter.
     node: StrategyOptions,
     own: (Option<Strategy>, StrategyOptions),
-    /// What holds by both.
+    /// The effective strategy, from both layers.
     strategy: Strategy,
     pub(crate) options: StrategyOptions,
     shrink: bool,
@@ -149,7 +150,7 @@ pub struct ServiceStorage {
 }
 
 impl Settings {
-    /// What the settings say of a service's blocks.
+    /// Returns a service's storage settings.
     #[must_use]
     pub fn storage(&self, service: &str) -> ServiceStorage {
         let node = self.node_storage();
@@ -157,14 +158,14 @@ impl Settings {
         own.map_or(node, |own| node.under(own.strategy, own.options))
     }
 
-    /// What holds for a service that says nothing.
+    /// Returns the storage settings of a service that overrides nothing.
     pub(crate) fn node_storage(&self) -> ServiceStorage {
-        let (cache, asked) = (&self.cache, &self.cache.encoding);
+        let (cache, requested) = (&self.cache, &self.cache.encoding);
         let options = StrategyOptions {
-            compress: asked.compress,
-            quantize: asked.quantize,
-            bits: asked.bits,
-            ratio_ppm: asked.ratio.map(super::millionths),
+            compress: requested.compress,
+            quantize: requested.quantize,
+            bits: requested.bits,
+            ratio_ppm: requested.ratio.map(super::millionths),
             error_ppm: None,
             prefetch_blocks: Some(cache.prefetch_blocks),
         };
@@ -173,7 +174,7 @@ impl Settings {
             own: (None, StrategyOptions::default()),
             strategy: cache.strategy,
             options,
-            shrink: asked.shrink,
+            shrink: requested.shrink,
             reads_ahead: cache.enabled && cache.prefetch && cache.prefetch_blocks > 0,
             dtype: self.model.kv_dtype,
         }
@@ -181,28 +182,28 @@ impl Settings {
 }
 
 impl ServiceStorage {
-    /// What holds when this is said on top of it.
+    /// Returns these settings with `strategy` and `options` applied on top.
     #[must_use]
     pub fn under(self, strategy: Option<Strategy>, options: StrategyOptions) -> Self {
         let (own_strategy, own_options) = self.own;
-        let options = own_options.under(strategy, options);
+        let options = own_options.overridden_by(strategy, options);
         let strategy = strategy.or(own_strategy);
         Self {
             own: (strategy, options),
             strategy: strategy.unwrap_or(self.strategy),
-            options: self.node.under(strategy, options),
+            options: self.node.overridden_by(strategy, options),
             ..self
         }
     }
 
-    /// Blocks read ahead of a chain that is read piece by piece, at most; 0 also where the node reads none ahead.
+    /// Returns the most blocks to read ahead in a chain that is read incrementally; 0 if the node's read-ahead is off.
     #[must_use]
     pub fn prefetch_blocks(&self) -> u32 {
-        let asked = self.options.prefetch_blocks;
-        asked.filter(|_| self.reads_ahead).unwrap_or(0)
+        let requested = self.options.prefetch_blocks;
+        requested.filter(|_| self.reads_ahead).unwrap_or(0)
     }
 
-    /// What blocks become.
+    /// Returns the effective block encoding.
     #[must_use]
     pub fn encoding(&self) -> BlockEncoding {
         let error_ppm = self.error_ppm();
@@ -213,14 +214,16 @@ impl ServiceStorage {
             }
         } else if self.is_encoded() {
             BlockEncoding::Exact {
-                coarsest: self.first_to_reach(&Rung::EXACT).unwrap_or(Rung::Planes),
+                coarsest: self
+                    .first_to_reach(&CodecLevel::EXACT)
+                    .unwrap_or(CodecLevel::Planes),
             }
         } else if self.shrink && self.strategy == Strategy::Adaptive {
-            // Nobody asked for a loss, so only one that the service states itself counts.
+            // Quantization was not requested, so only an error bound that the service sets explicitly applies.
             let may_lose = self.options.quantize != Some(false);
             let error_ppm = self.options.error_ppm.filter(|_| may_lose).unwrap_or(0);
             let coarsest = match error_ppm {
-                0 => Rung::Planes,
+                0 => CodecLevel::Planes,
                 _ => self.coarsest_lossy(),
             };
             BlockEncoding::Late {
@@ -232,40 +235,42 @@ impl ServiceStorage {
         }
     }
 
-    /// Whether what the service accepts has any effect.
-    pub(crate) fn heeds_error(&self) -> bool {
+    /// Returns whether the service's error bound has any effect.
+    pub(crate) fn uses_error_bound(&self) -> bool {
         self.quantizes() || matches!(self.encoding(), BlockEncoding::Late { error_ppm: 1.., .. })
     }
 
-    /// Whether blocks may lose at once what the service accepts.
+    /// Returns whether blocks are quantized immediately, within the service's error bound.
     pub(crate) fn quantizes(&self) -> bool {
         let by_strategy = self.strategy == Strategy::Quantized;
         self.options.quantize.unwrap_or(by_strategy)
     }
 
-    /// Whether blocks are made smaller at once, with or without loss.
+    /// Returns whether blocks are encoded immediately, with or without loss.
     pub(crate) fn is_encoded(&self) -> bool {
         let by_strategy = self.strategy == Strategy::Compressed;
         self.options.compress.unwrap_or(by_strategy) || self.quantizes()
     }
 
-    /// What the service accepts while blocks are quantized.
+    /// Returns the service's error bound for quantized blocks, in millionths.
     pub(crate) fn error_ppm(&self) -> u32 {
         self.options.error_ppm.unwrap_or(ERROR_PPM_DEFAULT)
     }
 
-    /// The lossy rung that is enough for what was asked: the smallest one when nothing was.
-    pub(crate) fn coarsest_lossy(&self) -> Rung {
-        let by_bits = self.options.bits.and_then(Rung::of_bits);
-        let asked = by_bits.into_iter().chain(self.first_to_reach(&Rung::LOSSY));
-        asked.min().unwrap_or(Rung::Entropy)
+    /// Returns the finest lossy level that meets the requested bits or ratio, or the coarsest if neither is set.
+    pub(crate) fn coarsest_lossy(&self) -> CodecLevel {
+        let by_bits = self.options.bits.and_then(CodecLevel::of_bits);
+        let requested = by_bits
+            .into_iter()
+            .chain(self.first_to_reach(&CodecLevel::LOSSY));
+        requested.min().unwrap_or(CodecLevel::Entropy)
     }
 
-    /// The first of these that reaches the ratio, where one is wanted.
-    fn first_to_reach(&self, rungs: &[Rung]) -> Option<Rung> {
+    /// Returns the first of these levels that reaches the target ratio, if one is set.
+    fn first_to_reach(&self, levels: &[CodecLevel]) -> Option<CodecLevel> {
         let wanted = self.options.ratio()?;
-        let mut rungs = rungs.iter().copied();
-        rungs.find(|rung| rung.ratio(self.dtype) <= wanted)
+        let mut levels = levels.iter().copied();
+        levels.find(|level| level.ratio(self.dtype) <= wanted)
     }
 }
 
@@ -275,7 +280,7 @@ mod tests {
 
     const LATE: BlockEncoding = BlockEncoding::Late {
         error_ppm: 0,
-        coarsest: Rung::Planes,
+        coarsest: CodecLevel::Planes,
     };
 
     fn encodings(change: impl FnOnce(&mut Settings)) -> BlockEncoding {
@@ -286,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_strategy_decides_where_nothing_else_is_said() {
+    fn strategy_decides_without_other_options() {
         let of = |strategy| encodings(|settings| settings.cache.strategy = strategy);
         for strategy in [Strategy::Lru, Strategy::Lfu, Strategy::Paged] {
             assert_eq!(of(strategy), BlockEncoding::Raw);
@@ -295,14 +300,14 @@ mod tests {
         assert_eq!(
             of(Strategy::Compressed),
             BlockEncoding::Exact {
-                coarsest: Rung::Planes
+                coarsest: CodecLevel::Planes
             }
         );
         assert_eq!(
             of(Strategy::Quantized),
             BlockEncoding::Lossy {
                 error_ppm: ERROR_PPM_DEFAULT,
-                coarsest: Rung::Entropy
+                coarsest: CodecLevel::Entropy
             }
         );
     }
@@ -321,14 +326,14 @@ mod tests {
             service.strategy = Some(strategy);
         }
         let exact = BlockEncoding::Exact {
-            coarsest: Rung::Planes,
+            coarsest: CodecLevel::Planes,
         };
         assert_eq!(settings.storage("default").encoding(), exact);
         assert_eq!(settings.storage("exact").encoding(), exact);
         assert_eq!(settings.storage("late").encoding(), LATE);
         let lossy = BlockEncoding::Lossy {
             error_ppm: ERROR_PPM_DEFAULT,
-            coarsest: Rung::Entropy,
+            coarsest: CodecLevel::Entropy,
         };
         assert_eq!(settings.storage("lossy").encoding(), lossy);
         settings.cache.encoding.compress = Some(false);
@@ -339,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_shrink_before_they_go_under_adaptive_unless_it_is_switched_off() {
+    fn adaptive_shrinks_blocks_before_eviction_unless_disabled() {
         let of = |shrink, strategy| {
             encodings(|settings| {
                 settings.cache.encoding.shrink = shrink;
@@ -352,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn adaptive_loses_when_room_is_short_what_a_service_says_itself() {
+    fn adaptive_is_lossy_under_pressure_only_with_an_explicit_error_bound() {
         let late = |quantize| {
             encodings(|settings| {
                 settings.cache.encoding.quantize = quantize;
@@ -362,7 +367,7 @@ mod tests {
         };
         let lossy = BlockEncoding::Late {
             error_ppm: 10_000,
-            coarsest: Rung::Entropy,
+            coarsest: CodecLevel::Entropy,
         };
         assert_eq!((late(None), late(Some(false))), (lossy, LATE));
     }
@@ -383,12 +388,12 @@ mod tests {
             BlockEncoding::Lossy { coarsest, .. } => Some(coarsest),
             _ => None,
         };
-        assert_eq!(floor(lossy(Some(8), None)), Some(Rung::Int8));
-        assert_eq!(floor(lossy(Some(4), None)), Some(Rung::Int4));
-        assert_eq!(floor(lossy(None, Some(0.9))), Some(Rung::Int8));
-        assert_eq!(floor(lossy(None, Some(0.3))), Some(Rung::Int4));
-        assert_eq!(floor(lossy(None, Some(0.2))), Some(Rung::Entropy));
-        assert_eq!(floor(lossy(Some(4), Some(0.6))), Some(Rung::Int8));
+        assert_eq!(floor(lossy(Some(8), None)), Some(CodecLevel::Int8));
+        assert_eq!(floor(lossy(Some(4), None)), Some(CodecLevel::Int4));
+        assert_eq!(floor(lossy(None, Some(0.9))), Some(CodecLevel::Int8));
+        assert_eq!(floor(lossy(None, Some(0.3))), Some(CodecLevel::Int4));
+        assert_eq!(floor(lossy(None, Some(0.2))), Some(CodecLevel::Entropy));
+        assert_eq!(floor(lossy(Some(4), Some(0.6))), Some(CodecLevel::Int8));
         let exact = encodings(|settings| {
             settings.cache.strategy = Strategy::Quantized;
             settings
@@ -401,7 +406,7 @@ mod tests {
         assert_eq!(
             exact,
             BlockEncoding::Exact {
-                coarsest: Rung::Planes
+                coarsest: CodecLevel::Planes
             }
         );
         let cheap = encodings(|settings| {
@@ -411,7 +416,7 @@ mod tests {
         assert_eq!(
             cheap,
             BlockEncoding::Exact {
-                coarsest: Rung::Exponent
+                coarsest: CodecLevel::Exponent
             }
         );
     }

@@ -7,33 +7,33 @@ use std::time::Duration;
 use ipnet::IpNet;
 use url::Url;
 
-/// Whom a node may call. Nobody else is ever called.
+/// The servers that a node may call. It calls no others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OutboundSettings {
     /// The servers, by name.
     pub targets: BTreeMap<String, TargetSettings>,
 }
 
-/// One server of others.
+/// One external server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TargetSettings {
-    /// Where it is: scheme, host, port, and the path that all calls begin with. Loaded settings always have it.
+    /// Base URL: scheme, host, port, and the path prefix of all calls. Always set in loaded settings.
     pub url: Option<Url>,
-    /// Networks that are not public and in which it may lie.
+    /// Private networks that the host may resolve to.
     pub networks: Vec<IpNet>,
-    /// A file with the token that it is shown.
+    /// File with the bearer token to send.
     pub token_file: Option<PathBuf>,
-    /// A file with the secrets that messages to it are signed with.
+    /// File with the secrets that sign messages to the target.
     pub secret_file: Option<PathBuf>,
-    /// The longest it may be silent: until the head of an answer, and between two pieces of one.
+    /// Longest wait for the response headers, and between two chunks of the body.
     pub timeout: Duration,
-    /// How often a call is sent again, where that is harmless.
+    /// Retries of a call that is safe to repeat.
     pub retries: u32,
-    /// Calls at the same time.
+    /// Most concurrent calls.
     pub calls_max: u32,
-    /// The longest answer.
+    /// Largest response.
     pub answer_bytes_max: u64,
-    /// Whether callers may name it, where a service lets them name somebody.
+    /// Whether clients may select this target, where a service lets them choose one.
     pub system: bool,
 }
 

@@ -8,11 +8,11 @@ use super::Settings;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PersistenceSettings {
-    /// Whether there is one.
+    /// Whether the disk tier is enabled.
     pub enabled: bool,
-    /// Its folder, if one was named; see [`Settings::persistence_path`].
+    /// The configured folder, if any; see [`Settings::persistence_path`].
     pub path: Option<PathBuf>,
-    /// Its budget, if one was named.
+    /// The configured budget, if any.
     pub bytes_max: Option<u64>,
 }
 

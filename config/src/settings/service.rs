@@ -11,61 +11,60 @@ use super::{Strategy, StrategyOptions};
 use crate::profile::Profile;
 use crate::value::Rate;
 
-/// One configured caller.
+/// Settings of one service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServiceSettings {
-    /// Services of one share group reuse each other's blocks; without a group a service shares with nobody.
+    /// Services in the same share group reuse each other's blocks; a service without a group shares none.
     pub share_group: Option<String>,
-    /// How its blocks are stored, whatever the node says; as the node says when it is silent. It names their order of eviction too.
+    /// Overrides the node's strategy (block encoding and eviction policy) for this service.
     pub strategy: Option<Strategy>,
-    /// What it says beside that.
+    /// Options that accompany the strategy.
     pub options: StrategyOptions,
-    /// The port of its own door; 0 lets the system choose.
+    /// Port of the service's listener; 0 lets the system choose.
     pub port: Option<u16>,
-    /// How long its kept answers are good for; as the node says when it is silent.
+    /// TTL of the service's cached responses; defaults to the node's.
     pub response_ttl: Option<Duration>,
-    /// Its generations' place in the queue, by name, where a request does not say.
+    /// Name of the default queue priority of the service's generations.
     pub priority: Option<String>,
-    /// Requests that it works on at the same time.
+    /// Most concurrent requests.
     pub requests_concurrent_max: Option<u32>,
-    /// Bytes of blocks and entries that it may use in the whole cluster.
+    /// Cluster-wide quota of bytes for blocks and entries.
     pub bytes_max: Option<u64>,
-    /// Tokens of blocks that it may keep in the whole cluster.
+    /// Cluster-wide quota of cached tokens.
     pub tokens_max: Option<u64>,
-    /// What one of its clients may ask, whatever the door says.
+    /// Rate limit per client; overrides the listener's.
     pub rate: Option<Rate>,
-    /// Its part of the generation slots when several services want them, beside the others' parts; [`crate::WEIGHT_DEFAULT`] where
-    /// nothing is said.
+    /// Relative share of the generation slots when services compete for them; defaults to [`crate::WEIGHT_DEFAULT`].
     pub weight: Option<u32>,
-    /// The longest wait for a generation slot with which its callers are let in; without it [`crate::WAIT_MAX_DEFAULT`] for a service with
-    /// a profile, and for others as long as their requests have time.
+    /// Longest predicted wait for a generation slot with which a request is admitted. Defaults to [`crate::WAIT_MAX_DEFAULT`] for a
+    /// service with a profile, and otherwise to the request's remaining time.
     pub wait_max: Option<Duration>,
-    /// Networks that its callers may be in, whatever the doors say; all of them when it is empty.
+    /// Allowed client networks, on every listener; empty allows all.
     pub allow: Vec<IpNet>,
-    /// Networks that they may not be in.
+    /// Refused client networks.
     pub deny: Vec<IpNet>,
-    /// The target that is told of each of its tasks that ends.
+    /// Outbound target to notify when one of the service's tasks ends.
     pub webhook: Option<String>,
-    /// When its writes of entries are acknowledged, by name, where a request does not say.
+    /// Name of the default acknowledgement level of entry writes.
     pub ack: Option<String>,
-    /// What the values of its Redis clients are, by name; entries without it.
+    /// Name of the storage mode for the values of Redis clients; entries by default.
     pub resp_values: Option<String>,
-    /// What it can be asked at a door of its own; nothing for a caller of the other doors.
+    /// The routes of the service's own listener; `None` for a service that only uses the shared listeners.
     pub profile: Option<Arc<Profile>>,
 }
 
-/// The doors of the services that have a profile.
+/// Settings of the listeners of services that have a profile.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ServiceDoorSettings {
-    /// Whether there are any.
+pub struct ServiceListenerSettings {
+    /// Whether these listeners are opened.
     pub open: bool,
     /// The address on which all of them listen, each on its port.
     pub host: IpAddr,
-    /// A folder of profiles beside those of the house.
+    /// Folder of profiles that add to or replace the built-in ones.
     pub profiles: Option<PathBuf>,
 }
 
-impl Default for ServiceDoorSettings {
+impl Default for ServiceListenerSettings {
     fn default() -> Self {
         Self {
             open: false,

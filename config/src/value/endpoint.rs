@@ -12,7 +12,7 @@ use crate::source::shown;
 const HOST_BYTES_MAX: usize = 253;
 /// The longest part of a name between two dots.
 const LABEL_BYTES_MAX: usize = 63;
-/// More seeds than anybody types; one that answers is enough.
+/// Most endpoints in a list; one reachable seed is enough.
 pub(super) const ENDPOINTS_MAX: usize = 64;
 
 const HINT: &str =
@@ -53,9 +53,9 @@ fn is_endpoint(text: &str) -> bool {
         return false;
     };
     let digits = !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit());
-    // Port 0 means "any" where something listens, and nothing where something is dialled.
-    let dialled = digits && port.parse::<u16>().is_ok_and(|port| port > 0);
-    dialled && is_host(host)
+    // Port 0 can be bound but not connected to.
+    let is_valid_port = digits && port.parse::<u16>().is_ok_and(|port| port > 0);
+    is_valid_port && is_host(host)
 }
 
 fn is_host(host: &str) -> bool {
@@ -67,7 +67,7 @@ fn is_host(host: &str) -> bool {
     host.parse::<Ipv4Addr>().is_ok() || is_name(host)
 }
 
-/// A name as DNS and containers have them. One whose last part is a number is a mistyped address.
+/// Returns whether `host` is a DNS or container name. A numeric last label indicates a mistyped address.
 fn is_name(host: &str) -> bool {
     let mut labels = host.strip_suffix('.').unwrap_or(host).split('.');
     let fits = |label: &str| {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_all_right_or_says_which_item_is_not() {
+    fn list_error_names_the_invalid_item() {
         let list =
             |items: &[&str]| Value::List(items.iter().map(|item| (*item).to_owned()).collect());
         assert_eq!(parse_list(""), Ok(list(&[])));

@@ -12,14 +12,14 @@ const WINDOW_MAX: Duration = Duration::from_secs(86_400);
 /// Requests that one client may make in a span of time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rate {
-    /// How many; at least one.
+    /// Requests per window; at least one.
     pub requests: u32,
-    /// In how long; from a second to a day.
+    /// Length of the window, from one second to one day.
     pub window: Duration,
 }
 
 impl Rate {
-    /// So many requests a minute.
+    /// Returns a rate of `requests` per minute.
     #[must_use]
     pub const fn per_minute(requests: u32) -> Self {
         Self {
@@ -29,10 +29,10 @@ impl Rate {
     }
 }
 
-/// A text that is no rate, and why.
+/// Error from parsing a [`Rate`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RateError {
-    /// What is wrong with it, as the end of a sentence.
+    /// The reason, worded to follow "the text".
     pub reason: String,
 }
 

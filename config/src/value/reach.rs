@@ -8,13 +8,13 @@ use url::Url;
 use super::{Refusal, Value, out_of_range, parse_name, wrong_type};
 use crate::source::shown;
 
-/// More networks or names than one setting can mean.
+/// Most items in a list setting.
 const ITEMS_MAX: usize = 256;
 
 const URL_HINT: &str =
     "use a URL such as `https://models.example.com` or `http://10.0.0.7:8000/v2`";
 
-/// The beginning of every call to a server: a scheme, a host, maybe a port and a path.
+/// Parses a base URL: a scheme, a host, and optionally a port and a path.
 pub(super) fn parse_url(text: &str) -> Result<Value, Refusal> {
     let url = Url::parse(text).map_err(|_| wrong_type("is not a URL", Some(URL_HINT)))?;
     let wrong = |reason, hint| Err(wrong_type(reason, Some(hint)));
@@ -68,7 +68,7 @@ pub(super) fn parse_origins(text: &str) -> Result<Value, Refusal> {
     list(text, |item| {
         let url = Url::parse(item).ok();
         let origin = url.map(|url| url.origin().ascii_serialization());
-        // What a browser writes is compared letter by letter, so what cannot match is a typing error.
+        // Origins are compared exactly, so one that a browser would never send is a typo.
         origin.filter(|origin| origin == item).ok_or_else(|| {
             let reason = format!("lists `{}`, which is not an origin", shown(item));
             wrong_type(reason, Some(hint))
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_told_apart_by_commas() {
+    fn names_are_separated_by_commas() {
         let found = items(parse_names("vllm-0, vllm-1"));
         assert_eq!(found, Ok(vec!["vllm-0".to_owned(), "vllm-1".to_owned()]));
         let refused = items(parse_names("vllm-0,Big One")).expect_err("a wrong name");

@@ -9,22 +9,22 @@ use crate::format::{File, HEADER_BYTES, Header, index, repair, repair_within, un
 /// The length before a record and the checksum after it.
 const FRAME_BYTES: usize = 12;
 const LENGTH_BYTES: usize = size_of::<u32>();
-/// A longer record gets a locator.
+/// A record longer than this gets a locator.
 pub(super) const PLAIN_RECORD_BYTES_MAX: usize = 8 << 10;
 const LOCATOR_BYTES: usize = size_of::<u32>();
 const CHUNK_BYTES: usize = 64;
-/// Repairs and the search for the next record ignore longer ones. Most such lengths are other bytes, and each costs a checksum.
+/// Repairs and the search for the next record ignore longer records. Most such lengths are misread data, and each costs a checksum.
 const SEARCH_RECORD_BYTES_MAX: u32 = 8 << 20;
 
-/// What is wrong with the synced part of an entry log.
+/// Damage found in the synced part of an entry log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Damage {
-    /// Places where the original contents were recovered exactly.
+    /// Number of damaged spots whose original contents were recovered exactly.
     pub repaired: u64,
     /// The bytes of the file that could not be read.
     pub lost: Vec<Range<u64>>,
-    /// The number of records that were read before the last of those.
+    /// The number of records that were read before the last lost range.
     pub records_before_loss: usize,
 }
 
@@ -94,7 +94,7 @@ fn next_record(bytes: &[u8], damaged: usize) -> Option<usize> {
     })
 }
 
-/// Passes on the records. Those after the synced length end at the first that is torn.
+/// Passes each record to `accept`. Beyond the synced length, replay ends at the first torn record.
 pub(super) fn replay(bytes: &[u8], mut accept: impl FnMut(&[u8]) -> bool) -> io::Result<Damage> {
     let mut damage = Damage::default();
     let header = bytes.first_chunk().map(|it| File::Entries.check(it));

@@ -40,8 +40,8 @@ fn a_flipped_bit_in_a_long_record_is_repaired() {
     let all = [Journal::with_locator(record), vec![1]];
     assert_eq!(all[0][100_003..], [37, 7, 0, 0]);
     // The length, the first chunks, the last ones, the locator and the checksum.
-    let places = (40..48).chain([107, 108, 50_000]).chain(100_010..100_059);
-    for at in places {
+    let offsets = (40..48).chain([107, 108, 50_000]).chain(100_010..100_059);
+    for at in offsets {
         let storage = written(&all);
         storage.damage(NAME, |bytes| bytes[at] ^= 1 << (at % 8));
         let (found, damage) = read(&storage);
@@ -75,7 +75,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_synced_survives_errors_and_power_cuts(
+    fn synced_records_survive_errors_and_power_cuts(
         steps in prop::collection::vec((records(), 0..8_u32, 0..3_u32, any::<Option<u64>>()), 1..12),
     ) {
         let storage = Arc::new(Simulated::default());

@@ -46,8 +46,8 @@ pub(super) struct Found {
 }
 
 impl Store {
-    /// Checks the version of every file. `budget` gets the bytes that the segments could take, with those they have, and returns
-    /// how many they may. Blocks.
+    /// Checks the version of every file. `budget` receives the available bytes, including those that the store's files already
+    /// occupy, and returns the budget. Blocks.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -149,7 +149,7 @@ impl Store {
         body.ok_or(io::ErrorKind::InvalidData.into())
     }
 
-    /// What was last passed to [`Store::save_state`], if it is intact or can be repaired. Blocks.
+    /// Returns the bytes last passed to [`Store::save_state`], if they are intact or can be repaired. Blocks.
     pub fn saved_state(&self) -> Option<Vec<u8>> {
         let file = self.state_file()?;
         let sealed = file.get(HEADER_BYTES..).unwrap_or_default();
@@ -190,10 +190,10 @@ impl Store {
         save().or_else(|error| {
             let files = storage.list()?;
             if files.iter().any(|(name, _)| *name == File::Entries.name()) {
-                self.note_error("failed to save the state file", &error);
+                self.record_error("failed to save the state file", &error);
                 return Err(error);
             }
-            self.note_error(
+            self.record_error(
                 "failed to save the state file; the next start will be cold",
                 &error,
             );

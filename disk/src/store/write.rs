@@ -1,7 +1,7 @@
 //! Writes: appending queued blocks, reclaiming segments, erasing rows, and recovering from I/O errors.
 //!
-//! The invariant: a valid row on disk is in the index, waits in `erasures`, or can never be asked for again because it expired or
-//! its domain ended. A file whose write or sync failed has unknown contents, so its segment is *retired*: removed for good.
+//! The invariant: a valid row on disk is in the index, waits in `erasures`, or can never be requested again because it expired or
+//! its domain ended. A file whose write or sync failed has unknown contents, so its segment is *retired*: removed permanently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,15 +15,16 @@ use super::{Block, State, Status, Store};
 use crate::format::{File, HEADER_BYTES, Position, ROW_BYTES, VERSION, wide};
 use crate::index::Summary;
 
-/// A segment is this fraction of the budget, within the bounds. Reclaiming one holds up the queue, so they are small.
+/// A segment's size is the budget divided by this, within the bounds below. Reclaiming a segment stalls the queue, so segments are
+/// small.
 const SEGMENTS: u64 = 64;
 const SEGMENT_BYTES_MIN: u64 = 16 << 10;
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
-/// One write takes queued blocks up to this or a quarter of a segment, and at least one.
+/// Size limit of a batch, which is also limited to a quarter of a segment. A batch has at least one block.
 const BATCH_BYTES_MAX: u64 = 4 << 20;
 /// Each new byte allows one byte to be kept from a reclaimed segment. The allowance is saved up to this many segments.
 const ALLOWANCE_SEGMENTS_MAX: u64 = 4;
-/// Beyond this many, the writer syncs the oldest itself, which holds it to the speed of the disk.
+/// With more unsynced segments than this, the writer syncs the oldest itself, which throttles it to the speed of the disk.
 const UNSYNCED_SEGMENTS_MAX: usize = 4;
 /// The store fails after this many errors without a successful sync between them.
 const ERRORS_MAX: u32 = 3;
@@ -74,9 +75,9 @@ impl Store {
         }
         let allowance_max = ALLOWANCE_SEGMENTS_MAX * writer.segment_bytes;
         writer.allowance_bytes = allowance_max.min(writer.allowance_bytes + bytes);
-        // A replaced row goes first, or a restart could find it after its successor was reclaimed.
+        // Erase replaced rows first, or a restart could find one after its successor was reclaimed.
         self.erase_rows(writer);
-        self.make_room(writer, bytes, now_unix_ms);
+        self.reclaim(writer, bytes, now_unix_ms);
         let is_written = self.append(writer, &batch, |state, block| {
             let queued = state.queued.get(&block.record.key);
             let is_current = queued.is_some_and(|queued| Arc::ptr_eq(queued, block));
@@ -94,7 +95,8 @@ impl Store {
         true
     }
 
-    /// Appends blocks to the open segment. `claim` then returns the lives of each, or `None` if it was forgotten meanwhile.
+    /// Appends blocks to the open segment. `claim` then returns each block's reclamation credits, or `None` if it was forgotten
+    /// meanwhile.
     fn append(
         &self,
         writer: &mut Writer,
@@ -121,13 +123,13 @@ impl Store {
         let (blocks_header, mut rows) = (header(blocks_file), header(index_file));
         let rows_start = first.offset() - wide(rows.len());
         let (mut next, mut end) = (first, start + wide(blocks_header.len()));
-        let (mut pieces, mut placed) = (vec![&*blocks_header], Vec::with_capacity(blocks.len()));
+        let (mut pieces, mut appended) = (vec![&*blocks_header], Vec::with_capacity(blocks.len()));
         for block in blocks {
             // A segment is closed long before its offsets overflow.
             let offset = u32::try_from(end).unwrap_or(u32::MAX);
             pieces.extend(block.payload.iter().map(|piece| &**piece));
             rows.extend(block.record.encode(next, offset));
-            placed.push((block, next, offset));
+            appended.push((block, next, offset));
             end += block.record.header.payload_bytes;
             next.row += 1;
         }
@@ -136,7 +138,9 @@ impl Store {
             written.and_then(|()| self.storage.write(&index_file.name(), rows_start, &[&rows]));
         if let Err(error) = written {
             // Some of the rows may be on disk, and the segment may be impossible to remove.
-            let rows = placed.iter().map(|(block, at, _)| (*at, block.record.key));
+            let rows = appended
+                .iter()
+                .map(|(block, at, _)| (*at, block.record.key));
             self.state.lock().erasures.extend(rows);
             self.recover(writer, first.segment, &error);
             return false;
@@ -146,9 +150,9 @@ impl Store {
         let (state, bytes) = (&mut *self.state.lock(), end - start + wide(rows.len()));
         state.index.grow(first.segment, bytes);
         state.report.written_bytes += bytes;
-        for (block, position, offset) in placed {
+        for (block, position, offset) in appended {
             let summary =
-                claim(state, block).map(|lives| Summary::new(&block.record, offset, lives));
+                claim(state, block).map(|credits| Summary::new(&block.record, offset, credits));
             if summary.is_none() {
                 state.erasures.insert(position, block.record.key);
             }
@@ -158,7 +162,7 @@ impl Store {
     }
 
     /// Reclaims the oldest segments until `bytes` fit, with a segment to spare for the blocks that the next reclamation keeps.
-    fn make_room(&self, writer: &mut Writer, bytes: u64, now_unix_ms: u64) {
+    fn reclaim(&self, writer: &mut Writer, bytes: u64, now_unix_ms: u64) {
         loop {
             let state = self.state.lock();
             let spare = state.report.limit_bytes.saturating_sub(state.index.bytes);
@@ -169,14 +173,14 @@ impl Store {
             let mut used = state.index.blocks_of(oldest);
             drop(state);
             writer.open.take_if(|(next, _)| next.segment == oldest);
-            used.retain(|(_, row)| row.lives > 0 && now_unix_ms < row.expires_unix_ms);
+            used.retain(|(_, row)| row.credits > 0 && now_unix_ms < row.expires_unix_ms);
             self.keep(writer, &used, spare);
             let evicted = self.retire(writer, oldest);
             self.state.lock().report.evicted += evicted;
         }
     }
 
-    /// Copies blocks to the open segment, as far as the allowance and the spare bytes go.
+    /// Copies blocks to the open segment until the allowance or the spare bytes run out.
     fn keep(&self, writer: &mut Writer, blocks: &[(Position, Summary)], mut spare_bytes: u64) {
         for (position, summary) in blocks {
             let bytes = u64::from(summary.length) + wide(ROW_BYTES + 2 * HEADER_BYTES);
@@ -195,7 +199,7 @@ impl Store {
                 |state, _| {
                     let moved = state.index.take(*position)?;
                     state.erasures.insert(*position, moved.key);
-                    Some(moved.lives.saturating_sub(1))
+                    Some(moved.credits.saturating_sub(1))
                 },
             );
             if !is_written {
@@ -204,7 +208,7 @@ impl Store {
         }
     }
 
-    /// Removes a segment for good, and returns how many blocks it had.
+    /// Removes a segment permanently, and returns how many blocks it had.
     pub(super) fn retire(&self, writer: &mut Writer, segment: u32) -> u64 {
         writer.open.take_if(|(next, _)| next.segment == segment);
         writer.unsynced.remove(&segment);
@@ -228,7 +232,7 @@ impl Store {
                     .retain(|at, _| at.segment != segment);
             }
             Err(error) if writer.unremoved.insert(segment) => {
-                self.note_error("failed to remove a segment", &error);
+                self.record_error("failed to remove a segment", &error);
             }
             Err(_) => {}
         }
@@ -237,7 +241,7 @@ impl Store {
 
     fn sync_oldest(&self, writer: &mut Writer) {
         if let Some(segment) = writer.unsynced.pop_first() {
-            self.note_sync(writer, segment, self.sync(segment));
+            self.record_sync(writer, segment, self.sync(segment));
         }
     }
 
@@ -254,7 +258,7 @@ impl Store {
         writer.unsynced.remove(&segment);
         // It may have been reclaimed meanwhile.
         if self.state.lock().index.segments.contains_key(&segment) {
-            self.note_sync(writer, segment, outcome);
+            self.record_sync(writer, segment, outcome);
         }
     }
 
@@ -265,7 +269,7 @@ impl Store {
             .try_for_each(|file| self.storage.sync(&file.name()))
     }
 
-    fn note_sync(&self, writer: &mut Writer, segment: u32, outcome: io::Result<()>) {
+    fn record_sync(&self, writer: &mut Writer, segment: u32, outcome: io::Result<()>) {
         match outcome {
             Ok(()) => writer.errors = 0,
             Err(error) => self.recover(writer, segment, &error),
@@ -274,7 +278,7 @@ impl Store {
 
     /// Retires a segment after an I/O error. A full disk lowers the budget; repeated errors fail the store.
     fn recover(&self, writer: &mut Writer, segment: u32, error: &io::Error) {
-        self.note_error("a write to disk failed; discarding its segment", error);
+        self.record_error("a write to disk failed; discarding its segment", error);
         let lost = self.retire(writer, segment);
         writer.errors += 1;
         let state = &mut *self.state.lock();
@@ -285,9 +289,9 @@ impl Store {
         ) {
             state.report.limit_bytes = state.report.limit_bytes.min(state.index.bytes);
         }
-        let is_hopeless =
+        let is_unusable =
             writer.errors >= ERRORS_MAX || state.report.limit_bytes < 4 * writer.segment_bytes;
-        if is_hopeless && state.report.status == Status::Ready {
+        if is_unusable && state.report.status == Status::Ready {
             tracing::error!(%error, "the disk cannot be written; new blocks are cached in memory only");
             state.report.status = Status::Failed;
             let keys: Vec<BlockKey> = state.queued.keys().copied().collect();
@@ -296,8 +300,8 @@ impl Store {
         }
     }
 
-    pub(super) fn note_error(&self, what: &str, error: &io::Error) {
-        tracing::warn!(%error, "{what}");
+    pub(super) fn record_error(&self, message: &str, error: &io::Error) {
+        tracing::warn!(%error, "{message}");
         let report = &mut self.state.lock().report;
         report.write_errors += 1;
         report.last_error = Some(error.to_string());
@@ -393,7 +397,7 @@ impl Store {
         let status = self.state.lock().report.status;
         match status {
             // The budget can be lower than at the last start.
-            Status::Ready => self.make_room(writer, 0, now_unix_ms),
+            Status::Ready => self.reclaim(writer, 0, now_unix_ms),
             Status::Failed if writer.probe_at_unix_ms <= now_unix_ms => {
                 writer.probe_at_unix_ms = now_unix_ms + PROBE_EVERY_MS;
                 self.probe(writer);

@@ -49,7 +49,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What the directory would list.
+/// The blocks that the directory would list.
 #[derive(Debug, Default)]
 struct Listed(Mutex<BTreeSet<BlockKey>>);
 

@@ -23,12 +23,12 @@ use crate::service::Catalogue;
 use crate::task::Tasks;
 use crate::task::document::Writer;
 use crate::webhook::Webhooks;
-use crate::workflow::Shelf;
+use crate::workflow::WorkflowStore;
 
 /// The state behind the routes of the business services; cheap to clone.
 #[derive(Clone)]
 pub struct BusinessState {
-    /// The inference path.
+    /// The inference pipeline.
     pub processor: Processor,
     /// Work that outlives its request.
     pub tasks: Tasks,
@@ -63,7 +63,7 @@ impl BusinessState {
     }
 
     /// The stored workflow definitions.
-    fn workflows(&self) -> Shelf {
-        Shelf::new(self.tasks.clone())
+    fn workflows(&self) -> WorkflowStore {
+        WorkflowStore::new(self.tasks.clone())
     }
 }

@@ -41,37 +41,37 @@ use utoipa::ToSchema;
 use self::delivery::{DELIVERY, DeliveryOrder, DeliveryWorker, Recipient, RetryState};
 use self::registry::{Registered, Registry, TaskEvent};
 use crate::task::{
-    Card, FileCard, LOOK_EVERY, Listener, NewTask, RUNNING_SERVICE_MAX, Status, TaskError, TaskId,
-    Tasks, TasksPlan, Wanted, Work,
+    FileRecord, Listener, NewTask, POLL_INTERVAL, RUNNING_SERVICE_MAX, Status, TaskError,
+    TaskFilter, TaskId, TaskRecord, Tasks, TasksPlan, Work,
 };
 
-/// What registered webhooks and messages to configured targets are kept under.
+/// The name of the store for registered webhooks and for messages to configured targets.
 const STORE: &str = "webhooks";
-/// What messages to registered webhooks are kept under.
+/// The name of the store for messages to registered webhooks.
 const STORE_REGISTERED: &str = "webhooks_registered";
-/// The part of a node's room for entries that the deliveries of a store count with, as a divisor: they are small.
+/// The deliveries of a store are budgeted a node's entry capacity divided by this, because they are small.
 const ENTRIES_PART: u64 = 8;
-/// Deliveries of a service that may wait behind those that are tried: an hour's, where a task ends every two seconds. With all of them its
-/// board takes a third of what an entry may be.
-const FURTHER_MAX: usize = 2_048;
-/// What deliveries count as among each other: they go out in the order in which their time comes.
+/// The length of a service's overflow queue of deliveries: an hour's worth if a task ends every two seconds. A full index then
+/// takes a third of the maximum entry size.
+const OVERFLOW_MAX: usize = 2_048;
+/// The priority of all deliveries, so that they are sent in the order in which they become due.
 const PRIORITY: u8 = 3;
-/// Deliveries of a service that are told: the newest.
-const TOLD_MAX: usize = 50;
+/// The number of a service's newest deliveries that a report lists.
+const REPORTED_MAX: usize = 50;
 
-/// Counter: ends of tasks that nobody was told of, because too many deliveries wait. Labels: `service`.
+/// Counter: task notifications dropped because the delivery queue was full. Labels: `service`.
 const LOST: &str = "ultrakv_webhooks_lost_total";
 
-/// Who is told of which service's tasks. Cheap to clone; clones share.
+/// Sends the webhook notifications of all services. Cheap to clone; clones share state.
 #[derive(Clone)]
 pub struct Webhooks {
     /// Messages to configured targets.
     to_targets: Tasks,
     /// Messages to registered webhooks.
     to_registered: Tasks,
-    /// Targets that the settings have told, by service.
+    /// The targets from the settings, by service.
     targets: Arc<BTreeMap<String, String>>,
-    /// Whom callers have told.
+    /// The webhooks that callers have registered.
     registry: Registry,
 }
 
@@ -134,7 +134,7 @@ struct DeliveryReport {
 }
 
 impl Webhooks {
-    /// Makes ready to tell of tasks; nothing where the settings name nobody to tell, nor a server whose URLs callers may register.
+    /// Starts webhook delivery. Returns `None` if the settings name no webhook target and no server whose URLs callers may register.
     ///
     /// # Errors
     /// When an actor of the stores does not start.
@@ -153,21 +153,22 @@ impl Webhooks {
             return Ok(None);
         }
         let registry = Registry::new(cluster, node.clock());
-        let around = (node.clock().clone(), node.entropy().clone());
-        // Without the audit log: a node that stops waits until nobody has it any more.
+        let environment = (node.clock().clone(), node.entropy().clone());
+        // Without the audit log, because a stopping node waits until all handles of that log are dropped.
         let access = access.clone().told(Audit::default());
-        let doors = (outbound.clone(), access);
-        let worker: Arc<dyn Work> = Arc::new(DeliveryWorker::new(doors, registry.clone(), around));
+        let clients = (outbound.clone(), access);
+        let worker: Arc<dyn Work> =
+            Arc::new(DeliveryWorker::new(clients, registry.clone(), environment));
         let plan = |store| TasksPlan {
             cluster: cluster.clone(),
             store,
             works: vec![Arc::clone(&worker)],
             listener: None,
             entry_bytes_max: settings.cache.entry_bytes_max / ENTRIES_PART,
-            // Each service has its own places, so that receivers that keep us waiting hold up no other's messages.
+            // Each service has its own capacity, so that slow receivers do not delay other services' messages.
             running_max: RUNNING_SERVICE_MAX.saturating_mul(settings.services.len()),
-            further_max: FURTHER_MAX,
-            look_every: LOOK_EVERY,
+            further_max: OVERFLOW_MAX,
+            look_every: POLL_INTERVAL,
             node_id: cluster.node_id(),
         };
         Ok(Some(Self {
@@ -178,34 +179,34 @@ impl Webhooks {
         }))
     }
 
-    /// Has other nodes go on with what this one sends. For a node that is about to stop.
+    /// Hands this node's deliveries over to other nodes. For a node that is about to stop.
     pub async fn leave(&self, deadline: Deadline) {
         let (targets, registered) = (&self.to_targets, &self.to_registered);
         futures::join!(targets.leave(deadline), registered.leave(deadline));
     }
 
-    /// Tells of something that was done within its request, as of a task that has ended well.
+    /// Reports work that was done within its request as a completed task.
     ///
     /// # Errors
-    /// When the cluster does not answer for its entries.
+    /// If the entry store is unavailable.
     pub(crate) async fn done(
         &self,
         service: &str,
         (id, kind): (TaskId, &str),
         deadline: Deadline,
     ) -> Result<(), TaskError> {
-        let mut card = Card::new(kind, String::new());
-        card.id = id;
-        card.status = Status::Completed;
-        card.created_ms = self.to_targets.now_ms();
-        card.ended_ms = Some(card.created_ms);
-        self.ended(service, &card, deadline).await
+        let mut record = TaskRecord::new(kind, String::new());
+        record.id = id;
+        record.status = Status::Completed;
+        record.created_ms = self.to_targets.now_ms();
+        record.ended_ms = Some(record.created_ms);
+        self.ended(service, &record, deadline).await
     }
 
-    /// What became of the messages of every service.
+    /// Returns the delivery status of every service that has a webhook.
     ///
     /// # Errors
-    /// When the cluster does not answer for its entries.
+    /// If the entry store is unavailable.
     pub(crate) async fn reports(
         &self,
         deadline: Deadline,
@@ -242,19 +243,19 @@ impl WebhookReport {
         self.waiting += waiting;
         self.delivered += totals.completed;
         self.failed += totals.failed + totals.cancelled;
-        let wanted = Wanted {
-            limit: TOLD_MAX,
-            ..Wanted::default()
+        let wanted = TaskFilter {
+            limit: REPORTED_MAX,
+            ..TaskFilter::default()
         };
         let found = store.list(&self.service, &wanted, deadline).await?;
-        for card in &found.cards {
-            let saved = store.saved(&self.service, card, deadline).await?;
+        for record in &found.cards {
+            let saved = store.saved(&self.service, record, deadline).await?;
             let tried = RetryState::read(saved.as_deref());
-            self.deliveries.push(DeliveryReport::new(card, &tried));
+            self.deliveries.push(DeliveryReport::new(record, &tried));
         }
-        // Names are in the order of time.
+        // Ids sort by time.
         self.deliveries.sort_by(|one, other| other.id.cmp(&one.id));
-        self.deliveries.truncate(TOLD_MAX);
+        self.deliveries.truncate(REPORTED_MAX);
         Ok(())
     }
 }
@@ -272,18 +273,18 @@ impl From<&Registered> for RegisteredReport {
 }
 
 impl DeliveryReport {
-    fn new(card: &Card, tried: &RetryState) -> Self {
-        let about = |name: &str| card.about.get(name).and_then(Value::as_str);
+    fn new(record: &TaskRecord, tried: &RetryState) -> Self {
+        let about = |name: &str| record.about.get(name).and_then(Value::as_str);
         let refused = tried.last_error.clone();
-        let next_ms = tried.next_ms.filter(|_| card.status == Status::Queued);
+        let next_ms = tried.next_ms.filter(|_| record.status == Status::Queued);
         Self {
-            id: card.id.to_string(),
+            id: record.id.to_string(),
             webhook_id: about("webhook_id").map(str::to_owned),
             event: about("event").unwrap_or_default().to_owned(),
-            status: card.status.name(),
-            attempts: tried.attempts + u32::from(card.status == Status::Completed),
+            status: record.status.name(),
+            attempts: tried.attempts + u32::from(record.status == Status::Completed),
             next_attempt_at: next_ms.map(instant),
-            last_error: refused.or_else(|| Some(card.error.as_ref()?.detail.clone())),
+            last_error: refused.or_else(|| Some(record.error.as_ref()?.detail.clone())),
         }
     }
 }
@@ -292,23 +293,23 @@ impl Listener for Webhooks {
     fn ended<'a>(
         &'a self,
         service: &'a str,
-        card: &'a Card,
+        record: &'a TaskRecord,
         deadline: Deadline,
     ) -> BoxFuture<'a, Result<(), TaskError>> {
         async move {
-            let (event, body) = event(service, card);
+            let (event, body) = event(service, record);
             if let Some(target) = self.targets.get(service) {
-                let to = (card.id, Recipient::Target(target.clone()));
-                let told = self.deliver(service, to, (event, &body), deadline);
-                told.await?;
+                let to = (record.id, Recipient::Target(target.clone()));
+                let queued = self.deliver(service, to, (event, &body), deadline);
+                queued.await?;
             }
             for registered in self.registry.of(service, deadline).await? {
                 if registered.events.contains(&event) {
-                    let ended_ms = card.ended_ms.unwrap_or(card.created_ms);
-                    let id = TaskId::joined(ended_ms, [card.id, registered.id]);
+                    let ended_ms = record.ended_ms.unwrap_or(record.created_ms);
+                    let id = TaskId::joined(ended_ms, [record.id, registered.id]);
                     let to = (id, Recipient::Webhook(registered.id));
-                    let told = self.deliver(service, to, (event, &body), deadline);
-                    told.await?;
+                    let queued = self.deliver(service, to, (event, &body), deadline);
+                    queued.await?;
                 }
             }
             Ok(())
@@ -318,7 +319,7 @@ impl Listener for Webhooks {
 }
 
 impl Webhooks {
-    /// Has a message sent, whose name is always the same for this recipient.
+    /// Queues a message. Its id is always the same for this event and recipient.
     async fn deliver(
         &self,
         service: &str,
@@ -355,23 +356,24 @@ impl Webhooks {
     }
 }
 
-/// What a task's end is called, and what is said of it: enough to ask for the rest, and nothing that a caller or the model wrote.
-fn event(service: &str, card: &Card) -> (TaskEvent, String) {
-    let event = TaskEvent::of(card.status);
-    let file = |file: &FileCard| json!({ "media_type": file.media_type, "size": file.bytes() });
-    let files: Vec<Value> = card.files.iter().map(file).collect();
-    let ended_at = card.ended_ms.map(instant);
+/// Returns the event type and message body for a task's end. The body has enough to fetch the rest, and no text from a caller or
+/// the model.
+fn event(service: &str, record: &TaskRecord) -> (TaskEvent, String) {
+    let event = TaskEvent::of(record.status);
+    let file = |file: &FileRecord| json!({ "media_type": file.media_type, "size": file.bytes() });
+    let files: Vec<Value> = record.files.iter().map(file).collect();
+    let ended_at = record.ended_ms.map(instant);
     let body = json!({
         "type": event,
         "timestamp": ended_at,
         "data": {
             "service": service,
-            "task_id": card.id,
-            "kind": card.kind,
-            "status": card.status.name(),
-            "created_at": instant(card.created_ms),
+            "task_id": record.id,
+            "kind": record.kind,
+            "status": record.status.name(),
+            "created_at": instant(record.created_ms),
             "completed_at": ended_at,
-            "error": card.error.as_ref().map(|error| &error.code),
+            "error": record.error.as_ref().map(|error| &error.code),
             "files": files,
         },
     });
@@ -390,15 +392,15 @@ mod tests {
     use crate::task::Fault;
 
     #[test]
-    fn a_message_says_what_ended_and_nothing_that_somebody_wrote() {
-        let mut card = Card::new("document", "a secret prompt".to_owned());
-        card.about = json!({ "title": "a secret title" });
-        card.area = "a secret area".to_owned();
-        card.result = json!({ "excerpt": "a secret text" });
-        card.error = Some(Fault::new("deadline", "a secret detail", "ask for less"));
-        card.status = Status::Failed;
-        card.ended_ms = Some(1_766_102_400_000);
-        let (event, body) = event("bul", &card);
+    fn message_identifies_the_task_and_contains_no_user_text() {
+        let mut record = TaskRecord::new("document", "a secret prompt".to_owned());
+        record.about = json!({ "title": "a secret title" });
+        record.area = "a secret area".to_owned();
+        record.result = json!({ "excerpt": "a secret text" });
+        record.error = Some(Fault::new("deadline", "a secret detail", "ask for less"));
+        record.status = Status::Failed;
+        record.ended_ms = Some(1_766_102_400_000);
+        let (event, body) = event("bul", &record);
         assert!(!body.contains("secret"), "{body}");
         let body: Value = serde_json::from_str(&body).expect("JSON");
         assert_eq!(
@@ -406,7 +408,7 @@ mod tests {
             (TaskEvent::Failed, &json!("task.failed"))
         );
         assert_eq!(body["timestamp"], "2025-12-19T00:00:00.000Z");
-        assert_eq!(body["data"]["task_id"], card.id.to_string());
+        assert_eq!(body["data"]["task_id"], record.id.to_string());
         assert_eq!(body["data"]["error"], "deadline");
     }
 }

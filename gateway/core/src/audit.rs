@@ -16,17 +16,20 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use ultrakv_config::AuditSettings;
 
-/// Lines that wait for the disk.
+// Earlier names, which released programs use.
+pub use self::AuditWriter as Writing;
+
+/// The limit on lines queued for the file.
 const WAITING_MAX: usize = 4_096;
-/// Lines a second that go into the log, where no file is named.
+/// The limit on lines per second written to the node's log, if no file is configured.
 const LOGGED_MAX: u32 = 100;
-/// How long a stopping node waits for them.
-const END_WITHIN: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for queued lines to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Counter of records that did not reach the database. Labels: `kind`.
 pub const DATABASE_LOST: &str = "ultrakv_database_lost_total";
 
-/// One line.
+/// One line of the audit log.
 #[derive(Debug, Serialize)]
 pub(crate) struct Record<'r> {
     /// Milliseconds since 1970.
@@ -36,38 +39,38 @@ pub(crate) struct Record<'r> {
     /// The stable code of the problem, where there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) code: Option<&'static str>,
-    /// Whom the request proved; none where it proved nobody.
+    /// The authenticated identity, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) who: Option<&'r str>,
-    /// The service that it was for.
+    /// The service that the request was for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) service: Option<&'r str>,
-    /// Where it came from.
+    /// The client's address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) from: Option<String>,
-    /// The door.
+    /// The listener's name.
     pub(crate) door: &'static str,
-    /// What was asked for: the method and the route's pattern.
+    /// The request's method.
     pub(crate) method: &'static str,
-    /// See `method`.
+    /// The route's pattern.
     pub(crate) route: &'r str,
-    /// The answer's status.
+    /// The response's status code.
     pub(crate) status: u16,
-    /// The request's id, as in its answer and in the log.
+    /// The request's id, as in its response and in the node's log.
     pub(crate) request_id: &'r str,
 }
 
-/// Where lines go. Cheap to clone.
+/// A handle to the audit log. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Audit {
-    /// None: into the log.
+    /// The queue of the file writer. Without one, lines go to the node's log.
     file: Option<mpsc::Sender<Vec<u8>>>,
     /// Receives a copy of each line.
     database: Option<mpsc::Sender<String>>,
     recent: Arc<Recent>,
 }
 
-/// The present second, and how many lines the log got in it.
+/// The current second, and the number of lines logged in it.
 #[derive(Debug, Default)]
 struct Recent {
     second: AtomicU64,
@@ -75,8 +78,8 @@ struct Recent {
 }
 
 impl Recent {
-    /// Whether the log bears one more: whoever is refused ten thousand times a second must not fill it.
-    fn has_room(&self, second: u64) -> bool {
+    /// Counts a line and returns whether it is within the rate limit, which keeps a flood of refusals from filling the log.
+    fn try_admit(&self, second: u64) -> bool {
         if self.second.swap(second, Ordering::Relaxed) != second {
             self.lines.store(0, Ordering::Relaxed);
         }
@@ -84,19 +87,19 @@ impl Recent {
     }
 }
 
-/// The task that writes them.
+/// The task that writes audit lines to the file.
 #[derive(Debug)]
-pub struct Writing(JoinHandle<()>);
+pub struct AuditWriter(JoinHandle<()>);
 
 impl Audit {
-    /// Opens the file that the settings name; none is the log.
+    /// Opens the configured audit file. Without one, lines go to the node's log.
     ///
     /// # Errors
-    /// What the system says.
+    /// If the file cannot be opened.
     ///
     /// # Panics
     /// Outside a tokio runtime.
-    pub fn open(settings: &AuditSettings) -> io::Result<(Self, Option<Writing>)> {
+    pub fn open(settings: &AuditSettings) -> io::Result<(Self, Option<AuditWriter>)> {
         let Some(path) = &settings.file else {
             return Ok((Self::default(), None));
         };
@@ -114,7 +117,7 @@ impl Audit {
             file: Some(lines),
             ..Self::default()
         };
-        Ok((audit, Some(Writing(writing))))
+        Ok((audit, Some(AuditWriter(writing))))
     }
 
     /// Returns a queue that receives a copy of each line, also from clones made afterwards. Lines beyond `waiting_max` are
@@ -125,8 +128,8 @@ impl Audit {
         waiting
     }
 
-    /// Says it.
-    pub(crate) fn say(&self, record: &Record<'_>) {
+    /// Writes a record without blocking.
+    pub(crate) fn write(&self, record: &Record<'_>) {
         let Ok(mut line) = serde_json::to_vec(record) else {
             return;
         };
@@ -137,7 +140,7 @@ impl Audit {
             }
         }
         let Some(file) = &self.file else {
-            if self.recent.has_room(record.at_unix_ms / 1_000) {
+            if self.recent.try_admit(record.at_unix_ms / 1_000) {
                 let line = String::from_utf8_lossy(&line);
                 tracing::info!(target: "ultrakv_audit", "{line}");
             } else {
@@ -152,16 +155,16 @@ impl Audit {
     }
 }
 
-impl Writing {
-    /// Waits a while until every [`Audit`] is gone and its lines are written.
+impl AuditWriter {
+    /// Waits briefly until every [`Audit`] has been dropped and its lines are written.
     pub async fn end(self) {
-        if tokio::time::timeout(END_WITHIN, self.0).await.is_err() {
+        if tokio::time::timeout(FLUSH_TIMEOUT, self.0).await.is_err() {
             tracing::warn!("the last lines of the audit log may be missing");
         }
     }
 }
 
-/// A file that is put aside when it is full, and the oldest one put aside thrown away.
+/// A file that is rotated when it is full. The oldest rotated file is deleted.
 struct Rotated {
     path: PathBuf,
     file: File,
@@ -195,19 +198,19 @@ impl Rotated {
 
     /// `audit.log` becomes `audit.log.1`, that one `audit.log.2`, and so on.
     fn rotate(&mut self) -> io::Result<()> {
-        let aside = |number: u32| {
+        let rotated_path = |number: u32| {
             let mut name = self.path.clone().into_os_string();
             name.push(format!(".{number}"));
             PathBuf::from(name)
         };
-        let put_aside = self.files_max.saturating_sub(1);
-        for number in (1..put_aside).rev() {
-            rename(&aside(number), &aside(number + 1))?;
+        let rotated_max = self.files_max.saturating_sub(1);
+        for number in (1..rotated_max).rev() {
+            rename(&rotated_path(number), &rotated_path(number + 1))?;
         }
-        if put_aside == 0 {
+        if rotated_max == 0 {
             fs::remove_file(&self.path)?;
         } else {
-            rename(&self.path, &aside(1))?;
+            rename(&self.path, &rotated_path(1))?;
         }
         self.file = append(&self.path)?;
         self.bytes = 0;
@@ -220,7 +223,7 @@ fn append(path: &Path) -> io::Result<File> {
     options.create(true).append(true).mode(0o600).open(path)
 }
 
-/// Renames what is there.
+/// Renames a file, if it exists.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
     match fs::rename(from, to) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -233,15 +236,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_gets_so_many_lines_a_second() {
+    fn log_output_is_rate_limited() {
         let recent = Recent::default();
-        let logged = (0..200).filter(|_| recent.has_room(7)).count();
+        let logged = (0..200).filter(|_| recent.try_admit(7)).count();
         assert_eq!(u32::try_from(logged), Ok(LOGGED_MAX));
-        assert!(recent.has_room(8));
+        assert!(recent.try_admit(8));
     }
 
     #[test]
-    fn a_full_file_is_put_aside_and_the_oldest_goes() {
+    fn full_file_is_rotated_and_the_oldest_is_deleted() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("audit.log");
         let mut file = Rotated::open(path.clone(), 10, 3).expect("a file");

@@ -6,21 +6,21 @@
 //! service's name and a [`Verb`].
 
 mod access;
+pub mod attempts;
 pub mod browser;
 mod credential;
+mod credential_ref;
 mod identity;
 pub(crate) mod jwt;
 pub mod login;
+mod network;
 mod open;
-mod place;
-mod proof;
 mod quota;
 mod registry;
 mod scope;
 pub mod session;
 pub(crate) mod signature;
 pub mod tokens;
-pub mod tries;
 pub mod users;
 
 use std::net::IpAddr;
@@ -37,40 +37,46 @@ use crate::problem::Problem;
 use crate::server::Peer;
 
 pub(crate) use self::access::CredentialSources;
-pub use self::access::{Access, Asked};
+pub use self::access::{Access, AccessRequest};
 pub use self::credential::API_KEY;
 pub use self::credential::is_for_us;
+pub use self::credential_ref::CredentialRef;
 pub use self::identity::Identity;
 pub use self::jwt::KeysError;
+pub use self::network::ClientAddress;
+pub use self::network::{NetworkPolicy, ServiceNetworks};
 pub use self::open::AuthError;
-pub use self::place::ClientAddress;
-pub use self::place::{Places, ServiceNetworks};
-pub use self::proof::Proof;
 pub use self::quota::{Measure, Payer, Quota};
 pub use self::registry::Registry;
-pub use self::scope::{Scope, ScopeError, Scopes, Verb, Word};
+pub use self::scope::{Scope, ScopeError, ScopeItem, Scopes, Verb};
 pub use self::signature::SignerFileError;
 
-/// The header that names the service, where a token or a door leaves a choice.
+// Earlier names, which released programs use.
+pub use self::{
+    AccessRequest as Asked, CredentialRef as Proof, ListenerKind as Door, NetworkPolicy as Places,
+    ScopeItem as Word, attempts as tries,
+};
+
+/// The header that selects the service, if the token and the listener allow several.
 pub const SERVICE: HeaderName = HeaderName::from_static("x-ultrakv-service");
 
-/// The service on whose behalf a request is made, and who makes it.
+/// An authenticated caller, and the service on whose behalf it makes a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     /// A name from `services` in the settings.
     pub service: String,
-    /// Whom to count and to name in logs.
+    /// The identity used in rate limits and logs.
     pub identity: Identity,
-    /// Where they are; none for the service itself.
+    /// The client's address; `None` for the service itself.
     pub address: Option<IpAddr>,
-    /// What their proof allows, and how much; that it allows this request was looked at.
+    /// The credential's scopes and quotas. They have already been checked for this request.
     pub scopes: Arc<Scopes>,
-    /// The proof, for what goes on in their name.
-    pub proof: Proof,
+    /// A reference to the credential, for work that continues after the request.
+    pub proof: CredentialRef,
 }
 
 impl Caller {
-    /// The service itself, for work that goes on after the request that asked for it.
+    /// The service itself as a caller, for work that continues after its request.
     #[must_use]
     pub fn itself(service: &str) -> Self {
         Self {
@@ -78,14 +84,14 @@ impl Caller {
             identity: Identity::service(service),
             address: None,
             scopes: Arc::new(Scopes::whole(service)),
-            proof: Proof::Unending,
+            proof: CredentialRef::Unending,
         }
     }
 
-    /// Holds a request that one service passes on to another to what the caller may do there.
+    /// Checks the caller's scopes for a request that one service forwards to another.
     ///
     /// # Errors
-    /// 403 where the proof was good for the first service only, or for reading only.
+    /// 403 if the credential is valid only for the first service, or only for reading.
     pub fn check_service(&self, service: &str, verb: Verb) -> Result<(), Problem> {
         access::allowed(&self.scopes, service, verb)
     }
@@ -100,19 +106,19 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     }
 }
 
-/// Which of the node's doors a request came through.
+/// The listener that a request arrived on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Door {
-    /// The main HTTP door: services and clients.
+pub enum ListenerKind {
+    /// The main HTTP listener, for services and clients.
     Http,
-    /// The admin door: operators.
+    /// The admin listener, for operators.
     Admin,
-    /// The own door of the service of that name: its clients.
+    /// The dedicated listener of the named service.
     Service(&'static str),
 }
 
-impl Door {
-    /// The door's name in logs, metrics and errors.
+impl ListenerKind {
+    /// The listener's name in logs, metrics and errors.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -138,8 +144,8 @@ impl Door {
         }
     }
 
-    /// Whether `path` answers without a token and however busy the door is: what a probe, or a person with a browser, needs
-    /// before they have a token. Figures, names and data are not among it.
+    /// Whether `path` is served without a token and regardless of load. These are the probes and documentation pages, which expose
+    /// no statistics, names or data.
     #[must_use]
     pub(crate) fn is_public(self, path: &str) -> bool {
         const PAGE: &str = "/docs";
@@ -161,13 +167,13 @@ impl Door {
         page || PAGES.contains(&path) || probes.contains(&path)
     }
 
-    /// Whether a request for `path` must prove who sends it. Signing in is how one gets a proof.
+    /// Whether a request for `path` needs a credential. Login does not, since it issues one.
     #[must_use]
-    pub(crate) fn asks_proof(self, path: &str) -> bool {
+    pub(crate) fn requires_credential(self, path: &str) -> bool {
         !self.is_public(path) && (self == Self::Admin || path != login::PATH)
     }
 
-    /// The one service that the door is for; none where callers name theirs.
+    /// The only service of this listener; `None` if callers select theirs.
     pub(crate) const fn service(self) -> Option<&'static str> {
         match self {
             Self::Http => None,
@@ -176,25 +182,26 @@ impl Door {
         }
     }
 
-    /// What a request does to the service that it is for.
+    /// Classifies a request as a read or a write.
     pub(crate) fn verb(self, method: &Method, path: &str) -> Verb {
-        /// Questions that are too long for a target, and holding what was read.
+        /// Routes that count as reads with any method: queries too long for a URL, and leases.
         const READING: [&str; 3] = ["/v1/kv/get", "/v1/kv/exists", "/v1/kv/leases/"];
-        let asks = self != Self::Admin && READING.iter().any(|route| path.starts_with(route));
-        if asks || matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) {
+        let is_read_route =
+            self != Self::Admin && READING.iter().any(|route| path.starts_with(route));
+        if is_read_route || matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS) {
             Verb::Read
         } else {
             Verb::Write
         }
     }
 
-    /// Whether what was asked is written down however it ended: signing in, whatever changes the node or takes things away, and who is to
-    /// be told of tasks. Refusals always are.
+    /// Whether a request is audited regardless of its outcome: logins, admin writes, clearing the cache, and changes to webhooks.
+    /// Refusals are always audited.
     pub(crate) fn is_audited(self, method: &Method, path: &str) -> bool {
         match self {
             Self::Admin => self.verb(method, path) == Verb::Write,
             Self::Http | Self::Service(_) => {
-                // Services' doors have them at the shorter path too.
+                // Service listeners also serve webhooks at the shorter path.
                 let webhooks = path.strip_prefix("/api/v1").unwrap_or(path);
                 let rest = webhooks.strip_prefix("/webhooks");
                 let is_webhook = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
@@ -205,16 +212,16 @@ impl Door {
     }
 }
 
-/// What the layer of one door needs to know.
+/// The authentication layer of one listener.
 #[derive(Debug, Clone)]
 pub(crate) struct Guard {
-    pub(crate) door: Door,
+    pub(crate) listener: ListenerKind,
     pub(crate) access: Access,
 }
 
 impl Guard {
     /// Checks a request before its route. The response carries the caller and its address, for the audit log.
-    pub(crate) async fn hold<F: Future<Output = Response>>(
+    pub(crate) async fn handle<F: Future<Output = Response>>(
         &self,
         request: Request,
         next: impl FnOnce(Request) -> F,
@@ -239,39 +246,40 @@ impl Guard {
         response
     }
 
-    /// Finds out where the request comes from and, unless the route is public, who sends it; gives its body back to be read on.
+    /// Determines the client's address and, unless the route is public, the caller. Returns the body for the handler to read.
     async fn admit(&self, parts: &mut Parts, body: Body) -> Result<Body, Problem> {
-        let places = self.access.places(self.door);
+        let policy = self.access.network_policies(self.listener);
         if self.access.is_open() {
-            browser::check(parts, &places.origins)?;
+            browser::check(parts, &policy.origins)?;
         }
         let Some(Peer(peer)) = parts.extensions.get::<Peer>() else {
             return Err(Problem::internal("peer_unknown"));
         };
-        let address = places.client(peer.ip(), &parts.headers)?;
+        let address = policy.client(peer.ip(), &parts.headers)?;
         parts.extensions.insert(address);
-        // As the networks of a door do, those of its only service hold for probes and pages too.
-        if let Door::Service(service) = self.door {
+        // Like the listener's own allow and deny lists, those of its service also apply to probes and pages.
+        if let ListenerKind::Service(service) = self.listener {
             self.access.check_place(service, address.0)?;
         }
         let path = parts.uri.path();
-        if !self.door.asks_proof(path) {
+        if !self.listener.requires_credential(path) {
             return Ok(body);
         }
-        let asked = Asked {
-            verb: self.door.verb(&parts.method, path),
+        let access_request = AccessRequest {
+            verb: self.listener.verb(&parts.method, path),
             headers: &parts.headers,
             address: address.0,
         };
-        if self.access.is_open() || !signature::is_one(&parts.headers) {
-            let token = credential::token(asked.headers).ok().flatten();
+        if self.access.is_open() || !signature::is_signed(&parts.headers) {
+            let token = credential::token(access_request.headers).ok().flatten();
             self.access.await_key(token).await;
-            let caller = self.access.caller(self.door, asked)?;
+            let caller = self.access.caller(self.listener, access_request)?;
             parts.extensions.insert(caller);
             return Ok(body);
         }
         let target = (&parts.method, &parts.uri);
-        let (caller, digest) = Box::pin(self.access.signer(self.door, asked, target)).await?;
+        let (caller, digest) =
+            Box::pin(self.access.signer(self.listener, access_request, target)).await?;
         parts.extensions.insert(caller);
         Ok(Body::new(signature::SignedBody::new(body, digest)))
     }

@@ -20,10 +20,13 @@ use ultrakv_actors::clock::Clock;
 use self::meters::Meters;
 pub use self::trace::{TRACEPARENT, onward};
 use crate::audit::{Audit, Record};
-use crate::auth::{Caller, ClientAddress, Door};
+use crate::auth::{Caller, ClientAddress, ListenerKind};
 use crate::language::{self, Language};
 use crate::problem::{Problem, Shape};
 use crate::server::Peer;
+
+// Earlier names, which released programs use.
+pub use self::FromUpstream as Elsewhere;
 
 /// The header that carries a request's id, in both directions.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
@@ -43,13 +46,13 @@ const GENERATING_ROUTES: [&str; 5] = [
 /// The route of single entries.
 const ENTRY_ROUTE: &str = "/v1/kv/entries/{key}";
 
-/// The name of a request, from its client or made here.
+/// A request's id, sent by its client or generated here.
 #[derive(Debug, Clone)]
 pub struct RequestId(HeaderValue);
 
 impl RequestId {
-    /// The client's id when it is short and plain, else a new one. An odd id is replaced, not refused: it is a courtesy to
-    /// the client's own logs and no reason to fail.
+    /// Uses the client's id if it is short and plain, and otherwise generates one. An invalid id is not an error, since it only
+    /// serves the client's own logs.
     fn of(headers: &HeaderMap, clock: &Clock) -> Self {
         let plain = |value: &&HeaderValue| {
             let bytes = value.as_bytes();
@@ -57,13 +60,13 @@ impl RequestId {
             (1..=REQUEST_ID_CHARS_MAX).contains(&bytes.len()) && bytes.iter().all(allowed)
         };
         let sent = headers.get(REQUEST_ID).filter(plain).cloned();
-        let made = || {
+        let generate = || {
             let id = uuid::Builder::from_unix_timestamp_millis(clock.unix().0, &rand::random());
             let mut text = uuid::Uuid::encode_buffer();
             HeaderValue::from_str(id.as_uuid().hyphenated().encode_lower(&mut text)).ok()
         };
         Self(
-            sent.or_else(made)
+            sent.or_else(generate)
                 .unwrap_or_else(|| HeaderValue::from_static("unknown")),
         )
     }
@@ -84,13 +87,13 @@ impl<S: Send + Sync> FromRequestParts<S> for RequestId {
     }
 }
 
-/// Marks an answer that is another server's: what it refuses, this door has not refused.
+/// Marks a response as relayed from another server, so that its refusal is not attributed to this listener.
 #[derive(Debug, Clone, Copy)]
-pub struct Elsewhere;
+pub struct FromUpstream;
 
-/// What the edge of one door needs.
+/// The outermost layer of one listener.
 pub(crate) struct Edge {
-    door: Door,
+    listener: ListenerKind,
     clock: Clock,
     audit: Audit,
     meters: Meters,
@@ -100,28 +103,28 @@ tokio::task_local! {
     static IS_AUDITED: Cell<bool>;
 }
 
-/// Has the request that is being answered written down, for what its path does not show.
+/// Marks the current request for the audit log, for cases that its path does not show.
 pub fn audit_this() {
     let _no_request = IS_AUDITED.try_with(|is_audited| is_audited.set(true));
 }
 
-/// Whether the request that is being answered goes to the audit log even if it succeeds.
+/// Whether the current request goes to the audit log even if it succeeds.
 pub(crate) fn is_audited() -> bool {
     IS_AUDITED.try_with(Cell::get).unwrap_or(false)
 }
 
 impl Edge {
-    pub(crate) fn new(door: Door, clock: Clock, audit: Audit) -> Self {
+    pub(crate) fn new(listener: ListenerKind, clock: Clock, audit: Audit) -> Self {
         Self {
-            door,
+            listener,
             clock,
             audit,
             meters: Meters::default(),
         }
     }
 
-    /// Names a request, passes it on, and logs and counts its response.
-    pub(crate) async fn hold<F: Future<Output = Response>>(
+    /// Assigns a request its id, passes it on, and logs and counts its response.
+    pub(crate) async fn handle<F: Future<Output = Response>>(
         &self,
         mut request: Request,
         next: impl FnOnce(Request) -> F,
@@ -136,7 +139,9 @@ impl Edge {
         let route = matched.as_ref().map_or("unmatched", MatchedPath::as_str);
         let method = method_name(request.method());
         let generates = GENERATING_ROUTES.contains(&route);
-        let is_audited = self.door.is_audited(request.method(), request.uri().path());
+        let is_audited = self
+            .listener
+            .is_audited(request.method(), request.uri().path());
         request.extensions_mut().insert(id.clone());
         let peer = request
             .extensions()
@@ -144,7 +149,7 @@ impl Edge {
             .map(|Peer(address)| *address);
         let new_span = || {
             tracing::info_span!(
-                "request", door = self.door.name(), method, route = %route, request_id = id.as_str(),
+                "request", door = self.listener.name(), method, route = %route, request_id = id.as_str(),
                 trace_id = trace.id(), peer = peer.map(tracing::field::display),
             )
         };
@@ -152,27 +157,27 @@ impl Edge {
         let is_debugged = LevelFilter::current() >= LevelFilter::DEBUG;
         let span = (is_debugged || route != ENTRY_ROUTE).then(new_span);
 
-        let answer = pin!(next(request));
-        let answer = trace::within(trace, &id, answer);
-        let answer = IS_AUDITED.scope(Cell::new(is_audited), async {
-            (answer.await, IS_AUDITED.with(Cell::get))
+        let future = pin!(next(request));
+        let future = trace::within(trace, &id, future);
+        let future = IS_AUDITED.scope(Cell::new(is_audited), async {
+            (future.await, IS_AUDITED.with(Cell::get))
         });
-        let (response, is_audited) = answer
+        let (response, is_audited) = future
             .instrument(span.clone().unwrap_or_else(Span::none))
             .await;
 
         let status = response.status();
         if is_audited || is_refusal(&response) {
             let about = AuditedRequest {
-                door: self.door,
+                listener: self.listener,
                 method,
                 route,
                 id: &id,
                 at_unix_ms: self.clock.unix().0,
             };
-            self.audit.say(&about.record(&response));
+            self.audit.write(&about.record(&response));
         }
-        let mut response = shaped(response, (shape, language), &id);
+        let mut response = render_errors(response, (shape, language), &id);
         let elapsed = stopwatch.elapsed();
         let elapsed_ms =
             f64::from(u32::try_from(elapsed.as_micros()).unwrap_or(u32::MAX)) / 1_000.0;
@@ -184,7 +189,7 @@ impl Edge {
             tracing::debug!(status = status.as_u16(), elapsed_ms, "request answered");
         }
         self.meters
-            .record((self.door, route, method), status, elapsed);
+            .record((self.listener, route, method), status, elapsed);
         if generates {
             metrics::histogram!("kv_cache_request_duration_seconds").record(elapsed);
         }
@@ -195,7 +200,7 @@ impl Edge {
 
 /// The request that an audit record describes.
 struct AuditedRequest<'r> {
-    door: Door,
+    listener: ListenerKind,
     method: &'static str,
     route: &'r str,
     id: &'r RequestId,
@@ -203,7 +208,7 @@ struct AuditedRequest<'r> {
 }
 
 impl<'r> AuditedRequest<'r> {
-    /// What is written down of it, with what the layers inside found out.
+    /// Builds the audit record, using the extensions that inner layers added to the response.
     fn record(&self, response: &'r Response) -> Record<'r> {
         let status = response.status();
         let found = response.extensions();
@@ -220,7 +225,7 @@ impl<'r> AuditedRequest<'r> {
             who: caller.map(|caller| caller.identity.as_str()),
             service: caller.map(|caller| caller.service.as_str()),
             from: address.map(|ClientAddress(address)| address.to_string()),
-            door: self.door.name(),
+            door: self.listener.name(),
             method: self.method,
             route: self.route,
             status: status.as_u16(),
@@ -229,28 +234,28 @@ impl<'r> AuditedRequest<'r> {
     }
 }
 
-/// Whether this door did not let somebody in, or not for this.
+/// Whether this listener refused the request for lack of authentication or authorization.
 fn is_refusal(response: &Response) -> bool {
-    let is_ours = response.extensions().get::<Elsewhere>().is_none();
+    let is_ours = response.extensions().get::<FromUpstream>().is_none();
     is_ours && matches!(response.status().as_u16(), 401 | 403 | 421)
 }
 
-/// What a panic in a handler is answered with. The panic itself was logged by the panic hook.
+/// Builds the response to a panic in a handler. The panic hook has already logged the panic.
 #[expect(
     clippy::needless_pass_by_value,
     reason = "it takes what `catch_unwind` returns"
 )]
 pub fn panicked(cause: Box<dyn std::any::Any + Send + 'static>) -> Response {
-    let said = cause.downcast_ref::<&str>().copied();
-    let said = said.or_else(|| cause.downcast_ref::<String>().map(String::as_str));
+    let message = cause.downcast_ref::<&str>().copied();
+    let message = message.or_else(|| cause.downcast_ref::<String>().map(String::as_str));
     tracing::error!(
-        panic = said.unwrap_or("non-string payload"),
+        panic = message.unwrap_or("non-string payload"),
         "a handler panicked"
     );
     Problem::internal("panic").render(Shape::Problem, None)
 }
 
-/// The answer to a path that no route has.
+/// The problem for an unknown path, with a hint at the most similar route.
 pub(crate) fn no_such_route(path: &str, routes: &[String]) -> Problem {
     let problem = Problem::not_found("route_unknown", "there is no such route on this listener");
     let nearest = routes
@@ -264,7 +269,7 @@ pub(crate) fn no_such_route(path: &str, routes: &[String]) -> Problem {
     }
 }
 
-/// The answer to a route that has no such method. axum adds the header `allow`.
+/// The problem for a method that the route does not support. axum adds the `allow` header.
 pub(crate) async fn no_such_method() -> Problem {
     Problem::new(
         StatusCode::METHOD_NOT_ALLOWED,
@@ -274,16 +279,15 @@ pub(crate) async fn no_such_method() -> Problem {
     .hint("use a method listed in the allow header")
 }
 
-/// Gives a failure the shape of its path and its caller's language. Failures that did not come from us (axum's own refusals) become
-/// problems too.
-fn shaped(
+/// Renders a failure in the error format of its path and in the caller's language. Rejections from axum itself also become problems.
+fn render_errors(
     mut response: Response,
     (shape, language): (Shape, Language),
     id: &RequestId,
 ) -> Response {
     if let Some(problem) = response.extensions_mut().remove::<Problem>() {
         let mut rendered = problem.said_in(language).render(shape, Some(id.as_str()));
-        // Layers between the problem's maker and here added headers, such as `allow`.
+        // Keep the headers that inner layers added, such as `allow`.
         for (name, value) in response.headers() {
             if *name != header::CONTENT_LENGTH && *name != header::CONTENT_TYPE {
                 rendered.headers_mut().insert(name.clone(), value.clone());
@@ -295,8 +299,8 @@ fn shaped(
     let is_ours =
         response.headers().contains_key(header::CONTENT_TYPE) && !is_plain_text(&response);
     if (status.is_client_error() || status.is_server_error()) && !is_ours {
-        let told = status.canonical_reason().unwrap_or("the request failed");
-        return Problem::new(status, "request_refused", told)
+        let detail = status.canonical_reason().unwrap_or("the request failed");
+        return Problem::new(status, "request_refused", detail)
             .hint("see /openapi.json for what this route accepts")
             .render(shape, Some(id.as_str()));
     }
@@ -345,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_route_is_told_its_nearest_neighbour() {
+    fn mistyped_route_gets_the_nearest_route_as_a_hint() {
         let routes = ["/v1/kv/exists", "/v1/models", "/health"].map(str::to_owned);
         let hint = |path: &str| no_such_route(path, &routes).body(None).hint;
         assert!(hint("/v1/kv/exist").contains("/v1/kv/exists"));

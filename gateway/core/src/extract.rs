@@ -23,11 +23,11 @@ use crate::problem::Problem;
 pub use self::document::Document;
 pub use self::streamed::Streamed;
 
-/// A JSON body, complete and of the right shape.
+/// Extracts and deserializes a JSON body.
 #[derive(Debug, Clone)]
 pub struct Json<T>(pub T);
 
-/// A JSON body of the right shape, or nothing at all, which means the default.
+/// Extracts a JSON body, or the default value if the body is empty.
 #[derive(Debug, Clone)]
 pub struct JsonOrDefault<T>(pub T);
 
@@ -35,17 +35,17 @@ pub struct JsonOrDefault<T>(pub T);
 #[derive(Debug, Clone)]
 pub struct RawJson(pub Bytes);
 
-/// The query string, complete and of the right shape.
+/// Extracts and deserializes the query string.
 #[derive(Debug, Clone)]
 pub struct Params<T>(pub T);
 
-/// A whole body as bytes, within the limits of the door.
+/// A whole body as bytes, within the listener's limits.
 #[derive(Debug)]
 pub struct Body {
     /// The bytes themselves.
     pub bytes: Bytes,
-    /// The share of the door's memory they take while the handler works on them.
-    room: BodyReservation,
+    /// The body's share of the listener's memory budget, held while the handler works on it.
+    reservation: BodyReservation,
 }
 
 impl<S: Send + Sync> FromRequest<S> for Body {
@@ -74,13 +74,13 @@ impl Body {
             .size_hint()
             .exact()
             .and_then(|bytes| usize::try_from(bytes).ok());
-        let mut room = gate.room();
-        room.grow_to(expected.unwrap_or(0))?;
+        let mut reservation = gate.reservation();
+        reservation.grow_to(expected.unwrap_or(0))?;
         let mut bytes = BytesMut::with_capacity(expected.unwrap_or(0));
         let mut frames = body.into_data_stream();
         while let Some(frame) = frames.next().await {
             let frame = frame.map_err(|error| body_broken(&error))?;
-            let grown = room.grow_to(bytes.len().saturating_add(frame.len()));
+            let grown = reservation.grow_to(bytes.len().saturating_add(frame.len()));
             if let Err(problem) = grown.and_then(|()| check(&frame)) {
                 discard(axum::body::Body::from_stream(frames));
                 return Err(problem);
@@ -89,7 +89,7 @@ impl Body {
         }
         Ok(Self {
             bytes: bytes.freeze(),
-            room,
+            reservation,
         })
     }
 }
@@ -103,7 +103,7 @@ impl<S: Send + Sync> FromRequest<S> for RawJson {
         }
         let mut scan = Scan::default();
         let body = Body::read(request, |piece| scan.read(piece)).await?;
-        body.room.keep_for_parsed(scan.parsed_bytes())?;
+        body.reservation.keep_for_parsed(scan.parsed_bytes())?;
         Ok(Self(body.bytes))
     }
 }
@@ -171,10 +171,10 @@ pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
     })?;
     // RFC 8259, section 8.1, lets parsers ignore a byte order mark.
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-    // Serde would also read a list of values in the order of the fields, which no schema tells.
+    // Serde would also accept an array of the fields in order, which the schema does not allow.
     if text.trim_start().starts_with('[') {
-        let told = "the body must be a JSON object, not a list";
-        return Err(Problem::bad_request("field_invalid", told)
+        let message = "the body must be a JSON object, not a list";
+        return Err(Problem::bad_request("field_invalid", message)
             .hint("see /openapi.json for the fields of this route"));
     }
     let mut document = serde_json::Deserializer::from_str(text);
@@ -186,7 +186,7 @@ pub fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Problem> {
     Ok(value)
 }
 
-/// The problem of a body that is not the JSON we asked for.
+/// The problem for a body that is not valid JSON or does not match the schema.
 fn json_problem(error: &serde_json::Error, path: Option<String>) -> Problem {
     use serde_json::error::Category;
     match error.classify() {
@@ -205,38 +205,38 @@ fn json_problem(error: &serde_json::Error, path: Option<String>) -> Problem {
     }
 }
 
-/// The problem of a body that does not say it is JSON.
+/// The problem for a body without a JSON content type.
 fn not_json() -> Problem {
-    let told = "this route requires a JSON body";
-    Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_json", told)
+    let detail = "this route requires a JSON body";
+    Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_json", detail)
         .hint("send the header content-type: application/json")
 }
 
-/// The problem of a body that would have to be decoded first.
+/// The problem for a body with a content encoding.
 fn encoded() -> Problem {
-    let told = "this listener does not support content-encoding";
-    Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "body_encoded", told)
+    let detail = "this listener does not support content-encoding";
+    Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "body_encoded", detail)
         .hint("send the body uncompressed")
 }
 
-/// The problem of a body that could not be read to its end.
+/// The problem for a body that could not be read to its end.
 fn body_broken(error: &axum::Error) -> Problem {
     if signature::is_forged(error) {
-        let told = "the body does not match the signed digest";
-        return Problem::new(StatusCode::UNAUTHORIZED, "body_forged", told)
+        let detail = "the body does not match the signed digest";
+        return Problem::new(StatusCode::UNAUTHORIZED, "body_forged", detail)
             .hint("sign the SHA-256 of exactly the bytes that are sent");
     }
     Problem::bad_request("body_broken", "the body ended before it was complete")
         .hint("send as many bytes as content-length says, or a complete chunked body")
 }
 
-/// Whether the body says that it is compressed.
+/// Whether the body has a content encoding other than `identity`.
 fn is_encoded(headers: &HeaderMap) -> bool {
     let mut encodings = headers.get_all(header::CONTENT_ENCODING).iter();
     encodings.any(|encoding| !encoding.as_bytes().eq_ignore_ascii_case(b"identity"))
 }
 
-/// Whether the body says it is JSON.
+/// Whether the body's content type is JSON.
 fn is_json(headers: &HeaderMap) -> bool {
     let content_type = headers
         .get(header::CONTENT_TYPE)
@@ -269,15 +269,15 @@ mod tests {
         count: u32,
     }
 
-    fn check(bytes: &[u8], code: &str, param: Option<&str>, says: &str) {
+    fn check(bytes: &[u8], code: &str, param: Option<&str>, expected: &str) {
         let problem = parse_json::<Outer>(bytes).expect_err("the document is wrong");
         assert_eq!(problem.code(), code);
         assert_eq!(problem.body(None).param.as_deref(), param);
-        assert!(problem.detail().contains(says), "{}", problem.detail());
+        assert!(problem.detail().contains(expected), "{}", problem.detail());
     }
 
     #[test]
-    fn a_wrong_document_is_told_with_its_place() {
+    fn invalid_document_is_reported_with_its_location() {
         check(
             b"{\"inner\":{\"count\":\xff}}",
             "invalid_utf8",
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_would_have_to_be_decoded_is_told_from_one_that_would_not() {
+    fn content_encoding_is_detected() {
         let headers = |encoding: &'static str| {
             HeaderMap::from_iter([(header::CONTENT_ENCODING, encoding.parse().expect("valid"))])
         };

@@ -9,37 +9,37 @@ use tokio::sync::OwnedSemaphorePermit;
 use ultrakv_actors::clock::Clock;
 
 use crate::audit::Record;
-use crate::auth::{Access, Caller, Door, Verb};
+use crate::auth::{Access, Caller, ListenerKind, Verb};
 use crate::limits::Limits;
 use crate::limits::quota::ByteMeter;
 use crate::limits::rate::{Claim, RateGate};
 use crate::problem::Problem;
 
-/// What a client presents, once for its connection.
+/// The credential that a client presents once per connection.
 #[derive(Clone)]
 pub struct Credential {
     /// Its token.
     pub token: Option<String>,
-    /// The service that it names, where the token leaves a choice.
+    /// The requested service, if the token allows several.
     pub service: Option<String>,
-    /// Where it connects from.
+    /// The client's address.
     pub address: IpAddr,
 }
 
 /// The checks before a request.
 #[derive(Clone, Debug)]
 pub struct Gate {
-    /// Who may come in.
+    /// The access check.
     pub access: Access,
     /// Rates and quotas.
     pub rates: RateGate,
     /// The limit on requests in progress.
     pub limits: Limits,
-    /// The time of audit records.
+    /// The clock for audit records.
     pub clock: Clock,
 }
 
-/// A caller and where its requests are counted.
+/// A caller with the rate buckets that its requests count against.
 pub struct Account {
     caller: Caller,
     claim: Option<Claim>,
@@ -55,7 +55,7 @@ impl Account {
 
 /// An admitted request. It counts as in progress until this is dropped, and its bytes are charged then.
 pub struct Admitted {
-    tab: Option<ByteMeter>,
+    meter: Option<ByteMeter>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -65,7 +65,7 @@ impl Gate {
         self.access.await_key(credential.token.as_deref()).await;
     }
 
-    /// The caller behind a credential, if it may do this now. Refusals are audited under `operation`.
+    /// Authenticates a credential and checks that it currently allows the verb. Refusals are audited under `operation`.
     ///
     /// # Errors
     /// As [`Access::caller`].
@@ -76,24 +76,24 @@ impl Gate {
         operation: &str,
     ) -> Result<Caller, Problem> {
         let (token, service) = (credential.token.as_deref(), credential.service.as_deref());
-        let places = self.access.places(Door::Http);
-        let caller = places
+        let policy = self.access.network_policies(ListenerKind::Http);
+        let caller = policy
             .client(credential.address, &HeaderMap::new())
             .and_then(|address| {
                 self.access
-                    .authenticate(Door::Http, token, service, verb, address.0)
+                    .authenticate(ListenerKind::Http, token, service, verb, address.0)
             });
         if let Err(problem) = &caller
             && [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&problem.status())
         {
-            self.access.audit().say(&Record {
+            self.access.audit().write(&Record {
                 at_unix_ms: self.clock.unix().0,
                 outcome: "refused",
                 code: Some(problem.code()),
                 who: None,
                 service: None,
                 from: Some(credential.address.to_string()),
-                door: Door::Http.name(),
+                door: ListenerKind::Http.name(),
                 method: "BINARY",
                 route: operation,
                 status: problem.status().as_u16(),
@@ -146,7 +146,7 @@ impl Gate {
     ) -> Result<Admitted, Problem> {
         Ok(Admitted {
             _permit: permit,
-            tab: match account.claim {
+            meter: match account.claim {
                 Some(_) => self.rates.byte_meter(&account.caller).await?,
                 None => None,
             },
@@ -164,8 +164,8 @@ impl Gate {
 impl Admitted {
     /// Adds bytes that were sent or received for the request.
     pub fn add_bytes(&self, bytes: u64) {
-        if let Some(tab) = &self.tab {
-            tab.add(bytes);
+        if let Some(meter) = &self.meter {
+            meter.add(bytes);
         }
     }
 }

@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_preferred_of_two_languages_is_spoken_and_english_otherwise() {
+    fn preferred_language_is_selected_with_english_as_the_default() {
         let check = |sent: Option<&'static str>, expected: Language| {
             let sent = sent.map(|text| (header::ACCEPT_LANGUAGE, HeaderValue::from_static(text)));
             let headers: HeaderMap = sent.into_iter().collect();

@@ -24,37 +24,41 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use ultrakv_actors::clock::{Clock, Deadline};
 
-use crate::auth::Door;
+use crate::auth::ListenerKind;
 use crate::problem::Problem;
 
-/// The furthest next use that a hint may name: ten minutes.
+// Earlier names, which released programs use.
+pub use self::ResponseDeadline as AnswerBy;
+
+/// The longest time until the next use that a hint may specify: ten minutes.
 pub const NEXT_USE_MS_MAX: u32 = 600_000;
 
 /// The longest that a request to the backup routes may take.
 pub const BACKUP_TIME_MAX: Duration = Duration::from_hours(24);
 
-/// Bodies that a door holds in memory at the same time, in units of the largest body.
+/// A listener's memory budget for request bodies, as a multiple of the largest body.
 const BODIES_IN_MEMORY: u64 = 16;
 
-/// Descriptors that are kept for everything that is not a connection of the main door: the other door, arenas, files.
+/// File descriptors reserved for everything except connections of the main listener: other listeners, arenas and files.
 const DESCRIPTORS_KEPT: usize = 512;
 
-/// The unit in which body memory is counted: permits are 32-bit numbers, and a KiB each lets them count 4 TiB.
+/// The unit of body memory. Permit counts are 32-bit, so one KiB per permit covers 4 TiB.
 const BODY_UNIT_BYTES: usize = 1_024;
 
-/// How long the rest of a refused body is read and thrown away, so that its sender gets to read the refusal.
+/// How long the rest of a refused body is drained, so that its sender can read the refusal.
 const DISCARD_TIME: Duration = Duration::from_secs(2);
 
-/// How much later than the request's deadline the layer steps in. The handlers know the deadline and say more about it.
-const HANDLER_LEAD: Duration = Duration::from_millis(100);
+/// The grace period after a request's deadline before this layer times it out. Handlers know the deadline and return more specific
+/// errors.
+const HANDLER_GRACE: Duration = Duration::from_millis(100);
 
-/// In how many seconds a caller wants its answer, or none. It shortens the door's own bound and never lengthens it.
+/// The header with the caller's timeout, in seconds. It can shorten the listener's timeout but not extend it.
 pub const REQUEST_TIMEOUT: HeaderName = HeaderName::from_static("x-request-timeout");
 
-/// The bounds of one door.
+/// The limits of one listener.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    door: Door,
+    listener: ListenerKind,
     clock: Clock,
     request_timeout: Duration,
     body_bytes_max: u64,
@@ -64,10 +68,10 @@ pub struct Limits {
     body_memory: Arc<Semaphore>,
 }
 
-/// The bounds of one request's body, left in the request for the extractor that reads it.
+/// The limits on one request's body, stored in the request for the extractor that reads it.
 #[derive(Debug, Clone)]
 pub(crate) struct BodyGate {
-    /// The most bytes the body may have.
+    /// The maximum size of the body.
     pub(crate) bytes_max: u64,
     is_upload: bool,
     memory: Arc<Semaphore>,
@@ -83,11 +87,11 @@ pub(crate) struct BodyReservation {
     units_held: usize,
 }
 
-/// When the answer must be out: computed once, when the request's head arrived.
+/// The deadline for the response, computed once when the request's head arrives.
 #[derive(Debug, Clone, Copy)]
-pub struct AnswerBy(pub Deadline);
+pub struct ResponseDeadline(pub Deadline);
 
-impl<S: Send + Sync> FromRequestParts<S> for AnswerBy {
+impl<S: Send + Sync> FromRequestParts<S> for ResponseDeadline {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Problem> {
@@ -99,19 +103,23 @@ impl<S: Send + Sync> FromRequestParts<S> for AnswerBy {
 }
 
 impl Limits {
-    /// The bounds of `door` as the settings ask for them.
+    /// Builds a listener's limits from the settings.
     #[must_use]
-    pub fn new(door: Door, clock: Clock, settings: &ultrakv_config::LimitSettings) -> Self {
+    pub fn new(
+        listener: ListenerKind,
+        clock: Clock,
+        settings: &ultrakv_config::LimitSettings,
+    ) -> Self {
         let requests_max = usize::try_from(settings.requests_concurrent_max).unwrap_or(usize::MAX);
         let memory = settings.body_bytes_max.saturating_mul(BODIES_IN_MEMORY);
-        let memory = if door == Door::Http {
+        let memory = if listener == ListenerKind::Http {
             memory.max(settings.upload_bytes_max)
         } else {
             memory
         };
         let units = usize::try_from(memory).unwrap_or(usize::MAX) / BODY_UNIT_BYTES;
         Self {
-            door,
+            listener,
             clock,
             request_timeout: settings.request_timeout,
             body_bytes_max: settings.body_bytes_max,
@@ -147,49 +155,49 @@ impl Limits {
     }
 }
 
-/// The connections that a door really keeps: what the settings ask for, and never so many that the process would run out of
-/// descriptors for everything else.
+/// Returns a listener's effective connection limit: the configured one, reduced if the process would otherwise run out of file
+/// descriptors.
 #[must_use]
-pub fn connections_max(door: Door, asked: u32) -> usize {
-    let asked = usize::try_from(asked).unwrap_or(usize::MAX);
+pub fn connections_max(listener: ListenerKind, requested: u32) -> usize {
+    let requested = usize::try_from(requested).unwrap_or(usize::MAX);
     let Some(descriptors) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current
     else {
-        return asked;
+        return requested;
     };
     let descriptors = usize::try_from(descriptors).unwrap_or(usize::MAX);
     let possible = descriptors.saturating_sub(DESCRIPTORS_KEPT).max(1);
-    if possible < asked {
+    if possible < requested {
         tracing::warn!(
-            door = door.name(),
-            asked,
+            door = listener.name(),
+            asked = requested,
             possible,
             "connection limit reduced: raise the open file limit"
         );
     }
-    asked.min(possible)
+    requested.min(possible)
 }
 
 impl Limits {
     /// Passes a request on, within the limits on concurrency, body size and time.
-    pub(crate) async fn hold<F: Future<Output = Response>>(
+    pub(crate) async fn handle<F: Future<Output = Response>>(
         &self,
         request: Request,
         next: impl FnOnce(Request) -> F,
     ) -> Response {
-        let place = if self.door.is_public(request.uri().path()) {
+        let permit = if self.listener.is_public(request.uri().path()) {
             None
         } else {
             match self.enter() {
-                Ok(place) => Some(place),
+                Ok(permit) => Some(permit),
                 Err(problem) => return problem.into_response(),
             }
         };
         // Uploads are checked by their routes, which know the limit on blocks too.
-        let is_upload =
-            self.door == Door::Http && is_upload(request.method(), request.uri().path());
+        let is_upload = self.listener == ListenerKind::Http
+            && is_upload(request.method(), request.uri().path());
         // Archives are streamed to and from files, so neither their size nor the listener's timeout applies.
-        let is_backup =
-            self.door == Door::Admin && is_backup(request.method(), request.uri().path());
+        let is_backup = self.listener == ListenerKind::Admin
+            && is_backup(request.method(), request.uri().path());
         if !is_upload
             && !is_backup
             && declared_length(request.headers()).is_some_and(|length| length > self.body_bytes_max)
@@ -197,7 +205,7 @@ impl Limits {
             discard(request.into_body());
             return body_too_large(self.body_bytes_max).into_response();
         }
-        let wanted = match wanted_within(request.headers()) {
+        let wanted = match requested_timeout(request.headers()) {
             Ok(wanted) => wanted,
             Err(problem) => {
                 discard(request.into_body());
@@ -230,10 +238,10 @@ impl Limits {
             body,
             received: Arc::clone(&received),
         });
-        let answer = pin!(next(Request::from_parts(parts, body)));
+        let future = pin!(next(Request::from_parts(parts, body)));
 
-        let left = self.clock.remaining(deadline) + HANDLER_LEAD;
-        let response = match tokio::time::timeout(left, answer).await {
+        let left = self.clock.remaining(deadline) + HANDLER_GRACE;
+        let response = match tokio::time::timeout(left, future).await {
             Ok(response) => response,
             Err(_) if received.load(Ordering::Acquire) => Problem::deadline().into_response(),
             Err(_) => body_too_slow().into_response(),
@@ -241,7 +249,7 @@ impl Limits {
         response.map(|body| {
             Body::new(PermitBody {
                 body,
-                _place: place,
+                _permit: permit,
                 _memory: gate,
             })
         })
@@ -272,8 +280,8 @@ impl BodyGate {
         Err(problem)
     }
 
-    /// Room for a body that is about to be read.
-    pub(crate) const fn room(self) -> BodyReservation {
+    /// Creates an empty memory reservation for a body that is about to be read.
+    pub(crate) const fn reservation(self) -> BodyReservation {
         BodyReservation {
             gate: self,
             permit: None,
@@ -283,10 +291,10 @@ impl BodyGate {
 }
 
 impl BodyReservation {
-    /// Makes room for a body that has grown to `bytes`.
+    /// Grows the reservation to `bytes`.
     ///
     /// # Errors
-    /// 413 beyond the body's own bound, 429 when the door's memory for bodies is used up.
+    /// 413 beyond the body's size limit, 429 if the listener's memory for bodies is used up.
     pub(crate) fn grow_to(&mut self, bytes: usize) -> Result<(), Problem> {
         self.gate.check(u64::try_from(bytes).unwrap_or(u64::MAX))?;
         self.reserve(bytes)
@@ -325,16 +333,16 @@ impl BodyReservation {
     }
 }
 
-/// Reads the rest of a refused body and throws it away, for a short while: closing a connection with unread bytes resets it,
-/// and the reset could overtake the answer.
+/// Drains the rest of a refused body for a short time. Closing a connection with unread bytes resets it, and the reset could
+/// overtake the response.
 pub fn discard(body: Body) {
     let mut rest = body.into_data_stream();
     let drained = async move { while let Some(Ok(_)) = rest.next().await {} };
-    // The connection's task ends this one: without the connection the body ends.
+    // This task ends with the connection, since the body ends then.
     drop(tokio::spawn(tokio::time::timeout(DISCARD_TIME, drained)));
 }
 
-/// 413, with the bound.
+/// The 413 problem, which states the limit.
 pub(crate) fn body_too_large(bytes_max: u64) -> Problem {
     let detail = format!("the body is larger than {bytes_max} bytes");
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", detail)
@@ -342,7 +350,7 @@ pub(crate) fn body_too_large(bytes_max: u64) -> Problem {
         .header(header::CONNECTION, HeaderValue::from_static("close"))
 }
 
-/// 408: the sender took too long.
+/// The 408 problem for a body that did not arrive in time.
 #[must_use]
 pub fn body_too_slow() -> Problem {
     Problem::new(
@@ -354,11 +362,11 @@ pub fn body_too_slow() -> Problem {
     .header(header::CONNECTION, HeaderValue::from_static("close"))
 }
 
-/// How long the caller waits, where it says so.
+/// Parses the caller's timeout header, if there is one.
 ///
 /// # Errors
-/// 400 for what is no time: whoever was not understood would wait for longer than it thinks.
-fn wanted_within(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
+/// 400 for an invalid value. Ignoring it would make the caller wait longer than it expects.
+fn requested_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
     let mut sent = headers.get_all(REQUEST_TIMEOUT).iter();
     let Some(first) = sent.next() else {
         return Ok(None);
@@ -369,14 +377,14 @@ fn wanted_within(headers: &HeaderMap) -> Result<Option<Duration>, Problem> {
         .filter(|seconds| *seconds > 0.0)
         .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     within.map(Some).ok_or_else(|| {
-        let told = format!("{REQUEST_TIMEOUT} is not a single positive number of seconds");
-        Problem::bad_request("timeout_invalid", told)
+        let detail = format!("{REQUEST_TIMEOUT} is not a single positive number of seconds");
+        Problem::bad_request("timeout_invalid", detail)
             .hint("send seconds without a unit, such as 2.5")
             .param(REQUEST_TIMEOUT.as_str())
     })
 }
 
-/// The length a request says its body has.
+/// The request's `content-length`.
 fn declared_length(headers: &HeaderMap) -> Option<u64> {
     headers
         .get(header::CONTENT_LENGTH)?
@@ -419,7 +427,7 @@ impl HttpBody for WatchedBody {
 /// A response body that holds its request's permit until it is sent.
 struct PermitBody {
     body: Body,
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
     _memory: BodyGate,
 }
 
@@ -457,13 +465,13 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_says_in_seconds_how_long_it_waits() {
+    fn timeout_header_is_parsed_as_seconds() {
         let read = |sent: &[&'static str]| {
             let mut headers = HeaderMap::new();
             for text in sent {
                 headers.append(REQUEST_TIMEOUT, HeaderValue::from_static(text));
             }
-            wanted_within(&headers).map_err(|problem| problem.code())
+            requested_timeout(&headers).map_err(|problem| problem.code())
         };
         assert_eq!(read(&[]), Ok(None));
         assert_eq!(read(&["2.5"]), Ok(Some(Duration::from_millis(2_500))));
@@ -475,16 +483,16 @@ mod tests {
     }
 
     #[test]
-    fn a_body_has_its_own_bound_and_shares_the_doors() {
+    fn body_has_its_own_limit_and_shares_the_listeners_memory() {
         let gate = gate(4_096, 4);
-        let mut first = gate.clone().room();
+        let mut first = gate.clone().reservation();
         assert!(first.grow_to(1).is_ok());
         assert!(first.grow_to(3_000).is_ok(), "three units of four");
         assert_eq!(
             first.grow_to(4_097).expect_err("too large").code(),
             "body_too_large"
         );
-        let mut second = gate.clone().room();
+        let mut second = gate.clone().reservation();
         assert!(second.grow_to(1_024).is_ok(), "the last unit");
         assert_eq!(second.grow_to(1_025).expect_err("no memory").code(), "busy");
         drop(first);

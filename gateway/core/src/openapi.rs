@@ -21,11 +21,14 @@ use utoipa_axum::routes;
 use utoipa_swagger_ui::{Config, SwaggerUi};
 
 use crate::auth::signature::SIGNATURE;
-use crate::auth::{API_KEY, Door, SERVICE};
+use crate::auth::{API_KEY, ListenerKind, SERVICE};
 use crate::limits::REQUEST_TIMEOUT;
 use crate::problem::{OpenAiError, OpenAiErrorBody, PROBLEM_JSON, ProblemBody, Shape};
 
-/// Failures that any route may answer with, and when.
+// Earlier names, which released programs use.
+pub use self::TIMEOUT_PARAMETER as WAITS;
+
+/// The error responses of every route.
 const FAILURES: [(&str, &str); 9] = [
     ("400", "The request is invalid; see `code` and `param`."),
     ("403", "The caller is not allowed to do this."),
@@ -53,22 +56,22 @@ const FAILURES: [(&str, &str); 9] = [
     ),
 ];
 
-/// What a route may answer with besides that has a name in its path.
-const NOT_THERE: [(&str, &str); 1] = [("404", "The resource does not exist.")];
+/// The additional error response of a route with a path parameter.
+const NOT_FOUND: [(&str, &str); 1] = [("404", "The resource does not exist.")];
 
-/// What a route may answer with besides that reads a body.
-const NOT_READ: [(&str, &str); 1] = [(
+/// The additional error response of a route with a request body.
+const UNSUPPORTED_BODY: [(&str, &str); 1] = [(
     "415",
     "The route does not support the body's content type or encoding.",
 )];
 
-/// Where a description has the header that says how long a caller waits.
-pub const WAITS: &str = "#/components/parameters/RequestTimeout";
+/// The reference to the `x-request-timeout` parameter in a document.
+pub const TIMEOUT_PARAMETER: &str = "#/components/parameters/RequestTimeout";
 
 /// Media types of bodies that are bytes.
 const BYTES: [&str; 2] = ["application/octet-stream", "application/vnd.ultrakv.blocks"];
 
-/// The document of the main HTTP door.
+/// The document of the main HTTP listener.
 #[derive(OpenApi)]
 #[openapi(
     info(
@@ -93,7 +96,7 @@ const BYTES: [&str; 2] = ["application/octet-stream", "application/vnd.ultrakv.b
 )]
 struct HttpDocument;
 
-/// The document of the admin door.
+/// The document of the admin listener.
 #[derive(OpenApi)]
 #[openapi(
     info(
@@ -118,7 +121,7 @@ struct HttpDocument;
 )]
 struct AdminDocument;
 
-/// How callers prove who they are.
+/// Adds the security schemes to a document.
 struct Schemes;
 
 impl Modify for Schemes {
@@ -155,7 +158,7 @@ impl Modify for Schemes {
     }
 }
 
-/// What any request may say in its head.
+/// Adds the headers that any request may have to a document.
 struct Headers;
 
 impl Modify for Headers {
@@ -163,7 +166,7 @@ impl Modify for Headers {
         let seconds = ObjectBuilder::new()
             .schema_type(Type::Number)
             .exclusive_minimum(Some(0_u32));
-        let waits = ParameterBuilder::new()
+        let timeout = ParameterBuilder::new()
             .name(REQUEST_TIMEOUT.as_str())
             .parameter_in(ParameterIn::Header)
             .required(Required::False)
@@ -174,7 +177,7 @@ impl Modify for Headers {
             .build();
         let components = document.components.get_or_insert_with(Components::new);
         let parameters = &mut components.parameters;
-        parameters.insert("RequestTimeout".to_owned(), RefOr::T(waits));
+        parameters.insert("RequestTimeout".to_owned(), RefOr::T(timeout));
     }
 }
 
@@ -201,33 +204,33 @@ async fn openapi_json(Extension(Document(json)): Extension<Document>) -> impl In
     responses((status = 307, description = "The page is at `/docs/`.")),
 )]
 pub async fn redoc() -> Redirect {
-    // Relative, so that it holds behind a proxy that adds a path of its own.
+    // Relative, so that it works behind a proxy that adds a path prefix.
     Redirect::temporary("docs/")
 }
 
-/// An empty router that the routes of `door` are merged into, with their description.
-pub fn described<S: Clone + Send + Sync + 'static>(door: Door) -> OpenApiRouter<S> {
+/// Creates a router with the documentation routes, into which a listener's routes are merged.
+pub fn described<S: Clone + Send + Sync + 'static>(listener: ListenerKind) -> OpenApiRouter<S> {
     // `finish` adds the handler, once there is a document to serve.
     let (schemas, paths, _): UtoipaMethodRouter<S> = routes!(openapi_json);
-    beginning(door)
+    beginning(listener)
         .routes((schemas, paths, MethodRouter::new()))
         .routes(routes!(redoc))
 }
 
-/// An empty router with what the descriptions of all routes of `door` refer to.
-pub fn beginning<S: Clone + Send + Sync + 'static>(door: Door) -> OpenApiRouter<S> {
-    OpenApiRouter::with_openapi(match door {
-        Door::Http | Door::Service(_) => HttpDocument::openapi(),
-        Door::Admin => AdminDocument::openapi(),
+/// Creates an empty router with the components that a listener's route descriptions refer to.
+pub fn beginning<S: Clone + Send + Sync + 'static>(listener: ListenerKind) -> OpenApiRouter<S> {
+    OpenApiRouter::with_openapi(match listener {
+        ListenerKind::Http | ListenerKind::Service(_) => HttpDocument::openapi(),
+        ListenerKind::Admin => AdminDocument::openapi(),
     })
 }
 
-/// Completes the description, adds the page, and hands out the router and the paths it has.
+/// Completes the document and adds the documentation page. Returns the router and its paths.
 pub fn finish<S: Clone + Send + Sync + 'static>(
-    door: Door,
+    listener: ListenerKind,
     router: OpenApiRouter<S>,
 ) -> (Router<S>, Vec<String>) {
-    let (router, document) = parts(door, router);
+    let (router, document) = parts(listener, router);
     let mut paths: Vec<String> = document.paths.paths.keys().cloned().collect();
     paths.push("/docs".to_owned());
     let json = document.to_pretty_json().unwrap_or_default();
@@ -236,23 +239,23 @@ pub fn finish<S: Clone + Send + Sync + 'static>(
     (router, paths)
 }
 
-/// The routes, and their completed description.
+/// Splits a router into its routes and their completed document.
 pub fn parts<S: Clone + Send + Sync + 'static>(
-    door: Door,
+    listener: ListenerKind,
     router: OpenApiRouter<S>,
 ) -> (Router<S>, utoipa::openapi::OpenApi) {
     let (router, mut document) = router.split_for_parts();
-    complete(door, &mut document);
+    complete(listener, &mut document);
     (router, document)
 }
 
-/// The page that shows a door's `/openapi.json`.
+/// The page that shows a listener's `/openapi.json`.
 pub fn page() -> SwaggerUi {
     SwaggerUi::new("/docs").config(Config::from("/openapi.json").validator_url("none"))
 }
 
 /// Adds what all routes have in common.
-fn complete(door: Door, document: &mut utoipa::openapi::OpenApi) {
+fn complete(listener: ListenerKind, document: &mut utoipa::openapi::OpenApi) {
     for (path, item) in &mut document.paths.paths {
         let shape = Shape::of(path);
         let methods = [
@@ -268,49 +271,49 @@ fn complete(door: Door, document: &mut utoipa::openapi::OpenApi) {
                 continue;
             };
             operation.operation_id = Some(operation_id(method, path));
-            leave_bytes(operation);
-            if !door.is_public(path) {
+            remove_binary_schemas(operation);
+            if !listener.is_public(path) {
                 let parameters = operation.parameters.get_or_insert_with(Vec::new);
-                parameters.push(RefOr::Ref(Ref::new(WAITS)));
+                parameters.push(RefOr::Ref(Ref::new(TIMEOUT_PARAMETER)));
             }
             add_failures(operation, shape, FAILURES);
             if path.contains('{') {
-                add_failures(operation, shape, NOT_THERE);
+                add_failures(operation, shape, NOT_FOUND);
             }
             if operation.request_body.is_some() {
-                add_failures(operation, shape, NOT_READ);
+                add_failures(operation, shape, UNSUPPORTED_BODY);
             }
-            if !door.asks_proof(path) {
+            if !listener.requires_credential(path) {
                 operation.security = Some(Vec::new());
             } else {
                 add_failures(operation, shape, [("401", "A valid token is required.")]);
-                operation.security = Some(security(door));
+                operation.security = Some(security(listener));
             }
         }
     }
 }
 
-/// A name that no other operation of a door has, as clients that are made from its document need it. Handlers' own names repeat.
+/// Derives an operation id that is unique within a listener, as generated clients require. Handler names are not unique.
 fn operation_id(method: &str, path: &str) -> String {
-    let words = path.split(|letter: char| !letter.is_ascii_alphanumeric());
-    let words = words.filter(|word| !word.is_empty());
-    let words: Vec<&str> = std::iter::once(method).chain(words).collect();
-    words.join("_")
+    let segments = path.split(|letter: char| !letter.is_ascii_alphanumeric());
+    let segments = segments.filter(|segment| !segment.is_empty());
+    let segments: Vec<&str> = std::iter::once(method).chain(segments).collect();
+    segments.join("_")
 }
 
-/// Takes the schema of bytes away: it is made of `Vec<u8>`, and says that a list of numbers is sent.
-fn leave_bytes(operation: &mut Operation) {
+/// Removes the schema of binary bodies. It is derived from `Vec<u8>`, and would describe a list of numbers.
+fn remove_binary_schemas(operation: &mut Operation) {
     let sent = operation.request_body.iter_mut();
     let sent = sent.filter_map(|body| match body {
         RefOr::T(body) => Some(&mut body.content),
         RefOr::Ref(_) => None,
     });
-    let answered = operation.responses.responses.values_mut();
-    let answered = answered.filter_map(|response| match response {
+    let returned = operation.responses.responses.values_mut();
+    let returned = returned.filter_map(|response| match response {
         RefOr::T(response) => Some(&mut response.content),
         RefOr::Ref(_) => None,
     });
-    for (media_type, content) in sent.flatten().chain(answered.flatten()) {
+    for (media_type, content) in sent.flatten().chain(returned.flatten()) {
         if BYTES.contains(&media_type.as_str())
             && let RefOr::T(content) = content
         {
@@ -344,11 +347,13 @@ fn add_failures<const N: usize>(
     }
 }
 
-/// Any one of these lets a caller in.
-fn security(door: Door) -> Vec<SecurityRequirement> {
-    let schemes: &[&str] = match door {
-        Door::Http | Door::Service(_) => &["bearer", "api_key", "signature", "loopback_service"],
-        Door::Admin => &["bearer", "api_key", "signature"],
+/// A listener's security requirements, any one of which suffices.
+fn security(listener: ListenerKind) -> Vec<SecurityRequirement> {
+    let schemes: &[&str] = match listener {
+        ListenerKind::Http | ListenerKind::Service(_) => {
+            &["bearer", "api_key", "signature", "loopback_service"]
+        }
+        ListenerKind::Admin => &["bearer", "api_key", "signature"],
     };
     let none: [String; 0] = [];
     schemes

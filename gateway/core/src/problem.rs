@@ -23,13 +23,13 @@ use crate::language::Language;
 /// The media type of RFC 9457.
 pub const PROBLEM_JSON: &str = "application/problem+json";
 
-/// One failed request, as its caller is told about it.
+/// The error of a failed request, as reported to its caller.
 ///
 /// # Source
 /// RFC 9457, *Problem Details for HTTP APIs*, section 3.
 #[derive(Debug, Clone)]
 pub struct Problem(
-    // Boxed, because a problem is rare and the `Result` it may be in is not.
+    // Boxed to keep `Result` small, since problems are rare.
     Box<ProblemFields>,
 );
 
@@ -43,8 +43,8 @@ struct ProblemFields {
     documented_code: Option<&'static str>,
     param: Option<String>,
     headers: Vec<(HeaderName, HeaderValue)>,
-    /// Whether its words are in the caller's language already.
-    is_spoken: bool,
+    /// Whether the detail and hint are already in the caller's language.
+    is_localized: bool,
 }
 
 /// The body of every error response outside the `OpenAI` routes.
@@ -104,7 +104,7 @@ pub struct OpenAiError {
     pub code: &'static str,
 }
 
-/// Which body an error gets: decided by the request's path and by nothing else.
+/// The format of an error body, determined only by the request's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
     /// `application/problem+json`.
@@ -125,11 +125,11 @@ impl Shape {
             "/v1/messages",
             "/v1/embeddings",
         ];
-        let speaks_openai = OPENAI_ROUTES.iter().any(|route| {
+        let is_openai = OPENAI_ROUTES.iter().any(|route| {
             path.strip_prefix(route)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         });
-        if speaks_openai {
+        if is_openai {
             Self::OpenAi
         } else {
             Self::Problem
@@ -138,7 +138,7 @@ impl Shape {
 }
 
 impl Problem {
-    /// A problem with the given status, stable code and description of this very occurrence.
+    /// Creates a problem with a status, a stable code, and a description of this occurrence.
     #[must_use]
     pub fn new(status: StatusCode, code: &'static str, detail: impl Into<String>) -> Self {
         Self(Box::new(ProblemFields {
@@ -149,17 +149,17 @@ impl Problem {
             documented_code: documented::code(code, status),
             param: None,
             headers: Vec::new(),
-            is_spoken: false,
+            is_localized: false,
         }))
     }
 
-    /// 400: the request is wrong and will stay wrong.
+    /// 400: the request is invalid, and retrying will not help.
     #[must_use]
     pub fn bad_request(code: &'static str, detail: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, code, detail)
     }
 
-    /// 404: there is no such thing.
+    /// 404: the resource does not exist.
     #[must_use]
     pub fn not_found(code: &'static str, detail: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, code, detail)
@@ -173,7 +173,7 @@ impl Problem {
             .retry_after(1)
     }
 
-    /// 504: the deadline passed before the answer was ready.
+    /// 504: the deadline passed before the response was ready.
     #[must_use]
     pub fn deadline() -> Self {
         Self::new(
@@ -192,7 +192,7 @@ impl Problem {
             .retry_after(1)
     }
 
-    /// 500: a fault of ours. The cause is in the log under the request's id, never in the answer.
+    /// 500: an internal error. The cause is logged under the request's id, and never appears in the response.
     #[must_use]
     pub fn internal(code: &'static str) -> Self {
         Self::new(
@@ -203,53 +203,53 @@ impl Problem {
         .hint("report the request id to the operator; the log has the cause")
     }
 
-    /// Says what the caller can do.
+    /// Sets the hint on what the caller can do.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<Cow<'static, str>>) -> Self {
         self.0.hint = hint.into();
         self
     }
 
-    /// Names the field of the request that is wrong.
+    /// Sets the name of the invalid request field.
     #[must_use]
     pub fn param(mut self, param: impl Into<String>) -> Self {
         self.0.param = Some(param.into());
         self
     }
 
-    /// Replaces the documented code that code and status suggest.
+    /// Overrides the documented code that is derived from the code and status.
     #[must_use]
     pub fn documented_as(mut self, code: &'static str) -> Self {
         self.0.documented_code = Some(code);
         self
     }
 
-    /// Adds a header to the answer.
+    /// Adds a header to the response.
     #[must_use]
     pub fn header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.0.headers.push((name, value));
         self
     }
 
-    /// Tells the caller when to come back.
+    /// Sets the `Retry-After` header.
     #[must_use]
     pub fn retry_after(self, seconds: u32) -> Self {
         self.header(header::RETRY_AFTER, HeaderValue::from(seconds))
     }
 
-    /// Says that its words are in the caller's language already.
+    /// Marks the detail and hint as already in the caller's language.
     #[must_use]
     pub fn spoken(mut self) -> Self {
-        self.0.is_spoken = true;
+        self.0.is_localized = true;
         self
     }
 
-    /// The same in the caller's language.
+    /// Translates the problem into the caller's language.
     #[must_use]
     pub fn said_in(mut self, language: Language) -> Self {
-        if language == Language::Spanish && !self.0.is_spoken {
-            let words = [self.0.detail.as_str(), &*self.0.hint];
-            if let Some([detail, hint]) = spanish::said(self.0.code, words) {
+        if language == Language::Spanish && !self.0.is_localized {
+            let texts = [self.0.detail.as_str(), &*self.0.hint];
+            if let Some([detail, hint]) = spanish::translate(self.0.code, texts) {
                 self.0.detail = detail;
                 self.0.hint = hint.into();
             }
@@ -257,7 +257,7 @@ impl Problem {
         self.spoken()
     }
 
-    /// The status code of the answer.
+    /// The response's status code.
     #[must_use]
     pub fn status(&self) -> StatusCode {
         self.0.status
@@ -275,7 +275,7 @@ impl Problem {
         &self.0.detail
     }
 
-    /// The seconds after which the caller should come back, if the problem names them.
+    /// The seconds in the problem's `Retry-After` header, if it has one.
     #[must_use]
     pub fn retry_after_seconds(&self) -> Option<u32> {
         let mut headers = self.0.headers.iter();
@@ -323,8 +323,8 @@ impl Problem {
         OpenAiErrorBody { error }
     }
 
-    /// The answer in the given shape. The problem itself travels in the answer's extensions, so that the edge of the server
-    /// can render it again with what only the edge knows.
+    /// Renders the response in the given format. The problem is also stored in the response's extensions, so that the outermost
+    /// layer can render it again with the request id, format and language.
     #[must_use]
     pub fn render(self, shape: Shape, request_id: Option<&str>) -> Response {
         let mut response = match shape {
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_says_what_happened_and_what_to_do() {
+    fn problem_has_a_detail_and_a_hint() {
         let body = serde_json::to_value(Problem::busy("16 requests are running").body(Some("r-1")));
         let expected = serde_json::json!({
             "type": "urn:ultrakv:problem:busy", "title": "Too Many Requests", "status": 429,

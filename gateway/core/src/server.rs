@@ -4,7 +4,7 @@
 //!   idle, the new one gets a 503.
 //! - A connection is closed if it has not sent its first request's headers within `header_timeout`, or the next request's within
 //!   `KEEP_ALIVE`, even if it sent a part of them.
-//! - A connection is closed if a response is not complete `ANSWER_GRACE` after the request's deadline.
+//! - A connection is closed if a response is not complete `RESPONSE_GRACE` after the request's deadline.
 //! - The TLS handshake counts towards the first request's header timeout.
 //! - Shutdown stops accepting, lets requests in progress finish until the deadline, and then drops them.
 
@@ -39,50 +39,56 @@ pub use self::local::{LocalSocket, LocalSocketError};
 pub use self::tls::Tls;
 pub use self::tls::TlsError;
 
+// Earlier names, which released programs use.
+pub use self::{
+    BoundListener as BoundDoor, ListenerPlan as DoorPlan, ListeningSocket as ListeningDoor,
+    RunningListener as OpenDoor,
+};
+
 /// How long a connection may stay open between two requests.
 pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(60);
 
-/// How long after its deadline an answer may still be on its way to a slow reader.
-pub(crate) const ANSWER_GRACE: Duration = Duration::from_secs(5);
+/// How long past a request's deadline its response may still be sent to a slow reader.
+pub(crate) const RESPONSE_GRACE: Duration = Duration::from_secs(5);
 
-/// Connections the system queues before we accept them.
+/// The listen backlog: connections that the kernel queues until they are accepted.
 const BACKLOG: u32 = 1_024;
 
 /// How long to wait after a failed accept. What fails there is the process running out of descriptors or memory, and trying
 /// again at once would only burn a core.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a newcomer waits for the place of a connection that was just closed for it.
+/// How long a new connection waits for the permit of the idle connection that was evicted for it.
 const EVICTION_WAIT: Duration = Duration::from_millis(100);
 
-/// What a door is opened with.
+/// The configuration of a listener.
 #[derive(Debug, Clone)]
-pub struct DoorPlan {
-    /// The door's name in errors and logs.
+pub struct ListenerPlan {
+    /// The listener's name in errors and logs.
     pub name: &'static str,
-    /// Where it listens; port 0 lets the system choose.
+    /// The address to bind; port 0 lets the system choose.
     pub bind: SocketAddr,
-    /// None where the door speaks plain HTTP.
+    /// The TLS configuration; `None` for plain HTTP.
     pub tls: Option<Tls>,
     /// Connections open at the same time, idle ones included.
     pub connections_max: usize,
-    /// From a connection's first instant to the end of its first request's head.
+    /// The time from accepting a connection to the end of its first request's headers.
     pub header_timeout: Duration,
-    /// From the end of a head to the last byte of the answer.
+    /// The time from the end of a request's headers to the last byte of its response.
     pub request_timeout: Duration,
-    /// Counts the open connections, for whoever shows them.
+    /// The counter of open connections, shared with status reporting.
     pub connections: OpenConnections,
 }
 
-/// How many connections a door has open now. Clones count the same door.
+/// The number of open connections of a listener. Clones share the counter.
 #[derive(Debug, Clone, Default)]
 pub struct OpenConnections(Arc<AtomicUsize>);
 
-/// One of them; leaves the count when dropped.
+/// A guard for one open connection; decrements the count when dropped.
 struct Counted(OpenConnections);
 
 impl OpenConnections {
-    /// The count.
+    /// Returns the current count.
     pub fn now(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
@@ -99,46 +105,46 @@ impl Drop for Counted {
     }
 }
 
-/// A door that holds its address. Nobody can connect yet: the system refuses until it listens.
+/// A socket that is bound but not listening yet. The system refuses connections to it.
 #[derive(Debug)]
-pub struct BoundDoor {
-    plan: DoorPlan,
+pub struct BoundListener {
+    plan: ListenerPlan,
     socket: TcpSocket,
     address: SocketAddr,
 }
 
-/// A door that listens and accepts nobody yet.
-pub struct ListeningDoor {
-    plan: DoorPlan,
+/// A listening socket that does not accept connections yet.
+pub struct ListeningSocket {
+    plan: ListenerPlan,
     listener: TcpListener,
     address: SocketAddr,
     binary: Option<Arc<dyn BinaryHandler>>,
     local: Option<LocalSocket>,
 }
 
-/// A door that serves. Dropping it does not close it; [`OpenDoor::close`] does.
+/// A listener that is serving. Dropping it does not close it; [`RunningListener::close`] does.
 #[derive(Debug)]
-pub struct OpenDoor {
+pub struct RunningListener {
     address: SocketAddr,
-    /// No new connections, no further requests on the old ones.
+    /// Cancelled to stop accepting connections, and further requests on open ones.
     draining: CancellationToken,
-    /// Requests that have begun are dropped.
+    /// Cancelled to drop the requests in progress.
     dropping: CancellationToken,
     tasks: TaskTracker,
 }
 
-impl BoundDoor {
+impl BoundListener {
     /// The listener's TLS, if it has any.
     #[must_use]
     pub const fn tls(&self) -> Option<&Tls> {
         self.plan.tls.as_ref()
     }
 
-    /// Takes the address.
+    /// Binds the address.
     ///
     /// # Errors
-    /// What the system says: most often that the port is taken.
-    pub fn bind(plan: DoorPlan) -> std::io::Result<Self> {
+    /// The system's error, most often that the port is in use.
+    pub fn bind(plan: ListenerPlan) -> std::io::Result<Self> {
         let socket = if plan.bind.is_ipv4() {
             TcpSocket::new_v4()?
         } else {
@@ -156,12 +162,13 @@ impl BoundDoor {
         })
     }
 
-    /// Lets connections queue, which still can fail: another process that took the address at the same instant may listen first.
+    /// Starts listening, so that connections queue. This can still fail: another process that bound the address at the same instant
+    /// may listen first.
     ///
     /// # Errors
-    /// What the system says.
-    pub fn listen(self) -> std::io::Result<ListeningDoor> {
-        Ok(ListeningDoor {
+    /// The system's error.
+    pub fn listen(self) -> std::io::Result<ListeningSocket> {
+        Ok(ListeningSocket {
             plan: self.plan,
             listener: self.socket.listen(BACKLOG)?,
             address: self.address,
@@ -170,14 +177,14 @@ impl BoundDoor {
         })
     }
 
-    /// Where it will listen.
+    /// Returns the bound address.
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-impl ListeningDoor {
-    /// Where it listens.
+impl ListeningSocket {
+    /// Returns the bound address.
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
@@ -193,7 +200,7 @@ impl ListeningDoor {
     }
 
     /// Starts serving.
-    pub fn open(self, router: Router, clock: Clock) -> OpenDoor {
+    pub fn open(self, router: Router, clock: Clock) -> RunningListener {
         self.start(router, None, clock)
     }
 
@@ -203,47 +210,47 @@ impl ListeningDoor {
         handler: Arc<dyn BinaryHandler>,
         refusal: &[u8],
         clock: Clock,
-    ) -> OpenDoor {
+    ) -> RunningListener {
         self.with_binary(handler, None)
             .start(Router::new(), Some(refusal), clock)
     }
 
-    fn start(self, router: Router, refusal: Option<&[u8]>, clock: Clock) -> OpenDoor {
-        let door = OpenDoor {
+    fn start(self, router: Router, refusal: Option<&[u8]>, clock: Clock) -> RunningListener {
+        let running = RunningListener {
             address: self.address,
             draining: CancellationToken::new(),
             dropping: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
         let acceptor = Acceptor {
-            places: Arc::new(Semaphore::new(self.plan.connections_max)),
+            permits: Arc::new(Semaphore::new(self.plan.connections_max)),
             idle: IdleList::default(),
             refuser: Refuser::new(self.plan.name, refusal),
             connections: ConnectionPlan {
                 name: self.plan.name,
                 router,
                 binary: self.binary,
-                speaks_http: refusal.is_none(),
+                serves_http: refusal.is_none(),
                 tls: self.plan.tls.clone(),
                 clock,
                 header_timeout: self.plan.header_timeout,
                 request_timeout: self.plan.request_timeout,
-                draining: door.draining.clone(),
-                dropping: door.dropping.clone(),
+                draining: running.draining.clone(),
+                dropping: running.dropping.clone(),
             },
-            tasks: door.tasks.clone(),
+            tasks: running.tasks.clone(),
             plan: self.plan,
         };
         if let Some(tls) = &acceptor.plan.tls {
-            tls.follow(door.draining.clone());
+            tls.follow(running.draining.clone());
         }
-        door.tasks.spawn(acceptor.run(self.listener, self.local));
-        door
+        running.tasks.spawn(acceptor.run(self.listener, self.local));
+        running
     }
 }
 
-impl OpenDoor {
-    /// Where the door listens.
+impl RunningListener {
+    /// Returns the bound address.
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
@@ -261,10 +268,10 @@ impl OpenDoor {
     }
 }
 
-/// The loop that lets connections in.
+/// The accept loop.
 struct Acceptor {
-    plan: DoorPlan,
-    places: Arc<Semaphore>,
+    plan: ListenerPlan,
+    permits: Arc<Semaphore>,
     idle: IdleList,
     refuser: Refuser,
     connections: ConnectionPlan,
@@ -283,9 +290,9 @@ impl Acceptor {
             match accepted {
                 Ok(Either::Left((stream, peer))) => self.admit(stream, peer).await,
                 Ok(Either::Right(stream)) => {
-                    if let Some(place) = self.place().await {
+                    if let Some(permit) = self.acquire_permit().await {
                         let (plan, idle) = (self.connections.clone(), self.idle.clone());
-                        self.spawn(place, connection::serve_local(stream, plan, idle));
+                        self.spawn(permit, connection::serve_local(stream, plan, idle));
                     }
                 }
                 Err(error) => {
@@ -299,49 +306,53 @@ impl Acceptor {
     }
 
     async fn admit(&self, stream: TcpStream, peer: SocketAddr) {
-        let Some(place) = self.place().await else {
-            // Words in plain HTTP mean nothing to a client that waits for TLS, and a handshake is what there is no room for.
+        let Some(permit) = self.acquire_permit().await else {
+            // A TLS client cannot read a plain HTTP refusal, and there is no capacity for a handshake.
             if self.plan.tls.is_none() {
                 self.refuser.refuse(stream, &self.tasks);
             }
             return;
         };
-        // Answers are small and waited for; a socket that cannot be told so still works.
+        // Responses are small and latency-sensitive. The socket still works if setting `TCP_NODELAY` fails.
         let _ = stream.set_nodelay(true);
         let serve = connection::serve(stream, peer, self.connections.clone(), self.idle.clone());
-        self.spawn(place, serve);
+        self.spawn(permit, serve);
     }
 
-    fn spawn(&self, place: OwnedSemaphorePermit, serve: impl Future<Output = ()> + Send + 'static) {
+    fn spawn(
+        &self,
+        permit: OwnedSemaphorePermit,
+        serve: impl Future<Output = ()> + Send + 'static,
+    ) {
         let counted = self.plan.connections.enter();
         self.tasks.spawn(async move {
             serve.await;
-            drop((place, counted));
+            drop((permit, counted));
         });
     }
 
-    /// A permit for a new connection, which is counted either way.
-    async fn place(&self) -> Option<OwnedSemaphorePermit> {
+    /// Acquires a permit for a new connection, and counts the connection whether or not it gets one.
+    async fn acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
         metrics::counter!("ultrakv_connections_total", "door" => self.plan.name).increment(1);
-        let place = self.free_place().await;
-        if place.is_none() {
+        let permit = self.acquire_or_evict().await;
+        if permit.is_none() {
             metrics::counter!("ultrakv_connections_refused_total", "door" => self.plan.name)
                 .increment(1);
         }
-        place
+        permit
     }
 
-    /// A free place, made by closing the connection that has been idle longest when there is none.
-    async fn free_place(&self) -> Option<OwnedSemaphorePermit> {
-        if let Ok(place) = Arc::clone(&self.places).try_acquire_owned() {
-            return Some(place);
+    /// Acquires a permit. If none is free, evicts the connection that has been idle longest.
+    async fn acquire_or_evict(&self) -> Option<OwnedSemaphorePermit> {
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            return Some(permit);
         }
         if !self.idle.evict_longest() {
             return None;
         }
         metrics::counter!("ultrakv_connections_evicted_total", "door" => self.plan.name)
             .increment(1);
-        let freed = Arc::clone(&self.places).acquire_owned();
+        let freed = Arc::clone(&self.permits).acquire_owned();
         tokio::time::timeout(EVICTION_WAIT, freed).await.ok()?.ok()
     }
 }

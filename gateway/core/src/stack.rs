@@ -18,40 +18,40 @@ use axum::response::Response;
 use futures::FutureExt as _;
 use ultrakv_actors::clock::Clock;
 
-use crate::auth::{Access, Door, Guard};
+use crate::auth::{Access, Guard, ListenerKind};
 use crate::edge::{self, Edge};
 use crate::limits::Limits;
 use crate::limits::rate::RateGate;
 
-/// What stands around the routes of one door.
+/// The middleware around the routes of one listener.
 #[derive(Debug, Clone)]
 pub struct Stack {
     /// Which listener it is.
-    pub door: Door,
-    /// Who may come in.
+    pub door: ListenerKind,
+    /// Authentication and authorization.
     pub access: Access,
-    /// What a request may cost.
+    /// The limits on each request.
     pub limits: Limits,
-    /// How often a client may ask.
+    /// The per-client rate limits.
     pub rates: RateGate,
-    /// The time.
+    /// The clock.
     pub clock: Clock,
 }
 
 impl Stack {
-    /// The door's routes with everything around them. `paths` are what an unknown path is compared with.
+    /// Wraps the routes in the middleware. `paths` are the known paths, from which one is suggested for an unknown path.
     pub fn around(self, routes: Router, paths: Vec<String>) -> Router {
         let paths: Arc<[String]> = paths.into();
         let unknown = move |uri: Uri| {
             let problem = edge::no_such_route(uri.path(), &paths);
             async move { problem }
         };
-        let pages = self.access.places(self.door).pages();
+        let cors = self.access.network_policies(self.door).cors_layer();
         let steps = Arc::new(Steps {
             edge: Edge::new(self.door, self.clock, self.access.audit().clone()),
             limits: self.limits,
             guard: Guard {
-                door: self.door,
+                listener: self.door,
                 access: self.access,
             },
             rates: self.rates,
@@ -59,11 +59,11 @@ impl Stack {
         let routes = routes
             .fallback(unknown)
             .method_not_allowed_fallback(edge::no_such_method);
-        // Browsers ask without a token whether a page may call, and want to read refusals, too.
-        match pages {
-            Some(pages) => routes
+        // CORS preflight requests carry no token, and browsers need CORS headers on error responses too.
+        match cors {
+            Some(cors) => routes
                 .layer(from_fn_with_state(Arc::clone(&steps), inside_cors))
-                .layer(pages)
+                .layer(cors)
                 .layer(from_fn_with_state(steps, outside_cors)),
             None => routes.layer(from_fn_with_state(steps, without_cors)),
         }
@@ -80,11 +80,11 @@ struct Steps {
 impl Steps {
     /// All steps after CORS.
     async fn check(&self, mut request: Request, next: Next) -> Response {
-        // Our own extractor bounds bodies and says so in our words; axum's bound would cut in below it.
+        // Our extractor limits bodies and returns our own error; axum's lower limit would apply first.
         DefaultBodyLimit::disable().apply(&mut request);
-        let rated = |request| self.rates.hold(request, next);
-        let guarded = |request| self.guard.hold(request, rated);
-        let limited = pin!(self.limits.hold(request, guarded));
+        let rated = |request| self.rates.handle(request, next);
+        let guarded = |request| self.guard.handle(request, rated);
+        let limited = pin!(self.limits.handle(request, guarded));
         let caught = AssertUnwindSafe(limited).catch_unwind();
         caught.await.unwrap_or_else(edge::panicked)
     }
@@ -92,11 +92,14 @@ impl Steps {
 
 async fn without_cors(State(steps): State<Arc<Steps>>, request: Request, next: Next) -> Response {
     let checked = |request| steps.check(request, next);
-    steps.edge.hold(request, checked).await
+    steps.edge.handle(request, checked).await
 }
 
 async fn outside_cors(State(steps): State<Arc<Steps>>, request: Request, next: Next) -> Response {
-    steps.edge.hold(request, |request| next.run(request)).await
+    steps
+        .edge
+        .handle(request, |request| next.run(request))
+        .await
 }
 
 async fn inside_cors(State(steps): State<Arc<Steps>>, request: Request, next: Next) -> Response {

@@ -17,18 +17,18 @@ use ultrakv_actors::ChildSpec;
 use crate::admission::{Admission, Queue, Ticket, Waiter};
 use crate::service_actor::{ServiceActor, Services};
 
-/// The branch, for the node's supervisor to start and keep alive.
+/// Returns the gateway's branch, for the node's supervisor to start and restart.
 #[must_use]
 pub fn branch(admission: &Admission, services: &Services, service_names: &[String]) -> ChildSpec {
     let admission = admission.clone();
-    let gateway = ChildSpec::actor("gateway", "GatewayActor", move |_life| {
+    let gateway = ChildSpec::actor("gateway", "GatewayActor", move |_incarnation| {
         (GatewayActor, admission.clone())
     });
     let actors: Vec<ChildSpec> = service_names
         .iter()
         .map(|name| {
             let (services, service) = (services.clone(), name.clone());
-            ChildSpec::actor(name, "ServiceActor", move |_life| {
+            ChildSpec::actor(name, "ServiceActor", move |_incarnation| {
                 (ServiceActor, (services.clone(), service.clone()))
             })
         })
@@ -37,21 +37,21 @@ pub fn branch(admission: &Admission, services: &Services, service_names: &[Strin
     ChildSpec::supervisor("gateway", "GatewaySupervisor", [gateway, services])
 }
 
-/// What the gateway actor is told.
+/// A message to the gateway actor.
 #[derive(Debug)]
 pub(crate) enum GatewayMessage {
-    /// Somebody wants to generate.
+    /// A request for a generation slot.
     Admit(Ticket, Waiter),
     /// A slot became free, or a waiter left.
     Recheck,
-    /// Die in the middle of handling a message.
+    /// Panics while handling the message.
     #[cfg(test)]
     Panic,
 }
 
 impl ractor::Message for GatewayMessage {}
 
-/// The actor.
+/// The actor that owns the queue for generation slots.
 #[derive(Debug)]
 pub(crate) struct GatewayActor;
 
@@ -72,8 +72,8 @@ impl Actor for GatewayActor {
         myself: ActorRef<GatewayMessage>,
         admission: Admission,
     ) -> Result<QueueState, ActorProcessingErr> {
-        // What arrives before we run waits in the mailbox.
-        admission.opened_by(myself);
+        // Messages that arrive before the actor runs wait in the mailbox.
+        admission.register_actor(myself);
         Ok(QueueState {
             admission,
             queue: Queue::new(),
@@ -103,7 +103,7 @@ impl Actor for GatewayActor {
         myself: ActorRef<GatewayMessage>,
         state: &mut QueueState,
     ) -> Result<(), ActorProcessingErr> {
-        state.admission.closed(&myself);
+        state.admission.unregister_actor(&myself);
         Ok(())
     }
 }

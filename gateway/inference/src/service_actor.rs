@@ -19,8 +19,11 @@ use utoipa::ToSchema;
 use crate::process::CacheUse;
 use crate::stats::ratio;
 
-/// How long a service's actor may take to answer. It only counts, so this is long, even where the machine is busy.
-const STATS_WITHIN: Duration = Duration::from_secs(5);
+// Earlier names, which released programs use.
+pub use self::RouteOutcome as Visit;
+
+/// The timeout for a service actor's reply. The actor only counts, so this is generous even on a busy machine.
+const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One service's request statistics since its actor started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, ToSchema)]
@@ -54,71 +57,71 @@ pub struct ServiceStats {
 /// How one request ended, for its service's statistics.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum RequestOutcome {
-    /// With an answer.
-    Answered {
+    /// The request succeeded.
+    Succeeded {
         cache: CacheUse,
         reused: u32,
         computed: u32,
         generated: u32,
     },
-    /// Without one.
+    /// The request failed.
     Failed,
 }
 
 /// How one request to a service's own routes ended.
 #[derive(Debug, Clone, Copy)]
-pub struct Visit {
-    /// Which of them: its method and path, as the profile has them.
+pub struct RouteOutcome {
+    /// The route's method and path, as the profile lists them.
     pub route: &'static str,
-    /// The status that it was answered with.
+    /// The response status.
     pub status: u16,
     /// How long it took.
     pub elapsed_us: u64,
 }
 
-/// What a service's actor is told.
+/// A message to a service's actor.
 #[derive(Debug)]
 pub(crate) enum ServiceMessage {
     /// A request ended.
     Ended(RequestOutcome),
     /// A request to the service's own routes ended.
-    Visited(Visit),
-    /// Somebody wants the figures.
+    RouteEnded(RouteOutcome),
+    /// A request for the statistics.
     Stats(oneshot::Sender<ServiceStats>),
 }
 
 impl ractor::Message for ServiceMessage {}
 
-/// Where the services' actors are found, in their present lives. Cheap to clone; clones share.
+/// The registry of the services' current actors, and their limits. Cheap to clone; clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct Services {
     actors: Arc<ArcSwap<BTreeMap<String, ActorRef<ServiceMessage>>>>,
-    terms: Arc<BTreeMap<String, ServiceLimits>>,
+    limits: Arc<BTreeMap<String, ServiceLimits>>,
 }
 
 /// The configured limits of one service.
 #[derive(Debug)]
 struct ServiceLimits {
-    /// Places for requests to its own routes.
+    /// The permits for requests to the service's own routes.
     free: Arc<Semaphore>,
-    places_max: usize,
+    permits_max: usize,
     response_ttl: Duration,
-    /// How long its callers may wait for a generation slot; none for as long as they have time.
+    /// How long callers may wait for a generation slot; `None` if only their deadline limits it.
     wait_max: Option<Duration>,
 }
 
 impl Services {
-    /// The services of the settings, each on its own terms.
+    /// Creates the registry with each service's limits from the settings.
     #[must_use]
     pub fn new(settings: &Settings) -> Self {
-        let terms = settings.services.iter().map(|(name, service)| {
+        let limits = settings.services.iter().map(|(name, service)| {
             let max = service.requests_concurrent_max;
             let max = max.unwrap_or(settings.limits.requests_concurrent_max);
-            let places_max = usize::try_from(max).unwrap_or(usize::MAX);
-            let places_max = places_max.min(Semaphore::MAX_PERMITS);
-            let terms = ServiceLimits {
-                free: Arc::new(Semaphore::new(places_max)),
-                places_max,
+            let permits_max = usize::try_from(max).unwrap_or(usize::MAX);
+            let permits_max = permits_max.min(Semaphore::MAX_PERMITS);
+            let limits = ServiceLimits {
+                free: Arc::new(Semaphore::new(permits_max)),
+                permits_max,
                 response_ttl: service
                     .response_ttl
                     .unwrap_or(settings.process.response_ttl),
@@ -126,70 +129,69 @@ impl Services {
                     .wait_max
                     .or_else(|| service.profile.as_ref().map(|_| WAIT_MAX_DEFAULT)),
             };
-            (name.clone(), terms)
+            (name.clone(), limits)
         });
         Self {
             actors: Arc::default(),
-            terms: Arc::new(terms.collect()),
+            limits: Arc::new(limits.collect()),
         }
     }
 
-    /// How long an answer for a service is good for, where the settings know the service.
+    /// Returns the TTL of a service's cached responses, if the service is configured.
     pub fn response_ttl(&self, service: &str) -> Option<Duration> {
-        self.terms.get(service).map(|terms| terms.response_ttl)
+        self.limits.get(service).map(|limits| limits.response_ttl)
     }
 
     /// How long callers of a service may wait for a generation slot, where that is bounded.
     pub(crate) fn wait_max(&self, service: &str) -> Option<Duration> {
-        self.terms.get(service)?.wait_max
+        self.limits.get(service)?.wait_max
     }
 
-    /// A place for a request to a service's own routes, held until it is dropped.
+    /// Acquires a permit for a request to a service's own routes; `None` for an unknown service.
     ///
     /// # Errors
-    /// How many places there are, when none is free.
+    /// The total number of permits, if none is free.
     pub fn enter(&self, service: &str) -> Result<Option<OwnedSemaphorePermit>, usize> {
-        let Some(terms) = self.terms.get(service) else {
+        let Some(limits) = self.limits.get(service) else {
             return Ok(None);
         };
-        let place = Arc::clone(&terms.free).try_acquire_owned();
-        let (admitted, places_free) = (place.is_ok(), terms.free.available_permits());
+        let permit = Arc::clone(&limits.free).try_acquire_owned();
+        let (admitted, places_free) = (permit.is_ok(), limits.free.available_permits());
         tracing::debug!(target: ROUTE, service, admitted, places_free, "service request received");
-        place.map(Some).map_err(|_full| terms.places_max)
+        permit.map(Some).map_err(|_full| limits.permits_max)
     }
 
     /// Requests to a service's own routes that are in progress.
     pub fn in_progress(&self, service: &str) -> usize {
-        self.terms.get(service).map_or(0, |terms| {
-            let free = terms.free.available_permits();
-            terms.places_max.saturating_sub(free)
+        self.limits.get(service).map_or(0, |limits| {
+            let free = limits.free.available_permits();
+            limits.permits_max.saturating_sub(free)
         })
     }
 
-    /// Tells a service how a request to its own routes ended.
-    pub fn visited(&self, service: &str, visit: Visit) {
+    /// Records how a request to a service's own routes ended.
+    pub fn visited(&self, service: &str, outcome: RouteOutcome) {
         if let Some(actor) = self.actors.load().get(service) {
-            let _dead = actor.cast(ServiceMessage::Visited(visit));
+            let _dead = actor.cast(ServiceMessage::RouteEnded(outcome));
         }
     }
 
-    /// Tells a service how one of its requests ended. Between two lives of its actor the figure is
-    /// lost, as all figures of a life are with it.
+    /// Records how one of a service's inference requests ended. The record is lost while the actor restarts, as are its earlier counts.
     pub(crate) fn ended(&self, service: &str, ended: RequestOutcome) {
         if let Some(actor) = self.actors.load().get(service) {
             let _dead = actor.cast(ServiceMessage::Ended(ended));
         }
     }
 
-    /// What a service has counted; nothing when its actor does not answer in time.
+    /// Returns a service's statistics; `None` if its actor does not reply in time.
     pub async fn stats(&self, service: &str) -> Option<ServiceStats> {
         let (reply, stats) = oneshot::channel();
         let actor = self.actors.load().get(service).cloned()?;
         actor.cast(ServiceMessage::Stats(reply)).ok()?;
-        tokio::time::timeout(STATS_WITHIN, stats).await.ok()?.ok()
+        tokio::time::timeout(STATS_TIMEOUT, stats).await.ok()?.ok()
     }
 
-    fn opened_by(&self, service: &str, actor: &ActorRef<ServiceMessage>) {
+    fn register_actor(&self, service: &str, actor: &ActorRef<ServiceMessage>) {
         self.actors.rcu(|current| {
             let mut next = BTreeMap::clone(current);
             next.insert(service.to_owned(), actor.clone());
@@ -203,18 +205,18 @@ impl Services {
 pub(crate) struct ServiceActor;
 
 impl ServiceStats {
-    /// How long a request to the service's own routes took in the mean.
+    /// Returns the mean duration of requests to the service's own routes, in seconds.
     pub fn mean_seconds(&self) -> f64 {
         ratio(self.asked_us, self.asked) / 1e6
     }
 
-    fn visited(&mut self, visit: Visit) {
+    fn record_route(&mut self, outcome: RouteOutcome) {
         self.asked += 1;
-        self.asked_us += visit.elapsed_us;
-        match visit.status {
+        self.asked_us += outcome.elapsed_us;
+        match outcome.status {
             400..=499 => self.refused += 1,
             500.. => self.failed += 1,
-            _ => *self.routes.entry(visit.route).or_default() += 1,
+            _ => *self.routes.entry(outcome.route).or_default() += 1,
         }
     }
 
@@ -222,7 +224,7 @@ impl ServiceStats {
         self.requests += 1;
         match ended {
             RequestOutcome::Failed => self.errors += 1,
-            RequestOutcome::Answered {
+            RequestOutcome::Succeeded {
                 cache,
                 reused,
                 computed,
@@ -253,7 +255,7 @@ impl Actor for ServiceActor {
         myself: ActorRef<ServiceMessage>,
         (services, service): Self::Arguments,
     ) -> Result<ServiceStats, ActorProcessingErr> {
-        services.opened_by(&service, &myself);
+        services.register_actor(&service, &myself);
         Ok(ServiceStats::default())
     }
 
@@ -265,9 +267,9 @@ impl Actor for ServiceActor {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             ServiceMessage::Ended(ended) => stats.add(ended),
-            ServiceMessage::Visited(visit) => stats.visited(visit),
+            ServiceMessage::RouteEnded(outcome) => stats.record_route(outcome),
             ServiceMessage::Stats(reply) => {
-                let _nobody_waits = reply.send(stats.clone());
+                let _receiver_gone = reply.send(stats.clone());
             }
         }
         Ok(())

@@ -17,12 +17,15 @@ use ultrakv_gateway_core::server::OpenConnections;
 
 use crate::process::{ProcessStats, Processor, seconds};
 
-/// How long gathering may take. A shard that does not answer in this time is itself a finding; a machine that stands still for a moment
-/// is none. Docker's health check waits for five seconds.
+// Earlier names, which released programs use.
+pub use self::{ReadinessStatus as Standing, StatsSnapshot as Figures};
+
+/// The timeout for gathering. It is long enough to tolerate a brief stall of the machine, so a shard that misses it is reported as
+/// unhealthy. Docker's health check waits for five seconds.
 const GATHER_TIME: Duration = Duration::from_secs(4);
 
-/// How many gather at the same time; the others wait. Health asks for no token, so without this bound whoever floods it would
-/// take the shards' places for orders, and a healthy node would look ill.
+/// The maximum number of concurrent gatherings; others wait. Health checks need no token, so without this bound a flood of them
+/// would exhaust the shards' request permits and make a healthy node appear unhealthy.
 pub const GATHERERS_MAX: usize = 8;
 
 /// The parts of a node that report statistics; cheap to clone.
@@ -48,32 +51,32 @@ pub struct StatsSources {
     pub uptime: Stopwatch,
 }
 
-/// Everything that is shown of a node.
+/// A snapshot of a node's statistics and health checks.
 #[derive(Debug, Clone)]
-pub struct Figures {
-    /// The process path.
+pub struct StatsSnapshot {
+    /// The statistics of the inference pipeline.
     pub process: ProcessStats,
-    /// Each shard; none when the shards did not answer.
+    /// The report of each shard; `None` if the shards did not respond.
     pub shards: Option<Vec<ShardReport>>,
     /// The disk tier, if there is one.
     pub disk: Option<DiskReport>,
-    /// Its state in a word: `none`, `loading`, `healthy` or `unhealthy`.
+    /// The state of persistence: `none`, `loading`, `healthy` or `unhealthy`.
     pub persistence: &'static str,
     /// The budget of the node.
     pub bytes_max: u64,
     /// The budget in tokens, when there is one.
     pub tokens_max: Option<u64>,
-    /// Whether the node can serve, line by line.
+    /// The readiness checks.
     pub checks: Vec<Check>,
     /// The supervision tree.
     pub actors: Vec<ActorInfo>,
-    /// Requests in progress at the main door.
+    /// Requests in progress on the main listener.
     pub requests_in_progress: usize,
-    /// Connections of the main door.
+    /// Open connections of the main listener.
     pub connections: usize,
     /// Blocks that clients hold by HTTP leases.
     pub blocks_held: usize,
-    /// Whether the node is on its way out.
+    /// Whether the node is shutting down.
     pub draining: bool,
     /// Seconds since the gateway started.
     pub uptime_seconds: f64,
@@ -99,14 +102,14 @@ fn describe_disk(disk: Option<&DiskReport>) -> String {
     }
 }
 
-impl Figures {
-    /// Gathers them.
+impl StatsSnapshot {
+    /// Gathers a snapshot.
     pub async fn gather(sources: &StatsSources) -> Self {
         // The semaphore is never closed, and waiting is bounded by the request's own time.
-        let place = sources.gatherers.acquire().await.ok();
+        let permit = sources.gatherers.acquire().await.ok();
         let deadline = sources.cluster.clock().deadline(GATHER_TIME);
         let shards = sources.cluster.stats(deadline).await.ok();
-        drop(place);
+        drop(permit);
         let mut checks = sources.cluster.readiness();
         checks.push(Check {
             name: "shards",
@@ -170,15 +173,15 @@ impl Figures {
 
     /// Whether every check holds.
     pub fn ready(&self) -> bool {
-        self.standing() == Standing::Ready
+        self.standing() == ReadinessStatus::Ready
     }
 
-    /// What the node can do for those who ask.
-    pub fn standing(&self) -> Standing {
-        Standing::of(&self.checks, self.draining)
+    /// Returns the node's readiness status.
+    pub fn standing(&self) -> ReadinessStatus {
+        ReadinessStatus::of(&self.checks, self.draining)
     }
 
-    /// All shards together.
+    /// Returns the statistics summed over all shards.
     pub fn cache(&self) -> ShardStats {
         let mut sum = ShardStats::default();
         for shard in self.shards.iter().flatten() {
@@ -210,20 +213,20 @@ impl Figures {
     }
 }
 
-/// What a node can do for those who ask.
+/// The readiness status of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
-    /// Everything.
+pub enum ReadinessStatus {
+    /// All requests are served.
     Ready,
     /// Blocks are read and stored; entries, and changes to the cluster, are refused for now.
     Degraded,
-    /// Everything yet, and soon nothing: it is on its way out.
+    /// Requests are still served, but the node is shutting down.
     Draining,
-    /// Something that everything needs is missing.
+    /// A check that all requests depend on is failing.
     NotReady,
 }
 
-impl Standing {
+impl ReadinessStatus {
     fn of(checks: &[Check], draining: bool) -> Self {
         let mut failed = checks.iter().filter(|check| !check.ok).peekable();
         if draining {
@@ -237,7 +240,7 @@ impl Standing {
         }
     }
 
-    /// The word for it.
+    /// Returns the status's name in responses.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Ready => "ready",
@@ -271,7 +274,7 @@ fn add(sum: &mut ShardStats, shard: &ShardStats) {
     sum.refused += shard.refused;
 }
 
-/// A part of a whole; nothing of nothing is nothing.
+/// Returns `part / whole`, or 0 if `whole` is 0.
 pub fn ratio(part: u64, whole: u64) -> f64 {
     if whole == 0 {
         0.0
@@ -280,7 +283,7 @@ pub fn ratio(part: u64, whole: u64) -> f64 {
     }
 }
 
-/// A count as Prometheus and JSON know numbers.
+/// Converts a count to a float, for Prometheus and JSON.
 #[expect(
     clippy::as_conversions,
     clippy::cast_precision_loss,
@@ -303,16 +306,16 @@ mod tests {
             detail: String::new(),
         };
         let (good, minor, major) = (check(true, false), check(false, true), check(false, false));
-        let standing = |checks: &[&Check], draining| {
+        let status = |checks: &[&Check], draining| {
             let checks: Vec<Check> = checks.iter().map(|check| (*check).clone()).collect();
-            Standing::of(&checks, draining).name()
+            ReadinessStatus::of(&checks, draining).name()
         };
-        assert_eq!(standing(&[], false), "ready");
-        assert_eq!(standing(&[&good, &good], false), "ready");
-        assert_eq!(standing(&[&good, &minor], false), "degraded");
-        assert_eq!(standing(&[&minor, &minor], false), "degraded");
-        assert_eq!(standing(&[&minor, &major], false), "not_ready");
-        assert_eq!(standing(&[&major, &good], false), "not_ready");
-        assert_eq!(standing(&[&major, &minor], true), "draining");
+        assert_eq!(status(&[], false), "ready");
+        assert_eq!(status(&[&good, &good], false), "ready");
+        assert_eq!(status(&[&good, &minor], false), "degraded");
+        assert_eq!(status(&[&minor, &minor], false), "degraded");
+        assert_eq!(status(&[&minor, &major], false), "not_ready");
+        assert_eq!(status(&[&major, &good], false), "not_ready");
+        assert_eq!(status(&[&major, &minor], true), "draining");
     }
 }

@@ -10,7 +10,7 @@ use ultrakv_cache::EntryClass;
 use ultrakv_cluster::{EntryAck, EntryFound, EntryOptions, OnlyIf};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::{Body, Params};
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -20,13 +20,13 @@ use crate::KvState;
 use crate::name::{Name, Scope};
 use crate::store::{Store, is_guarded};
 
-/// `kept` or `cached`.
+/// The entry's class: `kept` or `cached`.
 const CLASS: HeaderName = HeaderName::from_static("x-ultrakv-class");
 
-/// Milliseconds that are left.
+/// The remaining TTL in milliseconds.
 const TTL: HeaderName = HeaderName::from_static("x-ultrakv-ttl-ms");
 
-/// The routes of this family.
+/// Returns the entry routes.
 pub(crate) fn router() -> OpenApiRouter<KvState> {
     OpenApiRouter::new().routes(routes!(get_entry, put_entry, delete_entry))
 }
@@ -61,36 +61,37 @@ enum Ack {
     Disk,
 }
 
-/// What a request asks for, or else the default of the caller's service.
-fn ack(asked: Option<Ack>, state: &KvState, caller: &Caller) -> EntryAck {
-    match asked {
+/// Returns the requested acknowledgement level, or else the default of the caller's service.
+fn ack(requested: Option<Ack>, state: &KvState, caller: &Caller) -> EntryAck {
+    match requested {
         Some(Ack::All) => EntryAck::All,
         Some(Ack::Disk) => EntryAck::Disk,
         None => state.default_ack(&caller.service),
     }
 }
 
-/// How an entry is to be deleted.
+/// The query parameters for deleting an entry.
 #[derive(Debug, Clone, Default, Deserialize)]
 struct DeleteParams {
     ack: Option<Ack>,
 }
 
-/// How an entry is to be kept.
+/// The query parameters for writing an entry.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PutParams {
-    /// `kept` when absent.
+    /// The entry's class; `kept` when absent.
     class: Option<Class>,
-    /// The entry is gone after this time; never when absent.
+    /// The TTL in milliseconds; the entry never expires when absent.
     ttl_ms: Option<u64>,
-    /// The service's default when absent.
+    /// The acknowledgement level; the service's default when absent.
     ack: Option<Ack>,
 }
 
 /// The result of a write.
 #[derive(Debug, Serialize, ToSchema)]
-struct EntryPutAnswer {
+#[schema(as = EntryPutAnswer)]
+struct EntryPutResponse {
     /// The version that was written; also the entity tag.
     #[schema(example = 7)]
     version: u64,
@@ -98,7 +99,8 @@ struct EntryPutAnswer {
 
 /// The result of a deletion.
 #[derive(Debug, Serialize, ToSchema)]
-struct EntryDeleteAnswer {
+#[schema(as = EntryDeleteAnswer)]
+struct EntryDeleteResponse {
     /// Whether the entry existed.
     deleted: bool,
 }
@@ -129,7 +131,7 @@ async fn get_entry(
     State(state): State<KvState>,
     Scope(domain): Scope,
     Name(name): Name,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     caller: Caller,
 ) -> Result<Response, Problem> {
     let entries = state.cluster.entries(ack(None, &state, &caller));
@@ -185,7 +187,7 @@ async fn get_entry(
     ),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The value; it may be empty."),
     responses(
-        (status = 200, description = "Written.", body = EntryPutAnswer,
+        (status = 200, description = "Written.", body = EntryPutResponse,
             headers(("etag" = String, description = "The version, in quotes."))),
         (status = 409, description = "The service's cache was cleared during the request.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
@@ -199,7 +201,7 @@ async fn put_entry(
     State(state): State<KvState>,
     Scope(domain): Scope,
     Name(name): Name,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Params(params): Params<PutParams>,
     (caller, headers, body): (Caller, HeaderMap, Body),
 ) -> Result<Response, Problem> {
@@ -211,7 +213,7 @@ async fn put_entry(
                 .param("ack"));
         }
         (Some(Class::Cached), _) => EntryAck::All,
-        (_, asked) => ack(asked, &state, &caller),
+        (_, requested) => ack(requested, &state, &caller),
     };
     if is_guarded(&body.bytes) {
         let message = "the value begins with 16 bytes that the node reserves for itself";
@@ -231,7 +233,7 @@ async fn put_entry(
     let version = store
         .write_one((&domain, key), condition(&headers)?, put)
         .await?;
-    let body = serde_json::to_vec(&EntryPutAnswer { version }).unwrap_or_default();
+    let body = serde_json::to_vec(&EntryPutResponse { version }).unwrap_or_default();
     let mut response = response_with(body);
     let json = HeaderValue::from_static("application/json");
     response.headers_mut().insert(header::CONTENT_TYPE, json);
@@ -255,7 +257,7 @@ async fn put_entry(
     responses(
         (status = 507, description = "A copy has no working disk.",
             content_type = "application/problem+json", body = inline(ultrakv_gateway_core::problem::ProblemBody)),
-        (status = 200, description = "Deleted, or it did not exist.", body = EntryDeleteAnswer),
+        (status = 200, description = "Deleted, or it did not exist.", body = EntryDeleteResponse),
         (status = 409, description = "The service's cache was cleared during the request.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 412, description = "The precondition failed; nothing changed. `etag` is the stored version.",
@@ -266,10 +268,10 @@ async fn delete_entry(
     State(state): State<KvState>,
     Scope(domain): Scope,
     Name(name): Name,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Params(params): Params<DeleteParams>,
     (caller, headers): (Caller, HeaderMap),
-) -> Result<axum::Json<EntryDeleteAnswer>, Problem> {
+) -> Result<axum::Json<EntryDeleteResponse>, Problem> {
     let only_if = condition(&headers)?;
     let entries = state.cluster.entries(ack(params.ack, &state, &caller));
     let (store, key) = (
@@ -277,24 +279,24 @@ async fn delete_entry(
         name.as_bytes(),
     );
     let delete = |only_if| entries.delete(&domain, key, only_if, deadline);
-    Ok(axum::Json(EntryDeleteAnswer {
+    Ok(axum::Json(EntryDeleteResponse {
         deleted: store.write_one((&domain, key), only_if, delete).await?,
     }))
 }
 
-/// A response with room for its own headers and those of the listener.
+/// Creates a response with header capacity for both the handler's and the listener's headers.
 fn response_with(body: impl Into<axum::body::Body>) -> Response {
     let mut response = Response::new(body.into());
     *response.headers_mut() = HeaderMap::with_capacity(12);
     response
 }
 
-/// A version as an entity tag.
+/// Formats a version as an entity tag.
 fn tag(version: u64) -> Option<HeaderValue> {
     HeaderValue::from_str(&["\"", itoa::Buffer::new().format(version), "\""].concat()).ok()
 }
 
-/// What the request's headers demand. Lists and weak tags are refused: a version is one and exact.
+/// Parses the precondition headers. Lists and weak tags are refused, because a condition names one exact version.
 fn condition(headers: &HeaderMap) -> Result<OnlyIf, Problem> {
     let given = |name: HeaderName| {
         let mut values = headers.get_all(&name).iter();
@@ -315,7 +317,7 @@ fn condition(headers: &HeaderMap) -> Result<OnlyIf, Problem> {
     }
 }
 
-/// The version that an entity tag names.
+/// Parses the version in an entity tag.
 fn version(tag: &[u8]) -> Option<u64> {
     let digits = tag.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {

@@ -27,7 +27,7 @@ use crate::upload::Pools;
 #[derive(Clone)]
 pub struct KvState(Arc<KvParts>);
 
-/// What the clones of a [`KvState`] share. axum clones the state several times for each request.
+/// The fields that the clones of a [`KvState`] share. axum clones the state several times for each request.
 pub struct KvParts {
     cluster: ClusterHandle,
     settings: Arc<Settings>,
@@ -48,7 +48,7 @@ impl std::ops::Deref for KvState {
 }
 
 impl KvState {
-    /// The storage APIs of this node. `local_socket` names its Unix socket to clients.
+    /// Creates the state for this node. `local_socket` is the Unix socket path that is advertised to clients.
     #[must_use]
     pub fn new(
         cluster: ClusterHandle,
@@ -73,13 +73,13 @@ impl KvState {
         routes().with_state(self.clone())
     }
 
-    /// Blocks that HTTP clients hold on lease.
+    /// Returns the number of blocks that HTTP clients have leased.
     #[must_use]
     pub fn blocks_leased(&self) -> usize {
         self.leases.blocks()
     }
 
-    /// When a service's writes of entries are acknowledged, unless a request says.
+    /// Returns the service's acknowledgement level for entry writes that do not specify one.
     fn default_ack(&self, service: &str) -> EntryAck {
         match self
             .settings

@@ -18,7 +18,7 @@ pub(crate) const NAME_BYTES_MAX: usize = 512;
 /// The longest salt.
 pub(crate) const SALT_BYTES_MAX: usize = 256;
 
-/// A caller's own separation inside its service: names under different salts are different blocks.
+/// The header that separates key spaces within a service: equal names under different salts are different blocks.
 const SALT: &str = "x-ultrakv-salt";
 
 /// The block that the path of the request names, in the domain of its caller.
@@ -44,7 +44,7 @@ impl FromRequestParts<KvState> for Target {
     }
 }
 
-/// The name in the path of the request, within bounds.
+/// The validated name from the request path.
 #[derive(Debug, Clone)]
 pub(crate) struct Name(pub(crate) String);
 
@@ -62,7 +62,7 @@ impl FromRequestParts<KvState> for Name {
     }
 }
 
-/// Refuses names out of bounds. `param` says where the name was.
+/// Refuses a name that is empty or too long. `param` is the parameter to report in the error.
 ///
 /// # Errors
 /// 400 `name_invalid`.
@@ -70,11 +70,11 @@ pub fn check(name: &[u8], param: &str) -> Result<(), Problem> {
     if (1..=NAME_BYTES_MAX).contains(&name.len()) {
         return Ok(());
     }
-    let told = format!(
+    let detail = format!(
         "a name must be 1 to {NAME_BYTES_MAX} bytes, this one has {}",
         name.len()
     );
-    Err(Problem::bad_request("name_invalid", told)
+    Err(Problem::bad_request("name_invalid", detail)
         .hint("use a digest of the name")
         .param(param))
 }
@@ -92,9 +92,9 @@ impl FromRequestParts<KvState> for Scope {
             None => None,
             Some(Ok(salt)) if salt.len() <= SALT_BYTES_MAX => Some(salt),
             Some(_) => {
-                let told =
+                let detail =
                     format!("a salt must be visible ASCII of at most {SALT_BYTES_MAX} bytes");
-                return Err(Problem::bad_request("salt_invalid", told)
+                return Err(Problem::bad_request("salt_invalid", detail)
                     .hint("use a digest of the salt")
                     .param(SALT));
             }
@@ -103,12 +103,12 @@ impl FromRequestParts<KvState> for Scope {
     }
 }
 
-/// The key of a name.
+/// Hashes a name into its block key.
 pub fn key(domain: &Domain, name: &[u8]) -> BlockKey {
     opaque_key(&domain.effective, name)
 }
 
-/// Where the block of that name lives. Names tell nothing about neighbours, so each block is a run of its own.
+/// Returns the address of a named block. Names carry no chain information, so each block is its own placement run.
 pub(crate) fn address(domain: &Domain, name: &[u8]) -> BlockAddress {
     let key = key(domain, name);
     BlockAddress { key, run: key }

@@ -33,7 +33,7 @@ const PARTS: u8 = DATABASES + 1;
 pub(crate) const SCRIPTS: u8 = DATABASES + 2;
 pub(crate) const OPTIONS: u8 = DATABASES + 3;
 
-/// Calls that are sent together, and their bytes.
+/// The maximum calls and bytes per batch.
 const BATCH_CALLS_MAX: usize = 64;
 const BATCH_BYTES: usize = 2 << 20;
 
@@ -54,7 +54,7 @@ pub(crate) struct Store<'a> {
 pub(crate) struct Content {
     pub(crate) bytes: Bytes,
     pub(crate) class: EntryClass,
-    /// In milliseconds since 1970.
+    /// The expiry time in milliseconds since 1970.
     pub(crate) expires: Option<i64>,
 }
 
@@ -64,7 +64,7 @@ pub fn database_salt(database: u8) -> Option<String> {
     (database > 0).then(|| format!("redis-db-{database}"))
 }
 
-/// The time to live of what expires then.
+/// Converts an expiry time to a TTL of at least 1 ms.
 pub(crate) fn ttl_ms(expires: Option<i64>, now_ms: i64) -> Option<u64> {
     expires.map(|at| at.saturating_sub(now_ms).max(1).unsigned_abs())
 }
@@ -107,7 +107,7 @@ impl<'a> Store<'a> {
         self.state.default_ack(self.service) == EntryAck::Disk
     }
 
-    /// The call that gives an entry this content, or deletes it.
+    /// Returns the call that writes this content to an entry, or deletes the entry.
     fn write(&self, content: Option<Content>, only_if: OnlyIf) -> EntryCall {
         let now_ms = self.now_ms();
         match content.filter(|it| it.expires.is_none_or(|at| at > now_ms)) {
@@ -123,7 +123,7 @@ impl<'a> Store<'a> {
         }
     }
 
-    /// Runs calls about distinct names, and returns their results in order.
+    /// Runs calls on distinct names in batches, and returns their results in order.
     async fn each(&self, calls: Vec<(Name, EntryCall)>) -> Vec<Result<EntryReply, EntryError>> {
         let (mut results, mut calls) = (Vec::new(), calls.into_iter().peekable());
         while let Some(&((space, _), _)) = calls.peek() {

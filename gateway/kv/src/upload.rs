@@ -1,8 +1,8 @@
-//! Receives a block, or a run of small ones, from any transport, straight into reserved pages where that is possible.
+//! Receives a block, or a run of small ones, from any transport, directly into reserved pages where possible.
 //!
-//! Reserved pages are taken from the cache before the bytes are there, so they are lent only to fast senders, and only a quarter
-//! of the budget at a time. A sender that slows down is moved to the heap, where it costs what it has really sent and holds up
-//! no other. Blocks that need a codec or belong to another node are collected on the heap from the start.
+//! Pages are reserved before the bytes arrive, so only fast senders get them, and only a quarter of the budget at a time. A sender
+//! that slows down is moved to the heap, where it uses memory only for the bytes received and delays no other sender. Blocks that
+//! need a codec or belong to another node are collected on the heap from the start.
 
 mod gpu;
 
@@ -28,19 +28,19 @@ use crate::KvState;
 /// A sender is fast while it delivers `STRIDE_BYTES` within `STRIDE_TIME`.
 pub(crate) const STRIDE_BYTES: usize = 1 << 20;
 const STRIDE_TIME: Duration = Duration::from_millis(250);
-/// An upload waits for its share of the quarter a millisecond for so many bytes, and two seconds at most. Then it goes to the
-/// heap, where small blocks cost little.
+/// An upload waits for its share of the reservable memory for 1 ms per this many bytes, and for two seconds at most. Then it uses
+/// the heap, where small blocks cost little.
 const SHARE_WAIT_BYTES_PER_MS: u64 = 16 << 10;
 const SHARE_WAIT_MS_MAX: u64 = 2_000;
-/// Bytes of all uploads and long frames on the heap.
+/// The limit on heap bytes for all uploads and long frames together.
 const HEAP_BYTES_MAX: usize = 512 << 20;
-/// How often, and after what pause, a block is offered again to a shard that other transfers keep full.
+/// The number of retries, and the pause between them, when other transfers keep a shard full.
 const RETRIES_MAX: u32 = 50;
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 thread_local! {
-    /// Bytes for reserved pages arrive here first. It stays in the processor's cache, where the kernel writes and the checksums
-    /// read faster than in the pages.
+    /// A staging buffer for bytes that go to reserved pages. It stays in the CPU cache, so the kernel writes it and the checksums
+    /// read it faster than the pages.
     static RECEIVE_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; Checksum::CHUNK_BYTES]);
 }
 
@@ -104,7 +104,7 @@ impl Pools {
         timeout(wait, share).await.ok()?.ok()
     }
 
-    /// Adds `bytes` of the heap to what `held` covers.
+    /// Reserves `bytes` of the heap limit and adds them to the permit in `held`.
     pub(crate) fn take_heap(
         &self,
         bytes: usize,
@@ -131,7 +131,7 @@ fn kib(bytes: u64) -> u32 {
 /// Where the bytes go.
 enum Sink {
     Pages(Box<BlockWriter>),
-    /// Can be longer than what was received.
+    /// A heap buffer, which can be longer than the bytes received.
     Heap(Vec<u8>),
     /// The outcome is known already; the bytes are dropped.
     Discard(Stored),
@@ -144,20 +144,20 @@ struct Incoming {
     received: usize,
 }
 
-/// Consecutive blocks on their way in. Dropping it stores nothing.
+/// An upload of consecutive blocks. Dropping it stores nothing.
 pub(crate) struct Upload<'a> {
     state: &'a KvState,
     domain: &'a Domain,
-    /// Their headers are unsealed and their payloads empty.
+    /// The blocks' write requests, with unsealed headers and empty payloads.
     puts: Vec<BlockPut>,
     blocks: Vec<Incoming>,
     /// The block that is being received.
     current: usize,
     ack: Ack,
     deadline: Deadline,
-    /// The checksum that the client can compute; none if it sends none.
+    /// The running checksum to compare with the client's; `None` if the client sends none.
     checksum: Option<Checksum>,
-    /// Held while the sender is fast.
+    /// The share of the reservable memory, held while the sender is fast.
     share: Option<OwnedSemaphorePermit>,
     /// When the present stride must be complete.
     stride_ends: Instant,
@@ -165,7 +165,7 @@ pub(crate) struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    /// Finds room for the block that `put` describes, which is placed by its slot.
+    /// Begins the upload of the block that `put` describes. The block's slot determines its location.
     pub(crate) async fn begin(
         state: &'a KvState,
         domain: &'a Domain,
@@ -191,7 +191,7 @@ impl<'a> Upload<'a> {
         Ok(Self { ack, ..upload })
     }
 
-    /// Finds room for the leading blocks of a run of a chain. See [`Self::len`].
+    /// Begins the upload of the leading blocks of a run of a chain. [`Self::len`] returns how many were accepted.
     pub(crate) async fn begin_run(
         (state, domain): (&'a KvState, &'a Domain),
         writer: &ChainWriter,
@@ -243,7 +243,7 @@ impl<'a> Upload<'a> {
         }
     }
 
-    /// How many blocks it has room for.
+    /// Returns the number of blocks that the upload accepts.
     pub(crate) const fn len(&self) -> usize {
         self.blocks.len()
     }
@@ -288,17 +288,17 @@ impl<'a> Upload<'a> {
             {
                 Ok(read) if is_last => return read,
                 Ok(read) => read?,
-                Err(_) if is_fast => self.slow_down()?,
+                Err(_) if is_fast => self.move_to_heap()?,
                 Err(_) => return Err(body_too_slow()),
             }
-            // Shared memory is always ready, and other tasks must get their turn.
+            // Shared memory is always ready, so yield to let other tasks run.
             tokio::task::yield_now().await;
             self.stride_ends = Instant::now() + STRIDE_TIME;
         }
         Ok(())
     }
 
-    /// Waits for something else of the sender's, without holding pages for long.
+    /// Waits for other input from the sender, and moves to the heap if that outlasts the current stride.
     pub(crate) async fn wait_for<T>(
         &mut self,
         sent: impl Future<Output = Result<T, Problem>>,
@@ -307,7 +307,7 @@ impl<'a> Upload<'a> {
         if let Ok(outcome) = timeout_at(self.stride_ends, &mut sent).await {
             return outcome;
         }
-        self.slow_down()?;
+        self.move_to_heap()?;
         sent.await
     }
 
@@ -437,8 +437,8 @@ impl<'a> Upload<'a> {
         Poll::Ready(Ok(()))
     }
 
-    /// Gives up the pages and the share of a sender that is not fast.
-    fn slow_down(&mut self) -> Result<(), Problem> {
+    /// Moves a slow sender's bytes to the heap, and releases its pages and its share.
+    fn move_to_heap(&mut self) -> Result<(), Problem> {
         for block in &mut self.blocks {
             block.sink = match std::mem::replace(&mut block.sink, Sink::Heap(Vec::new())) {
                 Sink::Pages(writer) => {
@@ -457,7 +457,7 @@ impl<'a> Upload<'a> {
     }
 }
 
-/// A block with the payload that was collected for it.
+/// Attaches the collected payload to a block and computes its checksum.
 async fn sealed(mut put: BlockPut, payload: Vec<u8>) -> BlockPut {
     let mut checksum = put.header.begin_checksum(&put.address.key);
     for chunk in payload.chunks(Checksum::CHUNK_BYTES) {
@@ -473,7 +473,7 @@ fn device_failed(error: &impl ToString) -> Problem {
     Problem::unavailable("device_failed", error.to_string())
 }
 
-/// Tries again for a moment while a shard is kept full, which transfers in progress do for as long as they last.
+/// Retries briefly while a shard is full, since transfers in progress hold memory only until they end.
 async fn retry<T, F: Future<Output = Result<T, PutError>>>(
     state: &KvState,
     deadline: Deadline,
@@ -488,7 +488,7 @@ async fn retry<T, F: Future<Output = Result<T, PutError>>>(
     attempt().await
 }
 
-/// Whether an attempt that failed like this is worth another, after the pause that it makes.
+/// Returns whether an attempt with this error should be retried, and if so, sleeps for the retry pause first.
 async fn may_retry(state: &KvState, deadline: Deadline, error: Option<PutError>) -> bool {
     let is_full = matches!(
         error,

@@ -1,6 +1,6 @@
 //! Admin routes for backups: archives that are streamed to and from the caller, and those in `backup.target`.
 //!
-//! Whatever reveals or changes data is a POST, so it needs `admin:write` and is audited.
+//! Every route that reveals or changes data is a POST, so it needs `admin:write` and is audited.
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Path, Request, State};
@@ -50,7 +50,8 @@ struct BackupList {
 
 /// An intact archive.
 #[derive(Debug, Serialize, ToSchema)]
-struct BackupAnswer {
+#[schema(as = BackupAnswer)]
+struct BackupResponse {
     /// Its name in `backup.target`.
     name: String,
     /// Its `created_unix_ms`, `services`, `tokens`, `entries`, `blocks`, `missed_blocks` and `bytes`.
@@ -60,7 +61,8 @@ struct BackupAnswer {
 
 /// The result of a restore.
 #[derive(Debug, Serialize, ToSchema)]
-struct RestoreAnswer {
+#[schema(as = RestoreAnswer)]
+struct RestoreResponse {
     /// The `services`, and the numbers of `tokens`, `entries`, `blocks`, `expired` records and `refused_blocks`.
     #[schema(value_type = Object)]
     restored: Restored,
@@ -108,7 +110,7 @@ async fn export(
     params(("service" = Option<String>, Query, description = "Restore only this service.")),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The archive."),
     responses(
-        (status = 200, description = "What was restored.", body = RestoreAnswer),
+        (status = 200, description = "What was restored.", body = RestoreResponse),
         (status = 409, description = "Another operation is running, or the archive does not fit this cluster.", content_type = "application/problem+json",
             body = inline(ProblemBody)),
     ))]
@@ -118,7 +120,7 @@ async fn import(
     Extension(timer): Extension<RequestTimer>,
     Params(selection): Params<Selection>,
     request: Request,
-) -> Result<Json<RestoreAnswer>, Problem> {
+) -> Result<Json<RestoreResponse>, Problem> {
     timer.set(BACKUP_TIME_MAX);
     let body = request.into_body();
     let bytes = body.size_hint().exact().unwrap_or(0);
@@ -135,7 +137,7 @@ async fn import(
         state.backups.restore(bytes, chunks, selection.service),
         forward
     );
-    Ok(Json(RestoreAnswer {
+    Ok(Json(RestoreResponse {
         restored: restored?,
     }))
 }
@@ -156,7 +158,7 @@ async fn list(State(state): State<AppState>, _caller: Caller) -> Result<Json<Bac
 #[utoipa::path(post, path = "/v1/backups", tag = "backups",
     params(("service" = Option<String>, Query, description = "Back up only this service.")),
     responses(
-        (status = 200, description = "The new archive.", body = BackupAnswer),
+        (status = 200, description = "The new archive.", body = BackupResponse),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(ProblemBody)),
         (status = 409, description = "The target is unusable, or another operation is running.", content_type = "application/problem+json",
@@ -167,10 +169,10 @@ async fn create(
     _caller: Caller,
     Extension(timer): Extension<RequestTimer>,
     Params(selection): Params<Selection>,
-) -> Result<Json<BackupAnswer>, Problem> {
+) -> Result<Json<BackupResponse>, Problem> {
     timer.set(BACKUP_TIME_MAX);
     let (name, contents) = state.backups.create(selection.service.as_deref()).await?;
-    Ok(Json(BackupAnswer { name, contents }))
+    Ok(Json(BackupResponse { name, contents }))
 }
 
 /// Deletes the archives in `backup.target` that `backup.retention` and `backup.keep` do not retain.
@@ -194,7 +196,7 @@ async fn prune(
 #[utoipa::path(post, path = "/v1/backups/{name}/verify", tag = "backups",
     params(("name" = String, Path, description = "The archive's name.")),
     responses(
-        (status = 200, description = "The archive is intact.", body = BackupAnswer),
+        (status = 200, description = "The archive is intact.", body = BackupResponse),
         (status = 404, description = "There is no such archive.", content_type = "application/problem+json",
             body = inline(ProblemBody)),
         (status = 409, description = "The target is unusable, or another operation is running.", content_type = "application/problem+json",
@@ -205,11 +207,11 @@ async fn verify(
     _caller: Caller,
     Extension(timer): Extension<RequestTimer>,
     Path(name): Path<String>,
-) -> Result<Json<BackupAnswer>, Problem> {
+) -> Result<Json<BackupResponse>, Problem> {
     timer.set(BACKUP_TIME_MAX);
     let (bytes, chunks) = state.backups.open(&name).await?;
     let contents = state.backups.verify(bytes, chunks).await?;
-    Ok(Json(BackupAnswer { name, contents }))
+    Ok(Json(BackupResponse { name, contents }))
 }
 
 /// Restores an archive in `backup.target`, replacing the data of its services. Nothing changes unless all of it is intact.
@@ -219,7 +221,7 @@ async fn verify(
         ("service" = Option<String>, Query, description = "Restore only this service."),
     ),
     responses(
-        (status = 200, description = "What was restored.", body = RestoreAnswer),
+        (status = 200, description = "What was restored.", body = RestoreResponse),
         (status = 404, description = "There is no such archive.", content_type = "application/problem+json",
             body = inline(ProblemBody)),
         (status = 409, description = "The target is unusable, another operation is running, or the archive does not fit.", content_type = "application/problem+json",
@@ -231,12 +233,12 @@ async fn restore(
     Extension(timer): Extension<RequestTimer>,
     Path(name): Path<String>,
     Params(selection): Params<Selection>,
-) -> Result<Json<RestoreAnswer>, Problem> {
+) -> Result<Json<RestoreResponse>, Problem> {
     timer.set(BACKUP_TIME_MAX);
     let (bytes, chunks) = state.backups.open(&name).await?;
     let restored = state
         .backups
         .restore(bytes, chunks, selection.service)
         .await?;
-    Ok(Json(RestoreAnswer { restored }))
+    Ok(Json(RestoreResponse { restored }))
 }

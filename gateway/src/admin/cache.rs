@@ -3,31 +3,31 @@
 //! The names and shapes are those that the original system documented but never served; the nested details are UltraKV's.
 //! Clearing affects only the caller's service.
 
-mod answer;
+mod response;
 mod settings;
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use ultrakv_gateway_core::auth::Caller;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_gateway_inference::stats::Figures;
+use ultrakv_gateway_inference::stats::StatsSnapshot;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-pub(crate) use self::answer::{CheckAnswer, word};
-use self::answer::{ClearAnswer, HealthAnswer, ShortHealth, StatsAnswer};
-use self::settings::SettingsAnswer;
+pub(crate) use self::response::{CheckResponse, health_label};
+use self::response::{ClearResponse, HealthResponse, ShortHealth, StatsResponse};
+use self::settings::SettingsResponse;
 use crate::admin::self_test;
 use crate::state::AppState;
 
-/// The routes of this family.
+/// Returns the cache and health routes.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     cache().routes(routes!(health)).routes(routes!(health_test))
 }
 
-/// Those under `/api/v1/kv-cache`.
+/// Returns the routes under `/api/v1/kv-cache`.
 pub(crate) fn cache() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(stats))
@@ -41,26 +41,30 @@ pub(crate) fn cache() -> OpenApiRouter<AppState> {
     get,
     path = "/api/v1/kv-cache/stats",
     tag = "cache",
-    responses((status = 200, description = "Statistics since the node started.", body = StatsAnswer)),
+    responses((status = 200, description = "Statistics since the node started.", body = StatsResponse)),
 )]
 async fn stats(
     State(state): State<AppState>,
     caller: Caller,
-) -> Result<Json<StatsAnswer>, Problem> {
-    let figures = Figures::gather(&state.stats).await;
-    if figures.shards.is_none() {
+) -> Result<Json<StatsResponse>, Problem> {
+    let node_stats = StatsSnapshot::gather(&state.stats).await;
+    if node_stats.shards.is_none() {
         return Err(Problem::unavailable(
             "shards_silent",
             "the shards did not respond in time",
         ));
     }
     let service = state.processor.services().stats(&caller.service).await;
-    let settings = SettingsAnswer::of(&state, &caller.service);
+    let settings = SettingsResponse::of(&state, &caller.service);
     let gpus = state.cluster.cache().gpu_report().devices;
     let mut models = state.cluster.model_lookups();
     models.retain(|model| model.service == caller.service);
-    Ok(Json(StatsAnswer::new(
-        &figures, gpus, service, settings, models,
+    Ok(Json(StatsResponse::new(
+        &node_stats,
+        gpus,
+        service,
+        settings,
+        models,
     )))
 }
 
@@ -72,13 +76,13 @@ async fn stats(
     post,
     path = "/api/v1/kv-cache/clear",
     tag = "cache",
-    responses((status = 200, description = "Counts of the deleted blocks and entries.", body = ClearAnswer)),
+    responses((status = 200, description = "Counts of the deleted blocks and entries.", body = ClearResponse)),
 )]
 async fn clear(
     State(state): State<AppState>,
     caller: Caller,
-    AnswerBy(deadline): AnswerBy,
-) -> Result<Json<ClearAnswer>, Problem> {
+    ResponseDeadline(deadline): ResponseDeadline,
+) -> Result<Json<ClearResponse>, Problem> {
     let report = state.cluster.purge(&caller.service, deadline).await?;
     tracing::info!(
         service = report.service,
@@ -86,7 +90,7 @@ async fn clear(
         blocks = report.blocks,
         "cache cleared"
     );
-    Ok(Json(ClearAnswer::from(report)))
+    Ok(Json(ClearResponse::from(report)))
 }
 
 /// Returns a detailed health report of the cache.
@@ -95,14 +99,17 @@ async fn clear(
     path = "/api/v1/kv-cache/health",
     tag = "cache",
     responses(
-        (status = 200, description = "The node is healthy.", body = HealthAnswer),
-        (status = 503, description = "The node is unhealthy; `checks` says why.", body = HealthAnswer),
+        (status = 200, description = "The node is healthy.", body = HealthResponse),
+        (status = 503, description = "The node is unhealthy; `checks` says why.", body = HealthResponse),
     ),
 )]
-async fn cache_health(State(state): State<AppState>) -> (StatusCode, Json<HealthAnswer>) {
-    let figures = Figures::gather(&state.stats).await;
+async fn cache_health(State(state): State<AppState>) -> (StatusCode, Json<HealthResponse>) {
+    let node_stats = StatsSnapshot::gather(&state.stats).await;
     let gpu = state.cluster.cache().gpu_report().status;
-    (status(&figures), Json(HealthAnswer::new(&figures, gpu)))
+    (
+        status(&node_stats),
+        Json(HealthResponse::new(&node_stats, gpu)),
+    )
 }
 
 /// Returns a one-word health status, for load balancers.
@@ -116,11 +123,11 @@ async fn cache_health(State(state): State<AppState>) -> (StatusCode, Json<Health
     ),
 )]
 async fn health(State(state): State<AppState>) -> (StatusCode, Json<ShortHealth>) {
-    let figures = Figures::gather(&state.stats).await;
+    let node_stats = StatsSnapshot::gather(&state.stats).await;
     (
-        status(&figures),
+        status(&node_stats),
         Json(ShortHealth {
-            status: word(figures.ready()),
+            status: health_label(node_stats.ready()),
         }),
     )
 }
@@ -139,8 +146,8 @@ async fn health_test(state: State<AppState>) -> (StatusCode, Json<ShortHealth>) 
     health(state).await
 }
 
-fn status(figures: &Figures) -> StatusCode {
-    if figures.ready() {
+fn status(node_stats: &StatsSnapshot) -> StatusCode {
+    if node_stats.ready() {
         StatusCode::OK
     } else {
         StatusCode::SERVICE_UNAVAILABLE

@@ -11,17 +11,17 @@ use serde::Serialize;
 use ultrakv_actors::{ActorInfo, DiskReport, GpuReport, PrefetchReport};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::outbound::TargetReport;
-use ultrakv_gateway_inference::stats::{Figures, Standing};
+use ultrakv_gateway_inference::stats::{ReadinessStatus, StatsSnapshot};
 use ultrakv_model::Engine;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::admin::cache::{CheckAnswer, word};
+use crate::admin::cache::{CheckResponse, health_label};
 use crate::state::AppState;
 use crate::telemetry;
 
-/// The routes of this door.
+/// Returns the health, metrics and status routes.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(livez))
@@ -39,7 +39,8 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 
 /// A one-word health status.
 #[derive(Debug, Serialize, ToSchema)]
-struct Word {
+#[schema(as = Word)]
+struct ProbeStatus {
     /// `alive`, `healthy` or `unhealthy`.
     #[schema(example = "healthy")]
     status: &'static str,
@@ -54,15 +55,16 @@ struct Readiness {
     status: &'static str,
     /// What was checked; only with `?verbose`, or when a check fails.
     #[serde(skip_serializing_if = "Option::is_none")]
-    checks: Option<Vec<CheckAnswer>>,
+    checks: Option<Vec<CheckResponse>>,
     /// Warnings about settings and expiring certificates; only with `?verbose`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    warnings: Option<Vec<WarningAnswer>>,
+    warnings: Option<Vec<WarningResponse>>,
 }
 
 /// A warning about a setting that does not have its stated effect, or about an expiring certificate.
 #[derive(Debug, Serialize, ToSchema)]
-struct WarningAnswer {
+#[schema(as = WarningAnswer)]
+struct WarningResponse {
     /// The stable code of this kind of warning.
     #[schema(example = "config.not_yet")]
     code: &'static str,
@@ -78,7 +80,8 @@ struct WarningAnswer {
 
 /// The program's name and version.
 #[derive(Debug, Serialize, ToSchema)]
-struct VersionAnswer {
+#[schema(as = VersionAnswer)]
+struct VersionResponse {
     /// The name of the program.
     #[schema(example = "ultrakv")]
     name: &'static str,
@@ -91,12 +94,13 @@ struct VersionAnswer {
 
 /// The node's status.
 #[derive(Debug, Serialize, ToSchema)]
-struct StatusAnswer {
+#[schema(as = StatusAnswer)]
+struct StatusResponse {
     /// The cluster as this node sees it.
     #[schema(value_type = Object)]
     cluster: ultrakv_cluster::ClusterStatus,
     /// The served model.
-    model: ModelAnswer,
+    model: ModelResponse,
     /// The eviction policy.
     #[schema(example = "adaptive")]
     policy: String,
@@ -122,7 +126,8 @@ struct StatusAnswer {
 
 /// The served model.
 #[derive(Debug, Serialize, ToSchema)]
-struct ModelAnswer {
+#[schema(as = ModelAnswer)]
+struct ModelResponse {
     /// Its name.
     name: String,
     /// Its parameter count; null if external servers run the model.
@@ -135,7 +140,8 @@ struct ModelAnswer {
 
 /// The supervision tree.
 #[derive(Debug, Serialize, ToSchema)]
-struct ActorsAnswer {
+#[schema(as = ActorsAnswer)]
+struct ActorsResponse {
     /// Every actor, parents before their children.
     #[schema(value_type = Vec<Object>)]
     actors: Vec<ActorInfo>,
@@ -143,9 +149,9 @@ struct ActorsAnswer {
 
 /// Liveness probe: the process responds. This does not imply readiness.
 #[utoipa::path(get, path = "/livez", tag = "health",
-    responses((status = 200, description = "The process is alive.", body = Word)))]
-async fn livez() -> Json<Word> {
-    Json(Word { status: "alive" })
+    responses((status = 200, description = "The process is alive.", body = ProbeStatus)))]
+async fn livez() -> Json<ProbeStatus> {
+    Json(ProbeStatus { status: "alive" })
 }
 
 /// Readiness probe: whether the node can serve requests.
@@ -162,45 +168,45 @@ async fn readyz(
     State(state): State<AppState>,
     RawQuery(query): RawQuery,
 ) -> (StatusCode, Json<Readiness>) {
-    let figures = Figures::gather(&state.stats).await;
-    let standing = figures.standing();
-    let ready = standing == Standing::Ready;
-    let asks =
+    let stats = StatsSnapshot::gather(&state.stats).await;
+    let readiness = stats.standing();
+    let ready = readiness == ReadinessStatus::Ready;
+    let is_verbose =
         |part: &str| part == "verbose" || part.starts_with("verbose=") && part != "verbose=false";
     let query = query.unwrap_or_default();
-    let verbose = query.split('&').any(asks);
-    let content = query.split('&').any(|part| part == "degraded=ok");
-    let serves = ready || content && standing == Standing::Degraded;
-    let answer = Readiness {
-        status: standing.name(),
-        checks: (verbose || !ready).then(|| figures.checks.iter().map(CheckAnswer::from).collect()),
+    let verbose = query.split('&').any(is_verbose);
+    let accepts_degraded = query.split('&').any(|part| part == "degraded=ok");
+    let serves = ready || accepts_degraded && readiness == ReadinessStatus::Degraded;
+    let response = Readiness {
+        status: readiness.name(),
+        checks: (verbose || !ready).then(|| stats.checks.iter().map(CheckResponse::from).collect()),
         warnings: verbose.then(|| warnings(&state)),
     };
-    (status_code(serves), Json(answer))
+    (status_code(serves), Json(response))
 }
 
 /// Returns the result of `/readyz` as a one-word status.
 #[utoipa::path(get, path = "/healthz", tag = "health",
     responses(
-        (status = 200, description = "The node is healthy.", body = Word),
-        (status = 503, description = "The node is unhealthy.", body = Word),
+        (status = 200, description = "The node is healthy.", body = ProbeStatus),
+        (status = 503, description = "The node is unhealthy.", body = ProbeStatus),
     ))]
-async fn healthz(state: State<AppState>) -> (StatusCode, Json<Word>) {
+async fn healthz(state: State<AppState>) -> (StatusCode, Json<ProbeStatus>) {
     health(state).await
 }
 
 /// Returns the result of `/readyz` as a one-word status.
 #[utoipa::path(get, path = "/health", tag = "health",
     responses(
-        (status = 200, description = "The node is healthy.", body = Word),
-        (status = 503, description = "The node is unhealthy.", body = Word),
+        (status = 200, description = "The node is healthy.", body = ProbeStatus),
+        (status = 503, description = "The node is unhealthy.", body = ProbeStatus),
     ))]
-async fn health(State(state): State<AppState>) -> (StatusCode, Json<Word>) {
-    let ready = Figures::gather(&state.stats).await.ready();
+async fn health(State(state): State<AppState>) -> (StatusCode, Json<ProbeStatus>) {
+    let ready = StatsSnapshot::gather(&state.stats).await.ready();
     (
         status_code(ready),
-        Json(Word {
-            status: word(ready),
+        Json(ProbeStatus {
+            status: health_label(ready),
         }),
     )
 }
@@ -209,9 +215,9 @@ async fn health(State(state): State<AppState>) -> (StatusCode, Json<Word>) {
 #[utoipa::path(get, path = "/metrics", tag = "metrics",
     responses((status = 200, description = "Metrics in the Prometheus text format.", content_type = "text/plain", body = String)))]
 async fn metrics(State(state): State<AppState>, _caller: Caller) -> impl IntoResponse {
-    let figures = Figures::gather(&state.stats).await;
+    let stats = StatsSnapshot::gather(&state.stats).await;
     let (recorded, gpus) = (state.recorded.render(), state.cluster.cache().gpu_report());
-    let text = telemetry::render(&recorded, &figures, &gpus, &state.certificates);
+    let text = telemetry::render(&recorded, &stats, &gpus, &state.certificates);
     ([(header::CONTENT_TYPE, telemetry::TEXT_FORMAT)], text)
 }
 
@@ -219,14 +225,14 @@ async fn metrics(State(state): State<AppState>, _caller: Caller) -> impl IntoRes
 #[utoipa::path(get, path = "/metrics/summary", tag = "metrics",
     responses((status = 200, description = "A one-line, human-readable summary.", content_type = "text/plain", body = String)))]
 async fn metrics_summary(State(state): State<AppState>, _caller: Caller) -> String {
-    telemetry::summary(&Figures::gather(&state.stats).await)
+    telemetry::summary(&StatsSnapshot::gather(&state.stats).await)
 }
 
 /// Returns the program's name and version.
 #[utoipa::path(get, path = "/version", tag = "node",
-    responses((status = 200, description = "Name and version.", body = VersionAnswer)))]
-async fn version(State(state): State<AppState>, _caller: Caller) -> Json<VersionAnswer> {
-    Json(VersionAnswer {
+    responses((status = 200, description = "Name and version.", body = VersionResponse)))]
+async fn version(State(state): State<AppState>, _caller: Caller) -> Json<VersionResponse> {
+    Json(VersionResponse {
         name: "ultrakv",
         version: env!("CARGO_PKG_VERSION"),
         node: state.settings.node.name.clone(),
@@ -235,14 +241,14 @@ async fn version(State(state): State<AppState>, _caller: Caller) -> Json<Version
 
 /// Returns the node's status: cluster, model and memory.
 #[utoipa::path(get, path = "/status", tag = "node",
-    responses((status = 200, description = "The cluster, the model and memory.", body = StatusAnswer)))]
-async fn status(State(state): State<AppState>, _caller: Caller) -> Json<StatusAnswer> {
-    let figures = Figures::gather(&state.stats).await;
+    responses((status = 200, description = "The cluster, the model and memory.", body = StatusResponse)))]
+async fn status(State(state): State<AppState>, _caller: Caller) -> Json<StatusResponse> {
+    let stats = StatsSnapshot::gather(&state.stats).await;
     let model = state.processor.model();
     let engine = state.engine.as_ref().map(Engine::info);
-    Json(StatusAnswer {
+    Json(StatusResponse {
         cluster: state.cluster.status(),
-        model: ModelAnswer {
+        model: ModelResponse {
             name: model.name.clone(),
             parameters: engine.map(|engine| engine.parameters),
             context_tokens: model.context_tokens,
@@ -250,21 +256,21 @@ async fn status(State(state): State<AppState>, _caller: Caller) -> Json<StatusAn
         },
         policy: state.settings.cache.policy_name().to_owned(),
         block_tokens: state.settings.cache.block_tokens,
-        used_bytes: figures.cache().usage.bytes,
-        limit_bytes: figures.bytes_max,
-        disk: figures.disk,
+        used_bytes: stats.cache().usage.bytes,
+        limit_bytes: stats.bytes_max,
+        disk: stats.disk,
         gpu: state.cluster.cache().gpu_report(),
-        uptime_seconds: figures.uptime_seconds,
-        draining: figures.draining,
+        uptime_seconds: stats.uptime_seconds,
+        draining: stats.draining,
         warnings: warnings(&state).len(),
     })
 }
 
 /// The supervision tree: every actor, its state and its restarts.
 #[utoipa::path(get, path = "/v1/actors", tag = "node",
-    responses((status = 200, description = "Every actor, parents before their children.", body = ActorsAnswer)))]
-async fn actors(State(state): State<AppState>, _caller: Caller) -> Json<ActorsAnswer> {
-    Json(ActorsAnswer {
+    responses((status = 200, description = "Every actor, parents before their children.", body = ActorsResponse)))]
+async fn actors(State(state): State<AppState>, _caller: Caller) -> Json<ActorsResponse> {
+    Json(ActorsResponse {
         actors: state.cluster.actors(),
     })
 }
@@ -278,24 +284,25 @@ async fn prefetch(State(state): State<AppState>, _caller: Caller) -> Json<Prefet
 
 /// The servers that this node calls.
 #[derive(Debug, Serialize, ToSchema)]
-struct OutboundAnswer {
+#[schema(as = OutboundAnswer)]
+struct OutboundResponse {
     /// Every configured target, by name.
     targets: Vec<TargetReport>,
 }
 
 /// Returns the status of the servers that this node calls: circuit breakers, calls and failures.
 #[utoipa::path(get, path = "/v1/outbound", tag = "node",
-    responses((status = 200, description = "Every configured target.", body = OutboundAnswer)))]
-async fn outbound(State(state): State<AppState>, _caller: Caller) -> Json<OutboundAnswer> {
-    Json(OutboundAnswer {
+    responses((status = 200, description = "Every configured target.", body = OutboundResponse)))]
+async fn outbound(State(state): State<AppState>, _caller: Caller) -> Json<OutboundResponse> {
+    Json(OutboundResponse {
         targets: state.outbound.reports(),
     })
 }
 
-fn warnings(state: &AppState) -> Vec<WarningAnswer> {
+fn warnings(state: &AppState) -> Vec<WarningResponse> {
     let expiring = state.certificates.warnings(state.clock.unix());
     let all = state.warnings.iter().chain(&expiring);
-    all.map(WarningAnswer::from).collect()
+    all.map(WarningResponse::from).collect()
 }
 
 const fn status_code(ready: bool) -> StatusCode {
@@ -306,7 +313,7 @@ const fn status_code(ready: bool) -> StatusCode {
     }
 }
 
-impl From<&ultrakv_config::Warning> for WarningAnswer {
+impl From<&ultrakv_config::Warning> for WarningResponse {
     fn from(warning: &ultrakv_config::Warning) -> Self {
         Self {
             code: warning.code,

@@ -1,11 +1,11 @@
 //! Admin routes that list, add, drain and remove model servers.
 
-use axum::Json as Answer;
+use axum::Json as JsonResponse;
 use axum::extract::{Path, State};
 use serde::{Deserialize, Serialize};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::Json;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::{Problem, ProblemBody};
 use ultrakv_gateway_inference::backend::{ServerReport, Servers};
 use utoipa::ToSchema;
@@ -37,9 +37,9 @@ struct ServerBody {
     draining: bool,
 }
 
-fn server_list(state: &AppState) -> Answer<ServerList> {
+fn server_list(state: &AppState) -> JsonResponse<ServerList> {
     let servers = state.processor.servers().map(Servers::reports);
-    Answer(ServerList {
+    JsonResponse(ServerList {
         servers: servers.unwrap_or_default(),
     })
 }
@@ -47,7 +47,7 @@ fn server_list(state: &AppState) -> Answer<ServerList> {
 /// Lists the model servers.
 #[utoipa::path(get, path = "/v1/model-servers", tag = "node",
     responses((status = 200, description = "The servers.", body = ServerList)))]
-async fn list(State(state): State<AppState>, _caller: Caller) -> Answer<ServerList> {
+async fn list(State(state): State<AppState>, _caller: Caller) -> JsonResponse<ServerList> {
     server_list(&state)
 }
 
@@ -61,10 +61,10 @@ async fn list(State(state): State<AppState>, _caller: Caller) -> Answer<ServerLi
 async fn put(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Path(name): Path<String>,
     Json(body): Json<ServerBody>,
-) -> Result<Answer<ServerList>, Problem> {
+) -> Result<JsonResponse<ServerList>, Problem> {
     let servers = state.processor.require_servers()?;
     servers
         .put(&state.cluster, &name, body.draining, deadline)
@@ -82,9 +82,9 @@ async fn put(
 async fn remove(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Path(name): Path<String>,
-) -> Result<Answer<ServerList>, Problem> {
+) -> Result<JsonResponse<ServerList>, Problem> {
     let servers = state.processor.require_servers()?;
     servers.remove(&state.cluster, &name, deadline).await?;
     Ok(server_list(&state))

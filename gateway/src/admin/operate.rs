@@ -3,26 +3,26 @@
 //! Reads return this node's view. Changes apply to the whole cluster, whichever node receives them, and are validated by the
 //! cluster rather than here. A background operation returns a job, which the client polls.
 
-mod answer;
 mod body;
+mod response;
 
-use axum::Json as Answer;
+use axum::Json as JsonResponse;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::{Json, JsonOrDefault};
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use self::answer::{JobAnswer, JobsAnswer, JoinAnswer, LayoutAnswer};
-use self::body::{DrainBody, JobNamed, JoinBody, NodeNamed, RebalanceBody, ThrottleBody};
+use self::body::{DrainBody, JobPath, JoinBody, NodePath, RebalanceBody, ThrottleBody};
+use self::response::{JobResponse, JobsResponse, JoinResponse, LayoutResponse};
 use crate::state::AppState;
 
-/// The routes of this family.
+/// Returns the cluster operation routes.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(status))
@@ -39,13 +39,13 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(join))
 }
 
-/// The time for gathering the members' reports.
-const REPORTS_WITHIN: std::time::Duration = std::time::Duration::from_secs(2);
+/// The timeout for gathering the members' reports.
+const REPORTS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// The members' reports.
 #[derive(serde::Serialize)]
-struct NodesAnswer {
-    nodes: Vec<ultrakv_cluster::NodeAnswer>,
+struct NodesResponse {
+    nodes: Vec<ultrakv_cluster::NodeReportResult>,
 }
 
 /// The cluster as this node sees it, and the holders of every slot.
@@ -60,71 +60,71 @@ struct Detail {
 #[utoipa::path(get, path = "/v1/cluster/status", tag = "cluster",
     responses((status = 200, description = "Members, quorum, slots and services.", body = Object)))]
 async fn status(State(state): State<AppState>, _caller: Caller) -> Result<Response, Problem> {
-    let look = |cluster: &ClusterHandle| {
-        Answer(Detail {
+    let build = |cluster: &ClusterHandle| {
+        JsonResponse(Detail {
             status: cluster.status(),
             slots: cluster.slots(),
         })
     };
-    look_aside(state, look).await
+    respond_blocking(state, build).await
 }
 
-/// Looks at every slot, and writes the answer, on a thread that may block: where neighbours are held by different nodes it has
-/// megabytes, and whoever asks this door for blocks meanwhile must not wait for that.
-async fn look_aside<A: IntoResponse>(
+/// Builds and serializes a response that covers every slot, on a blocking thread. If adjacent slots have different holders it is
+/// megabytes long, and block requests on this listener must not wait for it.
+async fn respond_blocking<A: IntoResponse>(
     state: AppState,
-    look: impl FnOnce(&ClusterHandle) -> A + Send + 'static,
+    build: impl FnOnce(&ClusterHandle) -> A + Send + 'static,
 ) -> Result<Response, Problem> {
-    let looked = tokio::task::spawn_blocking(move || look(&state.cluster).into_response());
-    looked.await.map_err(|_panicked| Problem::internal("panic"))
+    let task = tokio::task::spawn_blocking(move || build(&state.cluster).into_response());
+    task.await.map_err(|_panicked| Problem::internal("panic"))
 }
 
 /// Returns a current report from every member, this node first, or the reason why a member gave none.
 #[utoipa::path(get, path = "/v1/cluster/nodes", tag = "cluster",
     responses((status = 200, description = "A report for each member.", body = Object)))]
-async fn nodes(State(state): State<AppState>, _caller: Caller) -> Answer<NodesAnswer> {
-    let deadline = state.cluster.clock().deadline(REPORTS_WITHIN);
-    Answer(NodesAnswer {
+async fn nodes(State(state): State<AppState>, _caller: Caller) -> JsonResponse<NodesResponse> {
+    let deadline = state.cluster.clock().deadline(REPORTS_TIMEOUT);
+    JsonResponse(NodesResponse {
         nodes: state.cluster.reports(deadline).await,
     })
 }
 
 /// Returns the current and the planned assignment of slots.
 #[utoipa::path(get, path = "/v1/cluster/layout", tag = "cluster",
-    responses((status = 200, description = "Each member's share of the slots.", body = LayoutAnswer)))]
+    responses((status = 200, description = "Each member's share of the slots.", body = LayoutResponse)))]
 async fn layout(State(state): State<AppState>, _caller: Caller) -> Result<Response, Problem> {
-    let look = |cluster: &ClusterHandle| Answer(LayoutAnswer::from(cluster.layout()));
-    look_aside(state, look).await
+    let build = |cluster: &ClusterHandle| JsonResponse(LayoutResponse::from(cluster.layout()));
+    respond_blocking(state, build).await
 }
 
 /// Lists the recent jobs, newest first.
 #[utoipa::path(get, path = "/v1/cluster/jobs", tag = "cluster",
-    responses((status = 200, description = "Running and finished jobs.", body = JobsAnswer)))]
-async fn jobs(State(state): State<AppState>, _caller: Caller) -> Answer<JobsAnswer> {
-    Answer(state.cluster.jobs().into())
+    responses((status = 200, description = "Running and finished jobs.", body = JobsResponse)))]
+async fn jobs(State(state): State<AppState>, _caller: Caller) -> JsonResponse<JobsResponse> {
+    JsonResponse(state.cluster.jobs().into())
 }
 
 /// One job.
 #[utoipa::path(get, path = "/v1/cluster/jobs/{id}", tag = "cluster",
     params(("id" = String, Path, description = "The job's id, 32 hexadecimal digits.")),
     responses(
-        (status = 200, description = "The job's current state.", body = JobAnswer),
+        (status = 200, description = "The job's current state.", body = JobResponse),
         (status = 404, description = "The job is unknown.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn job(
     State(state): State<AppState>,
     _caller: Caller,
-    JobNamed(id): JobNamed,
-) -> Result<Answer<JobAnswer>, Problem> {
-    Ok(Answer(state.cluster.job(id)?.into()))
+    JobPath(id): JobPath,
+) -> Result<JsonResponse<JobResponse>, Problem> {
+    Ok(JsonResponse(state.cluster.job(id)?.into()))
 }
 
 /// Cancels a job. A rebalance stops where it is; a join or a drain is rolled back.
 #[utoipa::path(post, path = "/v1/cluster/jobs/{id}/cancel", tag = "cluster",
     params(("id" = String, Path, description = "The job's id, 32 hexadecimal digits.")),
     responses(
-        (status = 200, description = "The job, which is ending or has ended.", body = JobAnswer),
+        (status = 200, description = "The job, which is ending or has ended.", body = JobResponse),
         (status = 404, description = "The job is unknown.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 409, description = "The job has already ended.", content_type = "application/problem+json",
@@ -133,12 +133,12 @@ async fn job(
 async fn job_cancel(
     State(state): State<AppState>,
     _caller: Caller,
-    JobNamed(id): JobNamed,
-    AnswerBy(deadline): AnswerBy,
-) -> Result<Answer<JobAnswer>, Problem> {
+    JobPath(id): JobPath,
+    ResponseDeadline(deadline): ResponseDeadline,
+) -> Result<JsonResponse<JobResponse>, Problem> {
     let job = state.cluster.job_cancel(id, deadline).await?;
     tracing::info!(job = %id, "a job was cancelled");
-    Ok(Answer(job.into()))
+    Ok(JsonResponse(job.into()))
 }
 
 /// Changes a job's transfer rate limit.
@@ -146,7 +146,7 @@ async fn job_cancel(
     params(("id" = String, Path, description = "The job's id, 32 hexadecimal digits.")),
     request_body = ThrottleBody,
     responses(
-        (status = 200, description = "The job with its new throttle.", body = JobAnswer),
+        (status = 200, description = "The job with its new throttle.", body = JobResponse),
         (status = 404, description = "The job is unknown.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 409, description = "The job has already ended.", content_type = "application/problem+json",
@@ -155,33 +155,33 @@ async fn job_cancel(
 async fn job_throttle(
     State(state): State<AppState>,
     _caller: Caller,
-    JobNamed(id): JobNamed,
-    AnswerBy(deadline): AnswerBy,
+    JobPath(id): JobPath,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<ThrottleBody>,
-) -> Result<Answer<JobAnswer>, Problem> {
+) -> Result<JsonResponse<JobResponse>, Problem> {
     let throttle = body.throttle();
     let job = state.cluster.job_throttle(id, throttle, deadline).await?;
     tracing::info!(job = %id, throttle, "a job was throttled");
-    Ok(Answer(job.into()))
+    Ok(JsonResponse(job.into()))
 }
 
 /// Starts redistributing the slots in proportion to the members' capacities.
 #[utoipa::path(post, path = "/v1/cluster/rebalance", tag = "cluster",
     request_body = Option<RebalanceBody>,
     responses(
-        (status = 202, description = "The rebalance job.", body = JobAnswer),
+        (status = 202, description = "The rebalance job.", body = JobResponse),
         (status = 409, description = "A rebalance is not possible now; `code` says why.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn rebalance(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     JsonOrDefault(body): JsonOrDefault<RebalanceBody>,
-) -> Result<(StatusCode, Answer<JobAnswer>), Problem> {
+) -> Result<(StatusCode, JsonResponse<JobResponse>), Problem> {
     let job = state.cluster.rebalance(body.throttle(), deadline).await?;
     tracing::info!(job = %job.id, "a rebalance was requested");
-    Ok((StatusCode::ACCEPTED, Answer(job.into())))
+    Ok((StatusCode::ACCEPTED, JsonResponse(job.into())))
 }
 
 /// Starts moving a member's slots to the others. With `leave`, the member then leaves the cluster.
@@ -189,7 +189,7 @@ async fn rebalance(
     params(("id" = String, Path, description = "The member's id, 32 hexadecimal digits.")),
     request_body = Option<DrainBody>,
     responses(
-        (status = 202, description = "The drain job.", body = JobAnswer),
+        (status = 202, description = "The drain job.", body = JobResponse),
         (status = 404, description = "There is no such member.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 409, description = "A drain is not possible now; `code` says why.", content_type = "application/problem+json",
@@ -198,21 +198,21 @@ async fn rebalance(
 async fn drain(
     State(state): State<AppState>,
     _caller: Caller,
-    NodeNamed(node): NodeNamed,
-    AnswerBy(deadline): AnswerBy,
+    NodePath(node): NodePath,
+    ResponseDeadline(deadline): ResponseDeadline,
     JsonOrDefault(body): JsonOrDefault<DrainBody>,
-) -> Result<(StatusCode, Answer<JobAnswer>), Problem> {
+) -> Result<(StatusCode, JsonResponse<JobResponse>), Problem> {
     let (leave, throttle) = (body.leave, body.throttle());
     let job = state.cluster.drain(node, leave, throttle, deadline).await?;
     tracing::info!(%node, leave, job = %job.id, "a drain was requested");
-    Ok((StatusCode::ACCEPTED, Answer(job.into())))
+    Ok((StatusCode::ACCEPTED, JsonResponse(job.into())))
 }
 
 /// Removes a drained member from the cluster.
 #[utoipa::path(post, path = "/v1/nodes/{id}/leave", tag = "cluster",
     params(("id" = String, Path, description = "The member's id, 32 hexadecimal digits.")),
     responses(
-        (status = 200, description = "The layout without the member.", body = LayoutAnswer),
+        (status = 200, description = "The layout without the member.", body = LayoutResponse),
         (status = 404, description = "There is no such member.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 409, description = "The member is not drained, or is the last one.", content_type = "application/problem+json",
@@ -221,19 +221,19 @@ async fn drain(
 async fn leave(
     State(state): State<AppState>,
     _caller: Caller,
-    NodeNamed(node): NodeNamed,
-    AnswerBy(deadline): AnswerBy,
-) -> Result<Answer<LayoutAnswer>, Problem> {
+    NodePath(node): NodePath,
+    ResponseDeadline(deadline): ResponseDeadline,
+) -> Result<JsonResponse<LayoutResponse>, Problem> {
     let layout = state.cluster.leave(node, deadline).await?;
     tracing::info!(%node, "a member left");
-    Ok(Answer(layout.into()))
+    Ok(JsonResponse(layout.into()))
 }
 
 /// Removes a member that is permanently down. Data that only this member held is lost.
 #[utoipa::path(post, path = "/v1/nodes/{id}/forget", tag = "cluster",
     params(("id" = String, Path, description = "The member's id, 32 hexadecimal digits.")),
     responses(
-        (status = 200, description = "The layout without the member.", body = LayoutAnswer),
+        (status = 200, description = "The layout without the member.", body = LayoutResponse),
         (status = 404, description = "There is no such member.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 409, description = "The member is not down.", content_type = "application/problem+json",
@@ -242,29 +242,29 @@ async fn leave(
 async fn forget(
     State(state): State<AppState>,
     _caller: Caller,
-    NodeNamed(node): NodeNamed,
-    AnswerBy(deadline): AnswerBy,
-) -> Result<Answer<LayoutAnswer>, Problem> {
+    NodePath(node): NodePath,
+    ResponseDeadline(deadline): ResponseDeadline,
+) -> Result<JsonResponse<LayoutResponse>, Problem> {
     let layout = state.cluster.remove_dead(node, deadline).await?;
     tracing::warn!(%node, "a member was forgotten");
-    Ok(Answer(layout.into()))
+    Ok(JsonResponse(layout.into()))
 }
 
 /// Joins this node to the cluster of the given members.
 #[utoipa::path(post, path = "/v1/node/join", tag = "cluster",
     request_body = JoinBody,
     responses(
-        (status = 200, description = "The node is a member; `job` moves slots to it.", body = JoinAnswer),
+        (status = 200, description = "The node is a member; `job` moves slots to it.", body = JoinResponse),
         (status = 409, description = "The node cannot join; `code` says why.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn join(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<JoinBody>,
-) -> Result<Answer<JoinAnswer>, Problem> {
+) -> Result<JsonResponse<JoinResponse>, Problem> {
     let joined = state.cluster.join(&body.seeds()?, deadline).await?;
     tracing::info!(cluster = joined.cluster, "this node joined");
-    Ok(Answer(joined.into()))
+    Ok(JsonResponse(joined.into()))
 }

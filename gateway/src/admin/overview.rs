@@ -21,10 +21,10 @@ use utoipa_axum::routes;
 use crate::overview::{Finding, NodeOverview, NodeStats, Overview, ServiceUsage, TierUsage};
 use crate::state::AppState;
 
-/// How long a node may take for its own statistics.
+/// The timeout for collecting this node's own statistics.
 const SAMPLE_TIME: Duration = Duration::from_millis(2_500);
 
-/// How long another node's statistics are awaited.
+/// The timeout for fetching another node's statistics.
 const GATHER_TIME: Duration = Duration::from_secs(3);
 
 /// The state of the route. It owns the reporter, so other nodes get statistics for as long as the admin listener is open.
@@ -34,7 +34,7 @@ struct Sources {
     reporter: Arc<StatsReporter>,
 }
 
-/// The route. From this call on, the node also reports its statistics to other nodes.
+/// Returns the route. From this call on, the node also reports its statistics to other nodes.
 pub(crate) fn router(state: &AppState) -> OpenApiRouter<AppState> {
     let (cluster, state) = (state.cluster.clone(), state.clone());
     let reporter: Arc<StatsReporter> = Arc::new(move || report(state.clone()).boxed());
@@ -83,7 +83,7 @@ async fn overview(State(sources): State<Sources>, _caller: Caller) -> Json<Overv
     Json(Overview { nodes, ..overview })
 }
 
-/// A node's statistics as JSON, which is empty if its shards do not respond. None if the node itself does not.
+/// Returns a node's statistics as JSON: empty if its shards do not respond, and `None` if the node itself does not.
 async fn stats_of(sources: &Sources, node: NodeId) -> Option<Bytes> {
     let cluster = &sources.cluster;
     if node == cluster.node_id() {

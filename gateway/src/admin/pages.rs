@@ -6,7 +6,7 @@ use serde::Serialize;
 use ultrakv_actors::ShardReport;
 use ultrakv_cache::Paging;
 use ultrakv_gateway_core::auth::Caller;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -14,23 +14,25 @@ use utoipa_axum::routes;
 
 use crate::state::AppState;
 
-/// The routes of this family.
+/// Returns the page usage route.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(pages))
 }
 
 /// The page usage of a node.
 #[derive(Debug, Serialize, ToSchema)]
-struct PagesAnswer {
+#[schema(as = PagesAnswer)]
+struct PagesResponse {
     /// The page size in bytes.
     page_bytes: u32,
     /// Each shard.
-    shards: Vec<ShardPagesAnswer>,
+    shards: Vec<ShardPagesResponse>,
 }
 
 /// The page usage of a shard.
 #[derive(Debug, Serialize, ToSchema)]
-struct ShardPagesAnswer {
+#[schema(as = ShardPagesAnswer)]
+struct ShardPagesResponse {
     /// The shard's index.
     shard: usize,
     /// Pages that blocks and writers hold.
@@ -60,28 +62,28 @@ struct ShardPagesAnswer {
 /// A chain's runs are in different shards, so `sharing` is measured over runs. If there are many sequences, an evenly spaced
 /// sample is examined.
 #[utoipa::path(get, path = "/v1/pages", tag = "policy",
-    responses((status = 200, description = "A report for each shard.", body = PagesAnswer)))]
+    responses((status = 200, description = "A report for each shard.", body = PagesResponse)))]
 async fn pages(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
-) -> Result<Json<PagesAnswer>, Problem> {
+    ResponseDeadline(deadline): ResponseDeadline,
+) -> Result<Json<PagesResponse>, Problem> {
     let reports = state.cluster.stats(deadline).await?;
     let pagings = state.cluster.pagings(deadline).await?;
     let page_bytes = pagings.first().map_or(0, |paging| paging.page_bytes);
     let shards = reports.iter().zip(&pagings);
-    Ok(Json(PagesAnswer {
+    Ok(Json(PagesResponse {
         page_bytes,
         shards: shards
-            .map(|(report, paging)| ShardPagesAnswer::new(report, paging))
+            .map(|(report, paging)| ShardPagesResponse::new(report, paging))
             .collect(),
     }))
 }
 
-impl ShardPagesAnswer {
+impl ShardPagesResponse {
     fn new(report: &ShardReport, paging: &Paging) -> Self {
         let block_bytes = report.usage.bytes - report.usage.entry_bytes;
-        let together = ratio(u64::from(paging.longest_free_pages), paging.free_pages);
+        let contiguous = ratio(u64::from(paging.longest_free_pages), paging.free_pages);
         Self {
             shard: report.shard,
             used_pages: paging.used_pages,
@@ -89,14 +91,14 @@ impl ShardPagesAnswer {
             blocks: report.blocks_visible,
             scattered_blocks: report.scattered,
             free_pages: paging.free_pages,
-            fragmentation: together.map(|together| 1.0 - together),
+            fragmentation: contiguous.map(|contiguous| 1.0 - contiguous),
             sequences: paging.sequences,
             sharing: ratio(paging.used_blocks, paging.distinct_blocks),
         }
     }
 }
 
-/// A part of a whole; none of nothing.
+/// Returns `part / whole`, or `None` if `whole` is zero.
 #[expect(
     clippy::as_conversions,
     clippy::cast_precision_loss,

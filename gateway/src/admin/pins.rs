@@ -1,6 +1,6 @@
 //! Admin routes for hard pins: named blocks that are never evicted from any node that holds them.
 
-use axum::Json as Answer;
+use axum::Json as JsonResponse;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::Domain;
@@ -8,7 +8,7 @@ use ultrakv_cache::{BlockKey, PinOutcome};
 use ultrakv_config::DEFAULT_SERVICE;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::Json;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_kv::name;
 use utoipa::ToSchema;
@@ -17,10 +17,10 @@ use utoipa_axum::routes;
 
 use crate::state::AppState;
 
-/// Blocks of one request: each is read to know its size.
+/// The maximum blocks per request, since each is read to find its size.
 const KEYS_MAX: usize = 256;
 
-/// The routes of this family.
+/// Returns the pin routes.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(pins, pin, unpin))
 }
@@ -40,7 +40,8 @@ struct PinBody {
 
 /// The result of each pin.
 #[derive(Debug, Serialize, ToSchema)]
-struct PinAnswer {
+#[schema(as = PinAnswer)]
+struct PinResponse {
     /// For each key: `pinned`, `absent` (no node has the block), or `no_room` (the service's pin quota, or the pin capacity of
     /// the nodes that hold the block, is exhausted).
     pins: Vec<&'static str>,
@@ -48,28 +49,30 @@ struct PinAnswer {
 
 /// The result of unpinning.
 #[derive(Debug, Serialize, ToSchema)]
-struct UnpinAnswer {
+#[schema(as = UnpinAnswer)]
+struct UnpinResponse {
     /// The number of blocks that were unpinned.
     unpinned: usize,
 }
 
 /// Every hard pin.
 #[derive(Debug, Serialize, ToSchema)]
-struct PinsAnswer {
+#[schema(as = PinsAnswer)]
+struct PinsResponse {
     /// The pins, ordered by owner and then by key.
     #[schema(value_type = Vec<Object>)]
     pins: Vec<ultrakv_cluster::PinReport>,
 }
 
 impl PinBody {
-    /// The blocks that are meant.
+    /// Validates the request and resolves it to a service, a domain and block keys.
     fn resolve(&self, state: &AppState) -> Result<(&str, Domain, Vec<BlockKey>), Problem> {
         if !(1..=KEYS_MAX).contains(&self.keys.len()) {
-            let told = format!(
+            let detail = format!(
                 "a request pins 1 to {KEYS_MAX} blocks, not {}",
                 self.keys.len()
             );
-            return Err(Problem::bad_request("batch_size", told)
+            return Err(Problem::bad_request("batch_size", detail)
                 .hint("split the batch")
                 .param("keys"));
         }
@@ -91,9 +94,9 @@ impl PinBody {
 
 /// Lists the cluster's hard pins.
 #[utoipa::path(get, path = "/v1/pins", tag = "cluster",
-    responses((status = 200, description = "Each pin's owner, key, size and creation time.", body = PinsAnswer)))]
-async fn pins(State(state): State<AppState>, _caller: Caller) -> Answer<PinsAnswer> {
-    Answer(PinsAnswer {
+    responses((status = 200, description = "Each pin's owner, key, size and creation time.", body = PinsResponse)))]
+async fn pins(State(state): State<AppState>, _caller: Caller) -> JsonResponse<PinsResponse> {
+    JsonResponse(PinsResponse {
         pins: state.cluster.pins(),
     })
 }
@@ -101,7 +104,7 @@ async fn pins(State(state): State<AppState>, _caller: Caller) -> Answer<PinsAnsw
 /// Pins blocks on every node that has them or receives them later, until they are unpinned or their service is purged.
 #[utoipa::path(put, path = "/v1/pins", tag = "cluster", request_body = PinBody,
     responses(
-        (status = 200, description = "The result for each key.", body = PinAnswer),
+        (status = 200, description = "The result for each key.", body = PinResponse),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 409, description = "The cluster rejected the change; `code` says why.", content_type = "application/problem+json",
@@ -110,26 +113,26 @@ async fn pins(State(state): State<AppState>, _caller: Caller) -> Answer<PinsAnsw
 async fn pin(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<PinBody>,
-) -> Result<Answer<PinAnswer>, Problem> {
+) -> Result<JsonResponse<PinResponse>, Problem> {
     let (service, domain, keys) = body.resolve(&state)?;
     let outcomes = state.cluster.pin(service, &domain, &keys, deadline).await?;
-    let word = |outcome| match outcome {
+    let label = |outcome| match outcome {
         PinOutcome::Done => "pinned",
         PinOutcome::Absent => "absent",
         PinOutcome::QuotaFull => "no_room",
     };
     tracing::info!(service, blocks = keys.len(), "blocks were pinned");
-    Ok(Answer(PinAnswer {
-        pins: outcomes.into_iter().map(word).collect(),
+    Ok(JsonResponse(PinResponse {
+        pins: outcomes.into_iter().map(label).collect(),
     }))
 }
 
 /// Unpins blocks. They stay cached until they are evicted.
 #[utoipa::path(delete, path = "/v1/pins", tag = "cluster", request_body = PinBody,
     responses(
-        (status = 200, description = "The number of blocks that were unpinned.", body = UnpinAnswer),
+        (status = 200, description = "The number of blocks that were unpinned.", body = UnpinResponse),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 409, description = "The cluster rejected the change; `code` says why.", content_type = "application/problem+json",
@@ -138,14 +141,14 @@ async fn pin(
 async fn unpin(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<PinBody>,
-) -> Result<Answer<UnpinAnswer>, Problem> {
+) -> Result<JsonResponse<UnpinResponse>, Problem> {
     let (service, domain, keys) = body.resolve(&state)?;
     let unpinned = state
         .cluster
         .unpin(service, &domain, &keys, deadline)
         .await?;
     tracing::info!(service, unpinned, "blocks were unpinned");
-    Ok(Answer(UnpinAnswer { unpinned }))
+    Ok(JsonResponse(UnpinResponse { unpinned }))
 }

@@ -1,8 +1,8 @@
 //! Admin routes that inspect eviction: each shard's policy, statistics and next victims, and the status of one block or entry.
 //!
-//! Inspecting a block does not count as a use. One more route evicts chosen blocks. Each node answers for its own shards.
+//! Inspecting a block does not count as a use. One more route evicts chosen blocks. Each node reports only its own shards.
 
-mod answer;
+mod response;
 
 use axum::Json;
 use axum::extract::State;
@@ -13,20 +13,20 @@ use ultrakv_cache::BlockKey;
 use ultrakv_config::DEFAULT_SERVICE;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::{Json as JsonBody, Params};
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_kv::name;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use self::answer::{ArenaServices, PolicyAnswer, StandingAnswer};
+use self::response::{ArenaServices, BlockStatusResponse, PolicyResponse};
 use crate::state::AppState;
 
-/// Blocks told of each shard when nobody says how many: a screenful.
+/// The default number of eviction candidates listed per shard.
 const NEXT_DEFAULT: usize = 16;
 
-/// The routes of this family.
+/// Returns the policy routes.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(policy))
@@ -34,29 +34,29 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
         .routes(routes!(evict))
 }
 
-/// How much is told.
+/// The query parameters of `/v1/policy`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct PolicyParams {
-    /// Blocks that would go next, of each shard.
+    /// The number of eviction candidates to list per shard.
     next: Option<usize>,
 }
 
-/// What is to be explained.
+/// The query parameters of `/v1/policy/explain`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ExplainParams {
     /// A block's key, or a name.
     key: String,
-    /// Whose name it is.
+    /// The service that the name belongs to.
     service: Option<String>,
     /// The salt that separates names inside the service.
     salt: Option<String>,
-    /// Only a block, or only an entry.
+    /// Restricts the lookup to a block or to an entry.
     kind: Option<Kind>,
 }
 
-/// What a name may stand for.
+/// The kind of item that a name refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Kind {
@@ -71,23 +71,27 @@ enum Kind {
 /// candidates left from earlier samples and the first 4 096 leaves.
 #[utoipa::path(get, path = "/v1/policy", tag = "policy",
     params(("next" = Option<usize>, Query, maximum = 256, description = "Eviction candidates to list per shard; 16 by default.")),
-    responses((status = 200, description = "A report for each shard.", body = PolicyAnswer)))]
+    responses((status = 200, description = "A report for each shard.", body = PolicyResponse)))]
 async fn policy(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Params(params): Params<PolicyParams>,
-) -> Result<Json<PolicyAnswer>, Problem> {
+) -> Result<Json<PolicyResponse>, Problem> {
     let next = params.next.unwrap_or(NEXT_DEFAULT);
     if next > NEXT_MAX {
-        let told = format!("at most {NEXT_MAX} blocks per shard can be listed, not {next}");
-        return Err(Problem::bad_request("next_invalid", told)
+        let detail = format!("at most {NEXT_MAX} blocks per shard can be listed, not {next}");
+        return Err(Problem::bad_request("next_invalid", detail)
             .hint("request fewer blocks")
             .param("next"));
     }
     let reports = state.cluster.policies(next, deadline).await?;
-    let homes = ArenaServices::of(&state.cluster);
-    Ok(Json(PolicyAnswer::new(&state.settings, &homes, reports)))
+    let arena_services = ArenaServices::of(&state.cluster);
+    Ok(Json(PolicyResponse::new(
+        &state.settings,
+        &arena_services,
+        reports,
+    )))
 }
 
 /// Explains the eviction status of a block or an entry: its class, its score, the score's inputs, and whether it is evictable.
@@ -104,16 +108,16 @@ async fn policy(
         ("kind" = Option<String>, Query, description = "Whether the name refers to a `block` or an `entry`; either if omitted."),
     ),
     responses(
-        (status = 200, description = "The eviction status.", body = StandingAnswer),
+        (status = 200, description = "The eviction status.", body = BlockStatusResponse),
         (status = 404, description = "No block or entry with that key or name was found.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn explain(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Params(params): Params<ExplainParams>,
-) -> Result<Json<StandingAnswer>, Problem> {
+) -> Result<Json<BlockStatusResponse>, Problem> {
     name::check(params.key.as_bytes(), "key")?;
     if params.kind != Some(Kind::Entry)
         && let Ok(key) = params.key.parse()
@@ -140,10 +144,12 @@ async fn explain(
             .entry_get(&domain, params.key.as_bytes(), deadline)
             .await?;
         if let Some(entry) = entry {
-            return Ok(Json(StandingAnswer::of_entry(service, params.key, &entry)));
+            return Ok(Json(BlockStatusResponse::of_entry(
+                service, params.key, &entry,
+            )));
         }
     }
-    Err(nothing(service, params.kind))
+    Err(not_found(service, params.kind))
 }
 
 /// Blocks to evict.
@@ -157,7 +163,8 @@ struct EvictBody {
 
 /// The result of an eviction.
 #[derive(Debug, Serialize, ToSchema)]
-struct EvictAnswer {
+#[schema(as = EvictAnswer)]
+struct EvictResponse {
     /// The keys of the blocks that were evicted.
     evicted: Vec<String>,
 }
@@ -167,13 +174,13 @@ struct EvictAnswer {
 /// Blocks that are absent, hard-pinned, leased or followed by another cached block are skipped. Nothing is written to disk, and
 /// copies in other tiers or on other nodes stay.
 #[utoipa::path(post, path = "/v1/policy/evict", tag = "policy", request_body = EvictBody,
-    responses((status = 200, description = "The blocks that were evicted.", body = EvictAnswer)))]
+    responses((status = 200, description = "The blocks that were evicted.", body = EvictResponse)))]
 async fn evict(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     JsonBody(body): JsonBody<EvictBody>,
-) -> Result<Json<EvictAnswer>, Problem> {
+) -> Result<Json<EvictResponse>, Problem> {
     let count = body.keys.len();
     if !(1..=NEXT_MAX).contains(&count) {
         let detail = format!("a request evicts 1 to {NEXT_MAX} blocks, not {count}");
@@ -188,34 +195,35 @@ async fn evict(
             .param("keys")
     })?;
     let evicted = state.cluster.cache().evict_chosen(&keys, deadline).await?;
-    Ok(Json(EvictAnswer {
+    Ok(Json(EvictResponse {
         evicted: evicted.iter().map(ToString::to_string).collect(),
     }))
 }
 
-/// How a block of this node stands, if it is here.
+/// Returns the eviction status of a block, if it is on this node.
 async fn explain_block(
     state: &AppState,
     key: BlockKey,
     deadline: Deadline,
-) -> Result<Option<StandingAnswer>, Problem> {
-    let Some((shard, standing)) = state.cluster.explain(key, deadline).await? else {
+) -> Result<Option<BlockStatusResponse>, Problem> {
+    let Some((shard, status)) = state.cluster.explain(key, deadline).await? else {
         return Ok(None);
     };
-    let mut answer = StandingAnswer::of_block(&ArenaServices::of(&state.cluster), shard, &standing);
+    let mut response =
+        BlockStatusResponse::of_block(&ArenaServices::of(&state.cluster), shard, &status);
     let parts = state.cluster.chain_parts(key, deadline).await?;
-    answer.chain = parts.into_iter().map(Into::into).collect();
-    Ok(Some(answer))
+    response.chain = parts.into_iter().map(Into::into).collect();
+    Ok(Some(response))
 }
 
-fn nothing(service: &str, kind: Option<Kind>) -> Problem {
+fn not_found(service: &str, kind: Option<Kind>) -> Problem {
     let what = match kind {
         Some(Kind::Block) => "no block on this node",
         Some(Kind::Entry) => "no entry",
         None => "no block on this node and no entry",
     };
-    let told = format!("there is {what} with that key or name in `{service}`");
-    Problem::not_found("explain_missing", told)
+    let detail = format!("there is {what} with that key or name in `{service}`");
+    Problem::not_found("explain_missing", detail)
         .hint("ask the node that holds the block, whose `/v1/policy` lists keys; give a name together with its service and salt")
         .param("key")
         .documented_as("E002")

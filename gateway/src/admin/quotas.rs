@@ -1,6 +1,6 @@
 //! Admin routes that read and set each service's cache quota and report its usage.
 
-use axum::Json as Answer;
+use axum::Json as JsonResponse;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use ultrakv_cluster::{QuotaRecord, ServiceUse};
 use ultrakv_config::BlockEncoding;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::Json;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use crate::state::AppState;
 
-/// The routes of this family.
+/// Returns the quota routes.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(quotas))
@@ -25,7 +25,8 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 
 /// Every service's quota and usage.
 #[derive(Debug, Serialize, ToSchema)]
-struct QuotasAnswer {
+#[schema(as = QuotasAnswer)]
+struct QuotasResponse {
     /// One item per service, or per share group.
     #[schema(value_type = Vec<Object>)]
     services: Vec<ServiceUse>,
@@ -47,14 +48,14 @@ struct QuotaBody {
 
 /// Returns each service's cluster-wide quota and its usage on this node.
 #[utoipa::path(get, path = "/v1/quotas", tag = "quotas",
-    responses((status = 200, description = "Every service's quota and usage.", body = QuotasAnswer)))]
+    responses((status = 200, description = "Every service's quota and usage.", body = QuotasResponse)))]
 async fn quotas(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
-) -> Result<Answer<QuotasAnswer>, Problem> {
+    ResponseDeadline(deadline): ResponseDeadline,
+) -> Result<JsonResponse<QuotasResponse>, Problem> {
     let services = state.cluster.service_uses(deadline).await?;
-    Ok(Answer(QuotasAnswer { services }))
+    Ok(JsonResponse(QuotasResponse { services }))
 }
 
 /// Sets a service's quota, replacing any earlier or configured one. Data over the new quota is evicted at once, least recently
@@ -63,7 +64,7 @@ async fn quotas(
     params(("service" = String, Path, description = "The service's name.")),
     request_body = QuotaBody,
     responses(
-        (status = 200, description = "Every service's quota and usage.", body = QuotasAnswer),
+        (status = 200, description = "Every service's quota and usage.", body = QuotasResponse),
         (status = 409, description = "There is no such service, or the quota is too small for a block.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
@@ -71,9 +72,9 @@ async fn set_quota(
     State(state): State<AppState>,
     _caller: Caller,
     Path(service): Path<String>,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<QuotaBody>,
-) -> Result<Answer<QuotasAnswer>, Problem> {
+) -> Result<JsonResponse<QuotasResponse>, Problem> {
     let quota = QuotaRecord {
         bytes_max: body.bytes_max,
         tokens_max: body.tokens_max,
@@ -86,14 +87,14 @@ async fn set_quota(
     cluster.quota_set(&service, Some(quota), deadline).await?;
     tracing::info!(service, ?quota, "a quota was set");
     let services = cluster.service_uses(deadline).await?;
-    Ok(Answer(QuotasAnswer { services }))
+    Ok(JsonResponse(QuotasResponse { services }))
 }
 
 /// Removes a service's quota. The configured quota, if any, applies again.
 #[utoipa::path(delete, path = "/v1/quotas/{service}", tag = "quotas",
     params(("service" = String, Path, description = "The service's name.")),
     responses(
-        (status = 200, description = "Every service's quota and usage.", body = QuotasAnswer),
+        (status = 200, description = "Every service's quota and usage.", body = QuotasResponse),
         (status = 409, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
@@ -101,17 +102,17 @@ async fn remove_quota(
     State(state): State<AppState>,
     _caller: Caller,
     Path(service): Path<String>,
-    AnswerBy(deadline): AnswerBy,
-) -> Result<Answer<QuotasAnswer>, Problem> {
+    ResponseDeadline(deadline): ResponseDeadline,
+) -> Result<JsonResponse<QuotasResponse>, Problem> {
     let cluster = &state.cluster;
     cluster.quota_set(&service, None, deadline).await?;
     tracing::info!(service, "a quota was removed");
     let services = cluster.service_uses(deadline).await?;
-    Ok(Answer(QuotasAnswer { services }))
+    Ok(JsonResponse(QuotasResponse { services }))
 }
 
-/// Warns of quotas in the settings under which nothing could be kept.
-pub(crate) fn warn_of_small(state: &AppState) {
+/// Logs a warning for each configured quota that is too small to hold a block.
+pub(crate) fn warn_about_small_quotas(state: &AppState) {
     for (name, service) in &state.settings.services {
         let quota = QuotaRecord {
             bytes_max: service.bytes_max,
@@ -124,10 +125,10 @@ pub(crate) fn warn_of_small(state: &AppState) {
     }
 }
 
-/// Refuses a quota of which no node's part holds a block of the model. Nothing at all is a quota, too.
+/// Refuses a quota whose per-node share cannot hold one block of the model. A quota of zero is allowed.
 fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(), Problem> {
     let known = state.settings.services.get(service);
-    // Who shares blocks adds up the quotas.
+    // The services of a share group add up their quotas.
     let is_alone = known.is_some_and(|service| service.share_group.is_none());
     let Some(engine) = state.engine.as_ref().filter(|_| is_alone) else {
         return Ok(());
@@ -136,7 +137,7 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
     let page_bytes = u64::from(state.settings.cache.page_bytes).max(1);
     let payload_bytes = match state.cluster.storage(service).map(|it| it.encoding()) {
         None | Some(BlockEncoding::Raw | BlockEncoding::Late { .. }) => info.block_bytes,
-        // How small they become is known of each block only when it is stored.
+        // A block's encoded size is known only when it is stored.
         Some(BlockEncoding::Exact { .. } | BlockEncoding::Lossy { .. }) => 1,
     };
     let block_bytes = payload_bytes
@@ -149,12 +150,14 @@ fn check_parts(state: &AppState, service: &str, quota: &QuotaRecord) -> Result<(
     ] {
         let least = parts.saturating_mul(block);
         if given.is_some_and(|given| (1..least).contains(&given)) {
-            let told = format!(
+            let detail = format!(
                 "{field} must be 0 or at least {least}: a block takes {block}, and the quota is split equally among {parts} nodes"
             );
-            return Err(Problem::new(StatusCode::CONFLICT, "quota_too_small", told)
-                .hint("raise the quota to the stated minimum")
-                .param(field));
+            return Err(
+                Problem::new(StatusCode::CONFLICT, "quota_too_small", detail)
+                    .hint("raise the quota to the stated minimum")
+                    .param(field),
+            );
         }
     }
     Ok(())

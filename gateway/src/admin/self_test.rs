@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::JsonOrDefault;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::process::{
-    CacheControl, CacheUse, Door, KeepHints, Priority, ProcessError, ProcessOutcome,
+    CacheControl, CacheUse, InferenceApi, KeepHints, Priority, ProcessError, ProcessOutcome,
     ProcessRequest, Prompt, Sampling, ms,
 };
 use utoipa::ToSchema;
@@ -24,19 +24,20 @@ use uuid::Uuid;
 
 use crate::state::AppState;
 
-/// The most requests of one test.
+/// The maximum requests per test.
 const ITERATIONS_MAX: u32 = 200;
 
-/// The most of them at once.
+/// The maximum concurrent requests.
 const CONCURRENT_MAX: u32 = 16;
 
-/// The longest latency told apart: an hour, far beyond any request's deadline.
+/// The histogram's upper bound: an hour, far beyond any request's deadline.
 const LATENCY_US_MAX: u64 = 3_600_000_000;
 
 /// Tokens that each request generates.
 const TOKENS_MAX: u32 = 4;
 
-/// What all requests of a test have in common: long enough for whole blocks at every block size up to 256 bytes of text.
+/// The prompt prefix that all requests of a test share. It is long enough to fill whole blocks at every block size up to 256 bytes
+/// of text.
 const PREFIX: &str = "The self-test sends this beginning with every request, so that all but the first find its blocks in the \
     cache and only the end of each is computed. It says the same thing again, because a prefix is only worth keeping when it is \
     longer than a block: the self-test sends this beginning with every request, so that all but the first find its blocks. ";
@@ -64,7 +65,8 @@ impl Default for TestBody {
 
 /// The results of a self-test.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct TestAnswer {
+#[schema(as = TestAnswer)]
+pub(super) struct TestResponse {
     /// Whether every request succeeded.
     success: bool,
     /// Requests sent.
@@ -106,14 +108,14 @@ pub(super) struct TestAnswer {
     path = "/api/v1/kv-cache/test",
     tag = "cache",
     request_body = TestBody,
-    responses((status = 200, description = "The test ran; `success` says whether every request succeeded.", body = TestAnswer)),
+    responses((status = 200, description = "The test ran; `success` says whether every request succeeded.", body = TestResponse)),
 )]
 pub(super) async fn test(
     State(state): State<AppState>,
     caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     JsonOrDefault(body): JsonOrDefault<TestBody>,
-) -> Result<Json<TestAnswer>, Problem> {
+) -> Result<Json<TestResponse>, Problem> {
     in_bounds("iterations", body.iterations, ITERATIONS_MAX)?;
     in_bounds("concurrent", body.concurrent, CONCURRENT_MAX)?;
     let concurrent = usize::try_from(body.concurrent).unwrap_or(1);
@@ -138,13 +140,13 @@ fn in_bounds(param: &'static str, value: u32, max: u32) -> Result<(), Problem> {
     if (1..=max).contains(&value) {
         return Ok(());
     }
-    let told = format!("{param} must be 1 to {max}, not {value}");
-    Err(Problem::bad_request("value_out_of_range", told)
+    let detail = format!("{param} must be 1 to {max}, not {value}");
+    Err(Problem::bad_request("value_out_of_range", detail)
         .hint("send a smaller test")
         .param(param))
 }
 
-/// One request; equal numbers are equal requests.
+/// Sends one request. Equal numbers produce identical requests.
 async fn run(
     state: &AppState,
     caller: &Caller,
@@ -153,7 +155,7 @@ async fn run(
     deadline: Deadline,
 ) -> Result<ProcessOutcome, ProcessError> {
     let request = ProcessRequest {
-        door: Door::Process,
+        door: InferenceApi::Process,
         prompt: Prompt::Text(format!("{PREFIX}Request {number}.")),
         sampling: Sampling {
             tokens_max: Some(TOKENS_MAX),
@@ -174,7 +176,7 @@ async fn run(
 /// The outcomes so far.
 #[derive(Debug, Default)]
 struct Tally {
-    answered: u64,
+    succeeded: u64,
     errors: u64,
     first_error: Option<&'static str>,
     response_hits: u64,
@@ -188,7 +190,7 @@ impl Tally {
     fn count(&mut self, outcome: Result<ProcessOutcome, ProcessError>) {
         match outcome {
             Ok(outcome) => {
-                self.answered += 1;
+                self.succeeded += 1;
                 self.tokens_reused += u64::from(outcome.reused_tokens);
                 self.latencies_us.push(outcome.latency_us);
                 match outcome.cache {
@@ -204,7 +206,7 @@ impl Tally {
         }
     }
 
-    fn report(self, body: &TestBody, duration: Duration) -> TestAnswer {
+    fn report(self, body: &TestBody, duration: Duration) -> TestResponse {
         let mut histogram = Histogram::<u64>::new_with_bounds(1, LATENCY_US_MAX, 2).ok();
         for latency_us in &self.latencies_us {
             if let Some(histogram) = &mut histogram {
@@ -219,11 +221,11 @@ impl Tally {
         };
         let duration_us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let seconds = duration.as_secs_f64();
-        TestAnswer {
+        TestResponse {
             success: self.errors == 0,
             iterations: body.iterations,
             concurrent: body.concurrent,
-            answered: self.answered,
+            answered: self.succeeded,
             errors: self.errors,
             first_error: self.first_error,
             response_hits: self.response_hits,
@@ -232,7 +234,7 @@ impl Tally {
             tokens_reused: self.tokens_reused,
             duration_ms: ms(duration_us),
             throughput_rps: if seconds > 0.0 {
-                ultrakv_gateway_inference::stats::float(self.answered) / seconds
+                ultrakv_gateway_inference::stats::float(self.succeeded) / seconds
             } else {
                 0.0
             },

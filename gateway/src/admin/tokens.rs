@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use axum::Json as Answer;
+use axum::Json as JsonResponse;
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::IntoResponse;
@@ -12,9 +12,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use ultrakv_cluster::{TokenDigest, TokenGrant, TokenRecord};
-use ultrakv_gateway_core::auth::{Caller, ScopeError, Word, tokens};
+use ultrakv_gateway_core::auth::{Caller, ScopeError, ScopeItem, tokens};
 use ultrakv_gateway_core::extract::Json;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -22,16 +22,16 @@ use utoipa_axum::routes;
 
 use crate::state::AppState;
 
-/// How every token begins, so that people and scanners of leaked secrets know one when they see it.
+/// The prefix of every token, so that people and secret scanners can recognize one.
 const PREFIX: &str = "ukv_";
 
 /// The longest name of a token.
 const NAME_CHARS_MAX: usize = 63;
 
-/// Scopes of one token, as the metadata bounds them.
+/// The maximum scopes per token, as limited by the metadata.
 const SCOPES_MAX: usize = 64;
 
-/// The routes of this family.
+/// Returns the token routes.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(list, create))
@@ -57,7 +57,8 @@ struct TokenBody {
 
 /// A token's metadata, without its secret.
 #[derive(Debug, Serialize, ToSchema)]
-struct TokenAnswer {
+#[schema(as = TokenAnswer)]
+struct TokenResponse {
     /// A prefix of the token's digest.
     #[schema(example = "9f86d081884c7d65")]
     id: String,
@@ -74,49 +75,51 @@ struct TokenAnswer {
 
 /// A new token. No other response contains its secret.
 #[derive(Debug, Serialize, ToSchema)]
-struct NewTokenAnswer {
+#[schema(as = NewTokenAnswer)]
+struct NewTokenResponse {
     /// The token itself.
     #[schema(example = "ukv_0f3a…")]
     token: String,
     /// The token's metadata.
     #[serde(flatten)]
-    about: TokenAnswer,
+    about: TokenResponse,
     /// Whether this node's listeners require tokens; without `auth.token_file` they do not.
     enforced: bool,
 }
 
 /// Every token.
 #[derive(Debug, Serialize, ToSchema)]
-struct TokensAnswer {
+#[schema(as = TokensAnswer)]
+struct TokensResponse {
     /// The tokens, ordered by name.
-    tokens: Vec<TokenAnswer>,
+    tokens: Vec<TokenResponse>,
 }
 
 /// Lists the cluster's tokens by name, without their secrets. Tokens from a node's token file are not included.
 #[utoipa::path(get, path = "/v1/tokens", tag = "tokens",
-    responses((status = 200, description = "Names, scopes and expiry times.", body = TokensAnswer)))]
-async fn list(State(state): State<AppState>, _caller: Caller) -> Answer<TokensAnswer> {
+    responses((status = 200, description = "Names, scopes and expiry times.", body = TokensResponse)))]
+async fn list(State(state): State<AppState>, _caller: Caller) -> JsonResponse<TokensResponse> {
     let tokens = state.cluster.tokens();
     let tokens = tokens.iter();
-    let mut tokens: Vec<TokenAnswer> = tokens
-        .map(|(digest, record)| answer(&state, digest, record))
+    let mut tokens: Vec<TokenResponse> = tokens
+        .map(|(digest, record)| describe(&state, digest, record))
         .collect();
     tokens.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
-    Answer(TokensAnswer { tokens })
+    JsonResponse(TokensResponse { tokens })
 }
 
 /// Creates a token. When this returns, every serving node accepts it. The token is shown only in this response.
 #[utoipa::path(post, path = "/v1/tokens", tag = "tokens",
     request_body = TokenBody,
     responses(
-        (status = 201, description = "The token.", body = NewTokenAnswer),
+        (status = 201, description = "The token.", body = NewTokenResponse),
         (status = 409, description = "A token with that name already exists.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn create(
     State(state): State<AppState>,
     caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<TokenBody>,
 ) -> Result<impl IntoResponse, Problem> {
     let grant = body.grant(&state)?;
@@ -126,21 +129,21 @@ async fn create(
         .values()
         .any(|record| record.name == grant.name)
     {
-        let told = format!("a token named {} already exists", grant.name);
-        return Err(Problem::new(StatusCode::CONFLICT, "token_exists", told)
+        let detail = format!("a token named {} already exists", grant.name);
+        return Err(Problem::new(StatusCode::CONFLICT, "token_exists", detail)
             .hint("revoke it first, or choose another name: both tokens can be valid during a rotation")
             .param("name"));
     }
-    let token = drawn()?;
+    let token = generate_token()?;
     let digest = TokenDigest(tokens::digest(&token));
     state
         .cluster
         .token_set(digest, grant.clone(), deadline)
         .await?;
     tracing::info!(name = grant.name, by = %caller.identity, "a token was created");
-    let answer = NewTokenAnswer {
+    let response = NewTokenResponse {
         token,
-        about: TokenAnswer {
+        about: TokenResponse {
             id: id(&digest),
             name: grant.name,
             scopes: grant.scopes,
@@ -149,15 +152,15 @@ async fn create(
         },
         enforced: !state.access.is_open(),
     };
-    let unkept = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
-    Ok((StatusCode::CREATED, unkept, Answer(answer)))
+    let no_store = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
+    Ok((StatusCode::CREATED, no_store, JsonResponse(response)))
 }
 
 /// Revokes a token. When this succeeds, no node accepts it any more.
 #[utoipa::path(delete, path = "/v1/tokens/{id}", tag = "tokens",
     params(("id" = String, Path, description = "The token's id, or its name if that is unique.")),
     responses(
-        (status = 200, description = "The revoked token.", body = TokenAnswer),
+        (status = 200, description = "The revoked token.", body = TokenResponse),
         (status = 404, description = "There is no such token.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 409, description = "Several tokens have this name.", content_type = "application/problem+json",
@@ -169,59 +172,61 @@ async fn revoke(
     State(state): State<AppState>,
     caller: Caller,
     Path(named): Path<String>,
-    AnswerBy(deadline): AnswerBy,
-) -> Result<Answer<TokenAnswer>, Problem> {
+    ResponseDeadline(deadline): ResponseDeadline,
+) -> Result<JsonResponse<TokenResponse>, Problem> {
     let tokens = state.cluster.tokens();
-    let mut meant = tokens
+    let mut matching = tokens
         .iter()
         .filter(|(digest, record)| record.name == named || id(digest) == named);
-    let (digest, record) = match (meant.next(), meant.next()) {
+    let (digest, record) = match (matching.next(), matching.next()) {
         (Some(found), None) => found,
         (Some(_), Some(_)) => {
-            let told = "several tokens have this name";
-            return Err(Problem::new(StatusCode::CONFLICT, "token_ambiguous", told)
-                .hint("use the token's id; /v1/tokens lists the ids"));
+            let detail = "several tokens have this name";
+            return Err(
+                Problem::new(StatusCode::CONFLICT, "token_ambiguous", detail)
+                    .hint("use the token's id; /v1/tokens lists the ids"),
+            );
         }
         (None, _) => {
-            let told = "no token has this name or id";
-            return Err(Problem::not_found("no_such_token", told)
+            let detail = "no token has this name or id";
+            return Err(Problem::not_found("no_such_token", detail)
                 .hint("see /v1/tokens for the list; to revoke a token from the token file, delete its line"));
         }
     };
     state.cluster.token_remove(*digest, deadline).await?;
     tracing::info!(name = record.name, by = %caller.identity, "a token was revoked");
-    Ok(Answer(answer(&state, digest, record)))
+    Ok(JsonResponse(describe(&state, digest, record)))
 }
 
 impl TokenBody {
-    /// What the cluster is to keep of it.
+    /// Validates the request and converts it to the grant that the cluster stores.
     fn grant(self, state: &AppState) -> Result<TokenGrant, Problem> {
         let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         if !(1..=NAME_CHARS_MAX).contains(&self.name.len()) || !self.name.chars().all(plain) {
-            let told =
+            let detail =
                 format!("a token's name is 1 to {NAME_CHARS_MAX} letters, digits, `.`, `-` or `_`");
-            return Err(Problem::bad_request("token_name", told)
+            return Err(Problem::bad_request("token_name", detail)
                 .hint("use a name such as ci or bul-2026")
                 .param("name"));
         }
         if !(1..=SCOPES_MAX).contains(&self.scopes.len()) {
-            let told = format!("a token must have 1 to {SCOPES_MAX} scopes");
-            return Err(Problem::bad_request("scope_count", told)
+            let detail = format!("a token must have 1 to {SCOPES_MAX} scopes");
+            return Err(Problem::bad_request("scope_count", detail)
                 .hint(ScopeError::HINT)
                 .param("scopes"));
         }
         let scope = |text: &String| {
-            let word: Word = text.parse().map_err(|error: ScopeError| {
+            let item: ScopeItem = text.parse().map_err(|error: ScopeError| {
                 Problem::bad_request(ScopeError::CODE, error.to_string())
                     .hint(ScopeError::HINT)
                     .param("scopes")
             })?;
-            let scope = match &word {
-                Word::Scope(scope) if !scope.is_known(state.access.services()) => scope,
-                _ => return Ok(word.to_string()),
+            let scope = match &item {
+                ScopeItem::Scope(scope) if !scope.is_known(state.access.services()) => scope,
+                _ => return Ok(item.to_string()),
             };
-            let told = format!("the service {} is not configured", scope.service());
-            Err(Problem::bad_request("service_unknown", told)
+            let detail = format!("the service {} is not configured", scope.service());
+            Err(Problem::bad_request("service_unknown", detail)
                 .hint("add it under services in the configuration, or use a configured service")
                 .param("scopes"))
         };
@@ -244,8 +249,8 @@ impl TokenBody {
     }
 }
 
-/// A new token of 256 random bits.
-fn drawn() -> Result<String, Problem> {
+/// Generates a token of 256 random bits.
+fn generate_token() -> Result<String, Problem> {
     let mut secret = [0_u8; 32];
     getrandom::fill(&mut secret).map_err(|error| {
         tracing::error!(%error, "the system's random number generator failed");
@@ -259,9 +264,9 @@ fn id(digest: &TokenDigest) -> String {
     format!("{:016x}", u64::from_be_bytes([a, b, c, d, e, f, g, h]))
 }
 
-fn answer(state: &AppState, digest: &TokenDigest, record: &TokenRecord) -> TokenAnswer {
+fn describe(state: &AppState, digest: &TokenDigest, record: &TokenRecord) -> TokenResponse {
     let now_ms = state.clock.unix().0;
-    TokenAnswer {
+    TokenResponse {
         id: id(digest),
         name: record.name.clone(),
         scopes: record.scopes.clone(),

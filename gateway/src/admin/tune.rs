@@ -5,24 +5,25 @@
 
 mod shape;
 
-use axum::Json as Answer;
+use axum::Json as JsonResponse;
 use axum::extract::State;
 use axum::http::StatusCode;
 use ultrakv_cache::PolicyKind;
 use ultrakv_config::{Strategy, closest};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::Json;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use self::shape::{
-    BudgetAnswer, BudgetBody, PolicyBody, PolicyChanged, ServiceNamed, StrategyAnswer, StrategyBody,
+    BudgetBody, BudgetResponse, PolicyBody, PolicyChanged, ServicePath, StrategyBody,
+    StrategyResponse,
 };
 use crate::state::AppState;
 
-/// The routes of this family.
+/// Returns the tuning routes.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new()
         .routes(routes!(strategy, strategy_set))
@@ -34,17 +35,17 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 #[utoipa::path(get, path = "/v1/services/{name}/strategy", tag = "policy",
     params(("name" = String, Path, description = "The service.")),
     responses(
-        (status = 200, description = "The service's strategy, and how it stores blocks.", body = StrategyAnswer),
+        (status = 200, description = "The service's strategy, and how it stores blocks.", body = StrategyResponse),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
     ))]
 async fn strategy(
     State(state): State<AppState>,
     _caller: Caller,
-    ServiceNamed(name): ServiceNamed,
-) -> Result<Answer<StrategyAnswer>, Problem> {
-    known(&state, &name)?;
-    Ok(Answer(StrategyAnswer::of(&state, name)))
+    ServicePath(name): ServicePath,
+) -> Result<JsonResponse<StrategyResponse>, Problem> {
+    check_service(&state, &name)?;
+    Ok(JsonResponse(StrategyResponse::of(&state, name)))
 }
 
 /// Sets a service's storage and eviction strategy on every node; `null` restores each node's configured strategy.
@@ -55,7 +56,7 @@ async fn strategy(
     params(("name" = String, Path, description = "The service.")),
     request_body = StrategyBody,
     responses(
-        (status = 200, description = "The strategy is active on this node; the others follow within milliseconds.", body = StrategyAnswer),
+        (status = 200, description = "The strategy is active on this node; the others follow within milliseconds.", body = StrategyResponse),
         (status = 400, description = "There is no such strategy, or an option is out of range.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 404, description = "There is no such service.", content_type = "application/problem+json",
@@ -66,36 +67,41 @@ async fn strategy(
 async fn strategy_set(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
-    ServiceNamed(name): ServiceNamed,
+    ResponseDeadline(deadline): ResponseDeadline,
+    ServicePath(name): ServicePath,
     Json(body): Json<StrategyBody>,
-) -> Result<Answer<StrategyAnswer>, Problem> {
-    known(&state, &name)?;
+) -> Result<JsonResponse<StrategyResponse>, Problem> {
+    check_service(&state, &name)?;
     let strategy = body.strategy.as_deref().map(strategy_named).transpose()?;
     let options = body.options()?;
     let refuses = |own| state.settings.refuses_strategy(&name, own, options);
     if let Some(refused) = strategy.and_then(refuses) {
-        let told = format!("{}: {}", refused.key, refused.reason);
-        return Err(Problem::new(StatusCode::CONFLICT, "strategy_refused", told)
-            .hint(refused.hint.unwrap_or_default())
-            .param("strategy"));
+        let detail = format!("{}: {}", refused.key, refused.reason);
+        return Err(
+            Problem::new(StatusCode::CONFLICT, "strategy_refused", detail)
+                .hint(refused.hint.unwrap_or_default())
+                .param("strategy"),
+        );
     }
     let order = strategy.map(|strategy| (strategy, options));
     state.cluster.set_strategy(&name, order, deadline).await?;
     tracing::info!(service = name, ?order, "a strategy was set");
-    Ok(Answer(StrategyAnswer::of(&state, name)))
+    Ok(JsonResponse(StrategyResponse::of(&state, name)))
 }
 
 /// Returns this node's limits, and each shard's share and usage of them.
 #[utoipa::path(get, path = "/v1/budget", tag = "policy",
-    responses((status = 200, description = "Limits and usage.", body = BudgetAnswer)))]
+    responses((status = 200, description = "Limits and usage.", body = BudgetResponse)))]
 async fn budget(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
-) -> Result<Answer<BudgetAnswer>, Problem> {
+    ResponseDeadline(deadline): ResponseDeadline,
+) -> Result<JsonResponse<BudgetResponse>, Problem> {
     let shards = state.cluster.stats(deadline).await?;
-    Ok(Answer(BudgetAnswer::new(&state.cluster.budget(), &shards)))
+    Ok(JsonResponse(BudgetResponse::new(
+        &state.cluster.budget(),
+        &shards,
+    )))
 }
 
 /// Changes this node's limits until it restarts. Omitted limits are unchanged, and entries keep their share of the bytes.
@@ -106,7 +112,7 @@ async fn budget(
 #[utoipa::path(put, path = "/v1/budget", tag = "policy",
     request_body = BudgetBody,
     responses(
-        (status = 200, description = "The new limits.", body = BudgetAnswer),
+        (status = 200, description = "The new limits.", body = BudgetResponse),
         (status = 400, description = "These limits cannot be applied to a running node.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 409, description = "Hard pins or kept entries exceed the new limits.", content_type = "application/problem+json",
@@ -115,9 +121,9 @@ async fn budget(
 async fn budget_set(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<BudgetBody>,
-) -> Result<Answer<BudgetAnswer>, Problem> {
+) -> Result<JsonResponse<BudgetResponse>, Problem> {
     let budget = body.change(state.cluster.budget());
     let is_settled = state.cluster.set_budget(budget, deadline).await?;
     tracing::info!(
@@ -127,7 +133,7 @@ async fn budget_set(
         "the budget was changed"
     );
     let shards = state.cluster.stats(deadline).await?;
-    Ok(Answer(BudgetAnswer::new(&budget, &shards)))
+    Ok(JsonResponse(BudgetResponse::new(&budget, &shards)))
 }
 
 /// Changes this node's eviction policy until it restarts.
@@ -144,9 +150,9 @@ async fn budget_set(
 async fn policy_set(
     State(state): State<AppState>,
     _caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<PolicyBody>,
-) -> Result<Answer<PolicyChanged>, Problem> {
+) -> Result<JsonResponse<PolicyChanged>, Problem> {
     let policy = PolicyKind::named(&body.policy).ok_or_else(|| {
         let names = PolicyKind::all().map(|policy| policy.recipe().name);
         no_such(
@@ -159,10 +165,10 @@ async fn policy_set(
     let blocks = state.cluster.set_policy(policy, deadline).await?;
     let policy = policy.recipe().name;
     tracing::info!(policy, blocks, "the eviction policy was changed");
-    Ok(Answer(PolicyChanged { policy, blocks }))
+    Ok(JsonResponse(PolicyChanged { policy, blocks }))
 }
 
-fn known(state: &AppState, service: &str) -> Result<(), Problem> {
+fn check_service(state: &AppState, service: &str) -> Result<(), Problem> {
     let found = state.cluster.domain(service, None);
     found.map(drop).map_err(|unknown| {
         Problem::not_found(unknown.code(), unknown.to_string())
@@ -176,7 +182,7 @@ fn strategy_named(name: &str) -> Result<Strategy, Problem> {
     Strategy::named(name).ok_or_else(|| no_such("strategy", "unknown_strategy", name, &names))
 }
 
-/// A word that is none of those that there are.
+/// Returns the error for an unknown name, with the closest valid name as a hint.
 fn no_such(what: &'static str, code: &'static str, given: &str, names: &[&'static str]) -> Problem {
     let all = names.join(", ");
     let hint = match closest(given, names.iter().copied()) {

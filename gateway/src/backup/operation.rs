@@ -50,7 +50,7 @@ pub(crate) struct Backups {
     progress: watch::Sender<Progress>,
 }
 
-/// The right to run an operation, until it is dropped.
+/// A guard that holds the single operation permit until it is dropped.
 struct Running {
     progress: watch::Sender<Progress>,
     _permit: OwnedSemaphorePermit,
@@ -168,7 +168,7 @@ impl Backups {
         verify(chunks).await
     }
 
-    /// Copies an archive to an unnamed file while verifying it, and restores from that copy, which nobody can change.
+    /// Copies an archive to an unnamed file while verifying it, and restores from that copy, which cannot change after the check.
     pub(crate) async fn restore(
         &self,
         bytes: u64,

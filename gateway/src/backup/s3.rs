@@ -35,7 +35,7 @@ pub(super) fn s3_error(error: object_store::Error) -> BackupError {
 }
 
 impl Bucket {
-    /// The `AWS_*` environment variables configure it.
+    /// Creates the clients, configured by the `AWS_*` environment variables.
     pub(super) fn new(name: &str) -> Result<Self, BackupError> {
         let client = |read_timeout: Duration| {
             let retry = RetryConfig {

@@ -27,7 +27,7 @@ const TIME_BYTES: usize = 24;
 const READ_BYTES: usize = 1 << 20;
 /// An archive leaves this much of a disk free, or a 20th of a small one: the Raft log may be on it too.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// One of these groups must be complete. Otherwise the client would fall back to an instance metadata service that nobody named.
+/// One of these groups must be complete. Otherwise the client would fall back to an instance metadata service that was not configured.
 const CREDENTIAL_VARIABLES: [&[&str]; 5] = [
     &["AWS_ACCESS_KEY_ID"],
     &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],
@@ -59,16 +59,16 @@ pub struct Archive {
     pub created_unix_ms: u64,
     /// Its service; none if it is of the whole cluster.
     pub service: Option<String>,
-    /// Its size.
+    /// Its size in bytes.
     pub bytes: u64,
 }
 
 /// Which archives pruning keeps.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
-    /// All that are younger than this.
+    /// Archives younger than this are kept.
     pub age: Duration,
-    /// So many of the newest intact ones of the whole cluster, and of each service.
+    /// The number of newest intact archives to keep, for the whole cluster and for each service.
     pub newest: usize,
 }
 

@@ -52,7 +52,7 @@ ON CONFLICT DO NOTHING"#;
 /// The SQLSTATE class of values that cannot be stored, such as a character that the database's encoding lacks.
 const DATA_EXCEPTION: &str = "22";
 
-/// The writer of a row.
+/// The node and the run that wrote a row.
 pub(super) struct Source {
     pub(super) node: String,
     /// A UUID, new for each start of the node.

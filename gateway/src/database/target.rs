@@ -21,7 +21,7 @@ pub(super) enum Trust {
     Any,
     /// An authority in this file signed it.
     Signed(PathBuf),
-    /// It names the host, and an authority in this file, or else of the system, signed it.
+    /// It matches the host name, and is signed by an authority in this file, or by a system authority if there is no file.
     Named(Option<PathBuf>),
 }
 

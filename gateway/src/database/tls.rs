@@ -1,4 +1,4 @@
-//! TLS to the database, with the checks that `sslmode` asks for.
+//! TLS to the database, with the checks that `sslmode` requires.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ fn roots(file: Option<&Path>) -> Result<RootCertStore, DatabaseError> {
 
 #[derive(Debug)]
 struct Verifier {
-    /// None accepts any issuer.
+    /// The trusted authorities; `None` accepts any issuer.
     roots: Option<RootCertStore>,
     checks_name: bool,
     algorithms: WebPkiSupportedAlgorithms,

@@ -12,7 +12,7 @@ const HOUR_SECONDS: u64 = 3_600;
 /// In the order of the columns in `session::INSERT_USAGE`.
 type Counts = [u64; 8];
 
-/// What one service used of this node in one hour, so far.
+/// One service's usage of this node in one hour, so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Row {
     /// The hour's start, in Unix seconds.
@@ -33,7 +33,7 @@ pub(super) struct Usage {
     /// Each service's counters at its last sample.
     sampled: BTreeMap<String, Counts>,
     totals: BTreeMap<(u64, String), Total>,
-    /// Never decreases, because the totals of past hours are forgotten.
+    /// The current hour. It never decreases, because the totals of past hours are discarded.
     hour: u64,
 }
 
@@ -89,7 +89,7 @@ impl Usage {
         rows.take(rows_max).collect()
     }
 
-    /// Notes that the database has these rows.
+    /// Marks these rows as written.
     pub(super) fn confirm(&mut self, rows: &[Row]) {
         for row in rows {
             if let Some(total) = self.totals.get_mut(&(row.hour, row.service.clone())) {

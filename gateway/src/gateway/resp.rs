@@ -3,20 +3,24 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use ultrakv_config::{DoorSettings, LimitSettings, Settings};
+use ultrakv_config::{LimitSettings, ListenerSettings, Settings};
 use ultrakv_gateway_core::gate::Gate;
 use ultrakv_gateway_kv::{KvState, RespProtocol};
 
 use super::{
-    Access, BoundDoor, Door, ListeningDoor, OpenConnections, OpenDoor, StartError, bind, listen,
+    Access, BoundListener, ListenerKind, ListeningSocket, OpenConnections, RunningListener,
+    StartError, bind, listen,
 };
 
-/// The listeners in errors, logs and metrics. No service has a name in upper case.
-pub(super) const RESP: Door = Door::Service("RESP");
-const RESP_CLUSTER: Door = Door::Service("RESP_CLUSTER");
+/// The listeners' names in errors, logs and metrics. They cannot clash with a service, since service names are not in upper case.
+pub(super) const RESP: ListenerKind = ListenerKind::Service("RESP");
+const RESP_CLUSTER: ListenerKind = ListenerKind::Service("RESP_CLUSTER");
 
-/// They have the certificates of the main HTTP listener.
-pub(super) fn bind_all(settings: &Settings, access: &Access) -> Result<Vec<BoundDoor>, StartError> {
+/// Binds the RESP listeners, which use the certificates of the main HTTP listener.
+pub(super) fn bind_all(
+    settings: &Settings,
+    access: &Access,
+) -> Result<Vec<BoundListener>, StartError> {
     let Some(address) = settings.resp.bind else {
         return Ok(Vec::new());
     };
@@ -35,13 +39,13 @@ pub(super) fn bind_all(settings: &Settings, access: &Access) -> Result<Vec<Bound
         ..settings.limits.clone()
     };
     let bind_one = |(listener, address)| {
-        let listens = DoorSettings {
+        let listener_settings = ListenerSettings {
             bind: address,
             ..settings.http.clone()
         };
         bind(
             listener,
-            &listens,
+            &listener_settings,
             access,
             &limits,
             OpenConnections::default(),
@@ -50,11 +54,15 @@ pub(super) fn bind_all(settings: &Settings, access: &Access) -> Result<Vec<Bound
     wanted.into_iter().map(bind_one).collect()
 }
 
-pub(super) fn listen_all(bound: Vec<BoundDoor>) -> Result<Vec<ListeningDoor>, StartError> {
+pub(super) fn listen_all(bound: Vec<BoundListener>) -> Result<Vec<ListeningSocket>, StartError> {
     bound.into_iter().map(|it| listen(RESP, it)).collect()
 }
 
-pub(super) fn open_all(listeners: Vec<ListeningDoor>, kv: &KvState, gate: &Gate) -> Vec<OpenDoor> {
+pub(super) fn open_all(
+    listeners: Vec<ListeningSocket>,
+    kv: &KvState,
+    gate: &Gate,
+) -> Vec<RunningListener> {
     let (Some(main), Some(last)) = (listeners.first(), listeners.last()) else {
         return Vec::new();
     };
@@ -64,7 +72,7 @@ pub(super) fn open_all(listeners: Vec<ListeningDoor>, kv: &KvState, gate: &Gate)
         RespProtocol::with_cluster_listener(kv.clone(), gate.clone(), address, last.address());
     let (runtime, second) = (protocol.runtime(), protocol.for_cluster_clients());
     let _entered = runtime.enter();
-    let open = |(listener, protocol): (ListeningDoor, RespProtocol)| {
+    let open = |(listener, protocol): (ListeningSocket, RespProtocol)| {
         listener.open_for(Arc::new(protocol), RespProtocol::FULL, gate.clock.clone())
     };
     listeners

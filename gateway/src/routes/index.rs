@@ -8,14 +8,15 @@ use utoipa_axum::routes;
 
 use crate::state::AppState;
 
-/// The routes of this family.
+/// Returns the index route.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(index))
 }
 
 /// The server's name and version, and its entry points.
 #[derive(Debug, Serialize, ToSchema)]
-struct IndexAnswer {
+#[schema(as = IndexAnswer)]
+struct IndexResponse {
     /// Always `UltraKV`.
     name: &'static str,
     /// What the server is.
@@ -36,9 +37,9 @@ struct IndexAnswer {
 
 /// Returns the server's name and version, with links to its documentation.
 #[utoipa::path(get, path = "/", tag = "documentation",
-    responses((status = 200, description = "The server's name, version and entry points.", body = IndexAnswer)))]
-async fn index() -> Json<IndexAnswer> {
-    Json(IndexAnswer {
+    responses((status = 200, description = "The server's name, version and entry points.", body = IndexResponse)))]
+async fn index() -> Json<IndexResponse> {
+    Json(IndexResponse {
         name: "UltraKV",
         description: "A distributed KV cache for language model inference.",
         version: env!("CARGO_PKG_VERSION"),

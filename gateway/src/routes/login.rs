@@ -5,7 +5,7 @@ use std::fmt;
 use axum::extract::State;
 use axum::http::{HeaderValue, header};
 use axum::response::IntoResponse;
-use axum::{Extension, Json as Answer};
+use axum::{Extension, Json as JsonResponse};
 use serde::{Deserialize, Serialize};
 use ultrakv_gateway_core::auth::{ClientAddress, Identity, session};
 use ultrakv_gateway_core::extract::Json;
@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use crate::state::AppState;
 
-/// The routes of this family.
+/// Returns the login route.
 pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(login))
 }
@@ -41,7 +41,8 @@ impl fmt::Debug for LoginBody {
 
 /// A token that is valid for one hour.
 #[derive(Serialize, ToSchema)]
-struct LoginAnswer {
+#[schema(as = LoginAnswer)]
+struct LoginResponse {
     /// To be sent as `authorization: Bearer …`.
     access_token: String,
     /// Always `bearer`.
@@ -56,7 +57,7 @@ struct LoginAnswer {
 #[utoipa::path(post, path = "/api/v1/auth/login", tag = "auth",
     request_body = LoginBody,
     responses(
-        (status = 200, description = "A token that is valid for one hour.", body = LoginAnswer),
+        (status = 200, description = "A token that is valid for one hour.", body = LoginResponse),
         (status = 401, description = "The name or the password is wrong.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 404, description = "Login is disabled: `auth.user_file` is not set.",
@@ -70,14 +71,14 @@ async fn login(
     let LoginBody { username, password } = body;
     let from = Identity::address(address);
     let signed = state
-        .desk
+        .login
         .sign_in(&state.access, &from, username, password)
         .await?;
-    let answer = LoginAnswer {
+    let response = LoginResponse {
         access_token: signed,
         token_type: "bearer",
         expires_in: session::SECONDS,
     };
-    let unkept = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
-    Ok((unkept, Answer(answer)))
+    let no_store = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
+    Ok((no_store, JsonResponse(response)))
 }

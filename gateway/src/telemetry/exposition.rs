@@ -12,14 +12,15 @@ use ultrakv_gateway_inference::stats::float;
 /// The media type of the format.
 pub(crate) const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// A text under construction. A family that is already in it is not written again: twice the same family is no text at all.
+/// A metrics text under construction. A family that is already in it is not written again, because a duplicate family makes the
+/// whole text invalid.
 #[derive(Debug)]
 pub(crate) struct Exposition {
     text: String,
     families: BTreeSet<String>,
 }
 
-/// What kind of figure a family is.
+/// The type of a metric family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Counter,
@@ -29,11 +30,11 @@ enum Kind {
     Untyped,
 }
 
-/// Labels of one sample; values are ours and few, names are plain.
+/// The labels of one sample. The values are few and never come from clients, and the names need no escaping.
 pub(crate) type Labels<'a> = &'a [(&'a str, &'a str)];
 
 impl Exposition {
-    /// A text that begins with what was rendered elsewhere.
+    /// Creates an exposition that begins with the already rendered text `recorded`.
     pub(crate) fn over(recorded: &str) -> Self {
         let mut text = recorded.to_owned();
         if !text.is_empty() && !text.ends_with('\n') {
@@ -49,22 +50,22 @@ impl Exposition {
         Self { text, families }
     }
 
-    /// A family with one sample that only grows.
+    /// Writes a counter family with one sample.
     pub(crate) fn counter(&mut self, name: &str, help: &str, value: f64) {
         self.counters(name, help, &[(&[], value)]);
     }
 
-    /// A family of samples that only grow.
+    /// Writes a counter family.
     pub(crate) fn counters(&mut self, name: &str, help: &str, samples: &[(Labels<'_>, f64)]) {
         self.family(name, help, Kind::Counter, samples);
     }
 
-    /// A family with one sample that goes up and down.
+    /// Writes a gauge family with one sample.
     pub(crate) fn gauge(&mut self, name: &str, help: &str, value: f64) {
         self.gauges(name, help, &[(&[], value)]);
     }
 
-    /// A family of samples that go up and down.
+    /// Writes a gauge family.
     pub(crate) fn gauges(&mut self, name: &str, help: &str, samples: &[(Labels<'_>, f64)]) {
         self.family(name, help, Kind::Gauge, samples);
     }
@@ -99,7 +100,7 @@ impl Exposition {
             self.sample(&bucket, &[("le", &end.to_string())], float(*within));
         }
         self.sample(&bucket, &[("le", "+Inf")], float(count));
-        // A histogram has its head already.
+        // For a histogram, the header was already written, so this does nothing.
         self.head(name, help, kind);
         for (quantile, value) in quantiles {
             self.sample(name, &[("quantile", quantile)], *value);
@@ -122,7 +123,7 @@ impl Exposition {
         }
     }
 
-    /// Begins a family; false when the text has it already.
+    /// Writes a family's HELP and TYPE lines. Returns false if the text already has the family.
     fn head(&mut self, name: &str, help: &str, kind: Kind) -> bool {
         if !self.families.insert(name.to_owned()) {
             return false;

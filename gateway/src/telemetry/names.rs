@@ -4,54 +4,54 @@
 
 use ultrakv_actors::UnixMs;
 use ultrakv_gateway_inference::process::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats, seconds};
-use ultrakv_gateway_inference::stats::{Figures, float};
+use ultrakv_gateway_inference::stats::{StatsSnapshot, float};
 
 use super::exposition::{Exposition, Labels};
 
-/// One figure: its name, what it means, its value.
+/// One metric: its name, help text and value.
 type Row = (&'static str, &'static str, f64);
 
-/// Names of ours.
-pub(super) fn ours(to: &mut Exposition, figures: &Figures) {
+/// Writes the `ultrakv_*` metrics.
+pub(super) fn native(to: &mut Exposition, snapshot: &StatsSnapshot) {
     let version: Labels<'_> = &[("version", env!("CARGO_PKG_VERSION"))];
     to.gauges(
         "ultrakv_build_info",
         "The running version; the value is always 1.",
         &[(version, 1.0)],
     );
-    let stats = &figures.process;
+    let stats = &snapshot.process;
     gauges(
         to,
         [
             (
                 "ultrakv_uptime_seconds",
                 "Time since the gateway started.",
-                figures.uptime_seconds,
+                snapshot.uptime_seconds,
             ),
             (
                 "ultrakv_ready",
                 "1 when every readiness check passes.",
-                truth(figures.ready()),
+                flag(snapshot.ready()),
             ),
             (
                 "ultrakv_actors_running",
                 "Running actors.",
-                count(figures.actors_running()),
+                count(snapshot.actors_running()),
             ),
             (
                 "ultrakv_http_requests_in_progress",
                 "Requests in progress on the main listener.",
-                count(figures.requests_in_progress),
+                count(snapshot.requests_in_progress),
             ),
             (
                 "ultrakv_http_connections",
                 "Connections to the main listener, including idle ones.",
-                count(figures.connections),
+                count(snapshot.connections),
             ),
             (
                 "ultrakv_http_blocks_held",
                 "Blocks that clients lease over HTTP.",
-                count(figures.blocks_held),
+                count(snapshot.blocks_held),
             ),
             (
                 "ultrakv_generations_active",
@@ -66,11 +66,11 @@ pub(super) fn ours(to: &mut Exposition, figures: &Figures) {
             (
                 "ultrakv_budget_bytes",
                 "The node's budget; never exceeded.",
-                float(figures.bytes_max),
+                float(snapshot.bytes_max),
             ),
         ],
     );
-    if let Some(tokens_max) = figures.tokens_max {
+    if let Some(tokens_max) = snapshot.tokens_max {
         to.gauge(
             "ultrakv_budget_tokens",
             "The node's budget in tokens.",
@@ -168,12 +168,13 @@ fn latencies(to: &mut Exposition, stats: &ProcessStats) {
     }
 }
 
-/// The documented names, and the exporter's where they do not contradict them.
-pub(super) fn documented(to: &mut Exposition, figures: &Figures) {
-    let stats = &figures.process;
+/// Writes the compatibility metrics: the names that the original system documents, and its exporter's names where they do not
+/// contradict those.
+pub(super) fn documented(to: &mut Exposition, snapshot: &StatsSnapshot) {
+    let stats = &snapshot.process;
     documented_requests(to, stats);
     documented_rates(to, stats);
-    let cache = figures.cache();
+    let cache = snapshot.cache();
     let size = cache.blocks_visible.saturating_add(cache.entries);
     to.gauge("kv_cache_cache_size", "Blocks and entries.", float(size));
     let used = [
@@ -188,7 +189,7 @@ pub(super) fn documented(to: &mut Exposition, figures: &Figures) {
             float(cache.usage.bytes),
         );
     }
-    let (limit, ratio) = (float(figures.bytes_max), figures.memory_ratio());
+    let (limit, ratio) = (float(snapshot.bytes_max), snapshot.memory_ratio());
     to.gauge("kv_cache_memory_limit_bytes", "The budget in bytes.", limit);
     let help = "Used bytes as a fraction of the budget.";
     to.gauge("kv_cache_memory_usage_ratio", help, ratio);
@@ -196,13 +197,13 @@ pub(super) fn documented(to: &mut Exposition, figures: &Figures) {
     to.gauge(
         "kv_cache_active_sessions",
         help,
-        float(figures.sessions_active()),
+        float(snapshot.sessions_active()),
     );
     let help = "Connections to the main listener, including idle ones.";
     to.gauge(
         "system_active_connections",
         help,
-        count(figures.connections),
+        count(snapshot.connections),
     );
 }
 
@@ -212,7 +213,7 @@ fn documented_rates(to: &mut Exposition, stats: &ProcessStats) {
     let help = "Fraction of successful requests without a cache hit, 0 to 1.";
     to.gauge("kv_cache_miss_rate", help, stats.miss_rate);
     let latency = &stats.latency;
-    // Its documented rules ask for quantiles in one place and for buckets in another.
+    // The original's documented rules use both quantiles and buckets of this metric.
     let quantiles = [
         ("0.5", latency.p50_ms / 1_000.0),
         ("0.95", latency.p95_ms / 1_000.0),
@@ -297,7 +298,7 @@ fn documented_requests(to: &mut Exposition, stats: &ProcessStats) {
     );
 }
 
-/// Tokens by what was done with them, under a name and a label.
+/// Writes the counts of reused, computed and generated tokens, under a metric name and a label.
 fn tokens(to: &mut Exposition, (name, label): (&str, &str), stats: &ProcessStats) {
     let samples: [(Labels<'_>, f64); 3] = [
         (&[(label, "reused")], float(stats.tokens_reused)),
@@ -335,7 +336,7 @@ fn latencies_of(
     );
 }
 
-fn truth(holds: bool) -> f64 {
+fn flag(holds: bool) -> f64 {
     if holds { 1.0 } else { 0.0 }
 }
 

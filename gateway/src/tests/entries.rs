@@ -8,12 +8,12 @@ use super::fixture::{Fixture, serve};
 const ENTRY: &str = "/v1/kv/entries/tasks%2F7";
 
 async fn put(
-    served: &Fixture,
+    fixture: &Fixture,
     query: &str,
     condition: Option<(&str, &str)>,
     value: &str,
 ) -> Response {
-    let mut request = served.put(&format!("{ENTRY}{query}"), value);
+    let mut request = fixture.put(&format!("{ENTRY}{query}"), value);
     if let Some((name, tag)) = condition {
         request = request.header(name, tag);
     }
@@ -28,13 +28,13 @@ async fn code(response: Response) -> (StatusCode, Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_entry_is_written_read_and_deleted_under_conditions() {
-    let served = serve(|_| {}).await;
-    let missing = served.get(ENTRY).send().await.unwrap();
+    let fixture = serve(|_| {}).await;
+    let missing = fixture.get(ENTRY).send().await.unwrap();
     let missing = code(missing).await;
     assert_eq!(missing, (StatusCode::NOT_FOUND, json!("entry_missing")));
 
     let first = put(
-        &served,
+        &fixture,
         "?ttl_ms=600000",
         Some(("if-none-match", "*")),
         "one",
@@ -45,12 +45,12 @@ async fn an_entry_is_written_read_and_deleted_under_conditions() {
     let body: Value = first.json().await.unwrap();
     assert_eq!(tag, format!("\"{}\"", body["version"]));
 
-    let again = put(&served, "", Some(("if-none-match", "*")), "two").await;
+    let again = put(&fixture, "", Some(("if-none-match", "*")), "two").await;
     assert_eq!(again.headers()["etag"], tag.as_str());
     let conflict = (StatusCode::PRECONDITION_FAILED, json!("entry_conflict"));
     assert_eq!(code(again).await, conflict);
 
-    let found = served.get(ENTRY).send().await.unwrap();
+    let found = fixture.get(ENTRY).send().await.unwrap();
     let header = |name: &str| found.headers()[name].to_str().unwrap().to_owned();
     assert_eq!(
         (header("etag"), header("x-ultrakv-class")),
@@ -60,22 +60,22 @@ async fn an_entry_is_written_read_and_deleted_under_conditions() {
     assert!((1..=600_000).contains(&left), "{left}");
     assert_eq!(found.text().await.unwrap(), "one");
 
-    let second = put(&served, "?class=cached", Some(("if-match", &tag)), "").await;
+    let second = put(&fixture, "?class=cached", Some(("if-match", &tag)), "").await;
     assert_eq!(second.status(), StatusCode::OK);
-    let stale = served
+    let stale = fixture
         .delete(ENTRY)
         .header("if-match", &tag)
         .send()
         .await
         .unwrap();
     assert_eq!(code(stale).await, conflict);
-    let found = served.get(ENTRY).send().await.unwrap();
+    let found = fixture.get(ENTRY).send().await.unwrap();
     assert_eq!(found.headers()["x-ultrakv-class"], "cached");
     assert!(!found.headers().contains_key("x-ultrakv-ttl-ms"));
     assert_eq!(found.text().await.unwrap(), "");
 
     for expected in [true, false] {
-        let deleted: Value = served
+        let deleted: Value = fixture
             .delete(ENTRY)
             .send()
             .await
@@ -88,35 +88,38 @@ async fn an_entry_is_written_read_and_deleted_under_conditions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn services_and_salts_have_entries_of_their_own_and_wrong_input_is_named() {
-    let served = serve(|_| {}).await;
-    assert_eq!(put(&served, "", None, "one").await.status(), StatusCode::OK);
+async fn entries_are_isolated_by_service_and_salt_and_invalid_input_is_reported() {
+    let fixture = serve(|_| {}).await;
+    assert_eq!(
+        put(&fixture, "", None, "one").await.status(),
+        StatusCode::OK
+    );
     for (name, value) in [("x-ultrakv-service", "other"), ("x-ultrakv-salt", "s")] {
-        let other = served.get(ENTRY).header(name, value).send().await.unwrap();
+        let other = fixture.get(ENTRY).header(name, value).send().await.unwrap();
         assert_eq!(other.status(), StatusCode::NOT_FOUND, "{name}");
     }
-    let wrong = put(&served, "", Some(("if-match", "one")), "two").await;
+    let wrong = put(&fixture, "", Some(("if-match", "one")), "two").await;
     assert_eq!(
         code(wrong).await,
         (StatusCode::BAD_REQUEST, json!("condition_invalid"))
     );
-    let wrong = put(&served, "?class=gold", None, "two").await;
+    let wrong = put(&fixture, "?class=gold", None, "two").await;
     assert_eq!(
         code(wrong).await,
         (StatusCode::BAD_REQUEST, json!("query_invalid"))
     );
     let name = format!("/v1/kv/entries/{}", "x".repeat(513));
-    let wrong = served.put(&name, "two").send().await.unwrap();
+    let wrong = fixture.put(&name, "two").send().await.unwrap();
     assert_eq!(
         code(wrong).await,
         (StatusCode::BAD_REQUEST, json!("name_invalid"))
     );
-    let large = put(&served, "", None, &"x".repeat(1 << 20)).await;
+    let large = put(&fixture, "", None, &"x".repeat(1 << 20)).await;
     assert_eq!(
         code(large).await,
         (StatusCode::PAYLOAD_TOO_LARGE, json!("entry_too_large"))
     );
-    let found = served.get(ENTRY).send().await.unwrap();
+    let found = fixture.get(ENTRY).send().await.unwrap();
     assert_eq!(
         found.text().await.unwrap(),
         "one",

@@ -12,10 +12,10 @@ use ultrakv_model::{Engine, EngineOptions, ReferenceConfig};
 
 use crate::gateway::{Gateway, GatewayParts, start};
 
-/// Longer than anything here takes; a test that reaches it has failed.
-pub(super) const WITHIN: Duration = Duration::from_secs(120);
+/// A generous timeout; a test that reaches it has failed.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) const PROCESS: &str = "/api/v1/kv-cache/process";
-/// A generation of so many tokens is not over before a test has done what it wants to do meanwhile.
+/// A token count high enough that the generation is still running while a test acts on it.
 pub(super) const LONG: u32 = 10_000;
 
 /// A node with its gateway, and an HTTP client.
@@ -76,7 +76,7 @@ pub(super) async fn serve(change: impl FnOnce(&mut Settings)) -> Fixture {
         recorded,
     };
     let gateway = start(parts).await.expect("open doors");
-    // One connection a request, so that a request that is dropped is a client that goes away.
+    // One connection per request, so that dropping a request disconnects the client.
     let client = reqwest::Client::builder()
         .pool_max_idle_per_host(0)
         .no_proxy();
@@ -110,13 +110,13 @@ impl Fixture {
             .json(body)
     }
 
-    /// Sends a request of `process` and reads its answer.
+    /// Sends a `process` request and reads its response.
     pub(super) async fn process(&self, body: &Value) -> (StatusCode, Value) {
         read(self.post(PROCESS, body)).await
     }
 
-    /// The figure of that name on the admin door.
-    pub(super) async fn figure(&self, name: &str) -> f64 {
+    /// Reads the metric of that name from the admin listener.
+    pub(super) async fn metric(&self, name: &str) -> f64 {
         let url = format!("http://{}/metrics", self.gateway.admin());
         let text = self
             .client
@@ -134,31 +134,31 @@ impl Fixture {
         line.rsplit(' ').next().unwrap().parse().unwrap()
     }
 
-    /// Waits until a figure has that value.
-    pub(super) async fn until(&self, name: &str, value: f64) {
+    /// Waits until a metric has that value.
+    pub(super) async fn wait_for_metric(&self, name: &str, value: f64) {
         let wait = async {
-            while self.figure(name).await != value {
+            while self.metric(name).await != value {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(WITHIN, wait)
+        tokio::time::timeout(TIMEOUT, wait)
             .await
             .unwrap_or_else(|_| panic!("{name} is not {value}"));
     }
 }
 
-/// Sends a request and reads the answer's body as JSON.
+/// Sends a request and reads the response body as JSON.
 pub(super) async fn read(request: RequestBuilder) -> (StatusCode, Value) {
-    let answer = request.send().await.expect("an answer");
-    let status = answer.status();
-    let text = answer.text().await.expect("a body");
+    let response = request.send().await.expect("an answer");
+    let status = response.status();
+    let text = response.text().await.expect("a body");
     (
         status,
         serde_json::from_str(&text).unwrap_or(Value::String(text)),
     )
 }
 
-/// A stream of events as (event, data).
+/// Parses server-sent events into (event, data) pairs.
 pub(super) fn events(body: &str) -> Vec<(String, String)> {
     let parsed = body
         .split("\n\n")

@@ -8,7 +8,7 @@ use super::fixture::{Fixture, LONG, events, read, serve};
 const CHAT: &str = "/v1/chat/completions";
 const COMPLETIONS: &str = "/v1/completions";
 
-fn talk(question: &str) -> Value {
+fn chat_body(question: &str) -> Value {
     let system = "You are the careful archivist of a very long river. ".repeat(4);
     json!({
         "model": "tiny",
@@ -18,39 +18,39 @@ fn talk(question: &str) -> Value {
     })
 }
 
-async fn chat(served: &Fixture, body: &Value) -> Value {
-    let (status, answer) = read(served.post(CHAT, body)).await;
-    assert_eq!(status, StatusCode::OK, "{answer}");
-    answer
+async fn chat(fixture: &Fixture, body: &Value) -> Value {
+    let (status, response) = read(fixture.post(CHAT, body)).await;
+    assert_eq!(status, StatusCode::OK, "{response}");
+    response
 }
 
-fn cached_tokens(answer: &Value) -> u64 {
-    answer["usage"]["prompt_tokens_details"]["cached_tokens"]
+fn cached_tokens(response: &Value) -> u64 {
+    response["usage"]["prompt_tokens_details"]["cached_tokens"]
         .as_u64()
         .expect("a count")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_model_is_listed_and_others_are_not_found() {
-    let served = serve(|_| {}).await;
-    let (_, list) = read(served.get("/v1/models")).await;
+    let fixture = serve(|_| {}).await;
+    let (_, list) = read(fixture.get("/v1/models")).await;
     assert_eq!(
         (&list["object"], &list["data"][0]["id"]),
         (&json!("list"), &json!("tiny"))
     );
-    let (_, model) = read(served.get("/v1/models/tiny")).await;
+    let (_, model) = read(fixture.get("/v1/models/tiny")).await;
     assert_eq!(model, list["data"][0]);
     for request in [
-        served.get("/v1/models/huge"),
-        served.post(CHAT, &{
-            let mut body = talk("?");
+        fixture.get("/v1/models/huge"),
+        fixture.post(CHAT, &{
+            let mut body = chat_body("?");
             body["model"] = json!("huge");
             body
         }),
     ] {
-        let (status, answer) = read(request).await;
+        let (status, response) = read(request).await;
         assert_eq!(status, StatusCode::NOT_FOUND);
-        let error = &answer["error"];
+        let error = &response["error"];
         assert_eq!(
             (&error["code"], &error["param"]),
             (&json!("model_not_found"), &json!("model"))
@@ -60,9 +60,9 @@ async fn the_model_is_listed_and_others_are_not_found() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_conversation_is_answered_and_its_beginning_reused() {
-    let served = serve(|_| {}).await;
-    let first = chat(&served, &talk("Who?")).await;
+async fn chat_completes_and_its_prefix_is_reused() {
+    let fixture = serve(|_| {}).await;
+    let first = chat(&fixture, &chat_body("Who?")).await;
     assert_eq!(first["object"], "chat.completion");
     assert_eq!(first["choices"][0]["message"]["role"], "assistant");
     assert_eq!(cached_tokens(&first), 0);
@@ -70,28 +70,28 @@ async fn a_conversation_is_answered_and_its_beginning_reused() {
     let sum =
         usage["prompt_tokens"].as_u64().unwrap() + usage["completion_tokens"].as_u64().unwrap();
     assert_eq!(usage["total_tokens"], sum);
-    let other = chat(&served, &talk("Where?")).await;
+    let other = chat(&fixture, &chat_body("Where?")).await;
     assert!(cached_tokens(&other) >= 192, "{other}");
-    let again = chat(&served, &talk("Who?")).await;
+    let again = chat(&fixture, &chat_body("Who?")).await;
     assert_eq!(again["choices"], first["choices"]);
     assert_eq!(cached_tokens(&again), again["usage"]["prompt_tokens"]);
     assert_ne!(again["id"], first["id"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_says_the_same_and_ends_as_the_protocol_wants() {
-    let served = serve(|_| {}).await;
-    let whole = chat(&served, &talk("Who?")).await;
-    let mut body = talk("Who?");
+async fn stream_has_the_same_text_and_ends_per_protocol() {
+    let fixture = serve(|_| {}).await;
+    let whole = chat(&fixture, &chat_body("Who?")).await;
+    let mut body = chat_body("Who?");
     body["stream"] = json!(true);
     body["stream_options"] = json!({"include_usage": true});
-    let answer = served
+    let response = fixture
         .post(CHAT, &body)
         .header("cache-control", "no-cache")
         .send()
         .await
         .unwrap();
-    let events = events(&answer.text().await.unwrap());
+    let events = events(&response.text().await.unwrap());
     let (end, chunks) = events.split_last().expect("events");
     assert_eq!(end.1, "[DONE]");
     let chunks: Vec<Value> = chunks
@@ -134,24 +134,26 @@ async fn a_stream_says_the_same_and_ends_as_the_protocol_wants() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn completions_take_text_and_tokens_and_stream() {
-    let served = serve(|_| {}).await;
-    let ask = |prompt: Value| json!({"model": "tiny", "prompt": prompt, "temperature": 0});
-    let (_, by_text) = read(served.post(COMPLETIONS, &ask(json!(["Once upon"])))).await;
+    let fixture = serve(|_| {}).await;
+    let request_body = |prompt: Value| json!({"model": "tiny", "prompt": prompt, "temperature": 0});
+    let (_, by_text) = read(fixture.post(COMPLETIONS, &request_body(json!(["Once upon"])))).await;
     assert_eq!(by_text["object"], "text_completion");
     assert_eq!(by_text["usage"]["completion_tokens"], 16);
-    let (status, by_tokens) = read(served.post(COMPLETIONS, &ask(json!([79, 110, 99])))).await;
+    let (status, by_tokens) =
+        read(fixture.post(COMPLETIONS, &request_body(json!([79, 110, 99])))).await;
     assert_eq!(
         (status, &by_tokens["usage"]["prompt_tokens"]),
         (StatusCode::OK, &json!(3))
     );
-    let (status, unknown) = read(served.post(COMPLETIONS, &ask(json!([4_000_000])))).await;
+    let (status, unknown) =
+        read(fixture.post(COMPLETIONS, &request_body(json!([4_000_000])))).await;
     assert_eq!(
         (status, &unknown["error"]["param"]),
         (StatusCode::BAD_REQUEST, &json!("prompt"))
     );
-    let mut body = ask(json!("Once upon"));
+    let mut body = request_body(json!("Once upon"));
     body["stream"] = json!(true);
-    let stream = served
+    let stream = fixture
         .post(COMPLETIONS, &body)
         .send()
         .await
@@ -170,52 +172,52 @@ async fn completions_take_text_and_tokens_and_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_reproducible_answers_are_kept() {
-    let served = serve(|_| {}).await;
+async fn only_reproducible_responses_are_cached() {
+    let fixture = serve(|_| {}).await;
     let hot = |seed: Value| {
-        let mut body = talk("Who?");
+        let mut body = chat_body("Who?");
         body["temperature"] = json!(1.5);
         body["seed"] = seed;
         body
     };
-    let all = |answer: &Value| cached_tokens(answer) == answer["usage"]["prompt_tokens"];
-    chat(&served, &hot(Value::Null)).await;
-    assert!(!all(&chat(&served, &hot(Value::Null)).await));
-    let seeded = chat(&served, &hot(json!(7))).await;
-    let again = chat(&served, &hot(json!(7))).await;
+    let all = |response: &Value| cached_tokens(response) == response["usage"]["prompt_tokens"];
+    chat(&fixture, &hot(Value::Null)).await;
+    assert!(!all(&chat(&fixture, &hot(Value::Null)).await));
+    let seeded = chat(&fixture, &hot(json!(7))).await;
+    let again = chat(&fixture, &hot(json!(7))).await;
     assert!(all(&again));
     assert_eq!(again["choices"], seeded["choices"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn errors_are_the_protocols_own() {
-    let served = serve(|_| {}).await;
-    let mut body = talk("Who?");
+async fn errors_use_the_openai_format() {
+    let fixture = serve(|_| {}).await;
+    let mut body = chat_body("Who?");
     body["tools"] = json!([{"type": "function"}]);
-    let refused = served.post(CHAT, &body).send().await.unwrap();
+    let refused = fixture.post(CHAT, &body).send().await.unwrap();
     assert_eq!(refused.status(), StatusCode::BAD_REQUEST);
     assert!(refused.headers().contains_key("x-request-id"));
-    let answer: Value = serde_json::from_str(&refused.text().await.unwrap()).unwrap();
-    assert_eq!(answer["error"]["param"], "tools");
-    assert_eq!(answer["error"]["code"], "unsupported_parameter");
+    let response: Value = serde_json::from_str(&refused.text().await.unwrap()).unwrap();
+    assert_eq!(response["error"]["param"], "tools");
+    assert_eq!(response["error"]["code"], "unsupported_parameter");
     let long = json!({"model": "tiny", "prompt": "x".repeat(70_000)});
-    let (status, answer) = read(served.post(COMPLETIONS, &long)).await;
+    let (status, response) = read(fixture.post(COMPLETIONS, &long)).await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
-    assert_eq!(answer["error"]["code"], "context_length_exceeded");
-    let unread = served.get(CHAT).body("x");
+    assert_eq!(response["error"]["code"], "context_length_exceeded");
+    let unread = fixture.get(CHAT).body("x");
     assert!(read(unread).await.1["error"].is_object());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_leaves_a_chat_stops_it() {
-    let served = serve(|_| {}).await;
-    let mut body = talk("Who?");
+async fn client_disconnect_cancels_a_chat() {
+    let fixture = serve(|_| {}).await;
+    let mut body = chat_body("Who?");
     body["max_tokens"] = json!(LONG);
     body["stream"] = json!(true);
-    let mut answer = served.post(CHAT, &body).send().await.unwrap();
-    assert!(answer.chunk().await.unwrap().is_some());
-    drop(answer);
-    served
-        .until("ultrakv_generations_cancelled_total", 1.0)
+    let mut response = fixture.post(CHAT, &body).send().await.unwrap();
+    assert!(response.chunk().await.unwrap().is_some());
+    drop(response);
+    fixture
+        .wait_for_metric("ultrakv_generations_cancelled_total", 1.0)
         .await;
 }

@@ -7,7 +7,7 @@ use ultrakv_config::{Origin, Warning};
 
 use crate::fixture::{Fixture, failure, json, send, settings};
 
-/// Checks a text in Prometheus' format as far as a scrape would, and gives the names of its families.
+/// Validates a Prometheus text as a scrape would, and returns the names of its families.
 fn families(text: &str) -> BTreeSet<String> {
     let mut families = BTreeSet::new();
     let mut current = String::new();
@@ -56,12 +56,12 @@ async fn metrics_have_our_names_and_the_documented_ones() {
         healthy.text().await.expect("a body"),
         "{\"status\":\"healthy\"}"
     );
-    let answer = send(fixture.admin(Method::GET, "/metrics")).await;
+    let response = send(fixture.admin(Method::GET, "/metrics")).await;
     assert_eq!(
-        answer.headers()["content-type"],
+        response.headers()["content-type"],
         "text/plain; version=0.0.4; charset=utf-8"
     );
-    let text = answer.text().await.expect("the metrics");
+    let text = response.text().await.expect("the metrics");
     let families = families(&text);
     for name in [
         "ultrakv_build_info",
@@ -105,7 +105,7 @@ async fn metrics_have_our_names_and_the_documented_ones() {
 }
 
 #[tokio::test]
-async fn health_is_short_and_readiness_tells_its_checks_when_asked() {
+async fn health_is_short_and_verbose_readiness_lists_its_checks() {
     let warning = Warning {
         code: "config.not_yet",
         key: "kv_cache.compression".to_owned(),
@@ -116,7 +116,7 @@ async fn health_is_short_and_readiness_tells_its_checks_when_asked() {
     let fixture = Fixture::try_open(settings(), vec![warning])
         .await
         .expect("the doors open");
-    for (path, word) in [
+    for (path, expected) in [
         ("/livez", "alive"),
         ("/healthz", "healthy"),
         ("/health", "healthy"),
@@ -124,7 +124,7 @@ async fn health_is_short_and_readiness_tells_its_checks_when_asked() {
         let (status, body) = json(fixture.admin(Method::GET, path)).await;
         assert_eq!(
             (status, body["status"].as_str()),
-            (200, Some(word)),
+            (200, Some(expected)),
             "{path}"
         );
     }
@@ -148,7 +148,7 @@ async fn health_is_short_and_readiness_tells_its_checks_when_asked() {
 }
 
 #[tokio::test]
-async fn the_inside_of_the_node_can_be_looked_at() {
+async fn node_internals_can_be_inspected() {
     let fixture = Fixture::open(settings()).await;
     let (_, version) = json(fixture.admin(Method::GET, "/version")).await;
     assert_eq!(
@@ -177,7 +177,7 @@ async fn the_inside_of_the_node_can_be_looked_at() {
 }
 
 #[tokio::test]
-async fn with_tokens_only_health_answers_strangers_and_only_admin_sees_the_rest() {
+async fn with_tokens_only_health_is_public_and_the_rest_needs_admin() {
     let folder = tempfile::tempdir().expect("a folder");
     let tokens = folder.path().join("tokens");
     std::fs::write(
@@ -215,19 +215,19 @@ async fn with_tokens_only_health_answers_strangers_and_only_admin_sees_the_rest(
         "/v1/policy/explain?key=a",
         "/v1/prefetch",
     ] {
-        let ask = |token: &str| fixture.admin(Method::GET, path).bearer_auth(token);
+        let request = |token: &str| fixture.admin(Method::GET, path).bearer_auth(token);
         assert_eq!(
             failure(fixture.admin(Method::GET, path)).await,
             (401, "token_missing".to_owned())
         );
         assert_eq!(
-            failure(ask("default-token-0123456")).await,
+            failure(request("default-token-0123456")).await,
             (403, "not_admin".to_owned())
         );
-        let let_in = send(ask("admin-token-0123456789")).await.status();
+        let admin_status = send(request("admin-token-0123456789")).await.status();
         // There is no block to explain.
         let expected = if path.contains("explain") { 404 } else { 200 };
-        assert_eq!(let_in, expected, "{path}");
+        assert_eq!(admin_status, expected, "{path}");
     }
     let stats = fixture.http(Method::GET, "/api/v1/kv-cache/stats");
     assert_eq!(failure(stats).await, (401, "token_missing".to_owned()));

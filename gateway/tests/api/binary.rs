@@ -87,8 +87,9 @@ impl Client {
         self.receive().await
     }
 
-    async fn load(&mut self, options: &str, room: usize) -> Result<Vec<Vec<u8>>, String> {
-        self.request(Kind::Load, options, &KEYS, &[room; 3]).await;
+    async fn load(&mut self, options: &str, capacity: usize) -> Result<Vec<Vec<u8>>, String> {
+        self.request(Kind::Load, options, &KEYS, &[capacity; 3])
+            .await;
         let mut blocks = Vec::new();
         loop {
             let body = self.receive().await?;
@@ -223,8 +224,8 @@ async fn tokens_scopes_rates_and_quotas_hold_as_on_http() {
     let blocks = [payload(1, 4_096)];
     let mut writer = connect("writer", &["left:write"]).await;
     assert_eq!(writer.store(MODEL, &blocks).await, Ok(vec![0]));
-    let mut stranger = connect("stranger", &["default:write"]).await;
-    assert_eq!(stranger.lookup(MODEL, &KEYS).await, Ok(0));
+    let mut other_service = connect("stranger", &["default:write"]).await;
+    assert_eq!(other_service.lookup(MODEL, &KEYS).await, Ok(0));
     let mut reader = connect("reader", &["left:read"]).await;
     assert_eq!(reader.lookup(MODEL, &KEYS).await, Ok(1));
     assert_eq!(reader.store(MODEL, &blocks).await, refused("read_only"));
@@ -233,7 +234,7 @@ async fn tokens_scopes_rates_and_quotas_hold_as_on_http() {
     assert_eq!(rare.lookup(MODEL, &KEYS).await, Ok(1));
     assert_eq!(rare.lookup(MODEL, &KEYS).await, refused("rate_limited"));
     let mut narrow = connect("narrow", &["left:read", "rate:2KiB/day"]).await;
-    // Bytes are charged behind the response.
+    // Bytes are charged after the response is sent.
     let mut loaded = Ok(Vec::new());
     for _ in 0..100 {
         loaded = narrow.load(MODEL, 4_096).await;
@@ -247,7 +248,7 @@ async fn tokens_scopes_rates_and_quotas_hold_as_on_http() {
 }
 
 #[tokio::test]
-async fn a_socket_file_replaces_a_stale_one_is_not_taken_from_a_live_node_and_goes_with_it() {
+async fn socket_file_replaces_a_stale_one_but_not_a_live_one_and_is_removed_on_stop() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("socket");
     drop(std::os::unix::net::UnixListener::bind(&path).expect("a stale socket"));

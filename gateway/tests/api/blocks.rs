@@ -129,7 +129,7 @@ async fn names_belong_to_a_service_and_its_salt() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_a_block_is_refused() {
+async fn invalid_blocks_are_refused() {
     let fixture = Fixture::open(settings()).await;
     let check = async |request: RequestBuilder, status: u16, code: &str| {
         assert_eq!(failure(request).await, (status, code.to_owned()));
@@ -188,22 +188,25 @@ async fn what_cannot_be_a_block_is_refused() {
 }
 
 #[tokio::test]
-async fn exists_tells_the_leading_run_and_can_hold_it() {
+async fn exists_reports_the_cached_prefix_and_can_lease_it() {
     let fixture = Fixture::open(settings()).await;
     for name in ["a", "b", "d"] {
         send(put(&fixture, name, name.as_bytes())).await;
     }
     let keys = value!(["a", "b", "c", "d"]);
-    let (status, answer) = json(exists(&fixture, &value!({"keys": keys}))).await;
+    let (status, response) = json(exists(&fixture, &value!({"keys": keys}))).await;
     let expected =
         value!({"present": [true, true, false, true], "prefix_blocks": 2, "lease": null});
-    assert_eq!((status, answer), (200, expected));
-    let (_, answer) = json(exists(
+    assert_eq!((status, response), (200, expected));
+    let (_, response) = json(exists(
         &fixture,
         &value!({"keys": keys, "lease_ms": 30_000}),
     ))
     .await;
-    let lease = answer["lease"]["id"].as_str().expect("a lease").to_owned();
+    let lease = response["lease"]["id"]
+        .as_str()
+        .expect("a lease")
+        .to_owned();
     let release = |service: &'static str| {
         let request = fixture.http(Method::DELETE, &format!("/v1/kv/leases/{lease}"));
         json(request.header("x-ultrakv-service", service))
@@ -215,13 +218,13 @@ async fn exists_tells_the_leading_run_and_can_hold_it() {
     );
     assert_eq!(release("default").await.1["released"], true);
     assert_eq!(release("default").await.1["released"], false);
-    let (_, answer) = json(exists(
+    let (_, response) = json(exists(
         &fixture,
         &value!({"keys": ["c"], "lease_ms": 30_000}),
     ))
     .await;
     assert_eq!(
-        answer,
+        response,
         value!({"present": [false], "prefix_blocks": 0, "lease": null})
     );
 }
@@ -238,23 +241,27 @@ async fn batches_store_and_read_block_by_block() {
         .http(Method::POST, "/v1/kv/put")
         .header("content-type", FRAMES)
         .body(body);
-    let (status, answer) = json(request).await;
-    assert_eq!((status, &answer["stored"]), (200, &value!(2)), "{answer}");
-    assert_eq!(answer["results"][0]["outcome"], "stored");
-    assert_eq!(answer["results"][1]["outcome"], "stored");
-    assert_eq!(answer["results"][2]["code"], "checksum_mismatch");
-    assert_eq!(answer["results"][3]["code"], "name_invalid");
+    let (status, response) = json(request).await;
+    assert_eq!(
+        (status, &response["stored"]),
+        (200, &value!(2)),
+        "{response}"
+    );
+    assert_eq!(response["results"][0]["outcome"], "stored");
+    assert_eq!(response["results"][1]["outcome"], "stored");
+    assert_eq!(response["results"][2]["code"], "checksum_mismatch");
+    assert_eq!(response["results"][3]["code"], "name_invalid");
 
     let keys = value!({"keys": ["first", "broken", "second"]});
-    let answer = send(fixture.http(Method::POST, "/v1/kv/get").json(&keys)).await;
-    assert_eq!(answer.status(), 200);
-    assert_eq!(answer.headers()["content-type"], FRAMES);
-    let length: usize = answer.headers()["content-length"]
+    let response = send(fixture.http(Method::POST, "/v1/kv/get").json(&keys)).await;
+    assert_eq!(response.status(), 200);
+    assert_eq!(response.headers()["content-type"], FRAMES);
+    let length: usize = response.headers()["content-length"]
         .to_str()
         .expect("digits")
         .parse()
         .expect("a length");
-    let body = answer.bytes().await.expect("frames");
+    let body = response.bytes().await.expect("frames");
     assert_eq!(body.len(), length);
     assert_eq!(length, 3 * 24 + 3_000 + 3);
     let number = |at: usize| u64::from_le_bytes(body[at..at + 8].try_into().expect("eight bytes"));
@@ -278,7 +285,7 @@ async fn batches_store_and_read_block_by_block() {
 }
 
 #[tokio::test]
-async fn a_put_is_answered_when_as_much_is_done_as_was_asked() {
+async fn put_responds_at_the_requested_ack_level() {
     let fixture = Fixture::open(settings()).await;
     for ack in ["one", "all", "committed"] {
         let stored = put(&fixture, &format!("{ack}?ack={ack}"), b"bytes");
@@ -291,14 +298,18 @@ async fn a_put_is_answered_when_as_much_is_done_as_was_asked() {
         let request = request
             .header("content-type", FRAMES)
             .body(frame(&name, "", 16, None, b"more"));
-        let (status, answer) = json(request).await;
-        assert_eq!((status, &answer["stored"]), (200, &value!(1)), "{answer}");
+        let (status, response) = json(request).await;
+        assert_eq!(
+            (status, &response["stored"]),
+            (200, &value!(1)),
+            "{response}"
+        );
         assert_eq!(send(get(&fixture, &name)).await.status(), 200);
     }
 }
 
 #[tokio::test]
-async fn a_block_larger_than_the_budget_is_refused_for_good() {
+async fn block_larger_than_the_budget_is_refused_permanently() {
     let mut settings = settings();
     settings.cache.bytes_max = 4 << 20;
     settings.cache.entry_bytes_max = 1 << 20;

@@ -5,18 +5,20 @@ use std::time::Duration;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
-use crate::fixture::{Fixture, in_the_end, json, remembered, send, settings_with_services};
+use crate::fixture::{
+    Fixture, json, retry_until, retry_until_cached, send, settings_with_services,
+};
 
 async fn fixture() -> Fixture {
     Fixture::open(settings_with_services(None)).await
 }
 
-/// Asks until the node keeps entries: on a starved machine it may lose the right to for a moment, and says so with 503.
-async fn ask(request: impl Fn() -> RequestBuilder) -> (u16, Value) {
+/// Sends a request, retrying on 503: on an overloaded machine the node can briefly lose its tenure and refuse entry operations.
+async fn send_retrying(request: impl Fn() -> RequestBuilder) -> (u16, Value) {
     for _ in 0..600 {
-        let (status, answer) = json(request()).await;
+        let (status, response) = json(request()).await;
         if status != 503 {
-            return (status, answer);
+            return (status, response);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -24,22 +26,22 @@ async fn ask(request: impl Fn() -> RequestBuilder) -> (u16, Value) {
 }
 
 async fn post(fixture: &Fixture, service: &str, path: &str, body: Value) -> (u16, Value) {
-    ask(|| fixture.service(service, Method::POST, path).json(&body)).await
+    send_retrying(|| fixture.service(service, Method::POST, path).json(&body)).await
 }
 
 async fn get(fixture: &Fixture, service: &str, path: &str) -> (u16, Value) {
-    ask(|| fixture.service(service, Method::GET, path)).await
+    send_retrying(|| fixture.service(service, Method::GET, path)).await
 }
 
 #[track_caller]
-fn has(answer: &Value, fields: &[&str]) {
+fn has(response: &Value, fields: &[&str]) {
     for field in fields {
-        assert!(answer.get(field).is_some(), "no {field} in {answer}");
+        assert!(response.get(field).is_some(), "no {field} in {response}");
     }
 }
 
 #[tokio::test]
-async fn the_detector_answers_in_its_envelope_and_remembers() {
+async fn detector_responds_in_its_envelope_and_caches() {
     let fixture = fixture().await;
     let service = "content_redundancy";
     let text = "Más vale tarde que nunca. Más vale tarde que nunca.";
@@ -61,8 +63,8 @@ async fn the_detector_answers_in_its_envelope_and_remembers() {
         (&json!(5), &json!(0.375))
     );
     assert_eq!(data["cache_hit"], false);
-    // The other family of paths is the same service, and so is what it remembers.
-    let again = remembered(|| {
+    // The `/api/v1` paths reach the same service, with the same cache.
+    let again = retry_until_cached(|| {
         post(
             &fixture,
             service,
@@ -141,7 +143,7 @@ async fn a_batch_does_its_jobs_and_is_found_again() {
 }
 
 #[tokio::test]
-async fn gamma_writes_keeps_and_exports() {
+async fn gamma_generates_caches_and_exports() {
     let fixture = fixture().await;
     let service = "gamma_app";
     let wanted = json!({"content_type": "blog_post", "topic": "Prefix caching", "length": "short"});
@@ -169,20 +171,23 @@ async fn gamma_writes_keeps_and_exports() {
         ],
     );
     assert_eq!(first["cache_hit"], false);
-    let again = remembered(|| post(&fixture, service, generate, wanted.clone())).await;
+    let again = retry_until_cached(|| post(&fixture, service, generate, wanted.clone())).await;
     assert_ne!(again["content_id"], first["content_id"]);
-    // What all prompts begin with is not computed again.
-    let other = |turn: usize| {
-        let topic = format!("Holidays {turn}");
+    // The prefix that all prompts share is not computed again.
+    let other = |attempt: usize| {
+        let topic = format!("Holidays {attempt}");
         let other = json!({"content_type": "email", "topic": topic, "length": "short"});
         post(&fixture, service, generate, other)
     };
-    let reused = |answer: &Value| answer["metadata"]["reused_tokens"].as_u64();
-    in_the_end(other, |it| reused(it).is_some_and(|tokens| tokens > 200)).await;
+    let reused = |body: &Value| body["metadata"]["reused_tokens"].as_u64();
+    retry_until(other, |it| reused(it).is_some_and(|tokens| tokens > 200)).await;
 
     let id = first["content_id"].as_str().expect("an id");
-    let (status, told) = get(&fixture, service, &format!("/content/suggestions/{id}")).await;
-    assert!(status == 200 && told["suggestions"].is_array(), "{told}");
+    let (status, response) = get(&fixture, service, &format!("/content/suggestions/{id}")).await;
+    assert!(
+        status == 200 && response["suggestions"].is_array(),
+        "{response}"
+    );
     assert_eq!(first["download_url"], first["export_urls"]["html"]);
     let as_pdf =
         json!({"content_type": "email", "topic": "Tea", "length": "short", "output_format": "pdf"});
@@ -208,8 +213,8 @@ async fn gamma_writes_keeps_and_exports() {
             .contains("Prefix caching")
     );
     let picture = format!("/content/file/{id}/png");
-    let (status, told) = get(&fixture, service, &picture).await;
-    assert_eq!((status, &told["code"]), (501, &json!("not_built")));
+    let (status, response) = get(&fixture, service, &picture).await;
+    assert_eq!((status, &response["code"]), (501, &json!("not_built")));
 }
 
 #[tokio::test]
@@ -217,35 +222,40 @@ async fn people_join_and_leave_a_session() {
     let fixture = fixture().await;
     let service = "gamma_app";
     let path = "/api/v1/collaboration/session";
-    let ask = |path: String| {
+    let post_to = |path: String| {
         let fixture = &fixture;
-        async move { ask(|| fixture.service(service, Method::POST, &path)).await }
+        async move { send_retrying(|| fixture.service(service, Method::POST, &path)).await }
     };
-    let (status, session) = ask(format!("{path}?project_id=p&session_name=s&user_id=ana")).await;
+    let (status, session) =
+        post_to(format!("{path}?project_id=p&session_name=s&user_id=ana")).await;
     assert_eq!(status, 200, "{session}");
-    let here = format!("{path}/{}", session["id"].as_str().expect("an id"));
-    let joins = ["bea", "carl", "bea"].map(|user| ask(format!("{here}/join?user_id={user}")));
-    for (status, told) in futures::future::join_all(joins).await {
-        assert_eq!(status, 200, "{told}");
+    let session_path = format!("{path}/{}", session["id"].as_str().expect("an id"));
+    let joins =
+        ["bea", "carl", "bea"].map(|user| post_to(format!("{session_path}/join?user_id={user}")));
+    for (status, response) in futures::future::join_all(joins).await {
+        assert_eq!(status, 200, "{response}");
     }
-    assert_eq!(ask(format!("{here}/leave?user_id=ana")).await.0, 200);
-    let (_, told) = get(&fixture, service, &format!("{here}/participants")).await;
-    let mut there: Vec<&str> = told["participants"]
+    assert_eq!(
+        post_to(format!("{session_path}/leave?user_id=ana")).await.0,
+        200
+    );
+    let (_, response) = get(&fixture, service, &format!("{session_path}/participants")).await;
+    let mut participants: Vec<&str> = response["participants"]
         .as_array()
         .expect("a list")
         .iter()
         .filter_map(Value::as_str)
         .collect();
-    there.sort_unstable();
+    participants.sort_unstable();
     assert_eq!(
-        there,
+        participants,
         ["bea", "carl"],
         "nobody is lost when several join at once"
     );
 }
 
 #[tokio::test]
-async fn the_integration_system_tells_of_the_others_and_passes_requests_on() {
+async fn integration_system_lists_other_systems_and_forwards_requests() {
     let fixture = fixture().await;
     let service = "integration_system";
     let gateway = |path: &str| format!("/api/v1/gateway{path}");
@@ -300,19 +310,23 @@ async fn the_integration_system_tells_of_the_others_and_passes_requests_on() {
 
     let mounted = "/api/v1/content-redundancy/similarity";
     let texts = json!({"text1": "one and the same text", "text2": "one and the same text"});
-    let (status, told) = post(&fixture, service, mounted, texts).await;
+    let (status, response) = post(&fixture, service, mounted, texts).await;
     assert_eq!(
-        (status, &told["data"]["is_similar"]),
+        (status, &response["data"]["is_similar"]),
         (200, &json!(true)),
-        "{told}"
+        "{response}"
     );
     let process = json!({"text": "Once upon a time", "max_length": 2});
-    let (status, told) = post(&fixture, service, "/api/v1/kv-cache/process", process).await;
-    assert_eq!((status, &told["success"]), (200, &json!(true)), "{told}");
+    let (status, response) = post(&fixture, service, "/api/v1/kv-cache/process", process).await;
+    assert_eq!(
+        (status, &response["success"]),
+        (200, &json!(true)),
+        "{response}"
+    );
 }
 
 #[tokio::test]
-async fn a_service_whose_actor_dies_takes_nobody_with_it() {
+async fn service_actor_crash_affects_no_other_service() {
     let fixture = fixture().await;
     let actors = fixture.cluster().actors();
     let mut paths = actors.into_iter().map(|actor| actor.path);
@@ -323,18 +337,19 @@ async fn a_service_whose_actor_dies_takes_nobody_with_it() {
         status, 200,
         "its requests need its actor for nothing but figures"
     );
-    let well = async {
+    let recovered = async {
         loop {
-            let (_, told) = get(&fixture, "integration_system", "/api/v1/gateway/systems").await;
-            let is = |name: &str, word: &str| told["systems"][name]["status"] == word;
-            assert!(!is("content_redundancy", "offline"), "{told}");
+            let (_, response) =
+                get(&fixture, "integration_system", "/api/v1/gateway/systems").await;
+            let is = |name: &str, expected: &str| response["systems"][name]["status"] == expected;
+            assert!(!is("content_redundancy", "offline"), "{response}");
             if !is("gamma_app", "offline") {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let within = tokio::time::timeout(Duration::from_secs(120), well).await;
+    let within = tokio::time::timeout(Duration::from_secs(120), recovered).await;
     assert!(within.is_ok(), "its supervisor starts it again");
 }
 
@@ -375,7 +390,10 @@ async fn a_sentiment_is_the_likeliest_label_and_is_cached_with_its_scores() {
         scores.into_iter().reduce(f64::max)
     );
     assert!(first["warnings"][0].is_string(), "{first}");
-    assert_eq!(remembered(classify).await["data"]["sentiment"], label);
+    assert_eq!(
+        retry_until_cached(classify).await["data"]["sentiment"],
+        label
+    );
 }
 
 #[tokio::test]
@@ -393,9 +411,9 @@ async fn only_a_real_model_gets_a_quality_score_and_no_warning() {
         assert_eq!(content["quality_score"].is_number(), is_real, "{content}");
         let id = content["content_id"].as_str().expect("an id");
         let suggestions = get(&fixture, "gamma_app", &format!("/content/suggestions/{id}")).await;
-        let mut answers = vec![content, suggestions.1];
+        let mut responses = vec![content, suggestions.1];
         let text = json!({"content": "A text to work on."});
-        let errand = json!({"capability_name": "campaign_planning", "inputs": {"product": "Tea", "target_audience": "shops"}});
+        let execution = json!({"capability_name": "campaign_planning", "inputs": {"product": "Tea", "target_audience": "shops"}});
         for (service, path, body) in [
             ("content_redundancy", "/ai/summary", text.clone()),
             ("content_redundancy", "/ai/sentiment", text.clone()),
@@ -406,18 +424,22 @@ async fn only_a_real_model_gets_a_quality_score_and_no_warning() {
                 json!({"texts": ["Tea"]}),
             ),
             ("business_agents", "/optimize-content", text),
-            ("business_agents", "/agents/marketing_001/execute", errand),
+            (
+                "business_agents",
+                "/agents/marketing_001/execute",
+                execution,
+            ),
             (
                 "business_agents",
                 "/documents/generate",
                 json!({"title": "Tea"}),
             ),
         ] {
-            answers.push(post(&fixture, service, path, body).await.1);
+            responses.push(post(&fixture, service, path, body).await.1);
         }
-        for answer in answers {
-            let warnings = answer["warnings"].as_array().expect("a list");
-            assert_eq!(warnings.is_empty(), is_real, "{answer}");
+        for response in responses {
+            let warnings = response["warnings"].as_array().expect("a list");
+            assert_eq!(warnings.is_empty(), is_real, "{response}");
         }
     }
 }

@@ -39,22 +39,22 @@ async fn a_cold_cache_is_healthy() {
     );
     let parts = value!({"cache": "healthy", "gpu": "absent", "persistence": "none"});
     assert_eq!(health["components"], parts);
-    let figures = value!({"memory_usage": 0.0, "cache_size": 0, "active_sessions": 0});
-    assert_eq!(health["metrics"], figures);
+    let metrics = value!({"memory_usage": 0.0, "cache_size": 0, "active_sessions": 0});
+    assert_eq!(health["metrics"], metrics);
     let (status, short) = json(fixture.http(Method::GET, "/health")).await;
     assert_eq!((status, short), (200, value!({"status": "healthy"})));
 }
 
 #[tokio::test]
-async fn a_flood_of_probes_does_not_make_a_healthy_node_look_ill() {
+async fn probe_flood_does_not_make_a_healthy_node_report_unhealthy() {
     let fixture = Fixture::open(settings()).await;
     let probes = (0..300).map(|_| send(fixture.http(Method::GET, "/health")));
-    let answers = futures::future::join_all(probes).await;
-    let ill = answers
+    let responses = futures::future::join_all(probes).await;
+    let unhealthy = responses
         .iter()
-        .filter(|answer| answer.status() != 200)
+        .filter(|response| response.status() != 200)
         .count();
-    assert_eq!(ill, 0, "of 300 probes");
+    assert_eq!(unhealthy, 0, "of 300 probes");
 }
 
 #[tokio::test]

@@ -10,10 +10,10 @@ use reqwest::Method;
 use serde_json::Value;
 use ultrakv_config::TargetSettings;
 
-use crate::fixture::{Fixture, once_it_keeps_entries, settings_with_services};
+use crate::fixture::{Fixture, retry_while_unavailable, settings_with_services};
 
-/// A door, a method and a path there, and the body; empty for none. What stands in brackets in a path stands there or not: both are
-/// documented. What stands in braces is what an earlier answer of the same door calls so.
+/// A listener, a method and path, and a body (empty for none). A part of the path in brackets is optional: both forms are
+/// documented. A name in braces is replaced by that field of an earlier response from the same listener.
 type Route = (&'static str, &'static str, &'static str);
 
 const ALL: [&[Route]; 7] = [
@@ -32,7 +32,8 @@ const NOT_BUILT: [&str; 2] = [
     "POST /business-agents/system/restart",
 ];
 
-/// Refusals of requests that were understood: nobody can sign in here, and some tasks are further, or less far, than the request wants.
+/// Error codes that show a request was understood: login is disabled here, and some tasks are not in the state that the request
+/// expects.
 const UNDERSTOOD: [&str; 4] = [
     "login_off",
     "task_file_unknown",
@@ -208,7 +209,7 @@ const DETECTOR: &[Route] = &[
     ("content_redundancy", "POST [/api/v1]/cache/clear", ""),
 ];
 
-/// Nothing of it is to be written: what is asked for waits.
+/// The processor is stopped first, so the queries stay queued and no document is generated.
 const BUL: &[Route] = &[
     ("bul", "POST /processor/start", ""),
     ("bul", "POST /processor/stop", ""),
@@ -434,25 +435,25 @@ const EXPORT_IA: &[Route] = &[
 struct CreatedIds(BTreeMap<(&'static str, String), String>);
 
 impl CreatedIds {
-    fn note(&mut self, door: &'static str, answer: &Value) {
-        for fields in [Some(answer), answer.get("data")].into_iter().flatten() {
+    fn record(&mut self, listener: &'static str, response: &Value) {
+        for fields in [Some(response), response.get("data")].into_iter().flatten() {
             for (name, value) in fields.as_object().into_iter().flatten() {
                 if let (true, Some(value)) = (name.ends_with("id"), value.as_str()) {
-                    self.0.insert((door, name.clone()), value.to_owned());
+                    self.0.insert((listener, name.clone()), value.to_owned());
                 }
             }
         }
     }
 
-    fn fill(&self, door: &str, path: &str) -> String {
-        let own = self.0.iter().filter(|((of, _), _)| *of == door);
+    fn fill(&self, listener: &str, path: &str) -> String {
+        let own = self.0.iter().filter(|((of, _), _)| *of == listener);
         own.fold(path.to_owned(), |path, ((_, name), value)| {
             path.replace(&format!("{{{name}}}"), value)
         })
     }
 }
 
-/// A path without what stands in brackets, and with it.
+/// Returns a path without and with its bracketed part.
 fn spellings(path: &str) -> Vec<String> {
     let Some((before, rest)) = path.split_once('[') else {
         return vec![path.to_owned()];
@@ -461,15 +462,15 @@ fn spellings(path: &str) -> Vec<String> {
     vec![format!("{before}{after}"), format!("{before}{part}{after}")]
 }
 
-async fn ask(
+async fn call(
     fixture: &Fixture,
-    door: &str,
+    listener: &str,
     (method, path): (&str, &str),
     body: &str,
 ) -> (u16, Value) {
     let method: Method = method.parse().expect("a method");
-    let answer = once_it_keeps_entries(|| {
-        let request = match door {
+    let response = retry_while_unavailable(|| {
+        let request = match listener {
             "http" => fixture.http(method.clone(), path),
             "admin" => fixture.admin(method.clone(), path),
             service => fixture.service(service, method.clone(), path),
@@ -480,16 +481,16 @@ async fn ask(
         let request = request.header("content-type", "application/json");
         request.body(body.to_owned())
     });
-    let answer = answer.await;
-    let status = answer.status().as_u16();
-    let bytes = answer.bytes().await.expect("a body");
+    let response = response.await;
+    let status = response.status().as_u16();
+    let bytes = response.bytes().await.expect("a body");
     (status, serde_json::from_slice(&bytes).unwrap_or_default())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_route_that_the_original_documents_takes_its_documented_body() {
     let mut settings = settings_with_services(None);
-    // What is asked for says nothing of sense here, so it may be short.
+    // The generated text is meaningless here, so it may be short.
     settings.process.default_max_length = 16;
     settings.process.max_length_max = 16;
     let hooks = TargetSettings {
@@ -500,20 +501,20 @@ async fn every_route_that_the_original_documents_takes_its_documented_body() {
     settings.outbound.targets.insert("hooks".to_owned(), hooks);
     let fixture = Fixture::open(settings).await;
     let (mut made, mut missing) = (CreatedIds::default(), Vec::new());
-    for &(door, route, body) in ALL.into_iter().flatten() {
+    for &(listener, route, body) in ALL.into_iter().flatten() {
         let (method, path) = route.split_once(' ').expect("a method and a path");
         for path in spellings(path) {
-            let path = made.fill(door, &path);
-            let (status, answer) = ask(&fixture, door, (method, &path), body).await;
-            made.note(door, &answer);
-            let code = answer["code"].as_str().unwrap_or_default();
+            let path = made.fill(listener, &path);
+            let (status, response) = call(&fixture, listener, (method, &path), body).await;
+            made.record(listener, &response);
+            let code = response["code"].as_str().unwrap_or_default();
             let is_served = match status {
                 200..300 => true,
                 501 => NOT_BUILT.contains(&route),
                 _ => UNDERSTOOD.contains(&code),
             };
             if !is_served {
-                missing.push(format!("{door}: {method} {path}: {status} {answer}"));
+                missing.push(format!("{listener}: {method} {path}: {status} {response}"));
             }
         }
     }

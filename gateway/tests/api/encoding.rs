@@ -12,11 +12,11 @@ use ultrakv_model::ReferenceConfig;
 use crate::fixture::{Fixture, json, send, settings};
 
 const BLOCK_TOKENS: usize = 64;
-/// Numbers of a head, heads and layers of the model below.
+/// The head size, heads and layers of the model below.
 const DIMS: usize = 32;
 const HEADS: usize = 2;
 const LAYERS: usize = 2;
-/// Held-out queries a head.
+/// Held-out queries per head.
 const QUERIES: usize = 32;
 
 fn model() -> ReferenceConfig {
@@ -31,7 +31,7 @@ fn model() -> ReferenceConfig {
     }
 }
 
-/// Small pages, so that a smaller block takes fewer of them; no stored answers, so that blocks are asked for.
+/// Settings with small pages, so that a smaller block takes fewer of them, and without the response cache, so that blocks are read.
 fn with(change: impl FnOnce(&mut Settings)) -> Settings {
     let mut settings = settings();
     settings.cache.block_tokens = 64;
@@ -52,22 +52,22 @@ fn text() -> String {
         .collect()
 }
 
-/// Answer and reused tokens.
-async fn ask(fixture: &Fixture, service: &str) -> (String, u64) {
+/// Generates from the test text, and returns the result and the number of reused tokens.
+async fn generate(fixture: &Fixture, service: &str) -> (String, u64) {
     let body = value!({"text": text(), "max_length": 24, "temperature": 0});
     let request = fixture
         .http(Method::POST, "/api/v1/kv-cache/process")
         .header("x-ultrakv-service", service)
         .json(&body);
-    let (status, answer) = json(request).await;
-    assert_eq!(status, 200, "{answer}");
-    let reused = answer["metadata"]["reused_tokens"].as_u64();
-    let told = answer["result"].as_str().map(str::to_owned);
-    (told.expect("text"), reused.expect("a count"))
+    let (status, response) = json(request).await;
+    assert_eq!(status, 200, "{response}");
+    let reused = response["metadata"]["reused_tokens"].as_u64();
+    let result = response["result"].as_str().map(str::to_owned);
+    (result.expect("text"), reused.expect("a count"))
 }
 
-/// The K/V of the text's whole blocks as a reader of the service gets them.
-async fn numbers(fixture: &Fixture, service: &str) -> Vec<Vec<u8>> {
+/// Returns the K/V of the text's whole blocks, as a reader of the service gets them.
+async fn kv_blocks(fixture: &Fixture, service: &str) -> Vec<Vec<u8>> {
     let domain = fixture.cluster().numbers_domain(service, None);
     let domain = domain.expect("a service");
     let tokens = fixture.engine().encode(&text()).expect("tokens");
@@ -109,8 +109,8 @@ fn tokens([keys, _]: &[Vec<f64>; 2]) -> f64 {
     f64::from(u32::try_from(keys.len() / DIMS).expect("few"))
 }
 
-/// What attention answers to a query over all tokens.
-fn answer(query: &[f64], [keys, values]: &[Vec<f64>; 2]) -> Vec<f64> {
+/// Computes the attention output for a query over all tokens.
+fn attention(query: &[f64], [keys, values]: &[Vec<f64>; 2]) -> Vec<f64> {
     let dot = |key: &[f64]| query.iter().zip(key).map(|(q, k)| q * k).sum::<f64>();
     let weights: Vec<f64> = keys.chunks_exact(DIMS).map(|key| dot(key).exp()).collect();
     let total: f64 = weights.iter().sum();
@@ -138,13 +138,13 @@ fn output_error(exact: &[Vec<u8>], coarse: &[Vec<u8>]) -> f64 {
         for at in 0..HEADS {
             let (exact, coarse) = (head(exact, layer, at), head(coarse, layer, at));
             let squares: f64 = exact[0].iter().map(|k| k * k).sum();
-            // By token, so that the number of dimensions is in it.
+            // Averaged per token, so that the norm includes the number of dimensions.
             let norm_of_key = (squares / tokens(&exact)).sqrt();
             for _ in 0..QUERIES {
                 // Logits with a deviation of about two: attention of ordinary sharpness.
                 let scale = 2.0 * 12_f64.sqrt() / norm_of_key;
                 let query: Vec<f64> = (0..DIMS).map(|_| uniform() * scale).collect();
-                let (a, b) = (answer(&query, &exact), answer(&query, &coarse));
+                let (a, b) = (attention(&query, &exact), attention(&query, &coarse));
                 error += a.iter().zip(&b).map(|(a, b)| (a - b).powi(2)).sum::<f64>();
                 norm += a.iter().map(|a| a * a).sum::<f64>();
             }
@@ -155,19 +155,19 @@ fn output_error(exact: &[Vec<u8>], coarse: &[Vec<u8>]) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_loss_the_model_answers_bit_for_bit_what_it_answers_over_raw_blocks() {
+async fn lossless_blocks_give_the_same_output_as_raw_blocks() {
     let raw = open(|_| {}).await;
     let small = open(|settings| settings.cache.strategy = Strategy::Compressed).await;
-    let (told, reused) = ask(&raw, "default").await;
+    let (result, reused) = generate(&raw, "default").await;
     assert_eq!(reused, 0);
-    assert_eq!(ask(&small, "default").await, (told.clone(), 0));
-    let again = ask(&small, "default").await;
-    assert_eq!(again.0, told);
+    assert_eq!(generate(&small, "default").await, (result.clone(), 0));
+    let again = generate(&small, "default").await;
+    assert_eq!(again.0, result);
     assert!(again.1 >= 5 * 64, "{} tokens reused", again.1);
-    assert_eq!(again, ask(&raw, "default").await);
+    assert_eq!(again, generate(&raw, "default").await);
     let (plain, stored) = (
-        numbers(&raw, "default").await,
-        numbers(&small, "default").await,
+        kv_blocks(&raw, "default").await,
+        kv_blocks(&small, "default").await,
     );
     assert!(plain.len() >= 6);
     assert_eq!(plain, stored, "every bit of every block");
@@ -176,10 +176,10 @@ async fn without_loss_the_model_answers_bit_for_bit_what_it_answers_over_raw_blo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_loss_blocks_shrink_by_their_rung_and_attention_stays_within_what_was_accepted() {
+async fn lossy_blocks_shrink_by_codec_level_and_attention_stays_within_the_error_limit() {
     let raw = open(|_| {}).await;
-    ask(&raw, "default").await;
-    let (exact, raw_bytes) = (numbers(&raw, "default").await, used_bytes(&raw).await);
+    generate(&raw, "default").await;
+    let (exact, raw_bytes) = (kv_blocks(&raw, "default").await, used_bytes(&raw).await);
     assert!(raw.close().await);
     for (error_ppm, bits, percent_max) in [(None, 8, 35), (Some(300_000), 4, 22)] {
         let fixture = open(|settings| {
@@ -189,29 +189,29 @@ async fn with_loss_blocks_shrink_by_their_rung_and_attention_stays_within_what_w
             service.options.error_ppm = error_ppm;
         })
         .await;
-        ask(&fixture, "default").await;
+        generate(&fixture, "default").await;
         let percent = used_bytes(&fixture).await * 100 / raw_bytes;
         assert!(percent <= percent_max, "{bits} bits take {percent} %");
-        let coarse = numbers(&fixture, "default").await;
+        let coarse = kv_blocks(&fixture, "default").await;
         assert_eq!(coarse.len(), exact.len());
         assert_ne!(coarse, exact);
         let accepted = f64::from(error_ppm.unwrap_or(ultrakv_config::ERROR_PPM_DEFAULT)) / 1e6;
         let error = output_error(&exact, &coarse);
         assert!(error > 0.0 && error <= accepted, "{bits} bits: {error}");
-        let (_, reused) = ask(&fixture, "default").await;
+        let (_, reused) = generate(&fixture, "default").await;
         assert!(reused >= 5 * 64, "{reused} tokens reused");
         assert!(fixture.close().await);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_accepts_no_error_gets_nothing_of_a_lossy_partner_of_its_share_group() {
+async fn lossless_service_gets_nothing_from_a_lossy_partner_in_its_share_group() {
     let exact = open(|_| {}).await;
-    let (told, _) = ask(&exact, "left").await;
+    let (result, _) = generate(&exact, "left").await;
     assert!(exact.close().await);
     let fixture = open(|settings| {
         settings.cache.strategy = Strategy::Quantized;
-        // Stored answers too: one that came of coarse numbers is coarse itself.
+        // The response cache too: a response that was computed from lossy blocks is lossy itself.
         settings.process.response_cache = true;
         for (name, error_ppm) in [("left", 0), ("right", 250_000)] {
             let service = ServiceSettings {
@@ -226,35 +226,35 @@ async fn who_accepts_no_error_gets_nothing_of_a_lossy_partner_of_its_share_group
         }
     })
     .await;
-    ask(&fixture, "right").await;
-    assert!(!numbers(&fixture, "right").await.is_empty());
-    assert!(numbers(&fixture, "left").await.is_empty());
-    assert_eq!(ask(&fixture, "left").await, (told.clone(), 0));
-    let bits = numbers(&fixture, "left").await;
+    generate(&fixture, "right").await;
+    assert!(!kv_blocks(&fixture, "right").await.is_empty());
+    assert!(kv_blocks(&fixture, "left").await.is_empty());
+    assert_eq!(generate(&fixture, "left").await, (result.clone(), 0));
+    let bits = kv_blocks(&fixture, "left").await;
     assert!(!bits.is_empty());
-    assert_ne!(bits, numbers(&fixture, "right").await);
+    assert_ne!(bits, kv_blocks(&fixture, "right").await);
     assert!(fixture.close().await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_chooses_how_its_blocks_are_stored_and_its_partners_read_them_bit_for_bit() {
-    // The node says nothing, so blocks of its other services stay as they came while there is room.
+    // The node sets no strategy, so the blocks of its other services stay raw while memory is free.
     let fixture = open(|settings| {
         let service = settings.services.entry("left".to_owned()).or_default();
         service.strategy = Some(Strategy::Compressed);
     })
     .await;
     let before = used_bytes(&fixture).await;
-    let (told, _) = ask(&fixture, "left").await;
+    let (result, _) = generate(&fixture, "left").await;
     let small = used_bytes(&fixture).await - before;
-    assert_eq!(ask(&fixture, "default").await, (told.clone(), 0));
+    assert_eq!(generate(&fixture, "default").await, (result.clone(), 0));
     let raw = used_bytes(&fixture).await - before - small;
     assert!(small > 0 && small < raw, "{small} and {raw} bytes");
-    let exact = numbers(&fixture, "default").await;
+    let exact = kv_blocks(&fixture, "default").await;
     assert!(exact.len() >= 6);
-    assert_eq!(numbers(&fixture, "right").await, exact);
-    let (answer, reused) = ask(&fixture, "right").await;
-    assert_eq!(answer, told);
+    assert_eq!(kv_blocks(&fixture, "right").await, exact);
+    let (output, reused) = generate(&fixture, "right").await;
+    assert_eq!(output, result);
     assert!(reused >= 5 * 64, "{reused} tokens reused");
     assert!(fixture.close().await);
 }
@@ -294,15 +294,15 @@ async fn opaque_blocks_come_back_as_they_were_put_whatever_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_that_dies_costs_its_blocks_and_no_answer() {
+async fn shard_crash_loses_its_blocks_but_changes_no_result() {
     let fixture = open(|settings| settings.cache.strategy = Strategy::Compressed).await;
-    let (told, _) = ask(&fixture, "default").await;
+    let (result, _) = generate(&fixture, "default").await;
     for shard in ["node/cache/shard-0", "node/cache/shard-1"] {
         let dies = async { assert!(fixture.kill(shard)) };
-        let (answer, ()) = tokio::join!(ask(&fixture, "default"), dies);
-        assert_eq!(answer.0, told);
+        let (output, ()) = tokio::join!(generate(&fixture, "default"), dies);
+        assert_eq!(output.0, result);
     }
-    let (again, _) = ask(&fixture, "default").await;
-    assert_eq!(again, told);
+    let (again, _) = generate(&fixture, "default").await;
+    assert_eq!(again, result);
     assert!(fixture.close().await);
 }

@@ -31,7 +31,7 @@ pub(crate) fn settings() -> Settings {
     settings.cache.bytes_max = 64 << 20;
     settings.cache.entry_bytes_max = 8 << 20;
     settings.cache.block_tokens = 16;
-    // A test asks more than people do.
+    // Tests send requests faster than the default rate limit allows.
     settings.limits.service_rate = Rate::per_minute(1_000_000);
     settings.cache.devices = ultrakv_config::Devices::Count(2);
     let group = |name: &str| ServiceSettings {
@@ -46,7 +46,7 @@ pub(crate) fn settings() -> Settings {
     settings
 }
 
-/// The same, and the services of the house with doors of their own on free ports.
+/// As [`settings`], plus the built-in services, each with its own listener on a free port.
 pub(crate) fn settings_with_services(profiles: Option<&Path>) -> Settings {
     let flag = |key: &str, value: &str| FlagValue {
         key: key.to_owned(),
@@ -145,36 +145,37 @@ impl Fixture {
         })
     }
 
-    /// Where the main door listens.
+    /// Returns the address of the main listener.
     pub(crate) const fn http_address(&self) -> std::net::SocketAddr {
         self.gateway.http()
     }
 
-    /// A request to the main door.
+    /// Builds a request to the main listener.
     pub(crate) fn http(&self, method: Method, path: &str) -> RequestBuilder {
         self.client
             .request(method, format!("http://{}{path}", self.gateway.http()))
     }
 
-    /// A request to the admin door.
+    /// Builds a request to the admin listener.
     pub(crate) fn admin(&self, method: Method, path: &str) -> RequestBuilder {
         self.client
             .request(method, format!("http://{}{path}", self.gateway.admin()))
     }
 
-    /// A request to a service's own door.
+    /// Builds a request to a service's own listener.
     pub(crate) fn service(&self, service: &str, method: Method, path: &str) -> RequestBuilder {
-        let doors = self.gateway.services();
-        let door = doors.get(service).expect("a service with a door");
-        self.client.request(method, format!("http://{door}{path}"))
+        let addresses = self.gateway.services();
+        let address = addresses.get(service).expect("a service with a door");
+        self.client
+            .request(method, format!("http://{address}{path}"))
     }
 
-    /// The services that have a door.
+    /// Returns the services that have a listener.
     pub(crate) fn services(&self) -> Vec<String> {
         self.gateway.services().into_keys().collect()
     }
 
-    /// The cluster as the doors see it.
+    /// Returns the cluster handle that the gateway uses.
     pub(crate) const fn cluster(&self) -> &ClusterHandle {
         &self.cluster
     }
@@ -184,7 +185,7 @@ impl Fixture {
         &self.engine
     }
 
-    /// Kills an actor; whether there was one.
+    /// Kills an actor, and returns whether it existed.
     pub(crate) fn kill(&self, path: &str) -> bool {
         self.node.kill(path)
     }
@@ -194,62 +195,64 @@ impl Fixture {
         self.node_id
     }
 
-    /// Says that it is about to stop.
+    /// Makes the node report that it is about to stop.
     pub(crate) fn announce_stop(&self) {
         self.gateway.announce_stop();
     }
 
-    /// Closes the doors; true when nothing was cut off.
+    /// Closes the listeners; true if every request finished.
     pub(crate) async fn close(self) -> bool {
         let deadline = self.node.clock().deadline(Duration::from_secs(60));
         self.gateway.shutdown(deadline).await
     }
 }
 
-/// Sends a request and reads the whole answer as JSON.
+/// Sends a request and reads the whole response as JSON.
 pub(crate) async fn json(request: RequestBuilder) -> (u16, Value) {
-    let answer = send(request).await;
-    let status = answer.status().as_u16();
-    (status, answer.json().await.expect("the answer is JSON"))
+    let response = send(request).await;
+    let status = response.status().as_u16();
+    (status, response.json().await.expect("the answer is JSON"))
 }
 
 pub(crate) async fn send(request: RequestBuilder) -> Response {
     request.send().await.expect("an answer")
 }
 
-/// Sends a request that is to fail, and gives its status and stable code.
+/// Sends a request that should fail, and returns its status and stable code.
 pub(crate) async fn failure(request: RequestBuilder) -> (u16, String) {
     let (status, body) = json(request).await;
     (status, body["code"].as_str().unwrap_or_default().to_owned())
 }
 
-/// Asks until the answer looks like this, the n-th time with `request(n)`: a look-up that a busy machine gives up is a miss, and an
-/// answer may have found no place in the cache.
-pub(crate) async fn in_the_end<F: Future<Output = (u16, Value)>>(
+/// Sends `request(n)` for attempt n until the response satisfies `predicate`. On a busy machine, a lookup can time out as a miss,
+/// and a response may not be admitted to the cache.
+pub(crate) async fn retry_until<F: Future<Output = (u16, Value)>>(
     request: impl Fn(usize) -> F,
-    looks: impl Fn(&Value) -> bool,
+    predicate: impl Fn(&Value) -> bool,
 ) -> Value {
     let mut last = Value::Null;
-    for turn in 0..100 {
-        let (status, answer) = request(turn).await;
-        assert!((200..300).contains(&status) || status == 503, "{answer}");
-        if looks(&answer) {
-            return answer;
+    for attempt in 0..100 {
+        let (status, response) = request(attempt).await;
+        assert!((200..300).contains(&status) || status == 503, "{response}");
+        if predicate(&response) {
+            return response;
         }
-        last = answer;
+        last = response;
     }
     panic!("it never came to that: {last}");
 }
 
-/// Asks until the answer is one that was remembered.
-pub(crate) async fn remembered<F: Future<Output = (u16, Value)>>(request: impl Fn() -> F) -> Value {
+/// Repeats a request until the response is a cache hit.
+pub(crate) async fn retry_until_cached<F: Future<Output = (u16, Value)>>(
+    request: impl Fn() -> F,
+) -> Value {
     let is_hit =
-        |answer: &Value| answer["cache_hit"] == true || answer["data"]["cache_hit"] == true;
-    in_the_end(|_| request(), is_hit).await
+        |response: &Value| response["cache_hit"] == true || response["data"]["cache_hit"] == true;
+    retry_until(|_| request(), is_hit).await
 }
 
-/// The audit log, once it has so many lines: they are written behind the requests.
-pub(crate) async fn audited(log: &Path, lines: usize) -> String {
+/// Waits until the audit log has this many lines, and returns it. Lines are written after their requests.
+pub(crate) async fn wait_for_audit_log(log: &Path, lines: usize) -> String {
     for _ in 0..1_200 {
         let written = std::fs::read_to_string(log).expect("the audit log");
         if written.lines().count() >= lines && written.ends_with('\n') {
@@ -260,13 +263,13 @@ pub(crate) async fn audited(log: &Path, lines: usize) -> String {
     panic!("the audit log never had {lines} lines");
 }
 
-/// Asks until the node keeps entries: on a starved machine it may lose the right to for a moment, and says so with 503.
-pub(crate) async fn once_it_keeps_entries(request: impl Fn() -> RequestBuilder) -> Response {
-    const ASKED_MAX: u32 = 2_000;
-    for _ in 0..ASKED_MAX {
-        let answer = send(request()).await;
-        if answer.status() != 503 {
-            return answer;
+/// Sends a request, retrying on 503: on an overloaded machine the node can briefly lose its tenure and refuse entry operations.
+pub(crate) async fn retry_while_unavailable(request: impl Fn() -> RequestBuilder) -> Response {
+    const ATTEMPTS_MAX: u32 = 2_000;
+    for _ in 0..ATTEMPTS_MAX {
+        let response = send(request()).await;
+        if response.status() != 503 {
+            return response;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

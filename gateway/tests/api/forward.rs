@@ -14,7 +14,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use ultrakv_config::TargetSettings;
 
-use crate::fixture::{Fixture, audited, failure, json, send, settings_with_services};
+use crate::fixture::{Fixture, failure, json, send, settings_with_services, wait_for_audit_log};
 
 const PROFILE: &str = r#"
 name: catalogue
@@ -38,21 +38,21 @@ routes:
     with: {target: nobody, path: /}
 "#;
 
-/// Longer than the busiest machine takes.
-const WITHIN: Duration = Duration::from_secs(120);
+/// A timeout that is long enough for the busiest machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-";
 
-/// Tells what it was asked, and how often.
-async fn shop(State(asked): State<Arc<AtomicUsize>>, request: Request) -> Response {
+/// A mock server that echoes each request, with a running count.
+async fn shop(State(calls): State<Arc<AtomicUsize>>, request: Request) -> Response {
     if request.uri().path() == "/v2/locked" {
         let cookie = [("set-cookie", "session=1")];
-        let told = Json(json!({"detail": "not for you"}));
-        return (StatusCode::FORBIDDEN, cookie, told).into_response();
+        let echo = Json(json!({"detail": "not for you"}));
+        return (StatusCode::FORBIDDEN, cookie, echo).into_response();
     }
-    let number = asked.fetch_add(1, Ordering::SeqCst) + 1;
+    let number = calls.fetch_add(1, Ordering::SeqCst) + 1;
     let (head, body) = request.into_parts();
     let body = axum::body::to_bytes(body, 1 << 16).await.expect("a body");
-    let told = |name: &str| {
+    let echo = |name: &str| {
         let value = head.headers.get(name);
         value.map(|value| value.to_str().expect("text").to_owned())
     };
@@ -61,9 +61,9 @@ async fn shop(State(asked): State<Arc<AtomicUsize>>, request: Request) -> Respon
         "method": head.method.as_str(),
         "uri": head.uri.to_string(),
         "body": String::from_utf8_lossy(&body),
-        "trace": told("traceparent"),
-        "id": told("x-request-id"),
-        "token": told("authorization").or_else(|| told("x-api-key")),
+        "trace": echo("traceparent"),
+        "id": echo("x-request-id"),
+        "token": echo("authorization").or_else(|| echo("x-api-key")),
     }))
     .into_response()
 }
@@ -72,7 +72,7 @@ async fn fixture() -> Fixture {
     fixture_with(None).await
 }
 
-/// A house with a shop behind it, that writes its refusals there.
+/// A fixture with the mock shop as its target. Refusals are logged to `audit`.
 async fn fixture_with(audit: Option<PathBuf>) -> Fixture {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;
     let listener = listener.expect("a port");
@@ -110,9 +110,9 @@ async fn a_route_may_be_another_service_behind_the_cache() {
     assert_eq!(first["id"], "r-1");
     assert_eq!(first["token"], Value::Null);
 
-    // A look-up that a busy machine gives up is a miss, and the shop is asked again.
-    let mut told = vec![first["number"].clone()];
-    let kept = async {
+    // On a busy machine a lookup can time out as a miss, and the shop is called again.
+    let mut seen = vec![first["number"].clone()];
+    let cached = async {
         loop {
             let again = send(get("/items/a%20b%3Fc?page=2")).await;
             let is_hit = again.headers()["cache-status"] == "ultrakv; hit";
@@ -120,12 +120,12 @@ async fn a_route_may_be_another_service_behind_the_cache() {
             if is_hit {
                 return again["number"].clone();
             }
-            told.push(again["number"].clone());
+            seen.push(again["number"].clone());
         }
     };
-    let kept = tokio::time::timeout(WITHIN, kept).await;
-    let kept = kept.expect("an answer from the cache");
-    assert!(told.contains(&kept), "{kept} is not among {told:?}");
+    let cached = tokio::time::timeout(TIMEOUT, cached).await;
+    let cached = cached.expect("an answer from the cache");
+    assert!(seen.contains(&cached), "{cached} is not among {seen:?}");
 
     let change = fixture.service("catalogue", Method::POST, "/items/x");
     let (_, changed) = json(change.json(&json!({"price": 5}))).await;
@@ -136,30 +136,30 @@ async fn a_route_may_be_another_service_behind_the_cache() {
 
     let secret = failure(get("/items/x%2Fsecret")).await;
     assert_eq!(secret, (400, "field_invalid".to_owned()));
-    let nobody = failure(get("/nowhere")).await;
-    assert_eq!(nobody, (404, "target_unknown".to_owned()));
+    let unknown_target = failure(get("/nowhere")).await;
+    assert_eq!(unknown_target, (404, "target_unknown".to_owned()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_other_server_refuses_is_not_written_down_as_our_refusal() {
+async fn upstream_refusal_is_not_audited_as_ours() {
     let folder = tempfile::tempdir().expect("a folder");
     let log = folder.path().join("audit.log");
     let fixture = fixture_with(Some(log.clone())).await;
-    let ask = || fixture.service("catalogue", Method::GET, "/items/locked");
-    let theirs = send(ask()).await;
+    let request = || fixture.service("catalogue", Method::GET, "/items/locked");
+    let theirs = send(request()).await;
     assert_eq!(theirs.status(), 403);
     assert!(!theirs.headers().contains_key("set-cookie"));
-    let ours = failure(ask().header("x-ultrakv-service", "default")).await;
+    let ours = failure(request().header("x-ultrakv-service", "default")).await;
     assert_eq!(ours, (403, "service_mismatch".to_owned()));
     assert!(fixture.close().await, "nothing was cut off");
 
-    let written = audited(&log, 1).await;
+    let written = wait_for_audit_log(&log, 1).await;
     assert_eq!(written.lines().count(), 1, "{written}");
     assert!(written.contains("service_mismatch"), "{written}");
 }
 
 #[tokio::test]
-async fn a_profile_that_would_pass_on_tokens_keeps_the_node_from_starting() {
+async fn profile_that_forwards_tokens_fails_startup() {
     let folder = tempfile::tempdir().expect("a folder");
     let profile = PROFILE.replace("fresh: 1h", "headers: [accept, Authorization]");
     std::fs::write(folder.path().join("catalogue.yaml"), profile).expect("written");
@@ -167,33 +167,37 @@ async fn a_profile_that_would_pass_on_tokens_keeps_the_node_from_starting() {
     let Err(error) = Fixture::try_open(settings, Vec::new()).await else {
         panic!("it was taken");
     };
-    let told = error.to_string();
-    assert!(told.contains("catalogue.yaml:7: "), "{told}");
+    let message = error.to_string();
+    assert!(message.contains("catalogue.yaml:7: "), "{message}");
     assert!(
-        told.contains("`Authorization` cannot be forwarded: like a token"),
-        "{told}"
+        message.contains("`Authorization` cannot be forwarded: like a token"),
+        "{message}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_system_may_live_elsewhere_where_its_target_says_so() {
+async fn system_can_be_remote_if_its_target_allows_it() {
     let fixture = fixture().await;
-    let ask = |system: &str| {
+    let route_to = |system: &str| {
         let request = fixture.service("integration_system", Method::POST, "/api/v1/gateway/route");
         let body = json!({"target_system": system, "endpoint": "/stock", "data": {"of": "x"}});
         json(request.json(&body))
     };
-    let (status, told) = ask("shop").await;
-    assert_eq!((status, &told["status_code"]), (200, &json!(200)), "{told}");
-    assert_eq!(told["response"]["uri"], "/stock?of=x");
-    let (status, refused) = ask("vault").await;
+    let (status, response) = route_to("shop").await;
+    assert_eq!(
+        (status, &response["status_code"]),
+        (200, &json!(200)),
+        "{response}"
+    );
+    assert_eq!(response["response"]["uri"], "/stock?of=x");
+    let (status, refused) = route_to("vault").await;
     assert_eq!((status, &refused["code"]), (404, &json!("system_unknown")));
     let request = fixture.service("integration_system", Method::POST, "/api/v1/gateway/route");
     let part = json!({"target_system": "shop", "endpoint": "/stock/x", "method": "PATCH", "data": {"price": 5}});
-    let (_, told) = json(request.json(&part)).await;
-    let told = &told["response"];
+    let (_, response) = json(request.json(&part)).await;
+    let response = &response["response"];
     assert_eq!(
-        (&told["method"], &told["body"]),
+        (&response["method"], &response["body"]),
         (&json!("PATCH"), &json!("{\"price\":5}"))
     );
 }

@@ -7,15 +7,15 @@ use crate::fixture::{Fixture, failure, json, send, settings};
 
 /// Every block of the node, as the policy sees it.
 async fn blocks(fixture: &Fixture) -> Vec<Value> {
-    let (status, told) = json(fixture.admin(Method::GET, "/v1/policy?next=256")).await;
-    assert_eq!(status, 200, "{told}");
-    let shards = told["shards"].as_array().expect("shards").iter();
+    let (status, response) = json(fixture.admin(Method::GET, "/v1/policy?next=256")).await;
+    assert_eq!(status, 200, "{response}");
+    let shards = response["shards"].as_array().expect("shards").iter();
     let next = shards.flat_map(|shard| shard["next"].as_array().expect("blocks").clone());
     next.collect()
 }
 
 #[tokio::test]
-async fn a_next_use_is_told_of_blocks_that_are_there() {
+async fn next_use_hint_applies_to_cached_blocks() {
     let fixture = Fixture::open(settings()).await;
     for (name, query) in [("a", ""), ("b", ""), ("c", "&next_use_ms=60000")] {
         let path = format!("/v1/kv/blocks/{name}?tokens=4{query}");
@@ -24,8 +24,8 @@ async fn a_next_use_is_told_of_blocks_that_are_there() {
     }
     let hint = value!({"keys": ["a", "nobody"], "next_use_ms": 60_000});
     let request = fixture.http(Method::POST, "/v1/kv/hints").json(&hint);
-    let (status, told) = json(request).await;
-    assert_eq!((status, &told["heard"]), (200, &value!(true)));
+    let (status, response) = json(request).await;
+    assert_eq!((status, &response["heard"]), (200, &value!(true)));
     let blocks = blocks(&fixture).await;
     let count = |is: fn(&Value) -> bool| blocks.iter().filter(|block| is(block)).count();
     assert_eq!(
@@ -47,16 +47,16 @@ async fn a_next_use_is_told_of_blocks_that_are_there() {
 }
 
 #[tokio::test]
-async fn a_conversation_says_when_it_goes_on_and_how_long_its_blocks_are_good() {
+async fn process_request_sets_next_use_pin_and_ttl_of_its_blocks() {
     let fixture = Fixture::open(settings()).await;
     let body = value!({"text": "a text of more than sixteen tokens, so that it fills whole blocks of them", "max_length": 20,
         "temperature": 0, "session_id": "s", "next_use_ms": 300_000, "pin": "soft", "ttl_ms": 3_600_000});
     let request = fixture
         .http(Method::POST, "/api/v1/kv-cache/process")
         .json(&body);
-    let (status, told) = json(request).await;
-    assert_eq!(status, 200, "{told}");
-    // The word is passed on after the answer.
+    let (status, response) = json(request).await;
+    assert_eq!(status, 200, "{response}");
+    // The hint is delivered after the response.
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(120);
     loop {
         let blocks = blocks(&fixture).await;

@@ -7,35 +7,35 @@ use serde_json::{Value, json};
 use ultrakv_config::Rate;
 
 use crate::fixture::{
-    Fixture, json, once_it_keeps_entries, send, settings, settings_with_services,
+    Fixture, json, retry_while_unavailable, send, settings, settings_with_services,
 };
 
 const PROCESS: &str = "/api/v1/kv-cache/process";
 
-/// So seldom that nothing flows in while a test runs.
-const fn a_day(requests: u32) -> Rate {
+/// A daily rate, so slow that the bucket does not refill during a test.
+const fn per_day(requests: u32) -> Rate {
     Rate {
         requests,
         window: Duration::from_secs(86_400),
     }
 }
 
-fn ask(text: &str) -> Value {
+fn request_body(text: &str) -> Value {
     json!({"text": text, "max_length": 4, "temperature": 0})
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_beyond_its_rate_is_refused_at_that_door_and_service_and_nowhere_else() {
+async fn rate_limit_applies_only_to_that_listener_and_service() {
     let mut settings = settings();
-    settings.limits.engine_rate = a_day(2);
+    settings.limits.engine_rate = per_day(2);
     let left = settings.services.get_mut("left").expect("a service");
-    left.rate = Some(a_day(1));
+    left.rate = Some(per_day(1));
     let fixture = Fixture::open(settings).await;
     let models = || fixture.http(Method::GET, "/v1/models");
     for remaining in ["1", "0"] {
-        let answer = send(models()).await;
-        assert_eq!(answer.status(), 200);
-        assert_eq!(answer.headers()["ratelimit-remaining"], remaining);
+        let response = send(models()).await;
+        assert_eq!(response.status(), 200);
+        assert_eq!(response.headers()["ratelimit-remaining"], remaining);
     }
     let refused = send(models()).await;
     assert_eq!(refused.status(), 429);
@@ -69,17 +69,17 @@ async fn operators_see_and_set_what_services_may_use() {
     let mut settings = settings();
     settings.cache.page_bytes = 64 << 10;
     let fixture = Fixture::open(settings).await;
-    let (status, told) = json(
+    let (status, response) = json(
         fixture
             .http(Method::POST, PROCESS)
-            .json(&ask(&"word ".repeat(60))),
+            .json(&request_body(&"word ".repeat(60))),
     )
     .await;
-    assert_eq!(status, 200, "{told}");
-    let (status, told) = json(fixture.admin(Method::GET, "/v1/quotas")).await;
+    assert_eq!(status, 200, "{response}");
+    let (status, response) = json(fixture.admin(Method::GET, "/v1/quotas")).await;
     assert_eq!(status, 200);
-    let of = |told: &Value, service: &str| {
-        let services = told["services"].as_array().expect("a list");
+    let of = |response: &Value, service: &str| {
+        let services = response["services"].as_array().expect("a list");
         let found = services.iter().find(|one| {
             one["services"]
                 .as_array()
@@ -87,18 +87,18 @@ async fn operators_see_and_set_what_services_may_use() {
         });
         found.cloned().expect("the service")
     };
-    let default = of(&told, "default");
+    let default = of(&response, "default");
     assert!(default["block_bytes"].as_u64() > Some(0), "{default}");
     assert_eq!(default["bytes_max"], Value::Null);
-    assert_eq!(of(&told, "left"), of(&told, "right"), "they share");
+    assert_eq!(of(&response, "left"), of(&response, "right"), "they share");
 
     let quota = json!({"bytes_max": 1_000_000, "requests_per_minute_max": 1});
     let set = fixture
         .admin(Method::PUT, "/v1/quotas/default")
         .json(&quota);
-    let (status, told) = json(set).await;
+    let (status, response) = json(set).await;
     assert_eq!(
-        (status, &of(&told, "default")["bytes_max"]),
+        (status, &of(&response, "default")["bytes_max"]),
         (200, &json!(1_000_000))
     );
     // A block takes a page of 64 KiB: with less, nothing would ever be kept.
@@ -109,43 +109,54 @@ async fn operators_see_and_set_what_services_may_use() {
         let set = fixture
             .admin(Method::PUT, "/v1/quotas/default")
             .json(&small);
-        let (status, told) = json(set).await;
-        assert_eq!((status, &told["code"]), (409, &json!("quota_too_small")));
-        let detail = told["detail"].as_str().expect("a sentence");
+        let (status, response) = json(set).await;
+        assert_eq!(
+            (status, &response["code"]),
+            (409, &json!("quota_too_small"))
+        );
+        let detail = response["detail"].as_str().expect("a sentence");
         assert!(detail.contains(least), "{detail}");
     }
     let models = || fixture.http(Method::GET, "/v1/models");
     assert_eq!(send(models()).await.status(), 200);
     assert_eq!(send(models()).await.status(), 429, "all clients together");
-    let (status, told) = json(fixture.admin(Method::DELETE, "/v1/quotas/default")).await;
+    let (status, response) = json(fixture.admin(Method::DELETE, "/v1/quotas/default")).await;
     assert_eq!(
-        (status, &of(&told, "default")["bytes_max"]),
+        (status, &of(&response, "default")["bytes_max"]),
         (200, &Value::Null)
     );
     assert_eq!(send(models()).await.status(), 200);
     let set = fixture.admin(Method::PUT, "/v1/quotas/nobody").json(&quota);
-    let (status, told) = json(set).await;
-    assert_eq!((status, &told["code"]), (409, &json!("unknown_service")));
+    let (status, response) = json(set).await;
+    assert_eq!(
+        (status, &response["code"]),
+        (409, &json!("unknown_service"))
+    );
     assert!(fixture.close().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_keeps_its_order_and_tells_each_failure() {
+async fn batch_keeps_its_order_and_reports_each_failure() {
     let fixture = Fixture::open(settings()).await;
-    let requests = json!({"requests": [ask("one"), {"text": ""}, ask("two"), ask("one"), {"text": "a", "stream": true}]});
+    let requests = json!({"requests": [request_body("one"), {"text": ""}, request_body("two"), request_body("one"), {"text": "a", "stream": true}]});
     let batch = fixture.http(Method::POST, "/api/v1/kv-cache/process/batch");
-    let (status, told) = json(batch.json(&requests)).await;
-    assert_eq!(status, 200, "{told}");
+    let (status, response) = json(batch.json(&requests)).await;
+    assert_eq!(status, 200, "{response}");
     assert_eq!(
-        (&told["succeeded"], &told["failed"]),
+        (&response["succeeded"], &response["failed"]),
         (&json!(3), &json!(2))
     );
-    let result = |index: usize| &told["results"][index];
+    let result = |index: usize| &response["results"][index];
     assert_eq!(result(0)["answer"]["result"], result(3)["answer"]["result"]);
     assert_eq!(result(3)["answer"]["metadata"]["coalesced"], true);
     assert_eq!(result(1)["error"]["param"], "requests[1].text");
     assert_eq!(result(4)["error"]["code"], "field_invalid");
-    let (_, alone) = json(fixture.http(Method::POST, PROCESS).json(&ask("two"))).await;
+    let (_, alone) = json(
+        fixture
+            .http(Method::POST, PROCESS)
+            .json(&request_body("two")),
+    )
+    .await;
     assert_eq!(result(2)["answer"]["result"], alone["result"]);
     assert!(fixture.close().await);
 }
@@ -153,17 +164,18 @@ async fn a_batch_keeps_its_order_and_tells_each_failure() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_continues_with_only_what_is_new() {
     let fixture = Fixture::open(settings()).await;
-    let say = async |text: &str| {
-        let mut body = ask(text);
+    let send_turn = async |text: &str| {
+        let mut body = request_body(text);
         body["session_id"] = json!("s");
         body["continues"] = json!(true);
-        let (status, told) = json(fixture.http(Method::POST, PROCESS).json(&body)).await;
-        assert_eq!(status, 200, "{told}");
-        told
+        let (status, response) = json(fixture.http(Method::POST, PROCESS).json(&body)).await;
+        assert_eq!(status, 200, "{response}");
+        response
     };
-    let first = say(&"a long beginning of a conversation ".repeat(4)).await;
-    let second = say(" and then?").await;
-    let tokens = |told: &Value, name: &str| told["metadata"][name].as_u64().expect("a count");
+    let first = send_turn(&"a long beginning of a conversation ".repeat(4)).await;
+    let second = send_turn(" and then?").await;
+    let tokens =
+        |response: &Value, name: &str| response["metadata"][name].as_u64().expect("a count");
     assert!(tokens(&second, "prompt_tokens") > tokens(&first, "prompt_tokens"));
     assert!(tokens(&second, "reused_tokens") > 0, "{second}");
     assert!(tokens(&second, "computed_tokens") < tokens(&first, "prompt_tokens"));
@@ -171,9 +183,9 @@ async fn a_session_continues_with_only_what_is_new() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_services_rate_holds_at_the_doors_that_lead_to_it() {
+async fn service_rate_applies_at_every_listener_that_reaches_it() {
     let mut settings = settings_with_services(None);
-    settings.services.get_mut("bul").expect("a service").rate = Some(a_day(1));
+    settings.services.get_mut("bul").expect("a service").rate = Some(per_day(1));
     let fixture = Fixture::open(settings).await;
     let own = fixture.service("bul", Method::GET, "/tasks");
     assert_ne!(send(own).await.status(), 429);
@@ -184,7 +196,7 @@ async fn a_services_rate_holds_at_the_doors_that_lead_to_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_that_keeps_all_it_can_leaves_room_for_the_others() {
+async fn service_with_full_entry_quota_leaves_capacity_for_others() {
     let mut settings = settings();
     settings.cache.entry_bytes_max = 4 << 20;
     let fixture = Fixture::open(settings).await;
@@ -197,7 +209,7 @@ async fn a_service_that_keeps_all_it_can_leaves_room_for_the_others() {
                 .header("x-ultrakv-service", service)
                 .body(vec![0; 64 << 10])
         };
-        once_it_keeps_entries(put).await.status()
+        retry_while_unavailable(put).await.status()
     };
     let mut kept = 0;
     while put("left", kept).await.is_success() {

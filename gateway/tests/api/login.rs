@@ -8,7 +8,7 @@ use serde_json::{Value, json as body};
 use ultrakv_gateway::auth::users;
 
 use crate::fixture::{
-    Fixture, failure, json, once_it_keeps_entries, send, settings, settings_with_services,
+    Fixture, failure, json, retry_while_unavailable, send, settings, settings_with_services,
 };
 
 const PASSWORD: &str = "a long enough one";
@@ -28,7 +28,7 @@ fn sign_in(fixture: &Fixture, name: &str, password: &str) -> reqwest::RequestBui
 }
 
 #[tokio::test]
-async fn who_knows_the_password_gets_a_token_for_an_hour() {
+async fn correct_password_gets_a_token_for_an_hour() {
     let folder = tempfile::tempdir().expect("a folder");
     let fixture = fixture(folder.path(), "left:read").await;
     let entry = fixture.http(Method::GET, "/v1/kv/entries/a");
@@ -37,13 +37,13 @@ async fn who_knows_the_password_gets_a_token_for_an_hour() {
         let refused = failure(sign_in(&fixture, name, password)).await;
         assert_eq!(refused, (401, "login_wrong".to_owned()), "{name}");
     }
-    let answer = send(sign_in(&fixture, "ana", PASSWORD)).await;
-    assert_eq!(answer.status(), 200);
-    assert_eq!(answer.headers()["cache-control"], "no-store");
-    let answer: Value = answer.json().await.expect("JSON");
-    assert_eq!(answer["token_type"], "bearer");
-    assert_eq!(answer["expires_in"], 3600);
-    let token = answer["access_token"].as_str().expect("a token");
+    let response = send(sign_in(&fixture, "ana", PASSWORD)).await;
+    assert_eq!(response.status(), 200);
+    assert_eq!(response.headers()["cache-control"], "no-store");
+    let response: Value = response.json().await.expect("JSON");
+    assert_eq!(response["token_type"], "bearer");
+    assert_eq!(response["expires_in"], 3600);
+    let token = response["access_token"].as_str().expect("a token");
     let entry = |method: Method| {
         let request = fixture.http(method, "/v1/kv/entries/a").body("value");
         request.bearer_auth(token)
@@ -61,17 +61,17 @@ async fn who_knows_the_password_gets_a_token_for_an_hour() {
 }
 
 #[tokio::test]
-async fn nobody_signs_in_where_there_are_no_users() {
+async fn login_fails_without_a_user_file() {
     let fixture = Fixture::open(settings()).await;
     let refused = failure(sign_in(&fixture, "ana", PASSWORD)).await;
     assert_eq!(refused, (404, "login_off".to_owned()));
 }
 
 #[tokio::test]
-async fn who_signs_in_at_a_services_door_reads_only_of_services_in_the_scopes() {
+async fn login_at_a_service_listener_reads_only_services_in_its_scopes() {
     let folder = tempfile::tempdir().expect("a folder");
-    let (file, door) = (folder.path().join("users"), "integration_system");
-    let scopes = [door, "gamma_app"].map(|service| format!("{service}:write"));
+    let (file, gateway_service) = (folder.path().join("users"), "integration_system");
+    let scopes = [gateway_service, "gamma_app"].map(|service| format!("{service}:write"));
     let lines = [("ana", &scopes[..]), ("eva", &scopes[..1])]
         .map(|(name, scopes)| users::line(name, scopes, PASSWORD).expect("a line"));
     fs::write(&file, lines.join("\n")).expect("written");
@@ -79,21 +79,35 @@ async fn who_signs_in_at_a_services_door_reads_only_of_services_in_the_scopes() 
     settings.auth.user_file = Some(file);
     let fixture = Fixture::open(settings).await;
     let token = async |name: &str| {
-        let login = fixture.service(door, Method::POST, "/api/v1/auth/login");
-        let (_, told) = json(login.json(&body!({"username": name, "password": PASSWORD}))).await;
-        told["access_token"].as_str().expect("a token").to_owned()
+        let login = fixture.service(gateway_service, Method::POST, "/api/v1/auth/login");
+        let (_, response) =
+            json(login.json(&body!({"username": name, "password": PASSWORD}))).await;
+        response["access_token"]
+            .as_str()
+            .expect("a token")
+            .to_owned()
     };
     let (ana, eva) = (token("ana").await, token("eva").await);
     let wanted = body!({"source_system": "bul", "target_system": "gamma_app", "operation": "content_types", "data": {}});
-    let route = || fixture.service(door, Method::POST, "/api/v1/gateway/systems/route");
-    let done = once_it_keeps_entries(|| route().bearer_auth(&ana).json(&wanted)).await;
+    let route = || {
+        fixture.service(
+            gateway_service,
+            Method::POST,
+            "/api/v1/gateway/systems/route",
+        )
+    };
+    let done = retry_while_unavailable(|| route().bearer_auth(&ana).json(&wanted)).await;
     let done: Value = done.json().await.expect("JSON");
     let path = format!(
         "/api/v1/gateway/requests/{}",
         done["request_id"].as_str().expect("an id")
     );
     for (token, status) in [(&ana, 200), (&eva, 403)] {
-        let read = || fixture.service(door, Method::GET, &path).bearer_auth(token);
-        assert_eq!(once_it_keeps_entries(read).await.status(), status);
+        let read = || {
+            fixture
+                .service(gateway_service, Method::GET, &path)
+                .bearer_auth(token)
+        };
+        assert_eq!(retry_while_unavailable(read).await.status(), status);
     }
 }

@@ -17,13 +17,13 @@
 //! - [`business`]: the built-in business services;
 //! - [`tasks`]: documents, exports, agents and workflows, which run as tasks;
 //! - [`login`]: password login;
-//! - [`places`]: address filters, proxies, browser origins and the audit log;
+//! - [`network_access`]: address filters, proxies, browser origins and the audit log;
 //! - [`signed`]: signed requests;
 //! - [`tls`]: HTTPS listeners;
 //! - [`tokens`]: creating, using and revoking tokens;
 //! - [`tune`]: changing strategies, limits and the eviction policy at run time;
 //! - [`webhooks`]: webhook delivery;
-//! - [`opening`]: startup errors and shutdown.
+//! - [`startup`]: startup errors and shutdown.
 
 #![expect(
     clippy::expect_used,
@@ -44,14 +44,14 @@ mod forward;
 mod hints;
 mod limits;
 mod login;
-mod opening;
+mod network_access;
 mod operate;
 mod pins;
-mod places;
 mod policy;
 mod routes;
 mod services;
 mod signed;
+mod startup;
 mod tasks;
 mod tls;
 mod tokens;

@@ -6,11 +6,11 @@ use ultrakv_cluster::{LayoutReport, NodeId};
 
 use crate::fixture::{Fixture, failure, json, send, settings};
 
-/// A job that there is not.
+/// The id of a job that does not exist.
 const JOB: &str = "00000000000000000000000000000003";
 
 #[tokio::test]
-async fn one_node_shows_its_cluster_and_says_what_it_cannot_do_alone() {
+async fn single_node_reports_its_cluster_and_refuses_multi_node_operations() {
     let fixture = Fixture::open(settings()).await;
     let (status, cluster) = json(fixture.admin(Method::GET, "/v1/cluster/status")).await;
     assert_eq!(
@@ -26,14 +26,14 @@ async fn one_node_shows_its_cluster_and_says_what_it_cannot_do_alone() {
     assert_eq!((status, jobs), (200, body!({"jobs": []})));
 
     let own = layout.node_id;
-    let nobody = NodeId::from_u128(7);
+    let unknown = NodeId::from_u128(7);
     let post = |path: String| fixture.admin(Method::POST, &path);
     for (path, status, code) in [
         (format!("/v1/nodes/{own}/drain"), 409, "last_member"),
         (format!("/v1/nodes/{own}/leave"), 409, "last_member"),
         (format!("/v1/nodes/{own}/forget"), 409, "member_state"),
-        (format!("/v1/nodes/{nobody}/drain"), 404, "unknown_member"),
-        (format!("/v1/nodes/{nobody}/forget"), 404, "unknown_member"),
+        (format!("/v1/nodes/{unknown}/drain"), 404, "unknown_member"),
+        (format!("/v1/nodes/{unknown}/forget"), 404, "unknown_member"),
         ("/v1/nodes/node-1/drain".to_owned(), 400, "node_id_invalid"),
         ("/v1/cluster/rebalance".to_owned(), 409, "no_cluster"),
         (format!("/v1/cluster/jobs/{JOB}/cancel"), 404, "unknown_job"),
@@ -44,8 +44,8 @@ async fn one_node_shows_its_cluster_and_says_what_it_cannot_do_alone() {
         ),
         ("/v1/node/join".to_owned(), 415, "not_json"),
     ] {
-        let told = failure(post(path.clone())).await;
-        assert_eq!(told, (status, code.to_owned()), "{path}");
+        let refusal = failure(post(path.clone())).await;
+        assert_eq!(refusal, (status, code.to_owned()), "{path}");
     }
     let absent = failure(fixture.admin(Method::GET, &format!("/v1/cluster/jobs/{JOB}"))).await;
     assert_eq!(absent, (404, "unknown_job".to_owned()));
@@ -59,7 +59,7 @@ async fn one_node_shows_its_cluster_and_says_what_it_cannot_do_alone() {
 }
 
 #[tokio::test]
-async fn bodies_are_read_or_refused_before_the_cluster_is_asked() {
+async fn bodies_are_validated_before_the_cluster_is_called() {
     let fixture = Fixture::open(settings()).await;
     let own = fixture.node_id();
     let throttle = format!("/v1/cluster/jobs/{JOB}/throttle");
@@ -99,8 +99,8 @@ async fn bodies_are_read_or_refused_before_the_cluster_is_asked() {
         (&join, body!({"seeds": [7]}), 400, "field_invalid"),
         (&join, body!({}), 400, "field_invalid"),
     ] {
-        let told = failure(fixture.admin(Method::POST, path).json(&sent)).await;
-        assert_eq!(told, (status, code.to_owned()), "{path} {sent}");
+        let refusal = failure(fixture.admin(Method::POST, path).json(&sent)).await;
+        assert_eq!(refusal, (status, code.to_owned()), "{path} {sent}");
     }
 }
 
@@ -127,18 +127,18 @@ async fn with_tokens_only_admin_operates_the_cluster() {
         (Method::POST, format!("/v1/nodes/{own}/forget")),
         (Method::POST, "/v1/node/join".to_owned()),
     ] {
-        let ask = || fixture.admin(method.clone(), &path);
-        let stranger = failure(ask()).await;
-        assert_eq!(stranger, (401, "token_missing".to_owned()), "{path}");
-        let other = failure(ask().bearer_auth("default-token-0123456")).await;
+        let request = || fixture.admin(method.clone(), &path);
+        let unauthenticated = failure(request()).await;
+        assert_eq!(unauthenticated, (401, "token_missing".to_owned()), "{path}");
+        let other = failure(request().bearer_auth("default-token-0123456")).await;
         assert_eq!(other, (403, "not_admin".to_owned()), "{path}");
-        let admin = send(ask().bearer_auth("admin-token-0123456789")).await;
+        let admin = send(request().bearer_auth("admin-token-0123456789")).await;
         assert!(![401, 403].contains(&admin.status().as_u16()), "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_node_that_is_about_to_stop_says_so_and_serves_on() {
+async fn stopping_node_reports_it_and_keeps_serving() {
     let fixture = Fixture::open(settings()).await;
     fixture.announce_stop();
     let (status, readiness) = json(fixture.admin(Method::GET, "/readyz?degraded=ok")).await;

@@ -5,26 +5,26 @@ use serde_json::{Value, json as value};
 
 use crate::fixture::{Fixture, failure, json, send, settings};
 
-async fn ask(fixture: &Fixture, method: Method, body: &Value) -> Value {
-    let (status, told) = json(fixture.admin(method, "/v1/pins").json(body)).await;
-    assert_eq!(status, 200, "{told}");
-    told
+async fn call(fixture: &Fixture, method: Method, body: &Value) -> Value {
+    let (status, response) = json(fixture.admin(method, "/v1/pins").json(body)).await;
+    assert_eq!(status, 200, "{response}");
+    response
 }
 
 #[tokio::test]
-async fn an_operator_keeps_a_block_and_lets_it_go() {
+async fn operator_pins_and_unpins_a_block() {
     let fixture = Fixture::open(settings()).await;
     let stored = fixture.http(Method::PUT, "/v1/kv/blocks/kept");
     let stored = stored.body(vec![7_u8; 5_000]);
     assert_eq!(send(stored).await.status(), 201);
     let both = value!({"service": "default", "keys": ["kept", "missing"]});
-    let told = ask(&fixture, Method::PUT, &both).await;
-    assert_eq!(told, value!({"pins": ["pinned", "absent"]}));
+    let response = call(&fixture, Method::PUT, &both).await;
+    assert_eq!(response, value!({"pins": ["pinned", "absent"]}));
 
     let path = "/v1/policy/explain?key=kept";
-    let (_, standing) = json(fixture.admin(Method::GET, path)).await;
+    let (_, explanation) = json(fixture.admin(Method::GET, path)).await;
     assert_eq!(
-        (&standing["pin"], &standing["can_go"]),
+        (&explanation["pin"], &explanation["can_go"]),
         (&"hard".into(), &false.into())
     );
     let (_, pins) = json(fixture.admin(Method::GET, "/v1/pins")).await;
@@ -33,10 +33,10 @@ async fn an_operator_keeps_a_block_and_lets_it_go() {
         (&pin["shares"], &pin["bytes"]),
         (&"service default".into(), &5_000.into())
     );
-    assert_eq!(pin["key"], standing["key"]);
+    assert_eq!(pin["key"], explanation["key"]);
 
-    let told = ask(&fixture, Method::DELETE, &both).await;
-    assert_eq!(told, value!({"unpinned": 1}));
+    let response = call(&fixture, Method::DELETE, &both).await;
+    assert_eq!(response, value!({"unpinned": 1}));
     let (_, pins) = json(fixture.admin(Method::GET, "/v1/pins")).await;
     assert_eq!(pins, value!({"pins": []}));
 

@@ -15,56 +15,61 @@ async fn put(fixture: &Fixture, service: &str, name: &str, query: &str) {
 
 async fn explain(fixture: &Fixture, query: &str) -> Value {
     let path = format!("/v1/policy/explain?{query}");
-    let (status, told) = json(fixture.admin(Method::GET, &path)).await;
-    assert_eq!(status, 200, "{query}: {told}");
-    told
+    let (status, response) = json(fixture.admin(Method::GET, &path)).await;
+    assert_eq!(status, 200, "{query}: {response}");
+    response
 }
 
 #[tokio::test]
-async fn the_blocks_that_go_next_are_told_and_each_can_be_explained() {
+async fn eviction_candidates_are_listed_and_each_can_be_explained() {
     let fixture = Fixture::open(settings()).await;
     for name in ["a", "b", "c"] {
         put(&fixture, "left", name, "&depth=5").await;
     }
     put(&fixture, "default", "pinned", "&pin=soft").await;
-    let (status, told) = json(fixture.admin(Method::GET, "/v1/policy")).await;
-    assert_eq!(status, 200, "{told}");
+    let (status, response) = json(fixture.admin(Method::GET, "/v1/policy")).await;
+    assert_eq!(status, 200, "{response}");
     assert_eq!(
-        (&told["strategy"], &told["policy"]),
+        (&response["strategy"], &response["policy"]),
         (&"adaptive".into(), &"adaptive".into())
     );
-    let shards = told["shards"].as_array().expect("shards");
+    let shards = response["shards"].as_array().expect("shards");
     assert_eq!(shards.len(), 2);
     let mut next = Vec::new();
     for shard in shards {
         assert_eq!(shard["policy"], "adaptive");
         assert!(shard["figures"]["requests"].is_number(), "{shard}");
-        let told = shard["next"].as_array().expect("blocks");
-        assert_eq!(shard["blocks"].as_u64(), u64::try_from(told.len()).ok());
-        next.extend(told);
+        let response = shard["next"].as_array().expect("blocks");
+        assert_eq!(shard["blocks"].as_u64(), u64::try_from(response.len()).ok());
+        next.extend(response);
     }
-    assert_eq!(next.len(), 4, "{told}");
+    assert_eq!(next.len(), 4, "{response}");
     for block in next {
         let key = block["key"].as_str().expect("a key");
-        let mut told = explain(&fixture, &format!("key={key}")).await;
-        let chain = told.as_object_mut().and_then(|told| told.remove("chain"));
+        let mut response = explain(&fixture, &format!("key={key}")).await;
+        let chain = response
+            .as_object_mut()
+            .and_then(|response| response.remove("chain"));
         assert_eq!(chain.expect("a chain")[0]["blocks"], 1);
-        assert_eq!(&told, block);
+        assert_eq!(&response, block);
         assert_eq!(
-            (&told["kind"], &told["can_go"]),
+            (&response["kind"], &response["can_go"]),
             (&"block".into(), &true.into())
         );
-        assert_eq!(told["because"]["hits"], 0.0);
-        if told["pin"] == "soft" {
-            assert_eq!(told["services"], serde_json::json!(["default"]));
+        assert_eq!(response["because"]["hits"], 0.0);
+        if response["pin"] == "soft" {
+            assert_eq!(response["services"], serde_json::json!(["default"]));
             assert!(
-                told["reason"]
+                response["reason"]
                     .as_str()
                     .is_some_and(|why| why.contains("soft-pinned"))
             );
         } else {
-            assert_eq!(told["services"], serde_json::json!(["left", "right"]));
-            assert_eq!((&told["depth"], &told["tokens"]), (&5.into(), &4.into()));
+            assert_eq!(response["services"], serde_json::json!(["left", "right"]));
+            assert_eq!(
+                (&response["depth"], &response["tokens"]),
+                (&5.into(), &4.into())
+            );
         }
     }
     let (_, few) = json(fixture.admin(Method::GET, "/v1/policy?next=0")).await;
@@ -121,13 +126,13 @@ async fn a_name_is_explained_as_the_block_or_the_entry_that_its_service_has() {
 }
 
 #[tokio::test]
-async fn another_policy_tells_its_own_numbers() {
+async fn another_policy_reports_its_own_stats() {
     let mut settings = settings();
     settings.cache.policy = Some("s3-fifo".to_owned());
     let fixture = Fixture::open(settings).await;
     put(&fixture, "default", "a", "").await;
-    let told = explain(&fixture, "key=a").await;
-    assert_eq!(told["class"], "small");
+    let response = explain(&fixture, "key=a").await;
+    assert_eq!(response["class"], "small");
     let (_, policy) = json(fixture.admin(Method::GET, "/v1/policy")).await;
     assert_eq!(policy["policy"], "s3-fifo");
     let classes = policy["shards"][0]["classes"].as_array().expect("classes");

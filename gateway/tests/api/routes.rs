@@ -49,14 +49,14 @@ fn references<'d>(value: &'d Value, found: &mut Vec<&'d str>) {
 async fn every_documented_route_is_served() {
     let fixture = Fixture::open(settings()).await;
     for admin in [false, true] {
-        let ask = |method: Method, path: &str| {
+        let request = |method: Method, path: &str| {
             if admin {
                 fixture.admin(method, path)
             } else {
                 fixture.http(method, path)
             }
         };
-        let (status, document) = json(ask(Method::GET, "/openapi.json")).await;
+        let (status, document) = json(request(Method::GET, "/openapi.json")).await;
         assert_eq!(status, 200);
         assert!(
             document["openapi"]
@@ -67,9 +67,9 @@ async fn every_documented_route_is_served() {
         assert!(operations.len() >= 10, "{operations:?}");
         let mut ids = BTreeSet::new();
         for (method, path, operation) in operations {
-            let answer = send(ask(method.clone(), &path)).await;
-            let status = answer.status().as_u16();
-            let body = answer.text().await.expect("a body");
+            let response = send(request(method.clone(), &path)).await;
+            let status = response.status().as_u16();
+            let body = response.text().await.expect("a body");
             assert!(
                 !body.contains("route_unknown"),
                 "{method} {path} is not served"
@@ -77,13 +77,13 @@ async fn every_documented_route_is_served() {
             assert_ne!(status, 405, "{method} {path} is not served");
             assert!(status < 500, "{method} {path}: {status} {body}");
             let responses = operation["responses"].as_object().expect("responses");
-            // The client follows what leads elsewhere.
-            let told = if responses.contains_key("307") {
+            // The client follows redirects.
+            let expected = if responses.contains_key("307") {
                 "307".to_owned()
             } else {
                 status.to_string()
             };
-            for documented in ["400", "429", "500", "503", "504", &told] {
+            for documented in ["400", "429", "500", "503", "504", &expected] {
                 assert!(
                     responses.contains_key(documented),
                     "{method} {path} lacks {documented}"
@@ -95,10 +95,13 @@ async fn every_documented_route_is_served() {
             assert!(!summary.is_empty(), "{method} {path} has no summary");
             let public = operation["security"].as_array().is_some_and(Vec::is_empty);
             assert!(public || responses.contains_key("401"), "{method} {path}");
-            let mut said = Vec::new();
-            references(&operation["parameters"], &mut said);
-            let waits = said.contains(&"#/components/parameters/RequestTimeout");
-            assert!(public || waits, "{method} {path} may say how long it waits");
+            let mut parameters = Vec::new();
+            references(&operation["parameters"], &mut parameters);
+            let has_timeout = parameters.contains(&"#/components/parameters/RequestTimeout");
+            assert!(
+                public || has_timeout,
+                "{method} {path} may say how long it waits"
+            );
         }
         let mut found = Vec::new();
         references(&document, &mut found);
@@ -115,7 +118,7 @@ async fn every_documented_route_is_served() {
     }
 }
 
-/// Every source of the gateway but its tests, with its path.
+/// Returns the path and text of every gateway source file, except tests.
 fn sources() -> Vec<(String, String)> {
     fn walk(folder: &Path, found: &mut Vec<(String, String)>) {
         for entry in fs::read_dir(folder).expect("the folder is readable") {
@@ -132,20 +135,24 @@ fn sources() -> Vec<(String, String)> {
         }
     }
     let mut found = Vec::new();
-    walk(
-        &Path::new(env!("CARGO_MANIFEST_DIR")).join("src"),
-        &mut found,
-    );
+    for folder in ["src", "core/src", "kv/src", "inference/src", "business/src"] {
+        walk(
+            &Path::new(env!("CARGO_MANIFEST_DIR")).join(folder),
+            &mut found,
+        );
+    }
     assert!(!found.is_empty());
     found
 }
 
-/// A route exists only through `routes!`, which documents it, or at a service's door, whose description is made from what it serves.
-/// This reads the sources because axum does not list its routes.
+/// A route exists only through `routes!`, which documents it, or on a service's listener, whose document is generated from its
+/// routes. This reads the sources because axum does not list its routes.
 #[test]
 fn no_route_is_served_without_its_documentation() {
     for (path, text) in sources() {
-        if path.ends_with("src/service/door.rs") {
+        // The router of model servers has a method `route` too.
+        let exempt = ["service/routes.rs", "core/src/openapi.rs", "/backend/"];
+        if exempt.iter().any(|part| path.contains(part)) {
             continue;
         }
         for way in [".route(", ".route_service(", ".nest_service(", ".nest("] {
@@ -205,8 +212,8 @@ async fn the_index_is_public_and_its_links_are_served() {
     assert_eq!(index["version"], env!("CARGO_PKG_VERSION"));
     for link in ["docs", "openapi", "health", "models", "stats"] {
         let path = index[link].as_str().expect("a path");
-        let answer = send(fixture.http(Method::GET, path)).await;
-        assert_ne!(answer.status(), 404, "{path}");
+        let response = send(fixture.http(Method::GET, path)).await;
+        assert_ne!(response.status(), 404, "{path}");
     }
     let (_, document) = json(fixture.http(Method::GET, "/openapi.json")).await;
     let security = document["paths"]["/"]["get"]["security"].as_array();
@@ -214,7 +221,7 @@ async fn the_index_is_public_and_its_links_are_served() {
 }
 
 #[tokio::test]
-async fn the_page_needs_nothing_from_elsewhere() {
+async fn docs_page_needs_no_external_assets() {
     let fixture = Fixture::open(settings()).await;
     let page = send(fixture.http(Method::GET, "/docs/")).await;
     assert_eq!(page.status(), 200);
@@ -227,8 +234,8 @@ async fn the_page_needs_nothing_from_elsewhere() {
     for asset in assets {
         assert!(!asset.contains("//"), "{asset} comes from elsewhere");
         let path = format!("/docs/{}", asset.trim_start_matches("./"));
-        let answer = send(fixture.admin(Method::GET, &path)).await;
-        assert_eq!(answer.status(), 200, "{path}");
+        let response = send(fixture.admin(Method::GET, &path)).await;
+        assert_eq!(response.status(), 200, "{path}");
     }
     let start = send(fixture.http(Method::GET, "/docs/swagger-initializer.js")).await;
     assert!(

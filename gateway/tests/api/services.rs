@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    Fixture, failure, in_the_end, json, once_it_keeps_entries, remembered, send,
+    Fixture, failure, json, retry_until, retry_until_cached, retry_while_unavailable, send,
     settings_with_services,
 };
 
@@ -44,12 +44,12 @@ async fn fixture_with(profile: &str) -> Fixture {
 async fn a_seventh_service_is_a_seventh_file() {
     let fixture = fixture_with(SEVENTH).await;
     assert!(fixture.services().contains(&"haiku".to_owned()));
-    let ask = |season: &str, about: &str| {
+    let call = |season: &str, about: &str| {
         let path = format!("/haiku/{season}");
         let request = fixture.service("haiku", Method::POST, &path);
         json(request.json(&json!({"about": about})))
     };
-    let (status, first) = ask("winter", "a crow").await;
+    let (status, first) = call("winter", "a crow").await;
     assert_eq!(
         (status, &first["cache_hit"]),
         (201, &json!(false)),
@@ -60,29 +60,29 @@ async fn a_seventh_service_is_a_seventh_file() {
         "a default is filled in and keeps its type"
     );
 
-    let again = remembered(|| ask("winter", "a crow")).await;
+    let again = retry_until_cached(|| call("winter", "a crow")).await;
     assert_eq!(again["haiku"], first["haiku"]);
     assert!(
         again["warnings"][0].is_string(),
         "its profile omits them: {again}"
     );
 
-    // Another request reuses what the service's prompts begin with.
-    let other = |turn: usize| ask("summer", &format!("a pond {turn}"));
-    let reused = |answer: &Value| answer["reused"].as_u64();
-    let other = in_the_end(other, |it| reused(it).is_some_and(|tokens| tokens >= 16)).await;
+    // Another request reuses the prefix that the service's prompts share.
+    let other = |attempt: usize| call("summer", &format!("a pond {attempt}"));
+    let reused = |response: &Value| response["reused"].as_u64();
+    let other = retry_until(other, |it| reused(it).is_some_and(|tokens| tokens >= 16)).await;
     assert_eq!(other["cache_hit"], false, "it was written anew");
 
-    // A body may repeat what the path says.
+    // A body may repeat a path parameter.
     let repeated = fixture.service("haiku", Method::POST, "/haiku/spring");
     let repeated = repeated.json(&json!({"about": "a lark", "season": "spring"}));
     assert_eq!(json(repeated).await.0, 201);
 }
 
 #[tokio::test]
-async fn a_wrong_request_is_told_its_field_in_its_callers_language() {
+async fn invalid_request_error_names_the_field_in_the_callers_language() {
     let fixture = fixture_with(SEVENTH).await;
-    let ask = |language: &'static str, body: Value| {
+    let call = |language: &'static str, body: Value| {
         let request = fixture.service("haiku", Method::POST, "/haiku/spring");
         json(request.header("accept-language", language).json(&body))
     };
@@ -131,20 +131,20 @@ async fn a_wrong_request_is_told_its_field_in_its_callers_language() {
         ),
     ];
     for (body, code, param, english, spanish) in rows {
-        for (language, says) in [("en", english), ("es-MX", spanish)] {
-            let (status, told) = ask(language, body.clone()).await;
+        for (language, expected) in [("en", english), ("es-MX", spanish)] {
+            let (status, reply) = call(language, body.clone()).await;
             assert_eq!(
-                (status, &told["code"], &told["param"]),
+                (status, &reply["code"], &reply["param"]),
                 (400, &json!(code), &json!(param))
             );
-            let detail = told["detail"].as_str().unwrap_or_default();
-            assert!(detail.contains(says), "{detail}");
+            let detail = reply["detail"].as_str().unwrap_or_default();
+            assert!(detail.contains(expected), "{detail}");
         }
     }
 }
 
 #[tokio::test]
-async fn every_door_says_what_went_wrong_in_its_callers_language() {
+async fn every_api_reports_errors_in_the_callers_language() {
     let fixture = fixture_with(SEVENTH).await;
     let rows = [
         (
@@ -156,22 +156,22 @@ async fn every_door_says_what_went_wrong_in_its_callers_language() {
     ];
     for (language, no_route, no_model) in rows {
         let lost = fixture.http(Method::GET, "/nothing/of/this/name");
-        let (status, told) = json(lost.header("accept-language", language)).await;
-        assert_eq!((status, &told["code"]), (404, &json!("route_unknown")));
-        let detail = told["detail"].as_str().unwrap_or_default();
-        assert!(detail.starts_with(no_route), "{told}");
-        // OpenAI's shape says the same.
+        let (status, reply) = json(lost.header("accept-language", language)).await;
+        assert_eq!((status, &reply["code"]), (404, &json!("route_unknown")));
+        let detail = reply["detail"].as_str().unwrap_or_default();
+        assert!(detail.starts_with(no_route), "{reply}");
+        // Errors in the `OpenAI` format are translated too.
         let body = json!({"model": "none", "messages": [{"role": "user", "content": "x"}]});
         let chat = fixture
             .http(Method::POST, "/v1/chat/completions")
             .json(&body);
-        let (status, told) = json(chat.header("accept-language", language)).await;
+        let (status, reply) = json(chat.header("accept-language", language)).await;
         assert_eq!(
-            (status, &told["error"]["code"]),
+            (status, &reply["error"]["code"]),
             (404, &json!("model_not_found"))
         );
-        let message = told["error"]["message"].as_str().unwrap_or_default();
-        assert!(message.starts_with(no_model), "{told}");
+        let message = reply["error"]["message"].as_str().unwrap_or_default();
+        assert!(message.starts_with(no_model), "{reply}");
     }
 }
 
@@ -191,39 +191,43 @@ async fn every_documented_route_of_every_service_is_served() {
         let (status, document) =
             json(fixture.service(&service, Method::GET, "/openapi.json")).await;
         assert_eq!(status, 200);
-        let waits = document.pointer("/components/parameters/RequestTimeout/name");
-        assert_eq!(waits, Some(&json!("x-request-timeout")), "{service}");
+        let timeout_header = document.pointer("/components/parameters/RequestTimeout/name");
+        assert_eq!(
+            timeout_header,
+            Some(&json!("x-request-timeout")),
+            "{service}"
+        );
         let paths = document["paths"].as_object().expect("paths");
         for (path, item) in paths {
             for (method, operation) in item.as_object().expect("methods") {
                 let method: Method = method.to_uppercase().parse().expect("a method");
-                let ask = || fixture.service(&service, method.clone(), &filled(path));
-                let answer = once_it_keeps_entries(ask).await;
-                let status = answer.status().as_u16();
-                let body = answer.text().await.expect("a body");
-                let place = format!("{service}: {method} {path}: {status} {body}");
-                assert!(!body.contains("route_unknown"), "{place}");
-                assert_ne!(status, 405, "{place}");
-                assert!(status < 500 || status == 501, "{place}");
+                let call = || fixture.service(&service, method.clone(), &filled(path));
+                let response = retry_while_unavailable(call).await;
+                let status = response.status().as_u16();
+                let body = response.text().await.expect("a body");
+                let context = format!("{service}: {method} {path}: {status} {body}");
+                assert!(!body.contains("route_unknown"), "{context}");
+                assert_ne!(status, 405, "{context}");
+                assert!(status < 500 || status == 501, "{context}");
                 let responses = &operation["responses"];
-                assert!(responses.get(status.to_string()).is_some(), "{place}");
+                assert!(responses.get(status.to_string()).is_some(), "{context}");
                 assert!(
                     operation["summary"]
                         .as_str()
-                        .is_some_and(|told| !told.is_empty())
+                        .is_some_and(|summary| !summary.is_empty())
                 );
             }
         }
         for page in ["/", "/health", "/docs/"] {
-            let ask = || fixture.service(&service, Method::GET, page);
-            let answer = once_it_keeps_entries(ask).await;
-            assert_eq!(answer.status(), 200, "{service}{page}");
+            let call = || fixture.service(&service, Method::GET, page);
+            let response = retry_while_unavailable(call).await;
+            assert_eq!(response.status(), 200, "{service}{page}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_profile_that_cannot_be_is_refused_with_its_place() {
+async fn invalid_profile_is_refused_with_its_location() {
     let folder = tempfile::tempdir().expect("a folder");
     let rows = [
         (
@@ -244,7 +248,7 @@ async fn a_profile_that_cannot_be_is_refused_with_its_place() {
             "/docs/{season} conflicts with another path",
         ),
     ];
-    for (good, bad, says) in rows {
+    for (good, bad, expected) in rows {
         let profile = SEVENTH.replace(good, bad);
         assert_ne!(profile, SEVENTH, "{good}");
         std::fs::write(folder.path().join("seventh.yaml"), profile).expect("written");
@@ -252,17 +256,17 @@ async fn a_profile_that_cannot_be_is_refused_with_its_place() {
         let Err(error) = Fixture::try_open(settings, Vec::new()).await else {
             panic!("{bad} was taken");
         };
-        let told = error.to_string();
+        let message = error.to_string();
         assert!(
-            told.contains("seventh.yaml:8: ") && told.contains(says),
-            "{told}"
+            message.contains("seventh.yaml:8: ") && message.contains(expected),
+            "{message}"
         );
         assert_eq!(error.code(), "gateway.profile");
     }
 }
 
 #[tokio::test]
-async fn a_service_is_asked_at_its_own_door_only() {
+async fn service_is_served_only_on_its_own_listener() {
     let fixture = fixture_with(SEVENTH).await;
     let request = fixture.service("haiku", Method::POST, "/haiku/spring");
     let request = request.header("x-ultrakv-service", "default");
@@ -270,13 +274,13 @@ async fn a_service_is_asked_at_its_own_door_only() {
     assert_eq!(refused, (403, "service_mismatch".to_owned()));
 }
 
-/// The events of an answer, by name, but for comments.
+/// Returns the events of a streamed response with their names, without comments.
 async fn events(request: reqwest::RequestBuilder) -> Vec<(String, Value)> {
-    let answer = send(request).await;
-    assert_eq!(answer.status(), 200);
-    assert_eq!(answer.headers()["content-type"], "text/event-stream");
-    let told = answer.text().await.expect("a whole stream");
-    let events = told.split("\n\n").filter_map(|event| {
+    let response = send(request).await;
+    assert_eq!(response.status(), 200);
+    assert_eq!(response.headers()["content-type"], "text/event-stream");
+    let stream = response.text().await.expect("a whole stream");
+    let events = stream.split("\n\n").filter_map(|event| {
         let line = |name: &str| event.lines().find_map(|line| line.strip_prefix(name));
         let data = serde_json::from_str(line("data: ")?).expect("JSON");
         Some((line("event: ")?.to_owned(), data))
@@ -284,35 +288,35 @@ async fn events(request: reqwest::RequestBuilder) -> Vec<(String, Value)> {
     events.collect()
 }
 
-/// The text of all pieces, and the answer that ends them.
+/// Returns the joined text of all token events, and the final response.
 fn joined(events: &[(String, Value)]) -> (String, &Value) {
-    let ((name, answer), pieces) = events.split_last().expect("events");
-    assert_eq!(name, "done", "{answer}");
+    let ((name, response), pieces) = events.split_last().expect("events");
+    assert_eq!(name, "done", "{response}");
     let text = pieces.iter().map(|(name, piece)| {
         assert_eq!(name, "token", "{piece}");
         piece["text"].as_str().expect("text")
     });
-    (text.collect(), answer)
+    (text.collect(), response)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_asks_for_events_reads_the_answer_while_it_is_written() {
+async fn event_stream_delivers_the_response_while_it_is_generated() {
     let fixture = fixture_with(SEVENTH).await;
-    let ask = |about: &str| {
+    let call = |about: &str| {
         let request = fixture.service("haiku", Method::POST, "/haiku/autumn");
         request.json(&json!({"about": about, "lines": 9}))
     };
-    let in_events = |about: &str| ask(about).header("accept", "text/event-stream");
-    let told = events(in_events("a leaf")).await;
-    let (text, answer) = joined(&told);
+    let in_events = |about: &str| call(about).header("accept", "text/event-stream");
+    let streamed = events(in_events("a leaf")).await;
+    let (text, response) = joined(&streamed);
     assert_eq!(
-        (&answer["haiku"], &answer["lines"]),
+        (&response["haiku"], &response["lines"]),
         (&json!(text), &json!(9))
     );
-    let (status, whole) = json(ask("a leaf")).await;
+    let (status, whole) = json(call("a leaf")).await;
     assert_eq!(
         (status, &whole["haiku"]),
-        (201, &answer["haiku"]),
+        (201, &response["haiku"]),
         "{whole}"
     );
     let too_long = "a".repeat(41);
@@ -321,19 +325,19 @@ async fn whoever_asks_for_events_reads_the_answer_while_it_is_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_in_events_is_kept_as_any_other_and_never_passed_on_in_pieces() {
+async fn streamed_response_is_stored_like_any_other_and_never_forwarded_as_a_stream() {
     let fixture = Fixture::open(settings_with_services(None)).await;
     let wanted =
         json!({"content_type": "email", "topic": "Streams", "length": "short", "stream": true});
     let post = |service: &str, path: &str, body: &Value| {
         fixture.service(service, Method::POST, path).json(body)
     };
-    let told = events(post("gamma_app", "/api/v1/content/generate", &wanted)).await;
-    let (text, answer) = joined(&told);
-    assert_eq!(answer["content"]["text"], json!(text));
-    let id = answer["content_id"].as_str().expect("an id");
+    let streamed = events(post("gamma_app", "/api/v1/content/generate", &wanted)).await;
+    let (text, response) = joined(&streamed);
+    assert_eq!(response["content"]["text"], json!(text));
+    let id = response["content_id"].as_str().expect("an id");
     let path = format!("/api/v1/content/suggestions/{id}");
-    let kept = once_it_keeps_entries(|| fixture.service("gamma_app", Method::GET, &path)).await;
+    let kept = retry_while_unavailable(|| fixture.service("gamma_app", Method::GET, &path)).await;
     assert_eq!(kept.status(), 200);
 
     let passed = json!({

@@ -29,7 +29,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A request as the book says that it is signed.
+/// Builds a request that is signed as the book describes.
 fn put(
     fixture: &Fixture,
     secret: &str,
@@ -53,7 +53,7 @@ fn put(
 }
 
 #[tokio::test]
-async fn a_signed_request_is_heard_once_and_only_as_it_was_signed() {
+async fn signed_request_is_accepted_once_and_only_unaltered() {
     let fixture = fixture(60).await;
     let once = || put(&fixture, SECRET, "nonce-0000000001", 0, "value");
     let first = send(once()).await;
@@ -89,7 +89,7 @@ async fn a_signed_request_is_heard_once_and_only_as_it_was_signed() {
 }
 
 #[tokio::test]
-async fn a_key_under_whose_name_somebody_forges_is_held_back_there() {
+async fn forged_signatures_throttle_their_key_at_that_address() {
     let fixture = fixture(2).await;
     let other = SECRET.replace('0', "1");
     for nonce in ["nonce-0000000001", "nonce-0000000002"] {

@@ -5,20 +5,22 @@ use std::time::Duration;
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde_json::{Value, json};
 
-use crate::fixture::{Fixture, once_it_keeps_entries as send, remembered, settings_with_services};
+use crate::fixture::{
+    Fixture, retry_until_cached, retry_while_unavailable as send, settings_with_services,
+};
 
-/// Longer than anything here takes; a test that reaches it has failed.
-const WITHIN: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// A generous timeout; a test that reaches it has failed.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 async fn fixture() -> Fixture {
     Fixture::open(settings_with_services(None)).await
 }
 
 async fn read(request: impl Fn() -> RequestBuilder) -> (u16, Value) {
-    let answer = send(request).await;
-    let status = answer.status().as_u16();
-    (status, answer.json().await.expect("the answer is JSON"))
+    let response = send(request).await;
+    let status = response.status().as_u16();
+    (status, response.json().await.expect("the answer is JSON"))
 }
 
 async fn post(fixture: &Fixture, service: &str, path: &str, body: &Value) -> (u16, Value) {
@@ -29,37 +31,37 @@ async fn get(fixture: &Fixture, service: &str, path: &str) -> (u16, Value) {
     read(|| fixture.service(service, Method::GET, path)).await
 }
 
-/// Asks until the answer looks like this.
-async fn until(
+/// Polls a path until the response satisfies `predicate`.
+async fn poll_until(
     fixture: &Fixture,
     service: &str,
     path: &str,
-    looks: impl Fn(&Value) -> bool,
+    predicate: impl Fn(&Value) -> bool,
 ) -> Value {
     let wait = async {
         loop {
-            let (status, answer) = get(fixture, service, path).await;
-            assert_eq!(status, 200, "{answer}");
-            if looks(&answer) {
-                return answer;
+            let (status, response) = get(fixture, service, path).await;
+            assert_eq!(status, 200, "{response}");
+            if predicate(&response) {
+                return response;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    match tokio::time::timeout(WITHIN, wait).await {
-        Ok(answer) => answer,
+    match tokio::time::timeout(TIMEOUT, wait).await {
+        Ok(response) => response,
         Err(_) => panic!("{path}: {:?}", get(fixture, service, path).await),
     }
 }
 
-fn has_ended(answer: &Value) -> bool {
-    ["completed", "failed", "cancelled"].contains(&answer["status"].as_str().unwrap_or_default())
+fn has_ended(response: &Value) -> bool {
+    ["completed", "failed", "cancelled"].contains(&response["status"].as_str().unwrap_or_default())
 }
 
-fn text<'a>(answer: &'a Value, field: &str) -> &'a str {
-    answer[field]
+fn text<'a>(response: &'a Value, field: &str) -> &'a str {
+    response[field]
         .as_str()
-        .unwrap_or_else(|| panic!("{field}: {answer}"))
+        .unwrap_or_else(|| panic!("{field}: {response}"))
 }
 
 #[tokio::test]
@@ -74,14 +76,14 @@ async fn bul_writes_documents_through_both_of_its_families() {
     );
     assert!(queued["estimated_time"].is_number(), "{queued}");
     let id = text(&queued, "task_id").to_owned();
-    let done = until(&fixture, "bul", &format!("/task/{id}/status"), has_ended).await;
+    let done = poll_until(&fixture, "bul", &format!("/task/{id}/status"), has_ended).await;
     assert_eq!(
         (text(&done, "status"), &done["progress"]),
         ("completed", &json!(1.0)),
         "{done}"
     );
     assert_eq!(done["documents"][0]["type"], "markdown");
-    // The other family tells the same task.
+    // The other set of routes reports the same task.
     let (_, task) = get(&fixture, "bul", &format!("/tasks/{id}/status")).await;
     assert_eq!(task["result"]["document_id"], json!(id), "{task}");
     assert_eq!(task["result"]["title"], "Plan a shop");
@@ -95,7 +97,7 @@ async fn bul_writes_documents_through_both_of_its_families() {
     let (status, queued) = post(&fixture, "bul", "/documents/generate", &order).await;
     assert_eq!(status, 202, "{queued}");
     let second = text(&queued, "task_id").to_owned();
-    until(
+    poll_until(
         &fixture,
         "bul",
         &format!("/tasks/{second}/status"),
@@ -142,20 +144,20 @@ async fn bul_writes_documents_through_both_of_its_families() {
 #[tokio::test]
 async fn bul_takes_several_queries_at_once_and_each_becomes_a_task() {
     let fixture = fixture().await;
-    // Nothing of this is to be written.
+    // Stop the processor, so that no document is generated.
     post(&fixture, "bul", "/processor/stop", &json!({})).await;
     let order = json!({"queries": ["Plan a shop", "Plan a bar"]});
     let accepted = async {
         loop {
             let (status, batch) = post(&fixture, "bul", "/api/batch", &order).await;
             assert_eq!((status, &batch["total"]), (202, &json!(2)), "{batch}");
-            // A starved node may refuse one for a moment.
+            // An overloaded node may briefly refuse one.
             if batch["refused"] == 0 {
                 return batch;
             }
         }
     };
-    let accepted = tokio::time::timeout(WITHIN, accepted).await;
+    let accepted = tokio::time::timeout(TIMEOUT, accepted).await;
     let batch = accepted.expect("both are taken in the end");
     assert_eq!(batch["errors"], json!([null, null]), "{batch}");
     let id = text(&batch["tasks"][1], "task_id");
@@ -187,7 +189,7 @@ async fn a_stopped_processor_begins_nothing_and_what_waits_can_be_cancelled() {
             .header("accept-language", "es")
     };
     let (_, cancelled) = read(spanish).await;
-    // Asked again after it was cancelled and not answered, it is deleted.
+    // If the request is retried after an unacknowledged cancellation, it deletes the task instead.
     assert_eq!(text(&cancelled, "status"), "cancelled");
     assert!(
         text(&cancelled, "message").starts_with("Tarea "),
@@ -204,7 +206,7 @@ async fn a_stopped_processor_begins_nothing_and_what_waits_can_be_cancelled() {
 }
 
 #[tokio::test]
-async fn export_ia_makes_every_format_and_says_what_it_does_not() {
+async fn export_ia_produces_every_format_and_reports_unsupported_ones() {
     let fixture = fixture().await;
     let content = json!({"title": "Año: informe", "sections": [{"heading": "Uno", "content": "Un **tercio** de 3."}]});
     for (format, begins) in [
@@ -226,7 +228,7 @@ async fn export_ia_makes_every_format_and_says_what_it_does_not() {
         );
         let id = text(&queued, "task_id").to_owned();
         let path = format!("/api/v1/export/{id}");
-        let done = until(&fixture, "export_ia", &format!("{path}/status"), has_ended).await;
+        let done = poll_until(&fixture, "export_ia", &format!("{path}/status"), has_ended).await;
         assert_eq!(text(&done, "status"), "completed", "{done}");
         assert!(done["quality_score"].is_number(), "{done}");
         let file =
@@ -251,8 +253,8 @@ async fn export_ia_makes_every_format_and_says_what_it_does_not() {
     );
     for id in ["../../etc/passwd", "..%2F..%2Fetc%2Fpasswd", "x"] {
         let path = format!("/api/v1/export/{id}/download");
-        let answer = send(|| fixture.service("export_ia", Method::GET, &path)).await;
-        assert_eq!(answer.status(), StatusCode::NOT_FOUND, "{id}");
+        let response = send(|| fixture.service("export_ia", Method::GET, &path)).await;
+        assert_eq!(response.status(), StatusCode::NOT_FOUND, "{id}");
     }
     let (status, scores) = post(
         &fixture,
@@ -265,7 +267,7 @@ async fn export_ia_makes_every_format_and_says_what_it_does_not() {
 }
 
 #[tokio::test]
-async fn an_export_says_what_it_took_of_its_template_and_styles() {
+async fn export_reports_what_it_used_of_its_template_and_styles() {
     let fixture = fixture().await;
     let content = json!({"title": "Hours", "sections": [{"content": "To all."}, {"heading": "Mine", "content": "Closed."}]});
     let order = json!({
@@ -276,7 +278,7 @@ async fn an_export_says_what_it_took_of_its_template_and_styles() {
     assert_eq!((status, text(&queued, "template")), (202, "outline"));
     assert_eq!(queued["ignored_styles"], json!(["font"]));
     let path = format!("/export/{}", text(&queued, "task_id"));
-    until(&fixture, "export_ia", &format!("{path}/status"), has_ended).await;
+    poll_until(&fixture, "export_ia", &format!("{path}/status"), has_ended).await;
     let path = format!("{path}/download");
     let file = send(|| fixture.service("export_ia", Method::GET, &path)).await;
     let page = file.text().await.expect("a page");
@@ -286,7 +288,7 @@ async fn an_export_says_what_it_took_of_its_template_and_styles() {
 }
 
 #[tokio::test]
-async fn agents_answer_and_say_what_they_need() {
+async fn agents_respond_and_report_required_inputs() {
     let fixture = fixture().await;
     let (_, agents) = get(&fixture, "business_agents", "/business-agents/agents").await;
     assert_eq!(agents["total"], 5);
@@ -298,7 +300,7 @@ async fn agents_answer_and_say_what_they_need() {
         (200, "completed"),
         "{done}"
     );
-    remembered(|| post(&fixture, "business_agents", path, &inputs)).await;
+    retry_until_cached(|| post(&fixture, "business_agents", path, &inputs)).await;
     let (status, refused) = post(&fixture, "business_agents", path, &json!({"inputs": {}})).await;
     assert_eq!(
         (status, text(&refused, "code")),
@@ -347,22 +349,22 @@ async fn a_workflow_runs_every_kind_of_step_and_keeps_what_they_made() {
     )
     .await;
     assert_eq!(status, 202, "{begun}");
-    let done = until(
+    let done = poll_until(
         &fixture,
         "business_agents",
         &format!("{path}/status"),
         has_ended,
     )
     .await;
-    // Everything was done up to the call, which nobody makes: it says so and never pretends.
+    // Every step before the call ran. The call's target does not exist, so the run reports a failure.
     assert_eq!(
         (text(&done, "status"), &done["error"]["code"]),
         ("failed", &json!("step_failed")),
         "{done}"
     );
     let status = fixture.service("business_agents", Method::GET, &format!("{path}/status"));
-    let (_, said) = crate::fixture::json(status.header("accept-language", "es")).await;
-    assert!(text(&said["error"], "detail").starts_with("un paso falló"));
+    let (_, translated) = crate::fixture::json(status.header("accept-language", "es")).await;
+    assert!(text(&translated["error"], "detail").starts_with("un paso falló"));
     let steps = &done["steps"];
     assert_eq!(
         (&steps["write"]["runs"], &steps["call"]["failures"]),
@@ -395,7 +397,7 @@ async fn pausing_and_deleting_a_workflow_reach_all_of_its_runs() {
     let all_are = async |status: &str| {
         for run in &runs {
             let path = format!("/documents/{}", text(run, "execution_id"));
-            until(&fixture, service, &path, |run| run["status"] == status).await;
+            poll_until(&fixture, service, &path, |run| run["status"] == status).await;
         }
     };
     assert_eq!(order("pause").await.0, 200);
@@ -437,7 +439,7 @@ async fn tasks_and_workflows_of_the_built_in_model_are_marked_as_placeholders() 
     let order = json!({"query": "Plan a fair", "max_length": 8});
     let (_, queued) = post(&fixture, "bul", "/query", &order).await;
     let path = format!("/tasks/{}/status", text(&queued, "task_id"));
-    let done = until(&fixture, "bul", &path, has_ended).await;
+    let done = poll_until(&fixture, "bul", &path, has_ended).await;
     assert!(done["warnings"].to_string().contains("--model"), "{done}");
     let in_spanish = || {
         fixture
@@ -461,7 +463,7 @@ async fn tasks_and_workflows_of_the_built_in_model_are_marked_as_placeholders() 
     .await;
     let path = format!("/workflows/{}", text(&made, "workflow_id"));
     post(&fixture, service, &format!("{path}/execute"), &json!({})).await;
-    let done = until(&fixture, service, &format!("{path}/status"), has_ended).await;
+    let done = poll_until(&fixture, service, &format!("{path}/status"), has_ended).await;
     assert!(done["warnings"].to_string().contains("--model"), "{done}");
 }
 
@@ -479,7 +481,7 @@ async fn an_export_warns_of_its_losses_before_and_after() {
     );
     let (_, queued) = post(&fixture, "export_ia", "/export", &order).await;
     let path = format!("/export/{}/status", text(&queued, "task_id"));
-    let done = until(&fixture, "export_ia", &path, has_ended).await;
+    let done = poll_until(&fixture, "export_ia", &path, has_ended).await;
     assert_eq!(done["warnings"], scores["warnings"], "{done}");
 
     let order = json!({"content": content, "output_format": "html"});

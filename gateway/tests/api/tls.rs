@@ -10,10 +10,10 @@ use ultrakv_config::Settings;
 
 use crate::fixture::{Fixture, json, send, settings};
 
-/// Longer than a change of files takes to be noticed; a test that reaches it has failed.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout for noticing changed files; a test that reaches it has failed.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An authority, and a folder for what it signs.
+/// A test certificate authority.
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
@@ -36,11 +36,11 @@ impl Authority {
         (cert.pem(), key.serialize_pem())
     }
 
-    /// A client that believes this authority and no other.
+    /// Returns a client that trusts only this authority.
     fn client(&self, identity: Option<&(String, String)>) -> Client {
         let pem = self.issuer.pem();
         let trusted = Certificate::from_pem(pem.as_bytes()).expect("a certificate");
-        // One connection a request, so that each sees the certificate of its time.
+        // One connection per request, so that each sees the current certificate.
         let mut client = Client::builder()
             .no_proxy()
             .pool_max_idle_per_host(0)
@@ -60,7 +60,7 @@ fn write(folder: &Path, (cert, key): &(String, String)) -> (PathBuf, PathBuf) {
     paths
 }
 
-/// Settings with TLS at the main door.
+/// Returns settings with TLS on the main listener.
 fn with_tls(folder: &Path, pair: &(String, String)) -> Settings {
     let mut settings = settings();
     let (cert, key) = write(folder, pair);
@@ -83,8 +83,8 @@ async fn certificates_are_read_again_and_open_connections_go_on() {
     let staying = Client::builder().no_proxy().tls_certs_only([trusted]);
     let staying = staying.build().expect("a client");
     let health = async |client: &Client| {
-        let answer = client.get(&url).send().await?;
-        answer.text().await
+        let response = client.get(&url).send().await?;
+        response.text().await
     };
     assert!(
         health(&staying)
@@ -103,7 +103,7 @@ async fn certificates_are_read_again_and_open_connections_go_on() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, renewed)
+    tokio::time::timeout(RELOAD_TIMEOUT, renewed)
         .await
         .expect("the new certificate is shown");
     assert!(
@@ -115,25 +115,25 @@ async fn certificates_are_read_again_and_open_connections_go_on() {
 }
 
 #[tokio::test]
-async fn a_door_may_ask_its_clients_for_certificates() {
+async fn listener_can_require_client_certificates() {
     let folder = tempfile::tempdir().expect("a folder");
-    let (doors, clients) = (Authority::new(), Authority::new());
-    let mut settings = with_tls(folder.path(), &doors.issue("localhost"));
+    let (servers, clients) = (Authority::new(), Authority::new());
+    let mut settings = with_tls(folder.path(), &servers.issue("localhost"));
     let authorities = folder.path().join("clients.pem");
     fs::write(&authorities, clients.issuer.pem()).expect("written");
     settings.http.tls_client_ca = Some(authorities);
     let fixture = Fixture::open(settings).await;
     let url = url(&fixture);
-    let ask = async |identity: Option<&(String, String)>| {
-        let answer = doors.client(identity).get(&url).send().await;
-        answer.is_ok_and(|answer| answer.status() == 200)
+    let is_accepted = async |identity: Option<&(String, String)>| {
+        let response = servers.client(identity).get(&url).send().await;
+        response.is_ok_and(|response| response.status() == 200)
     };
-    assert!(!ask(None).await, "nothing was shown");
+    assert!(!is_accepted(None).await, "nothing was shown");
     assert!(
-        !ask(Some(&doors.issue("ana"))).await,
+        !is_accepted(Some(&servers.issue("ana"))).await,
         "of another authority"
     );
-    assert!(ask(Some(&clients.issue("ana"))).await);
+    assert!(is_accepted(Some(&clients.issue("ana"))).await);
 }
 
 #[tokio::test]
@@ -158,16 +158,16 @@ async fn an_expired_certificate_shows_in_the_metrics_and_as_a_warning() {
 }
 
 #[tokio::test]
-async fn plain_http_is_told_what_the_door_speaks() {
+async fn plain_http_gets_a_tls_expected_error() {
     let folder = tempfile::tempdir().expect("a folder");
     let authority = Authority::new();
     let fixture = Fixture::open(with_tls(folder.path(), &authority.issue("localhost"))).await;
-    let answer = crate::fixture::failure(fixture.http(Method::GET, "/health")).await;
-    assert_eq!(answer, (400, "tls_expected".to_owned()));
+    let response = crate::fixture::failure(fixture.http(Method::GET, "/health")).await;
+    assert_eq!(response, (400, "tls_expected".to_owned()));
 }
 
 #[tokio::test]
-async fn files_that_do_not_fit_together_keep_the_door_shut() {
+async fn mismatched_certificate_and_key_fail_startup() {
     let folder = tempfile::tempdir().expect("a folder");
     let authority = Authority::new();
     let (cert, _) = authority.issue("localhost");

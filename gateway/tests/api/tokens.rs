@@ -7,12 +7,12 @@ use serde_json::{Value, json as body};
 use ultrakv_config::{Rate, Settings};
 
 use crate::fixture::{
-    Fixture, failure, json, once_it_keeps_entries, send, settings, settings_with_services,
+    Fixture, failure, json, retry_while_unavailable, send, settings, settings_with_services,
 };
 
 pub(crate) const ADMIN: &str = "admin-token-0123456789";
 
-/// A node whose token file lets only its operator in.
+/// Starts a node whose token file has only the admin token.
 pub(crate) async fn locked() -> Fixture {
     locked_with(settings()).await
 }
@@ -31,7 +31,7 @@ pub(crate) fn create(fixture: &Fixture, sent: &Value) -> RequestBuilder {
 }
 
 #[tokio::test]
-async fn a_token_is_told_once_and_good_until_it_is_revoked() {
+async fn token_is_shown_once_and_valid_until_revoked() {
     let fixture = locked().await;
     let sent = body!({"name": "ci", "scopes": ["left:write", "right:read"]});
     let (status, made) = json(create(&fixture, &sent)).await;
@@ -72,7 +72,7 @@ async fn a_token_is_told_once_and_good_until_it_is_revoked() {
 }
 
 #[tokio::test]
-async fn a_token_for_looking_at_figures_changes_nothing() {
+async fn admin_read_token_changes_nothing() {
     let fixture = locked().await;
     let sent = body!({"name": "prometheus", "scopes": ["admin:read"]});
     let (_, made) = json(create(&fixture, &sent)).await;
@@ -85,7 +85,7 @@ async fn a_token_for_looking_at_figures_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_wish_that_makes_no_sense_is_refused_with_its_field() {
+async fn invalid_token_request_is_refused_with_its_field() {
     let fixture = locked().await;
     for (sent, code, param) in [
         (
@@ -126,9 +126,9 @@ async fn a_wish_that_makes_no_sense_is_refused_with_its_field() {
 }
 
 #[tokio::test]
-async fn who_guesses_tokens_is_held_back_and_who_was_in_stays_in() {
+async fn token_guessing_is_throttled_and_verified_tokens_keep_working() {
     let mut settings = settings();
-    // So seldom that nothing is forgiven while this runs.
+    // A rate so slow that the bucket does not refill during the test.
     settings.limits.proof_rate = Rate {
         requests: 3,
         window: Duration::from_secs(86_400),
@@ -141,12 +141,12 @@ async fn who_guesses_tokens_is_held_back_and_who_was_in_stays_in() {
     let models = |token: &str| fixture.http(Method::GET, "/v1/models").bearer_auth(token);
     let list = |token: &str| fixture.admin(Method::GET, "/v1/tokens").bearer_auth(token);
     for guess in 0..3 {
-        let answer = send(models(&format!("a-wrong-token-{guess}"))).await;
-        assert_eq!(answer.status(), 401, "{guess}");
+        let response = send(models(&format!("a-wrong-token-{guess}"))).await;
+        assert_eq!(response.status(), 401, "{guess}");
     }
-    let answer = send(models("a-wrong-token-3")).await;
-    assert_eq!(answer.status(), 429);
-    let wait = answer.headers()["retry-after"].to_str().expect("text");
+    let response = send(models("a-wrong-token-3")).await;
+    assert_eq!(response.status(), 429);
+    let wait = response.headers()["retry-after"].to_str().expect("text");
     let wait: u32 = wait.parse().expect("seconds");
     assert!((1..=86_400 / 3).contains(&wait), "{wait}");
     let held_back = (429, "proofs_held_back".to_owned());
@@ -161,7 +161,7 @@ async fn who_guesses_tokens_is_held_back_and_who_was_in_stays_in() {
 }
 
 #[tokio::test]
-async fn a_token_may_say_how_often_it_is_used_wherever_that_is() {
+async fn token_rate_applies_across_services_and_listeners() {
     let fixture = locked().await;
     let scopes = ["left:read", "right:read", "admin:read", "rate:3/day"];
     let sent = body!({"name": "seldom", "scopes": scopes});
@@ -174,14 +174,14 @@ async fn a_token_may_say_how_often_it_is_used_wherever_that_is() {
         send(request.header("x-ultrakv-service", service))
     };
     let version = || send(fixture.admin(Method::GET, "/version").bearer_auth(token));
-    for (answer, left) in [
+    for (response, left) in [
         (models("left").await, "2"),
         (models("right").await, "1"),
         (version().await, "0"),
     ] {
-        assert_eq!(answer.status(), 200);
-        assert_eq!(answer.headers()["ratelimit-remaining"], left);
-        assert_eq!(answer.headers()["ratelimit-policy"], "3;w=86400");
+        assert_eq!(response.status(), 200);
+        assert_eq!(response.headers()["ratelimit-remaining"], left);
+        assert_eq!(response.headers()["ratelimit-policy"], "3;w=86400");
     }
     assert_eq!(models("left").await.status(), 429);
     assert_eq!(version().await.status(), 429);
@@ -193,7 +193,7 @@ async fn a_token_may_say_how_often_it_is_used_wherever_that_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_may_say_how_many_tokens_and_bytes_it_is_good_for() {
+async fn token_can_have_token_and_byte_quotas() {
     let fixture = locked().await;
     let token = async |name: &str, quota: &str| {
         let sent = body!({"name": name, "scopes": ["left:write", quota]});
@@ -202,19 +202,19 @@ async fn a_token_may_say_how_many_tokens_and_bytes_it_is_good_for() {
         made["token"].as_str().expect("the token").to_owned()
     };
     let frugal = token("frugal", "rate:9tokens/day").await;
-    let ask = |text: &str| {
+    let call = |text: &str| {
         let request = fixture.http(Method::POST, "/api/v1/kv-cache/process");
         let text = body!({"text": text, "max_length": 4, "temperature": 0});
         request.bearer_auth(&frugal).json(&text)
     };
-    let (status, first) = json(ask("the first of all")).await;
+    let (status, first) = json(call("the first of all")).await;
     assert_eq!(status, 200, "{first}");
-    // What was computed is taken out behind the answer.
+    // Computed tokens are charged after the response.
     let mut refused = None;
     for number in 0..100 {
-        let answer = send(ask(&format!("number {number}"))).await;
-        if answer.status() != 200 {
-            refused = Some(answer);
+        let response = send(call(&format!("number {number}"))).await;
+        if response.status() != 200 {
+            refused = Some(response);
             break;
         }
     }
@@ -233,9 +233,9 @@ async fn a_token_may_say_how_many_tokens_and_bytes_it_is_good_for() {
     assert!(send(put(0)).await.status().is_success());
     let mut last = (0, String::new());
     for name in 1..100 {
-        let answer = send(put(name)).await;
-        if answer.status() == 429 {
-            let problem: Value = answer.json().await.expect("a problem");
+        let response = send(put(name)).await;
+        if response.status() == 429 {
+            let problem: Value = response.json().await.expect("a problem");
             last = (429, problem["code"].to_string());
             break;
         }
@@ -247,7 +247,7 @@ async fn a_token_may_say_how_many_tokens_and_bytes_it_is_good_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn documents_that_cannot_be_paid_for_are_in_nobodys_way() {
+async fn documents_without_quota_do_not_block_others() {
     let fixture = locked_with(settings_with_services(None)).await;
     let token = async |name: &str, scopes: &[&str]| {
         let (_, made) = json(create(&fixture, &body!({"name": name, "scopes": scopes}))).await;
@@ -257,24 +257,24 @@ async fn documents_that_cannot_be_paid_for_are_in_nobodys_way() {
     let rich = token("rich", &["bul:write"]).await;
     let order = async |token: &str, query: &str| {
         let wanted = body!({"query": query, "max_length": 4});
-        let asked = once_it_keeps_entries(|| {
+        let call = retry_while_unavailable(|| {
             let request = fixture.service("bul", Method::POST, "/query");
             request.bearer_auth(token).json(&wanted)
         });
-        let queued: Value = asked.await.json().await.expect("JSON");
+        let queued: Value = call.await.json().await.expect("JSON");
         queued["task_id"].as_str().expect("a task").to_owned()
     };
-    // How a document ends: those that nobody pays for must not hold all places until then.
+    // Waits for a document's task to end. Tasks without quota must not occupy all running slots until then.
     let ended = async |id: &str| {
         let path = format!("/task/{id}/status");
         let end = async {
             loop {
-                let asked = || {
+                let call = || {
                     let request = fixture.service("bul", Method::GET, &path);
                     request.bearer_auth(&rich)
                 };
-                let answer = once_it_keeps_entries(asked).await;
-                let task: Value = answer.json().await.expect("JSON");
+                let response = retry_while_unavailable(call).await;
+                let task: Value = response.json().await.expect("JSON");
                 if ["completed", "failed"].contains(&task["status"].as_str().unwrap_or_default()) {
                     return task;
                 }
@@ -297,7 +297,7 @@ async fn documents_that_cannot_be_paid_for_are_in_nobodys_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_may_pass_requests_on_gains_no_right_to_what_answers_them() {
+async fn forwarding_grants_no_access_to_the_target_service() {
     let fixture = locked_with(settings_with_services(None)).await;
     let token = async |name: &str, scopes: &[&str]| {
         let (_, made) = json(create(&fixture, &body!({"name": name, "scopes": scopes}))).await;
@@ -305,17 +305,17 @@ async fn whoever_may_pass_requests_on_gains_no_right_to_what_answers_them() {
     };
     let narrow = token("narrow", &["integration_system:write"]).await;
     let reader = token("reader", &["integration_system:write", "bul:read"]).await;
-    let ask = |token: &str, method: Method, path: &str| {
+    let call = |token: &str, method: Method, path: &str| {
         let request = fixture.service("integration_system", method, path);
         request.bearer_auth(token)
     };
     let pass = async |token: &str, method: &str, endpoint: &str| {
         let wanted = body!({"target_system": "bul", "endpoint": endpoint, "method": method});
-        let request = ask(token, Method::POST, "/api/v1/gateway/route").json(&wanted);
-        let (status, told) = json(request).await;
-        assert_eq!(status, 200, "{told}");
-        let code = told["response"]["code"].as_str().unwrap_or_default();
-        (told["status_code"].as_u64(), code.to_owned())
+        let request = call(token, Method::POST, "/api/v1/gateway/route").json(&wanted);
+        let (status, response) = json(request).await;
+        assert_eq!(status, 200, "{response}");
+        let code = response["response"]["code"].as_str().unwrap_or_default();
+        (response["status_code"].as_u64(), code.to_owned())
     };
     let refused = |code: &str| (Some(403), code.to_owned());
     assert_eq!(
@@ -328,13 +328,13 @@ async fn whoever_may_pass_requests_on_gains_no_right_to_what_answers_them() {
     );
 
     let mounted = "/api/v1/bul/tasks";
-    let mismatch = failure(ask(&narrow, Method::GET, mounted)).await;
+    let mismatch = failure(call(&narrow, Method::GET, mounted)).await;
     assert_eq!(mismatch, (403, "service_mismatch".to_owned()));
-    let tasks = once_it_keeps_entries(|| ask(&reader, Method::GET, mounted)).await;
+    let tasks = retry_while_unavailable(|| call(&reader, Method::GET, mounted)).await;
     assert_eq!(tasks.status(), 200);
 
     for (token, seen) in [(&narrow, 0), (&reader, 2)] {
-        let (_, passed) = json(ask(token, Method::GET, "/api/v1/gateway/requests")).await;
+        let (_, passed) = json(call(token, Method::GET, "/api/v1/gateway/requests")).await;
         assert_eq!(passed.as_array().map(Vec::len), Some(seen), "{passed}");
     }
 }

@@ -6,12 +6,12 @@ use serde_json::{Value, json as value};
 use crate::fixture::{Fixture, failure, json, send, settings};
 
 async fn put(fixture: &Fixture, path: &str, body: &Value) -> Value {
-    let (status, told) = json(fixture.admin(Method::PUT, path).json(body)).await;
-    assert_eq!(status, 200, "{path} {body}: {told}");
-    told
+    let (status, response) = json(fixture.admin(Method::PUT, path).json(body)).await;
+    assert_eq!(status, 200, "{path} {body}: {response}");
+    response
 }
 
-/// Bytes that nothing makes smaller.
+/// Returns incompressible bytes.
 fn noise(bytes: usize) -> Vec<u8> {
     let next = |state: &u64| {
         Some(
@@ -42,29 +42,32 @@ async fn a_budget_shrinks_and_grows_while_the_node_runs() {
     }
     let (_, before) = json(fixture.admin(Method::GET, "/v1/budget")).await;
     assert_eq!(before["bytes"], 64 << 20);
-    let used = |told: &Value| -> u64 {
-        let shards = told["shards"].as_array().expect("shards").iter();
+    let used = |response: &Value| -> u64 {
+        let shards = response["shards"].as_array().expect("shards").iter();
         shards
             .map(|shard| shard["used_bytes"].as_u64().expect("bytes"))
             .sum()
     };
     assert!(used(&before) > 16 << 20, "{before}");
 
-    let told = put(&fixture, "/v1/budget", &value!({"bytes": 16 << 20})).await;
+    let response = put(&fixture, "/v1/budget", &value!({"bytes": 16 << 20})).await;
     assert_eq!(
-        (&told["is_settled"], &told["entry_bytes"]),
+        (&response["is_settled"], &response["entry_bytes"]),
         (&value!(true), &value!(2 << 20))
     );
-    assert!(used(&told) <= 16 << 20, "{told}");
-    assert!(used(&told) > 13 << 20, "more went than had to: {told}");
-    let told = put(
+    assert!(used(&response) <= 16 << 20, "{response}");
+    assert!(
+        used(&response) > 13 << 20,
+        "more went than had to: {response}"
+    );
+    let response = put(
         &fixture,
         "/v1/budget",
         &value!({"bytes": 128 << 20, "tokens": 1000}),
     )
     .await;
     assert_eq!(
-        (&told["bytes"], &told["tokens"]),
+        (&response["bytes"], &response["tokens"]),
         (&value!(128 << 20), &value!(1000))
     );
 
@@ -80,11 +83,11 @@ async fn the_order_of_eviction_changes_and_every_block_stays() {
     for name in ["a", "b", "c"] {
         store(&fixture, name).await;
     }
-    let told = put(&fixture, "/v1/policy", &value!({"policy": "lru"})).await;
-    assert_eq!(told, value!({"policy": "lru", "blocks": 3}));
-    let (_, told) = json(fixture.admin(Method::GET, "/v1/policy")).await;
-    assert_eq!(told["policy"], "lru");
-    let next = told["shards"].as_array().expect("shards").iter();
+    let response = put(&fixture, "/v1/policy", &value!({"policy": "lru"})).await;
+    assert_eq!(response, value!({"policy": "lru", "blocks": 3}));
+    let (_, response) = json(fixture.admin(Method::GET, "/v1/policy")).await;
+    assert_eq!(response["policy"], "lru");
+    let next = response["shards"].as_array().expect("shards").iter();
     let next: usize = next
         .map(|shard| shard["next"].as_array().map_or(0, Vec::len))
         .sum();
@@ -96,25 +99,25 @@ async fn the_order_of_eviction_changes_and_every_block_stays() {
 }
 
 #[tokio::test]
-async fn a_services_strategy_is_ordered_and_given_back() {
+async fn service_strategy_is_overridden_and_restored() {
     let mut settings = settings();
     settings.cache.page_bytes = 64 << 10;
     let fixture = Fixture::open(settings).await;
     let path = "/v1/services/left/strategy";
-    let (_, told) = json(fixture.admin(Method::GET, path)).await;
+    let (_, response) = json(fixture.admin(Method::GET, path)).await;
     assert_eq!(
-        (&told["strategy"], &told["is_ordered"]),
+        (&response["strategy"], &response["is_ordered"]),
         (&value!("adaptive"), &value!(false))
     );
 
-    let told = put(&fixture, path, &value!({"strategy": "quantized"})).await;
+    let response = put(&fixture, path, &value!({"strategy": "quantized"})).await;
     assert_eq!(
-        (&told["stored"], &told["error_max"]),
+        (&response["stored"], &response["error_max"]),
         (&value!("lossy"), &value!(0.02))
     );
-    let (_, told) = json(fixture.admin(Method::GET, path)).await;
+    let (_, response) = json(fixture.admin(Method::GET, path)).await;
     assert_eq!(
-        (&told["strategy"], &told["is_ordered"]),
+        (&response["strategy"], &response["is_ordered"]),
         (&value!("quantized"), &value!(true))
     );
     let (_, other) = json(fixture.admin(Method::GET, "/v1/services/right/strategy")).await;
@@ -123,9 +126,9 @@ async fn a_services_strategy_is_ordered_and_given_back() {
         "of the same share group, and not asked"
     );
 
-    let told = put(&fixture, path, &value!({"strategy": null})).await;
+    let response = put(&fixture, path, &value!({"strategy": null})).await;
     assert_eq!(
-        (&told["strategy"], &told["is_ordered"]),
+        (&response["strategy"], &response["is_ordered"]),
         (&value!("adaptive"), &value!(false))
     );
 
@@ -133,7 +136,7 @@ async fn a_services_strategy_is_ordered_and_given_back() {
         let (status, code) = failure(fixture.admin(Method::PUT, path).json(&body)).await;
         assert_eq!((status, code.as_str()), expected, "{body}");
     };
-    // A node has one size of pages.
+    // A node has a single page size.
     check(
         path,
         value!({"strategy": "paged"}),
@@ -146,9 +149,9 @@ async fn a_services_strategy_is_ordered_and_given_back() {
         (400, "unknown_strategy"),
     )
     .await;
-    let nobodys = "/v1/services/nobody/strategy";
+    let unknown = "/v1/services/nobody/strategy";
     check(
-        nobodys,
+        unknown,
         value!({"strategy": "adaptive"}),
         (404, "unknown_service"),
     )
@@ -156,7 +159,7 @@ async fn a_services_strategy_is_ordered_and_given_back() {
 }
 
 #[tokio::test]
-async fn options_are_ordered_with_a_strategy_and_a_refused_order_changes_nothing() {
+async fn options_are_set_with_a_strategy_and_a_refused_change_has_no_effect() {
     let fixture = Fixture::open(settings()).await;
     let path = "/v1/services/left/strategy";
     let order = value!({"strategy": "lru", "use_quantization": true, "quantization_bits": 4, "error_max": 0.3, "prefetch_size": 40});
@@ -186,9 +189,9 @@ async fn options_are_ordered_with_a_strategy_and_a_refused_order_changes_nothing
     }
     assert_eq!(json(fixture.admin(Method::GET, path)).await.1, expected);
 
-    let told = put(&fixture, path, &value!({"strategy": "lru"})).await;
+    let response = put(&fixture, path, &value!({"strategy": "lru"})).await;
     assert_eq!(
-        (&told["stored"], &told["prefetch_blocks"]),
+        (&response["stored"], &response["prefetch_blocks"]),
         (&value!("raw"), &value!(16))
     );
 }
@@ -199,8 +202,10 @@ async fn a_conversation_goes_on_when_its_service_accepts_another_error() {
     let prompt_tokens = async || {
         let body = value!({"text": "go on", "max_length": 2, "session_id": "s", "continues": true});
         let request = fixture.http(Method::POST, "/api/v1/kv-cache/process");
-        let (_, told) = json(request.json(&body)).await;
-        told["metadata"]["prompt_tokens"].as_u64().expect("tokens")
+        let (_, response) = json(request.json(&body)).await;
+        response["metadata"]["prompt_tokens"]
+            .as_u64()
+            .expect("tokens")
     };
     let first = prompt_tokens().await;
     let order = value!({"strategy": "quantized", "error_max": 0.1});
@@ -238,7 +243,7 @@ async fn a_service_is_evicted_in_the_order_of_its_own_strategy() {
 }
 
 #[tokio::test]
-async fn how_blocks_fill_their_pages_and_what_sequences_share_is_told() {
+async fn page_occupancy_and_sharing_are_reported() {
     let mut settings = settings();
     settings.cache.devices = ultrakv_config::Devices::Count(1);
     settings.cache.page_bytes = 64 << 10;
@@ -254,9 +259,9 @@ async fn how_blocks_fill_their_pages_and_what_sequences_share_is_told() {
         let stored = send(fixture.http(Method::PUT, &path).body(body)).await;
         assert_eq!(stored.status(), 201);
     }
-    let (status, told) = json(fixture.admin(Method::GET, "/v1/pages")).await;
-    assert_eq!((status, &told["page_bytes"]), (200, &value!(65_536)));
-    let shard = &told["shards"][0];
+    let (status, response) = json(fixture.admin(Method::GET, "/v1/pages")).await;
+    assert_eq!((status, &response["page_bytes"]), (200, &value!(65_536)));
+    let shard = &response["shards"][0];
     assert_eq!(
         (&shard["blocks"], &shard["used_pages"]),
         (&value!(4), &value!(8))

@@ -23,9 +23,9 @@ pub(crate) fn payload(seed: u8, length: usize) -> Vec<u8> {
 }
 
 async fn read(fixture: &Fixture, name: &str) -> Vec<u8> {
-    let answer = send(get(fixture, name)).await;
-    assert_eq!(answer.status(), 200, "{name}");
-    answer.bytes().await.expect("a body").into()
+    let response = send(get(fixture, name)).await;
+    assert_eq!(response.status(), 200, "{name}");
+    response.bytes().await.expect("a body").into()
 }
 
 /// Sends the head of a PUT and the first of its bytes.
@@ -132,8 +132,8 @@ async fn more_writers_than_fit_at_once_all_succeed() {
     let fixture = Fixture::open(settings).await;
     let block = payload(2, 12 * MIB);
     let puts = (0..8).map(|number| json(put(&fixture, &number.to_string(), &block)));
-    for (status, answer) in join_all(puts).await {
-        assert_eq!(status, 201, "{answer}");
+    for (status, response) in join_all(puts).await {
+        assert_eq!(status, 201, "{response}");
     }
 }
 
@@ -150,9 +150,9 @@ async fn a_streamed_batch_goes_on_after_a_refused_block_and_stops_at_a_malformed
         frame("", "", 16, None, &block),
         frame("right", "wrong", 16, Some(xxh3_64(&block)), &block),
     ];
-    let (status, answer) = json(batch(frames.concat())).await;
-    assert_eq!(status, 200, "{answer}");
-    let codes = [0, 1, 2].map(|at| answer["results"][at]["code"].as_str());
+    let (status, response) = json(batch(frames.concat())).await;
+    assert_eq!(status, 200, "{response}");
+    let codes = [0, 1, 2].map(|at| response["results"][at]["code"].as_str());
     assert_eq!(
         codes,
         [Some("checksum_mismatch"), Some("name_invalid"), None]
@@ -178,9 +178,9 @@ async fn held(fixture: &Fixture, names: &[String]) -> (usize, usize) {
     let mut present = Vec::new();
     for names in names.chunks(1_024) {
         let exists = fixture.http(Method::POST, "/v1/kv/exists");
-        let (_, answer) = json(exists.json(&serde_json::json!({"keys": names}))).await;
-        let answer = answer["present"].as_array().expect("a list").iter();
-        present.extend(answer.map(|is_present| is_present == true));
+        let (_, response) = json(exists.json(&serde_json::json!({"keys": names}))).await;
+        let response = response["present"].as_array().expect("a list").iter();
+        present.extend(response.map(|is_present| is_present == true));
     }
     let leading = present.iter().take_while(|is_present| **is_present).count();
     (
@@ -241,7 +241,7 @@ async fn nine_tenths_of_a_full_cache_are_payload_at_the_worst_block_size() {
 }
 
 #[tokio::test]
-async fn oversize_blocks_that_come_to_nothing_do_not_empty_the_cache() {
+async fn failed_oversize_blocks_do_not_empty_the_cache() {
     let mut settings = settings();
     (settings.cache.bytes_max, settings.cache.entry_bytes_max) = (16 << 20, 0);
     settings.cache.devices = Devices::Count(4);
@@ -251,7 +251,7 @@ async fn oversize_blocks_that_come_to_nothing_do_not_empty_the_cache() {
     };
     settings.services.insert("left".to_owned(), small_quota);
     let fixture = Fixture::open(settings).await;
-    // Six MiB: there is room for one loan beside them, and not for three.
+    // Six MiB: that leaves capacity for one oversize block's loan, but not for three.
     let names: Vec<String> = (0..96).map(|number| number.to_string()).collect();
     let (small, large) = (payload(7, 64 << 10), payload(8, 3 * MIB));
     for name in &names {

@@ -17,27 +17,27 @@ use serde_json::{Value, json as body};
 use tokio::sync::mpsc;
 use ultrakv_config::TargetSettings;
 
-use crate::fixture::{Fixture, json, once_it_keeps_entries, settings_with_services};
+use crate::fixture::{Fixture, json, retry_while_unavailable, settings_with_services};
 
-/// Longer than the busiest machine takes.
-const WITHIN: Duration = Duration::from_secs(120);
+/// A timeout that is long enough for the busiest machine.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Where nobody answers.
+/// The path on which the receiver never responds.
 const STUCK: &str = "/stuck";
 
-/// What a receiver was sent.
+/// A request that the receiver got.
 struct Message {
     path: String,
     headers: HeaderMap,
     body: Bytes,
 }
 
-/// A receiver that is not ready for its first message.
+/// A mock webhook receiver that fails its first message.
 #[derive(Clone)]
 struct Hooks {
-    told: mpsc::UnboundedSender<Message>,
+    sender: mpsc::UnboundedSender<Message>,
     is_ready: Arc<AtomicBool>,
-    /// Messages that were given up because nobody answered.
+    /// The number of deliveries that the sender abandoned while waiting for a response.
     given_up: Arc<AtomicUsize>,
 }
 
@@ -50,7 +50,12 @@ impl Drop for GivenUp {
     }
 }
 
-async fn take(State(hooks): State<Hooks>, uri: Uri, headers: HeaderMap, body: Bytes) -> StatusCode {
+async fn receive(
+    State(hooks): State<Hooks>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> StatusCode {
     let path = uri.path().to_owned();
     let is_stuck = path.ends_with(STUCK);
     let message = Message {
@@ -58,7 +63,7 @@ async fn take(State(hooks): State<Hooks>, uri: Uri, headers: HeaderMap, body: By
         headers,
         body,
     };
-    hooks.told.send(message).expect("heard");
+    hooks.sender.send(message).expect("heard");
     if is_stuck {
         let _waits = GivenUp(hooks.given_up);
         std::future::pending::<()>().await;
@@ -76,20 +81,20 @@ impl Message {
         value.to_str().expect("text")
     }
 
-    /// Checks the signature as the book says, and reads the message.
+    /// Verifies the signature as the book describes, and parses the message.
     fn checked(&self, secret: &[u8]) -> Value {
         let (id, sent) = (self.header("webhook-id"), self.header("webhook-timestamp"));
-        let mut said = format!("{id}.{sent}.").into_bytes();
-        said.extend_from_slice(&self.body);
+        let mut signed = format!("{id}.{sent}.").into_bytes();
+        signed.extend_from_slice(&self.body);
         let signature = self.header("webhook-signature").strip_prefix("v1,");
         let signature = STANDARD.decode(signature.expect("version 1"));
         let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
-        hmac::verify(&key, &said, &signature.expect("base64")).expect("our signature");
+        hmac::verify(&key, &signed, &signature.expect("base64")).expect("our signature");
         serde_json::from_slice(&self.body).expect("JSON")
     }
 }
 
-/// A house whose service `bul` tells a receiver of its tasks.
+/// Starts a fixture whose service `bul` sends task notifications to a mock receiver.
 async fn fixture(secret: &[u8]) -> (Fixture, mpsc::UnboundedReceiver<Message>) {
     fixture_with(secret, Arc::default(), None).await
 }
@@ -99,9 +104,9 @@ async fn fixture_with(
     given_up: Arc<AtomicUsize>,
     token_file: Option<PathBuf>,
 ) -> (Fixture, mpsc::UnboundedReceiver<Message>) {
-    let (told, heard) = mpsc::unbounded_channel();
+    let (sender, received) = mpsc::unbounded_channel();
     let hooks = Hooks {
-        told,
+        sender,
         is_ready: Arc::default(),
         given_up,
     };
@@ -111,7 +116,7 @@ async fn fixture_with(
         "http://{}/hooks",
         listener.local_addr().expect("its address")
     );
-    let router = Router::new().fallback(take).with_state(hooks);
+    let router = Router::new().fallback(receive).with_state(hooks);
     tokio::spawn(async move { axum::serve(listener, router).await });
 
     let folder = tempfile::tempdir().expect("a folder");
@@ -128,50 +133,52 @@ async fn fixture_with(
     settings.outbound.targets.insert("hooks".to_owned(), target);
     let bul = settings.services.get_mut("bul").expect("a service");
     bul.webhook = Some("hooks".to_owned());
-    (Fixture::open(settings).await, heard)
+    (Fixture::open(settings).await, received)
 }
 
-async fn next(heard: &mut mpsc::UnboundedReceiver<Message>) -> Message {
-    let message = tokio::time::timeout(WITHIN, heard.recv()).await;
+async fn next(received: &mut mpsc::UnboundedReceiver<Message>) -> Message {
+    let message = tokio::time::timeout(TIMEOUT, received.recv()).await;
     message.expect("in time").expect("the receiver lives")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tasks_end_is_told_until_it_is_taken_and_operators_see_it() {
+async fn task_end_is_redelivered_until_accepted_and_reported_to_operators() {
     let secret = [7; 32];
-    let (fixture, mut heard) = fixture(&secret).await;
+    let (fixture, mut received) = fixture(&secret).await;
     let order = body!({"query": "A plan that nobody else reads", "max_length": 4});
     let queued =
-        once_it_keeps_entries(|| fixture.service("bul", Method::POST, "/query").json(&order));
+        retry_while_unavailable(|| fixture.service("bul", Method::POST, "/query").json(&order));
     let queued = queued.await;
     let request_id = queued.headers()["x-request-id"].clone();
     let queued: Value = queued.json().await.expect("JSON");
     let id = queued["task_id"].as_str().expect("a task");
 
-    let (first, second) = (next(&mut heard).await, next(&mut heard).await);
-    let told = first.checked(&secret);
-    assert_eq!(told, second.checked(&secret), "the same message again");
+    let (first, second) = (next(&mut received).await, next(&mut received).await);
+    let payload = first.checked(&secret);
+    assert_eq!(payload, second.checked(&secret), "the same message again");
     assert_eq!(first.header("webhook-id"), id);
     assert_eq!(second.header("webhook-id"), id);
     assert_eq!(second.headers["x-request-id"], request_id);
     assert!(second.headers.contains_key("traceparent"));
-    assert_eq!(told["type"], "task.completed");
-    assert_eq!(told["data"]["service"], "bul");
-    assert_eq!(told["data"]["task_id"], id);
-    assert!(!told.to_string().contains("nobody else"), "{told}");
+    assert_eq!(payload["type"], "task.completed");
+    assert_eq!(payload["data"]["service"], "bul");
+    assert_eq!(payload["data"]["task_id"], id);
+    assert!(!payload.to_string().contains("nobody else"), "{payload}");
 
     let seen = async {
         loop {
             let (status, seen) = json(fixture.admin(Method::GET, "/v1/webhooks")).await;
             let service = &seen["services"][0];
-            // It is counted before it is taken off the list of those that wait.
+            // A delivery is counted before it is removed from the waiting list.
             if status == 200 && service["delivered"] == 1 && service["waiting"] == 0 {
                 return service.clone();
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let seen = tokio::time::timeout(WITHIN, seen).await.expect("delivered");
+    let seen = tokio::time::timeout(TIMEOUT, seen)
+        .await
+        .expect("delivered");
     assert_eq!(
         (&seen["service"], &seen["target"]),
         (&body!("bul"), &body!("hooks"))
@@ -180,7 +187,7 @@ async fn a_tasks_end_is_told_until_it_is_taken_and_operators_see_it() {
     let delivery = &seen["deliveries"][0];
     assert_eq!(
         (&delivery["id"], &delivery["event"]),
-        (&body!(id), &told["type"])
+        (&body!(id), &payload["type"])
     );
     assert_eq!(
         (&delivery["status"], &delivery["attempts"]),
@@ -195,27 +202,27 @@ async fn a_tasks_end_is_told_until_it_is_taken_and_operators_see_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn notifications_of_workflows_are_signed_too() {
     let secret = [9; 24];
-    let (fixture, mut heard) = fixture(&secret).await;
-    let ask = async |path: &str, sent: &Value| {
-        let asked = once_it_keeps_entries(|| {
+    let (fixture, mut received) = fixture(&secret).await;
+    let call = async |path: &str, sent: &Value| {
+        let pending = retry_while_unavailable(|| {
             fixture
                 .service("business_agents", Method::POST, path)
                 .json(sent)
         });
-        let answer: Value = asked.await.json().await.expect("JSON");
-        answer
+        let response: Value = pending.await.json().await.expect("JSON");
+        response
     };
     let step = body!({
         "name": "tell", "step_type": "notification",
         "parameters": {"target": "hooks", "message": "It is done."},
     });
     let definition = body!({"name": "Tell", "steps": [step]});
-    let kept = ask("/business-agents/workflows", &definition).await;
+    let kept = call("/business-agents/workflows", &definition).await;
     let workflow = kept["workflow_id"].as_str().expect("a workflow");
     let path = format!("/business-agents/workflows/{workflow}/execute");
-    ask(&path, &body!({})).await;
+    call(&path, &body!({})).await;
 
-    let (first, second) = (next(&mut heard).await, next(&mut heard).await);
+    let (first, second) = (next(&mut received).await, next(&mut received).await);
     assert_eq!(first.checked(&secret)["message"], "It is done.");
     assert_eq!(second.checked(&secret)["message"], "It is done.");
     let name = first.header("webhook-id");
@@ -223,42 +230,42 @@ async fn notifications_of_workflows_are_signed_too() {
     assert_eq!(second.header("webhook-id"), name);
 }
 
-/// A request that needs entries, and its answer.
-async fn ask(
+/// Sends a request that needs entries, retrying on 503, and returns its response.
+async fn call(
     fixture: &Fixture,
     service: &str,
     request: (Method, &str),
     sent: &Value,
 ) -> (u16, Value) {
     let (method, path) = request;
-    let asked = || {
-        let asked = fixture.service(service, method.clone(), path);
+    let build = || {
+        let build = fixture.service(service, method.clone(), path);
         if sent.is_null() {
-            asked
+            build
         } else {
-            asked.json(sent)
+            build.json(sent)
         }
     };
-    let answer = once_it_keeps_entries(asked).await;
-    let status = answer.status().as_u16();
-    (status, answer.json().await.expect("JSON"))
+    let response = retry_while_unavailable(build).await;
+    let status = response.status().as_u16();
+    (status, response.json().await.expect("JSON"))
 }
 
-/// What registers the receiver, at a place of its own.
-async fn wish(fixture: &Fixture) -> Value {
+/// Returns a registration body for the receiver, with a path of its own.
+async fn registration(fixture: &Fixture) -> Value {
     let (_, targets) = json(fixture.admin(Method::GET, "/v1/outbound")).await;
     let url = targets["targets"][0]["url"].as_str().expect("a URL");
     body!({"url": format!("{url}/mine"), "events": ["task.completed"], "secret": "webhook-secret"})
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_registers_is_told_of_all_that_its_door_leads_to_until_it_is_removed() {
-    let (fixture, mut heard) = fixture(&[7; 32]).await;
+async fn webhook_covers_all_services_of_its_listener_until_removed() {
+    let (fixture, mut received) = fixture(&[7; 32]).await;
     let (gateway, path) = ("integration_system", "/api/v1/webhooks");
-    let mut wanted = wish(&fixture).await;
+    let mut wanted = registration(&fixture).await;
     let url = wanted["url"].as_str().expect("a URL").to_owned();
     wanted["url"] = body!(format!("{url}?key=secret"));
-    let (status, registered) = ask(&fixture, gateway, (Method::POST, path), &wanted).await;
+    let (status, registered) = call(&fixture, gateway, (Method::POST, path), &wanted).await;
     assert_eq!(status, 201, "{registered}");
     let services = registered["services"].as_array().expect("services");
     assert!(services.contains(&body!("export_ia")), "{registered}");
@@ -266,48 +273,48 @@ async fn whoever_registers_is_told_of_all_that_its_door_leads_to_until_it_is_rem
     let content = body!({"title": "Hours", "sections": [{"content": "Never on Sundays."}]});
     let order = body!({"content": content, "format": "txt"});
     let export = (Method::POST, "/api/v1/export");
-    let (_, queued) = ask(&fixture, "export_ia", export, &order).await;
-    let (first, second) = (next(&mut heard).await, next(&mut heard).await);
-    let told = first.checked(b"webhook-secret");
-    assert_eq!(told, second.checked(b"webhook-secret"), "again");
+    let (_, queued) = call(&fixture, "export_ia", export, &order).await;
+    let (first, second) = (next(&mut received).await, next(&mut received).await);
+    let payload = first.checked(b"webhook-secret");
+    assert_eq!(payload, second.checked(b"webhook-secret"), "again");
     assert_eq!(first.header("webhook-id"), second.header("webhook-id"));
-    assert_eq!(told["type"], "task.completed");
-    assert_eq!(told["data"]["task_id"], queued["task_id"]);
+    assert_eq!(payload["type"], "task.completed");
+    assert_eq!(payload["data"]["task_id"], queued["task_id"]);
 
     let nothing = Value::Null;
-    let (_, listed) = ask(&fixture, gateway, (Method::GET, path), &nothing).await;
+    let (_, listed) = call(&fixture, gateway, (Method::GET, path), &nothing).await;
     assert_eq!(listed["webhooks"], body!([registered]));
-    let (_, elsewhere) = ask(&fixture, "export_ia", (Method::GET, path), &nothing).await;
+    let (_, elsewhere) = call(&fixture, "export_ia", (Method::GET, path), &nothing).await;
     assert_eq!(elsewhere["webhooks"], body!([]), "not its own");
     let (_, seen) = json(fixture.admin(Method::GET, "/v1/webhooks")).await;
     assert!(!seen.to_string().contains("secret"), "{seen}");
     let services = seen["services"].as_array().expect("services");
     let export = services.iter().find(|it| it["service"] == "export_ia");
-    let told = body!([{
+    let payload = body!([{
         "webhook_id": registered["webhook_id"], "url": url,
         "created_by": "address 127.0.0.1", "created_at": registered["created_at"],
     }]);
-    assert_eq!(export.expect("its service")["registered"], told);
+    assert_eq!(export.expect("its service")["registered"], payload);
     let id = registered["webhook_id"].as_str().expect("a name");
     let path = format!("{path}/{id}");
     for expected in [200, 404] {
-        let (status, told) = ask(&fixture, gateway, (Method::DELETE, &path), &nothing).await;
-        assert_eq!(status, expected, "{told}");
+        let (status, payload) = call(&fixture, gateway, (Method::DELETE, &path), &nothing).await;
+        assert_eq!(status, expected, "{payload}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operators_remove_what_callers_have_registered() {
-    let (fixture, _heard) = fixture(&[7; 32]).await;
-    let wanted = wish(&fixture).await;
-    let (_, made) = ask(&fixture, "bul", (Method::POST, "/webhooks"), &wanted).await;
+    let (fixture, _received) = fixture(&[7; 32]).await;
+    let wanted = registration(&fixture).await;
+    let (_, made) = call(&fixture, "bul", (Method::POST, "/webhooks"), &wanted).await;
     let id = made["webhook_id"].as_str().expect("a name");
     let path = format!("/v1/webhooks/{id}");
     for expected in [200, 404] {
-        let removed = once_it_keeps_entries(|| fixture.admin(Method::DELETE, &path)).await;
+        let removed = retry_while_unavailable(|| fixture.admin(Method::DELETE, &path)).await;
         assert_eq!(removed.status(), expected);
     }
-    let listed = ask(&fixture, "bul", (Method::GET, "/webhooks"), &Value::Null);
+    let listed = call(&fixture, "bul", (Method::GET, "/webhooks"), &Value::Null);
     assert_eq!(listed.await.1["webhooks"], body!([]));
 }
 
@@ -318,17 +325,17 @@ async fn a_webhook_ends_with_the_token_that_it_was_registered_with() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("tokens");
     std::fs::write(&file, format!("admin {ADMIN}\nbul {BUL}\n")).expect("written");
-    let (fixture, mut heard) = fixture_with(&[7; 32], Arc::default(), Some(file)).await;
+    let (fixture, mut received) = fixture_with(&[7; 32], Arc::default(), Some(file)).await;
     let admin = |method, path: &str| fixture.admin(method, path).bearer_auth(ADMIN);
     let bul = async |token: &str, path: &str, sent: &Value| {
-        let asked = || {
+        let build = || {
             fixture
                 .service("bul", Method::POST, path)
                 .bearer_auth(token)
         };
-        let answer = once_it_keeps_entries(|| asked().json(sent)).await;
-        assert!(answer.status().is_success(), "{}", answer.status());
-        answer.json::<Value>().await.expect("JSON")
+        let response = retry_while_unavailable(|| build().json(sent)).await;
+        assert!(response.status().is_success(), "{}", response.status());
+        response.json::<Value>().await.expect("JSON")
     };
     let guest = body!({"name": "guest", "scopes": ["bul:write"]});
     let (_, guest) = json(admin(Method::POST, "/v1/tokens").json(&guest)).await;
@@ -355,42 +362,42 @@ async fn a_webhook_ends_with_the_token_that_it_was_registered_with() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let failed = tokio::time::timeout(WITHIN, failed).await.expect("failed");
+    let failed = tokio::time::timeout(TIMEOUT, failed).await.expect("failed");
     assert!(failed.contains("the token is unknown"), "{failed}");
-    while let Ok(message) = heard.try_recv() {
+    while let Ok(message) = received.try_recv() {
         assert!(!message.path.ends_with("/guest"), "{}", message.path);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn callers_receivers_that_never_answer_hold_up_no_message_to_the_operators() {
+async fn stuck_caller_webhooks_do_not_delay_the_operators_webhook() {
     let given_up = Arc::new(AtomicUsize::new(0));
-    let (fixture, mut heard) = fixture_with(&[7; 32], Arc::clone(&given_up), None).await;
-    let mut wanted = wish(&fixture).await;
+    let (fixture, mut received) = fixture_with(&[7; 32], Arc::clone(&given_up), None).await;
+    let mut wanted = registration(&fixture).await;
     let url = wanted["url"]
         .as_str()
         .expect("a URL")
         .replace("/mine", STUCK);
     wanted["url"] = body!(url);
-    // As many as a service has places for on a node.
+    // As many as the deliveries that a service may run at once on a node.
     for _ in 0..4 {
         let request = (Method::POST, "/api/v1/webhooks");
-        let (status, registered) = ask(&fixture, "bul", request, &wanted).await;
+        let (status, registered) = call(&fixture, "bul", request, &wanted).await;
         assert_eq!(status, 201, "{registered}");
     }
     let order = async |query: &str| {
         let order = body!({"query": query, "max_length": 4});
-        let (_, queued) = ask(&fixture, "bul", (Method::POST, "/query"), &order).await;
+        let (_, queued) = call(&fixture, "bul", (Method::POST, "/query"), &order).await;
         queued["task_id"].clone()
     };
     order("The first document").await;
     let mut stuck = 0;
     while stuck < 4 {
-        stuck += u32::from(next(&mut heard).await.path.ends_with(STUCK));
+        stuck += u32::from(next(&mut received).await.path.ends_with(STUCK));
     }
     let second = order("The second document").await;
     loop {
-        let message = next(&mut heard).await;
+        let message = next(&mut received).await;
         if !message.path.ends_with(STUCK) && message.header("webhook-id") == second {
             break;
         }
@@ -399,29 +406,29 @@ async fn callers_receivers_that_never_answer_hold_up_no_message_to_the_operators
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_detectors_batches_are_told_too_and_can_be_read_then() {
-    let (fixture, mut heard) = fixture(&[7; 32]).await;
-    let (detector, wanted) = ("content_redundancy", wish(&fixture).await);
-    let (status, _) = ask(&fixture, detector, (Method::POST, "/webhooks"), &wanted).await;
+async fn detector_batches_are_notified_and_then_readable() {
+    let (fixture, mut received) = fixture(&[7; 32]).await;
+    let (detector, wanted) = ("content_redundancy", registration(&fixture).await);
+    let (status, _) = call(&fixture, detector, (Method::POST, "/webhooks"), &wanted).await;
     assert_eq!(status, 201);
     let input = body!({"content": "a text that is long enough"});
     let jobs = body!({"jobs": [{"operation": "analyze", "input": input}]});
-    let (_, batch) = ask(&fixture, detector, (Method::POST, "/batch/process"), &jobs).await;
-    let told = next(&mut heard).await.checked(b"webhook-secret");
-    assert_eq!(told["data"]["kind"], "batch");
-    assert_eq!(told["data"]["task_id"], batch["data"]["batch_id"]);
-    let id = told["data"]["task_id"].as_str().expect("an id");
+    let (_, batch) = call(&fixture, detector, (Method::POST, "/batch/process"), &jobs).await;
+    let payload = next(&mut received).await.checked(b"webhook-secret");
+    assert_eq!(payload["data"]["kind"], "batch");
+    assert_eq!(payload["data"]["task_id"], batch["data"]["batch_id"]);
+    let id = payload["data"]["task_id"].as_str().expect("an id");
     let version = id.as_bytes().get(14);
     assert_eq!(version, Some(&b'7'), "names are in the order of time: {id}");
     let path = format!("/batch/{id}");
-    let (status, found) = ask(&fixture, detector, (Method::GET, &path), &Value::Null).await;
+    let (status, found) = call(&fixture, detector, (Method::GET, &path), &Value::Null).await;
     assert_eq!((status, &found), (200, &batch));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_urls_of_servers_that_callers_may_name_are_registered() {
-    let (fixture, _heard) = fixture(&[7; 32]).await;
-    let good = wish(&fixture).await;
+    let (fixture, _received) = fixture(&[7; 32]).await;
+    let good = registration(&fixture).await;
     let rows = [
         (
             "url",
@@ -441,7 +448,7 @@ async fn only_urls_of_servers_that_callers_may_name_are_registered() {
         let mut wrong = good.clone();
         wrong[field] = value;
         let request = (Method::POST, "/api/v1/webhooks");
-        let (status, refused) = ask(&fixture, "bul", request, &wrong).await;
+        let (status, refused) = call(&fixture, "bul", request, &wrong).await;
         assert_eq!((status, &refused["code"]), (400, &body!(code)), "{refused}");
     }
 }

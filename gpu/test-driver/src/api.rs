@@ -65,11 +65,11 @@ fn push(context: usize) -> Result {
     Ok(())
 }
 
-fn now(work: Work) -> Result {
+fn run_now(work: Work) -> Result {
     current(|device| device.validate(&work).and_then(|()| device.run(work)))
 }
 
-fn later(stream: usize, work: Work) -> Result {
+fn enqueue(stream: usize, work: Work) -> Result {
     current(|device| device.enqueue(stream, work))
 }
 
@@ -78,7 +78,7 @@ fn later(stream: usize, work: Work) -> Result {
 /// # Safety
 /// The caller keeps its host memory until the copy is done.
 unsafe fn copy(to: u64, from: u64, len: usize) -> Result<Work> {
-    // SAFETY: as promised.
+    // SAFETY: guaranteed by the caller.
     let host = |address| unsafe { Host::new(narrow(address), len) };
     match [from, to].map(|address| address >= FIRST_ADDRESS) {
         [true, true] => Ok(Work::Copy { from, to, len }),
@@ -88,7 +88,7 @@ unsafe fn copy(to: u64, from: u64, len: usize) -> Result<Work> {
     }
 }
 
-/// Exports functions whose bodies give a [`Result`]. Their callers must keep the rules of the CUDA driver API.
+/// Exports functions whose bodies return a [`Result`]. Their callers must keep the rules of the CUDA driver API.
 macro_rules! export {
     ($(fn $name:ident($($argument:ident: $type:ty),*) $body:block)*) => {$(
         #[unsafe(no_mangle)]
@@ -246,15 +246,15 @@ export! {
 
     fn cuMemcpyHtoD_v2(to: u64, from: usize, len: usize) {
         // SAFETY: the caller's buffer has `len` bytes.
-        now(Work::Upload(unsafe { Host::new(from, len) }, to))
+        run_now(Work::Upload(unsafe { Host::new(from, len) }, to))
     }
     fn cuMemcpyDtoH_v2(to: usize, from: u64, len: usize) {
         // SAFETY: the caller's buffer has `len` bytes.
-        now(Work::Download(from, unsafe { Host::new(to, len) }))
+        run_now(Work::Download(from, unsafe { Host::new(to, len) }))
     }
     fn cuMemcpyAsync(to: u64, from: u64, len: usize, stream: usize) {
         // SAFETY: the caller keeps its buffer until the copy is done.
-        later(stream, unsafe { copy(to, from, len) }?)
+        enqueue(stream, unsafe { copy(to, from, len) }?)
     }
     fn cuMemcpyBatchAsync(
         to: *const u64, from: *const u64, sizes: *const usize, count: usize, attributes: Option<&[u32; 6]>,
@@ -294,7 +294,7 @@ export! {
         current(|device| put(event, device.create_event()))
     }
     fn cuEventRecord(event: usize, stream: usize) {
-        later(stream, Work::Record(event))
+        enqueue(stream, Work::Record(event))
     }
     fn cuEventQuery(event: usize) {
         current(|device| device.query_event(event))

@@ -1,4 +1,4 @@
-//! What a test sets from outside: environment variables, and files that inject faults.
+//! External test controls: environment variables, and files that inject faults.
 
 use std::env;
 use std::path::PathBuf;

@@ -27,7 +27,7 @@ pub(crate) enum Work {
 
 #[derive(Default)]
 struct Event {
-    /// The stream that has not reached it yet.
+    /// The stream on which the event is recorded but not yet reached.
     pending: Option<usize>,
     was_queried: bool,
 }
@@ -92,7 +92,7 @@ impl Device {
         u64::from(self.retained > 0) * (CONTEXT_BYTES + self.memory.used())
     }
 
-    /// Shows other processes what this one uses.
+    /// Publishes this process's memory use to other processes.
     pub(crate) fn publish(&mut self) {
         let bytes = self.own_bytes();
         self.ledger.update(Count::Memory, |_| bytes);

@@ -19,18 +19,18 @@ pub(crate) struct Host {
 
 impl Host {
     /// # Safety
-    /// The memory must stay valid, and be left alone by others, until the last use of the result.
+    /// The memory must stay valid, and no other code may access it, until the last use of the result.
     pub(crate) const unsafe fn new(address: usize, len: usize) -> Self {
         Self { address, len }
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        // SAFETY: promised to `new`.
+        // SAFETY: guaranteed by the caller of `new`.
         unsafe { slice::from_raw_parts(ptr::with_exposed_provenance(self.address), self.len) }
     }
 
     pub(crate) fn bytes_mut(&mut self) -> &mut [u8] {
-        // SAFETY: promised to `new`; the C interface passes only writable memory as a target.
+        // SAFETY: guaranteed by the caller of `new`; the C interface passes only writable memory as a target.
         unsafe {
             slice::from_raw_parts_mut(ptr::with_exposed_provenance_mut(self.address), self.len)
         }
@@ -45,7 +45,7 @@ pub(crate) enum Origin {
     Pageable,
 }
 
-/// The pinned ranges of the process by their starts, with their ends.
+/// The process's pinned ranges: end address and origin, by start address.
 static PINNED: Mutex<BTreeMap<usize, (usize, Origin)>> = Mutex::new(BTreeMap::new());
 
 fn pinned() -> MutexGuard<'static, BTreeMap<usize, (usize, Origin)>> {
@@ -53,14 +53,14 @@ fn pinned() -> MutexGuard<'static, BTreeMap<usize, (usize, Origin)>> {
 }
 
 impl Host {
-    /// The last pinned range that overlaps it.
+    /// Returns the last pinned range that overlaps this buffer.
     fn overlap(self) -> Option<(Range<usize>, Origin)> {
         let pinned = pinned();
         let (start, (end, origin)) = pinned.range(..self.address + self.len).next_back()?;
         (self.address < *end).then_some((*start..*end, *origin))
     }
 
-    /// Its pages, which the kernel's calls need.
+    /// Returns the start and length with the start aligned to a page, as system calls require.
     fn pages(self) -> (*mut c_void, usize) {
         // SAFETY: it only reads a value of the process.
         let page = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).unwrap_or(4096);
@@ -81,8 +81,8 @@ impl Host {
         Ok(())
     }
 
-    /// Fails for memory that is only partly in a pinned range, and for registered pages that were returned to the kernel, of which a
-    /// GPU would use the old ones.
+    /// Returns where the memory is from. Fails if it is only partly in a pinned range, or has registered pages that were returned
+    /// to the kernel, where a GPU would still use the old pages.
     pub(crate) fn origin(self) -> Result<Origin> {
         let Some((range, origin)) = self.overlap() else {
             return Ok(Origin::Pageable);

@@ -1,4 +1,5 @@
-//! What a process uses of a device, and has done on it. It is a file in the control folder, so tests and other processes see it.
+//! A process's memory use and activity counters for one device. They are kept in a file in the control folder, where tests and
+//! other processes read them.
 
 #![expect(unsafe_code, reason = "maps a file")]
 
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use memmap2::MmapMut;
 
-/// The file has a little-endian `u64` for each.
+/// The counters; the file has a little-endian `u64` for each.
 #[derive(Clone, Copy)]
 pub(crate) enum Count {
     /// The bytes of the context and its allocations; 0 without a context.
@@ -16,7 +17,7 @@ pub(crate) enum Count {
     Kernels,
     Uploaded,
     Downloaded,
-    /// The part of those two that passed through `cuMemHostAlloc`'s memory, and through pageable memory.
+    /// Bytes uploaded or downloaded through memory from `cuMemHostAlloc`. `Pageable` counts those through pageable memory.
     Staged,
     Pageable,
 }
@@ -58,7 +59,7 @@ impl Ledger {
         self.update(count, |sum| sum + u64::try_from(more).unwrap_or(0));
     }
 
-    /// The device memory of all other processes that run.
+    /// Returns the device memory that all other running processes use.
     pub(crate) fn others_memory(&self) -> u64 {
         let memory = |path: &Path| {
             let process = path.file_name()?.to_str()?.strip_prefix(&self.prefix)?;

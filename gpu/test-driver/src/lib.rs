@@ -39,7 +39,7 @@ impl Status {
     const NOT_SUPPORTED: Self = Self(801);
     const UNKNOWN: Self = Self(999);
 
-    /// Explains the error on standard error, since a status code has no room for it.
+    /// Prints the reason to standard error, since a status code cannot carry it.
     fn because(self, reason: &str) -> Self {
         drop(writeln!(std::io::stderr(), "test driver: {reason}"));
         self

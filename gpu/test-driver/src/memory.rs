@@ -14,10 +14,10 @@ use crate::{Result, Status, narrow, require};
 
 /// Bytes are stored XOR this, so that new memory does not read as zeros.
 const MASK: u8 = 0xa5;
-/// Unmapped addresses between allocations, in which an overrun ends.
+/// Unmapped gap between allocations, which catches overruns.
 const GAP: u64 = 2 << 20;
 
-/// Beyond the addresses of a process: touching one from the host crashes.
+/// The first device address. It is outside a process's address space, so an access from the host crashes.
 pub(crate) const FIRST_ADDRESS: u64 = 0x00d0_0000_0000_0000;
 
 /// `CUipcMemHandle`: process, file descriptor, inode and device.
@@ -150,7 +150,7 @@ impl Memory {
     }
 }
 
-/// Also masks.
+/// Copies bytes XOR `MASK`, which both masks and unmasks them.
 fn unmask(from: &[u8], to: &mut [u8]) {
     for (to, from) in to.iter_mut().zip(from) {
         *to = from ^ MASK;

@@ -48,14 +48,14 @@ pub(crate) struct Instruction {
     /// A predicate, and the value that it must have.
     pub(crate) guard: Option<(usize, bool)>,
     pub(crate) operation: Operation,
-    /// In the order of the text, without an address.
+    /// Operand registers in source order, excluding any address.
     pub(crate) operands: [usize; 4],
 }
 
 #[derive(Default)]
 pub(crate) struct Kernel {
     pub(crate) name: String,
-    /// The register and the size of each.
+    /// The register and size of each parameter.
     pub(crate) parameters: Vec<(usize, usize)>,
     pub(crate) registers: Vec<u64>,
     pub(crate) code: Vec<Instruction>,
@@ -126,45 +126,46 @@ impl<'a> Parser<'a> {
         register
     }
 
-    fn operand(&mut self, word: &'a str) -> Option<usize> {
-        if let Some(register) = self.names.get(word) {
+    fn operand(&mut self, token: &'a str) -> Option<usize> {
+        if let Some(register) = self.names.get(token) {
             return Some(*register);
         }
         let is_register = ["%p", "%rs", "%rd", "%r", "%f"].iter().any(|prefix| {
-            word.strip_prefix(prefix)
+            token
+                .strip_prefix(prefix)
                 .is_some_and(|number| number.parse::<u32>().is_ok())
         });
-        let value = match word.strip_prefix("0f") {
+        let value = match token.strip_prefix("0f") {
             _ if is_register => UNDEFINED,
             Some(bits) => u64::from_str_radix(bits, 16).ok()?,
-            None => word.parse::<i64>().ok()? as u64,
+            None => token.parse::<i64>().ok()? as u64,
         };
-        Some(self.define(word, value))
+        Some(self.define(token, value))
     }
 
     fn instruction(&mut self, line: &'a str) -> Option<Instruction> {
-        let words = line.split([' ', '\t', ',', '{', '}']);
-        let mut words = words.filter(|word| !word.is_empty()).peekable();
-        let guard = match words.next_if(|word| word.starts_with('@')) {
-            Some(word) => Some((
-                self.operand(word.trim_start_matches(['@', '!']))?,
-                !word.contains('!'),
+        let tokens = line.split([' ', '\t', ',', '{', '}']);
+        let mut tokens = tokens.filter(|token| !token.is_empty()).peekable();
+        let guard = match tokens.next_if(|token| token.starts_with('@')) {
+            Some(token) => Some((
+                self.operand(token.trim_start_matches(['@', '!']))?,
+                !token.contains('!'),
             )),
             None => None,
         };
-        let name = words.next()?;
+        let name = tokens.next()?;
         let (mut address, mut target) = (None, None);
         let mut operands = [0; 4];
-        let mut places = operands.iter_mut();
-        for word in words {
-            if word.starts_with('$') {
-                target = Some(*self.labels.get(word)?);
-            } else if word.starts_with('[') && !name.starts_with("ld.param.") {
-                let inner = word.trim_matches(['[', ']']);
+        let mut slots = operands.iter_mut();
+        for token in tokens {
+            if token.starts_with('$') {
+                target = Some(*self.labels.get(token)?);
+            } else if token.starts_with('[') && !name.starts_with("ld.param.") {
+                let inner = token.trim_matches(['[', ']']);
                 let (base, offset) = inner.split_once('+').unwrap_or((inner, "0"));
                 address = Some((self.operand(base)?, offset.parse::<i64>().ok()? as u64));
             } else {
-                *places.next()? = self.operand(word.trim_matches(['[', ']']))?;
+                *slots.next()? = self.operand(token.trim_matches(['[', ']']))?;
             }
         }
         let operation = match (name, address) {

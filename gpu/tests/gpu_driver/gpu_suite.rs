@@ -15,7 +15,7 @@ use std::process::Command;
 use std::{env, fs};
 
 use bytes::Bytes;
-use ultrakv_gpu::{Gpu, Place, Unavailable, discover};
+use ultrakv_gpu::{DeviceRanges, Gpu, Unavailable, discover};
 
 const CONTROL: &str = "ULTRAKV_TEST_GPU_CONTROL";
 /// Set in the process that runs a test's body.
@@ -39,7 +39,7 @@ fn is_real() -> bool {
 }
 
 /// Prints past the test harness, which hides the output of tests that pass.
-fn say(line: &str) {
+fn print_line(line: &str) {
     writeln!(std::io::stderr(), "gpu: {line}").unwrap();
 }
 
@@ -62,7 +62,7 @@ fn run(driver: Driver, body: impl AsyncFnOnce()) {
     if !is_real() {
         select(driver, folder.path(), &mut command);
     } else if !matches!(driver, Driver::Either) {
-        return say(&format!("skipped on a real GPU: {name}"));
+        return print_line(&format!("skipped on a real GPU: {name}"));
     }
     command.env(ISOLATED, "1").env(CONTROL, folder.path());
     let output = command.output().unwrap();
@@ -75,7 +75,7 @@ fn run(driver: Driver, body: impl AsyncFnOnce()) {
     stderr
         .lines()
         .filter_map(|line| line.strip_prefix("gpu: "))
-        .for_each(say);
+        .for_each(print_line);
 }
 
 fn select(driver: Driver, folder: &Path, command: &mut Command) {
@@ -131,26 +131,26 @@ fn noise(seed: u64, len: u64) -> Bytes {
 }
 
 /// `len` bytes in pieces of `piece` bytes, which are not neighbours unless they are whole pages.
-async fn scattered(gpu: &Gpu, len: u64, piece: u64) -> Place {
-    let mut place = Place::new();
-    while place.len() < len {
-        let buffer = gpu.allocate(piece.min(len - place.len())).await.unwrap();
-        place.append(buffer.place()).unwrap();
+async fn scattered(gpu: &Gpu, len: u64, piece: u64) -> DeviceRanges {
+    let mut ranges = DeviceRanges::new();
+    while ranges.len() < len {
+        let buffer = gpu.allocate(piece.min(len - ranges.len())).await.unwrap();
+        ranges.append(buffer.place()).unwrap();
     }
-    place
+    ranges
 }
 
-async fn filled(gpu: &Gpu, bytes: &Bytes) -> Place {
+async fn filled(gpu: &Gpu, bytes: &Bytes) -> DeviceRanges {
     let len = bytes.len().try_into().unwrap();
-    let place = gpu.allocate(len).await.unwrap().place();
-    gpu.upload(vec![bytes.clone()], place.clone())
+    let ranges = gpu.allocate(len).await.unwrap().place();
+    gpu.upload(vec![bytes.clone()], ranges.clone())
         .await
         .unwrap();
-    place
+    ranges
 }
 
-async fn assert_holds(gpu: &Gpu, place: &Place, expected: &[u8]) {
-    let found = gpu.download(place.clone()).await.unwrap();
+async fn assert_holds(gpu: &Gpu, ranges: &DeviceRanges, expected: &[u8]) {
+    let found = gpu.download(ranges.clone()).await.unwrap();
     assert_same(&found, expected);
 }
 

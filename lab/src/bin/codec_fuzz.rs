@@ -18,14 +18,14 @@ use rand_chacha::ChaCha8Rng;
 use ultrakv_cache::codec::{Decoder, Encoder, Frame, Isa, RawBlock};
 use ultrakv_cache::{BlockKind, BlockLayout, Codec, Dtype};
 
-/// How often the other instruction sets repeat a case: equal answers cost further runs.
+/// The other instruction sets repeat one case in this many, because the comparison costs extra runs.
 const COMPARE_EVERY: u64 = 8;
 
-/// Failures that are told; the others are counted.
-const FAILURES_TOLD: usize = 100;
+/// Most failures that are listed; the rest are only counted.
+const FAILURES_LISTED_MAX: usize = 100;
 
 struct Fuzz {
-    chance: ChaCha8Rng,
+    rng: ChaCha8Rng,
     encoder: Encoder,
     decoder: Decoder,
     others: Vec<(Encoder, Decoder)>,
@@ -48,13 +48,14 @@ struct Counts {
 
 impl Fuzz {
     fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        let at = self.chance.random_range(0..from.len());
+        let at = self.rng.random_range(0..from.len());
         from.get(at)
             .copied()
             .unwrap_or_else(|| unreachable!("a place of the list"))
     }
 
-    /// A layout, its tokens, and numbers: any bits, few bits, one number again and again, or plausible ones.
+    /// Fills `plain` with a random block (arbitrary bits, few bits, one repeated number, or realistic values), and returns its
+    /// layout and token count.
     fn block(&mut self, large: bool) -> (BlockLayout, u32) {
         let dtype = self.pick(&[Dtype::Bf16, Dtype::F16, Dtype::F32]);
         let kind = self.pick(&[
@@ -70,8 +71,8 @@ impl Fuzz {
             )
         } else {
             (
-                self.chance.random_range(1..12_u16),
-                self.chance.random_range(1..7_u32),
+                self.rng.random_range(1..12_u16),
+                self.rng.random_range(1..7_u32),
             )
         };
         let layout = if kind == BlockKind::Opaque && !large {
@@ -91,7 +92,7 @@ impl Fuzz {
             }
         };
         let bytes = layout.payload_bytes(tokens).map_or_else(
-            || self.chance.random_range(1..200),
+            || self.rng.random_range(1..200),
             |bytes| usize::try_from(bytes).unwrap_or(1),
         );
         self.plain.resize(bytes, 0);
@@ -104,15 +105,15 @@ impl Fuzz {
     }
 
     fn bits(&mut self) {
-        let style = self.chance.random_range(0..4);
+        let style = self.rng.random_range(0..4);
         let mut bytes = std::mem::take(&mut self.plain);
-        self.chance.fill_bytes(&mut bytes);
+        self.rng.fill_bytes(&mut bytes);
         match style {
-            // Any bits at all: NaN, infinities and subnormal numbers come by themselves.
+            // Arbitrary bits, which include NaN, infinities and subnormal numbers.
             0 | 1 => {}
             2 => bytes.iter_mut().for_each(|byte| *byte &= 0x81),
             _ => {
-                let one: [u8; 4] = self.chance.random();
+                let one: [u8; 4] = self.rng.random();
                 for (byte, same) in bytes.iter_mut().zip(one.iter().cycle()) {
                     *byte = *same;
                 }
@@ -122,18 +123,16 @@ impl Fuzz {
     }
 
     fn numbers(&mut self, dtype: Dtype, dims: u16) {
-        let scale = f32::exp2(self.chance.random_range(-12.0..6.0));
+        let scale = f32::exp2(self.rng.random_range(-12.0..6.0));
         let offset: f32 = self.pick(&[0.0, 1.0, 40.0]);
-        let special = self.chance.random_range(0..16) == 0;
+        let special = self.rng.random_range(0..16) == 0;
         let mut bytes = std::mem::take(&mut self.plain);
         let width = usize::try_from(dtype.bytes()).unwrap_or(4);
-        for (at, place) in bytes.chunks_exact_mut(width).enumerate() {
-            let noise: f32 = (0..3)
-                .map(|_| self.chance.random_range(-1.0..1.0_f32))
-                .sum();
+        for (at, slot) in bytes.chunks_exact_mut(width).enumerate() {
+            let noise: f32 = (0..3).map(|_| self.rng.random_range(-1.0..1.0_f32)).sum();
             let shifted = at % usize::from(dims) % 13 == 5;
             let mut number = scale * (noise + if shifted { offset } else { 0.0 });
-            if special && self.chance.random_range(0..64) == 0 {
+            if special && self.rng.random_range(0..64) == 0 {
                 number = self.pick(&[
                     f32::NAN,
                     f32::INFINITY,
@@ -145,16 +144,16 @@ impl Fuzz {
                 ]);
             }
             match dtype {
-                Dtype::Bf16 => place.copy_from_slice(&bf16::from_f32(number).to_le_bytes()),
-                Dtype::F16 => place.copy_from_slice(&f16::from_f32(number).to_le_bytes()),
-                Dtype::F32 => place.copy_from_slice(&number.to_le_bytes()),
+                Dtype::Bf16 => slot.copy_from_slice(&bf16::from_f32(number).to_le_bytes()),
+                Dtype::F16 => slot.copy_from_slice(&f16::from_f32(number).to_le_bytes()),
+                Dtype::F32 => slot.copy_from_slice(&number.to_le_bytes()),
             }
         }
         self.plain = bytes;
     }
 
-    /// Encodes and decodes the block; what is wrong, if anything.
-    fn there_and_back(
+    /// Encodes and decodes the block, and returns any mismatch as an error.
+    fn round_trip(
         &mut self,
         codec: Codec,
         block: (BlockLayout, u32),
@@ -213,7 +212,7 @@ impl Fuzz {
         {
             if a != b {
                 let error = (load(dtype, a) - load(dtype, b)).abs();
-                // Not "above": an error that is not a number must fail too.
+                // Not `error > bound`: a NaN error must fail too.
                 if !matches!(
                     error.partial_cmp(&bound),
                     Some(std::cmp::Ordering::Less | std::cmp::Ordering::Equal)
@@ -225,7 +224,7 @@ impl Fuzz {
         Ok(())
     }
 
-    /// Damages the payload and decodes it: an error or numbers, never a panic.
+    /// Corrupts the payload and decodes it, which must yield an error or values and never panic.
     fn damage(&mut self) {
         let Ok(frame) = Frame::parse(&self.payload) else {
             return;
@@ -234,11 +233,11 @@ impl Fuzz {
         if self.payload.len() <= head {
             return;
         }
-        for _ in 0..self.chance.random_range(1..4) {
-            let at = self.chance.random_range(head..self.payload.len());
-            let byte = self.chance.random();
-            if let Some(place) = self.payload.get_mut(at) {
-                *place = byte;
+        for _ in 0..self.rng.random_range(1..4) {
+            let at = self.rng.random_range(head..self.payload.len());
+            let byte = self.rng.random();
+            if let Some(slot) = self.payload.get_mut(at) {
+                *slot = byte;
             }
         }
         self.counts.damaged += 1;
@@ -248,10 +247,10 @@ impl Fuzz {
         self.counts.damage_refused += u64::from(outcome.is_err());
     }
 
-    /// A small case of an exact rung, or a large one, with plausible numbers, of any.
+    /// Runs one case: a small block with a lossless codec, or a large, realistic one with any codec.
     fn case(&mut self, at: u64, large: bool) {
         let block = self.block(large);
-        let rungs: &[Codec] = if large {
+        let codecs: &[Codec] = if large {
             &[
                 Codec::Exponent,
                 Codec::Planes,
@@ -264,14 +263,14 @@ impl Fuzz {
         } else {
             &[Codec::Exponent, Codec::Planes]
         };
-        let codec = self.pick(rungs);
+        let codec = self.pick(codecs);
         let exact_tokens = if large { self.pick(&[0, 0, 4]) } else { 0 };
-        if let Err(what) =
-            self.there_and_back(codec, block, exact_tokens, at.is_multiple_of(COMPARE_EVERY))
+        if let Err(reason) =
+            self.round_trip(codec, block, exact_tokens, at.is_multiple_of(COMPARE_EVERY))
         {
             self.counts.failed += 1;
-            if self.counts.failures.len() < FAILURES_TOLD {
-                let failure = format!("case {at}, {codec}, {block:?}: {what}");
+            if self.counts.failures.len() < FAILURES_LISTED_MAX {
+                let failure = format!("case {at}, {codec}, {block:?}: {reason}");
                 self.counts.failures.push(failure);
             }
         }
@@ -305,7 +304,7 @@ fn main() -> ExitCode {
     };
     let isa = Isa::detect();
     let mut fuzz = Fuzz {
-        chance: ChaCha8Rng::seed_from_u64(seed),
+        rng: ChaCha8Rng::seed_from_u64(seed),
         encoder: Encoder::new(isa),
         decoder: Decoder::new(isa),
         others: Isa::available()

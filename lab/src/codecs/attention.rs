@@ -6,9 +6,12 @@
 
 use serde::Serialize;
 
+// Earlier names, which released programs use.
+pub use self::AttentionResult as Answer;
+
 /// How many of the heaviest tokens are compared.
 const TOP: usize = 8;
-/// Lanes of a sum, so that it becomes vector code.
+/// Lanes of a sum, so that the compiler vectorises it.
 const LANES: usize = 16;
 
 /// One head's keys and values.
@@ -18,23 +21,23 @@ pub struct Attention<'a> {
     pub keys: &'a [f32],
     /// `[token][dim]`.
     pub values: &'a [f32],
-    /// Elements a token.
+    /// Elements per token.
     pub dims: usize,
 }
 
-/// What a head answers to a query.
-pub struct Answer {
-    /// A logit a token.
+/// The result of one head's attention for one query.
+pub struct AttentionResult {
+    /// One logit per token.
     pub logits: Vec<f32>,
-    /// Their softmax.
+    /// The softmax of the logits.
     pub weights: Vec<f32>,
     /// The weighted sum of the values.
     pub output: Vec<f32>,
 }
 
 impl Attention<'_> {
-    /// The answer to a query that may look at every token.
-    pub fn answer(&self, query: &[f32]) -> Answer {
+    /// Computes the attention of one query over all tokens.
+    pub fn answer(&self, query: &[f32]) -> AttentionResult {
         let scale = 1.0 / (self.dims as f32).sqrt();
         let logits: Vec<f32> = self
             .keys
@@ -51,7 +54,7 @@ impl Attention<'_> {
                 *sum += *weight * value;
             }
         }
-        Answer {
+        AttentionResult {
             logits,
             weights,
             output,
@@ -69,16 +72,16 @@ fn dot(a: &[f32], b: &[f32]) -> f32 {
     lanes.into_iter().sum()
 }
 
-/// How far answers over decoded numbers lie from answers over the original ones.
+/// Distance between attention over decoded keys and values and attention over the originals.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Distance {
     /// `sqrt(Σ‖o' − o‖² / Σ‖o‖²)` over queries: the error of the attention output.
     pub output: f64,
     /// Mean Kullback-Leibler divergence of the weights, in nats.
     pub divergence: f64,
-    /// Root mean square error of a logit, after taking away each query's common shift, which softmax does not see.
+    /// Root mean square error of a logit, after subtracting each query's common shift, which does not affect softmax.
     pub logit_rms: f64,
-    /// The largest such error.
+    /// The largest logit error, measured in the same way.
     pub logit_max: f64,
     /// Share of queries whose heaviest token stays the same.
     pub top_one: f64,
@@ -86,7 +89,7 @@ pub struct Distance {
     pub top_eight: f64,
 }
 
-/// Sums of which a [`Distance`] is made.
+/// Accumulates the sums for a [`Distance`].
 #[derive(Clone, Default)]
 pub struct Comparison {
     queries: f64,
@@ -101,8 +104,8 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Adds one query's two answers.
-    pub fn add(&mut self, exact: &Answer, coded: &Answer) {
+    /// Adds one query's results over the original and the decoded values.
+    pub fn add(&mut self, exact: &AttentionResult, coded: &AttentionResult) {
         self.queries += 1.0;
         for (a, b) in exact.output.iter().zip(&coded.output) {
             self.error += f64::from(b - a).powi(2);
@@ -135,7 +138,7 @@ impl Comparison {
         self.top_eight += kept as f64 / before.len().max(1) as f64;
     }
 
-    /// Adds what another comparison saw.
+    /// Merges another comparison into this one.
     pub fn merge(&mut self, other: &Self) {
         self.queries += other.queries;
         self.error += other.error;
@@ -180,29 +183,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_as_the_formula_says() {
+    fn attention_matches_the_formula() {
         let attention = Attention {
             keys: &[2.0, 0.0, 0.0, 2.0],
             values: &[1.0, 0.0, 0.0, 1.0],
             dims: 2,
         };
-        let answer = attention.answer(&[2.0_f32.sqrt(), 0.0]);
+        let result = attention.answer(&[2.0_f32.sqrt(), 0.0]);
         let share = 2.0_f32.exp() / (2.0_f32.exp() + 1.0);
         assert!(
-            (answer.output[0] - share).abs() < 1e-6
-                && (answer.output[1] - 1.0 + share).abs() < 1e-6
+            (result.output[0] - share).abs() < 1e-6
+                && (result.output[1] - 1.0 + share).abs() < 1e-6
         );
-        assert!((answer.logits[0] - 2.0).abs() < 1e-6);
+        assert!((result.logits[0] - 2.0).abs() < 1e-6);
     }
 
     #[test]
-    fn equal_answers_have_no_distance_and_others_have_the_one_worked_by_hand() {
-        let answer = |output: [f32; 2], logits: [f32; 2], weights: [f32; 2]| Answer {
+    fn distance_is_zero_for_equal_results_and_matches_a_worked_example() {
+        let result = |output: [f32; 2], logits: [f32; 2], weights: [f32; 2]| AttentionResult {
             logits: logits.to_vec(),
             weights: weights.to_vec(),
             output: output.to_vec(),
         };
-        let exact = answer([3.0, 4.0], [1.0, 0.0], [0.75, 0.25]);
+        let exact = result([3.0, 4.0], [1.0, 0.0], [0.75, 0.25]);
         let mut comparison = Comparison::default();
         comparison.add(&exact, &exact);
         let none = comparison.distance();
@@ -211,7 +214,7 @@ mod tests {
             (0.0, 0.0, 0.0, 1.0)
         );
         let mut comparison = Comparison::default();
-        comparison.add(&exact, &answer([3.0, 3.0], [1.0, 2.0], [0.25, 0.75]));
+        comparison.add(&exact, &result([3.0, 3.0], [1.0, 2.0], [0.25, 0.75]));
         let some = comparison.distance();
         assert!((some.output - 0.2).abs() < 1e-9 && (some.logit_rms - 1.0).abs() < 1e-9);
         assert!((some.divergence - 0.5 * 3.0_f64.ln()).abs() < 1e-6);

@@ -10,12 +10,12 @@ use ultrakv_cache::{BlockKind, BlockLayout, Codec, Dtype};
 
 use super::profile::{Sample, SampleShape};
 
-/// Tokens at the start of a sequence that lossy rungs keep as they are.
+/// Tokens at the start of a sequence that lossy codecs keep exact.
 pub const EXACT_TOKENS: u16 = 4;
 
-/// A sequence cut in blocks: of one layer of a sample, or of all layers of a model.
+/// A sequence split into blocks: one layer of a sample, or all layers of a model.
 pub struct Blocks {
-    /// What each holds.
+    /// The layout of every block.
     pub layout: BlockLayout,
     /// Tokens of each block but the last, which may have fewer.
     pub block_tokens: usize,
@@ -85,7 +85,7 @@ impl Blocks {
         }
     }
 
-    /// The first blocks, as many as have this many bytes together, and at least one.
+    /// Returns the leading blocks that fit in `bytes`, and at least one.
     #[must_use]
     pub fn beginning(&self, bytes: usize) -> Self {
         let each = self.plain.first().map_or(1, Vec::len).max(1);
@@ -106,7 +106,7 @@ impl Blocks {
         }
     }
 
-    /// What the blocks hold: the heads of all layers, one after the other, and no queries of a model's own blocks.
+    /// Returns the shape of the contents, counting the heads of all layers. A model's own blocks have no queries.
     pub const fn shape(&self) -> SampleShape {
         self.shape
     }
@@ -126,7 +126,7 @@ impl Blocks {
         self.plain_bytes() as f64 / back.stored_bytes as f64
     }
 
-    /// Stored bits a number.
+    /// Returns the stored bits per number.
     pub fn bits(&self, back: &ReadBack) -> f64 {
         self.layout.dtype.bytes() as f64 * 8.0 / self.ratio(back)
     }
@@ -171,15 +171,15 @@ impl Blocks {
             for (part, numbers) in bytes.chunks_exact(count * dims * width).enumerate() {
                 let head = part / (2 * heads_each) * heads_each + part % heads_each;
                 let first = (head * tokens + at * self.block_tokens) * dims;
-                let place = tensors
+                let target = tensors
                     .get_mut(part / heads_each % 2)
                     .and_then(|tensor| tensor.get_mut(first..first + count * dims));
-                for (place, number) in place
+                for (target, number) in target
                     .unwrap_or_default()
                     .iter_mut()
                     .zip(numbers.chunks_exact(width))
                 {
-                    *place = load(self.layout.dtype, number);
+                    *target = load(self.layout.dtype, number);
                 }
             }
         }
@@ -188,22 +188,22 @@ impl Blocks {
     }
 }
 
-/// Blocks as they come back from a cache.
+/// Blocks after encoding and decoding.
 #[derive(Default)]
 pub struct ReadBack {
     /// The blocks' bytes, decoded.
     pub plain: Vec<Vec<u8>>,
-    /// The rung that each was stored in.
+    /// The codec that each block was stored with.
     pub rungs: Vec<&'static str>,
     /// Bytes of all payloads.
     pub stored_bytes: usize,
 }
 
 impl ReadBack {
-    /// Takes in the next block, by decoding what was stored of it.
+    /// Decodes the next stored block and appends it.
     ///
     /// # Panics
-    /// When a payload of ours does not decode: see [`decode`].
+    /// If the payload does not decode; see [`decode`].
     pub fn take(&mut self, decoder: &mut Decoder, stored: &Stored, plain_bytes: usize) {
         let mut plain = vec![0; plain_bytes];
         decode(decoder, stored, &mut plain);
@@ -215,9 +215,9 @@ impl ReadBack {
 
 /// One block's payload.
 pub struct Stored {
-    /// What became of it.
+    /// The encoder's result.
     pub encoded: Encoded,
-    /// Its bytes.
+    /// The encoded bytes.
     pub payload: Vec<u8>,
 }
 
@@ -237,10 +237,10 @@ pub fn encode(encoder: &mut Encoder, codec: Codec, block: &RawBlock<'_>) -> Stor
     Stored { encoded, payload }
 }
 
-/// Decodes a payload that was just encoded into `plain`.
+/// Decodes a freshly encoded payload into `plain`.
 ///
 /// # Panics
-/// When a payload of ours does not decode: then the ladder is broken, and no figure means anything.
+/// If the payload does not decode: the codec is then broken, and no measurement is valid.
 pub fn decode(decoder: &mut Decoder, stored: &Stored, plain: &mut [u8]) {
     if stored.encoded.codec == Codec::Raw {
         plain.copy_from_slice(&stored.payload);
@@ -260,7 +260,7 @@ pub fn decode(decoder: &mut Decoder, stored: &Stored, plain: &mut [u8]) {
         .expect("a payload of ours");
 }
 
-/// Makes the keys and values of a sample numbers that an element type holds.
+/// Rounds a sample's keys and values to `dtype`.
 pub(super) fn round(dtype: Dtype, sample: &mut Sample) {
     let mut bytes = Vec::new();
     for number in sample.keys.iter_mut().chain(&mut sample.values) {
@@ -287,7 +287,7 @@ fn load(dtype: Dtype, bytes: &[u8]) -> f32 {
     }
 }
 
-/// Why a sample cannot be cut in blocks.
+/// Error for a sample that cannot be split into blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the number of heads, dimensions or tokens exceeds the limit of a block layout, or a block has no tokens"
@@ -327,7 +327,7 @@ mod tests {
             kv_heads: 3,
             head_size: 1,
         };
-        // A number says its layer, tensor, head and token, in the order of a payload.
+        // Each number encodes its layer, tensor, head and token, in payload order.
         let block = |first: u16| -> Vec<u8> {
             let mut bytes = Vec::new();
             for part in 0..12 {
@@ -341,13 +341,13 @@ mod tests {
         };
         let blocks = Blocks::sealed(layout, 2, vec![block(0), block(2)]);
         let (keys, values) = blocks.arrays(blocks.plain());
-        let told = |tensor: u16| -> Vec<f32> {
+        let expected = |tensor: u16| -> Vec<f32> {
             let numbers = (0..6).flat_map(|head| (0..4).map(move |token| (head, token)));
             numbers
                 .map(|(head, token)| f32::from(100 * head + 10 * tensor + token))
                 .collect()
         };
-        assert_eq!((keys, values), (told(0), told(1)));
+        assert_eq!((keys, values), (expected(0), expected(1)));
         assert_eq!((blocks.shape().heads, blocks.shape().tokens), (6, 4));
     }
 }

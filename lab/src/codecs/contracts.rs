@@ -7,45 +7,48 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use ultrakv_cache::codec::{Chooser, Contract, Decoder};
 
-use super::attention::Answer;
+use super::attention::AttentionResult;
 use super::blocks::{Blocks, ReadBack, Stored};
 use super::profile::Sample;
 use super::quality::{compare, pooled};
 
-/// One contract on one sample.
+// Earlier names, which released programs use.
+pub use self::ContractResult as Held;
+
+/// The result of one contract on one sample.
 #[derive(Clone, Debug, Serialize)]
-pub struct Held {
-    /// Error of the attention output that was accepted.
+pub struct ContractResult {
+    /// The contract's limit on the error of the attention output.
     pub accepted: f32,
-    /// Blocks a rung.
+    /// Number of blocks per codec.
     pub rungs: BTreeMap<&'static str, usize>,
     /// Original bytes over stored bytes.
     pub ratio: f64,
-    /// The error that the probes saw: root mean square over blocks.
+    /// The error measured by the probes: root mean square over blocks.
     pub probed: f64,
-    /// The error that was promised: the worst block's.
+    /// The promised error of the worst block.
     pub promised: f64,
-    /// The error that held-out queries saw over the whole sequence: the worst layer's.
+    /// The error of the worst layer, measured with held-out queries over the whole sequence.
     pub held_out: f64,
     /// The worst block's bound.
     pub bound: f64,
-    /// Whether the held-out error is within what was accepted.
+    /// Whether the held-out error is within the contract's limit.
     pub kept: bool,
 }
 
-/// Chooses every block under `contract`, measures with the sample's own queries, and gives the blocks as they came back.
+/// Chooses each block's codec under `contract` and measures the error with the sample's own queries. Also returns the decoded blocks.
 ///
 /// # Panics
 /// Never on blocks that [`Blocks::cut`] made.
 pub fn measure(
     sample: &Sample,
     blocks: &Blocks,
-    exact: &[Vec<Answer>],
+    exact: &[Vec<AttentionResult>],
     contract: &Contract,
     seed: u64,
-) -> (Held, ReadBack) {
+) -> (ContractResult, ReadBack) {
     let (mut chooser, mut decoder) = (Chooser::default(), Decoder::default());
-    let mut held = Held {
+    let mut result = ContractResult {
         accepted: contract.output_error_max,
         rungs: BTreeMap::new(),
         ratio: 0.0,
@@ -64,11 +67,11 @@ pub fn measure(
             reason = "the lab's blocks have the bytes that their layout asks for"
         )]
         let (encoded, evidence) = choice.expect("a whole block");
-        *held.rungs.entry(encoded.codec.name()).or_default() += 1;
+        *result.rungs.entry(encoded.codec.name()).or_default() += 1;
         squares += f64::from(evidence.probed).powi(2);
         count += 1.0;
-        held.promised = held.promised.max(f64::from(evidence.promised));
-        held.bound = held.bound.max(f64::from(evidence.bound));
+        result.promised = result.promised.max(f64::from(evidence.promised));
+        result.bound = result.bound.max(f64::from(evidence.bound));
         back.take(
             &mut decoder,
             &Stored { encoded, payload },
@@ -76,12 +79,12 @@ pub fn measure(
         );
     }
     let (keys, values) = blocks.arrays(&back.plain);
-    held.ratio = blocks.ratio(&back);
-    held.probed = f64::sqrt(squares / count);
-    held.held_out = compare(sample, exact, &keys, &values)
+    result.ratio = blocks.ratio(&back);
+    result.probed = f64::sqrt(squares / count);
+    result.held_out = compare(sample, exact, &keys, &values)
         .chunks(usize::from(blocks.layout.kv_heads).max(1))
         .map(|layer| pooled(layer).distance().output)
         .fold(0.0, f64::max);
-    held.kept = held.held_out <= f64::from(held.accepted);
-    (held, back)
+    result.kept = result.held_out <= f64::from(result.accepted);
+    (result, back)
 }

@@ -15,7 +15,7 @@ use super::profile::{Sample, SampleShape};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct RawShape {
     heads: usize,
     tokens: usize,
     dims: usize,
@@ -25,35 +25,35 @@ struct Written {
 /// Reads a sample from a folder.
 ///
 /// # Errors
-/// [`DumpError`] naming the file that cannot be read or has another length than `shape.json` says.
+/// [`DumpError`] naming the file that cannot be read or does not have the length that `shape.json` specifies.
 pub fn read(folder: &Path) -> Result<Sample, DumpError> {
     let path = folder.join("shape.json");
     let text = fs::read_to_string(&path).map_err(|source| DumpError::Read {
         path: path.clone(),
         source,
     })?;
-    let written: Written = serde_json::from_str(&text).map_err(|source| DumpError::Shape {
+    let raw: RawShape = serde_json::from_str(&text).map_err(|source| DumpError::Shape {
         path: path.clone(),
         source,
     })?;
-    let Written {
+    let RawShape {
         heads,
         tokens,
         dims,
         queries,
-    } = written;
+    } = raw;
     let shape = SampleShape {
         heads,
         tokens,
         dims,
         queries,
     };
-    let (own, asked) = shape.numbers().ok_or(DumpError::Size { path })?;
+    let (key_count, query_count) = shape.numbers().ok_or(DumpError::Size { path })?;
     Ok(Sample {
         shape,
-        keys: numbers(&folder.join("keys.bin"), own)?,
-        values: numbers(&folder.join("values.bin"), own)?,
-        queries: numbers(&folder.join("queries.bin"), asked)?,
+        keys: numbers(&folder.join("keys.bin"), key_count)?,
+        values: numbers(&folder.join("values.bin"), key_count)?,
+        queries: numbers(&folder.join("queries.bin"), query_count)?,
     })
 }
 
@@ -76,7 +76,7 @@ fn numbers(path: &Path, count: usize) -> Result<Vec<f32>, DumpError> {
         .collect())
 }
 
-/// Why a folder is no sample.
+/// Why a folder could not be read as a sample.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum DumpError {
@@ -85,37 +85,37 @@ pub enum DumpError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// `shape.json` is not what it should be.
+    /// `shape.json` is invalid.
     #[error("{} does not specify heads, tokens, dims and queries", path.display())]
     Shape {
         /// The file.
         path: PathBuf,
-        /// Where it goes wrong.
+        /// The parser's error.
         source: serde_json::Error,
     },
-    /// Nothing, or more than fits.
+    /// The shape has no values, or too many.
     #[error("{} specifies zero values, or more than {} per file", path.display(), SampleShape::NUMBERS_MAX)]
     Size {
         /// The file.
         path: PathBuf,
     },
-    /// A file is shorter or longer.
+    /// A file's length does not match the shape.
     #[error("{} has {bytes} bytes, but its shape requires {wanted}", path.display())]
     Length {
         /// The file.
         path: PathBuf,
         /// Bytes found.
         bytes: usize,
-        /// Bytes asked for.
+        /// Bytes that the shape requires.
         wanted: usize,
     },
 }
 
 impl DumpError {
-    /// A stable code for logs and answers.
+    /// Returns a stable, machine-readable code.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Read { .. } => "dump_read",
@@ -125,7 +125,7 @@ impl DumpError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
         "specify a directory with shape.json, keys.bin, values.bin and queries.bin; docs/codecs.md describes their layout"
     }
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_was_written_and_names_what_is_wrong() {
+    fn dump_round_trips_and_errors_name_the_file() {
         let folder = std::env::temp_dir().join(format!("ultrakv-dump-{}", std::process::id()));
         fs::create_dir_all(&folder).expect("a folder");
         let write = |name: &str, bytes: &[u8]| fs::write(folder.join(name), bytes).expect("a file");

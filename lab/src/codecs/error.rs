@@ -11,48 +11,48 @@ use super::picture::PictureError;
 use super::reading::ReadError;
 use super::text::TextError;
 
-/// Why nothing was measured.
+/// Why the codec lab failed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum CodecsError {
-    /// Counts that make no sample.
+    /// The sample's dimensions are invalid.
     #[error(
         "heads, tokens, queries and block tokens must be nonzero and within limits, and dimensions a multiple of 4"
     )]
     Shape,
-    /// More than a block's layout holds.
+    /// The sample exceeds the limits of a block layout.
     #[error(transparent)]
     Blocks(#[from] BlocksError),
-    /// No sample in a folder.
+    /// A dump folder could not be read.
     #[error(transparent)]
     Dump(#[from] DumpError),
-    /// No text to read.
+    /// The text could not be read.
     #[error(transparent)]
     Text(#[from] TextError),
-    /// No model in a folder.
+    /// The model could not be loaded.
     #[error(transparent)]
     Model(#[from] LoadError),
-    /// The model did not read the text.
+    /// The model failed to process the text.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// No picture.
+    /// The chart could not be drawn.
     #[error(transparent)]
     Picture(#[from] PictureError),
-    /// No JSON.
+    /// The report could not be serialized.
     #[error(transparent)]
     Json(#[from] serde_json::Error),
-    /// The picture cannot be written.
+    /// The chart could not be written.
     #[error("cannot write {}", path.display())]
     Write {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: std::io::Error,
     },
 }
 
 impl CodecsError {
-    /// A stable code for logs and answers.
+    /// Returns a stable, machine-readable code.
     pub fn code(&self) -> &'static str {
         match self {
             Self::Shape | Self::Blocks(_) => "codecs_shape",
@@ -66,7 +66,7 @@ impl CodecsError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Shape | Self::Blocks(_) => {

@@ -6,21 +6,21 @@
 
 use serde::Serialize;
 
-/// How a text is predicted over decoded keys and values, against the original ones, over all its tokens.
+/// Prediction quality over decoded keys and values, relative to the originals, across all tokens of a text.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Likelihood {
-    /// What the tokens that did come cost more, in nats a token: the change of the negative log-likelihood. Negative where chance made a
-    /// prediction better.
+    /// Change in the negative log-likelihood of the actual tokens, in nats per token. Negative if the noise happened to improve the
+    /// prediction.
     pub nll_delta: f64,
-    /// Its standard error over the tokens: a change that is not larger than two of these says nothing.
+    /// Standard error of `nll_delta` over the tokens. A change within two standard errors is not significant.
     pub nll_delta_error: f64,
-    /// Share of tokens after which another token is the likeliest to come.
+    /// Fraction of positions at which the most likely next token changed.
     pub flips: f64,
     /// Mean Kullback-Leibler divergence of the distribution of the next token, in nats.
     pub divergence: f64,
 }
 
-/// Sums of which a [`Likelihood`] is made.
+/// Accumulates the sums for a [`Likelihood`].
 #[derive(Clone, Debug, Default)]
 pub struct Comparison {
     tokens: f64,
@@ -32,7 +32,7 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Adds the logits after one token, over original and over decoded keys and values, and the token that did come.
+    /// Adds one position: its logits over the original and the decoded keys and values, and the actual next token.
     pub fn add(&mut self, exact: &[f32], coded: &[f32], next: usize) {
         let (exact_top, coded_top) = (likeliest(exact), likeliest(coded));
         let (mut total, mut coded_total, mut moved) = (0.0_f64, 0.0_f64, 0.0_f64);
@@ -57,16 +57,16 @@ impl Comparison {
         self.delta += delta;
         self.delta_square += delta * delta;
         self.flips += f64::from(u8::from(exact_top.token != coded_top.token));
-        // Σ p (ln p − ln q), of which rounding must not leave less than nothing.
+        // Σ p (ln p − ln q), clamped because rounding can make it negative.
         self.divergence += (moved / total - total.ln() + coded_total.ln()).max(0.0);
     }
 
-    /// The mean negative log-likelihood over the original keys and values, in nats a token.
+    /// The mean negative log-likelihood over the original keys and values, in nats per token.
     pub fn nll(&self) -> f64 {
         self.nll / self.tokens
     }
 
-    /// The figures so far.
+    /// Returns the results so far.
     pub fn likelihood(&self) -> Likelihood {
         let mean = self.delta / self.tokens;
         let spread = self.delta_square / self.tokens - mean * mean;
@@ -84,7 +84,7 @@ struct Top {
     logit: f64,
 }
 
-/// The likeliest token, the first of equal ones.
+/// Returns the most likely token; the first wins a tie.
 fn likeliest(logits: &[f32]) -> Top {
     let mut top = Top {
         token: 0,
@@ -102,7 +102,7 @@ fn likeliest(logits: &[f32]) -> Top {
 mod tests {
     use super::*;
 
-    /// Logits of these probabilities, shifted: a softmax does not see the shift.
+    /// Returns the logits of these probabilities with a shift, which does not affect softmax.
     fn logits(probabilities: &[f32]) -> Vec<f32> {
         probabilities.iter().map(|p| p.ln() + 3.0).collect()
     }
@@ -114,24 +114,30 @@ mod tests {
         for next in 0..3 {
             comparison.add(&same, &same, next);
         }
-        let told = comparison.likelihood();
-        assert_eq!((told.nll_delta, told.nll_delta_error), (0.0, 0.0));
-        assert_eq!((told.flips, told.divergence), (0.0, 0.0));
+        let likelihood = comparison.likelihood();
+        assert_eq!(
+            (likelihood.nll_delta, likelihood.nll_delta_error),
+            (0.0, 0.0)
+        );
+        assert_eq!((likelihood.flips, likelihood.divergence), (0.0, 0.0));
     }
 
     #[test]
-    fn others_change_what_was_worked_by_hand() {
+    fn different_logits_match_a_worked_example() {
         let (exact, coded) = (logits(&[0.5, 0.25, 0.25]), logits(&[0.25, 0.5, 0.25]));
         let mut comparison = Comparison::default();
         comparison.add(&exact, &coded, 0);
         comparison.add(&exact, &coded, 2);
-        let (told, ln_two) = (comparison.likelihood(), 2.0_f64.ln());
+        let (likelihood, ln_two) = (comparison.likelihood(), 2.0_f64.ln());
         let near = |a: f64, b: f64| (a - b).abs() < 1e-6;
         assert!(near(comparison.nll(), 1.5 * ln_two), "{comparison:?}");
         // The first token costs ln 2 more, the second as much as before.
-        assert!(near(told.nll_delta, 0.5 * ln_two), "{told:?}");
-        assert!(near(told.nll_delta_error, 0.5 * ln_two), "{told:?}");
-        assert!(near(told.divergence, 0.25 * ln_two), "{told:?}");
-        assert_eq!(told.flips, 1.0);
+        assert!(near(likelihood.nll_delta, 0.5 * ln_two), "{likelihood:?}");
+        assert!(
+            near(likelihood.nll_delta_error, 0.5 * ln_two),
+            "{likelihood:?}"
+        );
+        assert!(near(likelihood.divergence, 0.25 * ln_two), "{likelihood:?}");
+        assert_eq!(likelihood.flips, 1.0);
     }
 }

@@ -6,9 +6,9 @@ use plotters::prelude::*;
 
 use super::report::{Report, StoredAs, TextReport};
 
-/// One chart.
+/// Size of one chart, in pixels.
 const SIZE: (u32, u32) = (900, 560);
-/// Stored bits a number that charts show: lossy rungs of 16-bit numbers.
+/// Range of the x axis, in stored bits per number. It covers the lossy codecs for 16-bit numbers.
 const BITS: std::ops::Range<f64> = 2.0..9.5;
 const COLORS: [RGBColor; 4] = [
     RGBColor(31, 119, 180),
@@ -16,17 +16,17 @@ const COLORS: [RGBColor; 4] = [
     RGBColor(44, 130, 60),
     RGBColor(120, 80, 160),
 ];
-/// The least error that the picture shows.
+/// The smallest error that the chart shows.
 const ERROR_MIN: f64 = 0.001;
-/// The fewest nats a token that the picture shows; less is chance.
+/// The smallest loss increase that the chart shows, in nats per token; less is noise.
 const NATS_MIN: f64 = 0.000_1;
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
-/// The picture as SVG.
+/// Draws the chart as SVG.
 ///
 /// # Errors
-/// What the drawing library says.
+/// If the drawing library fails.
 pub fn draw(report: &Report) -> Result<String, PictureError> {
     let (width, height) = SIZE;
     let text = report.samples.iter().find_map(|sample| {
@@ -109,16 +109,16 @@ fn draw_errors(report: &Report, area: &Area<'_>) -> Result<(), PictureError> {
     Ok(())
 }
 
-/// Nats a token that the rest of a text costs more: a line through the rungs, and a ring for each contract.
+/// Draws the loss increase on the rest of a text, in nats per token: a line through the codecs, and a ring for each contract.
 fn draw_text(name: &str, text: &TextReport, area: &Area<'_>) -> Result<(), PictureError> {
-    // Exact rungs cost nothing, which a logarithm does not show.
+    // Lossless codecs have no loss increase, which a logarithmic axis cannot show.
     let lossy = || {
         text.rows
             .iter()
             .filter(|row| row.likelihood.divergence > 0.0)
             .map(|row| {
-                let place = (row.bits, row.likelihood.nll_delta.max(NATS_MIN));
-                (row.stored_as, place)
+                let point = (row.bits, row.likelihood.nll_delta.max(NATS_MIN));
+                (row.stored_as, point)
             })
     };
     let most = lossy().map(|(_, (_, nats))| nats).fold(0.1, f64::max) * 2.0;
@@ -140,21 +140,21 @@ fn draw_text(name: &str, text: &TextReport, area: &Area<'_>) -> Result<(), Pictu
         .map_err(failed)?;
     let [color, ring, ..] = COLORS;
     let mut line = Vec::new();
-    for (stored_as, place) in lossy() {
+    for (stored_as, point) in lossy() {
         let (label, style) = match stored_as {
-            StoredAs::Rung(rung) => {
-                line.push(place);
-                (rung.to_owned(), color.filled())
+            StoredAs::Rung(codec) => {
+                line.push(point);
+                (codec.to_owned(), color.filled())
             }
             StoredAs::Accepting(error) => (
                 format!("at most {:.1} %", error * 100.0),
                 ring.stroke_width(2),
             ),
         };
-        let (bits, nats) = place;
+        let (bits, nats) = point;
         let text = Text::new(label, (bits + 0.08, nats * 1.12), ("sans-serif", 14));
         chart
-            .draw_series([Circle::new(place, 5, style)])
+            .draw_series([Circle::new(point, 5, style)])
             .map_err(failed)?;
         chart.draw_series([text]).map_err(failed)?;
     }
@@ -165,7 +165,7 @@ fn draw_text(name: &str, text: &TextReport, area: &Area<'_>) -> Result<(), Pictu
     Ok(())
 }
 
-/// The drawing library refused.
+/// An error of the drawing library.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot draw the chart: {0}")]
 pub struct PictureError(String);

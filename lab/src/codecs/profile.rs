@@ -17,19 +17,19 @@ use half::bf16;
 use serde::Serialize;
 
 use super::attention::Attention;
-use super::chance::Chance;
+use super::rng::SampleRng;
 
 /// Rank of the part that all channels share.
 const RANK: usize = 32;
 /// Base of the rotary angles.
 const ROTARY_BASE: f32 = 500_000.0;
-/// First tokens of a sequence that attention leans on.
+/// Number of attention sinks: the first tokens of a sequence, which attract attention.
 const SINKS: usize = 4;
-/// Their values' norm.
+/// Norm of the sinks' values.
 const SINK_NORM: f32 = 0.05;
-/// Noise of a query beside what it aims at, in deviations.
+/// Noise that is added to a query's target, in standard deviations.
 const AIM_NOISE: f32 = 2.0;
-/// What the mean weight of the heaviest token is to be.
+/// Target mean weight of the heaviest token.
 const TOP_WEIGHT: f32 = 0.35;
 
 /// Which outliers keys have.
@@ -48,7 +48,7 @@ impl Profile {
     /// All three.
     pub const ALL: [Self; 3] = [Self::Noout, Self::Llama, Self::Qwen];
 
-    /// What it is called.
+    /// Returns the profile's name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Noout => "noout",
@@ -66,24 +66,24 @@ impl Profile {
     }
 }
 
-/// How much to make.
+/// The dimensions of a sample.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct SampleShape {
     /// K/V heads, of all layers together.
     pub heads: usize,
     /// Tokens of the sequence.
     pub tokens: usize,
-    /// Elements of a head for a token; even.
+    /// Elements per head and token; even.
     pub dims: usize,
-    /// Queries a head.
+    /// Queries per head.
     pub queries: usize,
 }
 
 impl SampleShape {
-    /// Numbers that keys, values or queries may be: 4 GiB.
+    /// Most numbers in the keys, the values or the queries: 4 GiB.
     pub const NUMBERS_MAX: usize = 1 << 30;
 
-    /// How many numbers its keys are, as its values, and how many its queries; nothing where that is none or too many.
+    /// Returns the element counts of the keys (equal to that of the values) and of the queries; `None` if either is zero or too large.
     #[must_use]
     pub fn numbers(self) -> Option<(usize, usize)> {
         let count = |rows: usize| {
@@ -94,10 +94,10 @@ impl SampleShape {
     }
 }
 
-/// Keys, values and queries: of one layer, or of a model, whose layers' heads follow one another. Those made from a seed are numbers
-/// that bf16 holds.
+/// Keys, values and queries of one layer, or of a model with the heads of its layers in sequence. Generated keys and values are
+/// representable in bf16.
 pub struct Sample {
-    /// What there is.
+    /// The dimensions.
     pub shape: SampleShape,
     /// `[head][token][dim]`.
     pub keys: Vec<f32>,
@@ -118,13 +118,13 @@ impl Sample {
         };
         for head in 0..shape.heads {
             let seed = seed ^ (head as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-            let mut chance = Chance::new(seed);
-            let content = content(&mut chance, shape, 0.7);
-            let keys = keys(profile, &mut chance, shape, &content);
-            let values = values(&mut chance, shape);
+            let mut rng = SampleRng::new(seed);
+            let content = content(&mut rng, shape, 0.7);
+            let keys = keys(profile, &mut rng, shape, &content);
+            let values = values(&mut rng, shape);
             sample
                 .queries
-                .extend(queries(&mut chance, shape, &content, &keys, &values));
+                .extend(queries(&mut rng, shape, &content, &keys, &values));
             sample.keys.extend(keys);
             sample.values.extend(values);
         }
@@ -150,26 +150,26 @@ impl Sample {
     }
 }
 
-/// What tokens say, before rotary positions: a low-rank part that follows its past with this correlation, and noise.
-fn content(chance: &mut Chance, shape: SampleShape, correlation: f32) -> Vec<f32> {
+/// Generates token content before RoPE: a low-rank part with this correlation between consecutive tokens, plus noise.
+fn content(rng: &mut SampleRng, shape: SampleShape, correlation: f32) -> Vec<f32> {
     let spectrum: Vec<f32> = (1..=RANK).map(|rank| (rank as f32).powf(-0.6)).collect();
     let power: f32 = spectrum.iter().map(|weight| weight * weight).sum();
-    let mixing = chance.bells(RANK * shape.dims);
-    let mut latent = chance.bells(RANK);
+    let mixing = rng.normals(RANK * shape.dims);
+    let mut latent = rng.normals(RANK);
     let fresh = (1.0 - correlation * correlation).sqrt();
     let mut content = Vec::with_capacity(shape.tokens * shape.dims);
     for _ in 0..shape.tokens {
-        for place in &mut latent {
-            *place = correlation * *place + fresh * chance.bell();
+        for value in &mut latent {
+            *value = correlation * *value + fresh * rng.normal();
         }
-        let mut row: Vec<f32> = (0..shape.dims).map(|_| 0.6 * chance.bell()).collect();
+        let mut row: Vec<f32> = (0..shape.dims).map(|_| 0.6 * rng.normal()).collect();
         for ((latent, weight), mixing) in latent
             .iter()
             .zip(&spectrum)
             .zip(mixing.chunks_exact(shape.dims))
         {
-            for (place, mix) in row.iter_mut().zip(mixing) {
-                *place += latent * weight * mix / power.sqrt();
+            for (value, mix) in row.iter_mut().zip(mixing) {
+                *value += latent * weight * mix / power.sqrt();
             }
         }
         content.extend(row);
@@ -177,7 +177,7 @@ fn content(chance: &mut Chance, shape: SampleShape, correlation: f32) -> Vec<f32
     content
 }
 
-/// Turns each pair `(i, i + dims / 2)` by its angle at this position.
+/// Rotates each pair `(i, i + dims / 2)` by its angle at this position.
 fn rotate(row: &mut [f32], position: usize) {
     let half = row.len() / 2;
     let (left, right) = row.split_at_mut(half);
@@ -188,20 +188,20 @@ fn rotate(row: &mut [f32], position: usize) {
     }
 }
 
-fn keys(profile: Profile, chance: &mut Chance, shape: SampleShape, content: &[f32]) -> Vec<f32> {
+fn keys(profile: Profile, rng: &mut SampleRng, shape: SampleShape, content: &[f32]) -> Vec<f32> {
     let dims = shape.dims;
-    let scales: Vec<f32> = (0..dims).map(|_| chance.log_normal(0.4)).collect();
+    let scales: Vec<f32> = (0..dims).map(|_| rng.log_normal(0.4)).collect();
     let mut means: Vec<f32> = scales
         .iter()
-        .map(|scale| scale * chance.bell() * 0.5)
+        .map(|scale| scale * rng.normal() * 0.5)
         .collect();
     let (outliers, deviations) = profile.outliers();
     for _ in 0..outliers {
-        // The slow half of the rotary pairs, in which a mean stays a mean.
-        let pair = dims / 4 + chance.below(dims / 4);
-        let channel = pair + if chance.sign() > 0.0 { dims / 2 } else { 0 };
+        // Use the slowly rotating half of the pairs, where a mean survives RoPE.
+        let pair = dims / 4 + rng.below(dims / 4);
+        let channel = pair + if rng.sign() > 0.0 { dims / 2 } else { 0 };
         if let Some(mean) = means.get_mut(channel) {
-            *mean = chance.sign() * deviations * chance.log_normal(0.1);
+            *mean = rng.sign() * deviations * rng.log_normal(0.1);
         }
     }
     let mut keys = Vec::with_capacity(content.len());
@@ -218,13 +218,13 @@ fn keys(profile: Profile, chance: &mut Chance, shape: SampleShape, content: &[f3
     keys
 }
 
-fn values(chance: &mut Chance, shape: SampleShape) -> Vec<f32> {
-    let mut values = content(chance, shape, 0.5);
+fn values(rng: &mut SampleRng, shape: SampleShape) -> Vec<f32> {
+    let mut values = content(rng, shape, 0.5);
     for (token, row) in values.chunks_exact_mut(shape.dims).enumerate() {
         let norm = if token < SINKS {
             SINK_NORM
         } else {
-            chance.log_normal(0.15)
+            rng.log_normal(0.15)
         };
         for value in row {
             *value = rounded(*value * norm);
@@ -235,7 +235,7 @@ fn values(chance: &mut Chance, shape: SampleShape) -> Vec<f32> {
 
 /// Queries that each aim at one random token, sharp enough that the heaviest token has [`TOP_WEIGHT`] on average.
 fn queries(
-    chance: &mut Chance,
+    rng: &mut SampleRng,
     shape: SampleShape,
     content: &[f32],
     keys: &[f32],
@@ -244,11 +244,14 @@ fn queries(
     let dims = shape.dims;
     let mut aims = Vec::with_capacity(shape.queries * dims);
     for _ in 0..shape.queries {
-        let token = chance.below(shape.tokens);
-        let said = content
+        let token = rng.below(shape.tokens);
+        let target = content
             .get(token * dims..(token + 1) * dims)
             .unwrap_or_default();
-        let mut aim: Vec<f32> = said.iter().map(|x| x + AIM_NOISE * chance.bell()).collect();
+        let mut aim: Vec<f32> = target
+            .iter()
+            .map(|x| x + AIM_NOISE * rng.normal())
+            .collect();
         rotate(&mut aim, token);
         aims.extend(aim);
     }
@@ -329,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn outlier_channels_are_where_their_profile_says() {
+    fn outlier_channels_match_their_profile() {
         let largest = |profile| {
             let keys = Sample::generate(profile, SHAPE, 7).keys;
             keys.into_iter()

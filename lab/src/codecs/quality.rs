@@ -8,28 +8,31 @@ use serde::Serialize;
 use ultrakv_cache::Codec;
 use ultrakv_cache::codec::{Decoder, Encoder};
 
-use super::attention::{Answer, Comparison, Distance};
+use super::attention::{AttentionResult, Comparison, Distance};
 use super::blocks::{Blocks, ReadBack, encode};
 use super::profile::Sample;
 
-/// One rung on one sample.
+// Earlier names, which released programs use.
+pub use self::exact_results as answers;
+
+/// The result of one codec on one sample.
 #[derive(Clone, Debug, Serialize)]
 pub struct Quality {
-    /// The rung that was asked for.
+    /// The requested codec.
     pub codec: &'static str,
     /// Original bytes over stored bytes.
     pub ratio: f64,
-    /// Stored bits a number.
+    /// Stored bits per number.
     pub bits: f64,
-    /// Whether every bit came back.
+    /// Whether the round trip was bit-exact.
     pub exact: bool,
-    /// Tiles that a lossy rung kept exactly.
+    /// Tiles that a lossy codec kept exact.
     pub kept_tiles: usize,
-    /// Bound of the error of any element that the encoder stated.
+    /// The encoder's stated bound on the error of any element.
     pub error_bound: f32,
     /// The largest error of any element.
     pub error_max: f32,
-    /// Over all heads.
+    /// Attention distance over all heads.
     pub all: Distance,
     /// Error of the attention output by head: median, 95th percentile, largest.
     pub heads: [f64; 3],
@@ -39,8 +42,8 @@ pub struct Quality {
     pub values_only: f64,
 }
 
-/// What the sample's own numbers answer, head by head.
-pub fn answers(sample: &Sample) -> Vec<Vec<Answer>> {
+/// Computes the attention results over the sample's original keys and values, by head.
+pub fn exact_results(sample: &Sample) -> Vec<Vec<AttentionResult>> {
     (0..sample.shape.heads)
         .map(|head| {
             let attention = sample.head(head, &sample.keys, &sample.values);
@@ -52,11 +55,11 @@ pub fn answers(sample: &Sample) -> Vec<Vec<Answer>> {
         .collect()
 }
 
-/// Measures a rung, and gives the blocks as they came back from it.
+/// Measures a codec, and also returns the decoded blocks.
 pub fn measure(
     sample: &Sample,
     blocks: &Blocks,
-    exact: &[Vec<Answer>],
+    exact: &[Vec<AttentionResult>],
     codec: Codec,
 ) -> (Quality, ReadBack) {
     let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
@@ -104,10 +107,10 @@ pub fn measure(
     (quality, back)
 }
 
-/// A comparison a head, of these numbers' answers with the exact ones.
+/// Compares attention over these keys and values with the exact results, by head.
 pub fn compare(
     sample: &Sample,
-    exact: &[Vec<Answer>],
+    exact: &[Vec<AttentionResult>],
     keys: &[f32],
     values: &[f32],
 ) -> Vec<Comparison> {
@@ -125,7 +128,7 @@ pub fn compare(
         .collect()
 }
 
-/// All heads as one.
+/// Merges the comparisons of all heads.
 pub fn pooled(heads: &[Comparison]) -> Comparison {
     let mut all = Comparison::default();
     heads.iter().for_each(|head| all.merge(head));

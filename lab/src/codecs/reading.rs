@@ -15,36 +15,39 @@ use super::blocks::Blocks;
 use super::likelihood::Comparison;
 use super::profile::{Sample, SampleShape};
 
-/// Numbers of exact answers to keep for the comparison of attention: 256 MiB. All heads of a model are many.
-const ANSWERS_MAX: usize = 1 << 26;
-/// Tokens whose logits are held at a time: each has as many as the vocabulary has tokens.
+// Earlier names, which released programs use.
+pub use self::ReadSummary as ReadFacts;
+
+/// Most numbers (256 MiB) of exact attention results to keep for comparison, because a model has many heads.
+const RESULT_NUMBERS_MAX: usize = 1 << 26;
+/// Tokens whose logits are held at a time; each has one logit per vocabulary entry.
 const LOGITS_TOKENS: usize = 64;
 
-/// How much is read.
+/// Limits on the tokens to read and the queries to keep.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits {
     /// Most tokens of the text; the model's context is another limit.
     pub tokens: usize,
-    /// Queries a K/V head to keep, at least one a query head.
+    /// Queries to keep per K/V head; at least one per query head is kept.
     pub queries: usize,
 }
 
-/// Which model read how much.
+/// The model and the token counts of one run over a text.
 #[derive(Clone, Debug, Serialize)]
-pub struct ReadFacts {
-    /// The model's folder, or what it calls itself.
+pub struct ReadSummary {
+    /// The model's folder or name.
     pub model: String,
-    /// Family of its decoder.
+    /// The decoder's architecture.
     pub architecture: &'static str,
-    /// Count of its weights.
+    /// Number of parameters.
     pub parameters: u64,
     /// Tokens of the whole text.
     pub text_tokens: usize,
     /// Tokens that were read, from the text's start.
     pub read_tokens: usize,
-    /// Those of them whose keys and values are stored and come back.
+    /// Tokens read whose keys and values are encoded and decoded.
     pub stored_tokens: usize,
-    /// Those behind, whose successors are to be predicted.
+    /// Tokens after the stored ones whose successors are predicted.
     pub scored_tokens: usize,
 }
 
@@ -52,21 +55,21 @@ pub struct ReadFacts {
 pub struct Reading {
     engine: Engine,
     tokens: Vec<u32>,
-    /// What the last layer made of each token behind the stored ones: `[token][hidden]`.
+    /// The last layer's hidden states of the tokens after the stored ones: `[token][hidden]`.
     states: Vec<f32>,
-    /// Which model read how much.
-    pub facts: ReadFacts,
+    /// The model and the token counts.
+    pub facts: ReadSummary,
     /// The stored tokens' blocks.
     pub blocks: Blocks,
-    /// The same as arrays, with queries of the tokens behind them: all heads of the first layer, then those of the next.
+    /// The stored keys and values as arrays, with queries of later tokens: all heads of the first layer, then those of the next.
     pub sample: Sample,
 }
 
 impl Reading {
-    /// Reads a text, and tells how far it is.
+    /// Runs the model on a text, and reports progress.
     ///
     /// # Errors
-    /// [`ReadError`] when the text has not two blocks and a token, or the engine fails.
+    /// [`ReadError`] if the text is shorter than two blocks and one token, or the engine fails.
     pub fn of(
         engine: Engine,
         text: &str,
@@ -76,7 +79,7 @@ impl Reading {
         let info = engine.info().clone();
         let mut tokens = engine.encode(text)?;
         let text_tokens = tokens.len();
-        // The engine keeps room for one token of an answer.
+        // The engine reserves one token of the context for output.
         tokens.truncate(limits.tokens.min(info.context_tokens.saturating_sub(1)));
         let wanted = 2 * info.block_tokens + 1;
         if tokens.len() < wanted {
@@ -88,24 +91,30 @@ impl Reading {
         }
         let stored_blocks = tokens.len() / info.block_tokens / 2;
         let stored_tokens = stored_blocks * info.block_tokens;
-        let mut asked = Asked::new(&info, stored_tokens, tokens.len(), limits.queries);
-        let mut told = |percent: usize| {
+        let mut sampler = QuerySampler::new(&info, stored_tokens, tokens.len(), limits.queries);
+        let mut report_progress = |percent: usize| {
             let (name, count) = (&info.name, tokens.len());
             progress(&format!("{name}: read {percent} % of {count} tokens"));
         };
-        let (sealed, states) = read_all(&engine, &tokens, stored_blocks, &mut asked, &mut told)?;
+        let (sealed, states) = read_all(
+            &engine,
+            &tokens,
+            stored_blocks,
+            &mut sampler,
+            &mut report_progress,
+        )?;
         let blocks = Blocks::sealed(info.layout, info.block_tokens, sealed);
         let (keys, values) = blocks.arrays(blocks.plain());
         let sample = Sample {
             shape: SampleShape {
-                queries: asked.queries,
+                queries: sampler.queries,
                 ..blocks.shape()
             },
             keys,
             values,
-            queries: asked.by_head.concat(),
+            queries: sampler.by_head.concat(),
         };
-        let facts = ReadFacts {
+        let summary = ReadSummary {
             architecture: info.architecture.name(),
             parameters: info.parameters,
             text_tokens,
@@ -118,17 +127,16 @@ impl Reading {
             engine,
             tokens,
             states,
-            facts,
+            facts: summary,
             blocks,
             sample,
         })
     }
 
-    /// Reads the second half again, over the blocks as they came back, and compares what it expects after each token with what it expected
-    /// over the original ones.
+    /// Runs the second half again over the decoded blocks, and compares each prediction with the one over the original blocks.
     ///
     /// # Errors
-    /// [`ReadError`] when a block has another length than it had, or the engine fails.
+    /// [`ReadError`] if a block's length has changed, or the engine fails.
     pub fn score(&self, back: &[Vec<u8>]) -> Result<Comparison, ReadError> {
         let ModelInfo { hidden, vocab, .. } = *self.engine.info();
         let mut comparison = Comparison::default();
@@ -154,13 +162,14 @@ impl Reading {
     }
 }
 
-/// Reads all tokens: so many first blocks, and what the last layer made of the tokens behind them. Every quarter is told, in percent.
+/// Runs all tokens, and returns the first `stored_blocks` blocks and the last layer's hidden states of the remaining tokens.
+/// Reports progress in percent after each quarter.
 fn read_all(
     engine: &Engine,
     tokens: &[u32],
     stored_blocks: usize,
-    asked: &mut Asked,
-    told: &mut dyn FnMut(usize),
+    sampler: &mut QuerySampler,
+    report_progress: &mut dyn FnMut(usize),
 ) -> Result<(Vec<Vec<u8>>, Vec<f32>), ReadError> {
     let info = engine.info();
     let stored_tokens = stored_blocks * info.block_tokens;
@@ -173,24 +182,24 @@ fn read_all(
         }
         let stored = stored_tokens.saturating_sub(read.first) * info.hidden;
         states.extend_from_slice(read.states.get(stored..).unwrap_or_default());
-        asked.take(&read);
+        sampler.take(&read);
         let done = read.first + read.states.len() / info.hidden;
         if 4 * done / tokens.len() > quarters {
             quarters = 4 * done / tokens.len();
-            told(quarters * 25);
+            report_progress(quarters * 25);
         }
     }
     sealed.truncate(stored_blocks);
     Ok((sealed, states))
 }
 
-/// Queries of tokens behind the stored ones, evenly taken.
-struct Asked {
-    /// Position of the first of these tokens.
+/// Collects the queries of evenly spaced tokens after the stored ones.
+struct QuerySampler {
+    /// Position of the first sampled token.
     first: usize,
-    /// From one to the next.
+    /// Distance between sampled tokens.
     step: usize,
-    /// How many are still to come.
+    /// Tokens still to be sampled.
     left: usize,
     /// Queries that each K/V head will have.
     queries: usize,
@@ -202,15 +211,15 @@ struct Asked {
     by_head: Vec<Vec<f32>>,
 }
 
-impl Asked {
+impl QuerySampler {
     fn new(info: &ModelInfo, first: usize, end: usize, wanted: usize) -> Self {
         let group = info.heads / info.kv_heads;
         let heads = info.layers * info.kv_heads;
-        // An answer is a logit and a weight for each stored token, and an output.
+        // An attention result has a logit and a weight for each stored token, and an output.
         let numbers = heads * group * (2 * first + info.head_size);
         let tokens = wanted
             .div_ceil(group)
-            .min(ANSWERS_MAX / numbers)
+            .min(RESULT_NUMBERS_MAX / numbers)
             .clamp(1, end - first);
         Self {
             first,
@@ -239,9 +248,9 @@ impl Asked {
                 let queries = queries.get(row * width..(row + 1) * width);
                 let queries = queries.unwrap_or_default().chunks_exact(self.head_size);
                 for (head, query) in queries.enumerate() {
-                    let place = layer * self.kv_heads + head / self.group;
-                    if let Some(place) = self.by_head.get_mut(place) {
-                        place.extend_from_slice(query);
+                    let target = layer * self.kv_heads + head / self.group;
+                    if let Some(target) = self.by_head.get_mut(target) {
+                        target.extend_from_slice(query);
                     }
                 }
             }
@@ -249,29 +258,29 @@ impl Asked {
     }
 }
 
-/// Why a text was not read.
+/// Why the model could not process a text.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// Too little of it: there must be a block to store, and as much behind it to predict.
+    /// The text is too short: it needs one block to store, and as many tokens after it to predict.
     #[error(
         "only {tokens} tokens of the text are usable, but {wanted} are needed: two blocks of {block_tokens} and one more token"
     )]
     Short {
-        /// Tokens within the text, the limit that was given and the model's context.
+        /// Usable tokens, after applying the given limit and the model's context length.
         tokens: usize,
-        /// Tokens a block.
+        /// Tokens per block.
         block_tokens: usize,
         /// Tokens that are needed.
         wanted: usize,
     },
-    /// The text has no tokens.
+    /// Tokenization failed.
     #[error(transparent)]
     Tokenize(#[from] TokenizeError),
-    /// The engine does not take the tokens.
+    /// The engine rejected the tokens.
     #[error(transparent)]
     Begin(#[from] BeginError),
-    /// The engine does not take the blocks.
+    /// The engine rejected the blocks.
     #[error(transparent)]
     Restore(#[from] RestoreError),
     /// The engine failed.
@@ -280,7 +289,7 @@ pub enum ReadError {
 }
 
 impl ReadError {
-    /// A stable code for logs and answers.
+    /// Returns a stable, machine-readable code.
     pub fn code(&self) -> &'static str {
         match self {
             Self::Short { .. } => "text_too_short",
@@ -291,7 +300,7 @@ impl ReadError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     pub fn hint(&self) -> &'static str {
         match self {
             Self::Short { .. } => {
@@ -330,15 +339,15 @@ mod tests {
     };
 
     #[test]
-    fn exact_rungs_change_nothing_and_coarser_ones_more_than_finer_ones() {
+    fn lossless_codecs_change_nothing_and_coarser_ones_diverge_more() {
         let reading = read(1_000, LIMITS).expect("long enough");
-        let facts = &reading.facts;
-        assert_eq!((facts.read_tokens, facts.stored_tokens), (400, 192));
-        assert_eq!(facts.scored_tokens, 207);
-        // Four heads of two layers; two query heads share one, so there are as many queries as asked for, and one.
+        let summary = &reading.facts;
+        assert_eq!((summary.read_tokens, summary.stored_tokens), (400, 192));
+        assert_eq!(summary.scored_tokens, 207);
+        // Four K/V heads over two layers. Two query heads share each, so the nine requested queries round up to ten.
         let shape = reading.sample.shape;
         assert_eq!((shape.heads, shape.tokens, shape.queries), (4, 192, 10));
-        let exact = quality::answers(&reading.sample);
+        let exact = quality::exact_results(&reading.sample);
         let scored = |codec| {
             let (_, back) = quality::measure(&reading.sample, &reading.blocks, &exact, codec);
             let comparison = reading.score(&back.plain).expect("a score");
@@ -346,9 +355,16 @@ mod tests {
             comparison.likelihood()
         };
         for codec in [Codec::Raw, Codec::Exponent, Codec::Planes] {
-            let told = scored(codec);
-            assert_eq!((told.nll_delta, told.flips), (0.0, 0.0), "{codec}");
-            assert_eq!((told.nll_delta_error, told.divergence), (0.0, 0.0));
+            let likelihood = scored(codec);
+            assert_eq!(
+                (likelihood.nll_delta, likelihood.flips),
+                (0.0, 0.0),
+                "{codec}"
+            );
+            assert_eq!(
+                (likelihood.nll_delta_error, likelihood.divergence),
+                (0.0, 0.0)
+            );
         }
         let (fine, coarse, coarsest) = (
             scored(Codec::Int8).divergence,
@@ -364,7 +380,7 @@ mod tests {
     #[test]
     fn a_text_needs_two_blocks_and_a_token_behind_them() {
         let code = |letters, limits| read(letters, limits).err().map(|error| error.code());
-        // The model puts a token of its own before every text.
+        // The model prepends a start token to every text.
         assert_eq!(code(31, LIMITS), Some("text_too_short"));
         assert_eq!(code(32, LIMITS), None);
         let few = ReadLimits {
@@ -380,8 +396,8 @@ mod tests {
     }
 
     #[test]
-    fn queries_are_kept_with_the_head_whose_keys_they_ask() {
-        let mut asked = Asked {
+    fn queries_are_grouped_by_their_kv_head() {
+        let mut sampler = QuerySampler {
             first: 3,
             step: 2,
             left: 2,
@@ -391,7 +407,7 @@ mod tests {
             group: 2,
             by_head: vec![Vec::new(); 4],
         };
-        // A number says its layer, position and query head.
+        // Each number encodes its layer, position and query head.
         let read = |first: u16, tokens: u16| ReadTokens {
             first: first.into(),
             states: Vec::new(),
@@ -404,10 +420,10 @@ mod tests {
                 })
                 .to_vec(),
         };
-        asked.take(&read(0, 4));
-        asked.take(&read(4, 6));
+        sampler.take(&read(0, 4));
+        sampler.take(&read(4, 6));
         assert_eq!(
-            asked.by_head,
+            sampler.by_head,
             [
                 [30.0, 31.0, 50.0, 51.0],
                 [32.0, 33.0, 52.0, 53.0],

@@ -4,11 +4,11 @@ use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use serde::Serialize;
 
 use super::blocks::{Blocks, ReadBack};
-use super::contracts::Held;
+use super::contracts::ContractResult;
 use super::likelihood::{Comparison, Likelihood};
 use super::profile::SampleShape;
 use super::quality::Quality;
-use super::reading::ReadFacts;
+use super::reading::ReadSummary;
 use super::speed::Speed;
 
 /// Everything measured on one sample.
@@ -16,70 +16,70 @@ use super::speed::Speed;
 pub struct SampleReport {
     /// The profile, the model, or where the numbers came from.
     pub name: String,
-    /// What was measured on; the heads of all layers of a model together.
+    /// The sample's dimensions, counting the heads of all layers of a model.
     pub shape: SampleShape,
-    /// A row a rung.
+    /// One row per codec.
     pub rungs: Vec<Quality>,
-    /// A row a contract.
-    pub contracts: Vec<Held>,
-    /// How a model predicts the rest of a text; only where one read it.
+    /// One row per contract.
+    pub contracts: Vec<ContractResult>,
+    /// Prediction quality on the rest of the text; only for a sample from a model.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<TextReport>,
-    /// memcpy, then a row a rung, on a model's own blocks; empty when speed was not asked for.
+    /// Speeds on a model's own blocks: memcpy, then one row per codec. Empty if speed was not measured.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub speeds: Vec<Speed>,
 }
 
-/// How a model predicts the second half of a text, over the first one's blocks as they came back from a cache.
+/// How well a model predicts the second half of a text from the first half's decoded blocks.
 #[derive(Clone, Debug, Serialize)]
 pub struct TextReport {
-    /// Which model read how much.
+    /// The model and the token counts.
     #[serde(flatten)]
-    pub facts: ReadFacts,
-    /// What a token costs over keys and values as they were computed: its mean negative log-likelihood, in nats.
+    pub facts: ReadSummary,
+    /// Mean negative log-likelihood per token over the original keys and values, in nats.
     pub nll: f64,
-    /// A row a rung, then a row a contract.
+    /// One row per codec, then one per contract.
     pub rows: Vec<TextRow>,
 }
 
-/// What blocks were stored as.
+/// How the blocks' codec was selected.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StoredAs {
-    /// This rung was asked for.
+    /// A fixed codec, by name.
     Rung(&'static str),
-    /// The smallest that keeps a contract on this error of the attention output.
+    /// The most compact codec that keeps the error of the attention output within this limit.
     Accepting(f32),
 }
 
 /// One way to store the blocks.
 #[derive(Clone, Debug, Serialize)]
 pub struct TextRow {
-    /// What was asked for.
+    /// How the codec was selected.
     #[serde(flatten)]
     pub stored_as: StoredAs,
-    /// The rung that each block got, in order.
+    /// The codec of each block, in order.
     pub blocks: Vec<&'static str>,
     /// Original bytes over stored bytes.
     pub ratio: f64,
-    /// Stored bits a number.
+    /// Stored bits per number.
     pub bits: f64,
-    /// What it costs.
+    /// The effect on prediction quality.
     #[serde(flatten)]
     pub likelihood: Likelihood,
 }
 
 impl TextReport {
-    /// No rows yet.
-    pub const fn of(facts: ReadFacts) -> Self {
+    /// Creates a report without rows.
+    pub const fn of(summary: ReadSummary) -> Self {
         Self {
-            facts,
+            facts: summary,
             nll: 0.0,
             rows: Vec::new(),
         }
     }
 
-    /// Adds what came of `blocks` that came `back` so.
+    /// Adds the row for one way of storing `blocks`; `back` holds their decoded form.
     pub fn add(
         &mut self,
         stored_as: StoredAs,
@@ -102,7 +102,7 @@ impl TextReport {
 /// Everything measured.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// Tokens a block.
+    /// Tokens per block.
     pub block_tokens: usize,
     /// Element type.
     pub dtype: String,
@@ -110,9 +110,9 @@ pub struct Report {
     pub seed: u64,
     /// Instruction set of the kernels.
     pub instructions: &'static str,
-    /// A sample each.
+    /// One report per sample.
     pub samples: Vec<SampleReport>,
-    /// memcpy, then a row a rung; empty when speed was not asked for.
+    /// Speeds: memcpy, then one row per codec. Empty if speed was not measured.
     pub speeds: Vec<Speed>,
 }
 
@@ -133,7 +133,7 @@ fn percent(share: f64) -> String {
 }
 
 impl Report {
-    /// The figures as JSON.
+    /// Formats the results as JSON.
     ///
     /// # Errors
     /// Never in practice: all fields are plain.
@@ -141,7 +141,7 @@ impl Report {
         serde_json::to_string_pretty(self)
     }
 
-    /// The figures as tables.
+    /// Formats the results as tables.
     pub fn tables(&self) -> String {
         let mut text = format!(
             "{}, blocks of {} tokens, seed {}\n",
@@ -157,7 +157,7 @@ impl Report {
             text += &format!(
                 "\n{}: {heads} heads x {tokens} tokens x {dims} dimensions, {queries} queries per head\n{}\n",
                 sample.name,
-                rungs(&sample.rungs)
+                codecs(&sample.rungs)
             );
             if !sample.contracts.is_empty() {
                 text += &format!("{}\n", contracts(&sample.contracts));
@@ -175,18 +175,18 @@ impl Report {
         text
     }
 
-    fn speeds_of(&self, whose: &str, rows: &[Speed]) -> String {
+    fn speeds_of(&self, suffix: &str, rows: &[Speed]) -> String {
         format!(
-            "\none core, {} kernels{whose}, GB/s of unencoded data\n{}\n",
+            "\none core, {} kernels{suffix}, GB/s of unencoded data\n{}\n",
             self.instructions,
             speeds(rows)
         )
     }
 }
 
-/// What a model says of the rest of its text.
+/// Formats the table of prediction quality.
 fn prediction(report: &TextReport) -> String {
-    let ReadFacts {
+    let ReadSummary {
         text_tokens,
         read_tokens,
         stored_tokens,
@@ -231,9 +231,9 @@ fn prediction(report: &TextReport) -> String {
     )
 }
 
-/// The rungs of blocks in their order, equal neighbours together: `1 planes, 9 int4`.
-fn in_order(rungs: &[&str]) -> String {
-    let told: Vec<String> = rungs
+/// Formats the blocks' codecs in order, with runs merged: `1 planes, 9 int4`.
+fn in_order(codecs: &[&str]) -> String {
+    let runs: Vec<String> = codecs
         .chunk_by(|one, next| one == next)
         .map(|equal| {
             format!(
@@ -243,10 +243,10 @@ fn in_order(rungs: &[&str]) -> String {
             )
         })
         .collect();
-    told.join(", ")
+    runs.join(", ")
 }
 
-fn rungs(rows: &[Quality]) -> Table {
+fn codecs(rows: &[Quality]) -> Table {
     let mut table = table(&[
         "rung",
         "ratio",
@@ -294,7 +294,7 @@ fn rungs(rows: &[Quality]) -> Table {
     table
 }
 
-fn contracts(rows: &[Held]) -> Table {
+fn contracts(rows: &[ContractResult]) -> Table {
     let mut table = table(&[
         "accepted", "ratio", "probed", "promised", "held out", "kept", "bound", "blocks",
     ]);
@@ -302,7 +302,7 @@ fn contracts(rows: &[Held]) -> Table {
         let blocks: Vec<String> = row
             .rungs
             .iter()
-            .map(|(rung, count)| format!("{count} {rung}"))
+            .map(|(codec, count)| format!("{count} {codec}"))
             .collect();
         table.add_row([
             percent(row.accepted.into()),

@@ -17,10 +17,10 @@ use super::speed::Speed;
 use super::{contracts, dump, picture, quality, speed, text};
 use crate::form::Form;
 
-/// Tokens of the sample on which speed is measured, and so its bytes: a few blocks, as when one after the other is moved, so that memory
-/// is not measured instead.
+/// Tokens of the sample on which speed is measured. It has only a few blocks, as when they are moved one after another, so that
+/// memory bandwidth is not measured instead.
 const SPEED_TOKENS: usize = 512;
-/// The same for a model's own blocks: what that sample has as bf16.
+/// Bytes of a model's own blocks on which speed is measured: the size of the synthetic speed sample in bf16.
 const SPEED_BYTES: usize = 2 << 20;
 
 /// Measures each codec's attention output error, compression ratio and speed, and checks that quality contracts hold. With a
@@ -129,10 +129,10 @@ fn percent_of(typed: &str) -> Result<f32, &'static str> {
     percent.ok_or("expected a number from 0 to 100")
 }
 
-/// Measures what is asked for and answers the text to print. `progress` is told what comes next.
+/// Runs the requested measurements, and returns the text to print. `progress` is called before each stage.
 ///
 /// # Errors
-/// [`CodecsError`] for arguments that make no sense and files that cannot be read or written.
+/// [`CodecsError`] for invalid arguments, and files that cannot be read or written.
 pub fn run(args: &CodecsArgs, progress: &mut dyn FnMut(&str)) -> Result<String, CodecsError> {
     let shape = SampleShape {
         heads: args.heads,
@@ -152,7 +152,7 @@ pub fn run(args: &CodecsArgs, progress: &mut dyn FnMut(&str)) -> Result<String, 
     } else {
         Isa::detect()
     };
-    // First, because a wrong folder or a short text is told at once.
+    // Done first, so that a wrong folder or a short text is reported at once.
     let reading = read(args, progress)?;
     let mut report = Report {
         block_tokens: args.block_tokens,
@@ -195,7 +195,7 @@ pub fn run(args: &CodecsArgs, progress: &mut dyn FnMut(&str)) -> Result<String, 
     })
 }
 
-/// Has the model read the text; none without a model.
+/// Runs the model on the text; returns `None` if no model was given.
 fn read(args: &CodecsArgs, progress: &mut dyn FnMut(&str)) -> Result<Option<Reading>, CodecsError> {
     let source = match &args.model {
         Some(folder) => ModelSource::Folder(folder.clone()),
@@ -217,7 +217,7 @@ fn read(args: &CodecsArgs, progress: &mut dyn FnMut(&str)) -> Result<Option<Read
     Ok(Some(Reading::of(engine, &text, limits, progress)?))
 }
 
-/// A model's own keys and values, measured as synthetic ones are, and what the text costs over them.
+/// Measures a model's own keys and values like synthetic ones, and also the effect on predicting the text.
 fn measure_reading(
     args: &CodecsArgs,
     codecs: &[Codec],
@@ -257,7 +257,7 @@ fn synthetic_speeds(
     Ok(speed::measure(&blocks, codecs, isa, args.rounds))
 }
 
-/// The folders' samples, or else the profiles'.
+/// Returns the samples of the dump folders, or else generates those of the profiles.
 fn samples(
     args: &CodecsArgs,
     shape: SampleShape,
@@ -266,7 +266,7 @@ fn samples(
     let mut samples = Vec::new();
     for folder in &args.dump {
         let mut sample = dump::read(folder)?;
-        // What the element type itself loses is no codec's doing.
+        // Round first, so that the element type's own loss is not attributed to a codec.
         round(args.dtype.dtype(), &mut sample);
         samples.push((folder.display().to_string(), sample));
     }
@@ -284,13 +284,13 @@ fn samples(
     Ok(samples)
 }
 
-/// What is measured next.
+/// A sample to measure, with its blocks.
 struct Subject<'a> {
     name: &'a str,
     sample: &'a Sample,
     /// The sample's keys and values.
     blocks: &'a Blocks,
-    /// Where they come from, if a model made them.
+    /// The model run that produced the sample, if any.
     reading: Option<&'a Reading>,
 }
 
@@ -307,7 +307,7 @@ impl Subject<'_> {
             blocks,
             reading,
         } = *self;
-        let exact = quality::answers(sample);
+        let exact = quality::exact_results(sample);
         let mut text = reading.map(|reading| TextReport::of(reading.facts.clone()));
         let mut score = |row: StoredAs, back: &ReadBack| -> Result<(), CodecsError> {
             if let (Some(reading), Some(text)) = (reading, &mut text) {
@@ -315,13 +315,13 @@ impl Subject<'_> {
             }
             Ok(())
         };
-        let (mut rungs, mut held) = (Vec::new(), Vec::new());
+        let (mut codec_rows, mut contract_rows) = (Vec::new(), Vec::new());
         let all = codecs.len() + args.contract.len();
         for (at, codec) in codecs.iter().enumerate() {
             progress(&format!("{name}: {codec}, {} of {all}", at + 1));
             let (row, back) = quality::measure(sample, blocks, &exact, *codec);
             score(StoredAs::Rung(row.codec), &back)?;
-            rungs.push(row);
+            codec_rows.push(row);
         }
         for (at, accepted) in args.contract.iter().enumerate() {
             let number = codecs.len() + at + 1;
@@ -331,13 +331,13 @@ impl Subject<'_> {
             let contract = Contract::accepting(accepted / 100.0);
             let (row, back) = contracts::measure(sample, blocks, &exact, &contract, args.seed);
             score(StoredAs::Accepting(row.accepted), &back)?;
-            held.push(row);
+            contract_rows.push(row);
         }
         Ok(SampleReport {
             name: name.to_owned(),
             shape: sample.shape,
-            rungs,
-            contracts: held,
+            rungs: codec_rows,
+            contracts: contract_rows,
             text,
             speeds: Vec::new(),
         })
@@ -355,29 +355,29 @@ mod tests {
         args: CodecsArgs,
     }
 
-    fn told(line: &str) -> Result<String, CodecsError> {
+    fn run_command(line: &str) -> Result<String, CodecsError> {
         let line =
             Line::try_parse_from(format!("lab {line}").split_whitespace()).expect("arguments");
         run(&line.args, &mut |_| {})
     }
 
     #[test]
-    fn a_small_run_tells_every_rung_and_keeps_its_contracts() {
+    fn small_run_reports_every_codec_and_keeps_its_contracts() {
         let text =
-            told("--tokens 256 --heads 2 --dims 64 --queries 12 --rounds 1 --contract 2,20 --format json")
+            run_command("--tokens 256 --heads 2 --dims 64 --queries 12 --rounds 1 --contract 2,20 --format json")
                 .expect("figures");
         let report: serde_json::Value = serde_json::from_str(&text).expect("JSON");
         let samples = report["samples"].as_array().expect("samples");
         assert_eq!(samples.len(), 3);
         for sample in samples {
-            let rungs = sample["rungs"].as_array().expect("rungs");
-            assert_eq!(rungs.len(), Codec::ALL.len());
-            for (rung, codec) in rungs.iter().zip(Codec::ALL) {
-                assert_eq!(rung["exact"], codec.is_exact(), "{codec}");
-                let within = rung["error_max"].as_f64() <= rung["error_bound"].as_f64();
+            let codec_rows = sample["rungs"].as_array().expect("rungs");
+            assert_eq!(codec_rows.len(), Codec::ALL.len());
+            for (row, codec) in codec_rows.iter().zip(Codec::ALL) {
+                assert_eq!(row["exact"], codec.is_exact(), "{codec}");
+                let within = row["error_max"].as_f64() <= row["error_bound"].as_f64();
                 assert!(within, "{codec}");
             }
-            let output = |at: usize| rungs[at]["all"]["output"].as_f64().expect("a figure");
+            let output = |at: usize| codec_rows[at]["all"]["output"].as_f64().expect("a figure");
             assert!(
                 output(3) < output(4)
                     && output(4) < output(5)
@@ -401,7 +401,7 @@ mod tests {
             "--tokens 64 --heads 1 --dims 32 --queries 2 --rounds 0 --profile qwen --contract 5 --picture {}",
             path.display()
         );
-        let text = told(&line).expect("figures");
+        let text = run_command(&line).expect("figures");
         assert!(text.contains("int4") && text.contains("promised"), "{text}");
         let svg = fs::read_to_string(&path).expect("a picture");
         assert!(svg.starts_with("<svg") && svg.contains("qwen"));
@@ -410,8 +410,8 @@ mod tests {
             "no model, no figure of a text"
         );
         fs::remove_file(&path).expect("the picture goes");
-        assert!(matches!(told("--dims 31"), Err(CodecsError::Shape)));
-        let endless = told("--tokens 99999999999");
+        assert!(matches!(run_command("--dims 31"), Err(CodecsError::Shape)));
+        let endless = run_command("--tokens 99999999999");
         assert!(matches!(endless, Err(CodecsError::Shape)));
         for nonsense in [
             ["--codec", "mp3"],
@@ -432,7 +432,7 @@ mod tests {
     fn a_model_is_measured_beside_the_profile_and_it_alone_predicts_a_text() {
         let line = format!("{SMALL} --rounds 1 --model {MODEL} --format json");
         let report: serde_json::Value =
-            serde_json::from_str(&told(&line).expect("figures")).expect("JSON");
+            serde_json::from_str(&run_command(&line).expect("figures")).expect("JSON");
         let [profile, model] = report["samples"].as_array().expect("samples").as_slice() else {
             panic!("two samples: {report}");
         };
@@ -459,13 +459,13 @@ mod tests {
     }
 
     #[test]
-    fn a_models_figures_are_in_the_table_and_the_picture() {
+    fn model_results_appear_in_the_table_and_the_chart() {
         let path = std::env::temp_dir().join(format!("ultrakv-text-{}.svg", std::process::id()));
         let picture = path.display();
         let line = format!("{SMALL} --rounds 0 --model {MODEL} --codec int4 --picture {picture}");
-        let text = told(&line).expect("figures");
-        for word in ["ΔNLL", "flips", "at most 20.00 %", "15 int4"] {
-            assert!(text.contains(word), "{word}: {text}");
+        let text = run_command(&line).expect("figures");
+        for expected in ["ΔNLL", "flips", "at most 20.00 %", "15 int4"] {
+            assert!(text.contains(expected), "{expected}: {text}");
         }
         let svg = fs::read_to_string(&path).expect("a picture");
         assert!(svg.contains("extra nats per token") && svg.contains("at most 20.0 %"));
@@ -475,8 +475,8 @@ mod tests {
     #[test]
     fn folders_without_a_model_and_texts_without_two_blocks_are_named() {
         let code = |line: &str| {
-            let told = told(&format!("{SMALL} --rounds 0 {line}"));
-            told.err().map(|error| error.code())
+            let result = run_command(&format!("{SMALL} --rounds 0 {line}"));
+            result.err().map(|error| error.code())
         };
         let folder = std::env::temp_dir().join(format!("ultrakv-model-{}", std::process::id()));
         let shown = folder.display();

@@ -11,25 +11,25 @@ use ultrakv_cache::Codec;
 use ultrakv_cache::codec::{Decoder, Encoder, Isa};
 
 use super::blocks::{Blocks, decode, encode};
-use crate::core_time::spent;
+use crate::core_time::thread_cpu_seconds;
 
-/// One rung's speed, in 10^9 bytes of original numbers a second.
+/// One codec's throughput, in 10^9 unencoded bytes per second.
 #[derive(Clone, Debug, Serialize)]
 pub struct Speed {
-    /// The rung, or `memcpy`.
+    /// The codec's name, or `memcpy`.
     pub codec: &'static str,
-    /// Encoding, the checksum of the payload included, of the original too for exact rungs.
+    /// Encoding, including the payload's checksum and, for lossless codecs, that of the original.
     pub encode_gbs: f64,
     /// Decoding.
     pub decode_gbs: f64,
-    /// Decoding, and checking the payload's checksum before.
+    /// Verifying the payload's checksum, and then decoding.
     pub checked_gbs: f64,
 }
 
 fn timed(work: impl FnOnce()) -> f64 {
-    let began = spent();
+    let began = thread_cpu_seconds();
     work();
-    spent() - began
+    thread_cpu_seconds() - began
 }
 
 fn median(mut numbers: Vec<f64>) -> f64 {
@@ -37,13 +37,13 @@ fn median(mut numbers: Vec<f64>) -> f64 {
     numbers.get(numbers.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-/// Measures memcpy, then every rung, `rounds` times in turn.
+/// Measures memcpy and then every codec, in `rounds` interleaved rounds.
 ///
 /// # Panics
-/// When a payload does not have its checksum: then no figure means anything.
+/// If a payload fails its checksum, which would invalidate the results.
 pub fn measure(blocks: &Blocks, codecs: &[Codec], isa: Isa, rounds: usize) -> Vec<Speed> {
     let (mut encoder, mut decoder) = (Encoder::new(isa), Decoder::new(isa));
-    let mut places: Vec<Vec<u8>> = blocks
+    let mut outputs: Vec<Vec<u8>> = blocks
         .plain()
         .iter()
         .map(|plain| vec![0; plain.len()])
@@ -61,9 +61,9 @@ pub fn measure(blocks: &Blocks, codecs: &[Codec], isa: Isa, rounds: usize) -> Ve
     let mut times = vec![[const { Vec::new() }; 3]; codecs.len()];
     for _ in 0..rounds {
         copies.push(timed(|| {
-            for (place, plain) in places.iter_mut().zip(blocks.plain()) {
-                place.copy_from_slice(plain);
-                black_box(place);
+            for (output, plain) in outputs.iter_mut().zip(blocks.plain()) {
+                output.copy_from_slice(plain);
+                black_box(output);
             }
         }));
         for ((codec, stored), [encodes, decodes, checks]) in
@@ -75,16 +75,19 @@ pub fn measure(blocks: &Blocks, codecs: &[Codec], isa: Isa, rounds: usize) -> Ve
                 }
             }));
             decodes.push(timed(|| {
-                for (stored, place) in stored.iter().zip(&mut places) {
-                    decode(&mut decoder, stored, place);
-                    black_box(place);
+                for (stored, output) in stored.iter().zip(&mut outputs) {
+                    decode(&mut decoder, stored, output);
+                    black_box(output);
                 }
             }));
             checks.push(timed(|| {
-                for (stored, place) in stored.iter().zip(&mut places) {
-                    assert!(is_whole(stored), "a payload changed during the measurement");
-                    decode(&mut decoder, stored, place);
-                    black_box(place);
+                for (stored, output) in stored.iter().zip(&mut outputs) {
+                    assert!(
+                        is_intact(stored),
+                        "a payload changed during the measurement"
+                    );
+                    decode(&mut decoder, stored, output);
+                    black_box(output);
                 }
             }));
         }
@@ -108,8 +111,8 @@ pub fn measure(blocks: &Blocks, codecs: &[Codec], isa: Isa, rounds: usize) -> Ve
     speeds
 }
 
-/// Whether all bodies have their checksum.
-fn is_whole(stored: &super::blocks::Stored) -> bool {
+/// Returns whether every layer's body matches its checksum.
+fn is_intact(stored: &super::blocks::Stored) -> bool {
     let Ok(frame) = ultrakv_cache::codec::Frame::parse(&stored.payload) else {
         return stored.encoded.codec == Codec::Raw;
     };

@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// A story in English and Spanish and a program, of our own. Its second half takes up names, sentences and functions of the first, so
-/// that a model that reads it leans on what it read before.
+/// The built-in text, written for this project: a story in English and Spanish, and a program. Its second half reuses names,
+/// sentences and functions of the first, so that predicting it depends on the earlier context.
 const TEXT: &str = include_str!("text.txt");
-/// Most bytes of a file: no context holds a hundredth of that.
+/// Largest text file, far beyond any model's context.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// The text of a file, or ours.
+/// Returns the text of a file, or the built-in one.
 ///
 /// # Errors
-/// [`TextError`] when the file cannot be read, is too large, or is no text.
+/// [`TextError`] if the file cannot be read, is too large, or is not UTF-8.
 pub(super) fn read(path: Option<&Path>) -> Result<Cow<'static, str>, TextError> {
     let Some(path) = path else {
         return Ok(Cow::Borrowed(TEXT));
@@ -43,25 +43,25 @@ pub(super) fn read(path: Option<&Path>) -> Result<Cow<'static, str>, TextError> 
     Ok(Cow::Owned(text))
 }
 
-/// Why a file is no text to read.
+/// Why a text file could not be used.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TextError {
-    /// It cannot be read.
+    /// The file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// It is larger than any context.
+    /// The file exceeds the size limit.
     #[error("{} has more than {BYTES_MAX} bytes", path.display())]
     Large {
         /// The file.
         path: PathBuf,
     },
-    /// It is not UTF-8.
+    /// The file is not UTF-8.
     #[error("{} is not UTF-8 text", path.display())]
     Encoding {
         /// The file.
@@ -70,7 +70,7 @@ pub enum TextError {
 }
 
 impl TextError {
-    /// A stable code for logs and answers.
+    /// Returns a stable, machine-readable code.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Read { .. } => "text_unreadable",
@@ -79,7 +79,7 @@ impl TextError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Read { .. } => "specify a readable text file",
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ours_is_there_and_a_file_must_be_text() {
+    fn built_in_text_exists_and_a_file_must_be_text() {
         assert!(read(None).expect("ours").len() > 4_000);
         let code = |path: &Path| read(Some(path)).err().map(|error| error.code());
         let path = std::env::temp_dir().join(format!("ultrakv-text-{}", std::process::id()));

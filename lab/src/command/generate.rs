@@ -11,7 +11,7 @@ use thiserror::Error;
 use crate::generate::Mix;
 use crate::trace;
 
-/// Requests of a trace at most: they are made in memory, some hundred bytes each.
+/// Most requests in a trace. They are generated in memory, at a few hundred bytes each.
 const REQUESTS_MAX: u64 = 10_000_000;
 
 /// Generates a trace from a seed.
@@ -42,10 +42,10 @@ fn mix_parser() -> impl TypedValueParser<Value = Mix> {
         .try_map(|name| Mix::named(&name).ok_or("unknown traffic kind"))
 }
 
-/// Makes the trace and writes it to its file, or else to `to`; answers what it is, in a line.
+/// Generates the trace, writes it to the output file or else to `to`, and returns a one-line summary.
 ///
 /// # Errors
-/// [`GenerateError`] when it cannot be written.
+/// [`GenerateError`] if the trace cannot be written.
 pub fn generate(args: &GenerateArgs, to: &mut dyn Write) -> Result<String, GenerateError> {
     let requests = usize::try_from(args.requests).unwrap_or(usize::MAX);
     let made = crate::generate::generate(args.kind, args.seed, requests);
@@ -80,17 +80,17 @@ pub fn generate(args: &GenerateArgs, to: &mut dyn Write) -> Result<String, Gener
 pub struct GenerateError {
     /// The file; none for standard output.
     pub path: Option<PathBuf>,
-    /// What the system said.
+    /// The I/O error.
     pub source: io::Error,
 }
 
 impl GenerateError {
-    /// A stable code for logs and answers.
+    /// Returns a stable, machine-readable code.
     pub const fn code(&self) -> &'static str {
         "trace_unwritable"
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
         "specify a file in an existing, writable directory"
     }
@@ -110,8 +110,8 @@ mod tests {
     }
 
     fn args(line: &str) -> Result<GenerateArgs, clap::Error> {
-        let words = std::iter::once("generate").chain(line.split_whitespace());
-        Line::try_parse_from(words).map(|line| line.args)
+        let arguments = std::iter::once("generate").chain(line.split_whitespace());
+        Line::try_parse_from(arguments).map(|line| line.args)
     }
 
     #[test]
@@ -132,11 +132,11 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_that_nobody_knows_and_a_file_that_cannot_be_are_refused() {
-        let told = args("chatt").expect_err("refused").to_string();
+    fn unknown_kind_and_unwritable_file_are_refused() {
+        let message = args("chatt").expect_err("refused").to_string();
         assert!(
-            told.contains("'chat'") && told.contains("everything"),
-            "{told}"
+            message.contains("'chat'") && message.contains("everything"),
+            "{message}"
         );
         assert!(args("chat --requests 0").is_err());
         let nowhere = args("chat --requests 5 --out /nowhere/at/all").expect("arguments");

@@ -102,10 +102,10 @@ fn policy_parser() -> impl TypedValueParser<Value = PolicyKind> {
         .try_map(|name| PolicyKind::named(&name).ok_or("unknown policy"))
 }
 
-/// Replays what is asked for and answers the text to print. `progress` is told how many blocks were asked for so far, of how many.
+/// Runs the replay, and returns the text to print. `progress` receives the number of blocks requested so far and the total.
 ///
 /// # Errors
-/// [`ReplayError`] for files that cannot be read, understood or written.
+/// [`ReplayError`] for files that cannot be read, parsed or written.
 pub fn replay(
     args: &ReplayArgs,
     progress: &mut dyn FnMut(u64, u64),
@@ -154,21 +154,21 @@ fn read(args: &ReplayArgs) -> Result<Trace, ReplayError> {
             Box::new(BufReader::new(file)),
         )
     };
-    let faulty = |source| ReplayError::Trace {
+    let trace_error = |source| ReplayError::Trace {
         path: path.clone(),
         source,
     };
     let mut head = Vec::new();
     let read = from.by_ref().take(HEAD_BYTES).read_to_end(&mut head);
-    read.map_err(|source| faulty(TraceError::Io { line: 1, source }))?;
+    read.map_err(|source| trace_error(TraceError::Io { line: 1, source }))?;
     let format = args
         .from
-        .map_or_else(|| told(path, &head), TraceForm::format);
-    trace::read(&name, format, head.as_slice().chain(from)).map_err(faulty)
+        .map_or_else(|| detect_format(path, &head), TraceForm::format);
+    trace::read(&name, format, head.as_slice().chain(from)).map_err(trace_error)
 }
 
-/// The format that a file says it has: by its first line, or by its name.
-fn told(path: &Path, head: &[u8]) -> Format {
+/// Detects a file's format from its first line or its extension.
+fn detect_format(path: &Path, head: &[u8]) -> Format {
     let mut lines = decoded(head).lines().map_while(Result::ok);
     let first = lines.find(|line| !line.trim().is_empty());
     let ending = path.extension().unwrap_or_default().to_ascii_lowercase();
@@ -181,7 +181,7 @@ fn told(path: &Path, head: &[u8]) -> Format {
     }
 }
 
-/// Why nothing was replayed, or nothing drawn.
+/// Why the replay or its chart failed.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ReplayError {
@@ -190,7 +190,7 @@ pub enum ReplayError {
     Open {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
     /// The trace cannot be read.
@@ -198,10 +198,10 @@ pub enum ReplayError {
     Trace {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parser's error.
         source: TraceError,
     },
-    /// The figures cannot be shown as asked.
+    /// The results cannot be rendered in the requested form.
     #[error(transparent)]
     Report(#[from] ReportError),
     /// The picture cannot be written.
@@ -209,13 +209,13 @@ pub enum ReplayError {
     Write {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
 }
 
 impl ReplayError {
-    /// A stable code for logs and answers.
+    /// Returns a stable, machine-readable code.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Open { .. } => "trace_unreadable",
@@ -225,7 +225,7 @@ impl ReplayError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Open { .. } => "specify an existing, readable file, or `-`",
@@ -259,11 +259,11 @@ mod tests {
         Line::try_parse_from(["replay"].iter().chain(line)).map(|line| line.args)
     }
 
-    fn told(line: &[&str]) -> Result<String, &'static str> {
+    fn run_replay(line: &[&str]) -> Result<String, &'static str> {
         replay(&args(line).expect("arguments"), &mut |_, _| {}).map_err(|error| error.code())
     }
 
-    /// A file of this process, removed at the end.
+    /// A temporary file that is removed on drop.
     struct Scratch(PathBuf);
 
     impl Scratch {
@@ -292,7 +292,7 @@ mod tests {
     #[test]
     fn a_generated_trace_is_replayed_in_every_form() {
         let (trace, svg) = (Scratch::new("made.trace"), Scratch::new("made.svg"));
-        let made = [
+        let generate_args = [
             "generate",
             "chat",
             "--requests",
@@ -300,23 +300,23 @@ mod tests {
             "--out",
             trace.path(),
         ];
-        let made = Made::try_parse_from(made).expect("arguments").args;
-        let said = generate(&made, &mut Vec::new()).expect("a trace");
-        assert!(said.starts_with("chat-1: 300 requests"), "{said}");
+        let generate_args = Made::try_parse_from(generate_args).expect("arguments").args;
+        let summary = generate(&generate_args, &mut Vec::new()).expect("a trace");
+        assert!(summary.starts_with("chat-1: 300 requests"), "{summary}");
         let policies = ["--policies", "lru,adaptive", "--capacities", "5%,200"];
         let line = [&[trace.path()], &policies[..]].concat();
-        let table = told(&[&line[..], &["--picture", svg.path()]].concat()).expect("figures");
-        for word in ["lru", "adaptive", "opt", "hits 5 %"] {
-            assert!(table.contains(word), "{word}: {table}");
+        let table = run_replay(&[&line[..], &["--picture", svg.path()]].concat()).expect("figures");
+        for expected in ["lru", "adaptive", "opt", "hits 5 %"] {
+            assert!(table.contains(expected), "{expected}: {table}");
         }
         let drawn = fs::read_to_string(&svg.0).expect("a picture");
         assert!(drawn.starts_with("<svg") && drawn.contains("adaptive"));
-        let json = told(&[&line[..], &["--format", "json"]].concat()).expect("figures");
+        let json = run_replay(&[&line[..], &["--format", "json"]].concat()).expect("figures");
         let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
         let cells = json["cells"].as_array().expect("cells");
         assert_eq!((cells.len(), &json["requests"]), (6, &300.into()));
-        let rooms: Vec<_> = cells.iter().map(|cell| &cell["capacity"]).collect();
-        assert_eq!(rooms[1], 200);
+        let capacities: Vec<_> = cells.iter().map(|cell| &cell["capacity"]).collect();
+        assert_eq!(capacities[1], 200);
         let opt = cells.iter().filter(|cell| cell["policy"] == "opt");
         assert_eq!(opt.count(), 2);
         let block_bytes = 512_u64 * (128 << 10);
@@ -326,34 +326,38 @@ mod tests {
         };
         assert!(cells.iter().all(is_counted), "{cells:?}");
         let paces = json["paces"].as_array().expect("paces");
-        let is_told = |pace: &serde_json::Value| pace["touches_per_second"].as_f64() > Some(0.0);
-        assert!(paces.len() == 2 && paces.iter().all(is_told), "{paces:?}");
+        let is_measured =
+            |pace: &serde_json::Value| pace["touches_per_second"].as_f64() > Some(0.0);
+        assert!(
+            paces.len() == 2 && paces.iter().all(is_measured),
+            "{paces:?}"
+        );
     }
 
     #[test]
     fn a_strategy_that_stores_blocks_smaller_keeps_more_of_them() {
         let trace = Scratch::with("few.csv", "time,obj_id,obj_size\n1,5,1\n2,6,1\n3,5,1\n");
         let line = [trace.path(), "--strategies", "--capacities", "10,20"];
-        let json = told(&[&line[..], &["--format", "json"]].concat()).expect("figures");
+        let json = run_replay(&[&line[..], &["--format", "json"]].concat()).expect("figures");
         let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
         let cells = json["cells"].as_array().expect("cells");
-        let room = |name: &str| {
+        let capacity = |name: &str| {
             let cell = cells.iter().find(|cell| cell["policy"] == name);
             cell.expect(name)["capacity"].as_u64()
         };
-        let rooms = ["lru", "compressed", "quantized, int8", "quantized, int4"].map(room);
-        assert_eq!(rooms, [10, 14, 19, 36].map(Some));
+        let capacities = ["lru", "compressed", "quantized, int8", "quantized, int4"].map(capacity);
+        assert_eq!(capacities, [10, 14, 19, 36].map(Some));
     }
 
     #[test]
     fn the_format_is_detected_in_a_file_that_an_editor_saved() {
         let head = "\u{feff}\r\n{ \"block_tokens\": 4, \"ultrakv_trace\": 1 }\r\n";
         assert_eq!(
-            super::told(Path::new("a.jsonl"), head.as_bytes()),
+            detect_format(Path::new("a.jsonl"), head.as_bytes()),
             Format::Ours
         );
         assert_eq!(
-            super::told(Path::new("a.TSV"), b"time\tid"),
+            detect_format(Path::new("a.TSV"), b"time\tid"),
             Format::CacheSimCsv
         );
     }
@@ -363,38 +367,41 @@ mod tests {
         let trace = Scratch::with("short.csv", "time,obj_id,obj_size\n1,5,1\n2,5,1\n3,6,1\n");
         let args = args(&[trace.path(), "--policies", "lru", "--capacities", "1,2"]);
         let mut seen = Vec::new();
-        let mut note = |done, total| seen.push((done, total));
-        replay(&args.expect("arguments"), &mut note).expect("figures");
+        let mut record = |done, total| seen.push((done, total));
+        replay(&args.expect("arguments"), &mut record).expect("figures");
         assert_eq!(seen.last(), Some(&(12, 12)));
         assert!(seen.is_sorted());
     }
 
     #[test]
-    fn what_cannot_be_replayed_says_why() {
+    fn invalid_input_is_reported_with_a_reason() {
         let empty = Scratch::with("empty.csv", "time,obj_id,obj_size\n");
         let odd = Scratch::with("odd.jsonl", "{\"timestamp\"\n");
         let one = Scratch::with("one.csv", "time,obj_id,obj_size\n1,5,1\n");
-        assert_eq!(told(&["/nowhere/trace"]), Err("trace_unreadable"));
-        assert_eq!(told(&[empty.path()]), Err("trace_empty"));
-        assert_eq!(told(&[odd.path()]), Err("trace_malformed"));
+        assert_eq!(run_replay(&["/nowhere/trace"]), Err("trace_unreadable"));
+        assert_eq!(run_replay(&[empty.path()]), Err("trace_empty"));
+        assert_eq!(run_replay(&[odd.path()]), Err("trace_malformed"));
         assert_eq!(
-            told(&[one.path(), "--from", "mooncake"]),
+            run_replay(&[one.path(), "--from", "mooncake"]),
             Err("trace_malformed")
         );
         let picture = ["--picture", "/nowhere/at.svg"];
         assert_eq!(
-            told(&[&[one.path(), "--capacities", "1"], &picture[..]].concat()),
+            run_replay(&[&[one.path(), "--capacities", "1"], &picture[..]].concat()),
             Err("picture_failed")
         );
         let refused = |line: &[&str]| {
             let error = args(line).expect_err("refused");
             error.to_string()
         };
-        let told = refused(&[one.path(), "--policies", "lruu"]);
-        assert!(told.contains("'lru'") && told.contains("s3-fifo"), "{told}");
-        for room in ["0", "x", "-1%", "101%", "NaN%", "1.5"] {
-            let told = refused(&[one.path(), &format!("--capacities={room}")]);
-            assert!(told.contains("percent"), "{room}: {told}");
+        let message = refused(&[one.path(), "--policies", "lruu"]);
+        assert!(
+            message.contains("'lru'") && message.contains("s3-fifo"),
+            "{message}"
+        );
+        for capacity in ["0", "x", "-1%", "101%", "NaN%", "1.5"] {
+            let message = refused(&[one.path(), &format!("--capacities={capacity}")]);
+            assert!(message.contains("percent"), "{capacity}: {message}");
         }
     }
 }

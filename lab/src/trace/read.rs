@@ -20,16 +20,16 @@ const MOONCAKE_BLOCK_TOKENS: u32 = 512;
 /// Longest line read: a chain of a million blocks.
 pub(super) const LINE_BYTES_MAX: u64 = 16 << 20;
 
-/// How a trace of ours begins, as it is written here: what it is stands in its first line.
+/// The first bytes of a trace in UltraKV's format, as this crate writes it.
 pub const OURS_BEGINS: &[u8] = b"{\"ultrakv_trace\"";
 
-/// How a trace is written down.
+/// A trace file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// `{"timestamp": ms, "hash_ids": [..], ..}` a line; equal ids mean equal prefixes, a block has 512 tokens.
+    /// `{"timestamp": ms, "hash_ids": [..], ..}` per line; equal ids mean equal prefixes, a block has 512 tokens.
     Mooncake,
-    /// A header that names the columns, `time` and `obj_id` among them; every object is a block without parent. Others, such as
-    /// sizes, are not used: one block is one block.
+    /// CSV with a header that includes the columns `time` and `obj_id`. Every object is one block without a parent; other columns,
+    /// such as sizes, are ignored.
     CacheSimCsv,
     /// A line `{"ultrakv_trace": 1, "block_tokens": n}`, then Mooncake's lines.
     Ours,
@@ -41,39 +41,39 @@ pub enum TraceError {
     /// The file or pipe failed.
     #[error("line {line}: reading failed")]
     Io {
-        /// From 1.
+        /// Line number, from 1.
         line: usize,
-        /// What failed.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// A line is not what the format says.
+    /// A line does not match the format.
     #[error("line {line}: {what}")]
     Malformed {
-        /// From 1.
+        /// Line number, from 1.
         line: usize,
         /// What is wrong with it.
         what: String,
     },
-    /// One id stands after two different ones, so ids are contents of single blocks and not of prefixes.
+    /// An id has two different parents, so the ids identify single blocks and not prefixes.
     #[error(
         "line {line}: block {id} follows {after:?} here but had a different parent earlier; an id must identify a whole prefix"
     )]
     NotChained {
-        /// From 1.
+        /// Line number, from 1.
         line: usize,
         /// The id.
         id: u64,
-        /// What it follows here.
+        /// The id's parent on this line.
         after: Option<u64>,
     },
-    /// There are no requests in it.
+    /// The trace has no requests.
     #[error("the trace has no requests")]
     Empty,
 }
 
 impl TraceError {
-    /// The stable name of this error.
+    /// Returns a stable, machine-readable code.
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Io { .. } => "trace_unreadable",
@@ -83,7 +83,7 @@ impl TraceError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     pub const fn hint(&self) -> &'static str {
         match self {
             Self::Io { .. } => "check that the file exists and is readable",
@@ -110,7 +110,7 @@ struct Header {
     block_tokens: u32,
 }
 
-/// Numbers for the ids of a file, and the check that ids are prefixes.
+/// Maps a file's ids to block numbers, and checks that each id has only one parent.
 #[derive(Default)]
 struct Ids {
     numbers: BTreeMap<u64, (u32, Option<u64>)>,
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_is_wrong_and_where() {
+    fn errors_have_a_code_and_a_line() {
         let code = |format, text| read_str(format, text).unwrap_err();
         let error = code(
             Format::Mooncake,

@@ -19,7 +19,7 @@ const TITLE_ROWS_MAX: usize = 100;
 /// Only forms in which day and month cannot be confused.
 const DATE_FORMATS: [&str; 4] = ["%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y", "%d %B %Y"];
 
-/// What the header says.
+/// The separator and column positions found in the header.
 struct Columns {
     separator: u8,
     count: usize,
@@ -85,7 +85,7 @@ fn reader<R: std::io::Read>(separator: u8, from: R) -> Reader<R> {
 impl Columns {
     /// Reads up to and including the header.
     fn find(lines: &mut Lines<impl BufRead>) -> Result<Self, TraceError> {
-        // The row most like a header, and the column that it lacks.
+        // The error for the row that most resembles a header, naming the column that it lacks.
         let mut nearest: Option<(bool, TraceError)> = None;
         for _ in 0..=TITLE_ROWS_MAX {
             let Some(row) = lines.next_filled()? else {
@@ -94,7 +94,7 @@ impl Columns {
             for separator in SEPARATORS {
                 let cells = reader(separator, row.as_bytes()).into_records().next();
                 let cells = cells.and_then(Result::ok).unwrap_or_default();
-                let place = |names: &[&str]| {
+                let column = |names: &[&str]| {
                     let of = |name: &&str| {
                         cells
                             .iter()
@@ -102,7 +102,7 @@ impl Columns {
                     };
                     names.iter().find_map(of)
                 };
-                let (names, is_near) = match (place(&TIME_NAMES), place(&ID_NAMES)) {
+                let (names, is_near) = match (column(&TIME_NAMES), column(&ID_NAMES)) {
                     (Some(time), Some(id)) => {
                         return Ok(Self {
                             separator,
@@ -130,7 +130,7 @@ impl Columns {
         Err(nearest.map_or(TraceError::Empty, |(_, error)| error))
     }
 
-    /// Milliseconds, and the object.
+    /// Returns a row's time in milliseconds, and its object id.
     fn read<'r>(&self, row: &'r ByteRecord) -> Result<(u64, &'r [u8]), String> {
         if row
             .iter()
@@ -143,10 +143,10 @@ impl Columns {
                 self.count
             ));
         }
-        let cell = |place: usize| row.get(place).map(trimmed).unwrap_or_default();
-        let wrong = |place: usize, why: &str| {
-            let value = excerpt(&String::from_utf8_lossy(cell(place)));
-            format!("column {} is {value}, {why}", place + 1)
+        let cell = |column: usize| row.get(column).map(trimmed).unwrap_or_default();
+        let wrong = |column: usize, why: &str| {
+            let value = excerpt(&String::from_utf8_lossy(cell(column)));
+            format!("column {} is {value}, {why}", column + 1)
         };
         let time = String::from_utf8_lossy(cell(self.time));
         let at_ms = seconds(&time, self.separator).and_then(|seconds| millis(seconds * 1_000.0));
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ambiguous_or_missing_is_named_with_its_line() {
+    fn ambiguous_or_missing_values_are_reported_with_their_line() {
         for (text, cause) in [
             (
                 "title\ntime,id\r\n1,5\r\n\r\n01/02/2024,5",

@@ -21,7 +21,7 @@ struct Line<'a> {
 /// Writes a trace; [`super::Format::Ours`] reads it.
 ///
 /// # Errors
-/// What the writer fails with.
+/// The writer's I/O errors.
 pub fn write(trace: &Trace, mut to: impl Write) -> io::Result<()> {
     let header = Header {
         ultrakv_trace: 1,
@@ -46,7 +46,7 @@ mod tests {
     use crate::trace::{Format, OURS_BEGINS, read, write};
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn written_trace_is_read_back() {
         let trace = generate(Mix::Everything, 4, 300);
         let mut text = Vec::new();
         write(&trace, &mut text).unwrap();

@@ -40,7 +40,7 @@ pub(crate) fn read_bounded(file: &Path, limit: u64) -> Result<Vec<u8>, LoadError
         file: file.to_path_buf(),
         source,
     };
-    // Asked before it is opened: opening a pipe waits for a writer, and a device never ends.
+    // Check before opening: opening a pipe waits for a writer, and reading a device never ends.
     if !std::fs::metadata(file).map_err(unreadable)?.is_file() {
         let source = std::io::Error::new(ErrorKind::InvalidInput, "it is not a regular file");
         return Err(unreadable(source));
@@ -131,7 +131,7 @@ impl DecoderConfig {
         Self::parse(file, &read_bounded(file, JSON_BYTES_MAX)?)
     }
 
-    /// The same of its bytes; `file` is what complaints name.
+    /// Parses the bytes of `config.json`; `file` is used only in errors.
     pub(crate) fn parse(file: &Path, bytes: &[u8]) -> Result<Self, LoadError> {
         let raw: Raw = parse_json(file, bytes)?;
         let check = Check {
@@ -187,7 +187,7 @@ struct Heads {
     size: usize,
 }
 
-/// Checks values and names the file in every complaint.
+/// Validates values, and names the file in every error.
 struct Check {
     file: PathBuf,
 }
@@ -307,7 +307,7 @@ impl Check {
         Ok(())
     }
 
-    /// Which layers see only a window, as Transformers decides it.
+    /// Returns each layer's attention window, following the rules of Transformers.
     fn windows(
         &self,
         raw: &Raw,

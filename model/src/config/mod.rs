@@ -10,8 +10,8 @@ pub(crate) use rope::{Rope, RopeScaling};
 
 use crate::info::Architecture;
 
-/// Bounds on what a configuration may ask for. Far above any dense model in use, far below what would
-/// overflow or exhaust memory before the weights' real sizes are seen.
+/// Upper bounds of a configuration's values. They are far above any dense model in use, and far below values that would overflow or
+/// exhaust memory before the weights' real sizes are known.
 pub(crate) mod limits {
     /// Decoder layers.
     pub(crate) const LAYERS: usize = 1024;
@@ -25,7 +25,7 @@ pub(crate) mod limits {
     pub(crate) const HEAD_SIZE: usize = 1024;
     /// Tokens of the vocabulary.
     pub(crate) const VOCAB: usize = 1 << 22;
-    /// Tokens of prompt and answer.
+    /// Tokens of prompt and output together.
     pub(crate) const CONTEXT: usize = 1 << 24;
 }
 
@@ -52,7 +52,7 @@ pub(crate) struct DecoderConfig {
     pub(crate) mlp_bias: bool,
     /// Queries and keys are normalised before they are rotated.
     pub(crate) qk_norm: bool,
-    /// One a layer: how many positions, its own included, a query sees. `None`: all.
+    /// Attention window of each layer: how many positions a query attends to, including its own. `None` means all.
     pub(crate) windows: Vec<Option<usize>>,
 }
 

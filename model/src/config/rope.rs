@@ -143,7 +143,7 @@ impl Rope {
             .unzip()
     }
 
-    /// A digest of everything that turns a key, for block keys.
+    /// Returns a digest of everything that affects the rotation of a key, for use in block keys.
     pub(crate) fn fingerprint(&self, head_size: usize) -> [u8; 32] {
         let (frequencies, attention) = self.frequencies(head_size);
         let mut hasher =
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_position_is_not_turned() {
+    fn the_first_position_is_not_rotated() {
         let (cos, sin) = Rope::angles(&[1.0, 0.1], 1.0, 0, 2);
         assert_eq!((&cos[..2], &sin[..2]), (&[1.0, 1.0][..], &[0.0, 0.0][..]));
         assert_eq!((cos[2], sin[3]), (1.0_f32.cos(), 0.1_f32.sin()));

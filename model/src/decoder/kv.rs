@@ -63,7 +63,7 @@ pub(crate) struct KvBlocks {
 }
 
 impl KvBlocks {
-    /// No blocks yet.
+    /// Creates an empty cache.
     pub(crate) fn new(geometry: KvGeometry) -> Self {
         Self {
             geometry,
@@ -71,7 +71,7 @@ impl KvBlocks {
         }
     }
 
-    /// Makes room for `tokens` tokens.
+    /// Allocates blocks for `tokens` tokens.
     pub(crate) fn grow(&mut self, tokens: usize) {
         let count = tokens
             .div_ceil(self.geometry.block_tokens)
@@ -116,8 +116,8 @@ impl KvBlocks {
         }
     }
 
-    /// Appends blocks whose payloads have the right length. Copying is bound by memory, and new memory by
-    /// the system handing out pages, so blocks are copied in parallel.
+    /// Appends blocks, whose payloads must have the right length. They are copied in parallel, because the copy is limited by
+    /// memory bandwidth and page faults.
     pub(crate) fn restore(&mut self, payloads: &[&[u8]]) {
         let dtype = self.geometry.dtype;
         let blocks = payloads.par_iter().map(|payload| numbers(payload, dtype));
@@ -177,7 +177,7 @@ fn to_little_endian<T: NoUninit>(numbers: &[T]) -> Vec<u8> {
 }
 
 /// Rounds numbers to what the format can hold, to nearest, ties to even. `F16` saturates at its largest
-/// finite number, because an infinite key would make every later score not a number.
+/// finite number, because an infinite key would make every later score NaN.
 fn round(numbers: &mut [f32], dtype: Dtype) {
     match dtype {
         Dtype::F32 => {}

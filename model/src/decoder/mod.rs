@@ -28,29 +28,29 @@ pub(crate) struct Decoder {
 /// One decoder layer.
 struct Layer {
     attention_norm: Vec<f32>,
-    /// Query, key and value projections, one under the other.
+    /// Query, key and value projections, stacked.
     qkv: PackedMatrix,
     query_norm: Option<Vec<f32>>,
     key_norm: Option<Vec<f32>>,
     output: PackedMatrix,
     mlp_norm: Vec<f32>,
-    /// Gate and up projections, one under the other.
+    /// Gate and up projections, stacked.
     gate_up: PackedMatrix,
     down: PackedMatrix,
 }
 
-/// Rows on their way through the decoder.
+/// The rows of a forward pass, one per token.
 struct Rows {
     /// Hidden states, `[count, hidden]`.
     x: Vec<f32>,
-    /// Position of the first.
+    /// Position of the first row.
     first: usize,
     /// Cosines and sines of their positions, `[count, head_size / 2]`.
     cos: Vec<f32>,
     sin: Vec<f32>,
 }
 
-/// What came of rows that went through every layer.
+/// The outputs of rows that passed through every layer.
 pub(crate) struct ReadRows {
     /// The last layer's hidden states, `[count, hidden]`.
     pub(crate) states: Vec<f32>,
@@ -59,8 +59,8 @@ pub(crate) struct ReadRows {
 }
 
 impl Decoder {
-    /// Computes keys and values of `tokens`, which follow the `first` tokens already in `kv`, and, when
-    /// asked, the logits after the last of them.
+    /// Computes keys and values of `tokens`, which follow the `first` tokens already in `kv`, and, if `logits` is set, the logits
+    /// after the last of them.
     ///
     /// Without logits the last layer stops after its keys and values: nothing reads its hidden states.
     pub(crate) fn forward(
@@ -106,7 +106,7 @@ impl Decoder {
         }
     }
 
-    /// The logits after each of the last layer's hidden states, `[count, hidden]`: `[count, vocab]`.
+    /// Returns the logits, `[count, vocab]`, for the last layer's hidden states, `[count, hidden]`.
     pub(crate) fn logits(&self, states: &[f32]) -> Vec<f32> {
         if states.is_empty() {
             return Vec::new();

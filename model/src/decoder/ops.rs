@@ -64,7 +64,7 @@ impl Attention<'_> {
         let rows = queries.len() / heads;
         let (isa, scale) = (Isa::detect(), 1.0 / float(size).sqrt());
         let group = heads / self.kv_heads;
-        // Head by head, so that rows which follow each other read the same keys. One cell a query.
+        // Head-major order, so that consecutive rows read the same keys. There is one cell per query.
         let mut cells = vec![0.0; rows * heads * size];
         let cell = |scores: &mut Vec<f32>, (index, out): (usize, &mut [f32])| {
             let (head, row) = (index / rows, index % rows);

@@ -7,7 +7,7 @@ use crate::config::DecoderConfig;
 use crate::kernel::PackedMatrix;
 use crate::load::LoadError;
 
-/// Something that has the weights of a decoder, by the names that Hugging Face checkpoints use.
+/// A source of decoder weights, by the tensor names of Hugging Face checkpoints.
 pub(crate) trait WeightSource: Sync {
     /// The numbers of a tensor, row-major, checked to have `shape` and to be finite.
     fn tensor(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, LoadError>;
@@ -108,7 +108,7 @@ impl Layer {
     }
 }
 
-/// Distinct numbers of a decoder; the products are bounded by `config::limits`.
+/// Returns the number of distinct parameters. `config::limits` keeps the products from overflowing.
 pub(crate) fn count_parameters(config: &DecoderConfig) -> u64 {
     let (hidden, inner) = (config.hidden, config.intermediate);
     let (queries, keys) = (config.query_width(), config.key_width());

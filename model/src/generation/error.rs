@@ -13,7 +13,7 @@ pub enum BeginError {
     /// The prompt has no tokens.
     #[error("the prompt is empty")]
     Empty,
-    /// The prompt leaves no room for an answer. It is never shortened.
+    /// The prompt leaves no space for output in the context. It is never truncated.
     #[error(
         "the prompt has {tokens} tokens, but the context of {context} must also hold at least one output token"
     )]
@@ -26,20 +26,20 @@ pub enum BeginError {
     /// A token is not in the vocabulary.
     #[error(transparent)]
     UnknownToken(#[from] TokenizeError),
-    /// A sampling option is impossible.
+    /// A sampling option is invalid.
     #[error("{option} is {value}: {why}")]
     BadOption {
         /// The option.
         option: &'static str,
-        /// What was given.
+        /// The given value.
         value: String,
-        /// What would be possible.
+        /// The requirement that it violates.
         why: String,
     },
 }
 
 impl BeginError {
-    /// A stable name for programs.
+    /// Returns a stable, machine-readable code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -50,7 +50,7 @@ impl BeginError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self {
@@ -72,17 +72,17 @@ pub enum RestoreError {
     /// A payload has the wrong size.
     #[error("block {index} has {bytes} bytes, but this engine's blocks have {expected}")]
     WrongSize {
-        /// Which of the blocks given.
+        /// Index among the given blocks.
         index: usize,
         /// Its size.
         bytes: usize,
-        /// What a block of this engine has.
+        /// The size of this engine's blocks.
         expected: usize,
     },
 }
 
 impl RestoreError {
-    /// A stable name for programs.
+    /// Returns a stable, machine-readable code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -91,7 +91,7 @@ impl RestoreError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self {
@@ -101,17 +101,17 @@ impl RestoreError {
     }
 }
 
-/// Why a computation gave nothing.
+/// Why a computation failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ComputeError {
-    /// A token was asked for before the prompt was computed.
+    /// A token was requested before the prompt was computed.
     #[error("the prompt is not computed yet")]
     NotReady,
-    /// A token was asked for after the answer's end.
+    /// A token was requested after the generation finished.
     #[error("the generation has finished")]
     Finished,
-    /// The model knows no token that may come next.
+    /// No token is allowed next.
     #[error("no token is allowed next")]
     NoToken,
     /// The decoder was given numbers of the wrong shape.
@@ -123,7 +123,7 @@ pub enum ComputeError {
 }
 
 impl ComputeError {
-    /// A stable name for programs.
+    /// Returns a stable, machine-readable code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -135,7 +135,7 @@ impl ComputeError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self {
@@ -147,7 +147,7 @@ impl ComputeError {
     }
 }
 
-/// Are sampling options possible?
+/// Validates sampling options.
 pub(super) fn check_options(options: &SamplingOptions) -> Result<(), BeginError> {
     let bad = |option, value: &dyn core::fmt::Display, why: String| {
         Err(BeginError::BadOption {

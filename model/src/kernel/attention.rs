@@ -41,11 +41,11 @@ impl HeadBlocks<'_> {
     }
 }
 
-/// What one query attends to.
+/// One query and the positions that it attends to.
 pub(crate) struct Query<'a> {
     /// The rotated query, one head.
     pub(crate) vector: &'a [f32],
-    /// Positions it sees: up to and including its own.
+    /// Positions that it attends to, up to and including its own.
     pub(crate) span: Range<usize>,
     /// Factor of the scores, usually one over the root of the head size.
     pub(crate) scale: f32,

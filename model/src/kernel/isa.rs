@@ -13,23 +13,23 @@ use core::arch::x86_64 as x86;
 /// Lanes of a vector. A constant of the arithmetic, not of the machine: changing it changes bits.
 pub(crate) const LANES: usize = 16;
 
-/// Sixteen numbers.
+/// A SIMD vector of sixteen `f32` lanes.
 pub(crate) trait Lanes: Copy {
-    /// Sixteen times the same number.
+    /// Broadcasts `x` to all lanes.
     fn splat(x: f32) -> Self;
-    /// The numbers of an array.
+    /// Loads a vector from an array.
     fn load(from: &[f32; LANES]) -> Self;
-    /// As an array.
+    /// Returns the lanes as an array.
     fn store(self) -> [f32; LANES];
     /// `self * factor + addend`, rounded once.
     fn mul_add(self, factor: Self, addend: Self) -> Self;
-    /// The lanes added as a fixed tree: eighth neighbours, fourth, second, next.
+    /// Sums the lanes in a fixed tree: at distance 8, then 4, 2 and 1.
     fn sum(self) -> f32;
 }
 
 /// A computation that is compiled for each instruction set.
 pub(crate) trait Kernel {
-    /// Runs it. Must be `#[inline(always)]`, or it is compiled without the wide instructions.
+    /// Runs the kernel. Must be `#[inline(always)]`, or it is compiled without the wide instructions.
     fn run<V: Lanes>(self);
 }
 
@@ -45,12 +45,12 @@ enum Kind {
     /// 256-bit vectors with fused multiply-add.
     #[cfg(target_arch = "x86_64")]
     Avx2,
-    /// What the compiler assumes of the target: NEON on aarch64; correct but slow on old x86.
+    /// The target's baseline features: NEON on aarch64; correct but slow on old x86.
     Portable,
 }
 
 impl Isa {
-    /// The widest that this machine has.
+    /// Returns the widest instruction set that this CPU supports.
     pub(crate) fn detect() -> Self {
         #[cfg(target_arch = "x86_64")]
         {
@@ -65,7 +65,7 @@ impl Isa {
         Self(Kind::Portable)
     }
 
-    /// All that this machine has, for tests that compare them.
+    /// Returns every instruction set that this CPU supports, for tests that compare them.
     #[cfg(test)]
     pub(crate) fn available() -> Vec<Self> {
         let mut all = vec![Self(Kind::Portable)];
@@ -83,11 +83,10 @@ impl Isa {
     pub(crate) fn run(self, kernel: impl Kernel) {
         match self.0 {
             #[cfg(target_arch = "x86_64")]
-            // SAFETY: an `Isa` of this kind is made only after the machine said that it has avx512f, avx2
-            // and fma.
+            // SAFETY: an `Isa` of this kind is created only after avx512f, avx2 and fma were detected.
             Kind::Avx512 => unsafe { run_avx512(kernel) },
             #[cfg(target_arch = "x86_64")]
-            // SAFETY: an `Isa` of this kind is made only after the machine said that it has avx2 and fma.
+            // SAFETY: an `Isa` of this kind is created only after avx2 and fma were detected.
             Kind::Avx2 => unsafe { run_avx2(kernel) },
             Kind::Portable => kernel.run::<Portable>(),
         }
@@ -106,7 +105,7 @@ fn run_avx2(kernel: impl Kernel) {
     kernel.run::<Avx2>();
 }
 
-/// Sixteen numbers in whatever registers the compiler finds.
+/// Sixteen lanes as a plain array, which the compiler vectorises as it can.
 #[derive(Clone, Copy)]
 struct Portable([f32; LANES]);
 

@@ -52,7 +52,7 @@ pub(crate) fn fold(mut lanes: [f32; LANES]) -> f32 {
     lanes[0]
 }
 
-/// Laned inner product of two slices of equal length.
+/// Returns the 16-lane inner product of two slices of equal length.
 #[inline(always)]
 pub(crate) fn dot<V: Lanes>(a: &[f32], b: &[f32]) -> f32 {
     let mut sums = V::splat(0.0);
@@ -71,7 +71,7 @@ pub(crate) fn dot<V: Lanes>(a: &[f32], b: &[f32]) -> f32 {
     fold(lanes)
 }
 
-/// Replaces each score by the exponential of its distance to the largest and returns their laned sum.
+/// Replaces each score with `exp(score - max)`, and returns their 16-lane sum.
 #[inline(always)]
 pub(crate) fn exponentials(scores: &mut [f32]) -> f32 {
     // The maximum is exact in any order, so lanes here are only for speed.

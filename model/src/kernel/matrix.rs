@@ -35,7 +35,7 @@ pub(crate) struct PackedMatrix {
 }
 
 impl PackedMatrix {
-    /// Packs matrices of equal width one under the other. Each part is `[outputs, inputs]`, row-major.
+    /// Stacks and packs matrices of equal width. Each part is `[outputs, inputs]`, row-major.
     pub(crate) fn pack(parts: &[&[f32]], inputs: usize) -> Self {
         let rows: Vec<&[f32]> = parts
             .iter()
@@ -62,7 +62,7 @@ impl PackedMatrix {
         }
     }
 
-    /// Adds a bias of one number an output.
+    /// Adds a bias with one number per output.
     pub(crate) fn with_bias(mut self, bias: Vec<f32>) -> Self {
         self.bias = Some(bias);
         self
@@ -219,7 +219,7 @@ mod tests {
             .collect()
     }
 
-    /// The definition: one accumulator an output, inputs in order, bias last.
+    /// The reference product: one accumulator per output, inputs in order, bias last.
     fn naive(x: &[f32], weights: &[f32], inputs: usize, bias: Option<&[f32]>) -> Vec<f32> {
         x.chunks_exact(inputs)
             .flat_map(|x| {

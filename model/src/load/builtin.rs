@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn it_finishes_english_words_also_far_into_a_text() {
+    fn model_completes_english_words_late_in_a_long_text() {
         let engine = Engine::load(&ModelSource::BuiltIn, &EngineOptions::default()).unwrap();
         for sentences in [0, 30] {
             let before = "They walked home together after dinner. ".repeat(sentences);

@@ -11,7 +11,7 @@ pub enum LoadError {
     Unreadable {
         /// The file.
         file: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: std::io::Error,
     },
     /// A file is larger than what the loader accepts for its kind.
@@ -24,12 +24,12 @@ pub enum LoadError {
         /// The largest accepted size.
         limit: u64,
     },
-    /// A file is not the JSON it should be.
+    /// A file is not JSON of the expected structure.
     #[error("{file} is not valid JSON of the expected structure", file = file.display())]
     BadJson {
         /// The file.
         file: PathBuf,
-        /// What the parser said, with line and column.
+        /// The parser's error, with line and column.
         source: serde_json::Error,
     },
     /// A field is missing.
@@ -40,32 +40,32 @@ pub enum LoadError {
         /// The field.
         field: &'static str,
     },
-    /// A field's value is impossible.
+    /// A field's value is invalid.
     #[error("{file}: `{field}` is {value}: {why}", file = file.display())]
     BadField {
         /// The file.
         file: PathBuf,
         /// The field.
         field: &'static str,
-        /// What was found.
+        /// The value found.
         value: String,
-        /// What would be possible.
+        /// The requirement that it violates.
         why: String,
     },
-    /// The decoder is of a family that the engine does not know.
+    /// The decoder's architecture is not supported.
     #[error("{file}: the architecture `{found}` is not supported", file = file.display())]
     UnsupportedArchitecture {
         /// The file.
         file: PathBuf,
-        /// What it asks for.
+        /// The architecture that the file specifies.
         found: String,
     },
-    /// The rotary embedding is scaled in a way that the engine does not know.
+    /// The RoPE scaling type is not supported.
     #[error("{file}: the RoPE type `{found}` is not supported", file = file.display())]
     UnsupportedRope {
         /// The file.
         file: PathBuf,
-        /// What it asks for.
+        /// The type that the file specifies.
         found: String,
     },
     /// The weights' index is wrong.
@@ -76,7 +76,7 @@ pub enum LoadError {
         /// What is wrong.
         why: String,
     },
-    /// A weights file is broken: truncated, or its header lies.
+    /// A weights file is truncated or has an invalid header.
     #[error("{file} is not a valid safetensors file: {why}", file = file.display())]
     BadWeights {
         /// The file.
@@ -90,7 +90,7 @@ pub enum LoadError {
         /// The folder.
         folder: PathBuf,
     },
-    /// A tensor that the configuration asks for is in no weights file.
+    /// A tensor that the configuration requires is in no weights file.
     #[error("{origin} has no tensor `{tensor}`", origin = origin.display())]
     MissingTensor {
         /// The folder or the file that the index names for it.
@@ -98,7 +98,7 @@ pub enum LoadError {
         /// The tensor.
         tensor: String,
     },
-    /// A tensor has another shape than the configuration says.
+    /// A tensor's shape does not match the configuration.
     #[error("{file}: the tensor `{tensor}` has shape {found:?}, but config.json requires {expected:?}", file = file.display())]
     WrongShape {
         /// The file.
@@ -144,20 +144,20 @@ pub enum LoadError {
         /// What is wrong.
         why: String,
     },
-    /// An engine option is impossible.
+    /// An engine option is invalid.
     #[error("{option} is {value}: {why}")]
     BadOption {
         /// The option.
         option: &'static str,
-        /// What was given.
+        /// The given value.
         value: String,
-        /// What would be possible.
+        /// The requirement that it violates.
         why: String,
     },
     /// The compute threads could not be started.
     #[error("cannot start the compute threads: {why}")]
     Threads {
-        /// What the system said.
+        /// The system's error message.
         why: String,
     },
     /// Not returned by this version; kept for programs that match on it.
@@ -169,7 +169,7 @@ pub enum LoadError {
 }
 
 impl LoadError {
-    /// A stable name for programs.
+    /// Returns a stable, machine-readable code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -195,7 +195,7 @@ impl LoadError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self {

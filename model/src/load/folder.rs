@@ -12,8 +12,8 @@ use crate::files;
 use crate::info::Architecture;
 use crate::text::Text;
 
-/// Loads a folder. The cheap and telling files come first: a wrong configuration or tokenizer is found
-/// before gigabytes are read.
+/// Loads a model folder. The small files are read first, so an invalid configuration or tokenizer is found before gigabytes of
+/// weights are read.
 pub(crate) fn load_folder(folder: &Path) -> Result<Loaded, LoadError> {
     let config_file = folder.join(files::CONFIG);
     let config = DecoderConfig::read(&config_file)?;
@@ -47,8 +47,7 @@ fn has_revised_windows(config: &DecoderConfig, json: &Value) -> bool {
         .any(|window| *window != stated && (is_mistral || window.is_some()))
 }
 
-/// The folder's own name; in the cache of a hub, where it is `models--ORG--NAME/snapshots/COMMIT`, the
-/// name that the model has there.
+/// Returns the folder's name or, for a hub cache path `models--ORG--NAME/snapshots/COMMIT`, the model's name on the hub.
 fn name_of(folder: &Path) -> Option<String> {
     let own = |folder: &Path| Some(folder.file_name()?.to_string_lossy().into_owned());
     let of_hub = || {

@@ -13,7 +13,7 @@ use crate::decoder::{Decoder, WeightSource};
 use crate::info::Architecture;
 use crate::text::{Text, bytes};
 
-/// Names the generator and everything about it; change it when any weight changes.
+/// Version of the weight generator; change it when any weight changes.
 const GENERATOR: &str = "ultrakv 2026 model reference weights v1";
 /// Numbers drawn from one stream of the generator, so that large tensors are made by many threads.
 const STREAM_FLOATS: usize = 1 << 16;
@@ -37,14 +37,14 @@ pub struct ReferenceConfig {
     pub kv_heads: usize,
     /// Numbers in a head; even.
     pub head_size: usize,
-    /// Most tokens of prompt and answer together.
+    /// Most tokens of prompt and output together.
     pub context_tokens: usize,
-    /// How many positions a query sees, if not all.
+    /// Attention window, in positions; `None` attends to all.
     pub window: Option<usize>,
 }
 
 impl ReferenceConfig {
-    /// What a seed alone makes: about 24 million parameters.
+    /// Returns the standard dimensions: about 24 million parameters.
     #[must_use]
     pub fn standard(seed: u64) -> Self {
         Self {
@@ -193,7 +193,7 @@ impl Weights {
         } else if name.starts_with("lm_head") {
             LOGIT_SPREAD * unit / fan_in
         } else if name.contains("o_proj") || name.contains("down_proj") {
-            // Two additions a layer to the residual stream: together they keep its size.
+            // Each layer adds to the residual stream twice; this scale keeps the stream's magnitude.
             unit / fan_in / (2.0 * float(self.depth)).sqrt()
         } else {
             unit / fan_in
@@ -251,7 +251,7 @@ mod tests {
                 hasher.update(&number.to_le_bytes());
             }
         }
-        // Blocks and answers stored elsewhere depend on these bits: a change needs a new `GENERATOR`.
+        // Blocks and responses stored elsewhere depend on these bits: a change needs a new `GENERATOR`.
         assert_eq!(
             hasher.finalize().to_hex().as_str(),
             "774c79ce518905ad766d2d9dffdb807d8e6e2a006ebd1ad2b9ff5f663369161d"

@@ -25,7 +25,7 @@ const SHARD_BYTES_MAX: u64 = 256 << 30;
 pub(crate) struct Shards {
     folder: PathBuf,
     files: Vec<(PathBuf, Vec<u8>)>,
-    /// Which file holds which tensor, if an index says so.
+    /// Position in `files` of each tensor's file, if the weights have an index.
     index: Option<BTreeMap<String, usize>>,
 }
 
@@ -55,11 +55,11 @@ impl Shards {
             let bytes = read_bounded(&file, SHARD_BYTES_MAX)?;
             files.push((file, bytes));
         }
-        let places: BTreeMap<&String, usize> = names.into_iter().zip(0..).collect();
-        let place = |name: &String| places.get(name).copied();
+        let positions: BTreeMap<&String, usize> = names.into_iter().zip(0..).collect();
+        let position_of = |name: &String| positions.get(name).copied();
         let index = weight_map
             .iter()
-            .filter_map(|(tensor, name)| Some((tensor.clone(), place(name)?)))
+            .filter_map(|(tensor, name)| Some((tensor.clone(), position_of(name)?)))
             .collect();
         Self {
             folder: folder.to_path_buf(),
@@ -79,7 +79,7 @@ impl Shards {
         .checked()
     }
 
-    /// Parses every header once, so that a broken shard is named as such.
+    /// Parses every header once, so that a corrupt shard is reported by name.
     fn checked(self) -> Result<Self, LoadError> {
         for (file, bytes) in &self.files {
             parse(file, bytes)?;
@@ -102,7 +102,7 @@ impl Shards {
 
 impl WeightSource for Shards {
     fn tensor(&self, name: &str, shape: &[usize]) -> Result<Vec<f32>, LoadError> {
-        let place = match &self.index {
+        let position = match &self.index {
             None => Some(0),
             Some(index) => index.get(name).copied(),
         };
@@ -110,8 +110,8 @@ impl WeightSource for Shards {
             origin: origin.to_path_buf(),
             tensor: name.to_owned(),
         };
-        let (file, bytes) = place
-            .and_then(|place| self.files.get(place))
+        let (file, bytes) = position
+            .and_then(|position| self.files.get(position))
             .ok_or_else(|| missing(&self.folder))?;
         let tensors = parse(file, bytes)?;
         let view = tensors.tensor(name).map_err(|_| missing(file))?;
@@ -139,7 +139,7 @@ impl WeightSource for Shards {
     }
 }
 
-/// Which file of the index's folder holds which tensor.
+/// Reads an index: the file name of each tensor, within the index's folder.
 pub(crate) fn read_index(file: &Path) -> Result<BTreeMap<String, String>, LoadError> {
     let bad = |why: String| LoadError::BadIndex {
         file: file.to_path_buf(),

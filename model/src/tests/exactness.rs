@@ -8,9 +8,9 @@ use crate::{Engine, EngineOptions, Finish, PrefillStep, ReferenceConfig, Samplin
 use proptest::prelude::*;
 use ultrakv_cache::Dtype;
 
-/// Everything that a generation shows.
+/// The observable outputs of a generation.
 #[derive(PartialEq)]
-struct Seen {
+struct Outputs {
     tokens: Vec<u32>,
     text: String,
     finish: Option<Finish>,
@@ -24,7 +24,7 @@ fn generate(
     prompt: &[u32],
     restored: &[&[u8]],
     sampling: &SamplingOptions,
-) -> (Seen, BTreeMap<usize, Vec<u8>>) {
+) -> (Outputs, BTreeMap<usize, Vec<u8>>) {
     let mut generation = engine.begin(prompt, sampling.clone()).unwrap();
     let usable = (prompt.len() - 1) / engine.info().block_tokens;
     let expected = restored.len().min(usable) * engine.info().block_tokens;
@@ -47,19 +47,19 @@ fn generate(
         .into_iter()
         .map(|block| (block.index, block.payload));
     let sealed = sealed.collect();
-    let seen = Seen {
+    let outputs = Outputs {
         tokens: generation.tokens().to_vec(),
         text,
         finish: generation.finish(),
         logits,
     };
-    (seen, sealed)
+    (outputs, sealed)
 }
 
-fn same(a: &Seen, b: &Seen, what: &str) {
-    assert_eq!(a.tokens, b.tokens, "tokens, {what}");
-    assert_eq!((&a.text, a.finish), (&b.text, b.finish), "text, {what}");
-    assert!(a.logits == b.logits, "logits, {what}");
+fn assert_same(a: &Outputs, b: &Outputs, context: &str) {
+    assert_eq!(a.tokens, b.tokens, "tokens, {context}");
+    assert_eq!((&a.text, a.finish), (&b.text, b.finish), "text, {context}");
+    assert!(a.logits == b.logits, "logits, {context}");
 }
 
 fn leading(sealed: &BTreeMap<usize, Vec<u8>>, count: usize) -> Vec<&[u8]> {
@@ -115,19 +115,23 @@ fn restored_equals_computed_for_every_block_size_group_and_number_format() {
                             == engine.info().block_bytes)
                 );
                 let whole = prompt_tokens / block_tokens;
-                // All of them, and fewer, as after eviction of the tail.
+                // Restore all blocks, and then fewer, as after eviction of the tail.
                 for count in (0..=whole).rev() {
                     let (again, resealed) =
                         generate(&engine, &prompt, &leading(&sealed, count), &sampled());
-                    let what =
+                    let context =
                         format!("{count} blocks of {block_tokens}, {kv_heads} heads, {kv_dtype}");
-                    same(&again, &scratch, &what);
-                    assert_eq!(resealed.keys().next(), sealed.keys().nth(count), "{what}");
+                    assert_same(&again, &scratch, &context);
+                    assert_eq!(
+                        resealed.keys().next(),
+                        sealed.keys().nth(count),
+                        "{context}"
+                    );
                     assert!(
                         resealed
                             .iter()
                             .all(|(index, payload)| sealed[index] == *payload),
-                        "{what}"
+                        "{context}"
                     );
                 }
             }
@@ -152,7 +156,7 @@ fn a_prefix_that_ends_inside_a_block_is_restored_up_to_its_last_whole_block() {
         let (scratch, own) = generate(&engine, &second, &[], &sampled());
         assert_eq!(sealed[&0], own[&0]);
         assert_ne!(sealed[&1], own[&1]);
-        same(
+        assert_same(
             &generate(&engine, &second, &leading(&sealed, 1), &sampled()).0,
             &scratch,
             "one shared block",
@@ -175,14 +179,14 @@ fn threads_do_not_change_a_bit() {
     };
     let (alone, sealed) = run(1);
     for threads in [2, 4] {
-        let (seen, blocks) = run(threads);
-        same(&seen, &alone, &format!("{threads} threads"));
+        let (outputs, blocks) = run(threads);
+        assert_same(&outputs, &alone, &format!("{threads} threads"));
         assert!(blocks == sealed, "{threads} threads");
     }
 }
 
 #[test]
-fn the_standard_model_keeps_the_promise_on_any_count_of_threads() {
+fn standard_model_restores_exactly_on_any_thread_count() {
     let engine = |threads| {
         let options = EngineOptions {
             threads: Some(threads),
@@ -197,12 +201,12 @@ fn the_standard_model_keeps_the_promise_on_any_count_of_threads() {
     let (scratch, sealed) = generate(&engine(1), &prompt(170, 0), &[], &sampling);
     for threads in [2, 4] {
         let engine = engine(threads);
-        same(
+        assert_same(
             &generate(&engine, &prompt(170, 0), &[], &sampling).0,
             &scratch,
             "computed",
         );
-        same(
+        assert_same(
             &generate(&engine, &prompt(170, 0), &leading(&sealed, 2), &sampling).0,
             &scratch,
             "restored",
@@ -224,7 +228,7 @@ fn block_size_changes_only_how_keys_and_values_are_cut() {
     };
     let expected = run(64);
     for block_tokens in [1, 16, 37, 256] {
-        same(
+        assert_same(
             &run(block_tokens),
             &expected,
             &format!("blocks of {block_tokens}"),
@@ -264,12 +268,12 @@ fn blocks_filled_by_decoding_have_the_bytes_of_computed_ones_and_serve_the_next_
             &leading(&sealed, usize::MAX),
             &sampling,
         );
-        same(&restored, &scratch, "follow-up turn");
+        assert_same(&restored, &scratch, "follow-up turn");
     }
 }
 
 #[test]
-fn what_is_read_after_each_token_is_what_a_prompt_that_ends_there_gives() {
+fn per_token_logits_equal_those_of_a_prompt_that_ends_there() {
     let options = EngineOptions {
         block_tokens: 16,
         ..EngineOptions::default()
@@ -285,9 +289,13 @@ fn what_is_read_after_each_token_is_what_a_prompt_that_ends_there_gives() {
         while let Some(read) = reading.read().unwrap() {
             assert_eq!(read.first, next);
             let tokens = read.states.len() / info.hidden;
-            let asked = tokens * info.heads * info.head_size;
+            let query_len = tokens * info.heads * info.head_size;
             assert_eq!(read.queries.len(), info.layers);
-            assert!(read.queries.iter().all(|queries| queries.len() == asked));
+            assert!(
+                read.queries
+                    .iter()
+                    .all(|queries| queries.len() == query_len)
+            );
             logits.extend(engine.logits(&read.states).unwrap());
             next += tokens;
         }
@@ -310,7 +318,7 @@ fn what_is_read_after_each_token_is_what_a_prompt_that_ends_there_gives() {
 }
 
 #[test]
-fn a_sliding_window_keeps_the_promise() {
+fn sliding_window_restores_exactly() {
     let config = ReferenceConfig {
         window: Some(21),
         ..ReferenceConfig::tiny(3)
@@ -328,7 +336,7 @@ fn a_sliding_window_keeps_the_promise() {
             &leading(&sealed, count),
             &sampled(),
         );
-        same(&restored, &scratch, &format!("{count} blocks"));
+        assert_same(&restored, &scratch, &format!("{count} blocks"));
     }
     let wide = generate(&tiny(2, options), &prompt(100, 0), &[], &sampled()).0;
     assert!(wide.logits != scratch.logits, "the window has an effect");
@@ -347,6 +355,6 @@ proptest! {
         let sampling = SamplingOptions { tokens_max: 8, seed, ..sampled() };
         let (scratch, sealed) = generate(&engine, &tokens, &[], &sampling);
         let (restored, _) = generate(&engine, &tokens, &leading(&sealed, kept), &sampling);
-        same(&restored, &scratch, "property");
+        assert_same(&restored, &scratch, "property");
     }
 }

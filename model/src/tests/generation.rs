@@ -23,8 +23,8 @@ fn fixture(name: &str) -> Engine {
     Engine::load(&ModelSource::Folder(folder), &EngineOptions::default()).unwrap()
 }
 
-/// Pieces of text, tokens of the answer, and why it ended.
-fn answer(
+/// Runs a generation, and returns its text pieces, its tokens and why it ended.
+fn generate(
     engine: &Engine,
     prompt: &str,
     sampling: SamplingOptions,
@@ -58,13 +58,13 @@ fn sampled(seed: u64) -> SamplingOptions {
 #[test]
 fn equal_seeds_give_equal_text_and_other_seeds_other_text() {
     let engine = tiny(None);
-    let text = |seed| answer(&engine, "A prompt", sampled(seed)).0.concat();
+    let text = |seed| generate(&engine, "A prompt", sampled(seed)).0.concat();
     assert_eq!(text(1), text(1));
     assert_ne!(text(1), text(2));
 }
 
 #[test]
-fn the_reference_model_says_what_is_valid_and_exactly_as_long_as_asked() {
+fn reference_model_output_is_valid_and_has_the_requested_length() {
     let engine = tiny(None);
     for seed in 0..30 {
         let tokens_max = 1 + usize::try_from(seed).unwrap() * 3;
@@ -73,7 +73,7 @@ fn the_reference_model_says_what_is_valid_and_exactly_as_long_as_asked() {
             temperature: 3.0,
             ..sampled(seed)
         };
-        let (pieces, tokens, finish) = answer(&engine, "caf\u{e9} ", sampling);
+        let (pieces, tokens, finish) = generate(&engine, "caf\u{e9} ", sampling);
         let text = pieces.concat();
         assert_eq!((tokens.len(), finish), (tokens_max, Finish::Length));
         assert_eq!(
@@ -86,16 +86,16 @@ fn the_reference_model_says_what_is_valid_and_exactly_as_long_as_asked() {
 }
 
 #[test]
-fn a_stop_text_across_tokens_ends_the_answer_and_is_not_emitted() {
+fn stop_sequence_across_tokens_ends_the_output_and_is_not_emitted() {
     let engine = tiny(None);
-    let whole = answer(&engine, "A prompt", sampled(5)).0.concat();
+    let whole = generate(&engine, "A prompt", sampled(5)).0.concat();
     let stop: String = whole.chars().skip(12).take(4).collect();
     let at = whole.find(&stop).unwrap();
     let sampling = SamplingOptions {
         stop: vec!["never there".into(), stop],
         ..sampled(5)
     };
-    let (pieces, tokens, finish) = answer(&engine, "A prompt", sampling);
+    let (pieces, tokens, finish) = generate(&engine, "A prompt", sampling);
     assert_eq!(
         (pieces.concat().as_str(), finish),
         (&whole[..at], Finish::Stop)
@@ -105,7 +105,7 @@ fn a_stop_text_across_tokens_ends_the_answer_and_is_not_emitted() {
         stop: vec![format!("{whole}?")],
         ..sampled(5)
     };
-    let (pieces, _, finish) = answer(&engine, "A prompt", sampling);
+    let (pieces, _, finish) = generate(&engine, "A prompt", sampling);
     assert_eq!(
         (pieces.concat(), finish),
         (whole, Finish::Length),
@@ -114,16 +114,16 @@ fn a_stop_text_across_tokens_ends_the_answer_and_is_not_emitted() {
 }
 
 #[test]
-fn an_answer_ends_where_the_context_does() {
+fn output_ends_when_the_context_is_full() {
     let engine = tiny(Some(40));
     assert_eq!(engine.info().context_tokens, 40);
     let prompt = "x".repeat(35);
-    let (_, tokens, finish) = answer(&engine, &prompt, sampled(1));
+    let (_, tokens, finish) = generate(&engine, &prompt, sampled(1));
     assert_eq!((tokens.len(), finish), (40 - 36, Finish::Length));
 }
 
 #[test]
-fn what_cannot_begin_says_why() {
+fn invalid_requests_fail_to_begin_with_a_reason() {
     let engine = tiny(Some(40));
     let begin = |prompt: &[u32], sampling| engine.begin(prompt, sampling).map(drop).unwrap_err();
     let default = SamplingOptions::default();
@@ -189,7 +189,7 @@ fn what_cannot_begin_says_why() {
 }
 
 #[test]
-fn calls_out_of_order_say_so() {
+fn out_of_order_calls_return_errors() {
     let engine = tiny(None);
     let prompt = engine.encode(&"y".repeat(100)).unwrap();
     let mut generation = engine.begin(&prompt, SamplingOptions::default()).unwrap();
@@ -240,7 +240,7 @@ fn a_folder_model_ends_at_its_end_token_and_streams_what_it_decodes() {
             temperature: 2.0,
             ..sampled(seed)
         };
-        let (pieces, mut tokens, finish) = answer(&engine, "Gr\u{f6}\u{df}e ", sampling);
+        let (pieces, mut tokens, finish) = generate(&engine, "Gr\u{f6}\u{df}e ", sampling);
         if finish == Finish::Stop {
             assert_eq!(tokens.pop(), Some(1));
             ended = true;
@@ -295,12 +295,12 @@ fn special_tokens_are_added_once() {
 fn generations_of_one_engine_run_side_by_side_without_touching_each_other() {
     let engine = tiny(None);
     let alone: Vec<String> = (0..4)
-        .map(|seed| answer(&engine, "shared", sampled(seed)).0.concat())
+        .map(|seed| generate(&engine, "shared", sampled(seed)).0.concat())
         .collect();
     let together: Vec<String> = std::thread::scope(|scope| {
         let start = |seed| {
             let engine = engine.clone();
-            scope.spawn(move || answer(&engine, "shared", sampled(seed)).0.concat())
+            scope.spawn(move || generate(&engine, "shared", sampled(seed)).0.concat())
         };
         let running: Vec<_> = (0..4).map(start).collect();
         running

@@ -35,7 +35,7 @@ impl Folder {
         )
     }
 
-    /// The error of loading, which must have a code, a hint and a text that fits one line.
+    /// Returns the load error, and checks that it has a code, a hint and a one-line message.
     fn error(&self) -> LoadError {
         let error = self.load().unwrap_err();
         assert!(error.code().starts_with("model_") && !error.hint().is_empty());
@@ -357,7 +357,7 @@ fn missing_and_broken_files_are_named() {
 }
 
 #[test]
-fn lies_in_a_safetensors_header_are_found() {
+fn invalid_safetensors_headers_are_detected() {
     type Change = fn(&mut Value);
     let embed = "model.embed_tokens.weight";
     let cases: [(Change, &str); 6] = [
@@ -410,10 +410,10 @@ fn lies_in_a_safetensors_header_are_found() {
 }
 
 #[test]
-fn shards_must_be_plain_files_that_hold_what_the_index_says() {
+fn shards_must_be_plain_files_that_match_the_index() {
     let index = "model.safetensors.index.json";
     let tensor = "model.norm.weight";
-    for (place, code) in [
+    for (shard, code) in [
         ("../config.json", "model_bad_index"),
         ("/etc/passwd", "model_bad_index"),
         ("..", "model_bad_index"),
@@ -421,8 +421,8 @@ fn shards_must_be_plain_files_that_hold_what_the_index_says() {
         ("config.json", "model_bad_weights"),
     ] {
         let folder = Folder::copy("llama");
-        folder.edit(index, |index| index["weight_map"][tensor] = json!(place));
-        assert_eq!(folder.error().code(), code, "{place}");
+        folder.edit(index, |index| index["weight_map"][tensor] = json!(shard));
+        assert_eq!(folder.error().code(), code, "{shard}");
     }
     let folder = Folder::copy("llama");
     folder.edit(index, |index| {
@@ -434,7 +434,7 @@ fn shards_must_be_plain_files_that_hold_what_the_index_says() {
         let map = index["weight_map"].as_object_mut().unwrap();
         let other = map
             .values()
-            .find(|place| **place != map[tensor])
+            .find(|shard| **shard != map[tensor])
             .unwrap()
             .clone();
         map[tensor] = other;

@@ -7,13 +7,12 @@ use crate::sampling::Mask;
 
 /// Marks the start of a text.
 pub(crate) const START: u32 = 256;
-/// Marks the end of a text. It is never chosen, so answers have the length asked
-/// for.
+/// Marks the end of a text. It is never sampled, so the output always has the requested length.
 pub(crate) const END: u32 = 257;
-/// Tokens: 256 bytes and two marks.
+/// Vocabulary size: 256 bytes and two special tokens.
 pub(crate) const VOCAB: usize = 258;
 
-/// The tokens of a text, with the mark of its start when asked.
+/// Returns the tokens of a text, preceded by the start token if `start` is set.
 pub(crate) fn encode(text: &str, start: bool) -> Vec<u32> {
     let mark = start.then_some(START);
     mark.into_iter()
@@ -21,7 +20,7 @@ pub(crate) fn encode(text: &str, start: bool) -> Vec<u32> {
         .collect()
 }
 
-/// The text of tokens; marks are skipped and broken characters become U+FFFD.
+/// Decodes tokens. Special tokens are skipped, and invalid sequences become U+FFFD.
 pub(crate) fn decode(tokens: &[u32]) -> String {
     let bytes: Vec<u8> = tokens
         .iter()
@@ -30,19 +29,19 @@ pub(crate) fn decode(tokens: &[u32]) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// Which bytes may come next.
+/// A token mask that allows only bytes that keep the output valid UTF-8.
 #[derive(Clone, Debug)]
 pub(crate) struct Utf8Guide {
     /// Bytes that the current character still needs.
     missing: usize,
-    /// Bounds of the next of them.
+    /// Inclusive range of the next continuation byte.
     bounds: (u8, u8),
     /// Tokens that may still come, the next included.
     tokens_left: usize,
 }
 
 impl Utf8Guide {
-    /// At the start of a text of at most `tokens_left` tokens.
+    /// Creates a mask for an output of at most `tokens_left` tokens.
     pub(crate) fn new(tokens_left: usize) -> Self {
         Self {
             missing: 0,
@@ -51,7 +50,7 @@ impl Utf8Guide {
         }
     }
 
-    /// Takes a token into account.
+    /// Updates the mask after a token was generated.
     pub(crate) fn advance(&mut self, token: u32) {
         self.tokens_left = self.tokens_left.saturating_sub(1);
         let Ok(byte) = u8::try_from(token) else {
@@ -81,7 +80,7 @@ impl Mask for Utf8Guide {
 
 const CONTINUATION: (u8, u8) = (0x80, 0xBF);
 
-/// Bytes of the character that `byte` begins; 0 if it begins none that we want to see.
+/// Returns the length of the character that `byte` begins, or 0 if it begins no allowed character.
 ///
 /// # Source
 /// RFC 3629, section 4; without control characters, which would upset terminals.

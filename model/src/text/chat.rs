@@ -20,9 +20,9 @@ const TEMPLATE: &str = "chat";
 /// One message of a conversation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChatMessage {
-    /// Who speaks: `system`, `user`, `assistant`, or what the template knows.
+    /// The author's role: `system`, `user`, `assistant`, or another that the template supports.
     pub role: String,
-    /// What is said.
+    /// The message text.
     pub content: String,
     /// The speaker's name, for templates that use it.
     pub name: Option<String>,
@@ -31,10 +31,10 @@ pub struct ChatMessage {
 /// How a conversation is rendered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChatOptions {
-    /// End with the opening of an answer.
+    /// Whether to end with the opening of the assistant's reply.
     pub add_generation_prompt: bool,
-    /// The time that `strftime_now` formats, in UTC. `None`: the template has no such function, which
-    /// templates that know the date foresee.
+    /// The time that `strftime_now` formats, in UTC. With `None` the function is undefined, which templates that use the date check
+    /// for.
     ///
     /// # Units
     /// Seconds since 1970.
@@ -63,7 +63,7 @@ pub enum ChatError {
     /// The template itself refuses this conversation.
     #[error("the model's chat template rejected the conversation: {why}")]
     Refused {
-        /// What the template says.
+        /// The message that the template raised.
         why: String,
     },
     /// The template failed.
@@ -75,7 +75,7 @@ pub enum ChatError {
 }
 
 impl ChatError {
-    /// A stable name for programs.
+    /// Returns a stable, machine-readable code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -86,7 +86,7 @@ impl ChatError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self {
@@ -100,7 +100,7 @@ impl ChatError {
     }
 }
 
-/// How a model is talked to.
+/// A model's chat format.
 pub(crate) enum Chat {
     /// The reference model: each message as `role: content` on a line of its own, then `assistant: `.
     Plain,
@@ -109,11 +109,11 @@ pub(crate) enum Chat {
         environment: Box<Environment<'static>>,
         special_tokens: BTreeMap<String, String>,
     },
-    /// A checkpoint without one.
+    /// A checkpoint without a chat template.
     None,
 }
 
-/// What a template raises on purpose.
+/// An error that a template raised with `raise_exception`.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Raised(String);
@@ -145,7 +145,7 @@ impl Chat {
         matches!(self, Self::Template { .. })
     }
 
-    /// A conversation as text.
+    /// Renders a conversation as text.
     pub(crate) fn render(
         &self,
         messages: &[ChatMessage],
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_template_raises_is_a_refusal_and_what_it_does_wrong_a_failure() {
+    fn raised_exception_is_a_refusal_and_template_error_is_a_failure() {
         let options = ChatOptions::default();
         let refused = render("{{ raise_exception('roles must alternate') }}", &options);
         assert!(
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_a_template_says_so() {
+    fn folder_without_a_template_reports_no_template() {
         let folder = tempfile::tempdir().unwrap();
         let chat = read(&folder).unwrap();
         let message = ChatMessage {

@@ -14,10 +14,10 @@ use crate::load::LoadError;
 /// Largest template file; published ones have a few kilobytes.
 const TEMPLATE_BYTES_MAX: u64 = 4 << 20;
 
-/// What a folder says about conversations.
+/// The chat template and special tokens of a model folder.
 pub(super) struct ChatFiles {
     pub(super) template: Option<String>,
-    /// The file that errors in the template name.
+    /// The template's source file, for error messages.
     pub(super) template_file: PathBuf,
     /// The texts of `bos_token`, `eos_token` and the like.
     pub(super) special_tokens: BTreeMap<String, String>,

@@ -1,24 +1,24 @@
 //! Stop sequences: detects them across pieces, and holds back text that could be the start of one.
 
-/// Watches a text that arrives in pieces.
+/// Detects stop sequences in text that arrives in pieces.
 #[derive(Debug, Default)]
 pub(crate) struct StopFilter {
     stops: Vec<String>,
-    /// Text that may be the beginning of a stop text.
+    /// Held-back text that may be the start of a stop sequence.
     held: String,
 }
 
-/// What a piece of text did.
+/// The result of filtering one piece of text.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Filtered {
-    /// Text that certainly comes before any stop text.
+    /// Text that is safe to emit: it precedes any stop sequence.
     pub(crate) emit: String,
-    /// A stop text was complete; nothing more may be emitted.
+    /// Whether a stop sequence matched; nothing more may be emitted then.
     pub(crate) stopped: bool,
 }
 
 impl StopFilter {
-    /// Watches for these texts.
+    /// Creates a filter for these stop sequences.
     pub(crate) fn new(stops: Vec<String>) -> Self {
         Self {
             stops,
@@ -26,7 +26,7 @@ impl StopFilter {
         }
     }
 
-    /// Takes a piece. Of several stop texts, the one that begins first counts.
+    /// Filters the next piece. If several stop sequences match, the one that begins first wins.
     pub(crate) fn push(&mut self, piece: &str) -> Filtered {
         self.held.push_str(piece);
         if let Some(at) = self
@@ -54,13 +54,13 @@ impl StopFilter {
         }
     }
 
-    /// The text is over: what was held back was no stop text.
+    /// Ends the text, and returns the held-back part, which was not a stop sequence.
     pub(crate) fn finish(&mut self) -> String {
         core::mem::take(&mut self.held)
     }
 }
 
-/// Bytes of the longest end of `text` that begins `stop` without being all of it.
+/// Returns the byte length of the longest suffix of `text` that is a proper prefix of `stop`.
 fn overlap(text: &str, stop: &str) -> usize {
     let beginnings = stop.char_indices().map(|(at, _)| at).filter(|at| *at > 0);
     beginnings

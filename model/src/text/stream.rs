@@ -3,11 +3,11 @@
 use super::stop::StopFilter;
 use super::tokenizer::{Text, TokenizeError};
 
-/// Tokens of the prompt that a tokenizer is shown before the answer's first token, because some begin a
-/// text differently than they continue one.
+/// Prompt tokens that are decoded before the first generated token, because some tokenizers decode a token differently at the start
+/// of a text.
 const CONTEXT_TOKENS: usize = 6;
 
-/// Turns the tokens of one answer into pieces of text.
+/// Converts the tokens of one generation into pieces of text.
 pub(crate) struct TextStream {
     tokens: Vec<u32>,
     /// Where the window that is decoded begins.
@@ -17,11 +17,11 @@ pub(crate) struct TextStream {
     stops: StopFilter,
 }
 
-/// What a token added to the text.
+/// The text that one token added.
 pub(crate) struct Piece {
     /// New text; maybe empty.
     pub(crate) text: String,
-    /// A stop text was complete.
+    /// Whether a stop sequence matched.
     pub(crate) stopped: bool,
 }
 
@@ -40,7 +40,7 @@ impl TextStream {
         }
     }
 
-    /// Takes a token.
+    /// Adds a token, and returns the text that it completes.
     pub(crate) fn push(&mut self, text: &Text, token: u32) -> Result<Piece, TokenizeError> {
         self.tokens.push(token);
         let Some(new) = self
@@ -61,8 +61,7 @@ impl TextStream {
         })
     }
 
-    /// The answer is over: the text that was held back. A character whose last bytes never came is left
-    /// out.
+    /// Ends the stream, and returns the held-back text. An incomplete final character is dropped.
     pub(crate) fn finish(&mut self, text: &Text) -> Result<Piece, TokenizeError> {
         let new = self.new_text(text)?.unwrap_or_default();
         let whole = new.trim_end_matches(char::REPLACEMENT_CHARACTER);
@@ -100,10 +99,10 @@ impl TextStream {
 mod tests {
     use super::*;
 
-    fn pieces(prompt: &str, answer: &[u8]) -> (Vec<String>, String) {
+    fn pieces(prompt: &str, output: &[u8]) -> (Vec<String>, String) {
         let text = Text::reference();
         let mut stream = TextStream::new(&text.encode(prompt, true).unwrap(), Vec::new());
-        let pieces = answer
+        let pieces = output
             .iter()
             .map(|byte| stream.push(&text, u32::from(*byte)).unwrap().text)
             .collect();

@@ -18,14 +18,14 @@ const TOKENIZER_BYTES_MAX: u64 = 256 << 20;
 /// Key derivation context of [`Text::identity`].
 const IDENTITY: &str = "ultrakv 2026 model text v1";
 
-/// Why a text has no tokens, or tokens have no text.
+/// Why encoding or decoding failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenizeError {
-    /// The tokenizer refused.
+    /// The tokenizer library failed.
     #[error("the tokenizer failed: {why}")]
     Failed {
-        /// What it said.
+        /// The library's error message.
         why: String,
     },
     /// A token is not in the vocabulary.
@@ -33,13 +33,13 @@ pub enum TokenizeError {
     UnknownToken {
         /// The token.
         token: u32,
-        /// Tokens are below this.
+        /// The vocabulary size.
         vocab: usize,
     },
 }
 
 impl TokenizeError {
-    /// A stable name for programs.
+    /// Returns a stable, machine-readable code.
     #[must_use]
     pub fn code(&self) -> &'static str {
         match self {
@@ -48,7 +48,7 @@ impl TokenizeError {
         }
     }
 
-    /// What to do about it.
+    /// Returns a suggested fix.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self {
@@ -58,7 +58,7 @@ impl TokenizeError {
     }
 }
 
-/// A model's vocabulary and manner of speaking.
+/// A model's tokenizer, chat format and end tokens.
 pub(crate) struct Text {
     vocabulary: Vocabulary,
     chat: Chat,
@@ -76,7 +76,7 @@ enum Vocabulary {
 }
 
 impl Text {
-    /// That of the reference model.
+    /// Returns the byte-level tokenizer of the built-in and reference models.
     pub(crate) fn reference() -> Self {
         Self {
             vocabulary: Vocabulary::Bytes,
@@ -153,12 +153,12 @@ impl Text {
         }
     }
 
-    /// Does this token end an answer?
+    /// Returns whether this token ends a generation.
     pub(crate) fn ends(&self, token: u32) -> bool {
         self.eos.contains(&token)
     }
 
-    /// A conversation as text.
+    /// Renders a conversation as text.
     pub(crate) fn render_chat(
         &self,
         messages: &[ChatMessage],
@@ -167,12 +167,12 @@ impl Text {
         self.chat.render(messages, options)
     }
 
-    /// Has the template written its own special tokens?
+    /// Returns whether the chat template writes its own special tokens.
     pub(crate) fn chat_has_special_tokens(&self) -> bool {
         self.chat.has_special_tokens()
     }
 
-    /// Which tokens an answer of at most `tokens_max` tokens may consist of.
+    /// Returns the token mask for an output of at most `tokens_max` tokens.
     pub(crate) fn guide(&self, tokens_max: usize) -> Guide {
         match &self.vocabulary {
             Vocabulary::Bytes => Guide::Utf8(Utf8Guide::new(tokens_max)),
@@ -181,8 +181,8 @@ impl Text {
     }
 }
 
-/// Calls the tokenizer library, which panics on some broken files and texts instead of answering. A
-/// tokenizer is only read while in use, so what a panic leaves behind is sound.
+/// Calls the tokenizer library and catches its panics, which some invalid files and texts cause. A tokenizer is immutable while in
+/// use, so a panic leaves it consistent.
 fn guarded<T>(call: impl FnOnce() -> tokenizers::Result<T>) -> Result<T, String> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => result.map_err(|error| error.to_string()),
@@ -196,7 +196,7 @@ fn guarded<T>(call: impl FnOnce() -> tokenizers::Result<T>) -> Result<T, String>
     }
 }
 
-/// Which tokens may come next in an answer.
+/// The mask of tokens that may be generated next.
 pub(crate) enum Guide {
     /// Bytes that keep the text valid.
     Utf8(Utf8Guide),
@@ -205,7 +205,7 @@ pub(crate) enum Guide {
 }
 
 impl Guide {
-    /// Takes a token into account.
+    /// Updates the mask after a token was generated.
     pub(crate) fn advance(&mut self, token: u32) {
         if let Self::Utf8(guide) = self {
             guide.advance(token);

@@ -216,20 +216,20 @@ pub(crate) struct NodeForgetArguments {
     pub(crate) reach: AdminArguments,
 }
 
-/// How fast a job may move.
+/// A job's transfer rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Throttle {
-    /// As the nodes' own setting says.
-    OfNodes,
-    /// At most so many bytes a second.
+    /// Each node's own setting applies.
+    NodeDefault,
+    /// At most this many bytes per second.
     Bytes(u64),
 }
 
 impl Throttle {
-    /// The bytes, or none where the nodes' own setting counts.
+    /// Returns the bytes per second, or `None` if each node's own setting applies.
     pub(crate) const fn bytes(self) -> Option<u64> {
         match self {
-            Self::OfNodes => None,
+            Self::NodeDefault => None,
             Self::Bytes(bytes) => Some(bytes),
         }
     }
@@ -237,7 +237,7 @@ impl Throttle {
 
 fn throttle(text: &str) -> Result<Throttle, String> {
     if text == "none" {
-        return Ok(Throttle::OfNodes);
+        return Ok(Throttle::NodeDefault);
     }
     match text.parse::<bytesize::ByteSize>().map(|size| size.as_u64()) {
         Ok(0) => Err("a throttle of 0 would stall the job: cancel it instead".to_owned()),
@@ -254,8 +254,8 @@ mod tests {
     use crate::args::{Arguments, Command};
 
     fn parse(line: &str) -> Result<Command, clap::error::ErrorKind> {
-        let words = ["ultrakv"].into_iter().chain(line.split_whitespace());
-        Arguments::try_parse_from(words)
+        let args = ["ultrakv"].into_iter().chain(line.split_whitespace());
+        Arguments::try_parse_from(args)
             .map(|arguments| arguments.command)
             .map_err(|error| error.kind())
     }
@@ -283,7 +283,7 @@ mod tests {
         };
         assert_eq!(
             (job.id.as_str(), job.throttle),
-            ("3f0b", Some(Throttle::OfNodes))
+            ("3f0b", Some(Throttle::NodeDefault))
         );
         for line in [
             "cluster status",
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_contradicts_itself_or_lacks_a_part_is_wrong_usage() {
+    fn conflicting_or_missing_arguments_are_usage_errors() {
         for line in [
             "node join",
             "node forget",

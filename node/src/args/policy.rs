@@ -55,7 +55,7 @@ pub(crate) struct BudgetArguments {
     pub(crate) reach: AdminArguments,
 }
 
-/// A limit of tokens, or none.
+/// A token limit, or `None` for no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Tokens(pub(crate) Option<u64>);
 
@@ -173,7 +173,7 @@ pub(crate) enum ExplainKind {
 }
 
 impl ExplainKind {
-    /// The word for it in a question.
+    /// Returns its name as a query parameter value.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Block => "block",

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use ultrakv_config::{Rate, RateError};
-use ultrakv_gateway::auth::{Measure, Quota, Word};
+use ultrakv_gateway::auth::{Measure, Quota, ScopeItem};
 
 use super::AdminArguments;
 
@@ -65,7 +65,7 @@ pub(crate) struct TokenCreateArguments {
     pub(crate) reach: AdminArguments,
 }
 
-/// So many bytes in so much time.
+/// Parses a byte quota, such as `1GiB/day`.
 fn size(text: &str) -> Result<Quota, String> {
     let quota: Quota = text.parse().map_err(|error: RateError| error.to_string())?;
     match quota.measure {
@@ -75,15 +75,15 @@ fn size(text: &str) -> Result<Quota, String> {
 }
 
 impl TokenCreateArguments {
-    /// Everything that the token allows, quotas among scopes.
-    pub(crate) fn words(&self) -> Vec<String> {
+    /// Returns the token's scopes and quotas, all in scope syntax.
+    pub(crate) fn scopes_and_quotas(&self) -> Vec<String> {
         let requests = self.requests.iter().copied().map(Quota::from);
         let tokens = self.tokens.iter().map(|rate| Quota {
             measure: Measure::Tokens,
             rate: *rate,
         });
         let quotas = requests.chain(tokens).chain(self.bytes.iter().copied());
-        let quotas = quotas.map(|quota| Word::Quota(quota).to_string());
+        let quotas = quotas.map(|quota| ScopeItem::Quota(quota).to_string());
         self.scopes.iter().cloned().chain(quotas).collect()
     }
 }
@@ -141,10 +141,10 @@ mod tests {
     use crate::args::{Arguments, Command};
 
     #[test]
-    fn a_token_is_asked_for_with_its_scopes() {
+    fn token_create_parses_scopes_and_quotas() {
         let parse = |line: &str| {
-            let words = ["ultrakv", "token"].into_iter().chain(line.split(' '));
-            Arguments::try_parse_from(words).map(|arguments| arguments.command)
+            let args = ["ultrakv", "token"].into_iter().chain(line.split(' '));
+            Arguments::try_parse_from(args).map(|arguments| arguments.command)
         };
         let made = parse("create ci --scope bul:write,gamma:read --scope admin:read --expires 30d");
         let Ok(Command::Token(TokenCommand::Create(create))) = made else {
@@ -159,7 +159,7 @@ mod tests {
             panic!("a token")
         };
         assert_eq!(
-            create.words(),
+            create.scopes_and_quotas(),
             [
                 "bul:write",
                 "rate:60/1m",

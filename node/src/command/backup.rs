@@ -18,7 +18,7 @@ use crate::progress::Gauge;
 use crate::{format, output};
 
 const BAR: &str = "{bar:40} {bytes}/{total_bytes} {bytes_per_sec}";
-const POLL_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The progress of a node's operation.
 #[derive(Deserialize)]
@@ -29,7 +29,7 @@ struct Progress {
 }
 
 #[derive(Deserialize, Serialize)]
-struct RestoreAnswer {
+struct RestoreResponse {
     restored: Restored,
 }
 
@@ -52,7 +52,7 @@ pub(super) async fn run(command: &BackupCommand) -> Result<(), Failure> {
                 .prune(retention, Clock::machine().unix())
                 .await
                 .map_err(failure)?;
-            output::note(&format!("archives deleted: {}", pruned.len()));
+            output::message(&format!("archives deleted: {}", pruned.len()));
             print_archives(&pruned, arguments.folder.output)
         }
     }
@@ -116,10 +116,10 @@ async fn restore(arguments: &TransferArguments) -> Result<(), Failure> {
             )
             .await
     };
-    let answer: RestoreAnswer = with_progress(&client, upload).await?.granted()?;
-    let restored = &answer.restored;
-    output::result(arguments.reach.output, &answer, || {
-        output::print_words(&[
+    let response: RestoreResponse = with_progress(&client, upload).await?.into_result()?;
+    let restored = &response.restored;
+    output::result(arguments.reach.output, &response, || {
+        output::print_text_table(&[
             row("services", one_line(&restored.services.join(", "))),
             row("tokens", format::count(restored.tokens)),
             row("entries", format::count(restored.entries)),
@@ -131,7 +131,7 @@ async fn restore(arguments: &TransferArguments) -> Result<(), Failure> {
 }
 
 async fn progress(client: &NodeClient) -> Result<Progress, Failure> {
-    client.get("/v1/backups/status").await?.granted()
+    client.get("/v1/backups/status").await?.into_result()
 }
 
 /// Does the work, and shows the node's progress meanwhile.
@@ -143,15 +143,15 @@ async fn with_progress<T>(
     progress(client).await?;
     tokio::select! {
         result = work => result,
-        () = show_progress(client) => Err(Failure::told(Status::Failed)),
+        () = show_progress(client) => Err(Failure::reported(Status::Failed)),
     }
 }
 
-/// Never returns.
+/// Polls and displays the node's progress. Never returns.
 async fn show_progress(client: &NodeClient) {
     let (mut phase, mut gauge) = (String::new(), None);
     loop {
-        tokio::time::sleep(POLL_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(now) = progress(client).await else {
             continue;
         };
@@ -184,7 +184,7 @@ fn time(unix_ms: u64) -> String {
 
 fn print_summary(name: &str, summary: &Summary, style: Output) -> Result<(), Failure> {
     output::result(style, &json!({"name": name, "contents": summary}), || {
-        output::print_words(&[
+        output::print_text_table(&[
             row("archive", name.to_owned()),
             row("created", time(summary.created_unix_ms)),
             row("size", format::bytes(summary.bytes)),

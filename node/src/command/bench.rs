@@ -17,7 +17,7 @@ use crate::{format, output};
 
 /// vLLM's default.
 const BLOCK_TOKENS: u32 = 16;
-/// A prompt is in memory three times.
+/// The maximum size of a prompt, which is held in memory three times.
 const PROMPT_BYTES_MAX: u32 = 2 << 30;
 
 #[derive(Serialize)]
@@ -39,7 +39,7 @@ struct Rate {
     tokens_per_second: f64,
 }
 
-/// For each prompt, the seconds of its lookup, and its blocks a second.
+/// For each prompt, the lookup time in seconds, and the store and load rates in blocks per second.
 #[derive(Default)]
 struct Samples {
     lookups: Vec<f64>,
@@ -51,7 +51,7 @@ struct Samples {
 struct Cluster<'a> {
     options: &'a Options,
     seed: Connection,
-    /// By node id.
+    /// The connections to members, by node id.
     members: BTreeMap<String, Connection>,
 }
 
@@ -138,7 +138,7 @@ fn address(url: &str) -> Result<String, Failure> {
 }
 
 impl Cluster<'_> {
-    /// The seed relays for a member that has no reachable address.
+    /// Returns the connection for a member. The seed relays for a member that has no reachable address.
     fn connection(&mut self, member: &Member) -> Result<&mut Connection, Failure> {
         Ok(match self.members.entry(member.id.clone()) {
             Entry::Occupied(known) => known.into_mut(),
@@ -203,10 +203,10 @@ fn print(report: &Report, prompts: u16) -> Result<(), Failure> {
             format!("{:.0}", rate.tokens_per_second),
         ]
     });
-    output::print_figures(&["", "GB/s", "tokens/s"], &rows)?;
+    output::print_number_table(&["", "GB/s", "tokens/s"], &rows)?;
     output::data(&format!("lookup {:.2} ms", report.lookup_ms))?;
     if report.missed_blocks > 0 {
-        output::note(&format!(
+        output::message(&format!(
             "the cache did not keep {} blocks",
             report.missed_blocks
         ));

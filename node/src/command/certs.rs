@@ -14,9 +14,9 @@ use crate::args::{CertsCommand, CertsInitArguments, CertsNodeArguments, CertsRen
 use crate::exit::{Failure, Status};
 use crate::output;
 
-/// What was made, and where.
+/// The files that were created, and their folder.
 #[derive(Debug, Serialize)]
-struct Made {
+struct Created {
     cluster: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     node_id: Option<String>,
@@ -27,10 +27,10 @@ struct Made {
 /// The result of `certs renew`.
 #[derive(Debug, Serialize)]
 struct Renewed {
-    renewed: Vec<Made>,
+    renewed: Vec<Created>,
 }
 
-/// Makes what was asked for and says what it is.
+/// Runs a `certs` subcommand and prints what it created.
 pub(super) fn run(command: &CertsCommand) -> Result<(), Failure> {
     let now = Clock::machine().unix();
     let (made, format) = match command {
@@ -38,10 +38,10 @@ pub(super) fn run(command: &CertsCommand) -> Result<(), Failure> {
         CertsCommand::Node(arguments) => (node(arguments, now)?, arguments.output),
         CertsCommand::Renew(arguments) => return renew(arguments, now),
     };
-    output::result(format, &made, || output::print_words(&rows(&made)))
+    output::result(format, &made, || output::print_text_table(&rows(&made)))
 }
 
-fn init(arguments: &CertsInitArguments, now: UnixMs) -> Result<Made, Failure> {
+fn init(arguments: &CertsInitArguments, now: UnixMs) -> Result<Created, Failure> {
     let cluster = ClusterName::parse(&arguments.cluster).ok_or_else(|| {
         Failure::new(
             Status::Usage,
@@ -50,7 +50,7 @@ fn init(arguments: &CertsInitArguments, now: UnixMs) -> Result<Made, Failure> {
         .hint("use 1 to 63 characters from a-z, 0-9 and -, beginning with a letter")
     })?;
     let authority = make_authority(&arguments.out, cluster, arguments.force, now)?;
-    Ok(Made {
+    Ok(Created {
         cluster: authority.cluster().to_string(),
         node_id: None,
         folder: shown(&arguments.out),
@@ -58,16 +58,16 @@ fn init(arguments: &CertsInitArguments, now: UnixMs) -> Result<Made, Failure> {
     })
 }
 
-fn node(arguments: &CertsNodeArguments, now: UnixMs) -> Result<Made, Failure> {
+fn node(arguments: &CertsNodeArguments, now: UnixMs) -> Result<Created, Failure> {
     let id = match &arguments.id {
         Some(text) => NodeId::parse(text).ok_or_else(|| {
             Failure::new(Status::Usage, format!("{text:?} is not a valid node id"))
                 .hint("use 32 lower-case hexadecimal digits, or omit --id to generate an id")
         })?,
-        None => draw_id()?,
+        None => random_node_id()?,
     };
     let made = make_node(
-        &NodeWish {
+        &NodeCertOptions {
             ca: &arguments.ca,
             out: &arguments.out,
             id,
@@ -87,12 +87,12 @@ fn renew(arguments: &CertsRenewArguments, now: UnixMs) -> Result<(), Failure> {
     }
     let table: Vec<Vec<String>> = renewed.iter().flat_map(rows).collect();
     output::result(arguments.output, &Renewed { renewed }, || {
-        output::print_words(&table)
+        output::print_text_table(&table)
     })
 }
 
-fn node_files(made: &Credentials, folder: &Path) -> Made {
-    Made {
+fn node_files(made: &Credentials, folder: &Path) -> Created {
+    Created {
         cluster: made.cluster.to_string(),
         node_id: Some(made.node.to_string()),
         folder: shown(folder),
@@ -100,27 +100,27 @@ fn node_files(made: &Credentials, folder: &Path) -> Made {
     }
 }
 
-/// A node's certificates as they are wished.
-pub(super) struct NodeWish<'a> {
+/// The options for issuing a node's certificate.
+pub(super) struct NodeCertOptions<'a> {
     /// The authority's folder.
     pub(super) ca: &'a Path,
     /// The node's folder.
     pub(super) out: &'a Path,
-    /// The node.
+    /// The node id.
     pub(super) id: NodeId,
-    /// For how many days.
+    /// The validity in days.
     pub(super) days: u32,
     /// Whether files may be overwritten.
     pub(super) force: bool,
 }
 
-/// An id that nobody else has.
-pub(super) fn draw_id() -> Result<NodeId, Failure> {
+/// Generates a random node id.
+pub(super) fn random_node_id() -> Result<NodeId, Failure> {
     NodeId::draw(&Entropy::machine())
         .map_err(|error| Failure::caused("cannot generate an id", &error))
 }
 
-/// Makes a cluster's authority and writes it to a folder.
+/// Creates a cluster's certificate authority and writes it to a folder.
 pub(super) fn make_authority(
     out: &Path,
     cluster: ClusterName,
@@ -132,18 +132,22 @@ pub(super) fn make_authority(
     Ok(authority)
 }
 
-/// Makes a node's certificates and writes them to a folder; gives back what the node will read there.
-pub(super) fn make_node(wish: &NodeWish<'_>, now: UnixMs) -> Result<Credentials, Failure> {
-    let (authority, authority_pem) = Authority::load(wish.ca, now).map_err(|e| failure(&e))?;
+/// Issues a node's certificate and writes it to a folder. Returns the credentials as the node will read them.
+pub(super) fn make_node(
+    options: &NodeCertOptions<'_>,
+    now: UnixMs,
+) -> Result<Credentials, Failure> {
+    let (authority, authority_pem) = Authority::load(options.ca, now).map_err(|e| failure(&e))?;
     let issued = authority
-        .issue(&Subject::Node(wish.id), wish.days, now)
+        .issue(&Subject::Node(options.id), options.days, now)
         .map_err(|e| failure(&e))?;
-    Credentials::write(wish.out, &authority_pem, &issued, wish.force).map_err(|e| failure(&e))?;
+    Credentials::write(options.out, &authority_pem, &issued, options.force)
+        .map_err(|e| failure(&e))?;
     // What was written must be what a node will accept.
-    Credentials::load(wish.out, now).map_err(|e| failure(&e))
+    Credentials::load(options.out, now).map_err(|e| failure(&e))
 }
 
-fn rows(made: &Made) -> Vec<Vec<String>> {
+fn rows(made: &Created) -> Vec<Vec<String>> {
     let mut rows = vec![vec!["cluster".to_owned(), made.cluster.clone()]];
     if let Some(id) = &made.node_id {
         rows.push(vec!["node id".to_owned(), id.clone()]);
@@ -201,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_words_are_wrong_usage() {
+    fn invalid_arguments_are_usage_errors() {
         let home = tempfile::tempdir().unwrap();
         let out = home.path().to_str().unwrap();
         let name = run_line(&["init", "--out", out, "--cluster", "Not a name"]).unwrap_err();

@@ -15,7 +15,7 @@ use crate::client::{NodeClient, read_token};
 use crate::exit::{Failure, Status};
 use crate::output;
 
-/// Asks for one of them.
+/// Runs a `cluster` subcommand.
 pub(super) async fn run(command: &ClusterCommand) -> Result<(), Failure> {
     match command {
         ClusterCommand::Status(arguments) => status(&arguments.reach).await,
@@ -29,7 +29,7 @@ pub(super) async fn run(command: &ClusterCommand) -> Result<(), Failure> {
     }
 }
 
-/// A client of the admin door.
+/// Creates a client for the admin listener.
 pub(super) fn client(reach: &AdminArguments) -> Result<NodeClient, Failure> {
     let token_file = reach.token_file.as_deref();
     let token = token_file
@@ -38,45 +38,60 @@ pub(super) fn client(reach: &AdminArguments) -> Result<NodeClient, Failure> {
     NodeClient::new(&reach.admin, "--admin", token, reach.timeout, &reach.trust)
 }
 
-/// Where the slots are.
+/// Fetches the slot layout.
 pub(super) async fn layout(client: &NodeClient) -> Result<LayoutReport, Failure> {
-    client.get("/v1/cluster/layout").await?.granted()
+    client.get("/v1/cluster/layout").await?.into_result()
 }
 
-/// Prints where the slots are.
+/// Prints the slot layout.
 pub(super) fn print_layout(layout: &LayoutReport, format: Output) -> Result<(), Failure> {
     output::result(format, layout, || {
-        output::print_records(show::LAYOUT, &show::layout(layout), show::LAYOUT_WORDS)?;
+        output::print_records(
+            show::LAYOUT,
+            &show::layout(layout),
+            show::LAYOUT_TEXT_COLUMNS,
+        )?;
         output::data(&show::settled(layout))
     })
 }
 
-/// Prints a job that has begun, after waiting for its end where that was asked for.
-pub(super) async fn begun(
+/// Prints a job, after waiting for it to end if `wait` is set.
+pub(super) async fn print_job(
     client: &NodeClient,
     job: JobReport,
     wait: bool,
     format: Output,
 ) -> Result<(), Failure> {
     let job = if wait {
-        follow::to_the_end(client, job).await?
+        follow::wait_until_done(client, job).await?
     } else {
         job
     };
-    output::result(format, &job, || output::print_words(&show::job(&job)))?;
-    if wait { follow::judge(&job) } else { Ok(()) }
+    output::result(format, &job, || output::print_text_table(&show::job(&job)))?;
+    if wait {
+        follow::check_outcome(&job)
+    } else {
+        Ok(())
+    }
 }
 
-/// The options of a job as its request's body.
+/// Builds a request body from a job's options.
 pub(super) fn options(job: &JobOptions) -> Value {
     json!({"throttle_bytes_per_second": job.throttle.and_then(Throttle::bytes)})
 }
 
 async fn status(reach: &AdminArguments) -> Result<(), Failure> {
-    let status: Value = client(reach)?.get("/v1/cluster/status").await?.granted()?;
+    let status: Value = client(reach)?
+        .get("/v1/cluster/status")
+        .await?
+        .into_result()?;
     output::result(reach.output, &status, || {
-        output::print_words(&show::status(&status))?;
-        output::print_records(show::MEMBERS, &show::members(&status), show::MEMBERS_WORDS)
+        output::print_text_table(&show::status(&status))?;
+        output::print_records(
+            show::MEMBERS,
+            &show::members(&status),
+            show::MEMBERS_TEXT_COLUMNS,
+        )
     })?;
     if status.pointer("/quorum/held") == Some(&Value::Bool(false)) {
         let message = "the cluster has no quorum: blocks are served, entries are not";
@@ -89,28 +104,28 @@ async fn status(reach: &AdminArguments) -> Result<(), Failure> {
 async fn rebalance(arguments: &RebalanceArguments) -> Result<(), Failure> {
     let client = client(&arguments.reach)?;
     let body = options(&arguments.job);
-    let answer = client.post("/v1/cluster/rebalance", &body).await?;
+    let response = client.post("/v1/cluster/rebalance", &body).await?;
     let format = arguments.reach.output;
-    begun(&client, answer.granted()?, arguments.job.wait, format).await
+    print_job(&client, response.into_result()?, arguments.job.wait, format).await
 }
 
-/// Where jobs are listed.
+/// The route that lists jobs.
 const JOBS: &str = "/v1/cluster/jobs";
 
-/// Every job.
+/// The response that lists all jobs.
 #[derive(Deserialize)]
 struct Jobs {
     jobs: Vec<JobReport>,
 }
 
 async fn jobs(reach: &AdminArguments) -> Result<(), Failure> {
-    let Jobs { jobs } = client(reach)?.get(JOBS).await?.granted()?;
+    let Jobs { jobs } = client(reach)?.get(JOBS).await?.into_result()?;
     output::result(reach.output, &jobs, || {
         if jobs.is_empty() {
             return output::data("no jobs");
         }
         let rows: Vec<_> = jobs.iter().map(show::job_line).collect();
-        output::print_records(show::JOBS, &rows, show::JOBS_WORDS)
+        output::print_records(show::JOBS, &rows, show::JOBS_TEXT_COLUMNS)
     })
 }
 
@@ -119,12 +134,12 @@ async fn job(arguments: &JobArguments) -> Result<(), Failure> {
     let id = match JobId::parse(&arguments.id) {
         Some(id) => id,
         None => pick(
-            &client.get(JOBS).await?.granted::<Jobs>()?.jobs,
+            &client.get(JOBS).await?.into_result::<Jobs>()?.jobs,
             &arguments.id,
         )?,
     };
     let path = format!("{JOBS}/{id}");
-    let answer = match (arguments.cancel, arguments.throttle) {
+    let response = match (arguments.cancel, arguments.throttle) {
         (true, _) => client.post(&format!("{path}/cancel"), &json!({})).await?,
         (false, Some(throttle)) => {
             let body = json!({"throttle_bytes_per_second": throttle.bytes()});
@@ -133,14 +148,14 @@ async fn job(arguments: &JobArguments) -> Result<(), Failure> {
         (false, None) => client.get(&path).await?,
     };
     let format = arguments.reach.output;
-    begun(&client, answer.granted()?, arguments.wait, format).await
+    print_job(&client, response.into_result()?, arguments.wait, format).await
 }
 
-/// The one job whose id begins so.
-fn pick(jobs: &[JobReport], beginning: &str) -> Result<JobId, Failure> {
+/// Returns the id of the only job that has this id prefix.
+fn pick(jobs: &[JobReport], prefix: &str) -> Result<JobId, Failure> {
     let mut found = jobs
         .iter()
-        .filter(|job| job.id.to_string().starts_with(beginning));
+        .filter(|job| job.id.to_string().starts_with(prefix));
     match (found.next(), found.next()) {
         (Some(job), None) => Ok(job.id),
         (first, _) => {
@@ -149,7 +164,7 @@ fn pick(jobs: &[JobReport], beginning: &str) -> Result<JobId, Failure> {
             } else {
                 "no job"
             };
-            let message = format!("{how} has an id that begins with {beginning:?}");
+            let message = format!("{how} has an id that begins with {prefix:?}");
             Err(Failure::new(Status::Usage, message)
                 .hint("`ultrakv cluster jobs` lists the recent jobs"))
         }
@@ -163,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_meant_by_the_beginning_of_its_id_where_no_other_has_it() {
+    fn job_is_selected_by_a_unique_id_prefix() {
         let job = |id: u128| JobReport {
             id: JobId(id << 96),
             kind: JobKind::Rebalance,
@@ -177,11 +192,11 @@ mod tests {
             created_unix_ms: 0,
         };
         let jobs = [job(0x3f0b_0000), job(0x3f0c_0000), job(0x7000_0000)];
-        let picked = |beginning| pick(&jobs, beginning).map_err(|failure| failure.status);
+        let picked = |prefix| pick(&jobs, prefix).map_err(|failure| failure.status);
         assert_eq!(picked("3f0b"), Ok(jobs[0].id));
         assert_eq!(picked("7"), Ok(jobs[2].id));
-        for beginning in ["3f0", "", "8", "x"] {
-            assert_eq!(picked(beginning), Err(Status::Usage), "{beginning:?}");
+        for prefix in ["3f0", "", "8", "x"] {
+            assert_eq!(picked(prefix), Err(Status::Usage), "{prefix:?}");
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::args::{ConfigArguments, ConfigCommand, ConfigShowArguments, ShowOutpu
 use crate::exit::{Failure, Status};
 use crate::{output, settings};
 
-/// Runs one of them.
+/// Runs a `config` subcommand.
 pub(super) fn run(command: &ConfigCommand) -> Result<(), Failure> {
     match command {
         ConfigCommand::Check(arguments) => check(arguments),
@@ -43,16 +43,16 @@ fn check(arguments: &ConfigArguments) -> Result<(), Failure> {
         warnings,
     };
     output::result(arguments.output, &found, || {
-        output::data(&told(problems, warnings))
+        output::data(&format_findings(problems, warnings))
     })?;
     if ok {
         Ok(())
     } else {
-        Err(Failure::told(Status::Usage))
+        Err(Failure::reported(Status::Usage))
     }
 }
 
-fn told(problems: &[Problem], warnings: &[Warning]) -> String {
+fn format_findings(problems: &[Problem], warnings: &[Warning]) -> String {
     let mut lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
     lines.extend(warnings.iter().map(ToString::to_string));
     let plural = |count: usize, noun: &str| match count {

@@ -1,8 +1,8 @@
 //! `ultrakv demo`: runs real requests against a temporary cluster, and cleans up afterwards. One scenario kills a node and adds
 //! another; the other calls every documented route of the business services.
 
-mod ask;
 mod child;
+mod client;
 mod cluster;
 mod entries;
 pub(super) mod local;
@@ -29,14 +29,14 @@ use crate::hub::{self, Part};
 use crate::output;
 use crate::shutdown::Interrupts;
 
-/// The whole demo, from the first process to the last answer.
-const DONE_WITHIN: Duration = Duration::from_secs(600);
+/// The timeout for the whole demo, from the first process to the last response.
+const DEMO_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What a story found.
+/// The results of a scenario.
 trait Findings: Serialize {
     /// Prints the tables.
     fn print(&self) -> Result<(), Failure>;
-    /// Whether everything was as it must be.
+    /// Returns an error unless every check passed.
     fn verdict(&self) -> Result<(), Failure>;
 }
 
@@ -44,31 +44,31 @@ trait Findings: Serialize {
 pub(super) fn run(arguments: &DemoArguments) -> Result<(), Failure> {
     super::block_on(async {
         let clock = Clock::machine();
-        // Fetched once, before four nodes ask for it.
+        // Download the model once, before four nodes load it.
         let model = match &arguments.model {
             Some(given) => Some(hub::folder(given, Part::Whole).await?),
             None => None,
         };
         let model = model.as_deref();
         if arguments.services {
-            let story = services::demo(&clock, model);
-            tell(arguments, story, services::DONE_WITHIN).await
+            let scenario = services::demo(&clock, model);
+            run_scenario(arguments, scenario, services::DONE_WITHIN).await
         } else {
-            tell(arguments, demo(&clock, model), DONE_WITHIN).await
+            run_scenario(arguments, demo(&clock, model), DEMO_TIMEOUT).await
         }
     })
 }
 
-/// Tells a story; whatever ends it, the nodes end with it.
-async fn tell<F: Findings>(
+/// Runs a scenario and prints its results. The nodes are stopped however it ends.
+async fn run_scenario<F: Findings>(
     arguments: &DemoArguments,
-    story: impl Future<Output = Result<(DemoCluster, F), Failure>>,
+    scenario: impl Future<Output = Result<(DemoCluster, F), Failure>>,
     limit: Duration,
 ) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
     let (mut cluster, findings) = tokio::select! {
-        found = tokio::time::timeout(limit, story) => found.map_err(|_| late(limit))??,
-        // The story is dropped here, and with it the nodes.
+        found = tokio::time::timeout(limit, scenario) => found.map_err(|_| timed_out(limit))??,
+        // The scenario is dropped here, and with it the nodes.
         name = interrupts.next() => {
             let message = format!("{name}: stopped the demo and its nodes");
             return Err(Failure::new(Status::Failed, message));
@@ -82,7 +82,7 @@ async fn tell<F: Findings>(
     findings.verdict().and(stopped)
 }
 
-fn late(limit: Duration) -> Failure {
+fn timed_out(limit: Duration) -> Failure {
     let limit = humantime::format_duration(limit);
     Failure::new(
         Status::Failed,
@@ -95,8 +95,8 @@ async fn demo(clock: &Clock, model: Option<&Path>) -> Result<(DemoCluster, Repor
     let stopwatch = clock.stopwatch();
     let screen = Screen::new();
     let mut cluster = DemoCluster::new(clock, model)?;
-    let told = script::run(&mut cluster, clock, &screen).await;
-    let (outcome, layouts) = told.map_err(|failure| cluster.explain(failure))?;
+    let result = script::run(&mut cluster, clock, &screen).await;
+    let (outcome, layouts) = result.map_err(|failure| cluster.explain(failure))?;
     let seconds = stopwatch.elapsed().as_secs_f64();
     let report = Report::new(outcome, &layouts, &cluster, seconds).await?;
     Ok((cluster, report))
@@ -104,24 +104,24 @@ async fn demo(clock: &Clock, model: Option<&Path>) -> Result<(DemoCluster, Repor
 
 /// Leaves the nodes up until Ctrl-C, which in a terminal reaches them as well.
 async fn keep(cluster: &mut DemoCluster, interrupts: &mut Interrupts) -> Result<(), Failure> {
-    let mut told = "the nodes stay up until Ctrl-C:".to_owned();
+    let mut message = "the nodes stay up until Ctrl-C:".to_owned();
     let running = cluster.nodes().iter().filter(|node| !node.killed);
     for node in running {
         let (name, http, admin) = (&node.name, node.announced.http, node.announced.admin);
-        told.push_str(&format!(
+        message.push_str(&format!(
             "\n  {name}  http://{http}  (page: /docs)  admin http://{admin}  (metrics: /metrics)\n          \
              try: ultrakv stats --url http://{http}; ultrakv cluster layout --admin http://{admin}"
         ));
         if let Some(address) = node.announced.resp {
-            told.push_str(&format!("\n          redis://{address}"));
+            message.push_str(&format!("\n          redis://{address}"));
         }
-        for (service, door) in &node.announced.services {
-            told.push_str(&format!(
-                "\n          {service}  http://{door}  (page: /docs)"
+        for (service, service_address) in &node.announced.services {
+            message.push_str(&format!(
+                "\n          {service}  http://{service_address}  (page: /docs)"
             ));
         }
     }
-    output::note(&told);
+    output::message(&message);
     tokio::select! {
         biased;
         _ = interrupts.next() => Ok(()),
@@ -129,15 +129,15 @@ async fn keep(cluster: &mut DemoCluster, interrupts: &mut Interrupts) -> Result<
     }
 }
 
-/// A line that changes for a person, a line a step for a pipe.
+/// The progress display: a spinner on a terminal, otherwise one line per step.
 struct Screen {
     bar: Option<ProgressBar>,
 }
 
 impl Screen {
     fn new() -> Self {
-        let person = io::stderr().is_terminal();
-        let bar = person.then(|| {
+        let is_terminal = io::stderr().is_terminal();
+        let bar = is_terminal.then(|| {
             let plain = ProgressStyle::default_bar();
             let style = plain
                 .clone()
@@ -161,11 +161,11 @@ impl Progress for Screen {
     fn step(&self, what: &str) {
         match &self.bar {
             Some(bar) => bar.set_message(what.to_owned()),
-            None => output::note(&format!("demo: {what}")),
+            None => output::message(&format!("demo: {what}")),
         }
     }
 
-    fn answered(&self) {
+    fn request_done(&self) {
         if let Some(bar) = &self.bar {
             bar.inc(1);
         }

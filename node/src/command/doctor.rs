@@ -25,7 +25,7 @@ const CHECKS: [&str; 9] = [
 
 pub(super) async fn run(arguments: &DoctorArguments) -> Result<(), Failure> {
     if let Some(ordinal) = arguments.gpu_engine {
-        return gpu::play_engine(ordinal).await;
+        return gpu::run_mock_engine(ordinal).await;
     } else if arguments.gpu {
         return gpu::run(arguments).await;
     }
@@ -45,7 +45,7 @@ pub(super) async fn run(arguments: &DoctorArguments) -> Result<(), Failure> {
         ))
     })?;
     if problems > 0 {
-        return Err(Failure::told(Status::Unhealthy));
+        return Err(Failure::reported(Status::Unhealthy));
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use crate::client::{NodeClient, read_token};
 use crate::exit::{Failure, Status};
 use crate::output;
 
-/// Asks and says.
+/// Queries the node and prints the result.
 pub(super) async fn run(arguments: &HealthArguments) -> Result<(), Failure> {
     let (base, flag, path) = if arguments.ready {
         (&arguments.admin_url, "--admin-url", "/readyz?verbose")
@@ -16,27 +16,27 @@ pub(super) async fn run(arguments: &HealthArguments) -> Result<(), Failure> {
     let token = token_file.map(|path| read_token(path, None)).transpose()?;
     let ClientArguments { timeout, trust, .. } = &arguments.client;
     let client = NodeClient::new(base, flag, token, *timeout, trust)?;
-    let answer = client.get(path).await?;
-    let said = answer
+    let response = client.get(path).await?;
+    let status = response
         .body
         .get("status")
         .and_then(serde_json::Value::as_str)
         .unwrap_or("unknown");
-    output::result(arguments.client.output, &answer.body, || {
-        output::print_words(&rows(said, &answer.body))
+    output::result(arguments.client.output, &response.body, || {
+        output::print_text_table(&rows(status, &response.body))
     })?;
-    if answer.status.is_success() {
+    if response.status.is_success() {
         return Ok(());
     }
     Err(Failure::new(
         Status::Unhealthy,
-        format!("{base}{path} returned {}: {said}", answer.status),
+        format!("{base}{path} returned {}: {status}", response.status),
     ))
 }
 
 /// The status and every part of it: components, metrics, checks, warnings.
-fn rows(said: &str, body: &serde_json::Value) -> Vec<Vec<String>> {
-    let mut rows = vec![vec!["status".to_owned(), said.to_owned()]];
+fn rows(status: &str, body: &serde_json::Value) -> Vec<Vec<String>> {
+    let mut rows = vec![vec!["status".to_owned(), status.to_owned()]];
     for part in ["components", "metrics"] {
         let fields = body.get(part).and_then(serde_json::Value::as_object);
         for (name, value) in fields.into_iter().flatten() {

@@ -19,13 +19,13 @@ use crate::{format, output};
 
 /// Keys that are read in one pipeline and written concurrently.
 const BATCH_KEYS: usize = 32;
-/// A node that is busy, or that limits the rate, is asked again for about a minute.
+/// Requests to a busy or rate-limiting node are retried for about a minute.
 const RETRIES_MAX: u32 = 120;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The longest name that the HTTP API takes.
 const KEY_BYTES_MAX: usize = 512;
 
-/// A type of value, and the commands that measure and read it. Their key follows the first word.
+/// A Redis value type, and the commands that measure and read it. The key is inserted after the command name.
 struct Kind {
     name: &'static str,
     length: &'static str,
@@ -83,7 +83,7 @@ pub(super) async fn run(arguments: &ImportArguments) -> Result<(), Failure> {
     drop(import.gauge);
     output::result(node.output, &report, || {
         let row = |name: &str, count| vec![name.to_owned(), format::count(count)];
-        output::print_words(&[
+        output::print_text_table(&[
             row("copied", report.copied),
             row("existing, not replaced", report.existing),
             row("expired or deleted meanwhile", report.gone),
@@ -92,7 +92,7 @@ pub(super) async fn run(arguments: &ImportArguments) -> Result<(), Failure> {
     })?;
     match report.skipped {
         0 => Ok(()),
-        _ => Err(Failure::told(Status::Failed)),
+        _ => Err(Failure::reported(Status::Failed)),
     }
 }
 
@@ -153,18 +153,18 @@ impl Import<'_> {
         }
     }
 
-    /// The reply to a command for each key.
+    /// Runs one command per key in a pipeline, and returns the replies.
     fn each<'k, T: FromRedisValue>(
         &mut self,
         commands: impl Iterator<Item = (&'static str, &'k Vec<u8>)>,
     ) -> Result<Vec<T>, Failure> {
         let mut pipeline = redis::pipe();
         for (command, key) in commands {
-            let mut words = command.split(' ');
+            let mut parts = command.split(' ');
             pipeline
-                .cmd(words.next().unwrap_or(command))
+                .cmd(parts.next().unwrap_or(command))
                 .arg(key.as_slice());
-            words.for_each(|word| _ = pipeline.arg(word));
+            parts.for_each(|argument| _ = pipeline.arg(argument));
         }
         if pipeline.is_empty() {
             return Ok(Vec::new());
@@ -172,7 +172,7 @@ impl Import<'_> {
         pipeline.query(&mut self.source).map_err(source_failed)
     }
 
-    /// The keys that can become entries. The others are counted and listed.
+    /// Reads the keys that can become entries. The others are counted and listed.
     fn read(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Entry>, Failure> {
         let (kinds, mut known) = (
             self.each::<String>(keys.iter().map(|key| ("TYPE", key)))?,
@@ -217,7 +217,7 @@ impl Import<'_> {
         Ok(entries)
     }
 
-    /// Skips the key if it does not.
+    /// Whether the key and value fit in an entry. If not, the key is reported as skipped.
     fn fits(&mut self, key: &[u8], value_bytes: usize) -> bool {
         let fits = key.len().saturating_add(value_bytes) <= RECORD_BYTES_MAX;
         if !fits {
@@ -229,10 +229,10 @@ impl Import<'_> {
     fn skip(&mut self, key: &[u8], reason: &str) {
         self.report.skipped += 1;
         let key = one_line(&key.escape_ascii().to_string());
-        self.gauge.note(&format!("skipped \"{key}\": {reason}"));
+        self.gauge.println(&format!("skipped \"{key}\": {reason}"));
     }
 
-    /// The status of the write; none if the entry expired first.
+    /// Writes an entry and returns the HTTP status, or `None` if the entry expired first.
     async fn write(&self, entry: &Entry) -> Result<Option<StatusCode>, Failure> {
         let (service, replace) = (self.arguments.service.as_deref(), self.arguments.replace);
         let mut headers = Vec::from_iter(service.map(|name| ("x-ultrakv-service", name)));
@@ -248,17 +248,22 @@ impl Import<'_> {
                 Some(ms) => format!("/v1/kv/entries/{name}?ttl_ms={ms}"),
             };
             let put = self.target.put_bytes(&path, &headers, entry.value.clone());
-            let answer = put.await?;
+            let response = put.await?;
             // A write that may have been applied is never resent.
-            let code = answer.body.get("code").and_then(serde_json::Value::as_str);
+            let code = response
+                .body
+                .get("code")
+                .and_then(serde_json::Value::as_str);
             let may_retry = retries < RETRIES_MAX && code != Some("outcome_unknown");
-            match answer.status {
-                StatusCode::OK | StatusCode::PRECONDITION_FAILED => return Ok(Some(answer.status)),
+            match response.status {
+                StatusCode::OK | StatusCode::PRECONDITION_FAILED => {
+                    return Ok(Some(response.status));
+                }
                 StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE if may_retry => {
                     retries += 1;
                     tokio::time::sleep(RETRY_AFTER).await;
                 }
-                _ => return Err(answer.refusal()),
+                _ => return Err(response.refusal()),
             }
         }
     }

@@ -11,10 +11,10 @@ use crate::hub::{self, Part};
 use crate::output;
 use crate::progress::Gauge;
 
-/// How far a replay is.
+/// The progress bar template of a replay.
 const REPLAYED: &str = "{bar:24} {human_pos}/{human_len} blocks, {per_sec}, {eta} left";
 
-/// Runs one of them.
+/// Runs a `lab` subcommand.
 pub(super) fn run(command: &LabCommand) -> Result<(), Failure> {
     match command {
         LabCommand::Replay(arguments) => replay(arguments),
@@ -28,23 +28,23 @@ fn codecs(arguments: &CodecsArgs) -> Result<(), Failure> {
     if let Some(model) = &mut arguments.model {
         *model = super::block_on(hub::folder(model, Part::Whole))?;
     }
-    let told = codecs::run(&arguments, &mut |step| output::note(step));
-    let told = told.map_err(|error| failed("measuring", &error, error.code(), error.hint()))?;
-    output::data(&told)
+    let report = codecs::run(&arguments, &mut |step| output::message(step));
+    let report = report.map_err(|error| failed("measuring", &error, error.code(), error.hint()))?;
+    output::data(&report)
 }
 
 fn replay(arguments: &ReplayArgs) -> Result<(), Failure> {
     let mut screen = Gauge::new(REPLAYED, "replayed");
-    let told = command::replay(arguments, &mut |done, total| screen.show(done, total));
+    let report = command::replay(arguments, &mut |done, total| screen.show(done, total));
     drop(screen);
-    let told = told.map_err(|error| failed("replaying", &error, error.code(), error.hint()))?;
-    output::data(&told)
+    let report = report.map_err(|error| failed("replaying", &error, error.code(), error.hint()))?;
+    output::data(&report)
 }
 
 fn generate(arguments: &GenerateArgs) -> Result<(), Failure> {
     match command::generate(arguments, &mut io::stdout().lock()) {
-        Ok(told) => output::note(&told),
-        // `ultrakv lab generate chat | head` has seen enough, which is not a failure of ours.
+        Ok(report) => output::message(&report),
+        // A closed pipe, as in `ultrakv lab generate chat | head`, is not a failure.
         Err(error) if error.source.kind() == io::ErrorKind::BrokenPipe => {}
         Err(error) => return Err(failed("generating", &error, error.code(), error.hint())),
     }

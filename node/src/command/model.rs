@@ -4,7 +4,7 @@ use crate::args::{ModelCommand, ModelPullArguments};
 use crate::exit::Failure;
 use crate::{hub, output};
 
-/// Runs one of them.
+/// Runs a `model` subcommand.
 pub(super) async fn run(command: &ModelCommand) -> Result<(), Failure> {
     match command {
         ModelCommand::Pull(arguments) => pull(arguments).await,

@@ -21,8 +21,8 @@ pub(super) async fn run(arguments: &MonitorArguments) -> Result<(), Failure> {
     let client = cluster::client(&arguments.reach)?;
     // Only the first request is fatal: a node that restarts later is awaited.
     let first = fetch(&client).await?;
-    let is_for_people = arguments.reach.output == Output::Table;
-    if arguments.dashboard && is_for_people && io::stdout().is_terminal() {
+    let is_table = arguments.reach.output == Output::Table;
+    if arguments.dashboard && is_table && io::stdout().is_terminal() {
         return dashboard::run(&client, first, arguments).await;
     }
     let period = if arguments.dashboard {
@@ -36,7 +36,7 @@ pub(super) async fn run(arguments: &MonitorArguments) -> Result<(), Failure> {
         match latest {
             Ok(overview) => {
                 let text = sample(&earlier, &overview, arguments);
-                // Unlike other commands, this one has to notice that its reader is gone.
+                // Unlike other commands, this one has to detect a closed pipe.
                 match writeln!(io::stdout(), "{text}") {
                     Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
                     written => {
@@ -46,7 +46,7 @@ pub(super) async fn run(arguments: &MonitorArguments) -> Result<(), Failure> {
                 earlier = overview;
             }
             Err(failure) if is_last => return Err(failure),
-            Err(failure) => output::note(&no_data(&failure)),
+            Err(failure) => output::message(&no_data(&failure)),
         }
         if is_last {
             break;
@@ -59,7 +59,7 @@ pub(super) async fn run(arguments: &MonitorArguments) -> Result<(), Failure> {
 
 /// Requests the cluster's overview.
 pub(super) async fn fetch(client: &NodeClient) -> Result<Overview, Failure> {
-    client.get("/v1/overview").await?.granted()
+    client.get("/v1/overview").await?.into_result()
 }
 
 /// The text without control characters, which a terminal would obey.
@@ -88,7 +88,7 @@ fn no_data(failure: &Failure) -> String {
     ))
 }
 
-/// What is printed of one sample.
+/// Formats one sample for printing.
 fn sample(earlier: &Overview, overview: &Overview, arguments: &MonitorArguments) -> String {
     let rates = Rates::between(earlier, &overview.nodes);
     if arguments.reach.output != Output::Table {

@@ -4,13 +4,13 @@ use serde_json::json;
 use ultrakv_cluster::metadata::MemberState;
 use ultrakv_cluster::{JoinReport, LayoutReport, NodeId, NodeLayout};
 
-use super::cluster::{begun, client, layout, options, print_layout};
+use super::cluster::{client, layout, options, print_job, print_layout};
 use crate::args::{NodeCommand, NodeDrainArguments, NodeJoinArguments, Output};
 use crate::client::NodeClient;
 use crate::exit::{Failure, Status};
 use crate::output;
 
-/// Asks for one of them.
+/// Runs a `node` subcommand.
 pub(super) async fn run(command: &NodeCommand) -> Result<(), Failure> {
     match command {
         NodeCommand::Join(arguments) => join(arguments).await,
@@ -18,12 +18,12 @@ pub(super) async fn run(command: &NodeCommand) -> Result<(), Failure> {
         NodeCommand::Leave(arguments) => {
             let client = client(&arguments.reach)?;
             let node = member(&client, arguments.node.as_deref()).await?;
-            gone(&client, node, "leave", arguments.reach.output).await
+            remove_member(&client, node, "leave", arguments.reach.output).await
         }
         NodeCommand::Forget(arguments) => {
             let client = client(&arguments.reach)?;
             let node = member(&client, Some(&arguments.node)).await?;
-            gone(&client, node, "forget", arguments.reach.output).await
+            remove_member(&client, node, "forget", arguments.reach.output).await
         }
     }
 }
@@ -31,19 +31,19 @@ pub(super) async fn run(command: &NodeCommand) -> Result<(), Failure> {
 async fn join(arguments: &NodeJoinArguments) -> Result<(), Failure> {
     let client = client(&arguments.reach)?;
     let body = json!({"seeds": arguments.seeds});
-    let joined: JoinReport = client.post("/v1/node/join", &body).await?.granted()?;
+    let joined: JoinReport = client.post("/v1/node/join", &body).await?.into_result()?;
     let format = arguments.reach.output;
-    let told = format!(
+    let summary = format!(
         "{} is a member of {}; member count: {}",
         joined.node_id, joined.cluster, joined.members
     );
     match joined.job.clone() {
-        // What is waited for is the job, so that is what is printed; the rest is a remark.
+        // With `--wait` the job is the command's result, so the join summary goes to stderr.
         Some(job) if arguments.wait => {
-            output::note(&told);
-            begun(&client, job, true, format).await
+            output::message(&summary);
+            print_job(&client, job, true, format).await
         }
-        _ => output::result(format, &joined, || output::data(&told)),
+        _ => output::result(format, &joined, || output::data(&summary)),
     }
 }
 
@@ -55,38 +55,43 @@ async fn drain(arguments: &NodeDrainArguments) -> Result<(), Failure> {
     if let Some(fields) = body.as_object_mut() {
         fields.insert("leave".to_owned(), arguments.leave.into());
     }
-    let answer = client
+    let response = client
         .post(&format!("/v1/nodes/{node}/drain"), &body)
         .await?;
-    let job = answer.granted()?;
+    let job = response.into_result()?;
     let stays = |other: &&NodeLayout| other.node_id != node && other.state == MemberState::Up;
     if let [last] = Vec::from_iter(members.iter().filter(stays)).as_slice() {
-        output::note(&format!(
+        output::message(&format!(
             "warning: {} alone will hold every entry, and all are lost when it stops",
             last.name
         ));
     }
-    begun(&client, job, arguments.job.wait, arguments.reach.output).await
+    print_job(&client, job, arguments.job.wait, arguments.reach.output).await
 }
 
-async fn gone(client: &NodeClient, node: NodeId, how: &str, format: Output) -> Result<(), Failure> {
-    let answer = client
-        .post(&format!("/v1/nodes/{node}/{how}"), &json!({}))
+async fn remove_member(
+    client: &NodeClient,
+    node: NodeId,
+    action: &str,
+    format: Output,
+) -> Result<(), Failure> {
+    let response = client
+        .post(&format!("/v1/nodes/{node}/{action}"), &json!({}))
         .await?;
-    print_layout(&answer.granted()?, format)
+    print_layout(&response.into_result()?, format)
 }
 
-/// The member that is meant.
-async fn member(client: &NodeClient, asked: Option<&str>) -> Result<NodeId, Failure> {
-    match asked.and_then(NodeId::parse) {
+/// Resolves a node id or name to a member.
+async fn member(client: &NodeClient, selector: Option<&str>) -> Result<NodeId, Failure> {
+    match selector.and_then(NodeId::parse) {
         Some(id) => Ok(id),
-        None => pick(&layout(client).await?, asked),
+        None => pick(&layout(client).await?, selector),
     }
 }
 
-/// The asked node itself, or the one member of that name.
-fn pick(layout: &LayoutReport, asked: Option<&str>) -> Result<NodeId, Failure> {
-    let Some(name) = asked else {
+/// Returns the only member with this name or, without a name, the node that was queried.
+fn pick(layout: &LayoutReport, selector: Option<&str>) -> Result<NodeId, Failure> {
+    let Some(name) = selector else {
         return Ok(layout.node_id);
     };
     let mut named = layout.nodes.iter().filter(|node| node.name == name);
@@ -110,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_meant_by_its_name_where_no_other_has_it() {
+    fn member_can_be_selected_by_a_unique_name() {
         let node = |number, name: &str| NodeLayout {
             node_id: NodeId::from_u128(number),
             name: name.to_owned(),
@@ -128,7 +133,7 @@ mod tests {
             unsettled: 0,
             nodes: vec![node(1, "a"), node(2, "b"), node(3, "b")],
         };
-        let picked = |asked| pick(&layout, asked).map_err(|failure| failure.status);
+        let picked = |selector| pick(&layout, selector).map_err(|failure| failure.status);
         assert_eq!(picked(None), Ok(NodeId::from_u128(2)));
         assert_eq!(picked(Some("a")), Ok(NodeId::from_u128(1)));
         assert_eq!(picked(Some("b")), Err(Status::Usage));

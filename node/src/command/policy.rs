@@ -9,32 +9,32 @@ use crate::args::{ExplainArguments, PolicyArguments};
 use crate::exit::{Failure, Status};
 use crate::{format, output};
 
-/// Where policies are asked for.
+/// The path of the policy API.
 const POLICY: &str = "/v1/policy";
 
-/// The columns of the blocks that would go next.
+/// The columns of the table of blocks that would be evicted next.
 const NEXT: &[&str] = &["shard", "key", "class", "score", "why"];
 
-/// Prints each shard's policy and the blocks that would go next.
+/// Prints each shard's policy and the blocks that would be evicted next.
 pub(super) async fn policy(arguments: &PolicyArguments) -> Result<(), Failure> {
     let client = client(&arguments.reach)?;
     if let Some(policy) = &arguments.set {
         let body = serde_json::json!({ "policy": policy });
-        let _changed: Value = client.put(POLICY, &body).await?.granted()?;
+        let _changed: Value = client.put(POLICY, &body).await?.into_result()?;
     }
     let path = format!("{POLICY}?next={}", arguments.next);
-    let told: Value = client.get(&path).await?.granted()?;
-    output::result(arguments.reach.output, &told, || {
-        output::data(&heading(&told))?;
-        output::print_figures(SHARDS, &shards(&told))?;
+    let report: Value = client.get(&path).await?.into_result()?;
+    output::result(arguments.reach.output, &report, || {
+        output::data(&heading(&report))?;
+        output::print_number_table(SHARDS, &shards(&report))?;
         if arguments.classes {
             output::data("")?;
-            output::print_words(&figures(&told))?;
+            output::print_text_table(&stats_rows(&report))?;
         }
         if arguments.next == 0 {
             return Ok(());
         }
-        let next = next(&told);
+        let next = next(&report);
         if next.is_empty() {
             return output::data(
                 "\nnothing can be evicted: there are no leaf blocks, or all are leased or pinned",
@@ -45,18 +45,18 @@ pub(super) async fn policy(arguments: &PolicyArguments) -> Result<(), Failure> {
     })
 }
 
-/// Prints how one block or entry stands.
+/// Prints the eviction status of one block or entry.
 pub(super) async fn explain(arguments: &ExplainArguments) -> Result<(), Failure> {
     let client = client(&arguments.reach)?;
-    let path = question(arguments)?;
-    let told: Value = client.get(&path).await?.granted()?;
-    output::result(arguments.reach.output, &told, || {
-        output::print_words(&standing(&told))
+    let path = explain_path(arguments)?;
+    let report: Value = client.get(&path).await?.into_result()?;
+    output::result(arguments.reach.output, &report, || {
+        output::print_text_table(&status_rows(&report))
     })
 }
 
-/// The question, with whatever was typed percent-encoded.
-fn question(arguments: &ExplainArguments) -> Result<String, Failure> {
+/// Builds the request's path and query, with the arguments percent-encoded.
+fn explain_path(arguments: &ExplainArguments) -> Result<String, Failure> {
     let optional = [
         ("service", arguments.service.as_deref()),
         ("salt", arguments.salt.as_deref()),
@@ -66,7 +66,7 @@ fn question(arguments: &ExplainArguments) -> Result<String, Failure> {
         .into_iter()
         .filter_map(|(name, value)| Some((name, value?)));
     let pairs = std::iter::once(("key", arguments.key.as_str())).chain(given);
-    // The host is never asked: only path and query are taken from it.
+    // The host is a placeholder: only the URL's path and query are used.
     let url = reqwest::Url::parse_with_params(&format!("http://node{POLICY}/explain"), pairs);
     let url =
         url.map_err(|error| Failure::new(Status::Usage, format!("{}: {error}", arguments.key)))?;
@@ -74,23 +74,23 @@ fn question(arguments: &ExplainArguments) -> Result<String, Failure> {
     Ok(format!("{}?{query}", url.path()))
 }
 
-fn heading(told: &Value) -> String {
-    let word = |name: &str| text(told.get(name));
+fn heading(report: &Value) -> String {
+    let field = |name: &str| text(report.get(name));
     format!(
         "{}: policy {} (strategy {}): {}\n",
-        word("node"),
-        word("policy"),
-        word("strategy"),
-        word("summary")
+        field("node"),
+        field("policy"),
+        field("strategy"),
+        field("summary")
     )
 }
 
-/// The columns of shards.
+/// The columns of the shard table.
 const SHARDS: &[&str] = &[
     "shard", "blocks", "used", "budget", "evicted", "shrunk", "freed",
 ];
 
-fn shards(told: &Value) -> Vec<Vec<String>> {
+fn shards(report: &Value) -> Vec<Vec<String>> {
     let number = |shard: &Value, name: &str| shard.get(name).and_then(Value::as_u64).unwrap_or(0);
     let row = |shard: &Value| {
         vec![
@@ -103,13 +103,13 @@ fn shards(told: &Value) -> Vec<Vec<String>> {
             format::bytes(number(shard, "shrunk_bytes")),
         ]
     };
-    list(told, "shards").map(row).collect()
+    list(report, "shards").map(row).collect()
 }
 
-/// Every number of every shard's policy, then of its classes.
-fn figures(told: &Value) -> Vec<Vec<String>> {
+/// Returns rows with the stats of each shard's policy, followed by those of its classes.
+fn stats_rows(report: &Value) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
-    for shard in list(told, "shards") {
+    for shard in list(report, "shards") {
         let name = format!("shard {}", text(shard.get("shard")));
         rows.push(vec![
             name.clone(),
@@ -117,16 +117,16 @@ fn figures(told: &Value) -> Vec<Vec<String>> {
             numbers(shard.get("figures")),
         ]);
         for class in list(shard, "classes") {
-            let figures = numbers(class.get("figures"));
-            rows.push(vec![name.clone(), text(class.get("name")), figures]);
+            let stats = numbers(class.get("figures"));
+            rows.push(vec![name.clone(), text(class.get("name")), stats]);
         }
     }
     rows
 }
 
-fn next(told: &Value) -> Vec<Vec<String>> {
+fn next(report: &Value) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
-    for shard in list(told, "shards") {
+    for shard in list(report, "shards") {
         for block in list(shard, "next") {
             let field = |name: &str| text(block.get(name));
             rows.push(vec![
@@ -141,33 +141,33 @@ fn next(told: &Value) -> Vec<Vec<String>> {
     rows
 }
 
-/// What is told of a block or an entry, a line each; what is not known is left out.
-fn standing(told: &Value) -> Vec<Vec<String>> {
+/// Returns one row per attribute of a block or an entry; unknown attributes are left out.
+fn status_rows(report: &Value) -> Vec<Vec<String>> {
     let row = |label: &str, value: String| vec![label.to_owned(), value];
     let mut rows = vec![
-        row(&text(told.get("kind")), text(told.get("key"))),
-        row("class", text(told.get("class"))),
+        row(&text(report.get("kind")), text(report.get("key"))),
+        row("class", text(report.get("class"))),
     ];
-    if told.get("score").is_some_and(Value::is_number) {
-        rows.push(row("score", score(told.get("score"))));
-        rows.push(row("because", numbers(told.get("because"))));
+    if report.get("score").is_some_and(Value::is_number) {
+        rows.push(row("score", score(report.get("score"))));
+        rows.push(row("because", numbers(report.get("because"))));
     }
-    rows.push(row("evictable", text(told.get("can_go"))));
-    rows.push(row("reason", text(told.get("reason"))));
-    let services: Vec<String> = list(told, "services")
+    rows.push(row("evictable", text(report.get("can_go"))));
+    rows.push(row("reason", text(report.get("reason"))));
+    let services: Vec<String> = list(report, "services")
         .map(|name| text(Some(name)))
         .collect();
     rows.push(row("services", services.join(", ")));
-    let bytes = told.get("bytes").and_then(Value::as_u64);
+    let bytes = report.get("bytes").and_then(Value::as_u64);
     rows.extend(bytes.map(|bytes| row("bytes", format::bytes(bytes))));
     for name in [
         "ttl_ms", "shard", "parent", "depth", "children", "leases", "pin", "tokens", "codec",
         "shrinks",
     ] {
-        let value = told.get(name).filter(|value| !value.is_null());
+        let value = report.get(name).filter(|value| !value.is_null());
         rows.extend(value.map(|value| row(name, text(Some(value)))));
     }
-    rows.extend(list(told, "chain").map(|part| {
+    rows.extend(list(report, "chain").map(|part| {
         let field = |name: &str| text(part.get(name));
         row(
             "chain",
@@ -203,10 +203,10 @@ fn score(value: Option<&Value>) -> String {
     score.map_or_else(|| "-".to_owned(), |score| format!("{score:.3e}"))
 }
 
-/// `hits 3, turn 1`: whole numbers without a point.
+/// Formats named numbers as `hits 3, turn 1`; integers have no decimal point.
 fn numbers(value: Option<&Value>) -> String {
     let fields = value.and_then(Value::as_object).into_iter().flatten();
-    let told = fields.map(|(name, value)| {
+    let parts = fields.map(|(name, value)| {
         let number = value.as_f64().unwrap_or(f64::NAN);
         if number.fract() == 0.0 && number.abs() < 1e15 {
             format!("{name} {number:.0}")
@@ -214,7 +214,7 @@ fn numbers(value: Option<&Value>) -> String {
             format!("{name} {number:.4}")
         }
     });
-    told.collect::<Vec<_>>().join(", ")
+    parts.collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -224,20 +224,20 @@ mod tests {
     use clap::Parser as _;
     use serde_json::json;
 
-    fn asked(line: &[&str]) -> String {
-        let words = ["ultrakv", "explain"].iter().chain(line);
-        let arguments = Arguments::try_parse_from(words).expect("a question");
+    fn path_for(line: &[&str]) -> String {
+        let argv = ["ultrakv", "explain"].iter().chain(line);
+        let arguments = Arguments::try_parse_from(argv).expect("a question");
         let Command::Explain(arguments) = arguments.command else {
             panic!("another command")
         };
-        question(&arguments).expect("encoded")
+        explain_path(&arguments).expect("encoded")
     }
 
     #[test]
-    fn whatever_is_typed_is_a_part_of_the_question_and_never_its_shape() {
-        assert_eq!(asked(&["a"]), "/v1/policy/explain?key=a");
+    fn arguments_are_percent_encoded_in_the_query() {
+        assert_eq!(path_for(&["a"]), "/v1/policy/explain?key=a");
         assert_eq!(
-            asked(&[
+            path_for(&[
                 "a&b=ü /#",
                 "--service",
                 "s?",
@@ -251,11 +251,11 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_told_without_what_only_blocks_have() {
-        let told = json!({"kind": "entry", "key": "a", "class": "kept", "score": null, "because": {}, "can_go": false,
+    fn entry_is_shown_without_block_attributes() {
+        let report = json!({"kind": "entry", "key": "a", "class": "kept", "score": null, "because": {}, "can_go": false,
             "reason": "it is kept", "services": ["default"], "bytes": 2048, "ttl_ms": null});
         assert_eq!(
-            standing(&told),
+            status_rows(&report),
             [
                 ["entry", "a"],
                 ["class", "kept"],
@@ -268,11 +268,11 @@ mod tests {
     }
 
     #[test]
-    fn the_blocks_of_all_shards_are_told_with_their_numbers() {
+    fn blocks_of_all_shards_are_listed_with_their_numbers() {
         let block = json!({"key": "k", "class": "normal", "score": 7.0, "because": {"uses": 3, "worth": 0.25}});
-        let told = json!({"shards": [{"shard": 0, "next": []}, {"shard": 1, "next": [block]}]});
+        let report = json!({"shards": [{"shard": 0, "next": []}, {"shard": 1, "next": [block]}]});
         assert_eq!(
-            next(&told),
+            next(&report),
             [["1", "k", "normal", "7.000e0", "uses 3, worth 0.2500"]]
         );
     }

@@ -11,12 +11,12 @@ use crate::{format, output};
 const QUOTAS: &str = "/v1/quotas";
 const COLUMNS: &[&str] = &["services", "bytes", "of", "tokens", "of", "blocks"];
 
-/// Asks for one of them; each answers with how all services stand.
+/// Runs a `quota` subcommand; each prints the quotas and usage of all services.
 pub(super) async fn run(command: &QuotaCommand) -> Result<(), Failure> {
     match command {
         QuotaCommand::List(arguments) => {
-            let told = client(&arguments.reach)?.get(QUOTAS).await?.granted()?;
-            print(&told, arguments.reach.output)
+            let report = client(&arguments.reach)?.get(QUOTAS).await?.into_result()?;
+            print(&report, arguments.reach.output)
         }
         QuotaCommand::Set(arguments) => {
             let body = json!({
@@ -26,21 +26,24 @@ pub(super) async fn run(command: &QuotaCommand) -> Result<(), Failure> {
                 "pinned_bytes_max": arguments.pinned_bytes,
             });
             let path = path(&arguments.service)?;
-            let told = client(&arguments.reach)?
+            let report = client(&arguments.reach)?
                 .put(&path, &body)
                 .await?
-                .granted()?;
-            print(&told, arguments.reach.output)
+                .into_result()?;
+            print(&report, arguments.reach.output)
         }
         QuotaCommand::Remove(arguments) => {
             let path = path(&arguments.service)?;
-            let told = client(&arguments.reach)?.delete(&path).await?.granted()?;
-            print(&told, arguments.reach.output)
+            let report = client(&arguments.reach)?
+                .delete(&path)
+                .await?
+                .into_result()?;
+            print(&report, arguments.reach.output)
         }
     }
 }
 
-/// Where one service's quota is; whatever is typed is a part of the path and never its shape.
+/// Returns the path of a service's quota, with the name percent-encoded as one segment.
 fn path(service: &str) -> Result<String, Failure> {
     let mut url = Url::parse("http://node").ok();
     let pushed = url.as_mut().and_then(|url| {
@@ -57,12 +60,14 @@ fn path(service: &str) -> Result<String, Failure> {
     }
 }
 
-fn print(told: &Value, format: Output) -> Result<(), Failure> {
-    output::result(format, told, || output::print_figures(COLUMNS, &rows(told)))
+fn print(report: &Value, format: Output) -> Result<(), Failure> {
+    output::result(format, report, || {
+        output::print_number_table(COLUMNS, &rows(report))
+    })
 }
 
-fn rows(told: &Value) -> Vec<Vec<String>> {
-    let services = told.get("services").and_then(Value::as_array);
+fn rows(report: &Value) -> Vec<Vec<String>> {
+    let services = report.get("services").and_then(Value::as_array);
     let row = |service: &Value| {
         let number = |name: &str| service.get(name).and_then(Value::as_u64);
         let names = service.get("services").and_then(Value::as_array);
@@ -87,19 +92,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_is_a_part_of_the_path_and_never_its_shape() {
+    fn service_name_is_encoded_as_one_path_segment() {
         let path = |service| path(service).expect("a path");
         assert_eq!(path("gamma-app"), "/v1/quotas/gamma-app");
         assert_eq!(path("a/../b?c"), "/v1/quotas/a%2F..%2Fb%3Fc");
     }
 
     #[test]
-    fn what_has_no_limit_is_told_without_one() {
-        let told = json!({"services": [
+    fn missing_limit_is_shown_as_a_dash() {
+        let report = json!({"services": [
             {"services": ["a", "b"], "bytes_max": 2048, "tokens_max": null, "block_bytes": 1000, "entry_bytes": 24, "blocks": 2, "tokens": 32},
         ]});
         assert_eq!(
-            rows(&told),
+            rows(&report),
             [["a, b", "1.0 KiB", "2.0 KiB", "32", "-", "2"]]
         );
     }

@@ -29,7 +29,7 @@ struct ListedRoute<'a> {
 /// Lists the services, or prints the profile of one.
 pub(super) fn run(arguments: &ServicesArguments) -> Result<(), Failure> {
     let mut sources = settings::sources(&arguments.settings)?;
-    // Their doors may stay shut here; what is asked is what would stand behind them.
+    // Lists the services as if their listeners were enabled, even if the settings disable them.
     sources.flags.push(FlagValue {
         key: "service_doors.open".to_owned(),
         value: "true".to_owned(),
@@ -77,7 +77,7 @@ fn listed(port: Option<u16>, profile: &Profile) -> Listed<'_> {
     }
 }
 
-/// A row a route; the service is named once.
+/// Returns one row per route; only the first row names the service.
 fn rows(service: &Listed<'_>) -> Vec<Vec<String>> {
     let port = service
         .port
@@ -89,8 +89,8 @@ fn rows(service: &Listed<'_>) -> Vec<Vec<String>> {
         } else {
             (String::new(), String::new())
         };
-        let asked = format!("{} {}", route.method, route.path);
-        vec![name, port, asked, route.summary.to_owned()]
+        let endpoint = format!("{} {}", route.method, route.path);
+        vec![name, port, endpoint, route.summary.to_owned()]
     };
     routes.map(row).collect()
 }

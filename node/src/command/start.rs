@@ -10,7 +10,7 @@ use crate::exit::{Failure, Status};
 use crate::shutdown::{self, Grace, Interrupts};
 use crate::{heap, settings, telemetry};
 
-/// Starts, serves, stops.
+/// Starts the node and serves until it is stopped.
 pub(super) fn run(arguments: &StartArguments) -> Result<(), Failure> {
     let loaded = settings::load(&arguments.settings)?;
     telemetry::start_log(&loaded.settings.log)?;
@@ -64,19 +64,19 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
             std::future::pending::<()>().await;
         }
     };
-    let asked = tokio::select! {
+    let trigger = tokio::select! {
         name = interrupts.next() => name,
         () = stdin => "stdin closed",
         never = heap::purge() => match never {},
-        reason = running.node.stopped() => return Err(given_up(reason)),
+        reason = running.node.stopped() => return Err(actors_stopped(reason)),
         error = running.cluster.failed() => {
-            // At once: it can hand nothing over, and others take over when it is silent.
+            // Exit at once: the node cannot hand anything over, and the others take over when it stops responding.
             let failure = Failure::caused("running as a cluster member", &error);
             return Err(failure.code(error.code()).hint(error.hint()));
         }
     };
     tracing::info!(
-        asked,
+        asked = trigger,
         notice_seconds = grace.notice.as_secs_f64(),
         hand_over_seconds = grace.hand_over.as_secs_f64(),
         finish_seconds = grace.finish.as_secs_f64(),
@@ -85,8 +85,8 @@ async fn serve(arguments: &StartArguments, loaded: Loaded) -> Result<(), Failure
     shutdown::close(running, grace, &mut interrupts).await
 }
 
-/// Why a node ends whose actors are gone.
-fn given_up(reason: StopReason) -> Failure {
+/// Returns the failure for a node whose actors have stopped.
+fn actors_stopped(reason: StopReason) -> Failure {
     let why = match reason {
         StopReason::Asked => "an internal stop was requested".to_owned(),
         StopReason::Failed(why) => why,
@@ -94,14 +94,14 @@ fn given_up(reason: StopReason) -> Failure {
     Failure::new(Status::Failed, format!("the node's actors stopped: {why}"))
 }
 
-/// Tells the log, and whoever waits for the file, where the doors are.
+/// Logs the listener addresses, and writes them to the announce file if one was requested.
 fn announce(arguments: &StartArguments, running: &Running) -> Result<(), Failure> {
     let Running {
         gateway, cluster, ..
     } = running;
     let pid = std::process::id();
     let node_id = cluster.node_id();
-    let lanes = cluster.lanes();
+    let cluster_addresses = cluster.lanes();
     tracing::info!(http = %gateway.http(), admin = %gateway.admin(), pid, %node_id, "ready");
     let failover = cluster.status().failover;
     if !failover.promised {
@@ -110,18 +110,18 @@ fn announce(arguments: &StartArguments, running: &Running) -> Result<(), Failure
     let Some(path) = &arguments.announce else {
         return Ok(());
     };
-    let said = Announcement {
+    let announcement = Announcement {
         http: gateway.http(),
         admin: gateway.admin(),
         resp: gateway.resp(),
         pid,
         node_id: Some(node_id),
-        // Without certificates nobody listens for other nodes.
-        cluster: lanes.map(|(control, _)| control),
-        bulk: lanes.map(|(_, bulk)| bulk),
+        // Without certificates there are no cluster listeners.
+        cluster: cluster_addresses.map(|(control, _)| control),
+        bulk: cluster_addresses.map(|(_, bulk)| bulk),
         services: gateway.services(),
     };
-    said.write(path).map_err(|error| {
+    announcement.write(path).map_err(|error| {
         Failure::caused(
             &format!("writing the announce file {}", path.display()),
             &error,

@@ -7,7 +7,7 @@ use crate::client::{NodeClient, read_token};
 use crate::exit::{Failure, Status};
 use crate::{format, output};
 
-/// How a figure is shown.
+/// How a statistic is formatted.
 #[derive(Clone, Copy)]
 enum Unit {
     Count,
@@ -18,8 +18,9 @@ enum Unit {
     Text,
 }
 
-/// The documented figures, in the order the documentation gives them, then ours; and where each is in the answer.
-const FIGURES: &[(&str, &str, Unit)] = &[
+/// The label, JSON pointer and unit of each statistic: first the documented ones, in the documentation's order, then the additional
+/// ones.
+const STATS: &[(&str, &str, Unit)] = &[
     ("total requests", "/total_requests", Unit::Count),
     ("cached requests", "/cached_requests", Unit::Count),
     ("hit rate", "/hit_rate", Unit::Share),
@@ -64,14 +65,14 @@ const FIGURES: &[(&str, &str, Unit)] = &[
     ("memory resident", "/memory/resident_bytes", Unit::Bytes),
 ];
 
-/// The figures of each model that engines look up.
-const MODEL_FIGURES: &[(&str, &str, Unit)] = &[
+/// The stats of each model that engines look up.
+const MODEL_STATS: &[(&str, &str, Unit)] = &[
     ("hit tokens", "/hit_tokens", Unit::Count),
     ("missed tokens", "/missed_tokens", Unit::Count),
 ];
 
-/// The figures of each GPU.
-const GPU_FIGURES: &[(&str, &str, Unit)] = &[
+/// The stats of each GPU.
+const GPU_STATS: &[(&str, &str, Unit)] = &[
     ("name", "/name", Unit::Text),
     ("status", "/status", Unit::Text),
     ("blocks", "/blocks", Unit::Count),
@@ -80,7 +81,7 @@ const GPU_FIGURES: &[(&str, &str, Unit)] = &[
     ("memory budget", "/limit_bytes", Unit::Bytes),
 ];
 
-/// Asks and prints.
+/// Requests the stats and prints them.
 pub(super) async fn run(stats: &StatsArguments) -> Result<(), Failure> {
     let arguments = &stats.client;
     let token_file = arguments.token_file.as_deref();
@@ -92,13 +93,13 @@ pub(super) async fn run(stats: &StatsArguments) -> Result<(), Failure> {
         arguments.timeout,
         &arguments.trust,
     )?;
-    let answer = client.get("/api/v1/kv-cache/stats").await?;
-    if !answer.status.is_success() {
-        let message = format!("{}: returned {}", arguments.url, answer.status);
+    let response = client.get("/api/v1/kv-cache/stats").await?;
+    if !response.status.is_success() {
+        let message = format!("{}: returned {}", arguments.url, response.status);
         return Err(Failure::new(Status::Failed, message));
     }
-    output::result(stats.json.or(arguments.output), &answer.body, || {
-        output::print_figures(&[], &rows(&answer.body))
+    output::result(stats.json.or(arguments.output), &response.body, || {
+        output::print_number_table(&[], &rows(&response.body))
     })
 }
 
@@ -108,28 +109,28 @@ fn rows(body: &Value) -> Vec<Vec<String>> {
     for model in models.into_iter().flatten() {
         let name = model.get("model").and_then(Value::as_str);
         let prefix = format!("{}: ", name.unwrap_or_default());
-        rows.extend(rows_of(model, &prefix, MODEL_FIGURES));
+        rows.extend(rows_of(model, &prefix, MODEL_STATS));
     }
-    rows.extend(rows_of(body, "", FIGURES));
+    rows.extend(rows_of(body, "", STATS));
     let gpus = body.get("gpus").and_then(Value::as_array);
     for gpu in gpus.into_iter().flatten() {
         let prefix = format!("GPU {} ", gpu.get("ordinal").unwrap_or(&Value::Null));
-        rows.extend(rows_of(gpu, &prefix, GPU_FIGURES));
+        rows.extend(rows_of(gpu, &prefix, GPU_STATS));
     }
     rows
 }
 
-fn rows_of(body: &Value, prefix: &str, figures: &[(&str, &str, Unit)]) -> Vec<Vec<String>> {
-    figures
+fn rows_of(body: &Value, prefix: &str, stats: &[(&str, &str, Unit)]) -> Vec<Vec<String>> {
+    stats
         .iter()
         .filter_map(|(label, key, unit)| {
             body.pointer(key)
-                .map(|value| vec![format!("{prefix}{label}"), figure(value, *unit)])
+                .map(|value| vec![format!("{prefix}{label}"), format_value(value, *unit)])
         })
         .collect()
 }
 
-fn figure(value: &Value, unit: Unit) -> String {
+fn format_value(value: &Value, unit: Unit) -> String {
     let whole = value.as_u64();
     let real = value.as_f64();
     match (unit, whole, real) {
@@ -138,7 +139,7 @@ fn figure(value: &Value, unit: Unit) -> String {
         (Unit::Share, _, Some(ratio)) => format::share(ratio),
         (Unit::Milliseconds, _, Some(ms)) => format::milliseconds(ms),
         (Unit::PerSecond, _, Some(rate)) => format!("{rate:.1} /s"),
-        // A figure that does not exist yet, such as a percentile before the first request.
+        // A value that does not exist yet, such as a percentile before the first request.
         _ if value.is_null() => "-".to_owned(),
         _ => value
             .as_str()
@@ -152,7 +153,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn documented_figures_are_shown_in_order_and_absent_ones_left_out() {
+    fn documented_stats_are_shown_in_order_and_absent_ones_left_out() {
         let body = json!({"p50_latency_ms": 3.25, "hit_rate": 0.5, "total_requests": 1200, "other": 1, "p99_latency_ms": null, "memory": {"used_bytes": 1024}});
         let rows = rows(&body);
         assert_eq!(

@@ -32,7 +32,7 @@ pub(super) async fn run(command: &StorageCommand) -> Result<(), Failure> {
             let done = storage::force_new_cluster(&plan, &clock).await;
             let done = done.map_err(failure)?;
             output::result(arguments.output, &done, || {
-                output::print_words(&[
+                output::print_text_table(&[
                     row("only member", done.node_id),
                     row("slots that start empty", done.slots_lost),
                     row("old Raft store", done.original.display()),
@@ -60,9 +60,9 @@ fn print_salvaged(done: &Salvaged) -> Result<(), Failure> {
     let lost = done.lost.iter();
     rows.extend(lost.map(|it| row("bytes lost", format!("{} to {}", it.start, it.end))));
     rows.extend(done.original.iter().map(|name| row("original", name)));
-    output::print_words(&rows)?;
+    output::print_text_table(&rows)?;
     if !done.lost.is_empty() {
-        output::note(&format!(
+        output::message(&format!(
             "warning: the writes and deletions in the lost bytes are undone. Entries that were last written before them may have \
              an older value, or may have been deleted: {}",
             done.possibly_outdated

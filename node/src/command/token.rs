@@ -12,12 +12,12 @@ use crate::args::{TokenCommand, TokenCreateArguments, TokenUserArguments};
 use crate::exit::{Failure, Status};
 use crate::output;
 
-/// The year 10000, which a date cannot be written from.
+/// The start of the year 10000, from which on a date cannot be formatted.
 const WRITABLE_UNIX_MS: u64 = 253_402_300_800_000;
 
-/// A token, without the token.
+/// A token's metadata, without the secret.
 #[derive(Debug, Serialize, Deserialize)]
-struct About {
+struct TokenInfo {
     id: String,
     name: String,
     scopes: BTreeSet<String>,
@@ -27,25 +27,25 @@ struct About {
 
 /// A new token.
 #[derive(Debug, Serialize, Deserialize)]
-struct Made {
+struct CreatedToken {
     token: String,
     #[serde(flatten)]
-    about: About,
+    about: TokenInfo,
     enforced: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Listed {
-    tokens: Vec<About>,
+struct TokenList {
+    tokens: Vec<TokenInfo>,
 }
 
-/// Asks for one of them.
+/// Runs a `token` subcommand.
 pub(super) async fn run(command: &TokenCommand) -> Result<(), Failure> {
     match command {
         TokenCommand::Create(arguments) => create(arguments).await,
         TokenCommand::List(arguments) => {
             let client = client(&arguments.reach)?;
-            let listed: Listed = client.get("/v1/tokens").await?.granted()?;
+            let listed: TokenList = client.get("/v1/tokens").await?.into_result()?;
             output::result(arguments.reach.output, &listed, || {
                 let rows: Vec<Vec<String>> = listed.tokens.iter().map(row).collect();
                 let header = ["name", "id", "scopes", "expires"];
@@ -56,9 +56,9 @@ pub(super) async fn run(command: &TokenCommand) -> Result<(), Failure> {
         TokenCommand::Revoke(arguments) => {
             let client = client(&arguments.reach)?;
             let path = format!("/v1/tokens/{}", arguments.token);
-            let revoked: About = client.delete(&path).await?.granted()?;
+            let revoked: TokenInfo = client.delete(&path).await?.into_result()?;
             output::result(arguments.reach.output, &revoked, || {
-                let About { name, id, .. } = &revoked;
+                let TokenInfo { name, id, .. } = &revoked;
                 output::data(&format!("{name} ({id}) is revoked on every node"))
             })
         }
@@ -69,18 +69,22 @@ async fn create(arguments: &TokenCreateArguments) -> Result<(), Failure> {
     let client = client(&arguments.reach)?;
     let body = json!({
         "name": arguments.name,
-        "scopes": arguments.words(),
+        "scopes": arguments.scopes_and_quotas(),
         "expires_in_seconds": arguments.expires.map(|expires| expires.as_secs()),
     });
-    let made: Made = client.post("/v1/tokens", &body).await?.granted()?;
-    if !made.enforced {
-        output::note("note: this node does not require tokens, because auth.token_file is not set");
+    let created: CreatedToken = client.post("/v1/tokens", &body).await?.into_result()?;
+    if !created.enforced {
+        output::message(
+            "note: this node does not require tokens, because auth.token_file is not set",
+        );
     }
     // Alone on its line, so that it can go straight into a file.
-    output::result(arguments.reach.output, &made, || output::data(&made.token))
+    output::result(arguments.reach.output, &created, || {
+        output::data(&created.token)
+    })
 }
 
-/// Needs no node: the line goes into a file that nodes read.
+/// Prints a line for the user file. Needs no running node.
 fn user(arguments: &TokenUserArguments) -> Result<(), Failure> {
     let password = if arguments.password_stdin {
         let mut line = String::new();
@@ -90,9 +94,9 @@ fn user(arguments: &TokenUserArguments) -> Result<(), Failure> {
         let line = line.trim_start_matches('\u{feff}');
         line.trim_end_matches(['\r', '\n']).to_owned()
     } else {
-        let drawn = uuid::Uuid::new_v4().simple().to_string();
-        output::note(&format!("password: {drawn}"));
-        drawn
+        let generated = uuid::Uuid::new_v4().simple().to_string();
+        output::message(&format!("password: {generated}"));
+        generated
     };
     let line =
         users::line(&arguments.name, &arguments.scopes, &password).map_err(|error| Failure {
@@ -102,7 +106,7 @@ fn user(arguments: &TokenUserArguments) -> Result<(), Failure> {
     output::data(&line)
 }
 
-fn row(token: &About) -> Vec<String> {
+fn row(token: &TokenInfo) -> Vec<String> {
     let scopes: Vec<&str> = token.scopes.iter().map(String::as_str).collect();
     let ends = token.expires_unix_ms.map_or_else(
         || "never".to_owned(),
@@ -123,23 +127,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_told_with_its_end() {
-        let about = |expires_unix_ms, expired| About {
+    fn token_is_listed_with_its_expiry() {
+        let info = |expires_unix_ms, expired| TokenInfo {
             id: "9f86d081884c7d65".to_owned(),
             name: "ci".to_owned(),
             scopes: ["bul:write", "gamma:read"].map(str::to_owned).into(),
             expires_unix_ms,
             expired,
         };
-        let told = |about: &About| row(about).join(" | ");
+        let line = |info: &TokenInfo| row(info).join(" | ");
         let start = "ci | 9f86d081884c7d65 | bul:write gamma:read | ";
-        assert_eq!(told(&about(None, false)), format!("{start}never"));
+        assert_eq!(line(&info(None, false)), format!("{start}never"));
         assert_eq!(
-            told(&about(Some(1_000), true)),
+            line(&info(Some(1_000), true)),
             format!("{start}1970-01-01T00:00:01Z (expired)")
         );
         assert_eq!(
-            told(&about(Some(u64::MAX), false)),
+            line(&info(Some(u64::MAX), false)),
             format!("{start}in the far future")
         );
     }

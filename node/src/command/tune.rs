@@ -9,40 +9,40 @@ use crate::args::{BudgetArguments, StrategyArguments};
 use crate::exit::{Failure, Status};
 use crate::{format, output};
 
-/// Where limits are asked for.
+/// The path of the budget API.
 const BUDGET: &str = "/v1/budget";
 
-/// The columns of shards.
+/// The columns of the shard table.
 const SHARDS: &[&str] = &["shard", "used", "budget", "pinned", "tokens"];
 
-/// Prints the node's limits, changed first where something was given.
+/// Applies any given changes, then prints the node's limits.
 pub(super) async fn budget(arguments: &BudgetArguments) -> Result<(), Failure> {
     let client = client(&arguments.reach)?;
     let change = change(arguments);
-    let answer = if change.is_empty() {
+    let response = if change.is_empty() {
         client.get(BUDGET).await?
     } else {
         client.put(BUDGET, &Value::Object(change)).await?
     };
-    let told: Value = answer.granted()?;
-    output::result(arguments.reach.output, &told, || {
-        output::data(&limits(&told))?;
-        output::print_figures(SHARDS, &shards(&told))
+    let report: Value = response.into_result()?;
+    output::result(arguments.reach.output, &report, || {
+        output::data(&limits(&report))?;
+        output::print_number_table(SHARDS, &shards(&report))
     })
 }
 
-/// Prints how a service's blocks are stored, changed first where something was given.
+/// Applies any given changes, then prints how a service's blocks are stored.
 pub(super) async fn strategy(arguments: &StrategyArguments) -> Result<(), Failure> {
     let client = client(&arguments.reach)?;
     let path = strategy_path(&arguments.service)?;
-    let answer = if arguments.reset || arguments.strategy.is_some() {
-        client.put(&path, &order(arguments)).await?
+    let response = if arguments.reset || arguments.strategy.is_some() {
+        client.put(&path, &strategy_body(arguments)).await?
     } else {
         client.get(&path).await?
     };
-    let told: Value = answer.granted()?;
-    output::result(arguments.reach.output, &told, || {
-        output::data(&stored(&told))
+    let report: Value = response.into_result()?;
+    output::result(arguments.reach.output, &report, || {
+        output::data(&strategy_summary(&report))
     })
 }
 
@@ -58,7 +58,7 @@ fn change(arguments: &BudgetArguments) -> Map<String, Value> {
         .collect()
 }
 
-fn order(arguments: &StrategyArguments) -> Value {
+fn strategy_body(arguments: &StrategyArguments) -> Value {
     let options = [
         ("compress", json!(arguments.compress.then_some(true))),
         ("quantize", json!(arguments.quantize.then_some(true))),
@@ -73,7 +73,7 @@ fn order(arguments: &StrategyArguments) -> Value {
         .collect()
 }
 
-/// The route of a service's strategy, with whatever was typed percent-encoded.
+/// Returns the path of a service's strategy, with the name percent-encoded.
 fn strategy_path(service: &str) -> Result<String, Failure> {
     let usage = || {
         Failure::new(
@@ -81,7 +81,7 @@ fn strategy_path(service: &str) -> Result<String, Failure> {
             format!("{service}: is not a valid service name"),
         )
     };
-    // The host is never asked: only the path is taken from it.
+    // The host is a placeholder: only the URL's path is used.
     let mut url = reqwest::Url::parse("http://node/v1/services").map_err(|_| usage())?;
     let mut segments = url.path_segments_mut().map_err(|()| usage())?;
     segments.push(service).push("strategy");
@@ -93,23 +93,23 @@ fn number(value: &Value, name: &str) -> u64 {
     value.get(name).and_then(Value::as_u64).unwrap_or(0)
 }
 
-fn limits(told: &Value) -> String {
-    let tokens = told.get("tokens").and_then(Value::as_u64);
+fn limits(report: &Value) -> String {
+    let tokens = report.get("tokens").and_then(Value::as_u64);
     let tokens = tokens.map_or_else(String::new, |tokens| {
         format!(", {} tokens", format::count(tokens))
     });
-    let is_settled = told.get("is_settled").and_then(Value::as_bool);
+    let is_settled = report.get("is_settled").and_then(Value::as_bool);
     let rest = if is_settled == Some(false) {
         "; leased blocks exceed it and are evicted as their readers finish"
     } else {
         ""
     };
-    let bytes = format::bytes(number(told, "bytes"));
-    let entries = format::bytes(number(told, "entry_bytes"));
+    let bytes = format::bytes(number(report, "bytes"));
+    let entries = format::bytes(number(report, "entry_bytes"));
     format!("{bytes}, entries up to {entries}{tokens}{rest}\n")
 }
 
-fn shards(told: &Value) -> Vec<Vec<String>> {
+fn shards(report: &Value) -> Vec<Vec<String>> {
     let row = |shard: &Value| {
         vec![
             number(shard, "shard").to_string(),
@@ -119,33 +119,36 @@ fn shards(told: &Value) -> Vec<Vec<String>> {
             format::count(number(shard, "used_tokens")),
         ]
     };
-    let shards = told.get("shards").and_then(Value::as_array);
+    let shards = report.get("shards").and_then(Value::as_array);
     shards.into_iter().flatten().map(row).collect()
 }
 
 /// `bul: quantized, set at run time; lossy down to int8, error up to 2 %`.
-fn stored(told: &Value) -> String {
-    let word = |name: &str| told.get(name).and_then(Value::as_str).unwrap_or("-");
-    let is_ordered = told.get("is_ordered").and_then(Value::as_bool) == Some(true);
-    let source = if is_ordered {
+fn strategy_summary(report: &Value) -> String {
+    let field = |name: &str| report.get(name).and_then(Value::as_str).unwrap_or("-");
+    let is_overridden = report.get("is_ordered").and_then(Value::as_bool) == Some(true);
+    let source = if is_overridden {
         "set at run time"
     } else {
         "from the settings"
     };
-    let coarsest = match word("coarsest") {
+    let coarsest = match field("coarsest") {
         "-" => String::new(),
-        rung => format!(" down to {rung}"),
+        level => format!(" down to {level}"),
     };
-    let error = told.get("error_max").and_then(Value::as_f64).unwrap_or(0.0);
+    let error = report
+        .get("error_max")
+        .and_then(Value::as_f64)
+        .unwrap_or(0.0);
     let error = if error > 0.0 {
-        // It is kept in millionths.
+        // The bound is stored in millionths.
         format!(", error up to {} %", (error * 1e6).round() / 1e4)
     } else {
         String::new()
     };
-    let (service, strategy) = (word("service"), word("strategy"));
-    let form = word("stored");
-    let ahead = match number(told, "prefetch_blocks") {
+    let (service, strategy) = (field("service"), field("strategy"));
+    let form = field("stored");
+    let ahead = match number(report, "prefetch_blocks") {
         0 => String::new(),
         blocks => format!("; read-ahead up to {blocks} blocks"),
     };
@@ -159,9 +162,9 @@ mod tests {
     use super::*;
     use crate::args::{Arguments, Command};
 
-    fn asked(line: &str) -> Map<String, Value> {
-        let words = line.split_whitespace();
-        let arguments = Arguments::try_parse_from(words).expect("a command");
+    fn change_for(line: &str) -> Map<String, Value> {
+        let argv = line.split_whitespace();
+        let arguments = Arguments::try_parse_from(argv).expect("a command");
         let Command::Budget(arguments) = arguments.command else {
             panic!("another command")
         };
@@ -170,13 +173,13 @@ mod tests {
 
     #[test]
     fn only_what_was_given_is_changed() {
-        assert!(asked("ultrakv budget").is_empty());
-        let change = asked("ultrakv budget --bytes 2MiB --tokens none");
+        assert!(change_for("ultrakv budget").is_empty());
+        let change = change_for("ultrakv budget --bytes 2MiB --tokens none");
         assert_eq!(
             Value::Object(change),
             json!({"bytes": 2_097_152, "tokens": null})
         );
-        let change = asked("ultrakv budget --tokens 4096 --entry-bytes 1KiB");
+        let change = change_for("ultrakv budget --tokens 4096 --entry-bytes 1KiB");
         assert_eq!(
             Value::Object(change),
             json!({"tokens": 4096, "entry_bytes": 1024})
@@ -185,21 +188,21 @@ mod tests {
 
     #[test]
     fn options_are_sent_where_they_were_given_and_only_with_a_strategy() {
-        let ordered = |line: &str| {
-            let words = ["ultrakv", "strategy", "bul"].into_iter();
-            match Arguments::try_parse_from(words.chain(line.split(' ')))
+        let body_for = |line: &str| {
+            let argv = ["ultrakv", "strategy", "bul"].into_iter();
+            match Arguments::try_parse_from(argv.chain(line.split(' ')))
                 .ok()?
                 .command
             {
-                Command::Strategy(arguments) => Some(order(&arguments)),
+                Command::Strategy(arguments) => Some(strategy_body(&arguments)),
                 _ => panic!("another command"),
             }
         };
         let expected = json!({"strategy": "lru", "quantize": true, "error_max": 0.2});
-        assert_eq!(ordered("lru --quantize --error-max 0.2"), Some(expected));
-        assert_eq!(ordered("--reset"), Some(json!({"strategy": null})));
+        assert_eq!(body_for("lru --quantize --error-max 0.2"), Some(expected));
+        assert_eq!(body_for("--reset"), Some(json!({"strategy": null})));
         for wrong in ["--compress", "--reset --compress", "lru --error-max NaN"] {
-            assert_eq!(ordered(wrong), None, "{wrong}");
+            assert_eq!(body_for(wrong), None, "{wrong}");
         }
     }
 
@@ -211,15 +214,15 @@ mod tests {
     }
 
     #[test]
-    fn what_blocks_become_is_told_in_a_line() {
-        let told = json!({"service": "bul", "strategy": "quantized", "is_ordered": true, "stored": "lossy",
+    fn strategy_is_summarized_in_one_line() {
+        let report = json!({"service": "bul", "strategy": "quantized", "is_ordered": true, "stored": "lossy",
             "coarsest": "int8", "error_max": 0.5});
         let expected = "bul: quantized, set at run time; blocks are stored lossy down to int8, error up to 50 %";
-        assert_eq!(stored(&told), expected);
-        let told = json!({"service": "bul", "strategy": "adaptive", "is_ordered": false, "stored": "raw",
+        assert_eq!(strategy_summary(&report), expected);
+        let report = json!({"service": "bul", "strategy": "adaptive", "is_ordered": false, "stored": "raw",
             "coarsest": null, "error_max": 0.0});
         assert_eq!(
-            stored(&told),
+            strategy_summary(&report),
             "bul: adaptive, from the settings; blocks are stored raw"
         );
     }

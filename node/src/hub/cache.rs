@@ -15,20 +15,20 @@ use std::path::{Path, PathBuf};
 
 use super::error::HubError;
 use super::name::{ModelName, is_commit};
-use super::watch::Watch;
+use super::progress::DownloadProgress;
 
 /// The content of a marker for an absence that the hub confirmed. An empty marker is not trusted, because the first release wrote
 /// one on any 404. `huggingface_hub` only checks that a marker exists.
 const CONFIRMED: &str = "confirmed\n";
 
-/// The places of one model.
+/// The cache paths of one model.
 pub(super) struct ModelCache {
     folder: PathBuf,
     locks: PathBuf,
 }
 
 impl ModelCache {
-    /// Those below the folder that all models share.
+    /// Returns a model's paths below `all`, the folder that all models share.
     pub(super) fn new(all: &Path, name: &ModelName) -> Self {
         let own = format!("models--{}", name.id.replace('/', "--"));
         Self {
@@ -42,7 +42,7 @@ impl ModelCache {
         &self.folder
     }
 
-    /// The commit at which a revision stood when all of it was here. A commit is its own.
+    /// Returns the commit of a revision's last complete download. A commit hash resolves to itself.
     pub(super) fn commit(&self, revision: &str) -> Option<String> {
         if is_commit(revision) {
             return Some(revision.to_owned());
@@ -52,19 +52,19 @@ impl ModelCache {
         is_commit(commit).then(|| commit.to_owned())
     }
 
-    /// Keeps in mind at which commit a revision stands. Where the cache can only be read, the hub has to be asked again.
+    /// Records the commit of a revision. If the cache is read-only, the hub has to be queried again next time.
     pub(super) fn remember(&self, revision: &str, commit: &str) {
         if self.commit(revision).as_deref() == Some(commit) {
             return;
         }
-        let place = self.folder.join("refs").join(revision);
-        let mut beside = place.as_os_str().to_owned();
-        beside.push(format!(".{}", std::process::id()));
-        let written = make_parent(&place)
-            .and_then(|()| fs::write(&beside, commit))
-            .and_then(|()| fs::rename(&beside, &place));
+        let path = self.folder.join("refs").join(revision);
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push(format!(".{}", std::process::id()));
+        let written = make_parent(&path)
+            .and_then(|()| fs::write(&temporary, commit))
+            .and_then(|()| fs::rename(&temporary, &path));
         if written.is_err() {
-            let _ = fs::remove_file(&beside);
+            let _ = fs::remove_file(&temporary);
         }
     }
 
@@ -73,37 +73,37 @@ impl ModelCache {
         self.folder.join("snapshots").join(commit)
     }
 
-    /// Whether a file is here, whole.
+    /// Whether a file is completely cached.
     pub(super) fn has(&self, commit: &str, file: &str) -> bool {
         self.snapshot(commit).join(file).exists()
     }
 
-    /// Whether the hub said before that there is no such file.
+    /// Whether the hub confirmed earlier that the file does not exist.
     pub(super) fn lacks(&self, commit: &str, file: &str) -> bool {
         fs::read_to_string(self.no_file(commit, file)).is_ok_and(|marker| marker == CONFIRMED)
     }
 
-    /// Keeps in mind that there is none, where the cache can be written.
+    /// Records that a file does not exist, if the cache is writable.
     pub(super) fn mark_lacking(&self, commit: &str, file: &str) {
-        let place = self.no_file(commit, file);
-        let _ = make_parent(&place).and_then(|()| fs::write(&place, CONFIRMED));
+        let path = self.no_file(commit, file);
+        let _ = make_parent(&path).and_then(|()| fs::write(&path, CONFIRMED));
     }
 
     fn no_file(&self, commit: &str, file: &str) -> PathBuf {
         self.folder.join(".no_exist").join(commit).join(file)
     }
 
-    /// Where the bytes lie that have this `ETag`.
+    /// The path of the blob with this `ETag`.
     pub(super) fn blob(&self, etag: &str) -> PathBuf {
         self.folder.join("blobs").join(etag)
     }
 
-    /// Where they lie until they are whole.
+    /// The path of the blob while its download is incomplete.
     pub(super) fn partial(&self, etag: &str) -> PathBuf {
         self.blob(&format!("{etag}.incomplete"))
     }
 
-    /// Makes the folders that bytes and links are written to.
+    /// Creates the folders for blobs and for a snapshot's links.
     pub(super) fn make(&self, commit: &str) -> Result<(), HubError> {
         for folder in [self.folder.join("blobs"), self.snapshot(commit)] {
             fs::create_dir_all(&folder).map_err(|source| HubError::cache(&folder, source))?;
@@ -111,9 +111,13 @@ impl ModelCache {
         Ok(())
     }
 
-    /// Holds a blob while its bytes are brought, after whoever else does so. On a file system without locks two may write at once;
-    /// what comes of that does not have the promised digest.
-    pub(super) async fn lock(&self, etag: &str, watch: &mut dyn Watch) -> Result<File, HubError> {
+    /// Locks a blob for downloading, waiting for any other process that holds the lock. On a file system without locks two
+    /// processes may write at once; the result then fails the digest check.
+    pub(super) async fn lock(
+        &self,
+        etag: &str,
+        progress: &mut dyn DownloadProgress,
+    ) -> Result<File, HubError> {
         let path = self.locks.join(format!("{etag}.lock"));
         let failed = |source| HubError::cache(&path, source);
         let file = make_parent(&path).and_then(|()| File::create(&path));
@@ -121,7 +125,7 @@ impl ModelCache {
         if !matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
             return Ok(file);
         }
-        watch.note("waiting for another process that is downloading the same file");
+        progress.info("waiting for another process that is downloading the same file");
         let waiting = tokio::task::spawn_blocking(move || file.lock().map(|()| file));
         let locked = waiting.await.map_err(io::Error::other);
         locked.flatten().map_err(failed)
@@ -133,11 +137,11 @@ impl ModelCache {
         if link.exists() {
             return Ok(());
         }
-        // One that leads nowhere is left of a blob that somebody removed.
+        // Removes a dangling link to a deleted blob.
         let _ = fs::remove_file(&link);
         // Relative, so that the cache can be moved and mounted elsewhere.
         match symlink(Path::new("../../blobs").join(etag), &link) {
-            // Somebody else was as quick.
+            // Another process created the link first.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             made => made.map_err(|source| HubError::cache(&link, source)),
         }
@@ -155,7 +159,7 @@ mod tests {
     const COMMIT: &str = "12fd25f77366fa6b3b4b768ec3050bf629380bac";
 
     #[test]
-    fn files_lie_where_huggingface_hub_has_them() {
+    fn paths_match_those_of_huggingface_hub() {
         let all = tempfile::tempdir().expect("a folder");
         let name: ModelName = "acme/tiny@v1".parse().expect("a name");
         let cache = ModelCache::new(all.path(), &name);

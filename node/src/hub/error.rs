@@ -11,50 +11,50 @@ use crate::format;
 /// Why a model was not fetched.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HubError {
-    /// The hub's address is none.
+    /// The hub's address is not a valid URL.
     #[error("HF_ENDPOINT is not an http:// or https:// URL")]
     Endpoint,
-    /// No client for HTTPS.
+    /// The HTTPS client cannot be created.
     #[error("cannot create an HTTPS client")]
     Client(#[source] reqwest::Error),
-    /// Nobody answers, or not now.
+    /// The hub is unreachable or temporarily unavailable.
     #[error("cannot reach {hub}: {why}")]
     Unreachable { hub: String, why: String },
     /// Only the cache may be used.
     #[error("{model} is not fully cached in {}, and HF_HUB_OFFLINE prevents downloading it", cache.display())]
     Offline { model: String, cache: PathBuf },
-    /// There is none, or it is private: the hub does not say which.
+    /// The model does not exist or is private: the hub does not distinguish the two.
     #[error("{model} is not a local directory, and {hub} has no model with that name")]
     UnknownModel { model: String, hub: String },
     /// No such branch, tag or commit.
     #[error("{model} has no such revision")]
     UnknownRevision { model: String },
-    /// The model is not for everybody.
+    /// Access to the model is restricted.
     #[error("{hub} denied access to {model}: {why}")]
     Refused {
         hub: String,
         model: String,
         why: String,
     },
-    /// The model lacks what the engine needs.
+    /// The model lacks a file that the engine needs.
     #[error("{model} has no {file}")]
     MissingFile {
         model: String,
         file: String,
-        /// The hub named the commit that lacks the file. A bare 404 may be a mirror's passing fault.
+        /// Whether the hub named the commit that lacks the file. A bare 404 may be a mirror's transient fault.
         is_certain: bool,
     },
-    /// Not what a hub answers.
+    /// The hub's response is invalid.
     #[error("{hub} sent an invalid response for {file}: {why}")]
-    Answer {
+    InvalidResponse {
         hub: String,
         file: String,
         why: String,
     },
-    /// Other bytes than the hub promised.
+    /// The downloaded bytes do not match the hub's metadata.
     #[error("the download of {file} is corrupt")]
     Damaged { file: String },
-    /// Too little space, seen before anything was fetched.
+    /// Too little disk space, detected before the download.
     #[error("{} are needed in {}, and {} are free", format::bytes(*needed), folder.display(), format::bytes(*free))]
     NoSpace {
         folder: PathBuf,
@@ -64,13 +64,13 @@ pub(super) enum HubError {
     /// The cache cannot be used.
     #[error("cannot use {}", path.display())]
     Cache { path: PathBuf, source: io::Error },
-    /// The engine cannot be this model.
+    /// The engine does not support this model.
     #[error(transparent)]
     Model(#[from] LoadError),
 }
 
 impl HubError {
-    /// What the system said of a place in the cache.
+    /// Wraps an I/O error for a path in the cache.
     pub(super) fn cache(path: &Path, source: io::Error) -> Self {
         Self::Cache {
             path: path.to_owned(),
@@ -78,7 +78,7 @@ impl HubError {
         }
     }
 
-    /// A stable name for programs.
+    /// The stable error code.
     fn code(&self) -> &'static str {
         match self {
             Self::Endpoint => "hub_endpoint",
@@ -89,7 +89,7 @@ impl HubError {
             Self::UnknownRevision { .. } => "hub_unknown_revision",
             Self::Refused { .. } => "hub_refused",
             Self::MissingFile { .. } => "hub_missing_file",
-            Self::Answer { .. } => "hub_answer",
+            Self::InvalidResponse { .. } => "hub_answer",
             Self::Damaged { .. } => "hub_damaged",
             Self::Cache { source, .. } if source.kind() != ErrorKind::StorageFull => "hub_cache",
             Self::NoSpace { .. } | Self::Cache { .. } => "hub_no_space",
@@ -97,7 +97,7 @@ impl HubError {
         }
     }
 
-    /// What to do about it.
+    /// Advice on how to fix the error.
     fn hint(&self) -> &'static str {
         match self {
             Self::Endpoint => {
@@ -124,7 +124,7 @@ impl HubError {
             Self::MissingFile { .. } => {
                 "the engine reads config.json, tokenizer.json and safetensors; choose a model that has them"
             }
-            Self::Answer { .. } => {
+            Self::InvalidResponse { .. } => {
                 "check that HF_ENDPOINT, and any proxy in between, serves the Hugging Face hub API"
             }
             Self::Damaged { .. } => {

@@ -11,39 +11,39 @@ use reqwest::StatusCode;
 
 use super::cache::ModelCache;
 use super::error::HubError;
+use super::progress::DownloadProgress;
 use super::remote::{FileHead, Remote};
-use super::watch::Watch;
 use crate::format;
 
-/// How often a file is asked for again while nothing new of it arrives.
-const FRUITLESS_MAX: u32 = 5;
-/// Between two such tries.
+/// The maximum number of consecutive attempts to download a file that receive no new bytes.
+const STALLED_ATTEMPTS_MAX: u32 = 5;
+/// The delay between two attempts.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Less than this is here before anybody could read of it.
-const TOLD_FROM_BYTES: u64 = 8 << 20;
-/// Read at once when a digest is computed.
+/// Smaller downloads finish too quickly for progress to be worth reporting.
+const PROGRESS_BYTES_MIN: u64 = 8 << 20;
+/// The read buffer size for computing a digest.
 const DIGEST_BYTES: usize = 1 << 20;
 
-/// One commit of a model, on its way here.
+/// The download of one commit of a model.
 pub(super) struct Fetch<'a> {
     pub(super) remote: &'a Remote<'a>,
     pub(super) cache: &'a ModelCache,
     pub(super) commit: String,
 }
 
-/// A file that the model has; with what the hub says of it, unless it is here.
-pub(super) struct Found {
+/// A file of the model, with the hub's metadata unless it is already cached.
+pub(super) struct ModelFile {
     name: String,
-    told: Option<FileHead>,
+    head: Option<FileHead>,
 }
 
 impl Fetch<'_> {
-    /// Looks for an optional file, here and then at the hub. Only a certain absence is cached, as in `huggingface_hub`.
-    pub(super) async fn find(&self, name: &str) -> Result<Option<Found>, HubError> {
+    /// Looks for an optional file, in the cache and then on the hub. Only a confirmed absence is cached, as in `huggingface_hub`.
+    pub(super) async fn find(&self, name: &str) -> Result<Option<ModelFile>, HubError> {
         if self.cache.lacks(&self.commit, name) && !self.cache.has(&self.commit, name) {
             return Ok(None);
         }
-        match self.need(name).await {
+        match self.require(name).await {
             Err(HubError::MissingFile { is_certain, .. }) => {
                 if is_certain {
                     self.cache.mark_lacking(&self.commit, name);
@@ -55,25 +55,25 @@ impl Fetch<'_> {
     }
 
     /// Looks for a file that the model must have. A cached absence is not trusted.
-    pub(super) async fn need(&self, name: &str) -> Result<Found, HubError> {
-        let told = if self.cache.has(&self.commit, name) {
+    pub(super) async fn require(&self, name: &str) -> Result<ModelFile, HubError> {
+        let head = if self.cache.has(&self.commit, name) {
             None
         } else {
             Some(self.remote.head(&self.commit, name).await?)
         };
         let name = name.to_owned();
-        Ok(Found { name, told })
+        Ok(ModelFile { name, head })
     }
 
-    /// Brings all of these that are not here.
-    pub(super) async fn bring(
+    /// Downloads those of the files that are not cached.
+    pub(super) async fn download(
         &self,
-        files: &[Found],
-        watch: &mut dyn Watch,
+        files: &[ModelFile],
+        progress: &mut dyn DownloadProgress,
     ) -> Result<(), HubError> {
         let missing = files
             .iter()
-            .filter_map(|file| Some((file.name.as_str(), file.told.as_ref()?)));
+            .filter_map(|file| Some((file.name.as_str(), file.head.as_ref()?)));
         let missing: Vec<(&str, &FileHead)> = missing.collect();
         if missing.is_empty() {
             return Ok(());
@@ -82,25 +82,25 @@ impl Fetch<'_> {
         self.check_space(&missing)?;
         let sizes = missing.iter().map(|(_, head)| head.bytes);
         let total = sizes.fold(0, u64::saturating_add);
-        let is_told = total >= TOLD_FROM_BYTES;
-        if is_told {
+        let shows_progress = total >= PROGRESS_BYTES_MIN;
+        if shows_progress {
             let (size, model, hub) = (format::bytes(total), self.remote.model(), self.remote.hub());
-            let place = self.cache.folder().display();
-            watch.note(&format!(
-                "fetching {size} of {model} from {hub} into {place}"
+            let folder = self.cache.folder().display();
+            progress.info(&format!(
+                "fetching {size} of {model} from {hub} into {folder}"
             ));
         }
         let mut before = 0_u64;
         for (name, head) in missing {
-            let _held = self.cache.lock(&head.etag, watch).await?;
-            // Another name, another commit or another process may have brought the same bytes.
+            let _held = self.cache.lock(&head.etag, progress).await?;
+            // The same blob may have been downloaded for another name or commit, or by another process.
             if !self.cache.blob(&head.etag).exists() {
-                let mut have = |bytes: u64| {
-                    if is_told {
-                        watch.received(before.saturating_add(bytes), total);
+                let mut on_progress = |bytes: u64| {
+                    if shows_progress {
+                        progress.received(before.saturating_add(bytes), total);
                     }
                 };
-                self.receive(name, head, &mut have).await?;
+                self.receive(name, head, &mut on_progress).await?;
             }
             self.cache.link(&self.commit, name, &head.etag)?;
             before = before.saturating_add(head.bytes);
@@ -108,7 +108,7 @@ impl Fetch<'_> {
         Ok(())
     }
 
-    /// Tells that there is too little space before the first byte is asked for.
+    /// Checks that there is enough disk space, before any download starts.
     fn check_space(&self, missing: &[(&str, &FileHead)]) -> Result<(), HubError> {
         let absent = missing
             .iter()
@@ -120,9 +120,9 @@ impl Fetch<'_> {
             })
             .fold(0, u64::saturating_add);
         let folder = self.cache.folder();
-        // A file system that does not tell says so when it is full.
-        let told = rustix::fs::statvfs(folder).ok();
-        let free = told.map(|told| told.f_bavail.saturating_mul(told.f_frsize));
+        // If the file system does not report its free space, a write fails when it is full.
+        let fs_stats = rustix::fs::statvfs(folder).ok();
+        let free = fs_stats.map(|fs_stats| fs_stats.f_bavail.saturating_mul(fs_stats.f_frsize));
         match free {
             Some(free) if free < needed => Err(HubError::NoSpace {
                 folder: folder.to_owned(),
@@ -133,26 +133,26 @@ impl Fetch<'_> {
         }
     }
 
-    /// Brings a blob, however often the hub breaks off, as long as each time something arrives.
+    /// Downloads a blob, and resumes after interruptions for as long as attempts make progress.
     async fn receive(
         &self,
         name: &str,
         head: &FileHead,
-        have: &mut dyn FnMut(u64),
+        on_progress: &mut dyn FnMut(u64),
     ) -> Result<(), HubError> {
         let partial = self.cache.partial(&head.etag);
-        let mut fruitless = 0;
+        let mut stalled_attempts = 0;
         loop {
             let before = length(&partial);
-            let Err(error) = self.append(name, head, &partial, have).await else {
+            let Err(error) = self.append(name, head, &partial, on_progress).await else {
                 break;
             };
             let has_more = length(&partial) > before;
-            fruitless = if has_more { 0 } else { fruitless + 1 };
+            stalled_attempts = if has_more { 0 } else { stalled_attempts + 1 };
             match error {
-                HubError::Unreachable { .. } if fruitless < FRUITLESS_MAX => {}
-                HubError::Answer { .. } => {
-                    // Nothing is built upon what no hub answers.
+                HubError::Unreachable { .. } if stalled_attempts < STALLED_ATTEMPTS_MAX => {}
+                HubError::InvalidResponse { .. } => {
+                    // A download is never resumed after an invalid response.
                     let _ = fs::remove_file(&partial);
                     return Err(error);
                 }
@@ -161,7 +161,7 @@ impl Fetch<'_> {
             tokio::time::sleep(PAUSE).await;
         }
         let (file, etag) = (partial.clone(), head.etag.clone());
-        let checked = tokio::task::spawn_blocking(move || is_sound(&file, &etag)).await;
+        let checked = tokio::task::spawn_blocking(move || sync_and_verify(&file, &etag)).await;
         let checked = checked.map_err(io::Error::other).flatten();
         let at = |source| HubError::cache(&partial, source);
         if checked.map_err(at)? {
@@ -173,14 +173,13 @@ impl Fetch<'_> {
         })
     }
 
-    /// Asks for what is not here yet of a file, and adds what arrives. A write to the system's memory is too short to be waited for
-    /// elsewhere.
+    /// Requests the missing part of a file and appends it. Writes to the page cache are too short to need a blocking thread.
     async fn append(
         &self,
         name: &str,
         head: &FileHead,
         partial: &Path,
-        have: &mut dyn FnMut(u64),
+        on_progress: &mut dyn FnMut(u64),
     ) -> Result<(), HubError> {
         let at = |source| HubError::cache(partial, source);
         let opened = File::options().create(true).append(true).open(partial);
@@ -193,25 +192,25 @@ impl Fetch<'_> {
         if length == head.bytes {
             return Ok(());
         }
-        let mut answer = self.remote.get(&self.commit, name, length).await?;
-        if answer.status() != StatusCode::PARTIAL_CONTENT {
+        let mut response = self.remote.get(&self.commit, name, length).await?;
+        if response.status() != StatusCode::PARTIAL_CONTENT {
             file.set_len(0).map_err(at)?;
             length = 0;
         }
         loop {
-            let chunk = answer.chunk().await;
+            let chunk = response.chunk().await;
             let Some(chunk) = chunk.map_err(|error| self.remote.unreachable(&error))? else {
                 break;
             };
             file.write_all(&chunk).map_err(at)?;
             length = length.saturating_add(u64::try_from(chunk.len()).unwrap_or(u64::MAX));
             if length > head.bytes {
-                // Next time it is begun anew.
+                // The next attempt starts from the beginning.
                 return Err(HubError::Damaged {
                     file: name.to_owned(),
                 });
             }
-            have(length);
+            on_progress(length);
         }
         if length == head.bytes {
             return Ok(());
@@ -223,13 +222,13 @@ impl Fetch<'_> {
     }
 }
 
-/// How much of a file is here.
+/// Returns the length of a file, or 0 if it is missing.
 fn length(path: &Path) -> u64 {
     fs::metadata(path).map_or(0, |found| found.len())
 }
 
-/// Whether a file that is about to get its name is on the disk and, where its `ETag` is a SHA-256, has that digest.
-fn is_sound(path: &Path, etag: &str) -> io::Result<bool> {
+/// Syncs a downloaded file to disk before it is renamed and, if its `ETag` is a SHA-256, checks that digest.
+fn sync_and_verify(path: &Path, etag: &str) -> io::Result<bool> {
     let mut file = File::open(path)?;
     file.sync_all()?;
     if etag.len() != 64 || !etag.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -254,15 +253,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_promised_bytes_are_sound() {
+    fn file_must_match_its_sha256_etag() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("file");
         fs::write(&path, "abc").expect("written");
         let digest = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-        assert!(is_sound(&path, digest).expect("readable"));
-        // That of git, which names small files, is not computed.
-        assert!(is_sound(&path, "f2ba8f84ab5c1bce84a7b441cb1959cfc7093b7f").expect("readable"));
+        assert!(sync_and_verify(&path, digest).expect("readable"));
+        // The git hash, which is the `ETag` of small files, is not checked.
+        assert!(
+            sync_and_verify(&path, "f2ba8f84ab5c1bce84a7b441cb1959cfc7093b7f").expect("readable")
+        );
         fs::write(&path, "abd").expect("written");
-        assert!(!is_sound(&path, digest).expect("readable"));
+        assert!(!sync_and_verify(&path, digest).expect("readable"));
     }
 }

@@ -3,12 +3,12 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// The longest name that a hub gives away.
+/// The longest model name that a hub allows.
 const NAME_CHARS_MAX: usize = 96;
-/// What is taken where no revision is named.
+/// The revision that is used if none is given.
 const REVISION_DEFAULT: &str = "main";
 
-/// A model and which of its states is meant.
+/// A model's id and revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ModelName {
     /// `org/name`.
@@ -48,12 +48,12 @@ impl fmt::Display for ModelName {
     }
 }
 
-/// Whether this is the full name of a commit, which never comes to mean something else.
+/// Whether this is a full commit hash, whose meaning never changes.
 pub(super) fn is_commit(revision: &str) -> bool {
     revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether this can be the name of a file in any folder, and of none that is hidden.
+/// Whether this is a safe file name, and not that of a hidden file.
 pub(super) fn is_plain(text: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     !text.is_empty() && !text.starts_with('.') && text.bytes().all(fits)
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_told_from_folders() {
+    fn names_are_distinguished_from_folders() {
         let parts = |text: &str| {
             let name: ModelName = text.parse().ok()?;
             assert_eq!(name.to_string(), text.trim_end_matches("@main"));

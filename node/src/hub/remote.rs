@@ -6,67 +6,70 @@ use reqwest::redirect::{Action, Attempt, Policy};
 use reqwest::{Client, RequestBuilder, Response, StatusCode, Url};
 use ultrakv_model::files;
 
+use super::environment::HubEnvironment;
 use super::error::HubError;
 use super::name::{ModelName, is_commit, is_plain};
-use super::surroundings::Surroundings;
 use crate::client;
 
 /// Redirects that are followed for one file.
 const REDIRECTS_MAX: usize = 10;
-/// Where mirrors send whoever asks for what they do not have.
-const FIRST_HUB: &str = "huggingface.co";
+/// The hub to which mirrors redirect requests for files that they lack.
+const MAIN_HUB: &str = "huggingface.co";
 
-/// A model at its hub.
+/// A hub client for one model.
 pub(super) struct Remote<'a> {
     name: &'a ModelName,
-    at: &'a Surroundings,
+    environment: &'a HubEnvironment,
     endpoint: Url,
-    /// Asks what files are.
-    asking: Client,
-    /// Fetches them, from wherever the hub keeps them.
-    fetching: Client,
+    /// The client for metadata requests.
+    head_client: Client,
+    /// The client for downloads, which follows redirects to any host.
+    download_client: Client,
 }
 
-/// What a hub says of a file.
+/// A file's metadata from the hub.
 pub(super) struct FileHead {
-    /// The commit at which the asked revision stands.
+    /// The commit that the requested revision resolves to.
     pub(super) commit: String,
-    /// Names the bytes: equal ones have equal names. That of large files is their SHA-256.
+    /// Identifies the content: equal bytes have equal `ETag`s. For large files it is their SHA-256.
     pub(super) etag: String,
-    /// How many there are.
+    /// The file's size.
     pub(super) bytes: u64,
 }
 
 impl<'a> Remote<'a> {
-    /// A client of the hub that the surroundings name.
-    pub(super) fn new(name: &'a ModelName, at: &'a Surroundings) -> Result<Self, HubError> {
-        let endpoint = Url::parse(&at.endpoint).ok();
+    /// Creates a client for the hub that the environment names.
+    pub(super) fn new(
+        name: &'a ModelName,
+        environment: &'a HubEnvironment,
+    ) -> Result<Self, HubError> {
+        let endpoint = Url::parse(&environment.endpoint).ok();
         let endpoint = endpoint.filter(|url| matches!(url.scheme(), "http" | "https"));
         let builder = || {
             Client::builder()
                 .http1_only()
                 .user_agent(concat!("ultrakv/", env!("CARGO_PKG_VERSION")))
                 .referer(false)
-                .connect_timeout(at.answer_within)
+                .connect_timeout(environment.head_timeout)
         };
-        let asking = builder().redirect(Policy::custom(within_the_hub));
-        let asking = asking.timeout(at.answer_within).build();
-        let fetching = builder().read_timeout(at.silence_max).build();
+        let head_client = builder().redirect(Policy::custom(within_the_hub));
+        let head_client = head_client.timeout(environment.head_timeout).build();
+        let download_client = builder().read_timeout(environment.read_timeout).build();
         Ok(Self {
             name,
-            at,
+            environment,
             endpoint: endpoint.ok_or(HubError::Endpoint)?,
-            asking: asking.map_err(HubError::Client)?,
-            fetching: fetching.map_err(HubError::Client)?,
+            head_client: head_client.map_err(HubError::Client)?,
+            download_client: download_client.map_err(HubError::Client)?,
         })
     }
 
-    /// The model's name, for people.
+    /// The model's name, for messages.
     pub(super) fn model(&self) -> String {
         self.name.to_string()
     }
 
-    /// The hub, for people: its address may hold a password.
+    /// The hub's host and port, for messages: its full URL may contain a password.
     pub(super) fn hub(&self) -> String {
         let host = self.endpoint.host_str().unwrap_or_default();
         match self.endpoint.port() {
@@ -75,61 +78,63 @@ impl<'a> Remote<'a> {
         }
     }
 
-    /// What a file is at a revision.
+    /// Returns a file's metadata at a revision.
     pub(super) async fn head(&self, revision: &str, file: &str) -> Result<FileHead, HubError> {
-        let request = self.asking.head(self.url(revision, file));
-        let answer = self.send(request).await?;
-        let status = answer.status();
+        let request = self.head_client.head(self.url(revision, file));
+        let response = self.send(request).await?;
+        let status = response.status();
         if !status.is_success() && !status.is_redirection() {
-            return Err(self.refusal(&answer, file));
+            return Err(self.refusal(&response, file));
         }
-        let linked_size = word(&answer, "x-linked-size");
-        // Of a redirect, the length is that of its own page.
-        let own_size = word(&answer, "content-length").filter(|_| status.is_success());
+        let linked_size = header_value(&response, "x-linked-size");
+        // The `content-length` of a redirect is that of its own body.
+        let own_size = header_value(&response, "content-length").filter(|_| status.is_success());
         let bytes = linked_size.or(own_size).and_then(|size| size.parse().ok());
-        let etag = word(&answer, "x-linked-etag").or_else(|| word(&answer, "etag"));
+        let etag =
+            header_value(&response, "x-linked-etag").or_else(|| header_value(&response, "etag"));
         let etag = etag.map(|etag| etag.trim_start_matches("W/").trim_matches('"'));
-        let commit = word(&answer, "x-repo-commit").filter(|commit| is_commit(commit));
+        let commit = header_value(&response, "x-repo-commit").filter(|commit| is_commit(commit));
         match (commit, etag.filter(|etag| is_plain(etag)), bytes) {
             (Some(commit), Some(etag), Some(bytes)) => Ok(FileHead {
                 commit: commit.to_owned(),
                 etag: etag.to_owned(),
                 bytes,
             }),
-            _ => Err(self.odd(
+            _ => Err(self.invalid_response(
                 file,
                 "the commit, the ETag or the size is missing".to_owned(),
             )),
         }
     }
 
-    /// The bytes of a file, from some place on; from the beginning, where the answer is not `206`.
+    /// Requests a file from byte offset `from`. Unless the status is `206`, the body starts at offset 0.
     pub(super) async fn get(
         &self,
         commit: &str,
         file: &str,
         from: u64,
     ) -> Result<Response, HubError> {
-        let mut request = self.fetching.get(self.url(commit, file));
+        let mut request = self.download_client.get(self.url(commit, file));
         if from > 0 {
             request = request.header("range", format!("bytes={from}-"));
         }
-        let answer = self.send(request).await?;
+        let response = self.send(request).await?;
         let begins = format!("bytes {from}-");
-        let range = word(&answer, "content-range").unwrap_or_default();
-        match answer.status() {
-            StatusCode::PARTIAL_CONTENT if !range.starts_with(&begins) => Err(self.odd(
-                file,
-                format!("requested a range from byte {from}, received `{range}`"),
-            )),
-            status if status.is_success() => Ok(answer),
-            _ => Err(self.refusal(&answer, file)),
+        let range = header_value(&response, "content-range").unwrap_or_default();
+        match response.status() {
+            StatusCode::PARTIAL_CONTENT if !range.starts_with(&begins) => Err(self
+                .invalid_response(
+                    file,
+                    format!("requested a range from byte {from}, received `{range}`"),
+                )),
+            status if status.is_success() => Ok(response),
+            _ => Err(self.refusal(&response, file)),
         }
     }
 
     async fn send(&self, mut request: RequestBuilder) -> Result<Response, HubError> {
-        if let Some(token) = &self.at.token {
-            // Wherever else the hub sends us, the client leaves it out.
+        if let Some(token) = &self.environment.token {
+            // The client drops the token on redirects to other hosts.
             request = request.bearer_auth(token);
         }
         // Sizes and ranges are those of the file itself.
@@ -148,7 +153,7 @@ impl<'a> Remote<'a> {
         url
     }
 
-    /// The hub is silent, or cannot be heard.
+    /// Converts a timeout or a connection error.
     pub(super) fn unreachable(&self, error: &reqwest::Error) -> HubError {
         HubError::Unreachable {
             hub: self.hub(),
@@ -160,18 +165,18 @@ impl<'a> Remote<'a> {
         }
     }
 
-    fn odd(&self, file: &str, why: String) -> HubError {
-        HubError::Answer {
+    fn invalid_response(&self, file: &str, why: String) -> HubError {
+        HubError::InvalidResponse {
             hub: self.hub(),
             file: file.to_owned(),
             why,
         }
     }
 
-    /// Why the hub did not do what it was asked.
-    fn refusal(&self, answer: &Response, file: &str) -> HubError {
-        let (hub, model, status) = (self.hub(), self.model(), answer.status());
-        let why = match word(answer, "x-error-message") {
+    /// Converts an error response.
+    fn refusal(&self, response: &Response, file: &str) -> HubError {
+        let (hub, model, status) = (self.hub(), self.model(), response.status());
+        let why = match header_value(response, "x-error-message") {
             Some(message) => format!("{status}: {}", client::one_line(message)),
             None => status.to_string(),
         };
@@ -180,21 +185,23 @@ impl<'a> Remote<'a> {
             file: file.to_owned(),
             is_certain,
         };
-        match (word(answer, "x-error-code"), status) {
-            (Some("EntryNotFound"), _) => missing(word(answer, "x-repo-commit").is_some()),
+        match (header_value(response, "x-error-code"), status) {
+            (Some("EntryNotFound"), _) => {
+                missing(header_value(response, "x-repo-commit").is_some())
+            }
             (Some("RevisionNotFound"), _) => HubError::UnknownRevision { model },
             (Some("GatedRepo"), _) | (_, StatusCode::FORBIDDEN) => {
                 HubError::Refused { hub, model, why }
             }
-            // The token is no good, or not any more.
-            (None, StatusCode::UNAUTHORIZED) if self.at.token.is_some() => {
+            // The token is invalid or has expired.
+            (None, StatusCode::UNAUTHORIZED) if self.environment.token.is_some() => {
                 HubError::Refused { hub, model, why }
             }
-            // Who may not know of a model is told to say who they are.
+            // The hub returns 401 for a model that is not visible to the caller.
             (Some("RepoNotFound"), _) | (_, StatusCode::UNAUTHORIZED) => {
                 HubError::UnknownModel { model, hub }
             }
-            // A mirror may not say what is missing. Without this file there is no model.
+            // A mirror may not report what is missing. Without this file there is no model.
             (_, StatusCode::NOT_FOUND) if file == files::CONFIG => {
                 HubError::UnknownModel { model, hub }
             }
@@ -203,22 +210,23 @@ impl<'a> Remote<'a> {
                 HubError::Unreachable { hub, why }
             }
             _ if status.is_server_error() => HubError::Unreachable { hub, why },
-            _ => self.odd(file, why),
+            _ => self.invalid_response(file, why),
         }
     }
 }
 
-/// Follows redirects from hub to hub. One that leads to a store of bytes is an answer: it says what the file is, and the store does not.
+/// Follows redirects between hubs. A redirect to a file store is returned as the response, because it has the file's metadata and
+/// the store's response does not.
 fn within_the_hub(attempt: Attempt<'_>) -> Action {
-    let door = |url: &Url| {
+    let authority = |url: &Url| {
         (
             url.host_str().map(str::to_owned),
             url.port_or_known_default(),
         )
     };
     let next = attempt.url();
-    let stays = attempt.previous().last().map(door) == Some(door(next));
-    let is_hub = stays || next.host_str() == Some(FIRST_HUB);
+    let stays = attempt.previous().last().map(authority) == Some(authority(next));
+    let is_hub = stays || next.host_str() == Some(MAIN_HUB);
     if attempt.previous().len() > REDIRECTS_MAX {
         attempt.error("too many redirects")
     } else if is_hub {
@@ -228,6 +236,6 @@ fn within_the_hub(attempt: Attempt<'_>) -> Action {
     }
 }
 
-fn word<'r>(answer: &'r Response, header: &str) -> Option<&'r str> {
-    answer.headers().get(header)?.to_str().ok()
+fn header_value<'r>(response: &'r Response, header: &str) -> Option<&'r str> {
+    response.headers().get(header)?.to_str().ok()
 }

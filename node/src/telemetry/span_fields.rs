@@ -67,7 +67,7 @@ impl<'w> FormatFields<'w> for SpanFields {
         writer.write_str(&OpenObject(object).close(fields)?)
     }
 
-    /// A repeated field stands twice, and the event's formatter keeps the last.
+    /// A repeated field is written twice, and the event's formatter keeps the last.
     fn add_fields(&self, known: &'w mut FormattedFields<Self>, more: &Record<'_>) -> fmt::Result {
         let open = known.fields.strip_suffix('}').unwrap_or("{");
         known.fields = OpenObject(open.into()).close(more)?;

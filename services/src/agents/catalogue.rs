@@ -31,7 +31,7 @@ pub const AGENTS: &[Agent] = &[
                 description_en: "Plans a campaign: goals, channels, calendar, measures",
                 inputs: &[
                     optional("product", "What is promoted"),
-                    needed("target_audience", "Whom it is for"),
+                    required("target_audience", "Whom it is for"),
                     optional("budget", "What may be spent"),
                     optional("duration", "How long it runs"),
                     optional("goals", "What it should achieve"),
@@ -51,8 +51,8 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Redacta contenido para un canal y un público",
                 description_en: "Writes content for a channel and an audience",
                 inputs: &[
-                    needed("topic", "What it is about"),
-                    needed("channel", "Where it appears"),
+                    required("topic", "What it is about"),
+                    required("channel", "Where it appears"),
                     optional("audience", "Who reads it"),
                     optional("tone", "How it sounds"),
                     optional("keywords", "Words to use"),
@@ -66,7 +66,7 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Analiza un mercado: segmentos, competencia y oportunidades",
                 description_en: "Analyses a market: segments, competition, opportunities",
                 inputs: &[
-                    needed("market", "Which market"),
+                    required("market", "Which market"),
                     optional("product", "What is offered in it"),
                     optional("competitors", "Who else offers it"),
                     optional("data", "Figures to use"),
@@ -95,8 +95,8 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Define clientes ideales y cómo llegar a ellos",
                 description_en: "Defines ideal customers and how to reach them",
                 inputs: &[
-                    needed("offer", "What is sold"),
-                    needed("market", "Where"),
+                    required("offer", "What is sold"),
+                    required("market", "Where"),
                     optional("criteria", "What makes a good lead"),
                 ],
                 task: "Describe the ideal customers of the offer given, where to find them, how to tell good leads from bad, and how to open the conversation.",
@@ -113,9 +113,9 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Redacta una propuesta comercial",
                 description_en: "Writes a commercial proposal",
                 inputs: &[
-                    needed("client", "For whom"),
-                    needed("needs", "What the client needs"),
-                    needed("offer", "What is offered"),
+                    required("client", "For whom"),
+                    required("needs", "What the client needs"),
+                    required("offer", "What is offered"),
                     optional("price", "What it costs"),
                     optional("terms", "Under which terms"),
                 ],
@@ -134,8 +134,8 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Prevé ventas a partir de datos",
                 description_en: "Forecasts sales from data",
                 inputs: &[
-                    needed("history", "Past sales"),
-                    needed("period", "What to forecast"),
+                    required("history", "Past sales"),
+                    required("period", "What to forecast"),
                     optional("factors", "What may change them"),
                 ],
                 task: "Forecast sales for the period given from the history given, with a cautious, a likely and a bold case, and say how each is reached.",
@@ -156,7 +156,7 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Mejora un proceso",
                 description_en: "Improves a process",
                 inputs: &[
-                    needed("process", "The process as it is"),
+                    required("process", "The process as it is"),
                     optional("problems", "What goes wrong"),
                     optional("constraints", "What cannot change"),
                 ],
@@ -169,8 +169,8 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Planifica personas, medios y plazos",
                 description_en: "Plans staff, resources and schedules",
                 inputs: &[
-                    needed("work", "What is to be done"),
-                    needed("resources", "What is available"),
+                    required("work", "What is to be done"),
+                    required("resources", "What is available"),
                     optional("deadline", "By when"),
                 ],
                 task: "Plan the people, means and times that the work given takes.",
@@ -182,7 +182,7 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Diseña controles de calidad",
                 description_en: "Designs quality control",
                 inputs: &[
-                    needed("subject", "The product or process"),
+                    required("subject", "The product or process"),
                     optional("standards", "Which standards it must meet"),
                     optional("incidents", "What went wrong before"),
                 ],
@@ -204,8 +204,8 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Prepara una selección: oferta, criterios y entrevista",
                 description_en: "Prepares a recruitment: advertisement, criteria, interview",
                 inputs: &[
-                    needed("position", "The position"),
-                    needed("requirements", "What it needs"),
+                    required("position", "The position"),
+                    required("requirements", "What it needs"),
                     optional("conditions", "What it offers"),
                 ],
                 task: "Prepare the recruitment for the position given.",
@@ -217,8 +217,8 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Prepara una evaluación del desempeño",
                 description_en: "Prepares a performance review",
                 inputs: &[
-                    needed("role", "The role"),
-                    needed("goals", "What was agreed"),
+                    required("role", "The role"),
+                    required("goals", "What was agreed"),
                     optional("facts", "What was seen"),
                 ],
                 task: "Prepare a review of performance for the role given, on facts that can be seen.",
@@ -235,8 +235,8 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Diseña un plan de formación",
                 description_en: "Designs a training plan",
                 inputs: &[
-                    needed("team", "Who learns"),
-                    needed("skills", "What"),
+                    required("team", "Who learns"),
+                    required("skills", "What"),
                     optional("time", "How much time there is"),
                 ],
                 task: "Design a training plan for the team and skills given.",
@@ -257,8 +257,8 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Elabora un plan financiero",
                 description_en: "Draws up a financial plan",
                 inputs: &[
-                    needed("situation", "Income, costs, debts, cash"),
-                    needed("period", "Which period"),
+                    required("situation", "Income, costs, debts, cash"),
+                    required("period", "Which period"),
                     optional("goals", "What should be achieved"),
                 ],
                 task: "Draw up a financial plan for the period given.",
@@ -270,7 +270,7 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Analiza costes y dónde ahorrar",
                 description_en: "Analyses costs and where to save",
                 inputs: &[
-                    needed("costs", "The costs"),
+                    required("costs", "The costs"),
                     optional("activity", "What they are for"),
                     optional("target", "How much to save"),
                 ],
@@ -288,8 +288,8 @@ pub const AGENTS: &[Agent] = &[
                 description_es: "Analiza una inversión",
                 description_en: "Analyses an investment",
                 inputs: &[
-                    needed("investment", "What is bought and for how much"),
-                    needed("returns", "What it brings and when"),
+                    required("investment", "What is bought and for how much"),
+                    required("returns", "What it brings and when"),
                     optional("rate", "The discount rate"),
                 ],
                 task: "Analyse the investment given: net present value, internal rate of return and time to pay back where the figures allow it, and what they depend on.",
@@ -300,7 +300,7 @@ pub const AGENTS: &[Agent] = &[
     },
 ];
 
-const fn needed(name: &'static str, description: &'static str) -> Input {
+const fn required(name: &'static str, description: &'static str) -> Input {
     Input {
         name,
         description,

@@ -8,34 +8,34 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::{Capability, Input, agent};
-use crate::analysis::Tongue;
+use crate::analysis::OutputLanguage;
 
-/// Most characters of all inputs together.
+/// The limit on the characters of all inputs together.
 pub const INPUT_CHARACTERS_MAX: usize = 20_000;
 
-/// Why a capability cannot be asked.
+/// An error in the inputs of a capability.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AgentError {
-    /// Inputs that must be there are not, or are empty.
+    /// Required inputs are missing or empty.
     #[error("missing: {}", names.join(", "))]
     InputsMissing {
-        /// Which.
+        /// The names of the missing inputs.
         names: Vec<&'static str>,
     },
-    /// Inputs that the capability does not know.
+    /// Inputs that the capability does not declare.
     #[error("unknown: {}", names.join(", "))]
     InputsUnknown {
-        /// Which, at most eight, each cut to 64 characters.
+        /// Up to eight of their names, each truncated to 64 characters.
         names: Vec<String>,
     },
-    /// More than [`INPUT_CHARACTERS_MAX`].
+    /// The inputs exceed [`INPUT_CHARACTERS_MAX`].
     #[error("the inputs have more than {INPUT_CHARACTERS_MAX} characters")]
     InputsTooLong,
 }
 
 impl AgentError {
-    /// A stable name for programs.
+    /// A stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -45,7 +45,7 @@ impl AgentError {
         }
     }
 
-    /// What to do about it.
+    /// A suggested fix for the caller.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -58,25 +58,25 @@ impl AgentError {
     }
 }
 
-/// What the model is asked.
+/// A prompt for the model, with the lengths of its shared prefixes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Prompt {
     /// The text.
     pub text: String,
-    /// How many bytes at its beginning are equal for every request of the agent.
+    /// The length of the prefix shared by all requests to the agent.
     pub agent_prefix_bytes: usize,
-    /// How many are equal for every request of the capability in that tongue.
+    /// The length of the prefix shared by all requests for the capability in the same language.
     pub capability_prefix_bytes: usize,
 }
 
-/// What the model is asked for a capability with these inputs, to be answered in `tongue`.
+/// Builds the prompt for a capability and its inputs, requesting an answer in `output_language`.
 ///
 /// # Errors
 /// [`AgentError`].
 pub fn prompt(
     capability: &Capability,
     inputs: &Map<String, Value>,
-    tongue: Tongue,
+    output_language: OutputLanguage,
 ) -> Result<Prompt, AgentError> {
     let is_known = |name: &str| capability.inputs.iter().any(|input| input.name == name);
     let unknown = inputs.keys().filter(|name| !is_known(name)).take(8);
@@ -89,7 +89,7 @@ pub fn prompt(
     let given: Vec<(&Input, String)> = capability
         .inputs
         .iter()
-        .map(|input| (input, spoken(inputs.get(input.name))))
+        .map(|input| (input, render_value(inputs.get(input.name))))
         .collect();
     let missing = given
         .iter()
@@ -109,9 +109,9 @@ pub fn prompt(
     let mut text =
         agent(capability.agent).map_or_else(String::new, |agent| format!("{}\n\n", agent.role));
     let agent_prefix_bytes = text.len();
-    let language = match tongue {
-        Tongue::Spanish => "Spanish",
-        Tongue::English => "English",
+    let language = match output_language {
+        OutputLanguage::Spanish => "Spanish",
+        OutputLanguage::English => "English",
     };
     let sections: Vec<String> = capability
         .sections
@@ -137,8 +137,8 @@ pub fn prompt(
     })
 }
 
-/// A value as the model reads it.
-fn spoken(value: Option<&Value>) -> String {
+/// Renders an input value as prompt text.
+fn render_value(value: Option<&Value>) -> String {
     match value {
         None | Some(Value::Null) => String::new(),
         Some(Value::String(text)) => text.clone(),
@@ -146,7 +146,7 @@ fn spoken(value: Option<&Value>) -> String {
     }
 }
 
-/// A mark longer than any run of its kind in the text.
+/// Returns a delimiter of quotes that is longer than any run of quotes in the text.
 fn fence(text: &str) -> String {
     let (mut run, mut longest) = (0, 0);
     for letter in text.chars() {

@@ -82,13 +82,13 @@ fn the_catalogue_is_the_documented_one() {
 }
 
 #[test]
-fn prompts_begin_with_what_is_shared_and_hold_every_input() {
+fn prompts_begin_with_the_shared_prefix_and_contain_every_input() {
     for agent in AGENTS {
         for capability in agent.capabilities {
             let inputs = inputs(capability);
-            for tongue in [Tongue::Spanish, Tongue::English] {
+            for language in [OutputLanguage::Spanish, OutputLanguage::English] {
                 let found =
-                    prompt(capability, &inputs, tongue).expect("all required inputs are there");
+                    prompt(capability, &inputs, language).expect("all required inputs are there");
                 assert!(found.text.starts_with(agent.role));
                 assert_eq!(found.agent_prefix_bytes, agent.role.len() + 2);
                 assert!(found.capability_prefix_bytes > found.agent_prefix_bytes);
@@ -110,7 +110,7 @@ fn wrong_inputs_are_named() {
         prompt(
             capability,
             inputs.as_object().expect("an object"),
-            Tongue::English,
+            OutputLanguage::English,
         )
         .expect_err("it is wrong")
     };
@@ -131,7 +131,7 @@ fn wrong_inputs_are_named() {
 }
 
 #[test]
-fn inputs_cannot_leave_their_marks() {
+fn inputs_cannot_escape_their_delimiters() {
     let capability = agent("sales_001")
         .and_then(|agent| agent.capability("lead_generation"))
         .expect("it is there");
@@ -140,7 +140,7 @@ fn inputs_cannot_leave_their_marks() {
     let found = prompt(
         capability,
         inputs.as_object().expect("an object"),
-        Tongue::English,
+        OutputLanguage::English,
     )
     .expect("good inputs");
     let fence = "\"".repeat(5);

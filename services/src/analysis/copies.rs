@@ -9,7 +9,7 @@ use super::work::{Work, share};
 
 /// Words in a row that count as a copy within one text. Ordinary writing repeats shorter phrases.
 const PASSAGE_WORDS: usize = 8;
-/// The same for the shortest texts, which cannot hold a longer passage twice.
+/// The minimum passage length, for texts too short to contain a longer passage twice.
 const PASSAGE_WORDS_MIN: usize = 3;
 /// Words of consecutive repeated sentences that count as a pasted paragraph, however long the text is.
 const PARAGRAPH_WORDS: usize = 20;
@@ -25,7 +25,7 @@ pub struct Containment {
 }
 
 /// Measures the share of a text's words that lie in a shingle that a source has too. Unlike similarity, it does not fall when the
-/// source says more.
+/// source has additional text.
 ///
 /// # Errors
 /// [`AnalysisError::BadThreshold`].

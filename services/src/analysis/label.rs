@@ -22,9 +22,9 @@ pub fn named_label<'a>(answer: &str, labels: &'a BTreeMap<String, Vec<String>>) 
     });
     let (label, position) = named.next()?;
     let mut before = answer_words.get(..position)?.split(' ');
-    let is_doubted =
+    let may_be_negated =
         before.any(|word| !word.is_empty() && !LEAD_WORDS.split(' ').any(|lead| lead == word));
-    (named.next().is_none() && !is_doubted && !answer.contains('?')).then_some(label)
+    (named.next().is_none() && !may_be_negated && !answer.contains('?')).then_some(label)
 }
 
 /// A text's words in plain lower case, each between spaces, so that only whole words match.

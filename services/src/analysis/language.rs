@@ -11,7 +11,7 @@ use super::text::Text;
 use super::vocabulary::Vocabulary;
 use super::work::Work;
 
-/// The languages for which readability is known.
+/// The language of a text, as far as readability scoring distinguishes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Language {
@@ -25,7 +25,7 @@ pub enum Language {
     Other,
 }
 
-/// In order of frequency; folded.
+/// Stop words, case-folded and in order of frequency.
 const SPANISH: &str = "de la que el en y a los se del las un por con no una su para es al lo como más pero sus le ya o este sí \
     porque esta entre cuando muy sin sobre también me hasta hay donde quien desde todo nos durante todos uno les ni contra otros ese eso \
     ante ellos e esto mí antes algunos qué unos yo otro otras otra él tanto esa estos mucho quienes nada muchos cual poco ella estar \
@@ -54,7 +54,7 @@ const LISTED: [(Language, &str); 6] = [
 
 /// The language tags of [`LISTED`], in its order.
 const TAGS: [&str; LISTED.len()] = ["es", "en", "pt", "fr", "it", "de"];
-/// Stop words from which a text is tagged as another language than Spanish or English.
+/// The minimum number of stop words to tag a text as a language other than Spanish or English.
 const OTHER_HITS_MIN: u64 = 5;
 
 impl Language {
@@ -77,11 +77,11 @@ impl Language {
         winner(counts, vocabulary, work).map_or(Self::Other, |(_, language, _)| language)
     }
 
-    /// Whether a folded word only joins others in this language.
+    /// Whether a case-folded word is a function word of this language.
     pub(crate) fn is_function_word(self, word: &str) -> bool {
-        LISTED
-            .iter()
-            .any(|(language, list)| *language == self && self != Self::Other && lists(list, word))
+        LISTED.iter().any(|(language, list)| {
+            *language == self && self != Self::Other && list_contains(list, word)
+        })
     }
 }
 
@@ -99,7 +99,7 @@ fn winner(
         let word = vocabulary.word(number);
         work.add(LISTED.len());
         for (hit, (_, list)) in hits.iter_mut().zip(LISTED) {
-            *hit += if lists(list, word) { count } else { 0 };
+            *hit += if list_contains(list, word) { count } else { 0 };
         }
     }
     let mut order = Vec::from_iter(hits.into_iter().zip(LISTED).zip(TAGS));
@@ -109,7 +109,7 @@ fn winner(
     (best * 20 >= words.max(1) && best * 10 >= next * 11).then_some((best, language, tag))
 }
 
-/// The tag of a text's language, if that can be guessed. Where stop words do not decide, spellings that only Spanish has do.
+/// Guesses the tag of a text's language. If stop words do not decide, spellings unique to Spanish do.
 pub(crate) fn language_tag(text: &Text) -> Option<&'static str> {
     let work = &mut Work::default();
     let mut vocabulary = Prepared::vocabulary(&[text], 0);
@@ -131,7 +131,7 @@ pub(crate) fn language_tag(text: &Text) -> Option<&'static str> {
 pub(crate) fn stop_words(prepared: &Prepared, vocabulary: &Vocabulary, work: &mut Work) -> usize {
     let counts = prepared.counts(vocabulary.len(), work);
     work.add(counts.len() * LISTED.len());
-    let is_listed = |word: &str| LISTED.iter().any(|(_, list)| lists(list, word));
+    let is_listed = |word: &str| LISTED.iter().any(|(_, list)| list_contains(list, word));
     (0_u32..)
         .zip(counts)
         .filter(|(number, _)| is_listed(vocabulary.word(*number)))
@@ -139,8 +139,8 @@ pub(crate) fn stop_words(prepared: &Prepared, vocabulary: &Vocabulary, work: &mu
         .sum()
 }
 
-/// Whether a list holds a word. Lists have about a hundred words of a few letters, so that a look costs a constant.
-fn lists(list: &str, word: &str) -> bool {
+/// Whether a list contains a word. Lists have about a hundred short words, so a lookup takes constant time.
+fn list_contains(list: &str, word: &str) -> bool {
     const LISTED_BYTES_MAX: usize = 12;
     word.len() <= LISTED_BYTES_MAX && list.split_whitespace().any(|listed| listed == word)
 }
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn languages_are_told_apart() {
+    fn languages_are_distinguished() {
         let rows = [
             (
                 "La casa de mi abuela está cerca del mar y es muy bonita.",

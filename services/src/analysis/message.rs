@@ -2,9 +2,9 @@
 
 use super::quality::Suggestion;
 
-/// The language a reader is told things in.
+/// The language of text that is produced for a reader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Tongue {
+pub enum OutputLanguage {
     /// Español.
     Spanish,
     /// English.
@@ -13,7 +13,7 @@ pub enum Tongue {
 }
 
 impl Suggestion {
-    /// All of them.
+    /// All suggestions.
     pub const ALL: [Self; 10] = [
         Self::AddWords,
         Self::AddDetail,
@@ -27,19 +27,19 @@ impl Suggestion {
         Self::LanguageUnknown,
     ];
 
-    /// A stable name for programs.
+    /// A stable, machine-readable code.
     #[must_use]
     pub const fn code(self) -> &'static str {
         self.row().0
     }
 
-    /// What a reader is told.
+    /// The suggestion's text in the given language.
     #[must_use]
-    pub const fn message(self, tongue: Tongue) -> &'static str {
+    pub const fn message(self, language: OutputLanguage) -> &'static str {
         let (_, spanish, english) = self.row();
-        match tongue {
-            Tongue::Spanish => spanish,
-            Tongue::English => english,
+        match language {
+            OutputLanguage::Spanish => spanish,
+            OutputLanguage::English => english,
         }
     }
 
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_suggestion_has_its_own_code_and_says_it_in_both_tongues() {
+    fn every_suggestion_has_a_unique_code_and_text_in_both_languages() {
         let codes: BTreeSet<&str> = Suggestion::ALL
             .iter()
             .map(|suggestion| suggestion.code())
@@ -116,8 +116,8 @@ mod tests {
             let sent = serde_json::to_string(&suggestion).expect("plain data");
             assert_eq!(sent, format!("\"{}\"", suggestion.code()));
             let (spanish, english) = (
-                suggestion.message(Tongue::Spanish),
-                suggestion.message(Tongue::English),
+                suggestion.message(OutputLanguage::Spanish),
+                suggestion.message(OutputLanguage::English),
             );
             assert!(!spanish.is_empty() && !english.is_empty() && spanish != english);
         }

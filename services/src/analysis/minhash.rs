@@ -18,10 +18,10 @@ use super::text::{AnalysisError, Text};
 use super::vocabulary::Vocabulary;
 use super::work::{Work, real, share};
 
-/// Places of a signature. 2 KiB a text buys a standard error of 0.032; halving that error would take 8 KiB.
-pub const SIGNATURE_PLACES: usize = 256;
+/// The number of positions in a signature. 2 KiB per text gives a standard error of 0.032; halving that would take 8 KiB.
+pub const SIGNATURE_LEN: usize = 256;
 
-/// What a text looks like to another.
+/// The MinHash signature of a text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signature {
     width_words: usize,
@@ -31,7 +31,7 @@ pub struct Signature {
 }
 
 impl Signature {
-    /// The signature of a text over shingles of `width` words. Signatures compare only under one width and seed.
+    /// Computes a text's signature over shingles of `width` words. Signatures are comparable only with the same width and seed.
     #[must_use]
     pub fn of(text: &Text, width: Width, seed: u64, work: &mut Work) -> Self {
         let mut vocabulary = Prepared::vocabulary(&[text], seed);
@@ -48,24 +48,24 @@ impl Signature {
         work: &mut Work,
     ) -> Self {
         let constants = constants(seed);
-        let mut places = vec![u64::MAX; SIGNATURE_PLACES];
+        let mut minima = vec![u64::MAX; SIGNATURE_LEN];
         for shingle in shingles.iter() {
-            // Of the words themselves, for numbers differ between vocabularies. The length keeps ("ab", "c") from ("a", "bc").
+            // Hash the words, not their ids, which differ between vocabularies. The length distinguishes ("ab", "c") from ("a", "bc").
             let hash = shingle.iter().fold(seed, |hash, word| {
                 let word = vocabulary.word(*word);
                 work.add(word.len());
                 xxh3_64_with_seed(word.as_bytes(), mix(hash))
             });
-            work.add(SIGNATURE_PLACES);
-            for (place, constant) in places.iter_mut().zip(&constants) {
-                *place = (*place).min(mix(hash ^ constant));
+            work.add(SIGNATURE_LEN);
+            for (minimum, constant) in minima.iter_mut().zip(&constants) {
+                *minimum = (*minimum).min(mix(hash ^ constant));
             }
         }
         Self {
             width_words: width.words(),
             seed,
             shingles: shingles.distinct(),
-            places,
+            places: minima,
         }
     }
 
@@ -100,14 +100,14 @@ impl Signature {
 pub struct Estimate {
     /// The estimate, 0..1.
     pub value: f64,
-    /// Its standard error: two in three lie nearer to the truth than this, nineteen in twenty nearer than twice this.
+    /// The standard error. Two in three estimates are within this of the true value, and nineteen in twenty within twice this.
     pub standard_error: f64,
 }
 
-/// The constants of the places: consecutive outputs of splitmix64.
+/// Returns the per-position constants: consecutive outputs of splitmix64.
 fn constants(seed: u64) -> Vec<u64> {
     const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
-    (1..=SIGNATURE_PLACES)
+    (1..=SIGNATURE_LEN)
         .scan(seed, |state, _| {
             *state = state.wrapping_add(STEP);
             Some(mix(*state))
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signature_survives_its_journey() {
+    fn signature_survives_serialization() {
         let one = signature("uno dos tres cuatro", 9);
         let sent = serde_json::to_string(&one).expect("it is plain data");
         assert_eq!(

@@ -1,8 +1,8 @@
-//! Recognises words that no language writes, such as those of a hand run over a keyboard. It judges ASCII letters only.
+//! Detects gibberish words, such as keyboard mashing. It checks ASCII letters only.
 
 /// Runs of neighbouring keys. The top row is cut around `erty` and `wert`, which real words contain.
 const KEY_RUNS: [&str; 4] = ["qwer", "tyuiop", "asdfghjkl", "zxcvbnm"];
-/// Letters of the shortest word that is judged, and of a run of keys.
+/// The length of the shortest word that is checked, and of a run of keys.
 const LETTERS_MIN: usize = 4;
 /// Letters of the longest word in capitals that is taken for an acronym.
 const ACRONYM_LETTERS_MAX: usize = 5;

@@ -17,15 +17,15 @@ const LONG_WORD_LETTERS: usize = 6;
 /// The last letter of the Unicode block Latin Extended-B.
 const LATIN_LAST: char = '\u{24f}';
 
-/// A text taken apart.
+/// A tokenized text.
 #[derive(Debug)]
 pub(crate) struct Prepared {
-    /// Every word in order, as the vocabulary numbers it.
+    /// The vocabulary id of every word, in order.
     pub(crate) words: Vec<u32>,
     /// Words of each sentence, in order; their sum is `words.len()`.
     pub(crate) sentence_words: Vec<usize>,
     pub(crate) paragraphs: usize,
-    /// What a reader counts: extended grapheme clusters.
+    /// The number of user-perceived characters (extended grapheme clusters).
     pub(crate) characters: usize,
     pub(crate) letters: usize,
     pub(crate) capitals: usize,
@@ -37,7 +37,7 @@ pub(crate) struct Prepared {
 }
 
 impl Prepared {
-    /// Takes `text` apart.
+    /// Tokenizes `text`.
     ///
     /// # Source
     /// UAX #29: extended grapheme clusters (section 3) and words (section 4). It cuts Chinese and Japanese mostly by character, and
@@ -80,7 +80,7 @@ impl Prepared {
         prepared
     }
 
-    /// A vocabulary with room for these texts: a word has a code point at least.
+    /// Creates a vocabulary with capacity for these texts, given that a word has at least one code point.
     pub(crate) fn vocabulary(texts: &[&Text], seed: u64) -> Vocabulary {
         // A code point may fold to three, but a word stays a word; composing may split a word only where a mark is put in between,
         // so the composed length bounds the number of words.
@@ -91,7 +91,7 @@ impl Prepared {
         Vocabulary::new(words_max, seed)
     }
 
-    /// How often each word occurs, by its number, for a vocabulary of `distinct` words.
+    /// Counts the occurrences of each word by id, for a vocabulary of `distinct` words.
     pub(crate) fn counts(&self, distinct: usize, work: &mut Work) -> Vec<u32> {
         work.add(self.words.len() + distinct);
         let mut counts = vec![0_u32; distinct];
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_a_readers() {
+    fn counts_match_what_a_reader_perceives() {
         // Characters, words, sentences, paragraphs.
         let rows = [
             ("¡Hola, señor! ¿Cómo está?", 25, 4, 2, 1),

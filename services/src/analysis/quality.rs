@@ -23,7 +23,7 @@ use super::prepared::Prepared;
 use super::readability::{Readability, sentence_lengths};
 use super::work::{real, share};
 
-/// Four steps of quality.
+/// A quality rating on a four-level scale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rating {
@@ -50,7 +50,7 @@ impl Rating {
     }
 }
 
-/// What would better a text. Programs branch on the code, readers get [`Suggestion::message`].
+/// A way to improve a text. Programs use the code, and readers get [`Suggestion::message`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Suggestion {
@@ -62,13 +62,13 @@ pub enum Suggestion {
     RemoveRepetition,
     /// Its distinct words are less than half of what is usual.
     VaryVocabulary,
-    /// More than 25 words a sentence in the mean.
+    /// More than 25 words per sentence on average.
     ShortenSentences,
     /// A sentence of more than 50 words.
     SplitLongestSentence,
-    /// More than two syllables a word (English) or two and a half (Spanish).
+    /// More than two syllables per word (English) or two and a half (Spanish).
     UseSimplerWords,
-    /// More than 200 words in one paragraph in the mean.
+    /// More than 200 words per paragraph on average.
     SplitParagraphs,
     /// Mostly capitals.
     AvoidCapitals,
@@ -76,7 +76,7 @@ pub enum Suggestion {
     LanguageUnknown,
 }
 
-/// The score and what would raise it.
+/// A quality score, with suggestions to raise it.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Quality {
     pub(crate) score: f64,
@@ -151,7 +151,7 @@ fn score_max(prepared: &Prepared, stop_words: usize, has_readability: bool) -> f
         (true, false) => 79.0,
         (false, _) => 59.0,
     };
-    // One odd word says nothing, however short the text is.
+    // A single odd word is no evidence, however short the text is.
     let noise = match prepared.noise_words {
         1 if words > 1 => 0.0,
         count => share(count, words),

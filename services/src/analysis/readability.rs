@@ -20,24 +20,24 @@ use super::syllable;
 use super::vocabulary::Vocabulary;
 use super::work::{Work, real, share};
 
-/// How easy a text reads.
+/// A text's readability score.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Readability {
-    /// The formula's value, cut to 0..100: higher is easier.
+    /// The formula's value, clamped to 0..100; higher is easier.
     pub score: f64,
-    /// The formula's own value.
+    /// The formula's value before clamping.
     pub raw: f64,
-    /// Its name: `flesch` or `szigriszt_pazos`.
+    /// The formula's name: `flesch` or `szigriszt_pazos`.
     pub formula: &'static str,
-    /// What the score means.
+    /// The reading level of the score.
     pub level: Level,
-    /// Syllables in all.
+    /// The total number of syllables.
     pub syllables: usize,
-    /// Syllables a word.
+    /// The mean number of syllables per word.
     pub syllables_per_word: f64,
 }
 
-/// Five steps of reading ease.
+/// A reading level on a five-level scale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
@@ -65,7 +65,7 @@ impl Level {
     fn of(score: f64, language: Language) -> Self {
         let bounds = match language {
             Language::Spanish => [40.0, 55.0, 65.0, 80.0],
-            // Flesch's seven steps, the outer ones taken together.
+            // Flesch's seven levels, with the outer ones merged.
             Language::English | Language::Other => [30.0, 60.0, 70.0, 90.0],
         };
         let step = bounds.iter().filter(|bound| score >= **bound).count();
@@ -116,7 +116,7 @@ impl Readability {
     }
 }
 
-/// LIX: words a sentence, plus the percentage of words of more than six letters. About 25 for children's books, 55 and more for
+/// LIX: words per sentence, plus the percentage of words of more than six letters. About 25 for children's books, 55 and more for
 /// official prose. 0 without words.
 ///
 /// # Source
@@ -135,7 +135,7 @@ pub(crate) fn complexity(lix: f64) -> f64 {
     (lix / LIX_HARDEST).clamp(0.0, 1.0)
 }
 
-/// The mean and the largest number of words a sentence.
+/// The mean and the largest number of words per sentence.
 pub(crate) fn sentence_lengths(prepared: &Prepared) -> (f64, usize) {
     let longest = prepared.sentence_words.iter().copied().max().unwrap_or(0);
     let sentences = prepared.sentence_words.len().max(1);
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn formulas_give_what_a_hand_computes() {
+    fn formulas_match_worked_examples() {
         let found = read("The cat sat on the mat.", Language::English).expect("it has words");
         assert_eq!(found.syllables, 6);
         assert!((found.raw - (206.835 - 1.015 * 6.0 - 84.6)).abs() < 1e-9);

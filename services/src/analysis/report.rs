@@ -14,24 +14,24 @@ use super::text::{AnalysisError, Text};
 use super::vocabulary::Vocabulary;
 use super::work::{Work, share};
 
-/// Most repeated passages told.
+/// The maximum number of repeated passages in a report.
 pub const REPEATED_MAX: usize = 5;
-/// The threshold where none is asked for, as the original documents it.
+/// The default threshold, as documented by the original service.
 pub const THRESHOLD_DEFAULT: f64 = 0.8;
 
-/// What may be wished of an analysis.
+/// The options of an analysis.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Options {
-    /// Words a shingle.
+    /// Words per shingle.
     pub width: Width,
-    /// From which score a text is redundant, or two are similar: 0..1.
+    /// The score from which a text is redundant, or two texts are similar: 0..1.
     pub threshold: f64,
     /// The text's language; guessed where it is not given.
     pub language: Option<Language>,
-    /// Where words lie in tables. It changes no result. Where callers are not trusted, a secret of the process: then nobody can choose
-    /// words that meet.
+    /// The seed of the hash tables. It does not affect results. With untrusted callers, use a per-process secret so that they
+    /// cannot choose colliding words.
     pub table_seed: u64,
-    /// What signatures are made with. One everywhere, or signatures do not compare.
+    /// The seed of signatures. Signatures are comparable only if it is the same.
     pub signature_seed: u64,
 }
 
@@ -58,10 +58,10 @@ impl Options {
     }
 }
 
-/// What a text is made of and how much of it repeats.
+/// A text's counts and redundancy.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Analysis {
-    /// MD5 of the composed text in UTF-8, as the original documents it: an identifier, no safeguard.
+    /// MD5 of the composed text in UTF-8, as documented by the original service. It is an identifier, not a security measure.
     pub content_hash: String,
     /// Words.
     pub word_count: usize,
@@ -78,11 +78,11 @@ pub struct Analysis {
     /// Whether that score, or the share of words in passages that occur twice, reaches the threshold; or a paragraph is repeated
     /// word for word.
     pub is_redundant: bool,
-    /// That threshold.
+    /// The threshold that was applied.
     pub threshold: f64,
-    /// Words a shingle.
+    /// Words per shingle.
     pub shingle_words: usize,
-    /// The passages of that many words that repeat most.
+    /// The most repeated shingles.
     pub repeated: Vec<CommonWord>,
     /// The most used words, function words left out.
     pub common_words: Vec<CommonWord>,
@@ -92,26 +92,26 @@ pub struct Analysis {
     pub steps: u64,
 }
 
-/// How well a text reads.
+/// A report on a text's readability and quality.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct QualityReport {
     /// Reading ease, 0..100; `None` where the language has no formula here.
     pub readability_score: Option<f64>,
-    /// How that was computed.
+    /// The details of the readability score.
     pub readability: Option<Readability>,
-    /// How heavy the prose is, 0..1, by LIX over 80.
+    /// The complexity of the prose, 0..1: LIX divided by 80.
     pub complexity_score: f64,
-    /// LIX itself.
+    /// The LIX value.
     pub lix: f64,
     /// The rating's score, 0..100.
     pub quality_score: f64,
     /// The rating.
     pub quality_rating: Rating,
-    /// What would raise it.
+    /// Suggestions to raise the score.
     pub suggestions: Vec<Suggestion>,
     /// The fraction of shingles that already occurred, 0..1.
     pub redundancy_score: f64,
-    /// Words a sentence in the mean.
+    /// The mean number of words per sentence.
     pub sentence_words_mean: f64,
     /// Words of the longest sentence.
     pub sentence_words_max: usize,
@@ -130,7 +130,7 @@ pub struct QualityReport {
 pub fn analyze(text: &Text, options: &Options) -> Result<Analysis, AnalysisError> {
     options.check()?;
     let mut work = Work::default();
-    let (prepared, vocabulary, language) = take_apart(text, options, &mut work);
+    let (prepared, vocabulary, language) = tokenize(text, options, &mut work);
     let words = vocabulary.ignoring_accents(&prepared.words, &mut work);
     let shingles = Shingles::of(&words, options.width, options.table_seed, &mut work);
     let redundancy_score = shingles.redundancy();
@@ -154,7 +154,7 @@ pub fn analyze(text: &Text, options: &Options) -> Result<Analysis, AnalysisError
         repeated: repeated
             .into_iter()
             .map(|(shingle, count)| CommonWord {
-                word: spell(shingle, &vocabulary),
+                word: join_words(shingle, &vocabulary),
                 count,
             })
             .collect(),
@@ -171,7 +171,7 @@ pub fn analyze(text: &Text, options: &Options) -> Result<Analysis, AnalysisError
 pub fn quality(text: &Text, options: &Options) -> Result<QualityReport, AnalysisError> {
     options.check()?;
     let mut work = Work::default();
-    let (prepared, vocabulary, language) = take_apart(text, options, &mut work);
+    let (prepared, vocabulary, language) = tokenize(text, options, &mut work);
     let words = vocabulary.ignoring_accents(&prepared.words, &mut work);
     let shingles = Shingles::of(&words, options.width, options.table_seed, &mut work);
     let redundancy_score = shingles.redundancy();
@@ -204,7 +204,7 @@ pub fn quality(text: &Text, options: &Options) -> Result<QualityReport, Analysis
     })
 }
 
-fn take_apart(text: &Text, options: &Options, work: &mut Work) -> (Prepared, Vocabulary, Language) {
+fn tokenize(text: &Text, options: &Options, work: &mut Work) -> (Prepared, Vocabulary, Language) {
     let mut vocabulary = Prepared::vocabulary(&[text], options.table_seed);
     let prepared = Prepared::of(text, &mut vocabulary, work);
     let guess = |work: &mut Work| Language::of(&prepared, &vocabulary, work);
@@ -212,7 +212,7 @@ fn take_apart(text: &Text, options: &Options, work: &mut Work) -> (Prepared, Voc
     (prepared, vocabulary, language)
 }
 
-fn spell(shingle: &[u32], vocabulary: &Vocabulary) -> String {
+fn join_words(shingle: &[u32], vocabulary: &Vocabulary) -> String {
     let words: Vec<&str> = shingle.iter().map(|word| vocabulary.word(*word)).collect();
     words.join(" ")
 }

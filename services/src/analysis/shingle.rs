@@ -12,12 +12,12 @@ use super::text::AnalysisError;
 use super::vocabulary::Table;
 use super::work::{Work, share};
 
-/// Words a shingle, where none is asked for: shorter ones meet by chance, longer ones break at each changed word.
+/// The default number of words per shingle. Shorter shingles match by coincidence, and longer ones break at each changed word.
 pub const SHINGLE_WORDS_DEFAULT: usize = 3;
-/// Most words a shingle.
+/// The maximum number of words per shingle.
 pub const SHINGLE_WORDS_MAX: usize = 8;
 
-/// Words a shingle, 1 to [`SHINGLE_WORDS_MAX`].
+/// The number of words per shingle, 1 to [`SHINGLE_WORDS_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Width(usize);
 
@@ -33,7 +33,7 @@ impl Width {
         Ok(Self(words))
     }
 
-    /// Words a shingle.
+    /// The number of words per shingle.
     #[must_use]
     pub const fn words(self) -> usize {
         self.0
@@ -51,7 +51,7 @@ impl Default for Width {
 pub(crate) struct Shingles<'a> {
     words: &'a [u32],
     width: usize,
-    /// Of each distinct shingle, where it first starts and how often it occurs.
+    /// The first position and the count of each distinct shingle.
     distinct: Vec<(usize, u32)>,
     total: usize,
 }
@@ -65,7 +65,7 @@ impl<'a> Shingles<'a> {
         } else {
             words.len() - width + 1
         };
-        let mut table = Table::with_room_for(total);
+        let mut table = Table::with_capacity(total);
         let mut distinct: Vec<(usize, u32)> = Vec::new();
         for (start, shingle) in windows(words, width).enumerate() {
             let next = u32::try_from(distinct.len()).unwrap_or(u32::MAX - 1);
@@ -92,7 +92,7 @@ impl<'a> Shingles<'a> {
         }
     }
 
-    /// Shingles in all.
+    /// The total number of shingles.
     pub(crate) const fn total(&self) -> usize {
         self.total
     }
@@ -102,27 +102,27 @@ impl<'a> Shingles<'a> {
         share(self.total - self.distinct.len(), self.total)
     }
 
-    /// The distinct shingles, by first place.
+    /// The distinct shingles, in order of first occurrence.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &'a [u32]> + '_ {
         self.distinct
             .iter()
             .filter_map(|(start, _)| self.words.get(*start..start + self.width))
     }
 
-    /// How many are distinct.
+    /// The number of distinct shingles.
     pub(crate) const fn distinct(&self) -> usize {
         self.distinct.len()
     }
 
-    /// The shingles that occur most often, twice at least, with their counts; equal ones by first place. At most `most`.
-    pub(crate) fn repeated(&self, most: usize, work: &mut Work) -> Vec<(&'a [u32], u32)> {
-        let mut best: Vec<(usize, u32)> = Vec::with_capacity(most + 1);
+    /// Returns up to `limit` repeated shingles with their counts, most frequent first. Ties are in order of first occurrence.
+    pub(crate) fn repeated(&self, limit: usize, work: &mut Work) -> Vec<(&'a [u32], u32)> {
+        let mut best: Vec<(usize, u32)> = Vec::with_capacity(limit + 1);
         for &(start, count) in self.distinct.iter().filter(|(_, count)| *count > 1) {
-            work.add(most);
+            work.add(limit);
             let at = best.partition_point(|(_, other)| *other >= count);
-            if at < most {
+            if at < limit {
                 best.insert(at, (start, count));
-                best.truncate(most);
+                best.truncate(limit);
             }
         }
         best.into_iter()
@@ -132,7 +132,7 @@ impl<'a> Shingles<'a> {
 
     /// How many distinct shingles are also among `other`'s. Both must be of one vocabulary and one width.
     pub(crate) fn shared_with(&self, other: &Shingles<'_>, seed: u64, work: &mut Work) -> usize {
-        let mut table = Table::with_room_for(self.distinct.len() + other.distinct.len());
+        let mut table = Table::with_capacity(self.distinct.len() + other.distinct.len());
         let mine: Vec<&[u32]> = self.iter().collect();
         for (number, shingle) in (0_u32..).zip(&mine) {
             work.add(self.width);
@@ -145,7 +145,8 @@ impl<'a> Shingles<'a> {
         let mut shared = 0;
         for shingle in other.iter() {
             work.add(self.width);
-            // What is not mine takes a number that is nobody's, and is distinct, so nothing ever equals it.
+            // A shingle that is not in `self` is inserted under an unused number. Since `other`'s shingles are distinct, it never
+            // matches later.
             let hash = hash(shingle, seed);
             let known =
                 table.find_or_insert(hash, u32::MAX - 1, |number| is_mine(shingle, number), work);
@@ -195,8 +196,8 @@ mod tests {
             (&[1, 1, 1, 1], 1, 0.75),
             (&[7, 7, 7, 7, 7, 7], 3, 0.75),
         ];
-        for (words, words_a_shingle, expected) in rows {
-            let found = Shingles::of(words, width(*words_a_shingle), 0, &mut Work::default());
+        for (words, words_per_shingle, expected) in rows {
+            let found = Shingles::of(words, width(*words_per_shingle), 0, &mut Work::default());
             assert!((found.redundancy() - expected).abs() < 1e-12, "{words:?}");
         }
     }

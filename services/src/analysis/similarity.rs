@@ -11,28 +11,28 @@ use super::text::{AnalysisError, Text};
 use super::vocabulary::Vocabulary;
 use super::work::{Work, share};
 
-/// Up to this many distinct shingles in the two texts together, similarity is counted and not estimated. Counting is linear too, but
-/// needs both texts' shingles at once; above, the estimate's error is below what readers notice.
+/// The limit on distinct shingles in both texts together up to which similarity is exact. Exact counting is also linear, but needs
+/// both texts' shingles at once; above the limit, the estimate's error is negligible.
 pub const EXACT_SHINGLES_MAX: usize = 4096;
-/// Most common words told.
+/// The maximum number of common words in a report.
 pub const COMMON_WORDS_MAX: usize = 20;
 
-/// Two texts compared.
+/// The result of comparing two texts.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Similarity {
     /// Jaccard similarity of the texts' shingles, 0..1.
     pub similarity_score: f64,
     /// Its standard error: 0 where `exact`.
     pub standard_error: f64,
-    /// Whether the score was counted and not estimated.
+    /// Whether the score is exact rather than estimated.
     pub exact: bool,
-    /// Whether the score reaches the threshold asked for.
+    /// Whether the score reaches the threshold.
     pub is_similar: bool,
-    /// That threshold.
+    /// The threshold that was applied.
     pub threshold: f64,
-    /// Words a shingle really used: fewer than asked for where a text has fewer.
+    /// The shingle width used, which is less than requested if a text has fewer words.
     pub shingle_words: usize,
-    /// Jaccard similarity of the texts' words, order and number disregarded.
+    /// Jaccard similarity of the texts' sets of words.
     pub word_similarity: f64,
     /// Words that both texts use, function words left out; the most used first.
     pub common_words: Vec<CommonWord>,
@@ -40,12 +40,12 @@ pub struct Similarity {
     pub steps: u64,
 }
 
-/// A word of a text, or of two.
+/// A word and its count, in one text or two.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct CommonWord {
-    /// The word, folded.
+    /// The case-folded word.
     pub word: String,
-    /// How often it occurs; of two texts, in the one that has it less often.
+    /// The number of occurrences; for two texts, the smaller of their counts.
     pub count: u32,
 }
 
@@ -116,7 +116,7 @@ pub fn similarity(
     })
 }
 
-/// Jaccard similarity of sets of these sizes. Two empty sets are alike.
+/// Jaccard similarity of sets of these sizes; 1 for two empty sets.
 fn jaccard(shared: usize, ours: usize, theirs: usize) -> f64 {
     let union = ours + theirs - shared;
     if union == 0 {

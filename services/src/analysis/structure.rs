@@ -13,7 +13,7 @@
 
 use super::work::Work;
 
-/// Words before whose full stop a sentence does not end, folded. Those that often close a sentence ("etc") are left out.
+/// Case-folded abbreviations whose full stop does not end a sentence. Those that often do end one ("etc") are left out.
 const ABBREVIATIONS: &[&str] = &[
     "av", "avda", "cap", "col", "dr", "dra", "dept", "ej", "fig", "gen", "gob", "gral", "ing",
     "jr", "lic", "mr", "mrs", "ms", "mt", "no", "nro", "núm", "pág", "págs", "prof", "profa",
@@ -26,14 +26,14 @@ const ABBREVIATION_CHARACTERS_MAX: usize = 6;
 /// The sentences of a text with at least one letter or digit, by paragraph.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Structure {
-    /// Each with single blanks between its words.
+    /// The sentences, with single spaces between their words.
     pub(crate) sentences: Vec<String>,
     /// Paragraphs with at least one sentence.
     pub(crate) paragraphs: usize,
 }
 
 impl Structure {
-    /// Takes a composed text apart.
+    /// Splits an NFC text into paragraphs and sentences.
     pub(crate) fn of(text: &str, work: &mut Work) -> Self {
         let mut found = Self::default();
         let mut paragraph = String::new();
@@ -100,7 +100,7 @@ const fn is_closer(letter: char) -> bool {
     )
 }
 
-/// Cuts one paragraph. Every code point is looked at once here and once when its sentence is kept.
+/// Splits one paragraph into sentences. Each code point is read once here and once when its sentence is stored.
 fn split(paragraph: &str, into: &mut Vec<String>) {
     let mut start = 0;
     let mut word_start = 0;
@@ -141,8 +141,8 @@ fn split(paragraph: &str, into: &mut Vec<String>) {
             break;
         };
         word_start = if blank { next_at } else { word_start };
-        let goes_on = next.is_lowercase() || (!strong && stops == 1 && is_abbreviation(word));
-        if tight || (blank && !goes_on) {
+        let continues = next.is_lowercase() || (!strong && stops == 1 && is_abbreviation(word));
+        if tight || (blank && !continues) {
             keep(paragraph.get(start..end), into);
             start = next_at;
             word_start = next_at;

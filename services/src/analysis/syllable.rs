@@ -5,14 +5,14 @@ mod spanish;
 
 use super::language::Language;
 
-/// The syllables of a folded word, at least 1; `None` where the language has no rules here. Figures count as one syllable a digit, for
-/// about so long does a reader take.
+/// Counts the syllables of a case-folded word, at least 1; `None` if the language has no rules. Each digit counts as one syllable,
+/// which is about its reading time.
 pub(crate) fn count(word: &str, language: Language) -> Option<usize> {
     let digits = word.chars().filter(char::is_ascii_digit).count();
-    let spoken = match language {
+    let syllables = match language {
         Language::Spanish => spanish::count(word),
         Language::English => english::count(word),
         Language::Other => return None,
     };
-    Some((spoken + digits).max(1))
+    Some((syllables + digits).max(1))
 }

@@ -18,7 +18,7 @@ fn steps(raw: &str) -> (u64, u64) {
     (analysis.steps.max(report.steps), bytes)
 }
 
-/// Units that make segmentation, composing, folding or tables work hard.
+/// Worst-case inputs for segmentation, normalization, case folding and the hash tables.
 const HOSTILE: &[&str] = &[
     ")",
     " ",
@@ -74,7 +74,7 @@ fn steps_are_linear_in_hostile_texts() {
 }
 
 #[test]
-fn distinct_words_by_the_thousand_take_linear_steps_too() {
+fn thousands_of_distinct_words_take_linear_steps() {
     let words: String = (0..8_000).map(|word| format!("p{word:04} ")).collect();
     let (steps, bytes) = steps(&words);
     assert!(
@@ -84,7 +84,7 @@ fn distinct_words_by_the_thousand_take_linear_steps_too() {
 }
 
 #[test]
-fn a_spanish_text_is_told_in_full() {
+fn spanish_text_gets_a_complete_report() {
     let text = text(
         "El caché guarda lo que ya se calculó. Así, la segunda petición no lo calcula otra vez.\n\n\
          El caché guarda lo que ya se calculó. ¿Y si no cabe? Entonces sale lo que menos vale.",
@@ -125,7 +125,7 @@ fn a_spanish_text_is_told_in_full() {
 }
 
 #[test]
-fn what_repeats_rates_worse() {
+fn repetitive_text_rates_worse() {
     let fresh = "Each morning the baker opens early. Bread smells across the square. Children buy rolls before school begins.";
     let stale = "The baker opens early. ".repeat(20);
     let options = Options {
@@ -198,7 +198,7 @@ fn md5_is_md5() {
 
 proptest! {
     #[test]
-    fn figures_stay_in_range_and_seeds_change_nothing(raw in "\\PC{10,300}", seed in any::<u64>()) {
+    fn scores_stay_in_range_and_seeds_change_nothing(raw in "\\PC{10,300}", seed in any::<u64>()) {
         let Ok(text) = Text::new(&raw) else { return Ok(()) };
         let plain = Options::default();
         let seeded = Options { table_seed: seed, ..plain };
@@ -206,7 +206,7 @@ proptest! {
         prop_assert!((0.0..1.0).contains(&one.redundancy_score));
         prop_assert!(one.unique_words <= one.word_count && one.sentence_count <= one.word_count.max(1));
         prop_assert!(one.steps <= STEPS_PER_BYTE_MAX * u64::try_from(text.composed().len()).expect("small"));
-        // Probes depend on where words lie; nothing else may.
+        // Only the number of probes may depend on the seed.
         (one.steps, other.steps) = (0, 0);
         prop_assert_eq!(one, other);
         let report = quality(&text, &plain).expect("good");

@@ -2,19 +2,19 @@
 
 use unicode_normalization::UnicodeNormalization;
 
-/// Fewest code points of a text, blanks at its ends not counted: below, every figure is noise.
+/// The minimum code points of a text, without surrounding whitespace. Scores of shorter texts are meaningless.
 pub const TEXT_CHARACTERS_MIN: usize = 10;
-/// Most code points of a text, as the original's schema states it. It bounds memory (about 40 bytes a code point) and time.
+/// The maximum code points of a text, as in the original service's schema. It bounds memory (about 40 bytes per code point) and time.
 pub const TEXT_CHARACTERS_MAX: usize = 50_000;
 
-/// Why a text, or a wish about it, is not analysed.
+/// An invalid text or analysis option.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AnalysisError {
     /// Fewer code points than [`TEXT_CHARACTERS_MIN`].
     #[error("the text has {characters} characters, fewer than {TEXT_CHARACTERS_MIN}")]
     TooShort {
-        /// How many it has, blanks at its ends not counted.
+        /// The text's length, without surrounding whitespace.
         characters: usize,
     },
     /// More code points than [`TEXT_CHARACTERS_MAX`].
@@ -23,13 +23,13 @@ pub enum AnalysisError {
     /// A shingle's width outside 1..=8.
     #[error("a shingle width of {words} words is out of range")]
     BadWidth {
-        /// The width asked for.
+        /// The requested width.
         words: usize,
     },
     /// A threshold outside 0..=1.
     #[error("a threshold of {threshold} is out of range")]
     BadThreshold {
-        /// The threshold asked for.
+        /// The requested threshold.
         threshold: f64,
     },
     /// Signatures of different widths or seeds were compared.
@@ -38,7 +38,7 @@ pub enum AnalysisError {
 }
 
 impl AnalysisError {
-    /// A stable name for programs.
+    /// A stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -50,7 +50,7 @@ impl AnalysisError {
         }
     }
 
-    /// What to do about it.
+    /// A suggested fix for the caller.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -75,7 +75,7 @@ pub struct Text {
 }
 
 impl Text {
-    /// Takes a text that keeps the bounds.
+    /// Validates a text's length and normalizes it.
     ///
     /// # Errors
     /// [`AnalysisError::TooShort`] and [`AnalysisError::TooLong`].
@@ -104,7 +104,7 @@ impl Text {
         &self.composed
     }
 
-    /// Code points as they were sent.
+    /// The number of code points before normalization.
     #[must_use]
     pub const fn code_points(&self) -> usize {
         self.code_points
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_are_kept_and_told() {
+    fn length_limits_are_enforced_and_reported() {
         let rows = [
             ("", Some("text_too_short")),
             ("123456789", Some("text_too_short")),
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn composed_and_decomposed_are_one() {
+    fn composed_and_decomposed_forms_are_equal() {
         let composed = Text::new("canción de niñez").expect("long enough");
         let decomposed = Text::new("cancio\u{301}n de nin\u{303}ez").expect("long enough");
         assert_eq!(composed.composed(), decomposed.composed());

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::work::Work;
 
-/// Open addressing over numbers that stand for things kept elsewhere.
+/// An open-addressing hash table of ids, whose values are stored elsewhere.
 #[derive(Debug)]
 pub(crate) struct Table {
     slots: Vec<u32>,
@@ -20,16 +20,16 @@ pub(crate) struct Table {
 const EMPTY: u32 = u32::MAX;
 
 impl Table {
-    /// A table for up to `things` things; it never grows, and is at most half full.
-    pub(crate) fn with_room_for(things: usize) -> Self {
-        let slots = things.saturating_mul(2).next_power_of_two().max(2);
+    /// Creates a table for up to `capacity` items. It never grows, and is at most half full.
+    pub(crate) fn with_capacity(capacity: usize) -> Self {
+        let slots = capacity.saturating_mul(2).next_power_of_two().max(2);
         Self {
             slots: vec![EMPTY; slots],
             used: 0,
         }
     }
 
-    /// The number of an equal thing, or else `number`, which from now on stands for it. `None` where `number` is new.
+    /// Returns the id of an equal item, or inserts `number` and returns `None`.
     pub(crate) fn find_or_insert(
         &mut self,
         hash: u64,
@@ -39,7 +39,7 @@ impl Table {
     ) -> Option<u32> {
         let mask = self.slots.len() - 1;
         let mut at = usize::try_from(hash & 0xffff_ffff).unwrap_or(0) & mask;
-        // Half the slots stay empty, so that the walk ends.
+        // Half the slots stay empty, so that probing terminates.
         assert!(
             self.used * 2 < self.slots.len() + 1,
             "the table was made for fewer things"
@@ -69,17 +69,17 @@ pub(crate) struct Vocabulary {
 }
 
 impl Vocabulary {
-    /// For texts with at most this many words in all. The seed only decides where words lie in the table: secret, it keeps callers
-    /// from choosing words that meet.
+    /// Creates a vocabulary for at most `words_max` words in total. The seed affects only positions in the table; a secret seed
+    /// keeps callers from choosing colliding words.
     pub(crate) fn new(words_max: usize, seed: u64) -> Self {
         Self {
             words: Vec::new(),
-            table: Table::with_room_for(words_max),
+            table: Table::with_capacity(words_max),
             seed,
         }
     }
 
-    /// The number of a word, folded.
+    /// Case-folds and interns a word, and returns its id.
     pub(crate) fn number(&mut self, word: &str, work: &mut Work) -> u32 {
         let folded = fold(word);
         work.add(folded.len());
@@ -94,7 +94,7 @@ impl Vocabulary {
         next
     }
 
-    /// The folded word of a number.
+    /// Returns the case-folded word with this id.
     pub(crate) fn word(&self, number: u32) -> &str {
         at(&self.words, number).unwrap_or_default()
     }
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_that_differ_in_case_or_form_are_one() {
+    fn words_that_differ_in_case_or_form_share_an_id() {
         let rows = [
             ("CANCIÓN", "canción"),
             ("Straße", "STRASSE"),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn accents_keep_words_apart() {
+    fn accents_distinguish_words() {
         let mut vocabulary = Vocabulary::new(8, 0);
         let mut work = Work::default();
         let (si, sí) = (

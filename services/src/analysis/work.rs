@@ -1,9 +1,8 @@
 //! A step counter, so that tests can check linear time without timing, which a busy machine would distort.
 
-/// How many elementary steps a computation took: one a code point a pass, one a probe of a table, one a hash of a signature.
+/// A count of elementary steps: one per code point and pass, per table probe, and per signature hash.
 ///
-/// # Units
-/// Steps. Equal inputs take equal steps on every machine.
+/// # Units Steps. Equal inputs take equal steps on every machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Work {
     steps: u64,
@@ -24,12 +23,12 @@ impl Work {
     }
 }
 
-/// A count as a number to compute with. Counts here are of at most [`super::TEXT_CHARACTERS_MAX`] things, so nothing is lost.
+/// Converts a count to `f64`. Counts are at most [`super::TEXT_CHARACTERS_MAX`], so the conversion is exact.
 pub(crate) fn real(count: usize) -> f64 {
     f64::from(u32::try_from(count).unwrap_or(u32::MAX))
 }
 
-/// `part / whole`, and 0 where there is no whole.
+/// `part / whole`, or 0 if `whole` is 0.
 pub(crate) fn share(part: usize, whole: usize) -> f64 {
     if whole == 0 {
         0.0

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// A piece of a section.
+/// A block-level element of a section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum Block {
@@ -27,7 +27,7 @@ pub enum Block {
     },
     /// A quotation.
     Quote {
-        /// What is quoted.
+        /// The quoted blocks.
         blocks: Vec<Self>,
     },
     /// Code, to be shown as it is.
@@ -39,59 +39,59 @@ pub enum Block {
     },
     /// A table.
     Table(Table),
-    /// A line across.
+    /// A horizontal rule.
     Rule,
 }
 
-/// Rows under a head.
+/// A table with a header row.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Table {
-    /// How each column's text stands.
+    /// The alignment of each column.
     pub columns: Vec<Align>,
-    /// The head's cells.
+    /// The header's cells.
     pub head: Vec<Vec<Span>>,
     /// The rows' cells.
     pub rows: Vec<Vec<Vec<Span>>>,
 }
 
-/// How a column's text stands.
+/// The alignment of a table column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Align {
-    /// As the reader's language has it.
+    /// Aligned to the start of the line.
     Start,
-    /// In the middle.
+    /// Centred.
     Center,
-    /// At the end: figures.
+    /// Aligned to the end of the line, as for numbers.
     End,
 }
 
-/// Text of one look. A line break within it is a hard one.
+/// A run of text in one style. A line break within it is a hard break.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Span {
     /// The text.
     pub text: String,
-    /// How it looks.
+    /// The text's style.
     #[serde(flatten)]
-    pub look: Look,
-    /// Where it leads: an `http`, `https` or `mailto` address.
+    pub look: TextStyle,
+    /// The link target: an `http`, `https` or `mailto` address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub link: Option<String>,
 }
 
-/// How text looks.
+/// The inline style of a span.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Look {
-    /// Important.
+pub struct TextStyle {
+    /// Strong emphasis (bold).
     #[serde(skip_serializing_if = "is_false")]
     pub strong: bool,
-    /// Stressed.
+    /// Emphasis (italic).
     #[serde(skip_serializing_if = "is_false")]
     pub emphasis: bool,
-    /// No longer true.
+    /// Strikethrough.
     #[serde(skip_serializing_if = "is_false")]
     pub strike: bool,
-    /// Code within text.
+    /// Inline code.
     #[serde(skip_serializing_if = "is_false")]
     pub code: bool,
 }
@@ -100,18 +100,18 @@ const fn is_false(value: &bool) -> bool {
     !*value
 }
 
-/// The text of spans without their looks.
+/// Returns the text of spans without formatting.
 pub(crate) fn plain(spans: &[Span]) -> String {
     spans.iter().map(|span| span.text.as_str()).collect()
 }
 
-/// Calls `see` for every block of a tree, outermost first.
-pub(crate) fn walk<'a>(blocks: &'a [Block], see: &mut impl FnMut(&'a Block)) {
+/// Calls `visit` for every block of a tree, outermost first.
+pub(crate) fn walk<'a>(blocks: &'a [Block], visit: &mut impl FnMut(&'a Block)) {
     for block in blocks {
-        see(block);
+        visit(block);
         match block {
-            Block::List { items, .. } => items.iter().for_each(|item| walk(item, see)),
-            Block::Quote { blocks } => walk(blocks, see),
+            Block::List { items, .. } => items.iter().for_each(|item| walk(item, visit)),
+            Block::Quote { blocks } => walk(blocks, visit),
             _ => {}
         }
     }

@@ -17,9 +17,12 @@ pub(crate) fn text(raw: &str) -> String {
         .collect()
 }
 
-/// One line: blanks joined, and nothing that turns writing around, for such marks make titles read as what they are not.
+/// Sanitizes a single line: collapses whitespace and removes bidirectional controls, which could disguise a title.
 pub(crate) fn line(raw: &str) -> String {
-    let cleaned: String = text(raw).chars().filter(|letter| !turns(*letter)).collect();
+    let cleaned: String = text(raw)
+        .chars()
+        .filter(|letter| !is_bidi_control(*letter))
+        .collect();
     cleaned.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -27,9 +30,9 @@ const fn is_kept(letter: char) -> bool {
     match letter {
         '\n' | '\t' => true,
         '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{fdd0}'..='\u{fdef}' => false,
-        // The joiner that the stream-safe form puts in says nothing to a reader.
+        // The grapheme joiner that the stream-safe form inserts is invisible.
         '\u{34f}' => false,
-        // The last two code points of every plane are no characters.
+        // The last two code points of every plane are non-characters.
         other => {
             let low = u32_of(other) & 0xffff;
             low != 0xfffe && low != 0xffff
@@ -37,7 +40,7 @@ const fn is_kept(letter: char) -> bool {
     }
 }
 
-const fn turns(letter: char) -> bool {
+const fn is_bidi_control(letter: char) -> bool {
     matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{200e}' | '\u{200f}' | '\u{feff}')
 }
 
@@ -49,7 +52,7 @@ const fn u32_of(letter: char) -> u32 {
     letter as u32
 }
 
-/// Longest stem of a file's name in characters; with an ending it stays below the 255 bytes that file systems allow.
+/// The longest file name stem, in characters. With an extension it stays below the 255 bytes that file systems allow.
 const STEM_CHARACTERS_MAX: usize = 60;
 
 /// A name for the file of a document: letters, digits, `-` and `_` of the title, so that no folder, device or option can be named.
@@ -109,7 +112,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_cleaned_is_xml(raw in any::<String>()) {
+        fn cleaned_text_is_valid_in_xml(raw in any::<String>()) {
             let cleaned = text(&raw);
             prop_assert!(cleaned.chars().all(is_kept));
             let cleaned = line(&raw);

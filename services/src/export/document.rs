@@ -7,21 +7,21 @@ use serde::{Deserialize, Serialize};
 use super::block::{Block, plain};
 use super::clean;
 use super::error::ExportError;
-use super::parse::{Notes, markdown};
+use super::parse::{ParseStats, markdown};
 use super::stamp::Stamp;
 use crate::analysis::{Text, language_tag};
 
 /// Longest title or heading in characters: two lines of a page.
 pub const TITLE_CHARACTERS_MAX: usize = 300;
-/// Most sections.
+/// The maximum number of sections.
 pub const SECTIONS_MAX: usize = 500;
-/// Most bytes of content in all sections: some four hundred pages. It bounds time and memory of every writer.
+/// The limit on content bytes in all sections, about four hundred pages. It bounds every writer's time and memory.
 pub const CONTENT_BYTES_MAX: usize = 1 << 20;
-/// Most metadata.
+/// The maximum number of metadata entries.
 pub const METADATA_MAX: usize = 32;
-/// Longest name of a metadatum, and longest short text of branding, in characters.
+/// The longest metadata key or company name, in characters.
 pub const NAME_CHARACTERS_MAX: usize = 64;
-/// Longest value of a metadatum in characters.
+/// The longest metadata value, in characters.
 pub const VALUE_CHARACTERS_MAX: usize = 1000;
 
 /// A document as a caller sends it.
@@ -32,15 +32,15 @@ pub struct Source {
     pub title: String,
     /// Its sections, in order.
     pub sections: Vec<SectionSource>,
-    /// What else is known of it: `author`, `subject`, `keywords` (separated by commas) are put where a format keeps them.
+    /// Metadata. `author`, `subject` and `keywords` (comma-separated) are written to the formats that support them.
     pub metadata: BTreeMap<String, String>,
-    /// Whose it is.
+    /// The owner's branding.
     pub branding: Branding,
-    /// What it is.
+    /// The type of document.
     pub document_type: Option<DocumentType>,
     /// Its language as a tag: `es`, `en-GB`. Without one, it is guessed from the text, or else Spanish.
     pub language: Option<String>,
-    /// When it was made, in seconds since 1970; told only where given, so that equal documents give equal files.
+    /// The creation time in Unix seconds. It is written only if given, so that equal documents give equal files.
     pub created_s: Option<u64>,
 }
 
@@ -71,11 +71,11 @@ pub struct SectionSource {
     pub content: String,
 }
 
-/// Whose a document is.
+/// The branding of a document.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Branding {
-    /// The house's name, above the title.
+    /// The company name, shown above the title.
     pub company: String,
     /// The colour of headings, `#rrggbb`.
     pub primary_color: String,
@@ -83,7 +83,7 @@ pub struct Branding {
     pub footer: String,
 }
 
-/// What a document is. Its name stands above the title.
+/// The type of a document. Its label is shown above the title.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the names say it")]
@@ -101,7 +101,7 @@ pub enum DocumentType {
 }
 
 impl DocumentType {
-    /// All of them, in the order of the original's list.
+    /// All types, in the order in which the original service lists them.
     pub const ALL: [Self; 10] = [
         Self::BusinessPlan,
         Self::Report,
@@ -158,7 +158,7 @@ pub struct Colour {
 }
 
 impl Colour {
-    /// Dark blue, where the branding names none. Its contrast with white is 11 to 1.
+    /// Dark blue, used if the branding has no colour. Its contrast with white is 11 to 1.
     pub const DEFAULT: Self = Self {
         red: 0x1b,
         green: 0x36,
@@ -167,7 +167,7 @@ impl Colour {
 
     fn parse(text: &str) -> Result<Self, ExportError> {
         let wrong = || ExportError::BadColour {
-            colour: ExportError::cut(text),
+            colour: ExportError::truncate(text),
         };
         let digits = text
             .strip_prefix('#')
@@ -213,16 +213,16 @@ impl Colour {
     }
 }
 
-/// A section, read.
+/// A parsed section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Section {
     /// Its heading; may be empty.
     pub heading: String,
-    /// What it says.
+    /// The section's content.
     pub blocks: Vec<Block>,
 }
 
-/// A document within bounds, cleaned and read: what every writer takes.
+/// A validated, sanitized and parsed document: the input of every writer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Document {
     pub(crate) title: String,
@@ -237,14 +237,14 @@ pub struct Document {
     pub(crate) colour: Colour,
     pub(crate) sections: Vec<Section>,
     #[serde(skip)]
-    pub(crate) notes: Notes,
+    pub(crate) notes: ParseStats,
 }
 
 impl Document {
-    /// Reads what a caller sent.
+    /// Validates and parses a source.
     ///
     /// # Errors
-    /// What is missing, too large or malformed: each kind of [`ExportError`] but those of writers.
+    /// If something is missing, too large or malformed: any [`ExportError`] except those of writers.
     pub fn read(source: &Source) -> Result<Self, ExportError> {
         let title = short(&source.title, "the title", TITLE_CHARACTERS_MAX)?;
         if title.is_empty() {
@@ -262,11 +262,11 @@ impl Document {
             .map(|section| section.content.len())
             .sum();
         at_most(bytes, "the content", "bytes", CONTENT_BYTES_MAX)?;
-        let mut notes = Notes::default();
+        let mut parse_stats = ParseStats::default();
         let sections = source
             .sections
             .iter()
-            .map(|section| read_section(section, &mut notes));
+            .map(|section| read_section(section, &mut parse_stats));
         let mut sections = sections.collect::<Result<Vec<_>, _>>()?;
         sections.retain(|section| !section.heading.is_empty() || !section.blocks.is_empty());
         if sections.is_empty() {
@@ -286,7 +286,7 @@ impl Document {
             footer: short(&source.branding.footer, "the footer", TITLE_CHARACTERS_MAX)?,
             colour,
             sections,
-            notes,
+            notes: parse_stats,
         })
     }
 
@@ -302,12 +302,12 @@ impl Document {
         &self.sections
     }
 
-    /// A metadatum.
+    /// Returns a metadata value.
     pub(crate) fn metadatum(&self, name: &str) -> Option<&str> {
         self.metadata.get(name).map(String::as_str)
     }
 
-    /// What stands above the title: the house, and what the document is.
+    /// The line above the title: the company and the document type.
     pub(crate) fn kicker(&self) -> String {
         let label = self.document_type.map(|kind| kind.label(&self.language));
         let parts = [
@@ -317,7 +317,7 @@ impl Document {
         parts.into_iter().flatten().collect::<Vec<_>>().join(" · ")
     }
 
-    /// What stands below the title: author and day.
+    /// The line below the title: the author and the date.
     pub(crate) fn byline(&self) -> String {
         let day = self.created.map(Stamp::day);
         let parts = [self.metadatum("author").map(str::to_owned), day];
@@ -325,10 +325,13 @@ impl Document {
     }
 }
 
-fn read_section(section: &SectionSource, notes: &mut Notes) -> Result<Section, ExportError> {
+fn read_section(
+    section: &SectionSource,
+    parse_stats: &mut ParseStats,
+) -> Result<Section, ExportError> {
     Ok(Section {
         heading: short(&section.heading, "a heading", TITLE_CHARACTERS_MAX)?,
-        blocks: markdown(&clean::text(&section.content), notes)?,
+        blocks: markdown(&clean::text(&section.content), parse_stats)?,
     })
 }
 
@@ -363,7 +366,7 @@ const fn at_most(
     }
 }
 
-/// A language tag: letters, then parts of letters or digits. Enough of RFC 5646 to be safe everywhere a tag is written.
+/// Validates a language tag against a subset of RFC 5646 that is safe in every output format: letters, then parts of letters or digits.
 fn language(tag: &str) -> Result<String, ExportError> {
     let mut parts = tag.split('-');
     let first = parts.next().unwrap_or_default();
@@ -376,7 +379,7 @@ fn language(tag: &str) -> Result<String, ExportError> {
         return Ok(tag.to_owned());
     }
     Err(ExportError::BadLanguage {
-        language: ExportError::cut(tag),
+        language: ExportError::truncate(tag),
     })
 }
 

@@ -20,7 +20,8 @@ use super::error::ExportError;
 use super::markup::Markup;
 use body::Body;
 
-pub(super) const WORD: &str = "http://schemas.openxmlformats.org/wordprocessingml/2006/main";
+pub(super) const WORDPROCESSING_NS: &str =
+    "http://schemas.openxmlformats.org/wordprocessingml/2006/main";
 pub(super) const OFFICE: &str =
     "http://schemas.openxmlformats.org/officeDocument/2006/relationships";
 const PACKAGE: &str = "http://schemas.openxmlformats.org/package/2006";
@@ -46,7 +47,7 @@ pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
         ("word/footer1.xml", styles::footer(document)),
     ];
     let mut package = ZipWriter::new(Cursor::new(Vec::new()));
-    // No clock: without a time given, the crate writes 1980.
+    // No timestamp is set, so the `zip` crate writes a fixed date in 1980.
     let options = SimpleFileOptions::default().compression_method(CompressionMethod::Deflated);
     for (name, content) in parts {
         package

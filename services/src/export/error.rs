@@ -1,41 +1,41 @@
 //! Export errors.
 
-/// Why a document, or a file of it, is not made.
+/// An error reading or rendering a document.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExportError {
     /// A document without a title.
     #[error("the document has no title")]
     NoTitle,
-    /// A document without sections, or with none that says anything.
+    /// A document with no sections, or only empty ones.
     #[error("the document has no content")]
     NoContent,
-    /// Something is longer than allowed.
+    /// A part of the document exceeds its limit.
     #[error("{field} has more than {max} {unit}")]
     TooLarge {
-        /// What.
+        /// The part that is too large.
         field: &'static str,
-        /// What is counted.
+        /// The unit of the limit.
         unit: &'static str,
-        /// How many are allowed.
+        /// The limit.
         max: usize,
     },
     /// A colour not of the form `#rrggbb`.
     #[error("`{colour}` is not a colour")]
     BadColour {
-        /// What was given, cut to 16 characters.
+        /// The given value, truncated to 16 characters.
         colour: String,
     },
-    /// A language tag that is none.
+    /// A malformed language tag.
     #[error("`{language}` is not a language tag")]
     BadLanguage {
-        /// What was given, cut to 16 characters.
+        /// The given value, truncated to 16 characters.
         language: String,
     },
-    /// A name that is no format.
+    /// An unknown format name.
     #[error("`{name}` is not a format")]
     UnknownFormat {
-        /// What was given, cut to 16 characters.
+        /// The given value, truncated to 16 characters.
         name: String,
     },
     /// Characters that the format's fonts lack. No writer returns this: they are replaced, and listed by [`super::warnings`].
@@ -47,21 +47,21 @@ pub enum ExportError {
     /// The file would have more pages than allowed.
     #[error("the document has more than {max} pages")]
     TooManyPages {
-        /// How many are allowed.
+        /// The limit.
         max: usize,
     },
-    /// The writer of a format failed: a fault of ours.
+    /// A format's writer failed, which is an internal error.
     #[error("{format} could not be written: {reason}")]
     Writer {
         /// The format.
         format: &'static str,
-        /// What it said.
+        /// The writer's error message.
         reason: String,
     },
 }
 
 impl ExportError {
-    /// A stable name for programs.
+    /// A stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -77,7 +77,7 @@ impl ExportError {
         }
     }
 
-    /// What to do about it.
+    /// A suggested fix for the caller.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -95,8 +95,8 @@ impl ExportError {
         }
     }
 
-    /// What was given, short enough to be told back.
-    pub(crate) fn cut(given: &str) -> String {
+    /// Truncates a caller's value for use in an error.
+    pub(crate) fn truncate(given: &str) -> String {
         given.chars().take(16).collect()
     }
 }

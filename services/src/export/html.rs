@@ -6,7 +6,7 @@
 use super::block::{Align, Block, Span, Table};
 use super::document::{Document, is_spanish};
 
-/// Sections from which on a page begins with its contents.
+/// The minimum number of sections with headings for a table of contents.
 const CONTENTS_SECTIONS_MIN: usize = 4;
 
 /// Writes a page.
@@ -41,12 +41,12 @@ pub(crate) fn write(document: &Document) -> Vec<u8> {
 struct Page(String);
 
 impl Page {
-    /// Markup of ours.
+    /// Appends trusted markup without escaping.
     fn raw(&mut self, markup: &str) {
         self.0.push_str(markup);
     }
 
-    /// Text of others, escaped for content and for attributes in double or single quotes.
+    /// Appends untrusted text, escaped for content and for attributes in double or single quotes.
     fn text(&mut self, text: &str) {
         for letter in text.chars() {
             match letter {
@@ -60,7 +60,7 @@ impl Page {
         }
     }
 
-    /// An element with one line of text; nothing for an empty one.
+    /// Writes an element with one line of text, unless the text is empty.
     fn line(&mut self, name: &str, class: &str, text: &str) {
         if text.is_empty() {
             return;
@@ -218,13 +218,13 @@ impl Page {
                 self.raw("\">");
                 ends.push("</a>");
             }
-            let looks = [
+            let styles = [
                 (span.look.strong, "<strong>", "</strong>"),
                 (span.look.emphasis, "<em>", "</em>"),
                 (span.look.strike, "<s>", "</s>"),
                 (span.look.code, "<code>", "</code>"),
             ];
-            for (_, open, close) in looks.iter().filter(|(applies, ..)| *applies) {
+            for (_, open, close) in styles.iter().filter(|(applies, ..)| *applies) {
                 self.raw(open);
                 ends.push(close);
             }

@@ -2,15 +2,16 @@
 
 use super::document::Document;
 use super::{Format, pdf};
-use crate::analysis::Tongue;
+use crate::analysis::OutputLanguage;
 
-/// Most missing characters that a warning names.
+/// The maximum number of missing characters that a warning lists.
 const NAMED_MAX: usize = 8;
 
-/// One warning for each kind of content that the file drops or shows differently. Each ends with how often, or what.
+/// Returns one warning for each kind of content that the format drops or shows differently. Each ends with a count or a list of the
+/// affected items.
 #[must_use]
-pub fn warnings(document: &Document, format: Format, tongue: Tongue) -> Vec<String> {
-    let notes = document.notes;
+pub fn warnings(document: &Document, format: Format, language: OutputLanguage) -> Vec<String> {
+    let stats = document.notes;
     let count = |count: usize| (count > 0).then(|| count.to_string());
     let losses = [
         (
@@ -19,42 +20,42 @@ pub fn warnings(document: &Document, format: Format, tongue: Tongue) -> Vec<Stri
             "Los caracteres que faltan en las fuentes del PDF se sustituyen; HTML y DOCX los conservan",
         ),
         (
-            count(notes.pictures),
+            count(stats.pictures),
             "Pictures are left out; only their descriptions remain",
             "Las imágenes se omiten; solo quedan sus descripciones",
         ),
         (
-            count(notes.footnotes),
+            count(stats.footnotes),
             "Footnotes become ordinary text",
             "Las notas al pie pasan a ser texto normal",
         ),
         (
-            count(notes.html),
+            count(stats.html),
             "Raw HTML is shown as text",
             "El HTML se muestra como texto",
         ),
         (
-            count(notes.links_dropped),
+            count(stats.links_dropped),
             "Links that are not valid http, https or mailto addresses lose their target",
             "Los enlaces que no son direcciones http, https o mailto válidas pierden su destino",
         ),
         (
-            count(notes.link_titles),
+            count(stats.link_titles),
             "Link titles are left out",
             "Los títulos de los enlaces se omiten",
         ),
         (
-            count(notes.rows_cut),
+            count(stats.rows_cut),
             "Table rows with more cells than the header lose the extra cells",
             "Las filas con más celdas que el encabezado de su tabla pierden las que sobran",
         ),
         (
-            count(notes.flattened),
+            count(stats.flattened),
             "Lists and quotations that are nested too deeply are flattened",
             "Las listas y citas demasiado anidadas se aplanan",
         ),
         (
-            count(notes.struck).filter(|_| format == Format::Txt),
+            count(stats.struck).filter(|_| format == Format::Txt),
             "Struck-through text is shown as ordinary text",
             "El texto tachado se muestra como texto normal",
         ),
@@ -64,14 +65,14 @@ pub fn warnings(document: &Document, format: Format, tongue: Tongue) -> Vec<Stri
             "Los metadatos que el formato no admite se omiten",
         ),
     ];
-    let worded = losses.into_iter().filter_map(|(what, english, spanish)| {
-        let text = match tongue {
-            Tongue::English => english,
-            Tongue::Spanish => spanish,
+    let messages = losses.into_iter().filter_map(|(detail, english, spanish)| {
+        let text = match language {
+            OutputLanguage::English => english,
+            OutputLanguage::Spanish => spanish,
         };
-        Some(format!("{text} ({}).", what?))
+        Some(format!("{text} ({}).", detail?))
     });
-    worded.collect()
+    messages.collect()
 }
 
 fn missing_characters(document: &Document, format: Format) -> Option<String> {

@@ -33,7 +33,7 @@ pub(crate) fn blocks(blocks: &[Block]) -> String {
     for block in blocks {
         let is_list = matches!(block, Block::List { .. });
         if is_list && after_list {
-            // Two lists in a row would be one; a comment parts them and shows nothing.
+            // Two adjacent lists would merge; an invisible comment separates them.
             out.push_str("<!-- -->\n\n");
         }
         after_list = is_list;
@@ -63,7 +63,7 @@ fn blocks_trimmed(inner: &[Block]) -> String {
 fn prefixed(text: &str, first: &str, others: &str) -> String {
     let lines = text.split('\n').enumerate().map(|(number, line)| {
         let prefix = if number == 0 { first } else { others };
-        // An empty line needs no blanks; those of others belong to them.
+        // Trim the prefix on empty lines only, since whitespace on other lines is significant.
         let prefix = if line.is_empty() {
             prefix.trim_end()
         } else {
@@ -88,7 +88,7 @@ fn list(start: Option<u64>, items: &[Vec<Block>]) -> String {
 
 fn code(language: Option<&str>, text: &str) -> String {
     let fence = "`".repeat(longest_run(text).max(2) + 1);
-    // A language that is itself a mark would end the fence's line.
+    // Omit a language name with markup characters, which would break the fence line.
     let language = language
         .filter(|language| !language.contains(['`', '\\', '&']))
         .unwrap_or_default();
@@ -107,7 +107,7 @@ fn longest_run(text: &str) -> usize {
 fn rows(table: &Table) -> String {
     let row = |cells: &[Vec<Span>]| {
         let cells = cells.iter().map(|cell| {
-            // A row has one line, and within code a bar would end the cell.
+            // A row must be one line, and a `|` within code would end the cell.
             let one_line = |span: &Span| {
                 let text = span.text.replace('\n', " ");
                 let text = if span.look.code {
@@ -139,14 +139,14 @@ fn rows(table: &Table) -> String {
 fn spans(spans: &[Span]) -> String {
     let mut out = String::new();
     for span in spans {
-        // Marks stick to letters, so blanks at a span's ends stand outside of them.
+        // Emphasis markers must touch the text, so whitespace at a span's ends goes outside them.
         let from_start = span.text.trim_start();
         let inner = from_start.trim_end();
         let (lead, _) = span.text.split_at(span.text.len() - from_start.len());
         let (_, tail) = from_start.split_at(inner.len());
         out.push_str(&breaks(lead));
         if !inner.is_empty() {
-            out.push_str(&dressed(inner, span));
+            out.push_str(&styled(inner, span));
         }
         out.push_str(&breaks(tail));
     }
@@ -157,7 +157,7 @@ fn breaks(text: &str) -> String {
     text.replace('\n', "\\\n")
 }
 
-fn dressed(inner: &str, span: &Span) -> String {
+fn styled(inner: &str, span: &Span) -> String {
     let mut text = if span.look.code {
         let fence = "`".repeat(longest_run(inner) + 1);
         let pad = if inner.starts_with('`') || inner.ends_with('`') {
@@ -184,7 +184,7 @@ fn dressed(inner: &str, span: &Span) -> String {
     }
 }
 
-/// Text with a backslash before whatever could be markup anywhere; at the start of a line also before what is markup only there.
+/// Escapes Markdown syntax with backslashes, including characters that are special only at the start of a line.
 fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut line_start = true;

@@ -58,7 +58,7 @@ impl Markup {
         self.write(Event::Text(BytesText::new(text)));
     }
 
-    /// The bytes; whatever is open is closed.
+    /// Closes all open elements and returns the bytes.
     pub(crate) fn finish(mut self) -> Vec<u8> {
         while !self.open.is_empty() {
             self.close();

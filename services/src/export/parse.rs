@@ -9,20 +9,20 @@
 
 use pulldown_cmark::{Alignment, CodeBlockKind, Event, LinkType, Options, Parser, Tag, TagEnd};
 
-use super::block::{Align, Block, Look, Span, Table};
+use super::block::{Align, Block, Span, Table, TextStyle};
 use super::error::ExportError;
 
 /// Deepest nesting of lists and quotations.
 pub(crate) const DEPTH_MAX: usize = 8;
-/// Most columns of a table: more cannot be read on a page.
+/// The maximum number of table columns; more would be unreadable on a page.
 const COLUMNS_MAX: usize = 32;
-/// The heading that a section's content may begin with is one below the section's own.
+/// The top heading level within a section's content, one below the section's own heading.
 const LEVEL_MIN: u8 = 3;
 const LEVEL_MAX: u8 = 6;
 
-/// What reading noticed, for the scores and the warnings.
+/// Counts collected during parsing, for scores and warnings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Notes {
+pub(crate) struct ParseStats {
     /// Pictures without a description.
     pub(crate) pictures_undescribed: usize,
     /// Links whose target was dropped.
@@ -45,13 +45,13 @@ pub(crate) struct Notes {
     pub(crate) struck: usize,
 }
 
-/// Reads a section's content, cleaned.
-pub(crate) fn markdown(content: &str, notes: &mut Notes) -> Result<Vec<Block>, ExportError> {
+/// Parses a section's sanitized content.
+pub(crate) fn markdown(content: &str, stats: &mut ParseStats) -> Result<Vec<Block>, ExportError> {
     let options = Options::ENABLE_TABLES
         | Options::ENABLE_STRIKETHROUGH
         | Options::ENABLE_TASKLISTS
         | Options::ENABLE_FOOTNOTES;
-    let mut reader = Reader::new(notes);
+    let mut reader = Reader::new(stats);
     let mut cell_end = 0;
     for (event, range) in Parser::new_ext(content, options).into_offset_iter() {
         match event {
@@ -60,7 +60,7 @@ pub(crate) fn markdown(content: &str, notes: &mut Notes) -> Result<Vec<Block>, E
             Event::End(TagEnd::TableRow) => {
                 let rest = content.get(cell_end..range.end).unwrap_or_default();
                 let is_cut = rest.contains(|letter: char| letter != '|' && !letter.is_whitespace());
-                reader.notes.rows_cut += usize::from(is_cut);
+                reader.stats.rows_cut += usize::from(is_cut);
             }
             _ => {}
         }
@@ -70,7 +70,7 @@ pub(crate) fn markdown(content: &str, notes: &mut Notes) -> Result<Vec<Block>, E
     Ok(reader.finish())
 }
 
-/// A list, item or quotation that is open.
+/// The kind of an open container.
 enum Kind {
     Root,
     Quote,
@@ -85,10 +85,10 @@ struct Frame {
 
 struct Reader<'n> {
     frames: Vec<Frame>,
-    /// For each open container, whether it has a frame, or is too deep and dissolves into the one around it.
+    /// For each open container, whether it has a frame, or is too deep and is flattened into its parent.
     open: Vec<bool>,
     spans: Vec<Span>,
-    look: Look,
+    text_style: TextStyle,
     strong: usize,
     emphasis: usize,
     strike: usize,
@@ -100,11 +100,11 @@ struct Reader<'n> {
     /// Whether the open paragraph is a footnote's label, which the footnote's first paragraph continues.
     is_label: bool,
     level: u8,
-    notes: &'n mut Notes,
+    stats: &'n mut ParseStats,
 }
 
 impl<'n> Reader<'n> {
-    fn new(notes: &'n mut Notes) -> Self {
+    fn new(stats: &'n mut ParseStats) -> Self {
         Self {
             frames: vec![Frame {
                 kind: Kind::Root,
@@ -112,7 +112,7 @@ impl<'n> Reader<'n> {
             }],
             open: Vec::new(),
             spans: Vec::new(),
-            look: Look::default(),
+            text_style: TextStyle::default(),
             strong: 0,
             emphasis: 0,
             strike: 0,
@@ -123,7 +123,7 @@ impl<'n> Reader<'n> {
             picture_text: None,
             is_label: false,
             level: LEVEL_MIN - 1,
-            notes,
+            stats,
         }
     }
 
@@ -136,14 +136,14 @@ impl<'n> Reader<'n> {
                 None => self.push(&text),
             },
             Event::Code(text) => {
-                self.look.code = true;
+                self.text_style.code = true;
                 self.push(&text);
-                self.look.code = false;
+                self.text_style.code = false;
             }
             Event::Html(text) | Event::InlineHtml(text) => {
                 let tag = text.trim().to_ascii_lowercase();
                 let is_break = matches!(tag.as_str(), "<br>" | "<br/>" | "<br />");
-                self.notes.html += usize::from(!is_break);
+                self.stats.html += usize::from(!is_break);
                 self.push(if is_break { "\n" } else { &text });
             }
             Event::InlineMath(text) | Event::DisplayMath(text) => self.push(&text),
@@ -165,7 +165,7 @@ impl<'n> Reader<'n> {
             Tag::Emphasis => self.emphasis += 1,
             Tag::Strikethrough => {
                 self.strike += 1;
-                self.notes.struck += 1;
+                self.stats.struck += 1;
             }
             Tag::Link {
                 link_type,
@@ -174,12 +174,12 @@ impl<'n> Reader<'n> {
                 ..
             } => self.link(link_type, &dest_url, &title),
             Tag::Image { .. } => {
-                self.notes.pictures += 1;
+                self.stats.pictures += 1;
                 self.picture_text = Some(self.written());
             }
             Tag::FootnoteDefinition(label) => {
                 self.flush();
-                self.notes.footnotes += 1;
+                self.stats.footnotes += 1;
                 self.push(&format!("[{label}] "));
                 self.is_label = true;
             }
@@ -217,7 +217,7 @@ impl<'n> Reader<'n> {
             Tag::TableCell => self.spans.clear(),
             _ => self.flush(),
         }
-        self.style();
+        self.update_style();
         Ok(())
     }
 
@@ -228,8 +228,8 @@ impl<'n> Reader<'n> {
             ""
         };
         let target = safe_link(&format!("{scheme}{target}"));
-        self.notes.links_dropped += usize::from(target.is_none());
-        self.notes.link_titles += usize::from(!title.is_empty());
+        self.stats.links_dropped += usize::from(target.is_none());
+        self.stats.link_titles += usize::from(!title.is_empty());
         self.links.push(target);
     }
 
@@ -241,7 +241,7 @@ impl<'n> Reader<'n> {
             TagEnd::Link => drop(self.links.pop()),
             TagEnd::Image => {
                 let before = self.picture_text.take();
-                self.notes.pictures_undescribed += usize::from(before == Some(self.written()));
+                self.stats.pictures_undescribed += usize::from(before == Some(self.written()));
             }
             TagEnd::List(_) | TagEnd::Item | TagEnd::BlockQuote(_) => self.unnest(),
             TagEnd::CodeBlock => {
@@ -251,16 +251,16 @@ impl<'n> Reader<'n> {
                 }
             }
             TagEnd::Heading(level) => {
-                let asked = LEVEL_MIN - 1 + heading_number(level);
-                let level = asked.min(self.level + 1).min(LEVEL_MAX);
-                self.notes.levels_skipped += usize::from(asked > self.level + 1);
+                let requested = LEVEL_MIN - 1 + heading_number(level);
+                let level = requested.min(self.level + 1).min(LEVEL_MAX);
+                self.stats.levels_skipped += usize::from(requested > self.level + 1);
                 self.level = level;
-                let spans = tidy(std::mem::take(&mut self.spans));
+                let spans = trim_spans(std::mem::take(&mut self.spans));
                 if !spans.is_empty() {
                     self.put(Block::Heading { level, spans });
                 }
             }
-            TagEnd::TableCell => self.row.push(tidy(std::mem::take(&mut self.spans))),
+            TagEnd::TableCell => self.row.push(trim_spans(std::mem::take(&mut self.spans))),
             TagEnd::TableHead => {
                 let row = std::mem::take(&mut self.row);
                 if let Some(table) = &mut self.table {
@@ -280,11 +280,11 @@ impl<'n> Reader<'n> {
             }
             _ => self.flush(),
         }
-        self.style();
+        self.update_style();
     }
 
-    fn style(&mut self) {
-        self.look = Look {
+    fn update_style(&mut self) {
+        self.text_style = TextStyle {
             strong: self.strong > 0,
             emphasis: self.emphasis > 0,
             strike: self.strike > 0,
@@ -292,31 +292,31 @@ impl<'n> Reader<'n> {
         };
     }
 
-    /// Adds text in the current look to the open paragraph.
+    /// Adds text in the current style to the open paragraph.
     fn push(&mut self, text: &str) {
         let link = self.links.last().cloned().flatten();
         if let Some(last) = self.spans.last_mut()
-            && last.look == self.look
+            && last.look == self.text_style
             && last.link == link
         {
             last.text.push_str(text);
         } else if !text.is_empty() {
             self.spans.push(Span {
                 text: text.to_owned(),
-                look: self.look,
+                look: self.text_style,
                 link,
             });
         }
     }
 
-    /// How much text the open paragraph has.
+    /// The length of the open paragraph's text, in bytes.
     fn written(&self) -> usize {
         self.spans.iter().map(|span| span.text.len()).sum()
     }
 
     fn flush(&mut self) {
         self.is_label = false;
-        let spans = tidy(std::mem::take(&mut self.spans));
+        let spans = trim_spans(std::mem::take(&mut self.spans));
         if !spans.is_empty() {
             self.put(Block::Paragraph { spans });
         }
@@ -342,7 +342,7 @@ impl<'n> Reader<'n> {
             Kind::Item => list_has_frame && self.open.last() == Some(&true),
             _ => self.frames.len() <= 2 * DEPTH_MAX && self.open.last() != Some(&false),
         };
-        self.notes.flattened += usize::from(!has_frame && self.open.last() != Some(&false));
+        self.stats.flattened += usize::from(!has_frame && self.open.last() != Some(&false));
         self.open.push(has_frame);
         if has_frame {
             self.frames.push(Frame {
@@ -406,9 +406,9 @@ const fn align(alignment: Alignment) -> Align {
     }
 }
 
-/// The target, if following it can only open a page or write a letter.
+/// Returns the link target if it is a safe `http`, `https` or `mailto` address.
 pub(crate) fn safe_link(target: &str) -> Option<String> {
-    /// Longest target; browsers promise no more.
+    /// The longest target that browsers reliably support.
     const TARGET_BYTES_MAX: usize = 2048;
     let lower = target.to_ascii_lowercase();
     let is_known = ["http://", "https://", "mailto:"]
@@ -421,8 +421,8 @@ pub(crate) fn safe_link(target: &str) -> Option<String> {
     (is_known && is_plain).then(|| target.to_owned())
 }
 
-/// Spans without blanks at the ends of the paragraph and at its line breaks, empty ones dropped.
-fn tidy(mut spans: Vec<Span>) -> Vec<Span> {
+/// Trims whitespace at both ends of a paragraph and drops empty spans.
+fn trim_spans(mut spans: Vec<Span>) -> Vec<Span> {
     if let Some(first) = spans.first_mut() {
         first.text = first.text.trim_start().to_owned();
     }
@@ -440,10 +440,10 @@ mod tests {
     use super::super::block::{plain, walk};
     use super::*;
 
-    fn read(content: &str) -> (Vec<Block>, Notes) {
-        let mut notes = Notes::default();
-        let blocks = markdown(content, &mut notes).expect("the table is narrow");
-        (blocks, notes)
+    fn read(content: &str) -> (Vec<Block>, ParseStats) {
+        let mut stats = ParseStats::default();
+        let blocks = markdown(content, &mut stats).expect("the table is narrow");
+        (blocks, stats)
     }
 
     #[test]
@@ -506,7 +506,7 @@ mod tests {
 
     #[test]
     fn headings_never_skip_a_level() {
-        let (blocks, notes) = read("### deep\n\n# top\n\n## next\n\n###### far");
+        let (blocks, stats) = read("### deep\n\n# top\n\n## next\n\n###### far");
         let levels: Vec<u8> = blocks
             .iter()
             .filter_map(|block| match block {
@@ -515,16 +515,16 @@ mod tests {
             })
             .collect();
         assert_eq!(levels, [3, 3, 4, 5]);
-        assert_eq!(notes.levels_skipped, 2);
+        assert_eq!(stats.levels_skipped, 2);
     }
 
     #[test]
     fn dangerous_links_lose_their_target_and_html_is_text() {
-        let (blocks, notes) = read(
+        let (blocks, stats) = read(
             "[a](javascript:alert(1)) [b](data:text/html,x) [c](JAVASCRIPT:x) [d](/local) <script>alert(1)</script> ![](x.png)",
         );
-        assert_eq!((notes.links_dropped, notes.pictures_undescribed), (4, 1));
-        assert!(notes.html >= 2);
+        assert_eq!((stats.links_dropped, stats.pictures_undescribed), (4, 1));
+        assert!(stats.html >= 2);
         let Some(Block::Paragraph { spans }) = blocks.first() else {
             panic!("a paragraph")
         };
@@ -546,7 +546,7 @@ mod tests {
     fn wide_tables_are_refused() {
         let head = "|a".repeat(COLUMNS_MAX + 1);
         let rule = "|-".repeat(COLUMNS_MAX + 1);
-        let error = markdown(&format!("{head}|\n{rule}|\n"), &mut Notes::default());
+        let error = markdown(&format!("{head}|\n{rule}|\n"), &mut ParseStats::default());
         assert_eq!(
             error.err().map(|error| error.code()),
             Some("document_too_large")

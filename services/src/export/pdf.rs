@@ -28,7 +28,7 @@ use super::error::ExportError;
 use flow::Flow;
 use font::Fonts;
 
-/// Most pages. A mebibyte of prose is about four hundred; a document of empty paragraphs could be more.
+/// The page limit. A mebibyte of prose is about four hundred pages; a document of empty paragraphs could have more.
 pub const PAGES_MAX: usize = 2000;
 
 /// Writes a PDF.
@@ -47,8 +47,8 @@ pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
     }
     let mut outline = Outline::new();
     for heading in headings {
-        let place = XyzDestination::new(heading.page, Point::from_xy(0.0, heading.top));
-        outline.push_child(OutlineNode::new(heading.text, place));
+        let destination = XyzDestination::new(heading.page, Point::from_xy(0.0, heading.top));
+        outline.push_child(OutlineNode::new(heading.text, destination));
     }
     pdf.set_outline(outline);
     pdf.set_metadata(metadata(document));
@@ -77,14 +77,19 @@ fn metadata(document: &Document) -> Metadata {
         metadata = metadata.keywords(
             keywords
                 .split(',')
-                .map(|word| word.trim().to_owned())
+                .map(|keyword| keyword.trim().to_owned())
                 .collect(),
         );
     }
-    if let Some(made) = document.created {
-        let date = DateTime::new(made.year).month(made.month).day(made.day);
-        metadata =
-            metadata.creation_date(date.hour(made.hour).minute(made.minute).second(made.second));
+    if let Some(created) = document.created {
+        let date = DateTime::new(created.year)
+            .month(created.month)
+            .day(created.day);
+        metadata = metadata.creation_date(
+            date.hour(created.hour)
+                .minute(created.minute)
+                .second(created.second),
+        );
     }
     metadata
 }

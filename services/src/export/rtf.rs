@@ -50,12 +50,12 @@ pub(crate) fn write(document: &Document) -> Vec<u8> {
 struct Rtf(String);
 
 impl Rtf {
-    /// Control words of ours.
+    /// Appends trusted control words without escaping.
     fn raw(&mut self, control: &str) {
         self.0.push_str(control);
     }
 
-    /// Text of others, escaped.
+    /// Appends untrusted text, escaped.
     fn text(&mut self, text: &str) {
         for letter in text.chars() {
             match letter {
@@ -82,27 +82,27 @@ impl Rtf {
         self.raw("{\\info{\\title ");
         self.text(&document.title);
         self.raw("}");
-        for (name, word) in [
+        for (name, control_word) in [
             ("author", "author"),
             ("subject", "subject"),
             ("keywords", "keywords"),
         ] {
             if let Some(value) = document.metadatum(name) {
-                self.raw(&format!("{{\\{word} "));
+                self.raw(&format!("{{\\{control_word} "));
                 self.text(value);
                 self.raw("}");
             }
         }
-        if let Some(made) = document.created {
+        if let Some(created) = document.created {
             self.raw(&format!(
                 "{{\\creatim\\yr{}\\mo{}\\dy{}\\hr{}\\min{}}}",
-                made.year, made.month, made.day, made.hour, made.minute
+                created.year, created.month, created.day, created.hour, created.minute
             ));
         }
         self.raw("}\n");
     }
 
-    /// A paragraph of one look; nothing for an empty one.
+    /// Writes a paragraph in one style, unless the text is empty.
     fn line(&mut self, control: &str, text: &str) {
         if !text.is_empty() {
             self.raw(&format!("{{\\pard{control} "));
@@ -117,7 +117,7 @@ impl Rtf {
         }
     }
 
-    /// One block; `mark` is a list's mark before its first line.
+    /// Writes one block. `mark` is the list marker that precedes its first line.
     fn block(&mut self, block: &Block, depth: usize, mark: Option<&str>) {
         let indent = depth * INDENT_TWIPS;
         match block {
@@ -200,13 +200,13 @@ impl Rtf {
             }
             self.raw("\n");
             for (cell, align) in row.iter().zip(&table.columns) {
-                let stands = match align {
+                let alignment = match align {
                     Align::Start => "\\ql",
                     Align::Center => "\\qc",
                     Align::End => "\\qr",
                 };
                 self.raw(&format!(
-                    "\\pard\\intbl{stands}{{{} ",
+                    "\\pard\\intbl{alignment}{{{} ",
                     if is_head { "\\b" } else { "\\b0" }
                 ));
                 self.spans(cell);
@@ -224,7 +224,7 @@ impl Rtf {
                 self.text(link);
                 self.raw("\"}}{\\fldrslt ");
             }
-            let looks = [
+            let styles = [
                 (span.look.strong, "\\b"),
                 (span.look.emphasis, "\\i"),
                 (span.look.strike, "\\strike"),
@@ -232,11 +232,11 @@ impl Rtf {
                 (span.link.is_some(), "\\ul"),
             ];
             self.raw("{");
-            for (_, word) in looks.iter().filter(|(applies, _)| *applies) {
-                self.raw(word);
+            for (_, control_word) in styles.iter().filter(|(applies, _)| *applies) {
+                self.raw(control_word);
             }
             // Ends the control word, and is not part of the text; after `{` alone it would be.
-            if looks.iter().any(|(applies, _)| *applies) {
+            if styles.iter().any(|(applies, _)| *applies) {
                 self.raw(" ");
             }
             self.text(&span.text);

@@ -8,9 +8,9 @@ use serde::Serialize;
 
 use super::block::{Block, walk};
 use super::document::{Document, section_text};
-use crate::analysis::{Options, QualityReport, TEXT_CHARACTERS_MAX, Text, Tongue, quality};
+use crate::analysis::{Options, OutputLanguage, QualityReport, TEXT_CHARACTERS_MAX, Text, quality};
 
-/// What is wrong with a document, by what it costs.
+/// An issue in a document. Each variant lists its penalty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
@@ -20,7 +20,7 @@ pub enum Fault {
     SectionWithoutContent,
     /// Headings that skip a level: formatting 0.2, accessibility 0.2.
     HeadingSkipsLevel,
-    /// Two sections of one heading: formatting 0.1.
+    /// Two sections with the same heading: formatting 0.1.
     HeadingRepeats,
     /// More than 300 words in a section and nothing but paragraphs: formatting 0.2.
     WallOfText,
@@ -53,25 +53,25 @@ pub enum Fault {
 pub struct Scores {
     /// The weighted mean of the others.
     pub overall: f64,
-    /// Structure.
+    /// The score for structure.
     pub formatting: f64,
-    /// What it says.
+    /// The score for the text: length, repetition and readability.
     pub content: f64,
-    /// Who can read it.
+    /// The score for accessibility.
     pub accessibility: f64,
-    /// How it presents itself.
+    /// The score for professional presentation.
     pub professional: f64,
-    /// What is wrong.
+    /// The issues found.
     pub issues: Vec<Fault>,
-    /// What would help, in the tongue asked for; one for each issue.
+    /// One suggestion for each issue, in the requested language.
     pub suggestions: Vec<String>,
 }
 
-/// Words in a section from which on something should break up its paragraphs.
+/// The length above which a section of only paragraphs is a wall of text.
 const WALL_WORDS: usize = 300;
-/// Fewest words of a document that says something.
+/// The length below which a document is very short.
 const WORDS_MIN: usize = 100;
-/// What stands where something was to be filled in; compared in lower case.
+/// Placeholder strings, matched in lower case.
 const PLACEHOLDERS: &[&str] = &[
     "lorem ipsum",
     "[nombre]",
@@ -87,7 +87,7 @@ const PLACEHOLDERS: &[&str] = &[
 
 /// Scores a document.
 #[must_use]
-pub fn validate(document: &Document, tongue: Tongue) -> Scores {
+pub fn validate(document: &Document, language: OutputLanguage) -> Scores {
     let mut sheet = Sheet {
         formatting: 1.0,
         content: 1.0,
@@ -111,7 +111,7 @@ pub fn validate(document: &Document, tongue: Tongue) -> Scores {
         suggestions: sheet
             .issues
             .iter()
-            .map(|fault| fault.message(tongue).to_owned())
+            .map(|fault| fault.message(language).to_owned())
             .collect(),
         issues: sheet.issues,
     }
@@ -126,8 +126,8 @@ struct Sheet {
 }
 
 impl Sheet {
-    /// Notes a fault and what it costs, `[formatting, content, accessibility, professional]`, if it applies.
-    fn note(&mut self, applies: bool, fault: Fault, costs: [f64; 4]) {
+    /// Records a fault if it applies, and subtracts its penalties: `[formatting, content, accessibility, professional]`.
+    fn penalize(&mut self, applies: bool, fault: Fault, costs: [f64; 4]) {
         if applies {
             let [formatting, content, accessibility, professional] = costs;
             self.formatting -= formatting;
@@ -146,7 +146,7 @@ fn structure(document: &Document, sheet: &mut Sheet) {
         .iter()
         .filter(|section| section.heading.is_empty())
         .count();
-    sheet.note(
+    sheet.penalize(
         unheaded > 0,
         Fault::SectionWithoutHeading,
         [0.4 * part(unheaded), 0.0, 0.3 * part(unheaded), 0.0],
@@ -155,12 +155,12 @@ fn structure(document: &Document, sheet: &mut Sheet) {
         .iter()
         .filter(|section| section.blocks.is_empty())
         .count();
-    sheet.note(
+    sheet.penalize(
         empty > 0,
         Fault::SectionWithoutContent,
         [0.0, 0.5 * part(empty), 0.0, 0.0],
     );
-    sheet.note(
+    sheet.penalize(
         document.notes.levels_skipped > 0,
         Fault::HeadingSkipsLevel,
         [0.2, 0.0, 0.2, 0.0],
@@ -173,7 +173,7 @@ fn structure(document: &Document, sheet: &mut Sheet) {
     let all = headings.len();
     headings.sort_unstable();
     headings.dedup();
-    sheet.note(
+    sheet.penalize(
         headings.len() < all,
         Fault::HeadingRepeats,
         [0.1, 0.0, 0.0, 0.0],
@@ -185,8 +185,8 @@ fn structure(document: &Document, sheet: &mut Sheet) {
             && section_text(blocks).split_whitespace().count() > WALL_WORDS
     };
     let wall = sections.iter().any(|section| is_wall(&section.blocks));
-    sheet.note(wall, Fault::WallOfText, [0.2, 0.0, 0.0, 0.0]);
-    sheet.note(
+    sheet.penalize(wall, Fault::WallOfText, [0.2, 0.0, 0.0, 0.0]);
+    sheet.penalize(
         document.notes.html > 0,
         Fault::HtmlShownAsText,
         [0.2, 0.0, 0.0, 0.0],
@@ -200,21 +200,21 @@ fn text(document: &Document, sheet: &mut Sheet) {
         .map(|section| section_text(&section.blocks))
         .collect();
     let words = text.split_whitespace().count();
-    sheet.note(words < WORDS_MIN, Fault::VeryShort, [0.0, 0.3, 0.0, 0.0]);
+    sheet.penalize(words < WORDS_MIN, Fault::VeryShort, [0.0, 0.3, 0.0, 0.0]);
     if let Some(report) = report(&text) {
-        sheet.note(
+        sheet.penalize(
             report.redundancy_score > 0.2,
             Fault::Repetitive,
             [0.0, 0.4, 0.0, 0.0],
         );
         let is_hard = report.readability_score.is_some_and(|score| score < 40.0);
-        sheet.note(is_hard, Fault::HardToRead, [0.0, 0.2, 0.0, 0.0]);
+        sheet.penalize(is_hard, Fault::HardToRead, [0.0, 0.2, 0.0, 0.0]);
     }
     let lower = text.to_lowercase();
     let words: Vec<&str> = lower
         .split(|letter: char| !letter.is_alphanumeric())
         .collect();
-    // A mark that is a word must stand alone: "tbd" is no part of another.
+    // An alphanumeric placeholder such as "tbd" matches only as a whole word.
     let found = PLACEHOLDERS.iter().any(|mark| {
         let is_word = mark.chars().all(char::is_alphanumeric);
         if is_word {
@@ -223,10 +223,10 @@ fn text(document: &Document, sheet: &mut Sheet) {
             lower.contains(mark)
         }
     });
-    sheet.note(found, Fault::Placeholder, [0.0, 0.0, 0.0, 0.5]);
+    sheet.penalize(found, Fault::Placeholder, [0.0, 0.0, 0.0, 0.5]);
 }
 
-/// The analysis of a text, or of its beginning where it is longer than analysis takes.
+/// Analyses the quality of a text, truncated to the length that analysis accepts.
 fn report(text: &str) -> Option<QualityReport> {
     let beginning: String = text.chars().take(TEXT_CHARACTERS_MAX).collect();
     let text = Text::new(&beginning).ok()?;
@@ -234,33 +234,33 @@ fn report(text: &str) -> Option<QualityReport> {
 }
 
 fn access(document: &Document, sheet: &mut Sheet) {
-    let notes = document.notes;
-    sheet.note(
-        notes.pictures_undescribed > 0,
+    let stats = document.notes;
+    sheet.penalize(
+        stats.pictures_undescribed > 0,
         Fault::PictureWithoutDescription,
         [0.0, 0.0, 0.4, 0.0],
     );
     let is_pale = document.colour.contrast_with_white() < 4.5;
-    sheet.note(is_pale, Fault::LowContrast, [0.0, 0.0, 0.4, 0.0]);
-    sheet.note(
-        notes.links_dropped > 0,
+    sheet.penalize(is_pale, Fault::LowContrast, [0.0, 0.0, 0.4, 0.0]);
+    sheet.penalize(
+        stats.links_dropped > 0,
         Fault::LinkDropped,
         [0.0, 0.0, 0.2, 0.2],
     );
 }
 
 fn presentation(document: &Document, sheet: &mut Sheet) {
-    sheet.note(
+    sheet.penalize(
         document.metadatum("author").is_none(),
         Fault::NoAuthor,
         [0.0, 0.0, 0.0, 0.2],
     );
-    sheet.note(
+    sheet.penalize(
         document.company.is_empty(),
         Fault::NoCompany,
         [0.0, 0.0, 0.0, 0.1],
     );
-    sheet.note(
+    sheet.penalize(
         document.document_type.is_none(),
         Fault::NoType,
         [0.0, 0.0, 0.0, 0.1],
@@ -272,7 +272,7 @@ fn share(part: usize, whole: usize) -> f64 {
     real(part) / real(whole.max(1))
 }
 
-/// How many blocks a document has, of all depths: what its writing costs.
+/// Counts a document's blocks at all depths, as a measure of its rendering cost.
 #[must_use]
 pub fn blocks(document: &Document) -> usize {
     let mut count = 0;
@@ -283,7 +283,7 @@ pub fn blocks(document: &Document) -> usize {
 }
 
 impl Fault {
-    /// All of them.
+    /// All faults.
     pub const ALL: [Self; 16] = [
         Self::SectionWithoutHeading,
         Self::SectionWithoutContent,
@@ -303,9 +303,9 @@ impl Fault {
         Self::Placeholder,
     ];
 
-    /// What would help.
+    /// A suggested fix, in the given language.
     #[must_use]
-    pub const fn message(self, tongue: Tongue) -> &'static str {
+    pub const fn message(self, language: OutputLanguage) -> &'static str {
         let (spanish, english) = match self {
             Self::SectionWithoutHeading => (
                 "Ponga título a cada sección.",
@@ -366,9 +366,9 @@ impl Fault {
                 "Some placeholder text is still to be filled in.",
             ),
         };
-        match tongue {
-            Tongue::Spanish => spanish,
-            Tongue::English => english,
+        match language {
+            OutputLanguage::Spanish => spanish,
+            OutputLanguage::English => english,
         }
     }
 }

@@ -17,7 +17,7 @@ pub struct Stamp {
 const LAST_S: u64 = 253_402_300_799;
 
 impl Stamp {
-    /// The instant so many seconds after 1970 began; past the year 9999, its last second.
+    /// Converts Unix seconds, clamped to the end of the year 9999.
     ///
     /// # Source
     /// H. Hinnant, *chrono-Compatible Low-Level Date Algorithms*, `civil_from_days`.
@@ -49,12 +49,12 @@ impl Stamp {
         }
     }
 
-    /// `2026-11-26`.
+    /// Formats the date, as in `2026-11-26`.
     pub(crate) fn day(self) -> String {
         format!("{:04}-{:02}-{:02}", self.year, self.month, self.day)
     }
 
-    /// `2026-11-26T19:52:34Z`.
+    /// Formats the instant, as in `2026-11-26T19:52:34Z`.
     pub(crate) fn iso(self) -> String {
         format!(
             "{}T{:02}:{:02}:{:02}Z",

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use self::parsers::{check_html, check_rtf, parts};
 use super::*;
-use crate::analysis::Tongue;
+use crate::analysis::OutputLanguage;
 
 fn section(heading: &str, content: &str) -> SectionSource {
     SectionSource {
@@ -35,7 +35,7 @@ fn written(document: &Document, format: Format) -> String {
         .expect("it is UTF-8")
 }
 
-/// One of everything, with accents.
+/// A document with every kind of element, and accented text.
 fn sample() -> Document {
     let metadata = [
         ("author", "Ana Núñez"),
@@ -244,7 +244,10 @@ fn pdfs_break_lines_and_pages_and_show_european_scripts() {
     ] {
         let document = document("T", &[("H", written)]);
         assert!(render(&document, Format::Pdf).is_ok(), "{written}");
-        assert_eq!(warnings(&document, Format::Pdf, Tongue::English), [""; 0]);
+        assert_eq!(
+            warnings(&document, Format::Pdf, OutputLanguage::English),
+            [""; 0]
+        );
     }
 }
 
@@ -394,7 +397,7 @@ fn scores_name_each_fault_and_fall_with_it() {
     let score = |source: &Source| {
         validate(
             &Document::read(source).expect("it is within bounds"),
-            Tongue::Spanish,
+            OutputLanguage::Spanish,
         )
     };
     let best = score(&good);
@@ -480,8 +483,8 @@ fn scores_name_each_fault_and_fall_with_it() {
     }
     for fault in Fault::ALL {
         assert_ne!(
-            fault.message(Tongue::Spanish),
-            fault.message(Tongue::English)
+            fault.message(OutputLanguage::Spanish),
+            fault.message(OutputLanguage::English)
         );
     }
 }

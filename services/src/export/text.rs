@@ -38,7 +38,7 @@ fn width(text: &str) -> usize {
     text.graphemes(true).count()
 }
 
-/// Each line of `text` behind `indent`, then an empty line.
+/// Writes each line of `text` after `indent`, then an empty line.
 fn paragraph(text: &str, indent: &str, out: &mut String) {
     for line in text.split('\n') {
         out.push_str(format!("{indent}{line}").trim_end());
@@ -47,8 +47,8 @@ fn paragraph(text: &str, indent: &str, out: &mut String) {
     out.push('\n');
 }
 
-/// The text of spans; a link's target stands behind it.
-fn spoken(spans: &[Span]) -> String {
+/// Renders spans as text, with each link's target in parentheses after it.
+fn render_spans(spans: &[Span]) -> String {
     let mut text = String::new();
     for span in spans {
         text.push_str(&span.text);
@@ -63,7 +63,7 @@ fn write_blocks(blocks: &[Block], indent: &str, out: &mut String) {
     for block in blocks {
         match block {
             Block::Heading { spans, .. } | Block::Paragraph { spans } => {
-                paragraph(&spoken(spans), indent, out)
+                paragraph(&render_spans(spans), indent, out)
             }
             Block::List { start, items } => list(*start, items, indent, out),
             Block::Quote { blocks } => write_blocks(blocks, &format!("{indent}> "), out),
@@ -98,7 +98,7 @@ fn columns(table: &Table, indent: &str, out: &mut String) {
         .chain(&table.rows)
         .map(|row| {
             row.iter()
-                .map(|cell| spoken(cell).replace('\n', " "))
+                .map(|cell| render_spans(cell).replace('\n', " "))
                 .collect()
         })
         .collect();

@@ -107,13 +107,13 @@ fn spans(spans_in: &[Span], xml: &mut Markup) {
             xml.open("link", &[("target", link)]);
             opened += 1;
         }
-        let looks = [
+        let styles = [
             (span.look.strong, "strong"),
             (span.look.emphasis, "emphasis"),
             (span.look.strike, "strike"),
             (span.look.code, "literal"),
         ];
-        for (_, name) in looks.iter().filter(|(applies, _)| *applies) {
+        for (_, name) in styles.iter().filter(|(applies, _)| *applies) {
             xml.open(name, &[]);
             opened += 1;
         }

@@ -9,44 +9,44 @@ use super::definition::{Definition, StepSource};
 use super::expression;
 use super::problem::{Problem, ProblemKind};
 
-/// Most steps.
+/// The maximum number of steps in a workflow.
 pub const STEPS_MAX: usize = 200;
-/// Most bytes of a definition as JSON: it travels with its run.
+/// The maximum size of a definition as JSON. It is stored with each run.
 pub const DEFINITION_BYTES_MAX: usize = 256 * 1024;
-/// Most rounds of a loop.
+/// The maximum iterations of a loop.
 pub const ROUNDS_MAX: u64 = 1000;
-/// Rounds of a loop where none are given.
+/// The default limit on a loop's iterations.
 pub const ROUNDS_DEFAULT: u64 = 10;
-/// Most retries of a step.
+/// The maximum retries of a step.
 pub const RETRIES_MAX: u32 = 10;
-/// Most seconds of an attempt: a day.
+/// The maximum timeout of an attempt, in seconds (one day).
 pub const TIMEOUT_S_MAX: u64 = 86_400;
 const NAME_CHARACTERS_MAX: usize = 64;
 
-/// What a step does.
+/// The type of a workflow step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum StepType {
-    /// Work of an agent.
+    /// A task performed by an agent.
     Task,
-    /// Chooses what follows.
+    /// Selects the next step by conditions.
     Condition,
-    /// Steps side by side; goes on when all are done.
+    /// Runs nested steps concurrently, and continues when all are done.
     Parallel,
-    /// Steps one after the other.
+    /// Runs nested steps in order.
     Sequence,
-    /// Steps one after the other, again and again.
+    /// Runs nested steps in order, repeatedly.
     Loop,
     /// A call to a configured target.
     ApiCall,
-    /// A document made.
+    /// Generates a document.
     DocumentGeneration,
-    /// Somebody told.
+    /// Sends a notification.
     Notification,
 }
 
 impl StepType {
-    /// All of them, in the order of the original's list.
+    /// All types, in the order in which the original service lists them.
     pub const ALL: [Self; 8] = [
         Self::Task,
         Self::Condition,
@@ -77,23 +77,23 @@ impl StepType {
         Self::ALL.into_iter().find(|kind| kind.name() == name)
     }
 
-    /// Whether it has steps within.
-    pub(crate) const fn has_within(self) -> bool {
+    /// Whether the type has nested steps.
+    pub(crate) const fn has_nested_steps(self) -> bool {
         matches!(self, Self::Parallel | Self::Sequence | Self::Loop)
     }
 }
 
-/// A definition that was checked: every step that is named exists, nothing repeats but loops, every expression parses.
+/// A validated definition: every referenced step exists, there are no cycles, and every expression parses.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Definition", into = "Definition")]
 pub struct Workflow {
     definition: Definition,
     steps: BTreeMap<String, (usize, StepType)>,
-    /// For each step, every step that may still come once it begins, itself among them.
+    /// For each step, the steps reachable from it, including itself.
     reach: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// Everything wrong with a definition.
+/// All validation problems of a definition.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the workflow has {} problems, the first: {}", .0.len(), .0.first().map_or("", |problem| problem.detail.as_str()))]
 pub struct Problems(pub Vec<Problem>);
@@ -122,7 +122,7 @@ impl Workflow {
             .iter()
             .filter(|step| first.is_some_and(|first| !first.contains(&step.name)));
         for step in unreachable {
-            note(
+            add_problem(
                 &mut found,
                 ProblemKind::StepUnreachable,
                 step,
@@ -140,7 +140,7 @@ impl Workflow {
         }
     }
 
-    /// What was checked.
+    /// The validated definition.
     #[must_use]
     pub const fn definition(&self) -> &Definition {
         &self.definition
@@ -157,7 +157,7 @@ impl Workflow {
         Some((self.definition.steps.get(*index)?, *kind))
     }
 
-    /// Every step that may still come once `name` begins.
+    /// The steps reachable from `name`, including itself.
     pub(crate) fn reach(&self, name: &str) -> impl Iterator<Item = &str> {
         self.reach
             .get(name)
@@ -166,13 +166,13 @@ impl Workflow {
             .map(String::as_str)
     }
 
-    /// How many steps there are.
+    /// The number of steps.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.definition.steps.len()
     }
 
-    /// Never: a workflow has steps.
+    /// Always false, since a valid workflow has steps.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.definition.steps.is_empty()
@@ -193,8 +193,8 @@ impl From<Workflow> for Definition {
     }
 }
 
-fn note(found: &mut Vec<Problem>, kind: ProblemKind, step: &StepSource, detail: String) {
-    // The name is cut: it may be what is wrong.
+fn add_problem(found: &mut Vec<Problem>, kind: ProblemKind, step: &StepSource, detail: String) {
+    // Truncate the name, since its length may be the problem.
     let step = Some(step.name.chars().take(NAME_CHARACTERS_MAX).collect());
     found.push(Problem { kind, step, detail });
 }
@@ -230,7 +230,7 @@ fn check_steps(
         match kind {
             Some(kind) => {
                 if steps.insert(step.name.clone(), (index, kind)).is_some() {
-                    note(
+                    add_problem(
                         found,
                         ProblemKind::StepNameTwice,
                         step,
@@ -241,7 +241,7 @@ fn check_steps(
             }
             None => {
                 let given: String = step.step_type.chars().take(32).collect();
-                note(
+                add_problem(
                     found,
                     ProblemKind::StepTypeUnknown,
                     step,
@@ -258,7 +258,7 @@ fn check_steps(
     for step in &definition.steps {
         for target in step.targets().filter(|target| !names.contains(target)) {
             let target: String = target.chars().take(NAME_CHARACTERS_MAX).collect();
-            note(
+            add_problem(
                 found,
                 ProblemKind::StepUnknown,
                 step,
@@ -290,11 +290,11 @@ fn check_shape(step: &StepSource, kind: StepType, found: &mut Vec<Problem>) {
             ProblemKind::StepNameMalformed,
         ),
         (
-            kind.has_within() && step.parallel_steps.is_empty(),
+            kind.has_nested_steps() && step.parallel_steps.is_empty(),
             ProblemKind::StepsWithinMissing,
         ),
         (
-            !kind.has_within() && !step.parallel_steps.is_empty(),
+            !kind.has_nested_steps() && !step.parallel_steps.is_empty(),
             ProblemKind::StepsWithinMisplaced,
         ),
         (
@@ -320,7 +320,7 @@ fn check_shape(step: &StepSource, kind: StepType, found: &mut Vec<Problem>) {
     ];
     for (_, kind) in tests.into_iter().filter(|(applies, _)| *applies) {
         let shown: String = name.chars().take(NAME_CHARACTERS_MAX).collect();
-        note(
+        add_problem(
             found,
             kind,
             step,
@@ -333,7 +333,7 @@ fn check_shape(step: &StepSource, kind: StepType, found: &mut Vec<Problem>) {
         .map(|condition| expression::check(condition.expression()));
     let parameters = step.parameters.values().map(expression::check_all);
     for error in conditions.chain(parameters).filter_map(Result::err) {
-        note(
+        add_problem(
             found,
             ProblemKind::ExpressionMalformed,
             step,
@@ -342,7 +342,7 @@ fn check_shape(step: &StepSource, kind: StepType, found: &mut Vec<Problem>) {
     }
 }
 
-/// The rounds a loop may take; `None` where what is given is out of range.
+/// Returns a loop's iteration limit, or `None` if the given one is out of range.
 pub(crate) fn rounds(step: &StepSource) -> Option<u64> {
     match step.parameters.get("max_iterations") {
         None => Some(ROUNDS_DEFAULT),
@@ -350,19 +350,19 @@ pub(crate) fn rounds(step: &StepSource) -> Option<u64> {
     }
 }
 
-/// Finds steps that lead back to themselves. A loop repeats by itself, and nothing within leads out to it again.
+/// Finds cycles among the steps. Loop steps repeat without a back edge, so they form none.
 fn check_cycles(definition: &Definition, found: &mut Vec<Problem>) {
     let by_name: BTreeMap<&str, &StepSource> = definition
         .steps
         .iter()
         .map(|step| (step.name.as_str(), step))
         .collect();
-    // Takes away, again and again, steps to which nothing leads any more; what is left is in a cycle or behind one.
-    let mut leads: BTreeMap<&str, usize> = by_name.keys().map(|name| (*name, 0)).collect();
+    // Repeatedly remove steps without predecessors (Kahn's algorithm). The rest are in a cycle or follow one.
+    let mut in_degree: BTreeMap<&str, usize> = by_name.keys().map(|name| (*name, 0)).collect();
     for target in definition.steps.iter().flat_map(StepSource::targets) {
-        leads.entry(target).and_modify(|count| *count += 1);
+        in_degree.entry(target).and_modify(|count| *count += 1);
     }
-    let mut free: Vec<&str> = leads
+    let mut free: Vec<&str> = in_degree
         .iter()
         .filter(|(_, count)| **count == 0)
         .map(|(name, _)| *name)
@@ -375,7 +375,7 @@ fn check_cycles(definition: &Definition, found: &mut Vec<Problem>) {
             .into_iter()
             .flat_map(|step| step.targets())
         {
-            if let Some(count) = leads.get_mut(target) {
+            if let Some(count) = in_degree.get_mut(target) {
                 *count -= 1;
                 if *count == 0 {
                     free.push(target);
@@ -385,7 +385,7 @@ fn check_cycles(definition: &Definition, found: &mut Vec<Problem>) {
     }
     if let Some(step) = left.iter().next().and_then(|name| by_name.get(name)) {
         let names: Vec<&str> = left.iter().copied().take(8).collect();
-        note(
+        add_problem(
             found,
             ProblemKind::StepsInACycle,
             step,
@@ -394,7 +394,7 @@ fn check_cycles(definition: &Definition, found: &mut Vec<Problem>) {
     }
 }
 
-/// For each step, all that follows. The steps have no cycle, so that each is settled after all it names.
+/// Computes the steps reachable from each step. The graph is acyclic, so each step is computed after its successors.
 fn reaches(definition: &Definition) -> BTreeMap<String, BTreeSet<String>> {
     let by_name: BTreeMap<&str, &StepSource> = definition
         .steps

@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-/// Retries of a step where none are given, as the original documents.
+/// The default number of retries of a step, as documented by the original service.
 pub const RETRIES_DEFAULT: u32 = 3;
-/// Seconds a step may take where none are given, as the original documents.
+/// The default timeout of a step in seconds, as documented by the original service.
 pub const TIMEOUT_S_DEFAULT: u64 = 300;
 
 /// A workflow as a caller sends it.
@@ -13,15 +13,15 @@ pub const TIMEOUT_S_DEFAULT: u64 = 300;
 pub struct Definition {
     /// Its name.
     pub name: String,
-    /// What it is for.
+    /// A description of the workflow.
     #[serde(default)]
     pub description: String,
     /// The area of business it belongs to.
     #[serde(default)]
     pub business_area: String,
-    /// Its steps; it begins with the first.
+    /// The steps. A run starts with the first.
     pub steps: Vec<StepSource>,
-    /// What expressions may use, by name.
+    /// Variables that expressions can use, by name.
     #[serde(default)]
     pub variables: Map<String, Value>,
 }
@@ -30,27 +30,27 @@ pub struct Definition {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StepSource {
-    /// Its name, by which others point to it.
+    /// The name by which other steps refer to this one.
     pub name: String,
-    /// What it does: see [`super::StepType`].
+    /// The step's type; see [`super::StepType`].
     pub step_type: String,
-    /// What it is for.
+    /// A description of the step.
     #[serde(default)]
     pub description: String,
-    /// The agent that does it, where one does.
+    /// The agent that performs the step, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent_type: Option<String>,
-    /// What it is done with. Strings may hold `{{ expressions }}`.
+    /// The step's parameters. Strings may contain `{{ expressions }}`.
     #[serde(default)]
     pub parameters: Map<String, Value>,
-    /// For `condition`, the ways on, the first true one taken; for `loop`, what must hold for another round; for others, what must
-    /// hold for the step not to be skipped.
+    /// For `condition`, the branches, of which the first true one is taken. For `loop`, the conditions for another iteration. For
+    /// other types, guards: the step is skipped unless all hold.
     #[serde(default)]
     pub conditions: Vec<Condition>,
-    /// What follows, one after the other; for `condition`, what follows where no condition holds.
+    /// The successors, run in order. For `condition`, they run only if no branch is taken.
     #[serde(default)]
     pub next_steps: Vec<String>,
-    /// The steps within: side by side for `parallel`, one after the other for `sequence` and `loop`.
+    /// The nested steps: concurrent for `parallel`, in order for `sequence` and `loop`.
     #[serde(default)]
     pub parallel_steps: Vec<String>,
     /// How often a failed attempt is repeated.
@@ -70,7 +70,7 @@ const fn timeout_default() -> u64 {
 }
 
 impl StepSource {
-    /// A step of this name and type, all else as by default.
+    /// Creates a step with this name and type, and defaults for the rest.
     #[must_use]
     pub fn new(name: &str, step_type: &str) -> Self {
         Self {
@@ -87,7 +87,7 @@ impl StepSource {
         }
     }
 
-    /// Every step it names.
+    /// The names of all steps that this one refers to.
     pub(crate) fn targets(&self) -> impl Iterator<Item = &str> {
         let branches = self.conditions.iter().filter_map(Condition::next_step);
         let named = self
@@ -99,17 +99,17 @@ impl StepSource {
     }
 }
 
-/// A condition: an expression alone, or with the step that follows where it holds.
+/// A condition: an expression, optionally with the step to run if it is true.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged, deny_unknown_fields)]
 pub enum Condition {
     /// An expression.
     Holds(String),
-    /// An expression and a way on.
+    /// An expression with a branch target.
     Branch {
         /// The expression.
         expression: String,
-        /// The step that follows where it holds.
+        /// The step to run if the expression is true.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         next_step: Option<String>,
     },
@@ -124,7 +124,7 @@ impl Condition {
         }
     }
 
-    /// The step that follows where it holds.
+    /// The step to run if the condition is true.
     #[must_use]
     pub fn next_step(&self) -> Option<&str> {
         match self {

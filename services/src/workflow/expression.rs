@@ -13,16 +13,16 @@ use serde_json::{Map, Value};
 
 /// Longest expression in bytes.
 pub const EXPRESSION_BYTES_MAX: usize = 1000;
-/// Steps of one evaluation; an expression of the largest size that calls nothing takes a few hundred.
+/// The limit on evaluation steps. An expression of the largest size that calls nothing takes a few hundred.
 const FUEL: u64 = 10_000;
-/// Largest result, as JSON, in bytes: outputs and parameters travel with their run.
+/// The largest result in bytes of JSON. Outputs and parameters are stored with their run.
 pub const RESULT_BYTES_MAX: usize = 64 * 1024;
-/// What parsing a byte of an expression and taking its step are counted as, in bytes that could be copied meanwhile.
+/// The base cost of parsing and evaluating one byte of an expression, as the bytes that could be copied in the same time.
 const STEP_BYTES: usize = 1024;
 /// Deepest nesting of an expression or a parameter.
 const DEPTH_MAX: usize = 32;
 
-/// Why an expression gave nothing.
+/// An error checking or evaluating an expression.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ExpressionError {
     #[error("an expression has more than {EXPRESSION_BYTES_MAX} bytes")]
@@ -41,14 +41,14 @@ pub(crate) enum ExpressionError {
     TooDeep,
 }
 
-/// The functions of expressions.
+/// Builds the evaluation environment, with its limits, filters and tests.
 pub(crate) fn environment() -> Environment<'static> {
     let mut environment = Environment::empty();
     environment.set_fuel(Some(FUEL));
     environment.set_recursion_limit(DEPTH_MAX);
     environment.set_undefined_behavior(UndefinedBehavior::Chainable);
     environment.add_filter("length", filters::length);
-    // Of texts only: a list that is written out has its backslashes doubled, each time.
+    // These accept only strings: rendering a list doubles its backslashes each time.
     environment.add_filter("lower", |text: Option<&str>| {
         text.unwrap_or("").to_lowercase()
     });
@@ -71,7 +71,7 @@ pub(crate) fn environment() -> Environment<'static> {
     environment
 }
 
-/// The product of two numbers, whole where both are.
+/// The product of two numbers; an integer if both are and it fits.
 fn times(a: Jinja, b: Jinja) -> Result<Jinja, minijinja::Error> {
     let whole = a
         .as_i64()
@@ -85,7 +85,7 @@ fn times(a: Jinja, b: Jinja) -> Result<Jinja, minijinja::Error> {
 
 /// Whether an expression parses.
 pub(crate) fn check(expression: &str) -> Result<(), ExpressionError> {
-    within(expression)?;
+    check_limits(expression)?;
     environment()
         .compile_expression(expression)
         .map(drop)
@@ -97,14 +97,14 @@ pub(crate) fn check_all(parameter: &Value) -> Result<(), ExpressionError> {
     visit(parameter, &mut check)
 }
 
-/// Shows every expression in a parameter.
+/// Calls `visitor` for every expression in a parameter.
 fn visit(
     parameter: &Value,
-    see: &mut impl FnMut(&str) -> Result<(), ExpressionError>,
+    visitor: &mut impl FnMut(&str) -> Result<(), ExpressionError>,
 ) -> Result<(), ExpressionError> {
     visit_texts(parameter, DEPTH_MAX, &mut |text| {
         parts(text)?.into_iter().try_for_each(|part| match part {
-            Part::Expression(expression) => see(expression),
+            Part::Expression(expression) => visitor(expression),
             Part::Text(_) => Ok(()),
         })
     })
@@ -113,23 +113,23 @@ fn visit(
 fn visit_texts(
     value: &Value,
     depth: usize,
-    see: &mut impl FnMut(&str) -> Result<(), ExpressionError>,
+    visitor: &mut impl FnMut(&str) -> Result<(), ExpressionError>,
 ) -> Result<(), ExpressionError> {
     let depth = depth.checked_sub(1).ok_or(ExpressionError::TooDeep)?;
-    let mut within = |inner| visit_texts(inner, depth, see);
+    let mut recurse = |inner| visit_texts(inner, depth, visitor);
     match value {
-        Value::Array(items) => items.iter().try_for_each(&mut within),
-        Value::Object(fields) => fields.values().try_for_each(&mut within),
-        Value::String(text) => see(text),
+        Value::Array(items) => items.iter().try_for_each(&mut recurse),
+        Value::Object(fields) => fields.values().try_for_each(&mut recurse),
+        Value::String(text) => visitor(text),
         _ => Ok(()),
     }
 }
 
-/// The bytes of what expressions can name: each variable, `steps`, and each `steps.NAME`.
+/// The size in bytes of each value that expressions can refer to: each variable, `steps`, and each `steps.NAME`.
 pub(crate) type Sizes = BTreeMap<String, usize>;
 
-/// What evaluating an expression may come to at most, in bytes that are read or written. Fuel counts steps, and knows nothing of how long
-/// the texts are: nearly every byte of an expression may be a step over all that it names, as often as it does.
+/// Returns an upper bound on an expression's cost, in bytes read or written. Fuel counts steps but not the size of values, and
+/// nearly every byte of an expression may be a step over all the values that it refers to, counted once per reference.
 pub(crate) fn effort(expression: &str, sizes: &Sizes) -> usize {
     let is_in_path = |letter: char| letter.is_alphanumeric() || matches!(letter, '_' | '.');
     let named = expression.split(|letter| !is_in_path(letter)).map(|path| {
@@ -142,10 +142,10 @@ pub(crate) fn effort(expression: &str, sizes: &Sizes) -> usize {
     expression.len().saturating_mul(bytes)
 }
 
-/// The same of all expressions in a parameter, as far as they can be found.
+/// Sums [`effort`] over the expressions in a parameter, up to the first syntax error.
 pub(crate) fn effort_of_all(parameter: &Value, sizes: &Sizes) -> usize {
     let mut sum = 0_usize;
-    // What is wrong with it is told by whoever resolves it.
+    // Errors are reported when the parameter is resolved.
     let _ = visit(parameter, &mut |expression| {
         sum = sum.saturating_add(effort(expression, sizes));
         Ok(())
@@ -162,14 +162,14 @@ pub(crate) fn holds(
     evaluate(environment, expression, scope).map(|value| value.is_true())
 }
 
-/// A parameter with its expressions replaced. A string that is one expression and nothing else becomes its value, of any type; other
-/// strings have their expressions written into them.
+/// Replaces the expressions in a parameter. A string that is exactly one expression becomes its value, of any type; in other
+/// strings, expressions are interpolated.
 pub(crate) fn resolve(
     environment: &Environment<'_>,
     parameter: &Value,
     scope: &Jinja,
 ) -> Result<Value, ExpressionError> {
-    // Counted as they come: each of very many items may be as large as a result.
+    // Check the size after each item, since each of many items may be as large as a whole result.
     let mut bytes = 0_usize;
     let mut inner = |item| {
         let value = resolve(environment, item, scope)?;
@@ -222,7 +222,7 @@ fn resolve_text(
     Ok(Value::String(out))
 }
 
-/// A value no larger than results may be.
+/// Returns the value, or an error if it exceeds [`RESULT_BYTES_MAX`].
 pub(crate) fn bounded(value: Value) -> Result<Value, ExpressionError> {
     if json_bytes(&value) > RESULT_BYTES_MAX {
         Err(ExpressionError::TooLarge)
@@ -240,7 +240,7 @@ fn evaluate(
     expression: &str,
     scope: &Jinja,
 ) -> Result<Jinja, ExpressionError> {
-    within(expression)?;
+    check_limits(expression)?;
     let compiled = environment
         .compile_expression(expression)
         .map_err(|error| failed(expression, &error))?;
@@ -254,13 +254,14 @@ fn json(expression: &str, value: &Jinja) -> Result<Value, ExpressionError> {
         return Ok(Value::Null);
     }
     serde_json::to_value(value).map_err(|error| ExpressionError::Failed {
-        expression: cut(expression),
+        expression: truncate(expression),
         reason: error.to_string(),
     })
 }
 
-/// Looks before anything is compiled: constants are folded then, and a repeated list costs no fuel.
-fn within(expression: &str) -> Result<(), ExpressionError> {
+/// Checks an expression's length and operators before compiling it, because compilation folds constants, such as a repeated list,
+/// without using fuel.
+fn check_limits(expression: &str) -> Result<(), ExpressionError> {
     if expression.len() > EXPRESSION_BYTES_MAX {
         Err(ExpressionError::TooLong)
     } else if unquoted(expression).any(|(_, letter)| matches!(letter, '*' | '~')) {
@@ -272,12 +273,12 @@ fn within(expression: &str) -> Result<(), ExpressionError> {
 
 fn failed(expression: &str, error: &minijinja::Error) -> ExpressionError {
     ExpressionError::Failed {
-        expression: cut(expression),
+        expression: truncate(expression),
         reason: error.to_string(),
     }
 }
 
-fn cut(expression: &str) -> String {
+fn truncate(expression: &str) -> String {
     expression.chars().take(80).collect()
 }
 
@@ -287,7 +288,7 @@ enum Part<'a> {
     Expression(&'a str),
 }
 
-/// A string as text and expressions. Braces within quotes belong to the expression.
+/// Splits a string into literal text and expressions. Braces within quotes belong to the expression.
 fn parts(text: &str) -> Result<Vec<Part<'_>>, ExpressionError> {
     let mut found = Vec::new();
     let mut rest = text;
@@ -306,7 +307,7 @@ fn parts(text: &str) -> Result<Vec<Part<'_>>, ExpressionError> {
     Ok(found)
 }
 
-/// Where the `}}` of an expression is that closes it: not within quotes, nor closing the braces of a mapping.
+/// Finds the `}}` that closes an expression, skipping those in quotes and those that close a mapping.
 fn closing(inner: &str) -> Option<usize> {
     let mut depth = 0_usize;
     for (at, letter) in unquoted(inner) {
@@ -320,7 +321,7 @@ fn closing(inner: &str) -> Option<usize> {
     None
 }
 
-/// The letters outside of quotes, with their places.
+/// The characters outside quotes, with their byte offsets.
 fn unquoted(text: &str) -> impl Iterator<Item = (usize, char)> {
     let (mut quote, mut escaped) = (None, false);
     text.char_indices().filter(move |(_, letter)| {
@@ -378,7 +379,7 @@ mod unit {
     }
 
     #[test]
-    fn effort_counts_what_is_named_as_often_as_it_is() {
+    fn effort_counts_every_reference() {
         let sizes = [("v", 10), ("steps", 700), ("steps.a", 300)];
         let sizes = sizes.map(|(name, bytes)| (name.to_owned(), bytes)).into();
         for (expression, bytes) in [
@@ -415,7 +416,7 @@ mod unit {
     }
 
     #[test]
-    fn what_would_not_end_or_not_fit_is_refused() {
+    fn unbounded_or_oversized_expressions_are_refused() {
         let scope = json!({"s": "x".repeat(1000)});
         let large = vec!["{{ s }}"; 100];
         assert_eq!(
@@ -437,7 +438,7 @@ mod unit {
         assert!(check_all(&json!(["ok", {"bad": "{{ 1 + }}"}])).is_err());
         let nested = (0..100).fold(json!("x"), |inner, _| json!([inner]));
         assert_eq!(check_all(&nested), Err(ExpressionError::TooDeep));
-        // Nothing to reach: no functions, no files, no environment.
+        // Expressions have no access to functions, files or the environment.
         for reach in ["range(9)", "include('x')", "self", "debug()", "namespace()"] {
             let found = resolved(json!(format!("{{{{ {reach} }}}}")), &scope);
             assert!(

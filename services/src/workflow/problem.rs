@@ -2,19 +2,19 @@
 
 use serde::Serialize;
 
-/// One thing wrong with a definition.
+/// A validation problem in a definition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Problem {
-    /// What kind of thing.
+    /// The kind of problem.
     pub kind: ProblemKind,
-    /// The step it is about, where it is about one.
+    /// The step that it concerns, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub step: Option<String>,
-    /// What exactly.
+    /// A description of the problem.
     pub detail: String,
 }
 
-/// What can be wrong with a definition. Serialised as its code.
+/// The kind of a validation problem. Serialised as its code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the hints say it")]
@@ -38,13 +38,13 @@ pub enum ProblemKind {
 }
 
 impl ProblemKind {
-    /// A stable name for programs.
+    /// A stable, machine-readable code.
     #[must_use]
     pub const fn code(self) -> &'static str {
         self.row().0
     }
 
-    /// What to do about it.
+    /// A suggested fix for the caller.
     #[must_use]
     pub const fn hint(self) -> &'static str {
         self.row().1

@@ -10,126 +10,126 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::check::{StepType, Workflow};
-use super::turn::Turn;
+use super::transition::Transition;
 
-/// Most steps that a run begins, rounds of loops counted: every run ends.
+/// The maximum number of steps that a run starts, including loop iterations. It guarantees termination.
 pub const EXECUTIONS_MAX: u32 = 5000;
-/// Most strands side by side.
-pub const STRANDS_MAX: usize = 64;
-/// Most bytes of outputs together, as JSON: a run is kept as one entry.
+/// The maximum number of concurrent branches.
+pub const BRANCHES_MAX: usize = 64;
+/// The limit on all outputs together, in bytes of JSON, since a run is stored as one entry.
 pub const OUTPUTS_BYTES_MAX: usize = 1 << 20;
 
-/// Where a run stands.
+/// The status of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
-    /// Not begun.
+    /// Not started.
     Pending,
-    /// Steps begin as their turn comes.
+    /// Steps start as they become ready.
     Running,
-    /// No step begins; those at work may end.
+    /// No step starts, but running ones may finish.
     Paused,
-    /// All is done.
+    /// All steps are done.
     Completed,
-    /// A step failed for good, or the run broke a bound.
+    /// A step failed permanently, or the run exceeded a limit.
     Failed,
     /// Cancelled.
     Cancelled,
 }
 
 impl Status {
-    /// Whether nothing more will happen.
+    /// Whether the status is final.
     #[must_use]
     pub const fn has_ended(self) -> bool {
         matches!(self, Self::Completed | Self::Failed | Self::Cancelled)
     }
 }
 
-/// What may happen to a run.
+/// An input to a run's state machine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Event {
-    /// Begins.
+    /// Starts the run.
     Begin,
-    /// A step's attempt ended well.
+    /// An attempt succeeded.
     Finished {
         /// The attempt.
         ticket: u64,
-        /// What came of it.
+        /// The step's output.
         output: Value,
     },
     /// A step's attempt failed.
     Failed {
         /// The attempt.
         ticket: u64,
-        /// Why, for people.
+        /// A human-readable reason.
         reason: String,
-        /// Whether another attempt may do better.
+        /// Whether a retry may succeed.
         may_retry: bool,
     },
-    /// Time went by: attempts past their deadline have failed, waiting ones may begin.
+    /// Advances time: attempts past their deadline fail, and retries that are due start.
     Tick,
-    /// No step shall begin.
+    /// Stops starting new steps.
     Pause,
-    /// Steps may begin again.
+    /// Resumes a paused run.
     Resume,
-    /// Nothing more shall happen.
+    /// Cancels the run.
     Cancel,
-    /// Whoever drives the run is new: attempts at work are lost, and begin again without counting as failed.
+    /// A new executor has taken over. Running attempts are lost, and restart without counting as failures.
     Adopt,
 }
 
-/// What is to be done.
+/// An action for the executor.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Effect {
-    /// Begin a step.
+    /// Start an attempt of a step.
     Start(Box<Start>),
-    /// Give an attempt up: its end no longer matters.
+    /// Abandon an attempt; its result will be ignored.
     Stop {
         /// The attempt.
         ticket: u64,
     },
     /// The run has ended.
     Ended {
-        /// How.
+        /// The final status.
         status: Status,
     },
 }
 
-/// A step to begin.
+/// An attempt for the executor to start.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Start {
-    /// Names the attempt; its end is reported under it.
+    /// The attempt's id, under which its result is reported.
     pub ticket: u64,
     /// The step.
     pub step: String,
-    /// What it does: work, never a step that only leads to others.
+    /// The step's type. It is never a control-flow type.
     pub step_type: StepType,
-    /// The agent that does it.
+    /// The agent that performs the step.
     pub agent_type: Option<String>,
-    /// What it is done with, expressions replaced.
+    /// The parameters, with expressions resolved.
     pub parameters: Map<String, Value>,
     /// 1 for the first attempt.
     pub attempt: u32,
-    /// When the attempt has failed, in milliseconds of the clock that events are told with.
+    /// When the attempt times out, in milliseconds on the clock passed to [`Run::handle`].
     pub deadline_ms: u64,
 }
 
 /// Why a run failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunError {
-    /// A stable name for programs: `step_failed`, `step_timed_out`, `expression_failed`, `expressions_too_costly`,
+    /// A stable, machine-readable code: `step_failed`, `step_timed_out`, `expression_failed`, `expressions_too_costly`,
     /// `outputs_too_large`, `run_too_long`, `run_too_wide`.
     pub code: String,
     /// The step.
     pub step: String,
-    /// Why, for people.
+    /// A human-readable reason.
     pub detail: String,
 }
 
 impl RunError {
-    /// What to do about it.
+    /// A suggested fix for the caller.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self.code.as_str() {
@@ -150,10 +150,10 @@ impl RunError {
     }
 }
 
-/// What is known of a step.
+/// The execution history of a step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// How often it began, attempts not counted.
+    /// How often the step started, not counting retries.
     pub runs: u32,
     /// How often it was skipped, as its conditions did not hold.
     pub skips: u32,
@@ -161,52 +161,52 @@ pub struct Record {
     pub failures: u32,
     /// When it last began, in milliseconds.
     pub began_ms: Option<u64>,
-    /// When it last ended well.
+    /// When it last succeeded, in milliseconds.
     pub ended_ms: Option<u64>,
-    /// Why its last failed attempt failed.
+    /// The reason for its most recent failure.
     pub error: Option<String>,
 }
 
-/// A line of steps that come one after the other. A run has one, and one more for each step side by side.
+/// A branch of execution, whose steps run in order. A run has one, plus one for each step nested in a running `parallel` step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) struct Strand {
-    /// The strand that waits for this one.
+pub(super) struct Branch {
+    /// The branch that waits for this one.
     pub(super) parent: Option<u32>,
-    /// What comes, the next last.
+    /// The stack of pending work; the last frame is next.
     pub(super) frames: Vec<Frame>,
     pub(super) wait: Wait,
 }
 
-/// What comes.
+/// Pending work on a branch's stack.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Frame {
-    /// Steps, one after the other.
+    /// Steps to run in order.
     Queue(VecDeque<String>),
-    /// A loop between two rounds.
+    /// A loop between two iterations.
     Loop { step: String, round: u64 },
     /// The end of a sequence.
     Close { step: String },
 }
 
-/// What a strand waits for.
+/// The wait state of a branch.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Wait {
-    /// For its turn.
+    /// Ready to advance.
     Turn,
-    /// For a step's attempt.
+    /// Waiting for an attempt to end.
     Step {
         step: String,
         ticket: u64,
         attempt: u32,
         deadline_ms: u64,
     },
-    /// For the time of a step's next attempt.
+    /// Waiting until a step's next attempt is due.
     Retry {
         step: String,
         attempt: u32,
         at_ms: u64,
     },
-    /// For strands side by side.
+    /// Waiting for `open` child branches to finish.
     Join { step: String, open: usize },
 }
 
@@ -219,7 +219,7 @@ pub struct Run {
     pub(super) outputs: BTreeMap<String, Value>,
     pub(super) outputs_bytes: usize,
     pub(super) records: BTreeMap<String, Record>,
-    pub(super) strands: BTreeMap<u32, Strand>,
+    pub(super) strands: BTreeMap<u32, Branch>,
     pub(super) next_strand: u32,
     pub(super) next_ticket: u64,
     pub(super) executions: u32,
@@ -228,10 +228,10 @@ pub struct Run {
 }
 
 impl Run {
-    /// A run that has not begun. `inputs` stand over the workflow's variables of the same name.
+    /// Creates a pending run. `inputs` override the workflow's variables of the same name.
     ///
     /// # Errors
-    /// [`InputsTooLarge`] where inputs have more than 64 KiB.
+    /// [`InputsTooLarge`] if the inputs exceed 64 KiB.
     pub fn new(workflow: Workflow, inputs: Map<String, Value>) -> Result<Self, InputsTooLarge> {
         let Ok(Value::Object(inputs)) = super::expression::bounded(Value::Object(inputs)) else {
             return Err(InputsTooLarge);
@@ -254,17 +254,17 @@ impl Run {
         })
     }
 
-    /// Takes an event and says what is to be done. Total: what does not fit the state is ignored.
+    /// Applies an event and returns the effects to execute. Events that do not apply in the current state are ignored.
     pub fn handle(&mut self, event: Event, now_ms: u64) -> Vec<Effect> {
         if self.status.has_ended() {
             return Vec::new();
         }
-        let mut turn = Turn::new(self, now_ms);
-        turn.take(event);
-        turn.finish()
+        let mut transition = Transition::new(self, now_ms);
+        transition.apply(event);
+        transition.finish()
     }
 
-    /// Where it stands.
+    /// The run's status.
     #[must_use]
     pub const fn status(&self) -> Status {
         self.status
@@ -282,33 +282,33 @@ impl Run {
         &self.workflow
     }
 
-    /// What came of each step, the last time it ended well.
+    /// Each step's most recent output.
     #[must_use]
     pub const fn outputs(&self) -> &BTreeMap<String, Value> {
         &self.outputs
     }
 
-    /// What is known of each step that began or was skipped.
+    /// The history of each step that started or was skipped.
     #[must_use]
     pub const fn records(&self) -> &BTreeMap<String, Record> {
         &self.records
     }
 
-    /// The part of the steps that are settled, 0..1: done, or never to come. It never falls; it is 1 only when the run is completed, and
-    /// stays where it was when the run fails or is cancelled.
+    /// The share of steps that are done or can no longer run, 0..1. It never decreases, is 1 only when the run has completed, and
+    /// stops changing when the run fails or is cancelled.
     #[must_use]
     pub fn progress(&self) -> f64 {
         let real = |count: usize| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
         real(self.settled) / real(self.workflow.len().max(1))
     }
 
-    /// When [`Event::Tick`] is next due, in milliseconds; `None` where time changes nothing.
+    /// When [`Event::Tick`] is next due, in milliseconds; `None` if no timer is pending.
     #[must_use]
     pub fn next_wake_ms(&self) -> Option<u64> {
         let waits = self
             .strands
             .values()
-            .filter_map(|strand| match &strand.wait {
+            .filter_map(|branch| match &branch.wait {
                 Wait::Step { deadline_ms, .. } => Some(*deadline_ms),
                 Wait::Retry { at_ms, .. } if self.status == Status::Running => Some(*at_ms),
                 _ => None,
@@ -316,30 +316,30 @@ impl Run {
         waits.min()
     }
 
-    /// The attempts at work: ticket and step.
+    /// The ticket and step of each running attempt.
     #[must_use]
     pub fn at_work(&self) -> Vec<(u64, &str)> {
         let waits = self
             .strands
             .values()
-            .filter_map(|strand| match &strand.wait {
+            .filter_map(|branch| match &branch.wait {
                 Wait::Step { ticket, step, .. } => Some((*ticket, step.as_str())),
                 _ => None,
             });
         waits.collect()
     }
 
-    /// The steps that may still come or are at work.
-    pub(super) fn to_come(&self) -> BTreeSet<&str> {
+    /// The steps that are running or may still run.
+    pub(super) fn remaining_steps(&self) -> BTreeSet<&str> {
         let mut found = BTreeSet::new();
-        for strand in self.strands.values() {
-            match &strand.wait {
+        for branch in self.strands.values() {
+            match &branch.wait {
                 Wait::Turn => {}
                 Wait::Step { step, .. } | Wait::Retry { step, .. } | Wait::Join { step, .. } => {
                     self.after(step, &mut found);
                 }
             }
-            for frame in &strand.frames {
+            for frame in &branch.frames {
                 match frame {
                     Frame::Queue(steps) => steps
                         .iter()
@@ -352,7 +352,7 @@ impl Run {
         found
     }
 
-    /// A step that goes on, and what follows it, without what is within it.
+    /// Adds an unfinished step and all its successors, without its nested steps.
     fn after<'a>(&'a self, step: &str, found: &mut BTreeSet<&'a str>) {
         if let Some((source, _)) = self.workflow.step(step) {
             found.insert(&source.name);
@@ -364,19 +364,19 @@ impl Run {
     }
 }
 
-/// Inputs of a run have more than 64 KiB.
+/// A run's inputs exceed 64 KiB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the inputs have more than 65536 bytes")]
 pub struct InputsTooLarge;
 
 impl InputsTooLarge {
-    /// A stable name for programs.
+    /// A stable, machine-readable error code.
     #[must_use]
     pub const fn code(self) -> &'static str {
         "workflow_inputs_too_large"
     }
 
-    /// What to do about it.
+    /// A suggested fix for the caller.
     #[must_use]
     pub const fn hint(self) -> &'static str {
         "send smaller inputs, or have a step fetch the data"

@@ -17,7 +17,7 @@ fn run(definition: Value) -> Run {
     Run::new(workflow(definition), Map::new()).expect("no inputs")
 }
 
-/// Begins a run and ends each step as it begins, in order, each with what `output` says of it. Returns the steps as they began.
+/// Drives a run to its end, finishing each attempt in order with the result of `output`. Returns the steps in start order.
 fn drive(run: &mut Run, output: impl Fn(&Start, u64) -> Result<Value, String>) -> Vec<String> {
     let mut began = Vec::new();
     let mut now_ms = 0;
@@ -273,7 +273,7 @@ fn parallel_steps_begin_together_and_join() {
         2,
     ));
     assert_eq!(then.first().map(|(_, step)| step.as_str()), Some("after_a"));
-    // Told twice, it counts once.
+    // A duplicate result is ignored.
     assert!(
         run.handle(
             Event::Finished {
@@ -411,7 +411,7 @@ fn attempts_are_repeated_later_and_later_then_the_run_fails() {
 }
 
 #[test]
-fn what_takes_too_long_is_stopped_and_tried_again() {
+fn timed_out_attempt_is_stopped_and_retried() {
     let mut run = run(
         json!({"name": "w", "steps": [{"name": "a", "step_type": "task", "timeout": 5, "max_retries": 1}]}),
     );
@@ -427,7 +427,7 @@ fn what_takes_too_long_is_stopped_and_tried_again() {
             ticket: first.ticket
         }]
     );
-    // What the stopped attempt still says is nobody's.
+    // A late result of the stopped attempt is ignored.
     assert!(
         run.handle(
             Event::Finished {
@@ -488,7 +488,7 @@ fn paused_runs_begin_nothing_and_resumed_ones_go_on() {
 }
 
 #[test]
-fn cancelled_runs_stop_what_is_at_work_and_hear_nothing_more() {
+fn cancelled_run_stops_its_attempts_and_ignores_later_events() {
     let mut run = run(json!({"name": "w", "steps": [{"name": "a", "step_type": "task"}]}));
     let effects = run.handle(Event::Begin, 0);
     let Some(Effect::Start(a)) = effects.first() else {
@@ -562,7 +562,7 @@ fn adopted_runs_begin_lost_attempts_again_without_counting_them() {
 
 #[test]
 fn runs_that_would_grow_without_bound_fail_with_a_code() {
-    // Each of twelve steps is followed by both of the next level: the last would begin 2^12 times over and over.
+    // Each level runs the next one twice, so the last step would start 2^14 times.
     let level = |n: usize| json!({"name": format!("s{n}"), "step_type": "sequence", "parallel_steps": [format!("s{}", n + 1), format!("s{}", n + 1)]});
     let mut steps: Vec<Value> = (0..14).map(level).collect();
     steps.push(json!({"name": "s14", "step_type": "task"}));
@@ -623,7 +623,7 @@ fn expressions_that_would_keep_a_core_busy_end_the_run() {
 }
 
 #[test]
-fn a_misspelt_word_of_a_step_is_refused() {
+fn misspelt_step_field_is_refused() {
     for step in [
         json!({"name": "a", "step_type": "task", "max_retrys": 0}),
         json!({"name": "a", "step_type": "condition", "conditions": [{"expression": "true", "next": "a"}]}),

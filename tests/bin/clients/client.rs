@@ -11,81 +11,81 @@ use serde_json::Value;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::figures::Figures;
-use crate::service::{Errand, Said, Service};
+use crate::service::{Service, ServiceCall, ServiceReply};
+use crate::stats::RequestStats;
 
-/// How long one try may take.
+/// The timeout of one attempt.
 pub(crate) const TRY_WITHIN: Duration = Duration::from_secs(10);
-/// How long after a request's first try it is tried again: some node answers long before.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// The first wait between two tries; each further one is twice as long.
+/// How long a request is retried after its first attempt; some node should respond long before that.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The initial backoff between two attempts; it doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// The longest of these waits.
+/// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Between two looks at a task that everybody waits for, and how many there are at most.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-const LOOKS_MAX: usize = 60;
-/// What a node says that has too much to do, and not of a client that asks too much.
+/// The interval between two polls of a warm-up task, and the maximum number of polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const POLLS_MAX: usize = 60;
+/// The error codes of an overloaded node, as opposed to those of a client that exceeds its limits.
 const OVERLOADED: [&str; 4] = [
     "busy",
     "queue_too_long",
     "deadline_unreachable",
     "tasks_full",
 ];
-/// Requests of one flooding client that are under way at once.
-const UNDER_WAY_MAX: usize = 16;
+/// The maximum number of in-flight requests of one flooding client.
+const IN_FLIGHT_MAX: usize = 16;
 
-/// What all clients have in common.
+/// The configuration that all clients share.
 pub(crate) struct Plan {
     pub(crate) http: reqwest::Client,
-    /// The time between an answer and the next question, on the mean.
+    /// The mean time between a response and the next request.
     pub(crate) think: Duration,
     pub(crate) subjects: Subjects,
 }
 
-/// What is asked about, the popular more often.
+/// The subjects of requests, with a Zipf distribution.
 pub(crate) struct Subjects {
     /// The sum of all popularities up to each subject.
     sums: Vec<f64>,
 }
 
-/// SplitMix64: enough chance for subjects and pauses.
+/// A `SplitMix64` generator, good enough for subjects and pauses.
 #[derive(Clone)]
-struct Chance(u64);
+struct Rng(u64);
 
-/// Who asks.
+/// One simulated client.
 #[derive(Clone)]
 pub(crate) struct Client {
     plan: Arc<Plan>,
     pub(crate) service: &'static Service,
-    /// The service's door on each node; the first is asked.
-    doors: Vec<String>,
+    /// The service's address on each node; requests go to the first.
+    addresses: Vec<String>,
     token: String,
-    chance: Chance,
+    rng: Rng,
 }
 
-/// How a request went, all tries together.
-struct Asked {
+/// The result of a request, over all attempts.
+struct RequestResult {
     took: Duration,
     retries: u64,
-    end: End,
+    outcome: Outcome,
 }
 
-enum End {
-    Answered(Value),
-    /// One of the limits is reached.
+enum Outcome {
+    Succeeded(Value),
+    /// A limit was reached.
     Refused,
-    /// The node has too much to do, and told when to come back.
-    SentAway(Duration),
+    /// The node is overloaded; holds its `Retry-After` delay.
+    Overloaded(Duration),
     Failed(String),
 }
 
 impl Subjects {
-    /// So many subjects, of which the one at place `k` has a popularity of `1 / k^skew`.
+    /// Creates `count` subjects, of which the one at rank `k` has a popularity of `1 / k^skew`.
     pub(crate) fn new(count: u32, skew: f64) -> Self {
         let mut sum = 0.0;
-        let sums = (1..=count.max(1)).map(|place| {
-            sum += f64::from(place).powf(-skew);
+        let sums = (1..=count.max(1)).map(|rank| {
+            sum += f64::from(rank).powf(-skew);
             sum
         });
         Self {
@@ -93,199 +93,199 @@ impl Subjects {
         }
     }
 
-    fn draw(&self, chance: &mut Chance) -> String {
-        let drawn = chance.unit() * self.sums.last().copied().unwrap_or(1.0);
+    fn draw(&self, rng: &mut Rng) -> String {
+        let drawn = rng.unit() * self.sums.last().copied().unwrap_or(1.0);
         let number = self.sums.partition_point(|sum| *sum < drawn);
         format!("Product {number}: what should our customers know about it?")
     }
 }
 
-impl Chance {
-    /// From 0 up to 1, which it never is.
+impl Rng {
+    /// Returns a number in `[0, 1)`.
     fn unit(&mut self) -> f64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut word = self.0;
-        word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((word ^ (word >> 31)) >> 11) as f64 / (1_u64 << 53) as f64
+        let mut bits = self.0;
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((bits ^ (bits >> 31)) >> 11) as f64 / (1_u64 << 53) as f64
     }
 }
 
 impl Client {
-    /// A client of a service, with a token of its own; equal seeds ask equal questions.
+    /// Creates a client of a service, with its own token; equal seeds give equal requests.
     pub(crate) fn new(
         plan: &Arc<Plan>,
-        (service, doors): (&'static Service, Vec<String>),
+        (service, addresses): (&'static Service, Vec<String>),
         token: &str,
         seed: u64,
     ) -> Self {
         Self {
             plan: Arc::clone(plan),
             service,
-            doors,
+            addresses,
             token: token.to_owned(),
-            chance: Chance(seed),
+            rng: Rng(seed),
         }
     }
 
-    /// Has every node answer once, each about something else that nobody asks later, so that it has what all prompts of the service
-    /// begin with.
+    /// Sends one request to every node, each with a subject that is not used later, so that every node has the service's shared
+    /// prompt prefix.
     pub(crate) async fn warm(mut self) -> Result<()> {
-        for number in 0..self.doors.len() {
-            let about = format!("Store {number}: when is it open?");
-            self.finish(self.service.errand(&about)).await?;
-            self.doors.rotate_left(1);
+        for number in 0..self.addresses.len() {
+            let subject = format!("Store {number}: when is it open?");
+            self.finish(self.service.call(&subject)).await?;
+            self.addresses.rotate_left(1);
         }
         Ok(())
     }
 
-    /// Asks, and waits until all is done.
-    async fn finish(&mut self, mut errand: Errand) -> Result<()> {
+    /// Sends a request, and polls its task until it is done.
+    async fn finish(&mut self, mut call: ServiceCall) -> Result<()> {
         let name = self.service.name;
-        for _ in 0..LOOKS_MAX {
-            let said = match self.ask(&errand).await.end {
-                End::Answered(said) => self.service.read(&said),
-                End::SentAway(after) => {
+        for _ in 0..POLLS_MAX {
+            let reply = match self.send(&call).await.outcome {
+                Outcome::Succeeded(reply) => self.service.read(&reply),
+                Outcome::Overloaded(after) => {
                     sleep(after).await;
                     continue;
                 }
-                End::Refused => bail!("{name} hit a limit before the measurement began"),
-                End::Failed(why) => bail!("{name} does not respond: {why}"),
+                Outcome::Refused => bail!("{name} hit a limit before the measurement began"),
+                Outcome::Failed(why) => bail!("{name} does not respond: {why}"),
             };
-            match said {
-                Said::Done(_) => return Ok(()),
-                Said::Open(look) => errand = look,
-                Said::Odd(why) => bail!("{name}: {why}"),
+            match reply {
+                ServiceReply::Done(_) => return Ok(()),
+                ServiceReply::Pending(poll) => call = poll,
+                ServiceReply::Unexpected(why) => bail!("{name}: {why}"),
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         bail!("{name} does not finish its task")
     }
 
-    /// Asks and thinks until the time is up. What was ordered is looked after before the next order.
-    pub(crate) async fn live(mut self, until: Instant) -> Result<(&'static str, Figures)> {
-        let mut figures = Figures::new()?;
+    /// Sends requests with think time until `until`. An open task is polled to completion before the next one is submitted.
+    pub(crate) async fn run(mut self, until: Instant) -> Result<(&'static str, RequestStats)> {
+        let mut stats = RequestStats::new()?;
         let mut open = None;
-        // Nobody begins at the same moment.
-        sleep(self.plan.think.mul_f64(self.chance.unit())).await;
+        // Staggers the start of the clients.
+        sleep(self.plan.think.mul_f64(self.rng.unit())).await;
         while Instant::now() < until {
-            let errand = open.take().unwrap_or_else(|| self.errand());
-            let asked = self.ask(&errand).await;
-            let back_in = match asked.end {
-                End::SentAway(after) => Some(after),
+            let call = open.take().unwrap_or_else(|| self.next_call());
+            let result = self.send(&call).await;
+            let retry_after = match result.outcome {
+                Outcome::Overloaded(after) => Some(after),
                 _ => None,
             };
-            open = self.note(asked, &mut figures);
-            let think = -(1.0 - self.chance.unit()).ln();
+            open = self.record(result, &mut stats);
+            let think = -(1.0 - self.rng.unit()).ln();
             let mut pause = self.plan.think.mul_f64(think);
-            if let Some(after) = back_in {
-                (open, pause) = (Some(errand), after);
+            if let Some(after) = retry_after {
+                (open, pause) = (Some(call), after);
             }
             let left = until.saturating_duration_since(Instant::now());
             sleep(pause.min(left)).await;
         }
-        Ok((self.service.name, figures))
+        Ok((self.service.name, stats))
     }
 
-    /// Sends at a steady pace, whatever comes back.
+    /// Sends at a fixed rate, regardless of the responses.
     pub(crate) async fn flood(
         mut self,
         every: Duration,
         until: Instant,
-    ) -> Result<(&'static str, Figures)> {
-        let mut figures = Figures::new()?;
+    ) -> Result<(&'static str, RequestStats)> {
+        let mut stats = RequestStats::new()?;
         let mut pace = tokio::time::interval(every);
-        let mut under_way = JoinSet::new();
+        let mut in_flight = JoinSet::new();
         while Instant::now() < until {
             pace.tick().await;
-            if under_way.len() >= UNDER_WAY_MAX
-                && let Some(asked) = under_way.join_next().await
+            if in_flight.len() >= IN_FLIGHT_MAX
+                && let Some(result) = in_flight.join_next().await
             {
-                self.note(asked?, &mut figures);
+                self.record(result?, &mut stats);
             }
-            let errand = self.errand();
+            let call = self.next_call();
             let mut sender = self.clone();
-            under_way.spawn(async move { sender.ask(&errand).await });
+            in_flight.spawn(async move { sender.send(&call).await });
         }
-        while let Some(asked) = under_way.join_next().await {
-            self.note(asked?, &mut figures);
+        while let Some(result) = in_flight.join_next().await {
+            self.record(result?, &mut stats);
         }
-        Ok((self.service.name, figures))
+        Ok((self.service.name, stats))
     }
 
-    fn errand(&mut self) -> Errand {
-        let about = self.plan.subjects.draw(&mut self.chance);
-        self.service.errand(&about)
+    fn next_call(&mut self) -> ServiceCall {
+        let subject = self.plan.subjects.draw(&mut self.rng);
+        self.service.call(&subject)
     }
 
-    /// Counts how a request went; answers where to look after the task that it made.
-    fn note(&self, asked: Asked, figures: &mut Figures) -> Option<Errand> {
-        figures.retried += asked.retries;
-        let said = match asked.end {
-            End::Answered(said) => said,
-            End::Refused => {
-                figures.limited += 1;
+    /// Records a request's result. If its task is still running, returns the request that polls it.
+    fn record(&self, result: RequestResult, stats: &mut RequestStats) -> Option<ServiceCall> {
+        stats.retried += result.retries;
+        let json = match result.outcome {
+            Outcome::Succeeded(json) => json,
+            Outcome::Refused => {
+                stats.limited += 1;
                 return None;
             }
-            End::SentAway(_) => {
-                figures.sent_away(asked.took);
+            Outcome::Overloaded(_) => {
+                stats.record_overloaded(result.took);
                 return None;
             }
-            End::Failed(why) => {
-                figures.failed(why);
+            Outcome::Failed(why) => {
+                stats.failed(why);
                 return None;
             }
         };
-        figures.answered(asked.took);
-        match self.service.read(&said) {
-            Said::Done(found) => {
+        stats.record_response(result.took);
+        match self.service.read(&json) {
+            ServiceReply::Done(found) => {
                 if let Some(is_hit) = found {
-                    figures.found(is_hit);
+                    stats.record_lookup(is_hit);
                 }
                 None
             }
-            Said::Open(look) => Some(look),
-            Said::Odd(why) => {
-                figures.failed(why);
+            ServiceReply::Pending(poll) => Some(poll),
+            ServiceReply::Unexpected(why) => {
+                stats.failed(why);
                 None
             }
         }
     }
 
-    /// Asks one node after the other until one answers. Whoever was left stays left.
-    async fn ask(&mut self, errand: &Errand) -> Asked {
+    /// Tries the nodes in rotation until one responds. Later requests start at that node.
+    async fn send(&mut self, call: &ServiceCall) -> RequestResult {
         let began = Instant::now();
         let (mut retries, mut pause) = (0, PAUSE_MIN);
         loop {
-            let end = match self.try_once(errand).await {
-                Ok(end) => end,
-                Err(why) if began.elapsed() >= PATIENCE => End::Failed(why),
+            let outcome = match self.try_once(call).await {
+                Ok(outcome) => outcome,
+                Err(why) if began.elapsed() >= RETRY_TIMEOUT => Outcome::Failed(why),
                 Err(_) => {
                     retries += 1;
-                    self.doors.rotate_left(1);
+                    self.addresses.rotate_left(1);
                     sleep(pause).await;
                     pause = (pause * 2).min(PAUSE_MAX);
                     continue;
                 }
             };
-            return Asked {
+            return RequestResult {
                 took: began.elapsed(),
                 retries,
-                end,
+                outcome,
             };
         }
     }
 
-    /// Asks the first node; an error is worth another try.
-    async fn try_once(&self, errand: &Errand) -> Result<End, String> {
-        let door = self.doors.first().map_or("", String::as_str);
-        let url = format!("http://{door}{}", errand.path);
-        let request = match &errand.body {
+    /// Sends the request to the first node; an error is retryable.
+    async fn try_once(&self, call: &ServiceCall) -> Result<Outcome, String> {
+        let address = self.addresses.first().map_or("", String::as_str);
+        let url = format!("http://{address}{}", call.path);
+        let request = match &call.body {
             Some(body) => self.plan.http.post(url).json(body),
             None => self.plan.http.get(url),
         };
-        let answer = request.bearer_auth(&self.token).send().await;
-        let answer = answer.map_err(|error| {
+        let response = request.bearer_auth(&self.token).send().await;
+        let response = response.map_err(|error| {
             let why = if error.is_connect() {
                 "not connected"
             } else {
@@ -293,25 +293,27 @@ impl Client {
             };
             why.to_owned()
         })?;
-        let status = answer.status();
-        let after = answer.headers().get(RETRY_AFTER);
+        let status = response.status();
+        let after = response.headers().get(RETRY_AFTER);
         let after = after.and_then(|after| after.to_str().ok()?.parse().ok());
-        let said = answer.json::<Value>().await;
-        let said = said.map_err(|_| format!("{status}, cut off"))?;
+        let json = response.json::<Value>().await;
+        let json = json.map_err(|_| format!("{status}, cut off"))?;
         if status.is_success() {
-            return Ok(End::Answered(said));
+            return Ok(Outcome::Succeeded(json));
         }
-        let code = said.get("code").and_then(Value::as_str);
+        let code = json.get("code").and_then(Value::as_str);
         let code = code.unwrap_or("without a code");
         let why = format!("{} {code}", status.as_u16());
         if OVERLOADED.contains(&code) {
-            let told = after.map(|seconds| End::SentAway(Duration::from_secs(seconds)));
-            return Ok(told.unwrap_or_else(|| End::Failed(format!("{why} without Retry-After"))));
+            let overloaded = after.map(|seconds| Outcome::Overloaded(Duration::from_secs(seconds)));
+            return Ok(
+                overloaded.unwrap_or_else(|| Outcome::Failed(format!("{why} without Retry-After")))
+            );
         }
         match status {
-            StatusCode::TOO_MANY_REQUESTS => Ok(End::Refused),
+            StatusCode::TOO_MANY_REQUESTS => Ok(Outcome::Refused),
             _ if status.is_server_error() => Err(why),
-            _ => Ok(End::Failed(why)),
+            _ => Ok(Outcome::Failed(why)),
         }
     }
 }

@@ -11,8 +11,8 @@
 )]
 
 mod client;
-mod figures;
 mod service;
+mod stats;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -26,8 +26,8 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use self::client::{Client, Plan, Subjects, TRY_WITHIN};
-use self::figures::Figures;
 use self::service::SERVICES;
+use self::stats::RequestStats;
 
 /// Lets clients of the business services ask for a while and prints one JSON object with the figures of each service.
 #[derive(Parser)]
@@ -83,39 +83,39 @@ async fn main() -> Result<()> {
     let every = Duration::from_secs(60) * flooding / arguments.flood_per_minute.max(1);
     let began = Instant::now();
     let until = began + Duration::from_secs(arguments.seconds);
-    let mut alive = JoinSet::new();
+    let mut running = JoinSet::new();
     for client in clients {
         if is_flooding(client.service.name) {
-            alive.spawn(client.flood(every, until));
+            running.spawn(client.flood(every, until));
         } else {
-            alive.spawn(client.live(until));
+            running.spawn(client.run(until));
         }
     }
-    let mut services: BTreeMap<&str, Figures> = BTreeMap::new();
-    let mut others = Figures::new()?;
-    while let Some(ended) = alive.join_next().await {
-        let (service, figures) = ended??;
+    let mut services: BTreeMap<&str, RequestStats> = BTreeMap::new();
+    let mut others = RequestStats::new()?;
+    while let Some(ended) = running.join_next().await {
+        let (service, stats) = ended??;
         if !is_flooding(service) {
-            others.add(&figures)?;
+            others.add(&stats)?;
         }
         match services.get_mut(service) {
-            Some(sum) => sum.add(&figures)?,
+            Some(sum) => sum.add(&stats)?,
             None => {
-                services.insert(service, figures);
+                services.insert(service, stats);
             }
         }
     }
     let seconds = began.elapsed().as_secs_f64();
     let services: BTreeMap<&str, Value> = services
         .iter()
-        .map(|(service, figures)| (*service, figures.report(seconds)))
+        .map(|(service, stats)| (*service, stats.report(seconds)))
         .collect();
     let report = json!({"seconds": seconds, "services": services, "all_but_flooding": others.report(seconds)});
     println!("{report}");
     Ok(())
 }
 
-/// A client for each token, those of a service spread over the nodes.
+/// Creates a client for each token, and spreads each service's clients over the nodes.
 fn clients(arguments: &Arguments) -> Result<Vec<Client>> {
     let nodes = arguments.nodes.iter().map(|path| -> Result<Value> {
         let announced = read(path)?;
@@ -137,20 +137,20 @@ fn clients(arguments: &Arguments) -> Result<Vec<Client>> {
         let Some(service) = SERVICES.iter().find(|service| service.name == name) else {
             continue;
         };
-        let doors = nodes.iter().map(|node| door(node, name));
-        let mut doors = doors.collect::<Result<Vec<String>>>()?;
-        let turn = clients.len() / SERVICES.len() % doors.len();
-        doors.rotate_left(turn);
-        clients.push(Client::new(&plan, (service, doors), token.trim(), seed));
+        let addresses = nodes.iter().map(|node| service_address(node, name));
+        let mut addresses = addresses.collect::<Result<Vec<String>>>()?;
+        let offset = clients.len() / SERVICES.len() % addresses.len();
+        addresses.rotate_left(offset);
+        clients.push(Client::new(&plan, (service, addresses), token.trim(), seed));
     }
     Ok(clients)
 }
 
-/// Where a node says that a service has its door.
-fn door(announced: &Value, service: &str) -> Result<String> {
-    let door = announced.pointer(&format!("/services/{service}"));
-    let door = door.and_then(Value::as_str).map(str::to_owned);
-    door.with_context(|| format!("a node has no listener for {service}"))
+/// Returns a service's listener address from a node's announcement.
+fn service_address(announced: &Value, service: &str) -> Result<String> {
+    let address = announced.pointer(&format!("/services/{service}"));
+    let address = address.and_then(Value::as_str).map(str::to_owned);
+    address.with_context(|| format!("a node has no listener for {service}"))
 }
 
 fn read(path: &Path) -> Result<String> {

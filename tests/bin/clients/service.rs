@@ -2,42 +2,42 @@
 
 use serde_json::{Value, json};
 
-/// One of the services, and what is asked of it.
+/// A business service, and the request that clients send to it.
 pub(crate) struct Service {
     pub(crate) name: &'static str,
     path: &'static str,
-    /// The body of a request about something.
+    /// Builds the request body for a subject.
     body: fn(&str) -> Value,
-    /// What stands before and after a task's id where the service tells how far it is; none where it answers at once.
+    /// The prefix and suffix around a task's id in its status path; `None` if the service responds synchronously.
     task: Option<[&'static str; 2]>,
-    /// Where an answer tells whether it was found whole; none where the service writes its answers anew.
+    /// The JSON pointer to `cache_hit` in a response; `None` if the service does not cache its responses.
     cache_hit: Option<&'static str>,
 }
 
 /// A request.
-pub(crate) struct Errand {
+pub(crate) struct ServiceCall {
     pub(crate) path: String,
-    /// None for what is only read.
+    /// The body; `None` for a GET request.
     pub(crate) body: Option<Value>,
 }
 
-/// What an answer says.
-pub(crate) enum Said {
-    /// All that was asked for, and whether it was found whole, where the service tells that.
+/// A parsed response.
+pub(crate) enum ServiceReply {
+    /// The work is complete; holds whether it was a cache hit, if the service reports that.
     Done(Option<bool>),
-    /// A task goes on: where to look after it.
-    Open(Errand),
-    /// That it failed, or nothing that is documented.
-    Odd(String),
+    /// The task is still running; holds the request that polls it.
+    Pending(ServiceCall),
+    /// The task failed, or the response is not as documented.
+    Unexpected(String),
 }
 
-/// The six of the house.
+/// The six business services.
 pub(crate) static SERVICES: [Service; 6] = [
     Service {
         name: "integration_system",
         path: "/api/v1/gateway/route",
-        body: |about| {
-            let data = json!({"content": article(about)});
+        body: |subject| {
+            let data = json!({"content": article(subject)});
             json!({"target_system": "content_redundancy", "endpoint": "/api/v1/analyze", "method": "POST", "data": data})
         },
         task: None,
@@ -46,38 +46,39 @@ pub(crate) static SERVICES: [Service; 6] = [
     Service {
         name: "content_redundancy",
         path: "/api/v1/analyze",
-        // Another threshold than it has for what is passed on, so that neither finds what the other was told.
-        body: |about| json!({"content": article(about), "threshold": 0.7}),
+        // The threshold differs from that of requests forwarded by the Integration System, so that the two do not share cached
+        // responses.
+        body: |subject| json!({"content": article(subject), "threshold": 0.7}),
         task: None,
         cache_hit: Some("/data/cache_hit"),
     },
     Service {
         name: "bul",
         path: "/query",
-        body: |about| json!({"query": about, "business_area": "marketing"}),
+        body: |subject| json!({"query": subject, "business_area": "marketing"}),
         task: Some(["/tasks/", "/status"]),
         cache_hit: Some("/result/cache_hit"),
     },
     Service {
         name: "gamma_app",
         path: "/api/v1/content/generate",
-        body: |about| json!({"content_type": "blog_post", "topic": about, "length": "short"}),
+        body: |subject| json!({"content_type": "blog_post", "topic": subject, "length": "short"}),
         task: None,
         cache_hit: Some("/cache_hit"),
     },
     Service {
         name: "business_agents",
         path: "/business-agents/agents/marketing_001/capabilities/campaign_planning/execute",
-        body: |about| json!({"inputs": {"product": about, "target_audience": "offices"}}),
+        body: |subject| json!({"inputs": {"product": subject, "target_audience": "offices"}}),
         task: None,
         cache_hit: Some("/cache_hit"),
     },
     Service {
         name: "export_ia",
         path: "/api/v1/export",
-        body: |about| {
-            let section = json!({"heading": "Product", "content": article(about)});
-            json!({"content": {"title": about, "sections": [section]}, "format": "html"})
+        body: |subject| {
+            let section = json!({"heading": "Product", "content": article(subject)});
+            json!({"content": {"title": subject, "sections": [section]}, "format": "html"})
         },
         task: Some(["/api/v1/export/", "/status"]),
         cache_hit: None,
@@ -85,45 +86,48 @@ pub(crate) static SERVICES: [Service; 6] = [
 ];
 
 impl Service {
-    /// What a client asks who wants to know about something.
-    pub(crate) fn errand(&self, about: &str) -> Errand {
-        Errand {
+    /// Builds the request for a subject.
+    pub(crate) fn call(&self, subject: &str) -> ServiceCall {
+        ServiceCall {
             path: self.path.to_owned(),
-            body: Some((self.body)(about)),
+            body: Some((self.body)(subject)),
         }
     }
 
-    /// Reads a good answer.
-    pub(crate) fn read(&self, answer: &Value) -> Said {
-        let text = |name: &str| answer.get(name).and_then(Value::as_str);
+    /// Parses a successful response.
+    pub(crate) fn read(&self, response: &Value) -> ServiceReply {
+        let text = |name: &str| response.get(name).and_then(Value::as_str);
         if let Some([before, after]) = self.task {
             match (text("status"), text("task_id")) {
                 (Some("completed"), _) => {}
                 (Some("queued" | "pending" | "processing"), Some(id)) => {
-                    return Said::Open(Errand {
+                    return ServiceReply::Pending(ServiceCall {
                         path: format!("{before}{id}{after}"),
                         body: None,
                     });
                 }
                 (status, _) => {
-                    return Said::Odd(format!("a task is {}", status.unwrap_or("nothing")));
+                    return ServiceReply::Unexpected(format!(
+                        "a task is {}",
+                        status.unwrap_or("nothing")
+                    ));
                 }
             }
         }
-        let Some(place) = self.cache_hit else {
-            return Said::Done(None);
+        let Some(pointer) = self.cache_hit else {
+            return ServiceReply::Done(None);
         };
-        match answer.pointer(place).and_then(Value::as_bool) {
-            Some(found) => Said::Done(Some(found)),
-            None => Said::Odd("a response had no cache information".to_owned()),
+        match response.pointer(pointer).and_then(Value::as_bool) {
+            Some(found) => ServiceReply::Done(Some(found)),
+            None => ServiceReply::Unexpected("a response had no cache information".to_owned()),
         }
     }
 }
 
-/// Some sentences about something.
-fn article(about: &str) -> String {
+/// Returns a few sentences about a subject.
+fn article(subject: &str) -> String {
     format!(
-        "{about} We have it in every shop and keep it in a cool place. It is made by hand, in small numbers, by people who know how. \
-         {about} Whoever buys it once comes back for more, and tells others. It lasts for a year and costs less than dinner for two."
+        "{subject} We have it in every shop and keep it in a cool place. It is made by hand, in small numbers, by people who know how. \
+         {subject} Whoever buys it once comes back for more, and tells others. It lasts for a year and costs less than dinner for two."
     )
 }

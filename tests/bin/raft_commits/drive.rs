@@ -13,9 +13,9 @@ use ultrakv_actors::Clock;
 use ultrakv_cluster::NodeId;
 use ultrakv_cluster::lane::tls::{Authority, ClusterName, Credentials, Subject};
 
-/// Until the three vote.
+/// The timeout for all members to become voters.
 const VOTERS_WITHIN: Duration = Duration::from_secs(30);
-/// Until a snapshot that was begun is written.
+/// The timeout for a started snapshot to be written.
 const SNAPSHOTS_WITHIN: Duration = Duration::from_secs(20);
 
 #[derive(clap::Args)]
@@ -49,8 +49,8 @@ pub(crate) struct Arguments {
 /// A member's process. It ends when its input does.
 struct Member {
     process: Child,
-    asks: Option<ChildStdin>,
-    answers: BufReader<ChildStdout>,
+    stdin: Option<ChildStdin>,
+    stdout: BufReader<ChildStdout>,
 }
 
 impl Member {
@@ -65,31 +65,34 @@ impl Member {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
-        let asks = process.stdin.take();
-        let answers = process.stdout.take().context("no output")?;
+        let stdin = process.stdin.take();
+        let stdout = process.stdout.take().context("no output")?;
         Ok(Self {
             process,
-            asks,
-            answers: BufReader::new(answers),
+            stdin,
+            stdout: BufReader::new(stdout),
         })
     }
 
-    fn ask(&mut self, what: &Value) -> Result<()> {
-        let asks = self.asks.as_mut().context("the member's stdin is closed")?;
-        writeln!(asks, "{what}").context("a member is gone")
+    fn send(&mut self, command: &Value) -> Result<()> {
+        let stdin = self
+            .stdin
+            .as_mut()
+            .context("the member's stdin is closed")?;
+        writeln!(stdin, "{command}").context("a member is gone")
     }
 
-    fn answer(&mut self) -> Result<Value> {
+    fn read_reply(&mut self) -> Result<Value> {
         let mut line = String::new();
-        self.answers.read_line(&mut line)?;
+        self.stdout.read_line(&mut line)?;
         serde_json::from_str(&line).context("a member did not answer; see above")
     }
 }
 
 impl Drop for Member {
     fn drop(&mut self) {
-        self.asks = None;
-        // Whatever it is doing, nobody wants it any more.
+        self.stdin = None;
+        // The process is no longer needed, whatever it is doing.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
@@ -115,28 +118,28 @@ impl Members {
         }
         let mut members = Self(members);
         let book: Vec<Value> = members
-            .answers()?
+            .read_replies()?
             .iter()
-            .map(|said| said["address"].clone())
+            .map(|reply| reply["address"].clone())
             .collect();
-        // One after the other: the first founds what the others join.
+        // Sequentially, because the first member creates the cluster that the others join.
         for member in &mut members.0 {
-            member.ask(&json!({"do": "enter", "book": book}))?;
-            member.answer()?;
+            member.send(&json!({"do": "enter", "book": book}))?;
+            member.read_reply()?;
         }
         Ok(members)
     }
 
-    fn answers(&mut self) -> Result<Vec<Value>> {
-        self.0.iter_mut().map(Member::answer).collect()
+    fn read_replies(&mut self) -> Result<Vec<Value>> {
+        self.0.iter_mut().map(Member::read_reply).collect()
     }
 
-    /// Has all do the same at once.
-    fn all(&mut self, what: &Value) -> Result<Vec<Value>> {
+    /// Sends a command to all members at once, and returns their replies.
+    fn broadcast(&mut self, command: &Value) -> Result<Vec<Value>> {
         for member in &mut self.0 {
-            member.ask(what)?;
+            member.send(command)?;
         }
-        self.answers()
+        self.read_replies()
     }
 
     fn wait_for_voters(&mut self) -> Result<()> {
@@ -144,27 +147,27 @@ impl Members {
         let deadline = clock.deadline(VOTERS_WITHIN);
         let wanted = u64::try_from(self.0.len())?;
         loop {
-            let told = self.all(&json!({"do": "tell"}))?;
-            let settled = |said: &Value| said["voters"] == wanted && said["is_joint"] == false;
-            if told.iter().all(settled) {
+            let replies = self.broadcast(&json!({"do": "tell"}))?;
+            let settled = |reply: &Value| reply["voters"] == wanted && reply["is_joint"] == false;
+            if replies.iter().all(settled) {
                 return Ok(());
             }
-            ensure!(!clock.remaining(deadline).is_zero(), "{told:?}");
+            ensure!(!clock.remaining(deadline).is_zero(), "{replies:?}");
             thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// How many members made a snapshot of a state between two log items; one that is still being written is waited for.
+    /// Counts the members that have a snapshot between two log indexes; waits for snapshots that are still being written.
     fn snapshots(&mut self, from: u64, to: u64) -> Result<usize> {
         let clock = Clock::machine();
         let deadline = clock.deadline(SNAPSHOTS_WITHIN);
         loop {
-            let told = self.all(&json!({"do": "tell"}))?;
-            let made = |said: &&Value| {
-                let index = said["snapshot_index"].as_u64();
+            let replies = self.broadcast(&json!({"do": "tell"}))?;
+            let made = |reply: &&Value| {
+                let index = reply["snapshot_index"].as_u64();
                 index.is_some_and(|index| index > from && index <= to)
             };
-            let count = told.iter().filter(made).count();
+            let count = replies.iter().filter(made).count();
             if count == self.0.len() || clock.remaining(deadline).is_zero() {
                 return Ok(count);
             }
@@ -172,34 +175,37 @@ impl Members {
         }
     }
 
-    /// What all say once each has applied what any has.
+    /// Returns the members' status once all have applied the highest index that any of them has.
     fn settled(&mut self) -> Result<Vec<Value>> {
-        let told = self.all(&json!({"do": "tell"}))?;
-        let index = told
+        let replies = self.broadcast(&json!({"do": "tell"}))?;
+        let index = replies
             .iter()
-            .filter_map(|said| said["applied_index"].as_u64());
+            .filter_map(|reply| reply["applied_index"].as_u64());
         let index = index.max().context("no member reported an index")?;
-        let told = self.all(&json!({"do": "tell", "index": index}))?;
-        for said in &told {
+        let replies = self.broadcast(&json!({"do": "tell", "index": index}))?;
+        for reply in &replies {
             ensure!(
-                said["applied_index"] == index,
-                "{said} is not at index {index}"
+                reply["applied_index"] == index,
+                "{reply} is not at index {index}"
             );
             ensure!(
-                said["digest"] == told[0]["digest"],
-                "directories differ: {told:?}"
+                reply["digest"] == replies[0]["digest"],
+                "directories differ: {replies:?}"
             );
         }
-        let live: u64 = told.iter().filter_map(|said| said["live"].as_u64()).sum();
+        let live: u64 = replies
+            .iter()
+            .filter_map(|reply| reply["live"].as_u64())
+            .sum();
         ensure!(
-            told[0]["records"] == live,
-            "expected {live} live records: {told:?}"
+            replies[0]["records"] == live,
+            "expected {live} live records: {replies:?}"
         );
-        Ok(told)
+        Ok(replies)
     }
 }
 
-/// What all shards together did.
+/// The aggregated results of all shards.
 struct Sum {
     per_second: f64,
     failures: u64,
@@ -216,19 +222,19 @@ struct Sum {
 fn churn(members: &mut Members, pace: Option<u64>, seconds: u64) -> Result<Sum> {
     let clock = Clock::machine();
     let took = clock.stopwatch();
-    let told = members.all(&json!({"do": "churn", "pace": pace, "seconds": seconds}))?;
+    let replies = members.broadcast(&json!({"do": "churn", "pace": pace, "seconds": seconds}))?;
     let took = took.elapsed().as_secs_f64();
     let mut proposed = Histogram::new(3)?;
     let mut due = Histogram::new(3)?;
     let (mut records, mut failures, mut slowest) = (0, 0, (0, 0));
-    for said in &told {
-        records += said["records"].as_u64().context("records")?;
-        failures += said["failures"].as_u64().context("failures")?;
-        let part = |place: usize| said["slowest"][place].as_u64().context("slowest");
+    for reply in &replies {
+        records += reply["records"].as_u64().context("records")?;
+        failures += reply["failures"].as_u64().context("failures")?;
+        let part = |index: usize| reply["slowest"][index].as_u64().context("slowest");
         slowest = slowest.max((part(0)?, part(1)?));
         for (name, histogram) in [("proposed", &mut proposed), ("due", &mut due)] {
-            for step in said[name].as_array().context("figures")? {
-                let part = |place: usize| step[place].as_u64().context("figures");
+            for step in reply[name].as_array().context("figures")? {
+                let part = |index: usize| step[index].as_u64().context("figures");
                 histogram.record_n(part(0)?, part(1)?)?;
             }
         }
@@ -251,10 +257,11 @@ fn milliseconds(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1e3
 }
 
-/// The greatest number that any member tells under a name.
-fn greatest(told: &[Value], name: &str) -> u64 {
-    told.iter()
-        .filter_map(|said| said[name].as_u64())
+/// Returns the greatest value of a field in the members' replies.
+fn greatest(replies: &[Value], name: &str) -> u64 {
+    replies
+        .iter()
+        .filter_map(|reply| reply[name].as_u64())
         .max()
         .unwrap_or(0)
 }
@@ -268,7 +275,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let mut members = Members::start(folder.path(), arguments)?;
     members.wait_for_voters()?;
     let shards = u64::from(arguments.members) * u64::from(arguments.shards);
-    members.all(&json!({"do": "fill", "blocks": arguments.live / shards}))?;
+    members.broadcast(&json!({"do": "fill", "blocks": arguments.live / shards}))?;
     let before = members.settled()?;
     let paced = churn(
         &mut members,

@@ -14,20 +14,20 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use ultrakv_actors::{BootId, Clock, Entropy};
 use ultrakv_cluster::lane::tls::{Credentials, Identity};
-use ultrakv_cluster::lane::{AddressBook, QuicLane, QuicLimits, QuicPlan};
+use ultrakv_cluster::lane::{AddressBook, QuicLimits, QuicPlan, QuicTransport};
 use ultrakv_cluster::metadata::{
     Addresses, COMMANDS_VERSION, ClusterId, Command, Found, MemberCapacity, MemberJoin,
     MemberState, VersionRange,
 };
-use ultrakv_cluster::peer::{Callers, Parcel, ParcelStream, Refused, Responder};
+use ultrakv_cluster::peer::{Callers, MessageStream, PeerMessage, Refused, Responder};
 use ultrakv_cluster::raft::{
     Consensus, ConsensusPlan, RaftTiming, SnapshotRules, Storage, VoterRules,
 };
 use ultrakv_cluster::{Incarnation, NodeId};
 
-use crate::shard::{Figures, Shard};
+use crate::shard::{CommitStats, Shard};
 
-/// The time for everything that is not measured.
+/// The timeout of all operations that are not measured.
 const WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
@@ -46,25 +46,29 @@ pub(crate) struct Arguments {
     log_bytes_min: u64,
 }
 
-/// Where the members are, once that is known.
+/// The members' addresses, once they are known.
 #[derive(Clone, Default)]
-struct Book(Arc<Mutex<BTreeMap<NodeId, SocketAddr>>>);
+struct SharedAddresses(Arc<Mutex<BTreeMap<NodeId, SocketAddr>>>);
 
-impl AddressBook for Book {
+impl AddressBook for SharedAddresses {
     fn addresses(&self, node: NodeId) -> Vec<SocketAddr> {
         self.0.lock().get(&node).copied().into_iter().collect()
     }
 }
 
-/// Answers for consensus, from when it runs.
+/// Passes peer requests to the Raft node, once that has started.
 #[derive(Default)]
-struct Desk(OnceLock<Consensus>);
+struct RaftResponder(OnceLock<Consensus>);
 
-impl Responder for Desk {
-    fn answer(&self, peer: NodeId, ask: Parcel) -> BoxFuture<'_, Result<Parcel, Refused>> {
+impl Responder for RaftResponder {
+    fn answer(
+        &self,
+        peer: NodeId,
+        request: PeerMessage,
+    ) -> BoxFuture<'_, Result<PeerMessage, Refused>> {
         async move {
             match self.0.get() {
-                Some(consensus) => consensus.serve(peer, ask).await,
+                Some(consensus) => consensus.serve(peer, request).await,
                 None => Err(Refused {
                     code: "node_starting".to_owned(),
                     message: "not yet".to_owned(),
@@ -75,13 +79,13 @@ impl Responder for Desk {
         .boxed()
     }
 
-    fn take(&self, _peer: NodeId, _parcel: Parcel) {}
+    fn take(&self, _peer: NodeId, _message: PeerMessage) {}
 
     fn stream(
         &self,
         peer: NodeId,
-        first: Parcel,
-        stream: Box<dyn ParcelStream>,
+        first: PeerMessage,
+        stream: Box<dyn MessageStream>,
     ) -> BoxFuture<'_, ()> {
         async move {
             if let Some(consensus) = self.0.get() {
@@ -94,17 +98,17 @@ impl Responder for Desk {
 
 struct Member {
     arguments_number: u16,
-    life: Incarnation,
+    incarnation: Incarnation,
     clock: Clock,
-    book: Book,
-    lane: QuicLane,
+    book: SharedAddresses,
+    transport: QuicTransport,
     consensus: Consensus,
     shards: Vec<Shard>,
 }
 
-/// Says one line to who started this process.
+/// Writes one JSON line to the driver.
 #[expect(clippy::print_stdout, reason = "it is how members are spoken with")]
-fn say(line: &Value) -> Result<()> {
+fn write_reply(line: &Value) -> Result<()> {
     println!("{line}");
     std::io::stdout().flush().context("cannot flush stdout")
 }
@@ -114,10 +118,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         .enable_all()
         .build()?;
     let mut member = runtime.block_on(Member::start(arguments))?;
-    say(&json!({"address": member.lane.local_addr()?.to_string()}))?;
+    write_reply(&json!({"address": member.transport.local_addr()?.to_string()}))?;
     for line in std::io::stdin().lock().lines() {
-        let asked: Value = serde_json::from_str(&line?)?;
-        say(&runtime.block_on(member.obey(&asked))?)?;
+        let command: Value = serde_json::from_str(&line?)?;
+        write_reply(&runtime.block_on(member.execute(&command))?)?;
     }
     runtime.block_on(member.consensus.shutdown());
     Ok(())
@@ -129,23 +133,26 @@ impl Member {
         let entropy = Entropy::machine();
         let certs = arguments.folder.join("certs");
         let identity = Identity::new(&Credentials::load(&certs, clock.unix())?)?;
-        let life = Incarnation {
+        let incarnation = Incarnation {
             node: identity.node(),
             boot: BootId::draw(&entropy)?,
         };
-        let (book, desk) = (Book::default(), Arc::new(Desk::default()));
+        let (book, raft_responder) = (
+            SharedAddresses::default(),
+            Arc::new(RaftResponder::default()),
+        );
         let plan = QuicPlan {
             identity,
-            boot: life.boot,
+            boot: incarnation.boot,
             bind: SocketAddr::from(([127, 0, 0, 1], 0)),
             limits: QuicLimits::default(),
             clock: clock.clone(),
         };
-        let responder: Arc<dyn Responder> = Arc::<Desk>::clone(&desk);
-        let lane = QuicLane::start(plan, responder, Arc::new(book.clone()))?;
-        let callers: Callers = Arc::new(lane.clone());
+        let responder: Arc<dyn Responder> = Arc::<RaftResponder>::clone(&raft_responder);
+        let transport = QuicTransport::start(plan, responder, Arc::new(book.clone()))?;
+        let callers: Callers = Arc::new(transport.clone());
         let consensus = Consensus::start(ConsensusPlan {
-            node: life.node,
+            node: incarnation.node,
             storage: Storage::Folder(arguments.folder.join("raft")),
             timing: RaftTiming::default(),
             snapshots: SnapshotRules {
@@ -158,26 +165,26 @@ impl Member {
             entropy: entropy.clone(),
         })
         .await?;
-        ensure!(desk.0.set(consensus.clone()).is_ok(), "set twice");
+        ensure!(raft_responder.0.set(consensus.clone()).is_ok(), "set twice");
         let number = |shard| u64::from(arguments.number) * 64 + u64::from(shard);
         let shards = (0..arguments.shards)
             .map(|shard| Ok(Shard::new(BootId::draw(&entropy)?, number(shard))))
             .collect::<Result<_>>()?;
         Ok(Self {
             arguments_number: arguments.number,
-            life,
+            incarnation,
             clock,
             book,
-            lane,
+            transport,
             consensus,
             shards,
         })
     }
 
-    async fn obey(&mut self, asked: &Value) -> Result<Value> {
-        let number = |name: &str| asked[name].as_u64();
-        match asked["do"].as_str() {
-            Some("enter") => self.enter(asked).await,
+    async fn execute(&mut self, command: &Value) -> Result<Value> {
+        let number = |name: &str| command[name].as_u64();
+        match command["do"].as_str() {
+            Some("enter") => self.enter(command).await,
             Some("fill") => {
                 let each = number("blocks").context("blocks")?;
                 let consensus = &self.consensus;
@@ -186,28 +193,28 @@ impl Member {
                 Ok(json!({}))
             }
             Some("churn") => {
-                let lasting = Duration::from_secs(number("seconds").context("seconds")?);
-                self.churn(number("pace"), lasting).await
+                let duration = Duration::from_secs(number("seconds").context("seconds")?);
+                self.churn(number("pace"), duration).await
             }
             Some("tell") => {
                 let index = number("index").unwrap_or(0);
                 let deadline = self.clock.deadline(WITHIN);
                 self.consensus.wait_applied(index, deadline).await?;
-                self.tell()
+                self.status_json()
             }
-            _ => bail!("not understood: {asked}"),
+            _ => bail!("not understood: {command}"),
         }
     }
 
-    async fn enter(&mut self, asked: &Value) -> Result<Value> {
-        let addresses = asked["book"].as_array().context("book")?;
+    async fn enter(&mut self, command: &Value) -> Result<Value> {
+        let addresses = command["book"].as_array().context("book")?;
         for (number, address) in (1_u128..).zip(addresses) {
             let address = address.as_str().context("address")?.parse()?;
             let mut book = self.book.0.lock();
             book.insert(NodeId::from_u128(number), address);
         }
         let deadline = self.clock.deadline(WITHIN);
-        let about = self.about();
+        let member_join = self.join_request();
         if self.arguments_number == 1 {
             let found = Found {
                 cluster: ClusterId(1),
@@ -215,24 +222,24 @@ impl Member {
                 directory_bytes_max: 4 << 30,
                 at_unix_ms: self.clock.unix().0,
             };
-            let founded = self.consensus.found(found, about, deadline).await?;
+            let founded = self.consensus.found(found, member_join, deadline).await?;
             ensure!(founded.is_ok(), "{founded:?}");
         } else {
             let via = [NodeId::from_u128(1)];
-            let joined = self.consensus.join(&via, about, deadline).await?;
+            let joined = self.consensus.join(&via, member_join, deadline).await?;
             ensure!(joined.outcome.is_applied(), "{joined:?}");
         }
         let mut commands = Vec::new();
-        for (shard, told) in (0_u16..).zip(&self.shards) {
+        for (shard, simulated) in (0_u16..).zip(&self.shards) {
             commands.push(Command::ShardStart {
-                life: self.life,
+                life: self.incarnation,
                 shard,
-                boot: told.boot,
+                boot: simulated.boot,
             });
         }
         if self.arguments_number != 1 {
             commands.push(Command::MemberState {
-                life: self.life,
+                life: self.incarnation,
                 from: MemberState::Joining,
                 to: MemberState::Up,
             });
@@ -243,11 +250,11 @@ impl Member {
         Ok(json!({}))
     }
 
-    fn about(&self) -> MemberJoin {
+    fn join_request(&self) -> MemberJoin {
         MemberJoin {
-            node: self.life.node,
+            node: self.incarnation.node,
             disk: self.consensus.id().disk,
-            boot: self.life.boot,
+            boot: self.incarnation.boot,
             name: format!("node-{}", self.arguments_number),
             binary: "measured".to_owned(),
             versions: VersionRange {
@@ -265,13 +272,13 @@ impl Member {
         }
     }
 
-    async fn churn(&mut self, pace: Option<u64>, lasting: Duration) -> Result<Value> {
+    async fn churn(&mut self, pace: Option<u64>, duration: Duration) -> Result<Value> {
         let consensus = &self.consensus;
         let churning = self.shards.iter_mut();
-        let churning = churning.map(|shard| shard.churn(consensus, pace, lasting));
-        let mut figures = Figures::new()?;
+        let churning = churning.map(|shard| shard.churn(consensus, pace, duration));
+        let mut stats = CommitStats::new()?;
         for of_shard in try_join_all(churning).await? {
-            figures.add(&of_shard)?;
+            stats.add(&of_shard)?;
         }
         let counted = |histogram: &hdrhistogram::Histogram<u64>| -> Vec<(u64, u64)> {
             let counted = histogram.iter_recorded();
@@ -280,15 +287,15 @@ impl Member {
                 .collect()
         };
         Ok(json!({
-            "records": figures.records,
-            "failures": figures.failures,
-            "slowest": figures.slowest,
-            "proposed": counted(&figures.proposed),
-            "due": counted(&figures.due),
+            "records": stats.records,
+            "failures": stats.failures,
+            "slowest": stats.slowest,
+            "proposed": counted(&stats.proposed),
+            "due": counted(&stats.due),
         }))
     }
 
-    fn tell(&self) -> Result<Value> {
+    fn status_json(&self) -> Result<Value> {
         let status = self.consensus.status();
         let view = self.consensus.view();
         let directory = view.directory().context("no directory")?;

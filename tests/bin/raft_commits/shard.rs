@@ -7,33 +7,33 @@ use hdrhistogram::Histogram;
 use ultrakv_actors::{BootId, Clock};
 use ultrakv_cache::{BlockAddress, BlockKey, PLACEMENT_RUN_BLOCKS};
 use ultrakv_cluster::directory::{
-    BATCH_RECORDS_MAX, BatchBuilder, Change, Form, Place, ReportOutcome, Section, Tier,
+    BATCH_RECORDS_MAX, BatchBuilder, Change, Form, RecordLocation, ReportOutcome, Section, Tier,
 };
 use ultrakv_cluster::metadata::{Command, DirectoryBatch, Done, Outcome};
 use ultrakv_cluster::raft::Consensus;
 
 /// Latencies are kept in microseconds, up to this many.
 const LATENCY_US_MAX: u64 = 120_000_000;
-/// A batch is sent when it is full, or when this long has passed: what a node's shards do.
+/// A batch is sent when it is full or after this time, as on a real node.
 const GATHER: Duration = Duration::from_millis(5);
-/// Within this a batch is agreed on, or the measurement failed.
+/// A batch must commit within this time, or the measurement fails.
 const WITHIN: Duration = Duration::from_secs(10);
-/// Changes of one report, with the record before them.
+/// The maximum changes in one report; a batch must also hold the report's header record.
 const CHANGES_MAX: u64 = 1_300;
 
 /// Latencies of records, in microseconds.
-pub(crate) struct Figures {
+pub(crate) struct CommitStats {
     pub(crate) records: u64,
     pub(crate) failures: u64,
     /// How long the slowest batch took in µs, and when it was proposed in ms after the beginning.
     pub(crate) slowest: (u64, u64),
-    /// From when a record's batch was proposed.
+    /// Latencies from the proposal of a record's batch.
     pub(crate) proposed: Histogram<u64>,
-    /// From when the oldest record of the batch came up: what gathering and waiting for the batch before add.
+    /// Latencies from when the batch's oldest record became due, which includes batching and waiting for the previous batch.
     pub(crate) due: Histogram<u64>,
 }
 
-impl Figures {
+impl CommitStats {
     pub(crate) fn new() -> Result<Self> {
         Ok(Self {
             records: 0,
@@ -63,16 +63,16 @@ pub(crate) struct Shard {
     next: u64,
 }
 
-/// Bytes that are spread like a digest's.
+/// Returns a pseudo-random key that is distributed like a digest.
 fn digest(shard: u64, block: u64) -> BlockKey {
     let mut bytes = [0; 32];
     let mut state = (shard << 48) ^ block.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     for part in bytes.chunks_exact_mut(8) {
         state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut word = state;
-        word = (word ^ (word >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        part.copy_from_slice(&(word ^ (word >> 31)).to_le_bytes());
+        let mut bits = state;
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        part.copy_from_slice(&(bits ^ (bits >> 31)).to_le_bytes());
     }
     BlockKey::from_bytes(bytes)
 }
@@ -92,9 +92,9 @@ impl Shard {
         self.next - self.oldest
     }
 
-    fn place(&self, block: u64) -> Place {
+    fn location(&self, block: u64) -> RecordLocation {
         let run_blocks = u64::try_from(PLACEMENT_RUN_BLOCKS).unwrap_or(16);
-        Place::of(&BlockAddress {
+        RecordLocation::of(&BlockAddress {
             key: digest(self.number, block),
             run: digest(self.number, block - block % run_blocks),
         })
@@ -104,19 +104,19 @@ impl Shard {
         let block = self.next;
         self.next += 1;
         Ok(Change::Add {
-            place: self.place(block),
+            place: self.location(block),
             form: Form::new(Tier::Host, 0).context("invalid block form")?,
         })
     }
 
     fn remove(&mut self) -> Change {
-        let place = self.place(self.oldest);
+        let location = self.location(self.oldest);
         self.oldest += 1;
-        Change::Remove { place }
+        Change::Remove { place: location }
     }
 
-    /// Tells one report, again and again until its fate is known; counts the failures.
-    async fn tell(&mut self, consensus: &Consensus, changes: Vec<Change>) -> Result<u64> {
+    /// Proposes one report, retrying until its outcome is known. Returns the number of failed attempts.
+    async fn propose_report(&mut self, consensus: &Consensus, changes: Vec<Change>) -> Result<u64> {
         self.sequence += 1;
         let mut batch = BatchBuilder::new();
         let report = Section::Report {
@@ -135,10 +135,10 @@ impl Shard {
                     let Some(Outcome::Applied(Done::Directory(applied))) = outcomes.first() else {
                         anyhow::bail!("{outcomes:?}");
                     };
-                    let told = applied.outcomes.iter().all(|(_, outcome)| {
+                    let is_applied = applied.outcomes.iter().all(|(_, outcome)| {
                         matches!(outcome, ReportOutcome::Applied | ReportOutcome::Old)
                     });
-                    ensure!(told && applied.refused == 0, "{applied:?}");
+                    ensure!(is_applied && applied.refused == 0, "{applied:?}");
                     return Ok(failures);
                 }
                 Err(error) if consensus.clock().remaining(deadline).is_zero() => {
@@ -149,35 +149,35 @@ impl Shard {
         }
     }
 
-    /// Adds so many blocks, in full batches.
+    /// Adds blocks in full batches until `blocks` are live.
     pub(crate) async fn fill(&mut self, consensus: &Consensus, blocks: u64) -> Result<()> {
         while self.live() < blocks {
             let count = CHANGES_MAX.min(blocks - self.live());
             let changes = (0..count).map(|_| self.add()).collect::<Result<_>>()?;
-            self.tell(consensus, changes).await?;
+            self.propose_report(consensus, changes).await?;
         }
         Ok(())
     }
 
-    /// Adds and removes at a pace, records a second, or as fast as it can without one.
+    /// Adds and removes blocks at `pace` records per second, or as fast as possible if it is `None`.
     pub(crate) async fn churn(
         &mut self,
         consensus: &Consensus,
         pace: Option<u64>,
-        lasting: Duration,
-    ) -> Result<Figures> {
+        duration: Duration,
+    ) -> Result<CommitStats> {
         ensure!(CHANGES_MAX < u64::try_from(BATCH_RECORDS_MAX)?, "too many");
-        let mut figures = Figures::new()?;
+        let mut stats = CommitStats::new()?;
         let clock = Clock::machine();
         let began = clock.stopwatch();
-        while began.elapsed() < lasting {
+        while began.elapsed() < duration {
             let elapsed_us = u64::try_from(began.elapsed().as_micros())?;
-            // Where the next record comes up, and how many have by now.
+            // When the next record is due, and how many are due by now.
             let (due_us, due) = match pace {
                 None => (elapsed_us, CHANGES_MAX),
                 Some(pace) => (
-                    figures.records * 1_000_000 / pace,
-                    elapsed_us * pace / 1_000_000 - figures.records,
+                    stats.records * 1_000_000 / pace,
+                    elapsed_us * pace / 1_000_000 - stats.records,
                 ),
             };
             let waited_us = elapsed_us.saturating_sub(due_us);
@@ -192,15 +192,15 @@ impl Shard {
                 changes.push(self.add()?);
                 changes.push(self.remove());
             }
-            let asked = clock.stopwatch();
-            figures.failures += self.tell(consensus, changes).await?;
-            let took_us = u64::try_from(asked.elapsed().as_micros())?;
+            let stopwatch = clock.stopwatch();
+            stats.failures += self.propose_report(consensus, changes).await?;
+            let took_us = u64::try_from(stopwatch.elapsed().as_micros())?;
             let since_due_us = u64::try_from(began.elapsed().as_micros())?.saturating_sub(due_us);
-            figures.slowest = figures.slowest.max((took_us, elapsed_us / 1000));
-            figures.records += pairs * 2;
-            figures.proposed.record_n(took_us, pairs * 2)?;
-            figures.due.record_n(since_due_us, pairs * 2)?;
+            stats.slowest = stats.slowest.max((took_us, elapsed_us / 1000));
+            stats.records += pairs * 2;
+            stats.proposed.record_n(took_us, pairs * 2)?;
+            stats.due.record_n(since_due_us, pairs * 2)?;
         }
-        Ok(figures)
+        Ok(stats)
     }
 }

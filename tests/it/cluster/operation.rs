@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The command line of an operator who may do everything, and what it says as JSON.
+/// Runs CLI commands with an operator's full rights, and parses their JSON output.
 struct Operator {
     address: String,
     token: String,
@@ -19,7 +19,7 @@ impl Operator {
         }
     }
 
-    fn json(&self, words: &[&str]) -> Value {
+    fn json(&self, arguments: &[&str]) -> Value {
         let reach = [
             "-o",
             "json",
@@ -30,28 +30,34 @@ impl Operator {
             "--timeout",
             "60s",
         ];
-        let words = [words, &reach].concat();
-        // 3 and 5 say that nobody answered, or nobody leads: on a busy machine that passes.
-        let said = eventually("the cluster takes it on", || {
-            let said = ultrakv(&words, &[], SETTLES_WITHIN.total_max).expect("it runs");
-            (!matches!(said.code, Some(3 | 5))).then_some(said)
+        let arguments = [arguments, &reach].concat();
+        // Exit codes 3 and 5 mean no response or no leader, which is temporary on a busy machine.
+        let output = eventually("the cluster takes it on", || {
+            let output = ultrakv(&arguments, &[], SETTLES_WITHIN.total_max).expect("it runs");
+            (!matches!(output.code, Some(3 | 5))).then_some(output)
         });
-        assert_eq!(said.code, Some(0), "{words:?}: {}{}", said.out, said.err);
-        serde_json::from_str(&said.out).expect("one JSON object")
+        assert_eq!(
+            output.code,
+            Some(0),
+            "{arguments:?}: {}{}",
+            output.out,
+            output.err
+        );
+        serde_json::from_str(&output.out).expect("one JSON object")
     }
 }
 
-/// A member is emptied and stays; a rebalance brings its part back, slowly, and is cancelled on the way.
+/// A member is drained but stays; a throttled rebalance moves its share back, and is cancelled midway.
 #[test]
 fn a_throttled_rebalance_takes_its_time_and_a_cancelled_one_stops() {
-    let _alone = alone();
+    let _lock = cluster_lock();
     let cluster = TestCluster::start(4, Options::default().patient()).expect("a cluster");
     // 10 MiB in all, in about one slot of a hundred.
     let value = vec![7; 64 << 10];
     let names: Vec<String> = (0..160).map(|number| format!("heavy-{number}")).collect();
     let mut written = BTreeMap::new();
     for (at, name) in (0..4).cycle().zip(&names) {
-        put(&door(&cluster, at), &entry(name), &value);
+        put(&client_for(&cluster, at), &entry(name), &value);
         written.insert(name.clone(), value.clone());
     }
     let operator = Operator::at(&cluster, 0);
@@ -94,7 +100,7 @@ fn a_throttled_rebalance_takes_its_time_and_a_cancelled_one_stops() {
     assert!(owned < u64::from(SLOT_COUNT) / 4, "{owned}");
     assert_all_there(&cluster, &written);
 
-    // Without a limit the rest comes at once.
+    // Without a throttle the remaining slots move at once.
     let job = operator.json(&["cluster", "rebalance", "--wait"]);
     assert_eq!(job["state"], "done", "{job}");
     let spread = cluster.wait("the fourth has its part", SETTLES_WITHIN, |cluster| {
@@ -106,7 +112,7 @@ fn a_throttled_rebalance_takes_its_time_and_a_cancelled_one_stops() {
     assert_all_there(&cluster, &written);
 }
 
-/// What is wrong with a member's certificates or folder is told before a model is looked for.
+/// Problems with a member's certificates or data folder are reported before the model is loaded.
 #[test]
 fn a_member_that_cannot_start_is_refused_before_its_model_is_read() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -123,12 +129,12 @@ fn a_member_that_cannot_start_is_refused_before_its_model_is_read() {
         ];
         let bind = bind.map(|key| format!("{key}=127.0.0.1:0"));
         let model = format!("model.folder={}", at("no-model"));
-        let mut words = vec!["start", "--found", "--certs", certs, "--data", data];
-        words.extend(bind.iter().flat_map(|bind| ["--set", bind]));
-        words.extend(["--set", &model]);
-        let said = ultrakv(&words, &[], FAILS_OVER_WITHIN).expect("it runs");
-        assert_eq!(said.code, Some(1), "{}{}", said.out, said.err);
-        said.err
+        let mut arguments = vec!["start", "--found", "--certs", certs, "--data", data];
+        arguments.extend(bind.iter().flat_map(|bind| ["--set", bind]));
+        arguments.extend(["--set", &model]);
+        let output = ultrakv(&arguments, &[], FAILS_OVER_WITHIN).expect("it runs");
+        assert_eq!(output.code, Some(1), "{}{}", output.out, output.err);
+        output.err
     };
     let missing = start(&at("none"), &at("data"));
     assert!(missing.contains("error[certs_missing]"), "{missing}");
@@ -139,10 +145,10 @@ fn a_member_that_cannot_start_is_refused_before_its_model_is_read() {
     assert!(good.contains("loading the model"), "{good}");
 }
 
-/// Each command is over only when what it was for is: the only voter is switched off the moment it has left.
+/// Each command returns only when its effect is complete: the only voter is killed as soon as it has left.
 #[test]
-fn one_node_takes_the_place_of_another_by_the_command_line() {
-    let _alone = alone();
+fn one_node_replaces_another_through_the_command_line() {
+    let _lock = cluster_lock();
     let mut cluster = TestCluster::start(1, Options::default().patient()).expect("a cluster");
     eventually("a node that starts alone says so", || {
         let log = cluster.process(0).expect("a node").log();
@@ -170,7 +176,7 @@ fn one_node_takes_the_place_of_another_by_the_command_line() {
         process.kill().expect("killed");
         for (name, value) in &written {
             let read = eventually("the entry is served", || {
-                let read = door(&cluster, new).call("GET", &entry(name), &[], b"");
+                let read = client_for(&cluster, new).call("GET", &entry(name), &[], b"");
                 read.ok().filter(|read| read.status != 503)
             });
             assert_eq!(&read.body, value);

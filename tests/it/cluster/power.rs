@@ -12,14 +12,14 @@ use ultrakv_cluster::raft::log::{Disk as _, SledDisk};
 const DEVICE_BYTES: u64 = 96 << 20;
 const ITEMS: u8 = 50;
 
-/// The file system of an image, for as long as this lives.
+/// A mounted file system image, unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Mounted {
     fn of(image: &Path) -> Option<Self> {
         let folder = image.with_extension("mounted");
         fs::create_dir(&folder).ok()?;
-        // It writes nothing of its own accord meanwhile.
+        // These options prevent background writes during the test.
         let options = ["-o", "loop,commit=600,noinit_itable"];
         succeeds(Command::new("mount").args(options).arg(image).arg(&folder)).then(|| Self(folder))
     }
@@ -37,7 +37,7 @@ fn succeeds(command: &mut Command) -> bool {
 }
 
 #[test]
-fn what_was_flushed_outlasts_a_power_cut() -> Result<()> {
+fn flushed_data_survives_a_power_cut() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let [device, after_cut] = ["device", "after-cut"].map(|name| folder.path().join(name));
     File::create(&device)?.set_len(DEVICE_BYTES)?;

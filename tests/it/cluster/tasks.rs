@@ -7,32 +7,32 @@ use super::*;
 /// Longer than all steps take twice on the slowest machine.
 const ENDS_WITHIN: Duration = Duration::from_secs(400);
 
-/// The door of Business Agents at a node.
-fn agents(cluster: &TestCluster, at: usize) -> Door {
+/// Returns a client for a node's Business Agents listener.
+fn agents(cluster: &TestCluster, at: usize) -> HttpClient {
     let process = cluster.process(at).expect("a node");
-    Door {
+    HttpClient {
         address: process.address(AGENTS_PORT),
         token: Some(AGENTS_TOKEN.to_owned()),
         within: FAILS_OVER_WITHIN,
     }
 }
 
-/// The workflow's last run, asked of whoever answers, once it looks like this.
-fn run_that(cluster: &TestCluster, path: &str, looks: impl Fn(&Value) -> bool) -> Value {
+/// Polls the running nodes until the workflow's last run satisfies `predicate`, and returns it.
+fn wait_for_run(cluster: &TestCluster, path: &str, predicate: impl Fn(&Value) -> bool) -> Value {
     let began = std::time::Instant::now();
     let mut last = Value::Null;
     while began.elapsed() < ENDS_WITHIN {
         for at in cluster.running() {
-            let answer = agents(cluster, at).call("GET", path, &[], b"");
-            let Some(answer) = answer.ok().filter(|answer| answer.status == 200) else {
+            let response = agents(cluster, at).call("GET", path, &[], b"");
+            let Some(response) = response.ok().filter(|response| response.status == 200) else {
                 continue;
             };
-            last = serde_json::from_slice(&answer.body).expect("JSON");
-            if looks(&last) {
+            last = serde_json::from_slice(&response.body).expect("JSON");
+            if predicate(&last) {
                 return last;
             }
         }
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
     panic!("not within {ENDS_WITHIN:?}: {last}");
 }
@@ -41,10 +41,10 @@ fn is_done(run: &Value, step: &str) -> bool {
     run["steps"][step]["completed_at"].is_string()
 }
 
-/// One cluster for both: its model is slow enough to be waited for, and to be killed at work.
+/// Both checks share one cluster, whose model is slow enough for requests to queue and for a node to be killed during a run.
 #[test]
 fn blocks_come_while_requests_wait_and_a_workflow_goes_on_where_its_killed_node_left_it() {
-    let _alone = alone();
+    let _alone = cluster_lock();
     let options = Options {
         model: None,
         ..Options::default()
@@ -59,7 +59,7 @@ fn blocks_come_while_requests_wait_and_a_workflow_goes_on_where_its_killed_node_
 }
 
 fn a_workflow_goes_on_where_its_killed_node_left_it(cluster: &mut TestCluster) {
-    // Until a run lasts long enough to be caught in the middle.
+    // Uses ever longer runs until one can be interrupted midway.
     for tokens in [40, 160, 640, 2560] {
         let step = |number: u32| {
             let next = (number < 4).then(|| format!("part{}", number + 1));
@@ -69,19 +69,19 @@ fn a_workflow_goes_on_where_its_killed_node_left_it(cluster: &mut TestCluster) {
             })
         };
         let workflow = json!({"name": "Long", "steps": [step(1), step(2), step(3), step(4)]});
-        let door = agents(cluster, 0);
-        let ask = |path: &str, body: &Value| {
-            let asked = cluster.wait(path, SETTLES_WITHIN, |_| door.ask("POST", path, body));
-            asked.expect("an answer")
+        let client = agents(cluster, 0);
+        let post = |path: &str, body: &Value| {
+            let result = cluster.wait(path, SETTLES_WITHIN, |_| client.ask("POST", path, body));
+            result.expect("an answer")
         };
-        let kept = ask("/workflows", &workflow);
+        let stored = post("/workflows", &workflow);
         let path = format!(
             "/workflows/{}",
-            kept["workflow_id"].as_str().expect("an id")
+            stored["workflow_id"].as_str().expect("an id")
         );
-        ask(&format!("{path}/execute"), &json!({}));
+        post(&format!("{path}/execute"), &json!({}));
         let path = format!("{path}/status");
-        let run = run_that(cluster, &path, |run| is_done(run, "part1"));
+        let run = wait_for_run(cluster, &path, |run| is_done(run, "part1"));
         if run["status"] != "running" || is_done(&run, "part3") {
             continue;
         }
@@ -101,7 +101,7 @@ fn a_workflow_goes_on_where_its_killed_node_left_it(cluster: &mut TestCluster) {
                 .iter()
                 .any(|it| run["status"] == *it)
         };
-        let run = run_that(cluster, &path, has_ended);
+        let run = wait_for_run(cluster, &path, has_ended);
         assert_eq!(run["status"], "completed", "{run}");
         if run["node"] == node {
             // It had ended just before it was killed.

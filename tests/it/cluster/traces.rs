@@ -4,7 +4,7 @@ use super::*;
 
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 
-/// What has nodes log the way of a request.
+/// The setting that makes nodes log the route of a request.
 pub(super) const LOG_LEVEL: &str = "log.level=info,ultrakv_route=debug";
 
 pub(super) fn the_owner_of_a_slot_logs_the_trace_of_the_request_that_another_node_took(
@@ -12,10 +12,10 @@ pub(super) fn the_owner_of_a_slot_logs_the_trace_of_the_request_that_another_nod
 ) {
     let parent = format!("00-{TRACE}-b7ad6b7169203331-01");
     let headers = [("traceparent", &*parent), ("x-request-id", "r-traced")];
-    // Written again until it is told: a slot may have changed its owner just then, and a line comes a moment after the answer.
+    // Rewritten until the line is logged: the slot may just have changed its owner, and the line appears a moment after the response.
     let line = eventually("the owner names the trace", || {
         let name = cluster.name_owned_by(1, "traced-").ok()?;
-        let written = door(cluster, 0).call("PUT", &entry(&name), &headers, b"value");
+        let written = client_for(cluster, 0).call("PUT", &entry(&name), &headers, b"value");
         written.ok().filter(|written| written.status < 300)?;
         let log = cluster.process(1).expect("a node").log();
         let mut lines = log.lines();

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::net::UdpSocket;
-use ultrakv_tests::seat::{CLUSTER_PORT, Seat};
+use ultrakv_tests::endpoint::{CLUSTER_PORT, NodeEndpoint};
 
 use super::*;
 
@@ -22,9 +22,9 @@ fn renew(cluster: &TestCluster, days: &str, warns: bool) {
     let ca = cluster.authority().folder().display().to_string();
     let out = process.folder().join("certs").display().to_string();
     let line = ["certs", "renew", "--ca", &ca, "--out", &out, "--days", days];
-    let said = ultrakv(&line, &[], FAILS_OVER_WITHIN).expect("it runs");
-    assert_eq!(said.code, Some(0), "{}", said.err);
-    assert!(said.out.contains(cluster.id(0).expect("an id")));
+    let output = ultrakv(&line, &[], FAILS_OVER_WITHIN).expect("it runs");
+    assert_eq!(output.code, Some(0), "{}", output.err);
+    assert!(output.out.contains(cluster.id(0).expect("an id")));
     let admin = process.admin();
     eventually("the node uses the new certificate", || {
         let ready = admin.ask("GET", "/readyz?verbose", &Value::Null).ok()?;
@@ -36,7 +36,7 @@ fn renew(cluster: &TestCluster, days: &str, warns: bool) {
 
 #[test]
 fn a_certificate_near_its_end_is_announced_and_renewed_without_a_restart() {
-    let _alone = alone();
+    let _lock = cluster_lock();
     let mut cluster = TestCluster::start(1, Options::default().patient()).expect("a cluster");
     renew(&cluster, "1", true);
     let process = cluster.process_mut(0).expect("a node");
@@ -57,12 +57,12 @@ fn a_certificate_near_its_end_is_announced_and_renewed_without_a_restart() {
     renew(&cluster, "31", false);
 }
 
-/// A seat that its one peer reaches through a relay, which delays each packet.
-async fn distant_seat() -> Seat {
-    let mut seat = Seat::loopback().expect("a seat");
+/// Returns an endpoint that its one peer reaches through a relay, which delays each packet.
+async fn delayed_endpoint() -> NodeEndpoint {
+    let mut endpoint = NodeEndpoint::loopback().expect("a seat");
     let relay = Arc::new(UdpSocket::bind("127.0.0.1:0").await.expect("a port"));
-    seat.cluster = relay.local_addr().expect("an address");
-    let node: SocketAddr = seat.door(CLUSTER_PORT);
+    endpoint.cluster = relay.local_addr().expect("an address");
+    let node: SocketAddr = endpoint.door(CLUSTER_PORT);
     tokio::spawn(async move {
         let (mut buffer, mut peer) = (vec![0; 1 << 16], node);
         while let Ok((length, from)) = relay.recv_from(&mut buffer).await {
@@ -79,15 +79,15 @@ async fn distant_seat() -> Seat {
             });
         }
     });
-    seat
+    endpoint
 }
 
 #[test]
 fn a_long_round_trip_is_logged_with_its_cure_by_the_leader_and_the_joining_node() {
-    let _alone = alone();
+    let _lock = cluster_lock();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let options = Options {
-        seats: runtime.block_on(async { vec![distant_seat().await, distant_seat().await] }),
+        seats: runtime.block_on(async { vec![delayed_endpoint().await, delayed_endpoint().await] }),
         ..Options::default().patient()
     };
     let mut cluster = TestCluster::start(1, options).expect("a cluster");

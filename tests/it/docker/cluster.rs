@@ -13,38 +13,38 @@ use std::time::Duration;
 use reqwest::{Client, Method, RequestBuilder, StatusCode};
 use serde_json::Value;
 
-use super::{ADMIN_TOKEN, Project, TOKEN, able, docker, out};
+use super::{ADMIN_TOKEN, Project, TOKEN, docker, out, prerequisites};
 
 /// Entries of the test: enough that every node owns the slots of some.
 const ENTRIES: usize = 48;
-/// Between two looks at what comes from other machines.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How often: three minutes, which is long for a failover of about a second on a machine that does other things as well.
-const LOOKS_MAX: usize = 720;
-/// The same for all slots to be where the plan wants them: seconds on an idle machine, with nodes that are not optimised.
-const SETTLING_LOOKS_MAX: usize = 2_400;
+/// The interval between two polls of the nodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The maximum number of polls: three minutes, ample for a failover of about a second on a loaded machine.
+const POLLS_MAX: usize = 720;
+/// The maximum number of polls until all slots match the plan, which takes seconds on an idle machine with unoptimised nodes.
+const SETTLING_POLLS_MAX: usize = 2_400;
 
 #[test]
-fn three_nodes_in_containers_lose_one_and_answer_rightly() {
-    while_alone(lose_one("compose-3", 3));
+fn three_nodes_in_containers_lose_one_and_respond_correctly() {
+    run_exclusively(lose_one("compose-3", 3));
 }
 
 #[test]
 fn five_nodes_in_containers_come_up_and_share_what_they_are_given() {
-    while_alone(share("compose-5", 5));
+    run_exclusively(share("compose-5", 5));
 }
 
 /// One cluster at a time, in containers or not: two of them starve each other on a small machine.
-pub(super) fn while_alone(story: impl Future<Output = ()>) {
-    let _alone = crate::cluster::alone();
+pub(super) fn run_exclusively(test: impl Future<Output = ()>) {
+    let _lock = crate::cluster::cluster_lock();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.enable_all().build().expect("a runtime");
-    runtime.block_on(story);
+    runtime.block_on(test);
 }
 
-/// Five nodes on a small machine move slots for minutes; what is put at one of them is found at the others meanwhile.
+/// Five nodes on a small machine move slots for minutes; data written at one node can be read at the others meanwhile.
 async fn share(file: &'static str, nodes: usize) {
-    let Some(compose) = able() else {
+    let Some(compose) = prerequisites() else {
         return;
     };
     let project = Project::new(compose, file);
@@ -52,23 +52,23 @@ async fn share(file: &'static str, nodes: usize) {
     out(&mut project.command(&["up", "--detach", "--no-build"]));
     let names: Vec<String> = (1..=nodes).map(|node| format!("node-{node}")).collect();
     events.wait_healthy(&names, &project);
-    let doors = Doors::of(&project, &names);
+    let client = ClusterClient::of(&project, &names);
     for (entry, name) in names.iter().enumerate() {
-        doors.put_entry(name, entry, "first").await;
+        client.put_entry(name, entry, "first").await;
     }
     let block = vec![7_u8; 100_000];
-    doors.put_block(&names[0], &block).await;
+    client.put_block(&names[0], &block).await;
     for (entry, name) in names.iter().rev().enumerate() {
-        assert_eq!(doors.entry(name, entry).await, "first", "{entry}");
+        assert_eq!(client.entry(name, entry).await, "first", "{entry}");
         // The directory may lag behind for a moment; what is found is what was put.
-        let found = doors.block(name).await;
+        let found = client.block(name).await;
         assert!(found.is_none_or(|bytes| bytes == block), "through {name}");
     }
-    assert_eq!(doors.block(&names[0]).await, Some(block));
+    assert_eq!(client.block(&names[0]).await, Some(block));
 }
 
 async fn lose_one(file: &'static str, nodes: usize) {
-    let Some(compose) = able() else {
+    let Some(compose) = prerequisites() else {
         return;
     };
     let project = Project::new(compose, file);
@@ -76,19 +76,21 @@ async fn lose_one(file: &'static str, nodes: usize) {
     out(&mut project.command(&["up", "--detach", "--no-build"]));
     let names: Vec<String> = (1..=nodes).map(|node| format!("node-{node}")).collect();
     events.wait_healthy(&names, &project);
-    let mut doors = Doors::of(&project, &names);
-    doors.wait_settled(&names).await;
+    let mut client = ClusterClient::of(&project, &names);
+    client.wait_settled(&names).await;
 
     for entry in 0..ENTRIES {
-        doors.put_entry(&names[entry % nodes], entry, "first").await;
+        client
+            .put_entry(&names[entry % nodes], entry, "first")
+            .await;
     }
     let block = vec![7_u8; 100_000];
-    doors.put_block(&names[0], &block).await;
+    client.put_block(&names[0], &block).await;
     for entry in 0..ENTRIES {
         let other = &names[(entry + 1) % nodes];
-        assert_eq!(doors.entry(other, entry).await, "first", "{entry}");
+        assert_eq!(client.entry(other, entry).await, "first", "{entry}");
     }
-    let found = doors.block(&names[nodes - 1]).await;
+    let found = client.block(&names[nodes - 1]).await;
     assert_eq!(
         found,
         Some(block.clone()),
@@ -101,32 +103,32 @@ async fn lose_one(file: &'static str, nodes: usize) {
     events.wait_ended(lost, &project);
     for entry in 0..ENTRIES {
         let one = &others[entry % others.len()];
-        assert_eq!(doors.entry(one, entry).await, "first", "{entry}");
-        doors.put_entry(one, entry, "second").await;
+        assert_eq!(client.entry(one, entry).await, "first", "{entry}");
+        client.put_entry(one, entry, "second").await;
         let other = &others[(entry + 1) % others.len()];
-        assert_eq!(doors.entry(other, entry).await, "second", "{entry}");
+        assert_eq!(client.entry(other, entry).await, "second", "{entry}");
     }
     for one in others {
         // A block may be gone with its only copy; what is found is what was put.
-        let found = doors.block(one).await;
+        let found = client.block(one).await;
         assert!(found.is_none_or(|bytes| bytes == block), "through {one}");
     }
 
     docker(&["start", &container]);
     events.wait_healthy(std::slice::from_ref(lost), &project);
-    doors = Doors::of(&project, &names);
-    doors.wait_settled(&names).await;
+    client = ClusterClient::of(&project, &names);
+    client.wait_settled(&names).await;
     for entry in 0..ENTRIES {
-        assert_eq!(doors.entry(lost, entry).await, "second", "{entry}");
+        assert_eq!(client.entry(lost, entry).await, "second", "{entry}");
     }
 
-    // Stopped with notice it hands over first, and says so with its status.
+    // On a graceful stop the node hands over its slots first, and exits with status 0.
     let stopped = self::container(&project, &names[1]);
     docker(&["stop", &stopped]);
     let code = docker(&["inspect", "--format", "{{.State.ExitCode}}", &stopped]);
     assert_eq!(code, "0", "{}", project.logs());
     for entry in 0..ENTRIES {
-        assert_eq!(doors.entry(&names[0], entry).await, "second", "{entry}");
+        assert_eq!(client.entry(&names[0], entry).await, "second", "{entry}");
     }
 }
 
@@ -134,15 +136,15 @@ fn container(project: &Project, node: &str) -> String {
     out(&mut project.command(&["ps", "--quiet", node]))
 }
 
-/// The doors of the nodes, as clients on the host know them.
-struct Doors {
+/// A client on the host for the nodes' listeners.
+struct ClusterClient {
     client: Client,
     http: BTreeMap<String, String>,
     admin: String,
 }
 
-impl Doors {
-    /// Where the doors are now: a container that starts again may have others.
+impl ClusterClient {
+    /// Looks up the current addresses: a restarted container may have different ports.
     fn of(project: &Project, names: &[String]) -> Self {
         let http = names
             .iter()
@@ -150,7 +152,7 @@ impl Doors {
         Self {
             client: Client::builder()
                 .no_proxy()
-                // Longer than a node lets a request wait before it says so itself.
+                // Longer than the node's own request timeout.
                 .timeout(Duration::from_secs(150))
                 .build()
                 .expect("a client"),
@@ -159,15 +161,15 @@ impl Doors {
         }
     }
 
-    /// Waits until every node is up and every slot is where the plan wants it.
+    /// Waits until every node is up and every slot matches the plan.
     async fn wait_settled(&self, names: &[String]) {
         let url = format!("{}/v1/cluster/layout", self.admin);
         let mut last = Value::Null;
-        let mut looks = tokio::time::interval(LOOK_EVERY);
-        for _ in 0..SETTLING_LOOKS_MAX {
-            looks.tick().await;
-            let asked = self.client.get(&url).bearer_auth(ADMIN_TOKEN).send().await;
-            last = asked.expect("sent").json().await.expect("JSON");
+        let mut polls = tokio::time::interval(POLL_INTERVAL);
+        for _ in 0..SETTLING_POLLS_MAX {
+            polls.tick().await;
+            let response = self.client.get(&url).bearer_auth(ADMIN_TOKEN).send().await;
+            last = response.expect("sent").json().await.expect("JSON");
             let nodes = last["nodes"].as_array().expect("nodes");
             let serves = |node: &Value| node["state"] == "up" && node["owned"] != 0;
             let all = nodes.len() == names.len() && nodes.iter().all(serves);
@@ -183,27 +185,27 @@ impl Doors {
         self.client.request(method, url).bearer_auth(TOKEN)
     }
 
-    /// Asks until it is answered: a node that cannot answer for a moment says so, and never says anything else.
-    async fn answered(&self, request: RequestBuilder) -> (StatusCode, Vec<u8>) {
-        let mut told = String::new();
-        let mut looks = tokio::time::interval(LOOK_EVERY);
-        for _ in 0..LOOKS_MAX {
-            looks.tick().await;
+    /// Sends a request, and retries on 429, 503 and 504, the only ways in which a node may report temporary unavailability.
+    async fn send_with_retries(&self, request: RequestBuilder) -> (StatusCode, Vec<u8>) {
+        let mut body = String::new();
+        let mut polls = tokio::time::interval(POLL_INTERVAL);
+        for _ in 0..POLLS_MAX {
+            polls.tick().await;
             let again = request.try_clone().expect("a body that is held");
-            let answer = again.send().await.expect("this node runs");
-            let status = answer.status();
-            let bytes = answer.bytes().await.expect("a body");
-            let later = [
+            let response = again.send().await.expect("this node runs");
+            let status = response.status();
+            let bytes = response.bytes().await.expect("a body");
+            let retryable = [
                 StatusCode::SERVICE_UNAVAILABLE,
                 StatusCode::GATEWAY_TIMEOUT,
                 StatusCode::TOO_MANY_REQUESTS,
             ];
-            if !later.contains(&status) {
+            if !retryable.contains(&status) {
                 return (status, bytes.to_vec());
             }
-            told = String::from_utf8_lossy(&bytes).into_owned();
+            body = String::from_utf8_lossy(&bytes).into_owned();
         }
-        panic!("never answered: {told}");
+        panic!("never answered: {body}");
     }
 
     async fn put_entry(&self, node: &str, entry: usize, value: &str) {
@@ -211,17 +213,19 @@ impl Doors {
         let request = self
             .request(Method::PUT, node, &path)
             .body(value.to_owned());
-        let (status, told) = self.answered(request).await;
-        let told = String::from_utf8_lossy(&told);
+        let (status, body) = self.send_with_retries(request).await;
+        let body = String::from_utf8_lossy(&body);
         assert!(
             status.is_success(),
-            "{entry} through {node}: {status} {told}"
+            "{entry} through {node}: {status} {body}"
         );
     }
 
     async fn entry(&self, node: &str, entry: usize) -> String {
         let path = format!("/v1/kv/entries/entry-{entry}");
-        let (status, bytes) = self.answered(self.request(Method::GET, node, &path)).await;
+        let (status, bytes) = self
+            .send_with_retries(self.request(Method::GET, node, &path))
+            .await;
         let text = String::from_utf8_lossy(&bytes).into_owned();
         assert_eq!(status, StatusCode::OK, "{entry} through {node}: {text}");
         text
@@ -229,16 +233,16 @@ impl Doors {
 
     async fn put_block(&self, node: &str, bytes: &[u8]) {
         let request = self.request(Method::PUT, node, "/v1/kv/blocks/a-name");
-        let (status, told) = self.answered(request.body(bytes.to_vec())).await;
-        assert!(status.is_success(), "{}", String::from_utf8_lossy(&told));
+        let (status, body) = self.send_with_retries(request.body(bytes.to_vec())).await;
+        assert!(status.is_success(), "{}", String::from_utf8_lossy(&body));
     }
 
     async fn block(&self, node: &str) -> Option<Vec<u8>> {
         let request = self.request(Method::GET, node, "/v1/kv/blocks/a-name");
-        match self.answered(request).await {
+        match self.send_with_retries(request).await {
             (StatusCode::OK, bytes) => Some(bytes),
             (StatusCode::NOT_FOUND, _) => None,
-            (status, told) => panic!("{status} {}", String::from_utf8_lossy(&told)),
+            (status, body) => panic!("{status} {}", String::from_utf8_lossy(&body)),
         }
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use reqwest::{Client, StatusCode};
 use serde_json::json;
 
-use super::cluster::while_alone;
-use super::{Project, TOKEN, able, out, root};
+use super::cluster::run_exclusively;
+use super::{Project, TOKEN, out, prerequisites, root};
 
-/// Where their clients look for the services, by the names that the original system gave their containers.
+/// The services' container names from the original system, under which clients expect them.
 const CONTAINERS: [&str; 6] = [
     "integration-system",
     "content-redundancy",
@@ -18,20 +18,20 @@ const CONTAINERS: [&str; 6] = [
     "business-agents",
     "export-ia",
 ];
-/// Between two looks at the logs: a client may ask a hundred times a minute.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const LOOKS_MAX: usize = 300;
+/// The interval between two polls of the logs: a client may send 100 requests a minute.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLLS_MAX: usize = 300;
 
 #[test]
-fn the_logs_of_a_service_tell_what_the_cache_had() {
-    while_alone(tell());
+fn service_logs_report_cache_results() {
+    run_exclusively(check_logs());
 }
 
-async fn tell() {
-    let Some(compose) = able() else {
+async fn check_logs() {
+    let Some(compose) = prerequisites() else {
         return;
     };
-    let compose_words = compose.join(" ");
+    let compose_command = compose.join(" ");
     let project = Project::new(compose, "compose-services");
     let named = out(&mut project.command(&["config", "--services"]));
     for container in CONTAINERS {
@@ -39,39 +39,39 @@ async fn tell() {
     }
     // Two of the six: more nodes than that starve each other on a small machine.
     let mut setup = Command::new(root().join("docker/setup"));
-    project.surround(&mut setup);
-    let said = out(setup.args(["--no-build", CONTAINERS[0], "bul"]));
-    assert!(said.ends_with("the services are healthy"), "{said}");
+    project.set_env(&mut setup);
+    let output = out(setup.args(["--no-build", CONTAINERS[0], "bul"]));
+    assert!(output.ends_with("the services are healthy"), "{output}");
 
-    // Whichever node has room writes a document; this one hears of it first.
+    // Any node with capacity may generate the document; this one receives the request.
     let url = project.url("bul", "8002", "/query");
     let client = Client::new();
     for command in crate::faq::commands_with("docker-compose logs") {
-        let command = command.replace("docker-compose", &compose_words);
-        let mut looks = tokio::time::interval(LOOK_EVERY);
-        let mut told = String::new();
-        for number in 0..LOOKS_MAX {
-            looks.tick().await;
-            let order = json!({"query": format!("Plan shop {number}"), "max_length": 4});
-            let request = client.post(&url).bearer_auth(TOKEN).json(&order);
-            // A node that is starved for a moment says 503 or 429; whoever is let in is never told another 4xx.
+        let command = command.replace("docker-compose", &compose_command);
+        let mut polls = tokio::time::interval(POLL_INTERVAL);
+        let mut log = String::new();
+        for number in 0..POLLS_MAX {
+            polls.tick().await;
+            let body = json!({"query": format!("Plan shop {number}"), "max_length": 4});
+            let request = client.post(&url).bearer_auth(TOKEN).json(&body);
+            // A briefly overloaded node returns 503 or 429; an authorized client never gets another 4xx.
             let status = request.send().await.expect("sent").status();
-            let is_later = status == StatusCode::TOO_MANY_REQUESTS;
-            assert!(is_later || !status.is_client_error(), "{status}");
+            let is_retryable = status == StatusCode::TOO_MANY_REQUESTS;
+            assert!(is_retryable || !status.is_client_error(), "{status}");
             let mut shell = Command::new("sh");
-            project.surround(&mut shell);
-            let said = shell.args(["-c", &command]).stdin(Stdio::null()).output();
-            told = String::from_utf8_lossy(&said.expect("sh runs").stdout).into_owned();
-            if has_answer(&told) {
+            project.set_env(&mut shell);
+            let output = shell.args(["-c", &command]).stdin(Stdio::null()).output();
+            log = String::from_utf8_lossy(&output.expect("sh runs").stdout).into_owned();
+            if has_cache_line(&log) {
                 break;
             }
         }
-        assert!(has_answer(&told), "{command}: {told}\n{}", project.logs());
+        assert!(has_cache_line(&log), "{command}: {log}\n{}", project.logs());
     }
 }
 
-/// Whether a line says what the cache had for a document of BUL's.
-fn has_answer(log: &str) -> bool {
+/// Whether a log line reports the cache result of a BUL document.
+fn has_cache_line(log: &str) -> bool {
     let mut lines = log.lines();
     lines.any(|line| line.contains("\"cache\":\"") && line.contains("\"service\":\"bul\""))
 }

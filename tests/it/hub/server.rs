@@ -14,29 +14,29 @@ use parking_lot::Mutex;
 
 /// The model's name.
 pub(super) const MODEL: &str = "acme/tiny";
-/// The commit at which its `main` stands.
+/// The commit of the model's `main` branch.
 pub(super) const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 
-/// A hub, until the tests end.
+/// A mock hub, which runs until the test process ends.
 pub(super) struct Hub {
     address: SocketAddr,
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    /// Where the weights' bytes are.
+    /// The address of the file store that serves the weights.
     store: SocketAddr,
-    files: Mutex<BTreeMap<String, Served>>,
-    /// Whoever does not show it gets nothing.
+    files: Mutex<BTreeMap<String, MockFile>>,
+    /// The token that requests must present, if any.
     token: Mutex<Option<String>>,
     cut: Mutex<Option<Cut>>,
     /// A file that gets a bare 404, as from a faulty mirror.
     hidden: Mutex<Option<&'static str>>,
-    asked: Mutex<Vec<Asked>>,
+    requests: Mutex<Vec<RecordedRequest>>,
 }
 
-/// A file: what the hub says of it, and what it sends.
-pub(super) struct Served {
+/// A file: the metadata that the hub reports, and the bytes that it sends.
+pub(super) struct MockFile {
     /// Its SHA-256, by which clients name it.
     pub(super) etag: String,
     /// How long it is.
@@ -45,28 +45,28 @@ pub(super) struct Served {
     pub(super) bytes: Vec<u8>,
 }
 
-/// How the next answer with weights ends too early.
+/// How the next response with weights is cut short.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Cut {
     /// After so many bytes the connection is closed.
     Close(usize),
-    /// After so many bytes nothing more comes.
+    /// After so many bytes the connection stalls.
     Hang(usize),
 }
 
-/// A request.
+/// A recorded request.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Asked {
+pub(super) struct RecordedRequest {
     /// `HEAD` or `GET`.
     pub(super) method: String,
-    /// What for.
+    /// The request path.
     pub(super) path: String,
     /// Its headers, by their names in lower case.
     pub(super) headers: BTreeMap<String, String>,
 }
 
 #[derive(Default)]
-struct Answer {
+struct MockResponse {
     status: &'static str,
     headers: Vec<(&'static str, String)>,
     body: Vec<u8>,
@@ -83,7 +83,7 @@ impl Hub {
             let file = file.expect("a file");
             let bytes = fs::read(file.path()).expect("its bytes");
             let name = file.file_name().to_string_lossy().into_owned();
-            (name, Served::honest(bytes))
+            (name, MockFile::new(bytes))
         });
         let shared = Arc::new(Shared {
             store: at(&store),
@@ -91,25 +91,25 @@ impl Hub {
             token: Mutex::default(),
             cut: Mutex::default(),
             hidden: Mutex::default(),
-            asked: Mutex::default(),
+            requests: Mutex::default(),
         });
         let address = at(&hub);
-        listen_to(hub, &shared, hub_answer);
-        listen_to(store, &shared, store_answer);
+        listen_to(hub, &shared, hub_response);
+        listen_to(store, &shared, store_response);
         Self { address, shared }
     }
 
-    /// What `HF_ENDPOINT` is to say.
+    /// The value for `HF_ENDPOINT`.
     pub(super) fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// From now on only whoever shows this token gets something.
-    pub(super) fn guard(&self, token: &str) {
+    /// Requires this token for all further requests.
+    pub(super) fn require_token(&self, token: &str) {
         *self.shared.token.lock() = Some(token.to_owned());
     }
 
-    /// Breaks the next answer with weights off.
+    /// Cuts the next response with weights short.
     pub(super) fn cut(&self, cut: Cut) {
         *self.shared.cut.lock() = Some(cut);
     }
@@ -119,20 +119,20 @@ impl Hub {
         *self.shared.hidden.lock() = file;
     }
 
-    /// Changes what is said of a file, or sent.
-    pub(super) fn change(&self, file: &str, change: impl FnOnce(&mut Served)) {
+    /// Changes a file's metadata or bytes.
+    pub(super) fn change(&self, file: &str, change: impl FnOnce(&mut MockFile)) {
         change(self.shared.files.lock().get_mut(file).expect("a file"));
     }
 
     /// All requests since the last call; those for weights' bytes have no `/resolve/` in their paths.
-    pub(super) fn asked(&self) -> Vec<Asked> {
-        std::mem::take(&mut *self.shared.asked.lock())
+    pub(super) fn take_requests(&self) -> Vec<RecordedRequest> {
+        std::mem::take(&mut *self.shared.requests.lock())
     }
 }
 
-impl Served {
-    /// A file that is what it is said to be.
-    pub(super) fn honest(bytes: Vec<u8>) -> Self {
+impl MockFile {
+    /// Creates a file whose metadata matches its bytes.
+    pub(super) fn new(bytes: Vec<u8>) -> Self {
         let digest = digest(&SHA256, &bytes);
         let digits = digest.as_ref().iter().map(|byte| format!("{byte:02x}"));
         Self {
@@ -143,61 +143,61 @@ impl Served {
     }
 }
 
-fn listen_to(listener: TcpListener, shared: &Arc<Shared>, answer: fn(&Shared, &Asked) -> Answer) {
+fn listen_to(
+    listener: TcpListener,
+    shared: &Arc<Shared>,
+    handler: fn(&Shared, &RecordedRequest) -> MockResponse,
+) {
     let shared = Arc::clone(shared);
     thread::spawn(move || {
         while let Ok((stream, _)) = listener.accept() {
             let shared = Arc::clone(&shared);
             thread::spawn(move || {
-                let _client_is_gone = talk(stream, &shared, answer);
+                let _client_is_gone = serve(stream, &shared, handler);
             });
         }
     });
 }
 
-/// One request and its answer, after which the connection is closed.
-fn talk(
+/// Serves one request, and closes the connection.
+fn serve(
     mut stream: TcpStream,
     shared: &Shared,
-    answer: fn(&Shared, &Asked) -> Answer,
+    reply: fn(&Shared, &RecordedRequest) -> MockResponse,
 ) -> io::Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
-    let asked = read(&mut reader)?;
-    let is_head = asked.method == "HEAD";
-    let answer = answer(shared, &asked);
-    shared.asked.lock().push(asked);
-    write!(
-        stream,
-        "HTTP/1.1 {}\r\nconnection: close\r\n",
-        answer.status
-    )?;
-    for (name, value) in &answer.headers {
+    let request = read(&mut reader)?;
+    let is_head = request.method == "HEAD";
+    let reply = reply(shared, &request);
+    shared.requests.lock().push(request);
+    write!(stream, "HTTP/1.1 {}\r\nconnection: close\r\n", reply.status)?;
+    for (name, value) in &reply.headers {
         write!(stream, "{name}: {value}\r\n")?;
     }
     stream.write_all(b"\r\n")?;
     if is_head {
         return Ok(());
     }
-    let sent = match answer.cut {
-        Some(Cut::Close(bytes) | Cut::Hang(bytes)) => answer.body.get(..bytes).unwrap_or_default(),
-        None => answer.body.as_slice(),
+    let sent = match reply.cut {
+        Some(Cut::Close(bytes) | Cut::Hang(bytes)) => reply.body.get(..bytes).unwrap_or_default(),
+        None => reply.body.as_slice(),
     };
     stream.write_all(sent)?;
-    if matches!(answer.cut, Some(Cut::Hang(_))) {
-        // Comes back when the client has gone.
+    if matches!(reply.cut, Some(Cut::Hang(_))) {
+        // Returns when the client has disconnected.
         reader.read_to_end(&mut Vec::new())?;
     }
     Ok(())
 }
 
-fn read(reader: &mut impl io::BufRead) -> io::Result<Asked> {
+fn read(reader: &mut impl io::BufRead) -> io::Result<RecordedRequest> {
     let mut lines = reader.lines();
     let first = lines.next().transpose()?.unwrap_or_default();
-    let mut words = first.split(' ').map(str::to_owned);
-    let mut asked = Asked {
-        method: words.next().unwrap_or_default(),
-        path: words.next().unwrap_or_default(),
-        ..Asked::default()
+    let mut parts = first.split(' ').map(str::to_owned);
+    let mut request = RecordedRequest {
+        method: parts.next().unwrap_or_default(),
+        path: parts.next().unwrap_or_default(),
+        ..RecordedRequest::default()
     };
     for line in lines {
         let line = line?;
@@ -205,13 +205,13 @@ fn read(reader: &mut impl io::BufRead) -> io::Result<Asked> {
             break;
         };
         let value = value.trim().to_owned();
-        asked.headers.insert(name.to_lowercase(), value);
+        request.headers.insert(name.to_lowercase(), value);
     }
-    Ok(asked)
+    Ok(request)
 }
 
-fn refused(status: &'static str, code: &str, message: &str) -> Answer {
-    Answer {
+fn refused(status: &'static str, code: &str, message: &str) -> MockResponse {
+    MockResponse {
         status,
         headers: vec![
             ("x-error-code", code.to_owned()),
@@ -219,14 +219,14 @@ fn refused(status: &'static str, code: &str, message: &str) -> Answer {
             ("x-repo-commit", COMMIT.to_owned()),
             ("content-length", "0".to_owned()),
         ],
-        ..Answer::default()
+        ..MockResponse::default()
     }
 }
 
-fn hub_answer(shared: &Shared, asked: &Asked) -> Answer {
-    let place = format!("/{MODEL}/resolve/");
-    let place = asked.path.strip_prefix(&place);
-    let Some((revision, name)) = place.and_then(|place| place.split_once('/')) else {
+fn hub_response(shared: &Shared, request: &RecordedRequest) -> MockResponse {
+    let route = format!("/{MODEL}/resolve/");
+    let route = request.path.strip_prefix(&route);
+    let Some((revision, name)) = route.and_then(|route| route.split_once('/')) else {
         return refused(
             "401 Unauthorized",
             "RepoNotFound",
@@ -234,7 +234,7 @@ fn hub_answer(shared: &Shared, asked: &Asked) -> Answer {
         );
     };
     let token = shared.token.lock().clone();
-    let shown = asked.headers.get("authorization");
+    let shown = request.headers.get("authorization");
     if token.is_some_and(|token| shown != Some(&format!("Bearer {token}"))) {
         return refused(
             "401 Unauthorized",
@@ -246,9 +246,9 @@ fn hub_answer(shared: &Shared, asked: &Asked) -> Answer {
         return refused("404 Not Found", "RevisionNotFound", "Invalid rev id");
     }
     if *shared.hidden.lock() == Some(name) {
-        return Answer {
+        return MockResponse {
             status: "404 Not Found",
-            ..Answer::default()
+            ..MockResponse::default()
         };
     }
     let files = shared.files.lock();
@@ -257,7 +257,7 @@ fn hub_answer(shared: &Shared, asked: &Asked) -> Answer {
     };
     let commit = ("x-repo-commit", COMMIT.to_owned());
     if name.ends_with(".safetensors") {
-        return Answer {
+        return MockResponse {
             status: "302 Found",
             headers: vec![
                 commit,
@@ -266,10 +266,10 @@ fn hub_answer(shared: &Shared, asked: &Asked) -> Answer {
                 ("location", format!("http://{}/{name}", shared.store)),
                 ("content-length", "0".to_owned()),
             ],
-            ..Answer::default()
+            ..MockResponse::default()
         };
     }
-    Answer {
+    MockResponse {
         status: "200 OK",
         headers: vec![
             commit,
@@ -281,11 +281,11 @@ fn hub_answer(shared: &Shared, asked: &Asked) -> Answer {
     }
 }
 
-fn store_answer(shared: &Shared, asked: &Asked) -> Answer {
+fn store_response(shared: &Shared, request: &RecordedRequest) -> MockResponse {
     let files = shared.files.lock();
-    let file = files.get(asked.path.trim_start_matches('/'));
+    let file = files.get(request.path.trim_start_matches('/'));
     let bytes = file.expect("a file that the hub named").bytes.as_slice();
-    let range = asked.headers.get("range");
+    let range = request.headers.get("range");
     let from = range.and_then(|range| {
         range
             .strip_prefix("bytes=")?
@@ -299,7 +299,7 @@ fn store_answer(shared: &Shared, asked: &Asked) -> Answer {
         let (last, all) = (bytes.len().saturating_sub(1), bytes.len());
         headers.push(("content-range", format!("bytes {from}-{last}/{all}")));
     }
-    Answer {
+    MockResponse {
         status: if from.is_some() {
             "206 Partial Content"
         } else {

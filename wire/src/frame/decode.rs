@@ -12,15 +12,15 @@ use super::{
 };
 use crate::NodeId;
 
-/// Room for the next frame's beginning while nothing is known about it; small frames fit whole.
+/// Buffer space reserved while the next frame's length is unknown. Small frames fit whole.
 const READ_AHEAD_BYTES: usize = 16 * 1024;
-/// A frame longer than this is checked while it comes; a shorter one mostly comes at once.
+/// Longer frames are hashed incrementally as they arrive. Shorter ones mostly arrive at once.
 const LONG_BYTES: usize = 64 * 1024;
 
 /// A whole, undamaged frame.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// What stands on its outside.
+    /// The frame's kind, sender and request id.
     pub envelope: Envelope,
     /// The payload: a view of the bytes that were read, not a copy.
     pub payload: Bytes,
@@ -28,10 +28,10 @@ pub struct Frame {
 }
 
 impl Frame {
-    /// Reads the header.
+    /// Deserializes the header.
     ///
     /// # Errors
-    /// When it is not the header that the caller expects; the stream can go on.
+    /// If it is not a valid `T`. The stream remains usable.
     pub fn header<T: DeserializeOwned>(&self) -> Result<T, WireError> {
         rmp_serde::from_slice(&self.header).map_err(|error| WireError::Header {
             kind: self.envelope.kind,
@@ -39,14 +39,14 @@ impl Frame {
         })
     }
 
-    /// What stands on its outside, the header as it came, and the payload.
+    /// Returns the envelope, the encoded header and the payload.
     #[must_use]
     pub fn into_parts(self) -> (Envelope, Bytes, Bytes) {
         (self.envelope, self.header, self.payload)
     }
 }
 
-/// What the prelude of the frame under way says.
+/// The validated prelude of the frame being read.
 #[derive(Clone, Copy, Debug)]
 struct Prelude {
     kind_number: u16,
@@ -57,7 +57,7 @@ struct Prelude {
 }
 
 impl Prelude {
-    /// The whole frame. Both lengths are within the limits, so the sum is too.
+    /// Length of the whole frame. Both lengths are within the limits, so the sum is too.
     const fn frame_bytes(&self) -> usize {
         OVERHEAD_BYTES
             .saturating_add(self.header_bytes)
@@ -65,7 +65,7 @@ impl Prelude {
     }
 }
 
-/// Reads frames from a stream of bytes, however they are cut.
+/// Reads frames from a stream of bytes, however it is split into reads.
 ///
 /// Read into [`Decoder::room`], then take frames with [`Decoder::next_frame`] until there is none.
 #[derive(Debug)]
@@ -73,30 +73,30 @@ pub struct Decoder {
     limits: Limits,
     buffer: BytesMut,
     prelude: Option<Prelude>,
-    /// For a long frame, the check of what has come of it.
-    check: Option<Check>,
-    ended: Option<WireError>,
+    /// For a long frame, the checksum of the bytes received so far.
+    check: Option<RunningChecksum>,
+    fatal_error: Option<WireError>,
 }
 
-/// The check of a long frame, made while it comes: its bytes are still near the processor then, and the time is not
-/// spent at the end, when somebody waits for the whole.
-struct Check {
+/// The incremental checksum of a long frame. Hashing bytes as they arrive finds them in the processor's cache, and adds no latency
+/// at the end of the frame.
+struct RunningChecksum {
     hasher: Xxh3,
     hashed: usize,
 }
 
-impl fmt::Debug for Check {
+impl fmt::Debug for RunningChecksum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Check({} bytes)", self.hashed)
     }
 }
 
-impl Check {
-    /// Takes what has come beyond what was taken before.
-    fn update(&mut self, come: &[u8]) {
-        if let Some(new) = come.get(self.hashed..) {
+impl RunningChecksum {
+    /// Hashes the part of `received` that was not hashed yet.
+    fn update(&mut self, received: &[u8]) {
+        if let Some(new) = received.get(self.hashed..) {
             self.hasher.update(new);
-            self.hashed = come.len();
+            self.hashed = received.len();
         }
     }
 }
@@ -110,52 +110,52 @@ impl Decoder {
             buffer: BytesMut::new(),
             prelude: None,
             check: None,
-            ended: None,
+            fatal_error: None,
         }
     }
 
-    /// Where the next bytes of the stream belong: at the end of this buffer, which has spare room for what is awaited.
+    /// Returns the buffer to append the stream's next bytes to, with spare capacity for the expected frame.
     pub fn room(&mut self) -> &mut BytesMut {
         let wanted = self
             .prelude
             .map_or(READ_AHEAD_BYTES, |prelude| prelude.frame_bytes());
-        // A stream that was given up is owed no room, and one byte keeps `read_buf` from reading "nothing" as the end.
+        // Always reserve at least one byte, so that `read_buf` does not return 0, which would look like the end of the stream.
         let missing = wanted.saturating_sub(self.buffer.len()).max(1);
         self.buffer.reserve(missing);
         &mut self.buffer
     }
 
-    /// Takes bytes that lie elsewhere; it copies them, unless the stream was given up.
+    /// Copies `bytes` into the buffer, unless the stream has failed.
     pub fn push(&mut self, bytes: &[u8]) {
-        if self.ended.is_none() {
+        if self.fatal_error.is_none() {
             self.buffer.extend_from_slice(bytes);
         }
     }
 
-    /// Bytes that are held and not yet part of a frame that was taken.
+    /// Number of buffered bytes that have not been returned as a frame.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         self.buffer.len()
     }
 
-    /// The length of the whole frame under way, once [`Decoder::next_frame`] has seen its beginning.
+    /// The length of the frame being read, once [`Decoder::next_frame`] has seen its prelude.
     #[must_use]
     pub fn expected_bytes(&self) -> Option<usize> {
         self.prelude.map(|prelude| prelude.frame_bytes())
     }
 
-    /// The room held, whether filled or not.
+    /// The buffer's capacity in bytes.
     #[must_use]
     pub fn capacity_bytes(&self) -> usize {
         self.buffer.capacity()
     }
 
-    /// Whether the stream may end here.
+    /// Checks that the stream may end here.
     ///
     /// # Errors
-    /// When it ends inside a frame.
+    /// If it ends inside a frame, or has already failed.
     pub fn finish(&self) -> Result<(), WireError> {
-        if let Some(error) = &self.ended {
+        if let Some(error) = &self.fatal_error {
             return Err(error.clone());
         }
         if self.buffer.is_empty() {
@@ -166,20 +166,20 @@ impl Decoder {
         })
     }
 
-    /// The next whole frame, or none until more bytes have come.
+    /// Returns the next complete frame, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// When the bytes are no frame. Unless [`WireError::ends_stream`], the frame was skipped and the next call goes on;
-    /// otherwise every later call says the same again.
+    /// If the bytes are not a valid frame. If [`WireError::ends_stream`], every later call returns the same error; otherwise the
+    /// frame was skipped and the next call continues.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, WireError> {
-        if let Some(error) = &self.ended {
+        if let Some(error) = &self.fatal_error {
             return Err(error.clone());
         }
         let taken = self.take();
         if let Err(error) = &taken
             && error.ends_stream()
         {
-            self.ended = Some(error.clone());
+            self.fatal_error = Some(error.clone());
             self.buffer = BytesMut::new();
             self.prelude = None;
             self.check = None;
@@ -197,12 +197,12 @@ impl Decoder {
         };
         let checked_bytes = prelude.frame_bytes().saturating_sub(TRAILER_BYTES);
         if checked_bytes > LONG_BYTES && self.limits.cover == Cover::Whole {
-            let come = self.buffer.get(..checked_bytes).unwrap_or(&self.buffer);
-            let check = self.check.get_or_insert_with(|| Check {
+            let received = self.buffer.get(..checked_bytes).unwrap_or(&self.buffer);
+            let check = self.check.get_or_insert_with(|| RunningChecksum {
                 hasher: Xxh3::new(),
                 hashed: 0,
             });
-            check.update(come);
+            check.update(received);
         }
         if self.buffer.len() < prelude.frame_bytes() {
             return Ok(None);
@@ -243,11 +243,11 @@ impl Decoder {
     }
 }
 
-/// Reads and checks the beginning of a frame, or none until all of it has come. What can already be refused is.
+/// Parses and validates a frame's prelude, or returns `None` if it is incomplete. Rejects invalid input as early as possible.
 fn read_prelude(bytes: &[u8], limits: Limits) -> Result<Option<Prelude>, WireError> {
     let mut reader = bytes;
     let Some(found) = reader.first_chunk::<4>().copied() else {
-        // A foreign protocol is refused by its first bytes, even when it waits for an answer before it says more.
+        // Reject another protocol by its first bytes, even if it waits for a response before it sends more.
         if MAGIC.starts_with(bytes) {
             return Ok(None);
         }
@@ -281,7 +281,7 @@ fn read_prelude(bytes: &[u8], limits: Limits) -> Result<Option<Prelude>, WireErr
     }
 }
 
-/// What stands between the version and the header, and its check.
+/// Reads the prelude's fields after the version, and its checksum.
 fn read_fields(mut reader: &[u8]) -> Option<(Fields, u64)> {
     let fields = Fields {
         kind_number: reader.try_get_u16_le().ok()?,
@@ -293,7 +293,7 @@ fn read_fields(mut reader: &[u8]) -> Option<(Fields, u64)> {
     Some((fields, reader.try_get_u64_le().ok()?))
 }
 
-/// A prelude whose lengths nobody has judged.
+/// A prelude whose lengths are not validated yet.
 struct Fields {
     kind_number: u16,
     header_bytes: u32,

@@ -10,14 +10,14 @@ use super::{
 };
 use crate::NodeId;
 
-/// What stands on the outside of a frame.
+/// A frame's kind, sender and request id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Envelope {
-    /// What the frame is for.
+    /// The frame's kind.
     pub kind: Kind,
-    /// Who sends it; the reader compares it with the peer's certificate.
+    /// The sender. The reader compares it with the peer's certificate.
     pub node: NodeId,
-    /// Which request it asks or answers, unique on its connection.
+    /// The id that pairs a request with its response, unique on its connection.
     pub request: u64,
 }
 
@@ -117,7 +117,7 @@ impl Encoded {
     }
 }
 
-/// A length that fits the limit, as it stands on the wire.
+/// Converts a length to its wire form, if it is within the limit.
 fn bounded(
     bytes: usize,
     bytes_max: u32,

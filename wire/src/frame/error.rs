@@ -2,16 +2,16 @@
 
 use crate::NodeId;
 
-/// Why bytes are not a frame, or a frame not what was expected.
+/// Why a frame cannot be encoded or decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The stream does not begin like a frame.
     #[error("the bytes {found:02x?} do not begin a frame")]
     Magic {
-        /// What stood there.
+        /// The bytes found instead of the magic number.
         found: [u8; 4],
     },
-    /// The peer speaks another version.
+    /// The peer uses another frame version.
     #[error("the peer speaks frame version {theirs}, this node speaks {ours}")]
     Version {
         /// The version in the frame.
@@ -22,7 +22,7 @@ pub enum WireError {
     /// The first 48 bytes were damaged.
     #[error("the checksum of a frame's fixed prefix is wrong")]
     Prelude,
-    /// The header is longer than this lane allows.
+    /// The header is longer than this transport allows.
     #[error("a header of {bytes} bytes is longer than {bytes_max}")]
     HeaderTooLarge {
         /// Its length.
@@ -30,7 +30,7 @@ pub enum WireError {
         /// The longest allowed.
         bytes_max: u64,
     },
-    /// The payload is longer than this lane allows.
+    /// The payload is longer than this transport allows.
     #[error("a payload of {bytes} bytes is longer than {bytes_max}")]
     PayloadTooLarge {
         /// Its length.
@@ -46,29 +46,29 @@ pub enum WireError {
     UnknownKind {
         /// The number in the frame.
         number: u16,
-        /// Who sent it.
+        /// The sender.
         node: NodeId,
-        /// Which request it was, so that it can be refused by name.
+        /// The request id, so that a refusal can refer to it.
         request: u64,
     },
-    /// The header is not the one that its kind has.
+    /// The header does not match the frame's kind.
     #[error("a header of kind {kind:?} cannot be read: {reason}")]
     Header {
         /// The kind of the frame.
         kind: super::Kind,
-        /// What the reader said.
+        /// The underlying MessagePack error.
         reason: String,
     },
     /// The stream ended inside a frame.
     #[error("the stream ended inside a frame, after {bytes} of its bytes")]
     Truncated {
-        /// What had come.
+        /// Bytes of the frame that were received.
         bytes: u64,
     },
 }
 
 impl WireError {
-    /// Whether the stream must be given up, since nobody knows where the next frame begins.
+    /// Whether the stream must be closed, because the start of the next frame is unknown.
     #[must_use]
     pub const fn ends_stream(&self) -> bool {
         !matches!(self, Self::UnknownKind { .. } | Self::Header { .. })
@@ -90,7 +90,7 @@ impl WireError {
         }
     }
 
-    /// What to do about it.
+    /// A hint on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

@@ -1,37 +1,37 @@
 //! Frame kinds. The header type of each kind is defined by its user.
 
-/// What a frame is for, and so which header it has.
+/// A frame's type, which determines its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// The first frame of a connection that stays open for many requests.
     Hello,
     /// Raft: entries and heartbeats.
     RaftAppend,
-    /// Raft: a candidate asks for a vote.
+    /// Raft: a candidate requests a vote.
     RaftVote,
     /// Raft: a piece of a snapshot.
     RaftSnapshot,
-    /// A question for the leader of the cluster: commands to agree on, a read point, a join.
+    /// A request for the cluster's leader: commands to commit, a read index, or a join.
     Forward,
-    /// Block bytes are asked for.
+    /// A request to read block bytes.
     BlockRead,
-    /// Block bytes are brought.
+    /// A request to write block bytes.
     BlockWrite,
-    /// The answer to a request.
+    /// The response to a request.
     Answer,
     /// The request was understood and is refused.
     Refusal,
-    /// A node asks the leader for a tenure.
+    /// A node requests a tenure from the leader.
     Tenure,
-    /// Questions about entries, for a slot's owner.
+    /// Entry requests for a slot's owner.
     Entry,
-    /// Replicas of slots speak with each other; needs no answer.
+    /// A replication message between a slot's replicas. It has no response.
     EntryNote,
-    /// Questions about blocks that move no block bytes.
+    /// Block requests that transfer no block bytes.
     BlockAsk,
     /// A stream that carries the mesh of actors.
     Mesh,
-    /// A node borrows requests of a client's rate from who keeps its meter.
+    /// A node borrows rate-limit tokens for a client from the node that keeps the client's bucket.
     Rate,
 }
 

@@ -48,7 +48,7 @@ fn first(bytes: &[u8]) -> Result<Option<Frame>, WireError> {
     decoder.next_frame()
 }
 
-/// The frame with other fields and checks that are right again.
+/// Modifies a frame and recomputes its checksums.
 fn forged(mut bytes: Vec<u8>, forge: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     forge(&mut bytes);
     let check = xxh3_64(&bytes[..CHECKED_PRELUDE_BYTES]);
@@ -150,7 +150,7 @@ fn a_foreign_protocol_is_refused_by_its_first_byte() {
 }
 
 #[test]
-fn no_room_is_made_for_an_oversized_frame() {
+fn oversized_frame_is_rejected_before_allocation() {
     for (at, code) in [(8, "wire_header_too_large"), (12, "wire_payload_too_large")] {
         let bytes = forged(bytes_of(b""), |bytes| {
             bytes[at..at + 4].copy_from_slice(&u32::MAX.to_le_bytes());
@@ -169,7 +169,7 @@ fn no_room_is_made_for_an_oversized_frame() {
 }
 
 #[test]
-fn a_lane_of_blocks_checks_all_but_the_payload() {
+fn bulk_transport_checksum_covers_all_but_the_payload() {
     let limits = Limits {
         cover: Cover::Head,
         ..LIMITS
@@ -203,7 +203,7 @@ fn a_lane_of_blocks_checks_all_but_the_payload() {
 }
 
 #[test]
-fn an_end_inside_a_frame_is_told_from_an_end_between_frames() {
+fn finish_distinguishes_truncation_from_a_clean_end() {
     let bytes = bytes_of(b"x");
     let mut decoder = Decoder::new(LIMITS);
     decoder.push(&bytes[..bytes.len() - 1]);
@@ -272,7 +272,7 @@ proptest! {
         let mut bytes = [whole.unwrap().to_vec(), bytes_of(b"next")].concat();
         let last = bytes.len() - bytes_of(b"next").len();
         if let Some(flip) = flip {
-            // Behind the prelude, whose own check would speak first.
+            // Flip a bit after the prelude, whose own checksum would fail first.
             bytes[PRELUDE_BYTES + flip.index(last - PRELUDE_BYTES)] ^= 1;
         }
         let mut decoder = Decoder::new(limits);
@@ -300,7 +300,7 @@ proptest! {
     }
 
     #[test]
-    fn a_truncated_frame_is_awaited_and_never_believed(
+    fn truncated_frame_is_awaited_and_never_returned(
         payload in prop::collection::vec(any::<u8>(), 0..600),
         cut in any::<prop::sample::Index>(),
     ) {
@@ -318,7 +318,7 @@ proptest! {
         noise in prop::collection::vec(any::<u8>(), 0..8192),
         repair in any::<bool>(),
     ) {
-        // Noise after a good beginning gets deeper than noise alone; a repaired check deeper still.
+        // Noise after a valid start reaches more of the decoder than noise alone, and a repaired checksum still more.
         let mut bytes = bytes_of(b"payload")[..start].to_vec();
         bytes.extend_from_slice(&noise);
         if repair && bytes.len() >= PRELUDE_BYTES {

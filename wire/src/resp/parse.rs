@@ -15,7 +15,7 @@ const LENGTH_LINE_BYTES_MAX: usize = 24;
 /// The shortest value that is left to the caller to stream.
 const STREAM_BYTES_MIN: usize = 16 << 10;
 
-/// What a client sent.
+/// A parsed client request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Frame {
     /// A name and its arguments; empty for an empty line or array.
@@ -29,7 +29,7 @@ pub enum Frame {
     },
 }
 
-/// Input after which the next command cannot be found. The texts are those that Redis clients know.
+/// A protocol error after which the next command cannot be found. The messages are those that Redis clients know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// The number of arguments is malformed or past the limit.
@@ -41,7 +41,7 @@ pub enum ParseError {
     /// An argument is not a bulk string.
     #[error("expected '$', got '{0}'")]
     Marker(char),
-    /// An argument is longer than it said.
+    /// An argument does not end after its declared length.
     #[error("invalid CRLF in request")]
     LineEnd,
     /// An inline command is past the limit.
@@ -52,7 +52,7 @@ pub enum ParseError {
     Quotes,
 }
 
-/// The progress within one command.
+/// An incremental RESP parser. Holds the progress within one command.
 #[derive(Debug, Default)]
 pub struct Parser {
     /// The arguments that the array announced; 0 before its first line.
@@ -148,9 +148,9 @@ impl Parser {
             return Ok(None);
         };
         let end = std::mem::take(&mut self.position) + offset;
-        let words = words(input.split_at(end).0).ok_or(ParseError::Quotes)?;
+        let args = args(input.split_at(end).0).ok_or(ParseError::Quotes)?;
         input.advance(end + 1);
-        Ok(Some(Frame::Command(words)))
+        Ok(Some(Frame::Command(args)))
     }
 }
 
@@ -191,29 +191,29 @@ fn length_line(input: &[u8], error: ParseError) -> Result<Option<(i64, usize)>, 
 }
 
 /// Splits a line at spaces outside quotes.
-fn words(line: &[u8]) -> Option<Vec<Bytes>> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_ascii_start());
+fn args(line: &[u8]) -> Option<Vec<Bytes>> {
+    let (mut args, mut rest) = (Vec::new(), line.trim_ascii_start());
     while !rest.is_empty() {
-        let mut word = Vec::new();
+        let mut arg = Vec::new();
         while let Some((&byte, after)) = rest.split_first() {
             if byte.is_ascii_whitespace() {
                 break;
             }
             if byte == b'"' || byte == b'\'' {
-                rest = quoted(after, byte, &mut word)?;
+                rest = quoted(after, byte, &mut arg)?;
             } else {
-                word.push(byte);
+                arg.push(byte);
                 rest = after;
             }
         }
-        words.push(Bytes::from(word));
+        args.push(Bytes::from(arg));
         rest = rest.trim_ascii_start();
     }
-    Some(words)
+    Some(args)
 }
 
-/// Appends the text up to the closing quote to `word`, and returns what follows.
-fn quoted<'a>(mut rest: &'a [u8], quote: u8, word: &mut Vec<u8>) -> Option<&'a [u8]> {
+/// Appends the text up to the closing quote to `arg`, and returns what follows.
+fn quoted<'a>(mut rest: &'a [u8], quote: u8, arg: &mut Vec<u8>) -> Option<&'a [u8]> {
     let digit = |byte: u8| char::from(byte).to_digit(16);
     loop {
         let (byte, after) = match (quote, rest) {
@@ -238,7 +238,7 @@ fn quoted<'a>(mut rest: &'a [u8], quote: u8, word: &mut Vec<u8>) -> Option<&'a [
             (_, [byte, after @ ..]) => (*byte, after),
             (_, []) => return None,
         };
-        word.push(byte);
+        arg.push(byte);
         rest = after;
     }
 }

@@ -22,7 +22,7 @@ pub enum Reply {
     Bulk(Bytes),
     /// One string that is stored in pieces.
     Pieces(Vec<Bytes>),
-    /// Text for people.
+    /// Human-readable text.
     Verbatim(String),
     /// No string.
     Null,

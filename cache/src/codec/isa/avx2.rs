@@ -5,7 +5,7 @@ use core::arch::x86_64 as x86;
 
 use super::{LANES, LOOKUPS, RANKS, Simd};
 
-/// Instructions of avx2: only [`super::Isa::run`] leads into a kernel with them.
+/// AVX2 implementation of `Simd`. Only [`super::Isa::run`] runs a kernel with it.
 #[derive(Clone, Copy)]
 pub(super) struct Avx2;
 
@@ -37,21 +37,21 @@ impl Simd for Avx2 {
     }
 
     #[inline(always)]
-    fn cross_words(rows: [&mut [u16; LANES]; 4]) {
+    fn butterfly_u16(rows: [&mut [u16; LANES]; 4]) {
         // SAFETY: kernels run with this type only where avx2 was detected.
-        unsafe { cross_words(rows) }
+        unsafe { butterfly_u16(rows) }
     }
 
     #[inline(always)]
-    fn cross_floats(rows: [&mut [f32; LANES]; 4]) {
+    fn butterfly_f32(rows: [&mut [f32; LANES]; 4]) {
         // SAFETY: kernels run with this type only where avx2 was detected.
-        unsafe { cross_floats(rows) }
+        unsafe { butterfly_f32(rows) }
     }
 
     #[inline(always)]
-    fn spread(number: f32) -> [f32; LANES] {
+    fn splat(number: f32) -> [f32; LANES] {
         // SAFETY: kernels run with this type only where avx2 was detected.
-        unsafe { spread(number) }
+        unsafe { splat(number) }
     }
 
     #[inline(always)]
@@ -67,35 +67,35 @@ impl Simd for Avx2 {
     }
 }
 
-/// Lanes of a vector of numbers.
+/// Number of `f32` lanes in a vector.
 const HALF: usize = LANES / 2;
 
 #[target_feature(enable = "avx2")]
 #[inline]
-fn words(row: &[u16; LANES]) -> x86::__m256i {
+fn load_u16(row: &[u16; LANES]) -> x86::__m256i {
     // SAFETY: 32 bytes are read from an array of sixteen `u16`.
     unsafe { x86::_mm256_loadu_si256(row.as_ptr().cast()) }
 }
 
 #[target_feature(enable = "avx2")]
 #[inline]
-fn put_words(row: &mut [u16; LANES], words: x86::__m256i) {
+fn store_u16(row: &mut [u16; LANES], vector: x86::__m256i) {
     // SAFETY: 32 bytes are written to an array of sixteen `u16`.
-    unsafe { x86::_mm256_storeu_si256(row.as_mut_ptr().cast(), words) };
+    unsafe { x86::_mm256_storeu_si256(row.as_mut_ptr().cast(), vector) };
 }
 
 #[target_feature(enable = "avx2")]
 #[inline]
-fn floats(row: &[f32; HALF]) -> x86::__m256 {
+fn load_f32(row: &[f32; HALF]) -> x86::__m256 {
     // SAFETY: 32 bytes are read from an array of eight `f32`.
     unsafe { x86::_mm256_loadu_ps(row.as_ptr()) }
 }
 
 #[target_feature(enable = "avx2")]
 #[inline]
-fn put_floats(row: &mut [f32; HALF], floats: x86::__m256) {
+fn store_f32(row: &mut [f32; HALF], vector: x86::__m256) {
     // SAFETY: 32 bytes are written to an array of eight `f32`.
-    unsafe { x86::_mm256_storeu_ps(row.as_mut_ptr(), floats) };
+    unsafe { x86::_mm256_storeu_ps(row.as_mut_ptr(), vector) };
 }
 
 #[target_feature(enable = "avx2")]
@@ -106,62 +106,62 @@ fn nibbles(bytes: &[u8; LANES]) -> [[u16; LANES]; 2] {
     let bytes = x86::_mm256_cvtepu8_epi16(bytes);
     let mut halves = [[0; LANES]; 2];
     let [low, high] = &mut halves;
-    put_words(
+    store_u16(
         low,
         x86::_mm256_and_si256(bytes, x86::_mm256_set1_epi16(15)),
     );
-    put_words(high, x86::_mm256_srli_epi16::<4>(bytes));
+    store_u16(high, x86::_mm256_srli_epi16::<4>(bytes));
     halves
 }
 
 #[target_feature(enable = "avx2")]
 #[inline]
-fn cross_words([a, b, c, d]: [&mut [u16; LANES]; 4]) {
-    let (sum_ab, less_ab) = pair_words(words(a), words(b));
-    let (sum_cd, less_cd) = pair_words(words(c), words(d));
-    let (first, third) = pair_words(sum_ab, sum_cd);
-    let (second, fourth) = pair_words(less_ab, less_cd);
-    put_words(a, first);
-    put_words(b, second);
-    put_words(c, third);
-    put_words(d, fourth);
+fn butterfly_u16([a, b, c, d]: [&mut [u16; LANES]; 4]) {
+    let (sum_ab, diff_ab) = sum_diff_u16(load_u16(a), load_u16(b));
+    let (sum_cd, diff_cd) = sum_diff_u16(load_u16(c), load_u16(d));
+    let (first, third) = sum_diff_u16(sum_ab, sum_cd);
+    let (second, fourth) = sum_diff_u16(diff_ab, diff_cd);
+    store_u16(a, first);
+    store_u16(b, second);
+    store_u16(c, third);
+    store_u16(d, fourth);
 }
 
 #[target_feature(enable = "avx2")]
 #[inline]
-fn pair_words(a: x86::__m256i, b: x86::__m256i) -> (x86::__m256i, x86::__m256i) {
+fn sum_diff_u16(a: x86::__m256i, b: x86::__m256i) -> (x86::__m256i, x86::__m256i) {
     (x86::_mm256_add_epi16(a, b), x86::_mm256_sub_epi16(a, b))
 }
 
 #[target_feature(enable = "avx2")]
 #[inline]
-fn cross_floats([a, b, c, d]: [&mut [f32; LANES]; 4]) {
+fn butterfly_f32([a, b, c, d]: [&mut [f32; LANES]; 4]) {
     let (a, b) = (a.as_chunks_mut::<HALF>().0, b.as_chunks_mut::<HALF>().0);
     let (c, d) = (c.as_chunks_mut::<HALF>().0, d.as_chunks_mut::<HALF>().0);
     for (((a, b), c), d) in a.iter_mut().zip(b).zip(c).zip(d) {
-        let (sum_ab, less_ab) = pair_floats(floats(a), floats(b));
-        let (sum_cd, less_cd) = pair_floats(floats(c), floats(d));
-        let (first, third) = pair_floats(sum_ab, sum_cd);
-        let (second, fourth) = pair_floats(less_ab, less_cd);
-        put_floats(a, first);
-        put_floats(b, second);
-        put_floats(c, third);
-        put_floats(d, fourth);
+        let (sum_ab, diff_ab) = sum_diff_f32(load_f32(a), load_f32(b));
+        let (sum_cd, diff_cd) = sum_diff_f32(load_f32(c), load_f32(d));
+        let (first, third) = sum_diff_f32(sum_ab, sum_cd);
+        let (second, fourth) = sum_diff_f32(diff_ab, diff_cd);
+        store_f32(a, first);
+        store_f32(b, second);
+        store_f32(c, third);
+        store_f32(d, fourth);
     }
 }
 
 #[target_feature(enable = "avx2")]
 #[inline]
-fn pair_floats(a: x86::__m256, b: x86::__m256) -> (x86::__m256, x86::__m256) {
+fn sum_diff_f32(a: x86::__m256, b: x86::__m256) -> (x86::__m256, x86::__m256) {
     (x86::_mm256_add_ps(a, b), x86::_mm256_sub_ps(a, b))
 }
 
 #[target_feature(enable = "avx2")]
 #[inline]
-fn spread(number: f32) -> [f32; LANES] {
+fn splat(number: f32) -> [f32; LANES] {
     let mut line = [0.0; LANES];
     for part in line.as_chunks_mut::<HALF>().0 {
-        put_floats(part, x86::_mm256_set1_ps(number));
+        store_f32(part, x86::_mm256_set1_ps(number));
     }
     line
 }
@@ -169,7 +169,7 @@ fn spread(number: f32) -> [f32; LANES] {
 #[target_feature(enable = "avx2")]
 #[inline]
 fn scaled(steps: &[u16; LANES], scales: &[f32; LANES], offsets: &[f32; LANES]) -> [f32; LANES] {
-    let steps = words(steps);
+    let steps = load_u16(steps);
     let steps = [
         x86::_mm256_castsi256_si128(steps),
         x86::_mm256_extracti128_si256::<1>(steps),
@@ -177,11 +177,11 @@ fn scaled(steps: &[u16; LANES], scales: &[f32; LANES], offsets: &[f32; LANES]) -
     let ranges = scales.as_chunks::<HALF>().0.iter();
     let ranges = ranges.zip(offsets.as_chunks::<HALF>().0);
     let mut numbers = [0.0; LANES];
-    let places = numbers.as_chunks_mut::<HALF>().0.iter_mut();
-    for ((place, steps), (scales, offsets)) in places.zip(&steps).zip(ranges) {
+    let dests = numbers.as_chunks_mut::<HALF>().0.iter_mut();
+    for ((dest, steps), (scales, offsets)) in dests.zip(&steps).zip(ranges) {
         let steps = x86::_mm256_cvtepi32_ps(x86::_mm256_cvtepi16_epi32(*steps));
-        let scaled = x86::_mm256_mul_ps(steps, floats(scales));
-        put_floats(place, x86::_mm256_add_ps(scaled, floats(offsets)));
+        let scaled = x86::_mm256_mul_ps(steps, load_f32(scales));
+        store_f32(dest, x86::_mm256_add_ps(scaled, load_f32(offsets)));
     }
     numbers
 }
@@ -191,12 +191,12 @@ fn scaled(steps: &[u16; LANES], scales: &[f32; LANES], offsets: &[f32; LANES]) -
 fn upper_halves(numbers: &[f32; LANES]) -> [[u8; 2]; LANES] {
     let mut parts = [x86::_mm256_setzero_si256(); 2];
     for (part, numbers) in parts.iter_mut().zip(numbers.as_chunks::<HALF>().0) {
-        let bits = x86::_mm256_castps_si256(floats(numbers));
+        let bits = x86::_mm256_castps_si256(load_f32(numbers));
         let rounded = x86::_mm256_add_epi32(bits, x86::_mm256_set1_epi32(0x8000));
         *part = x86::_mm256_srli_epi32::<16>(rounded);
     }
     let [first, second] = parts;
-    // Packs within 128-bit halves: the two quarters in the middle change places.
+    // The pack works within 128-bit halves, so the two middle quarters must be swapped.
     let packed = x86::_mm256_packus_epi32(first, second);
     let packed = x86::_mm256_permute4x64_epi64::<0b1101_1000>(packed);
     let mut halves = [[0; 2]; LANES];
@@ -227,7 +227,7 @@ fn rank(table: &[u8; 16], bytes: &mut [u8; 32]) {
     let (_, after_first) = table.split_at(1);
     for entry in after_first {
         let entry = x86::_mm256_set1_epi8(entry.cast_signed());
-        // All bits, which is minus one, where the byte is the greater of the two.
+        // All ones (minus one) where the byte is at least the entry.
         let reached = x86::_mm256_cmpeq_epi8(x86::_mm256_max_epu8(own, entry), own);
         ranks = x86::_mm256_sub_epi8(ranks, reached);
     }
@@ -258,10 +258,10 @@ fn transpose(square: &mut [[u16; LANES]; LANES]) {
     }
 }
 
-/// Turns the two 8 x 8 squares of eight rows on their sides, each within its 128-bit half.
+/// Transposes the two 8 x 8 squares of eight rows, each within its 128-bit half.
 ///
-/// A round of interleaving rows at distance four moves the highest bit of the row's number to the column's lowest place and
-/// the column's highest bit to the row's lowest place; three rounds exchange the two numbers.
+/// Interleaving rows four apart moves the top bit of the row index to the bottom of the column index, and the reverse. Three rounds
+/// swap the two indices.
 #[target_feature(enable = "avx2")]
 #[inline]
 fn transpose_halves(mut rows: [x86::__m256i; 8]) -> [x86::__m256i; 8] {

@@ -17,16 +17,16 @@ use std::f32::consts::SQRT_2;
 use crate::policy::adaptive::record::{CLASSES, FAMILIES, family, hits_up_to_three};
 use crate::policy::price::as_f32;
 
-/// Bins of ages, two to an octave: up to a million requests.
+/// Number of age bins, two per octave: up to a million requests.
 pub(super) const BINS: usize = 40;
 
-/// Observations that a class gets from its family, and a family from all: weight of what is known beforehand.
-const LENT: f32 = 16.0;
+/// Weight of the prior, in observations. A class's prior is its family's estimate, and a family's prior is the global one.
+const PRIOR_WEIGHT: f32 = 16.0;
 
-/// Classes of a family, which stand beside one another.
-const CLASSES_A_FAMILY: usize = CLASSES / FAMILIES;
+/// Classes per family. Their numbers are consecutive.
+const CLASSES_PER_FAMILY: usize = CLASSES / FAMILIES;
 
-/// Chance of reuse in a bin before anything was seen.
+/// Reuse probability per bin before any observation.
 const UNSEEN: f32 = 0.02;
 
 /// What each of a block's first three hits adds to its index: this many uses, spread over its age plus [`PRIOR_REQUESTS`]. The counts lag
@@ -39,8 +39,8 @@ const PRIOR_REQUESTS: f32 = 64.0;
 
 /// The bin of an age in requests.
 pub(super) fn bin(age: u32) -> usize {
-    // Half octaves without a logarithm: a float has the octave in its exponent, and what follows that says whether it is beyond the
-    // square root of two. Ages that a float rounds are in the last bin.
+    // Half octaves without a logarithm: a float's exponent is the octave, and its mantissa shows whether it is above the square
+    // root of two. Ages that a float rounds are in the last bin.
     const EXPONENT_SHIFT: u32 = f32::MANTISSA_DIGITS - 1;
     const REST: u32 = (1 << EXPONENT_SHIFT) - 1;
     let bits = as_f32(u64::from(age) + 1).to_bits();
@@ -52,45 +52,45 @@ pub(super) fn bin(age: u32) -> usize {
 /// One count for each bin.
 type Counts = [f32; BINS];
 
-/// Lives of one class that ended in each bin: by a use, or unknown how.
+/// Reuse intervals of one class that ended in each bin: with a use, or censored.
 #[derive(Clone, Copy)]
-struct Seen {
+struct Observations {
     used: Counts,
-    lost: Counts,
+    censored: Counts,
 }
 
-impl Seen {
+impl Observations {
     const NONE: Self = Self {
         used: [0.0; BINS],
-        lost: [0.0; BINS],
+        censored: [0.0; BINS],
     };
 }
 
-/// What is known of one class.
+/// Summary statistics of one class.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ClassSeen {
-    /// Uses of its blocks, older ones counting less.
+pub(super) struct ClassSummary {
+    /// Uses of its blocks, with older ones decayed.
     pub(super) uses: f32,
     /// Blocks and ghosts in it as of the last rebuild, estimated from a sample.
     pub(super) alive: f32,
-    /// Uses to come for each block and request, right after a use.
+    /// Expected uses per block and request, right after a use.
     pub(super) index: f32,
 }
 
-/// What was seen, and the indices made of it.
+/// The observations per class, and the indices computed from them.
 pub(super) struct Curves {
-    seen: Vec<Seen>,
-    /// Classes of which anything was seen; the others are as their families.
+    seen: Vec<Observations>,
+    /// Whether each class has observations. The others use their family's estimate.
     is_seen: Vec<bool>,
-    /// Lives that go on, a sample of them weighted to the whole, as of the last rebuild.
+    /// Open reuse intervals as of the last rebuild: a sample, scaled to the population.
     alive: Vec<Counts>,
     index: Vec<Counts>,
-    /// Age, and one, at which each bin starts, and how far it goes.
+    /// Start of each bin (as age plus one), and its width.
     starts: Counts,
     widths: Counts,
-    /// What one request is of each bin: a product is made sooner than a quotient.
-    parts: Counts,
-    /// What an observation counts now; grows, so that older ones fade without being touched.
+    /// Reciprocals of the widths, because multiplying is faster than dividing.
+    inverse_widths: Counts,
+    /// Weight of a new observation. It grows, so that older ones decay without being updated.
     weight: f32,
 }
 
@@ -100,107 +100,106 @@ impl Curves {
         let starts: Counts = std::array::from_fn(start);
         let widths: Counts = std::array::from_fn(|bin| start(bin + 1) - start(bin));
         let mut curves = Self {
-            seen: vec![Seen::NONE; CLASSES],
+            seen: vec![Observations::NONE; CLASSES],
             is_seen: vec![false; CLASSES],
             alive: vec![[0.0; BINS]; CLASSES],
             index: vec![[0.0; BINS]; CLASSES],
             starts,
             widths,
-            parts: widths.map(|width| 1.0 / width),
+            inverse_widths: widths.map(|width| 1.0 / width),
             weight: 1.0,
         };
         curves.rebuild();
         curves
     }
 
-    /// A block of this class was used at this age.
-    pub(super) fn saw_use(&mut self, class: usize, age: u32) {
+    /// Records that a block of this class was used at this age.
+    pub(super) fn record_use(&mut self, class: usize, age: u32) {
         self.is_seen[class] = true;
         self.seen[class].used[bin(age)] += self.weight;
     }
 
-    /// A block of this class is not watched any longer from this age on.
-    pub(super) fn lost_sight(&mut self, class: usize, age: u32) {
+    /// Records that tracking of a block of this class ended at this age, without a use.
+    pub(super) fn record_censored(&mut self, class: usize, age: u32) {
         self.is_seen[class] = true;
-        self.seen[class].lost[bin(age)] += self.weight;
+        self.seen[class].censored[bin(age)] += self.weight;
     }
 
-    /// Uses to come for each block and request: the index of a class at an age.
-    /// Between the starts of two bins it goes over from the one to the other, so that of two blocks in one bin the older is
-    /// told apart.
+    /// Returns the index of a class at an age: expected uses per block and request. Interpolates between bin starts, so that blocks
+    /// of different ages in one bin differ.
     pub(super) fn index(&self, class: usize, age: u32) -> f32 {
         let bin = bin(age);
         let index = &self.index[class];
         let next = index[(bin + 1).min(BINS - 1)];
-        let into = (as_f32(u64::from(age) + 1) - self.starts[bin]) * self.parts[bin];
+        let into = (as_f32(u64::from(age) + 1) - self.starts[bin]) * self.inverse_widths[bin];
         index[bin] + (next - index[bin]) * into.min(1.0)
     }
 
-    /// What is known of a class, if anything was seen of it.
-    pub(super) fn seen(&self, class: usize) -> Option<ClassSeen> {
+    /// Returns a class's statistics, if it has observations.
+    pub(super) fn seen(&self, class: usize) -> Option<ClassSummary> {
         let sum = |counts: &Counts| counts.iter().sum::<f32>() / self.weight;
-        self.is_seen[class].then(|| ClassSeen {
+        self.is_seen[class].then(|| ClassSummary {
             uses: sum(&self.seen[class].used),
             alive: sum(&self.alive[class]),
             index: self.index(class, 0),
         })
     }
 
-    /// What was seen so far counts this much less from now on.
-    pub(super) fn fade(&mut self, by: f32) {
+    /// Multiplies the weight of all past observations by `by`.
+    pub(super) fn decay(&mut self, by: f32) {
         self.weight /= by;
         if self.weight > 1e6 {
             for seen in &mut self.seen {
-                let counts = seen.used.iter_mut().chain(&mut seen.lost);
+                let counts = seen.used.iter_mut().chain(&mut seen.censored);
                 counts.for_each(|count| *count /= self.weight);
             }
             self.weight = 1.0;
         }
     }
 
-    /// Starts a new count of the lives that go on.
-    pub(super) fn forget_alive(&mut self) {
+    /// Resets the counts of open intervals.
+    pub(super) fn reset_alive(&mut self) {
         let alive = self.alive.iter_mut().zip(&self.is_seen);
         let seen = alive.filter(|(_, is_seen)| **is_seen);
         seen.for_each(|(alive, _)| *alive = [0.0; BINS]);
     }
 
-    /// So many blocks of this class are this old, unused.
-    pub(super) fn saw_alive(&mut self, class: usize, age: u32, many: f32) {
+    /// Records `count` blocks of this class that are still unused at this age.
+    pub(super) fn record_alive(&mut self, class: usize, age: u32, count: f32) {
         self.is_seen[class] = true;
-        self.alive[class][bin(age)] += many * self.weight;
+        self.alive[class][bin(age)] += count * self.weight;
     }
 
-    /// Makes the indices anew.
+    /// Recomputes the indices.
     pub(super) fn rebuild(&mut self) {
-        let mut all = Chances::default();
-        let mut families = [Chances::default(); FAMILIES];
+        let mut all = HazardCounts::default();
+        let mut families = [HazardCounts::default(); FAMILIES];
         for class in (0..CLASSES).filter(|class| self.is_seen[*class]) {
             families[family(class)].add(&self.seen[class], &self.alive[class]);
         }
         families.iter().for_each(|family| all.merge(family));
         let unseen = [UNSEEN; BINS];
         let of_all = all.estimate(&unseen, self.weight);
-        // Families of which nothing was seen are all alike.
-        let of_unseen = Chances::default().estimate(&of_all, self.weight);
+        // Families without observations all share one index.
+        let of_unseen = HazardCounts::default().estimate(&of_all, self.weight);
         let index_of_unseen = gittins(&of_unseen, &self.widths);
-        for (at, chances) in families.iter().enumerate() {
-            let classes = at * CLASSES_A_FAMILY..(at + 1) * CLASSES_A_FAMILY;
+        for (at, hazard) in families.iter().enumerate() {
+            let classes = at * CLASSES_PER_FAMILY..(at + 1) * CLASSES_PER_FAMILY;
             if !self.is_seen[classes.clone()].contains(&true) {
                 self.index[classes].fill(index_of_unseen);
                 continue;
             }
-            let of_family = chances.estimate(&of_all, self.weight);
+            let of_family = hazard.estimate(&of_all, self.weight);
             let index_of_family = gittins(&of_family, &self.widths);
             for class in classes {
                 if !self.is_seen[class] {
                     self.index[class] = index_of_family;
                     continue;
                 }
-                let mut chances = Chances::default();
-                chances.add(&self.seen[class], &self.alive[class]);
-                let chance = chances.estimate(&of_family, self.weight);
-                self.index[class] = gittins(&chance, &self.widths);
+                let mut hazard = HazardCounts::default();
+                hazard.add(&self.seen[class], &self.alive[class]);
+                let probability = hazard.estimate(&of_family, self.weight);
+                self.index[class] = gittins(&probability, &self.widths);
             }
         }
         let prior = self.starts.map(|age| PRIOR_USES / (age + PRIOR_REQUESTS));
@@ -213,14 +212,14 @@ impl Curves {
     }
 }
 
-/// Of the lives that reached each bin, how many were used in it.
+/// Per bin, how many intervals reached it and how many ended there with a use.
 #[derive(Clone, Copy)]
-struct Chances {
+struct HazardCounts {
     used: Counts,
     reached: Counts,
 }
 
-impl Default for Chances {
+impl Default for HazardCounts {
     fn default() -> Self {
         Self {
             used: [0.0; BINS],
@@ -229,15 +228,15 @@ impl Default for Chances {
     }
 }
 
-impl Chances {
-    fn add(&mut self, seen: &Seen, alive: &Counts) {
+impl HazardCounts {
+    fn add(&mut self, seen: &Observations, alive: &Counts) {
         let mut beyond = 0.0;
         for bin in (0..BINS).rev() {
-            // Those that end here without a use were at risk for half of it.
-            let quiet = seen.lost[bin] + alive[bin];
-            self.reached[bin] += beyond + seen.used[bin] + quiet / 2.0;
+            // Intervals censored in this bin were at risk for half of it.
+            let censored = seen.censored[bin] + alive[bin];
+            self.reached[bin] += beyond + seen.used[bin] + censored / 2.0;
             self.used[bin] += seen.used[bin];
-            beyond += seen.used[bin] + quiet;
+            beyond += seen.used[bin] + censored;
         }
     }
 
@@ -248,19 +247,20 @@ impl Chances {
         }
     }
 
-    /// Chance of a use in each bin, leaning on what is known beforehand.
-    fn estimate(&self, before: &Counts, weight: f32) -> Counts {
-        let mut chance = [0.0; BINS];
-        let lent = LENT * weight;
+    /// Estimates the reuse probability per bin, shrunk towards the prior `prior`.
+    fn estimate(&self, prior: &Counts, weight: f32) -> Counts {
+        let mut probability = [0.0; BINS];
+        let prior_weight = PRIOR_WEIGHT * weight;
         let (used, reached) = (smooth(&self.used), smooth(&self.reached));
         for bin in 0..BINS {
-            chance[bin] = (used[bin] + lent * before[bin]) / (reached[bin] + lent);
+            probability[bin] =
+                (used[bin] + prior_weight * prior[bin]) / (reached[bin] + prior_weight);
         }
-        chance
+        probability
     }
 }
 
-/// Each bin, half of it from its neighbours.
+/// Smooths counts with the kernel (1/4, 1/2, 1/4).
 fn smooth(counts: &Counts) -> Counts {
     const LAST: usize = BINS - 1;
     let near = |colder: f32, bin: f32, hotter: f32| (colder + hotter) / 4.0 + bin / 2.0;
@@ -273,14 +273,14 @@ fn smooth(counts: &Counts) -> Counts {
     smooth
 }
 
-/// The index at each bin: the best ratio of the chance of a use to the time until it or until giving up, over all times to
-/// give up. From the last bin backwards: going on is worth it as long as what follows has the better ratio.
-fn gittins(chance: &Counts, widths: &Counts) -> Counts {
+/// Computes the Gittins index at each bin: the best ratio of reuse probability to expected waiting time, over all stopping times.
+/// Works backwards from the last bin, extending the horizon while the following segment has a better ratio.
+fn gittins(probability: &Counts, widths: &Counts) -> Counts {
     let mut index = [0.0; BINS];
-    // Stretches that follow, nearest last: uses and time expected when each is entered, and how likely it is survived.
+    // Stack of the following segments, nearest last: expected uses, expected time and survival probability of each.
     let (mut ahead, mut count) = ([(0.0_f32, 0.0_f32, 0.0_f32); BINS], 0);
     for bin in (0..BINS).rev() {
-        let used = chance[bin].clamp(0.0, 1.0);
+        let used = probability[bin].clamp(0.0, 1.0);
         let (mut uses, mut time, mut survives) =
             (used, widths[bin] * (1.0 - used / 2.0), 1.0 - used);
         while count > 0 {
@@ -319,30 +319,30 @@ mod tests {
         }
     }
 
-    /// Tries every time to give up.
-    fn naive(chance: &Counts, widths: &Counts, from: usize) -> f32 {
+    /// Reference implementation that tries every stopping time.
+    fn naive(probability: &Counts, widths: &Counts, from: usize) -> f32 {
         let (mut uses, mut time, mut alive, mut best) = (0.0, 0.0, 1.0, 0.0_f32);
         for bin in from..BINS {
-            uses += alive * chance[bin];
-            time += alive * widths[bin] * (1.0 - chance[bin] / 2.0);
-            alive *= 1.0 - chance[bin];
+            uses += alive * probability[bin];
+            time += alive * widths[bin] * (1.0 - probability[bin] / 2.0);
+            alive *= 1.0 - probability[bin];
             best = best.max(uses / time);
         }
         best
     }
 
     #[test]
-    fn the_index_is_the_best_over_all_times_to_give_up() {
-        let mut chances = crate::policy::chance::Chance::new(7);
+    fn index_is_the_best_over_all_stopping_times() {
+        let mut rng = crate::policy::rng::SplitMix64::new(7);
         let curves = Curves::new();
         for _ in 0..500 {
-            let chance: Counts = std::array::from_fn(|_| {
-                let random = as_f32(chances.next() >> 40) / 16_777_216.0;
+            let probability: Counts = std::array::from_fn(|_| {
+                let random = as_f32(rng.next() >> 40) / 16_777_216.0;
                 random * random * random
             });
-            let index = gittins(&chance, &curves.widths);
+            let index = gittins(&probability, &curves.widths);
             for (bin, index) in index.iter().enumerate() {
-                let naive = naive(&chance, &curves.widths, bin);
+                let naive = naive(&probability, &curves.widths, bin);
                 assert!(
                     (index - naive).abs() <= naive * 1e-4,
                     "{bin}: {index} {naive}"
@@ -355,8 +355,8 @@ mod tests {
     fn a_class_that_comes_back_after_a_while_is_worth_more_as_that_time_nears() {
         let mut curves = Curves::new();
         for _ in 0..1_000 {
-            curves.saw_use(0, 100);
-            (0..9).for_each(|_| curves.lost_sight(0, 5_000));
+            curves.record_use(0, 100);
+            (0..9).for_each(|_| curves.record_censored(0, 5_000));
         }
         curves.rebuild();
         assert!(curves.index(0, 0) < curves.index(0, 60));
@@ -364,16 +364,16 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_seen_is_taken_to_be_like_its_family_or_like_all() {
+    fn unseen_class_uses_its_family_or_the_global_estimate() {
         let mut curves = Curves::new();
-        let other = 2 * CLASSES_A_FAMILY;
-        let before = curves.index(other, 50);
-        (0..1_000).for_each(|_| curves.saw_use(1, 100));
+        let other = 2 * CLASSES_PER_FAMILY;
+        let prior = curves.index(other, 50);
+        (0..1_000).for_each(|_| curves.record_use(1, 100));
         curves.rebuild();
         let index = |class: usize| curves.index(class, 50).to_bits();
-        assert_eq!(index(0), index(CLASSES_A_FAMILY - 1));
-        assert_eq!(index(CLASSES_A_FAMILY), index(other));
-        assert!(before * 5.0 < curves.index(other, 50));
+        assert_eq!(index(0), index(CLASSES_PER_FAMILY - 1));
+        assert_eq!(index(CLASSES_PER_FAMILY), index(other));
+        assert!(prior * 5.0 < curves.index(other, 50));
     }
 
     #[test]

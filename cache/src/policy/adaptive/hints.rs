@@ -1,7 +1,8 @@
 //! Client hints of future uses: which blocks, when, and the index that a hint is worth.
 //!
 //! # Source
-//! Our own. A hint is a use with probability [`KEPT`] at a known time, so its index is that probability divided by the requests
+//! Our own. A hint is a use with probability [`USE_PROBABILITY`] at a known time, so its index is that probability divided by the
+//! requests
 //! until then: the Gittins ratio for a reward that arrives at a single instant.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,51 +10,51 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::policy::price::as_f32;
 use crate::time::Now;
 
-/// Hints remembered; further ones are not taken until some have lapsed or come true.
+/// Maximum active hints. Further ones are ignored until some expire or are fulfilled.
 pub(super) const HINTS_MAX: usize = 4_096;
 
-/// Uses further off than this are no reason to keep a block now.
+/// Hints for uses further in the future than this are ignored.
 pub(super) const AHEAD_MS_MAX: u64 = 600_000;
 
-/// A hint lapses when this part of its time, and [`GRACE_MS`], have passed beyond it.
+/// A hint expires after it is due, by its lead time divided by this, plus [`GRACE_MS`].
 const GRACE_PART: u64 = 4;
 
 /// See [`GRACE_PART`].
 const GRACE_MS: u64 = 1_000;
 
-/// How often a hint is taken to come true.
-const KEPT: f32 = 0.5;
+/// Assumed probability that a hinted use happens.
+const USE_PROBABILITY: f32 = 0.5;
 
-/// Weight of the newest gap between two requests in their mean.
+/// Weight of the newest gap in the moving average of the time between requests.
 const GAP_WEIGHT: f32 = 1.0 / 64.0;
 
-/// Gaps counted at most: a pause says nothing of the traffic that follows.
+/// Cap on a gap, because a pause does not predict the traffic that follows.
 const GAP_MS_MAX: u64 = 10_000;
 
-/// When a block is expected, and until when that is believed.
+/// When a use is expected, and when the hint expires.
 #[derive(Clone, Copy, Debug)]
 struct Hint {
     due: Now,
-    lapses: Now,
+    expires: Now,
 }
 
-/// Hints that hold.
+/// The active hints.
 #[derive(Debug, Default)]
 pub(super) struct Hints {
     hints: BTreeMap<u32, Hint>,
-    lapsing: BTreeSet<(Now, u32)>,
-    /// Milliseconds between requests, on the mean.
+    by_expiry: BTreeSet<(Now, u32)>,
+    /// Moving average of the milliseconds between requests.
     gap_ms: f32,
     latest: Option<Now>,
 }
 
 impl Hints {
-    /// Hints that hold.
+    /// Number of active hints.
     pub(super) fn len(&self) -> usize {
         self.hints.len()
     }
 
-    /// A request begins.
+    /// Records the start of a request.
     pub(super) fn begin(&mut self, now: Now) {
         if let Some(latest) = self.latest.replace(now) {
             let gap_ms = as_f32(now.since_ms(latest).min(GAP_MS_MAX));
@@ -61,49 +62,49 @@ impl Hints {
         }
     }
 
-    /// Takes out one hint that has lapsed, and names its block.
-    pub(super) fn lapsed(&mut self, now: Now) -> Option<u32> {
-        let &(lapses, id) = self.lapsing.first()?;
-        if now < lapses {
+    /// Removes one expired hint and returns its block.
+    pub(super) fn pop_expired(&mut self, now: Now) -> Option<u32> {
+        let &(expires, id) = self.by_expiry.first()?;
+        if now < expires {
             return None;
         }
         self.remove(id);
         Some(id)
     }
 
-    /// Expects a block to be used in about so long, instead of what was said of it before. Answers whether that is remembered.
+    /// Records that a block is expected in about `ms`, replacing any earlier hint. Returns whether the hint was stored.
     pub(super) fn add(&mut self, id: u32, now: Now, ms: u64) -> bool {
         self.remove(id);
         if ms > AHEAD_MS_MAX || self.hints.len() >= HINTS_MAX {
             return false;
         }
         let due = now.add_ms(ms);
-        let lapses = due.add_ms(ms / GRACE_PART + GRACE_MS);
-        self.hints.insert(id, Hint { due, lapses });
-        self.lapsing.insert((lapses, id));
+        let expires = due.add_ms(ms / GRACE_PART + GRACE_MS);
+        self.hints.insert(id, Hint { due, expires });
+        self.by_expiry.insert((expires, id));
         true
     }
 
-    /// Forgets what was said of a block.
+    /// Removes a block's hint.
     pub(super) fn remove(&mut self, id: u32) {
         if let Some(hint) = self.hints.remove(&id) {
-            self.lapsing.remove(&(hint.lapses, id));
+            self.by_expiry.remove(&(hint.expires, id));
         }
     }
 
-    /// Uses to come for each request until the block is due, or until the hint would lapse once it is; 0 without a hint.
+    /// Returns the expected uses per request until the block is due or, once it is overdue, until the hint expires; 0 without a hint.
     pub(super) fn index(&self, id: u32, now: Now) -> f32 {
-        let Some(hint) = self.hints.get(&id).filter(|hint| now < hint.lapses) else {
+        let Some(hint) = self.hints.get(&id).filter(|hint| now < hint.expires) else {
             return 0.0;
         };
         let until = if now < hint.due {
             hint.due
         } else {
-            hint.lapses
+            hint.expires
         };
-        // As long as no time is seen to pass between requests, there may be a thousand of them in a millisecond.
+        // If no time passes between requests, assume a thousand per millisecond.
         let requests = as_f32(until.since_ms(now)) / self.gap_ms.max(1e-3);
-        KEPT / requests.max(1.0)
+        USE_PROBABILITY / requests.max(1.0)
     }
 }
 
@@ -119,13 +120,16 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_is_worth_its_chance_for_each_request_until_it_is_due() {
+    fn hint_index_is_its_probability_per_request_until_due() {
         let (mut hints, now) = after_requests();
         assert!(hints.add(7, now, 2_000));
         // 200 requests ahead, then 100, then 10.
         for (passed, requests) in [(0, 200.0), (1_000, 100.0), (1_900, 10.0)] {
             let index = hints.index(7, now.add_ms(passed));
-            assert!((index * requests / KEPT - 1.0).abs() < 1e-3, "{passed}");
+            assert!(
+                (index * requests / USE_PROBABILITY - 1.0).abs() < 1e-3,
+                "{passed}"
+            );
         }
         assert!(hints.index(8, now) <= 0.0);
     }
@@ -135,10 +139,13 @@ mod tests {
         let (mut hints, now) = after_requests();
         assert!(hints.add(7, now, 2_000));
         let (last, over) = (now.add_ms(3_499), now.add_ms(3_500));
-        assert!(hints.index(7, last) > 0.0 && hints.lapsed(last).is_none());
+        assert!(hints.index(7, last) > 0.0 && hints.pop_expired(last).is_none());
         assert!(hints.index(7, over) <= 0.0);
-        assert_eq!((hints.lapsed(over), hints.lapsed(over)), (Some(7), None));
-        assert!(hints.hints.is_empty() && hints.lapsing.is_empty());
+        assert_eq!(
+            (hints.pop_expired(over), hints.pop_expired(over)),
+            (Some(7), None)
+        );
+        assert!(hints.hints.is_empty() && hints.by_expiry.is_empty());
     }
 
     #[test]
@@ -150,7 +157,7 @@ mod tests {
         assert!(hints.add(0, now, 50));
         assert!(hints.index(0, now) > hints.index(1, now));
         assert_eq!(
-            (hints.hints.len(), hints.lapsing.len()),
+            (hints.hints.len(), hints.by_expiry.len()),
             (HINTS_MAX, HINTS_MAX)
         );
         assert!(

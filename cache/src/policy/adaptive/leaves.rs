@@ -27,8 +27,8 @@ impl Leaves {
         u32::try_from(self.ids.len()).unwrap_or(u32::MAX)
     }
 
-    pub(super) fn get(&self, place: u32) -> Option<u32> {
-        self.ids.get(usize::try_from(place).ok()?).copied()
+    pub(super) fn get(&self, position: u32) -> Option<u32> {
+        self.ids.get(usize::try_from(position).ok()?).copied()
     }
 
     /// The queue, least recently used first.
@@ -38,9 +38,9 @@ impl Leaves {
 
     /// Adds a standalone block to the queue as the most recently used, and any other to the sampled leaves.
     pub(super) fn add(&mut self, records: &mut Slab<Record>, id: u32) {
-        if records[id].life().is_standalone() {
-            records[id].place = QUEUED;
-            self.links.reach(id);
+        if records[id].history().is_standalone() {
+            records[id].position = QUEUED;
+            self.links.grow_to(id);
             let hottest = self.queue.hottest;
             self.queue.insert_after(&mut self.links, id, hottest);
         } else {
@@ -49,20 +49,20 @@ impl Leaves {
     }
 
     pub(super) fn add_sampled(&mut self, records: &mut Slab<Record>, id: u32) {
-        records[id].place = self.len();
+        records[id].position = self.len();
         self.ids.push(id);
     }
 
     pub(super) fn remove(&mut self, records: &mut Slab<Record>, id: u32) {
-        let place = std::mem::replace(&mut records[id].place, NOWHERE);
-        if place == QUEUED {
+        let position = std::mem::replace(&mut records[id].position, NOWHERE);
+        if position == QUEUED {
             self.queue.remove(&mut self.links, id);
-        } else if let Ok(at) = usize::try_from(place)
+        } else if let Ok(at) = usize::try_from(position)
             && at < self.ids.len()
         {
             self.ids.swap_remove(at);
             if let Some(moved) = self.ids.get(at) {
-                records[*moved].place = place;
+                records[*moved].position = position;
             }
         }
     }

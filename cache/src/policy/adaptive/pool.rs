@@ -7,13 +7,13 @@
 /// Candidates kept.
 const POOL: usize = 16;
 
-/// Victims that may follow a draw without another: as many as a run of a chain has behind its last.
-const SPARED_MAX: u32 = 15;
+/// Victims that may follow a draw without a new one: the number of blocks in a run besides its last.
+const SKIPPED_DRAWS_MAX: u32 = 15;
 
-/// The highest place that a number below ranks can name.
-const PLACES: u64 = 0xff;
+/// Mask of the pool position, which is packed into the low bits of a rank.
+const POSITION_MASK: u64 = 0xff;
 
-/// A leaf, and how little it is worth.
+/// A leaf with its eviction score.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub(super) score: f32,
@@ -22,17 +22,17 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// Whether it goes before `other`: for the lower score, then the greater depth.
-    pub(super) fn goes_before(&self, other: &Self) -> bool {
+    /// Whether it is evicted before `other`: lower score first, then greater depth.
+    pub(super) fn evicts_before(&self, other: &Self) -> bool {
         self.rank() < other.rank()
     }
 
-    /// The same as a number of 48 bits: floats that are not negative are ordered as their bits are.
+    /// The eviction order as a 48-bit number. Non-negative floats sort like their bits.
     fn rank(&self) -> u64 {
         u64::from(self.score.to_bits()) << 16 | u64::from(u16::MAX - self.depth)
     }
 
-    /// The same as an order: the first to go first; of equal ones the lower number.
+    /// Compares by eviction order, breaking ties by the lower id.
     pub(super) fn order(&self, other: &Self) -> std::cmp::Ordering {
         let by_score = self.score.total_cmp(&other.score);
         let by_depth = other.depth.cmp(&self.depth);
@@ -44,13 +44,13 @@ impl Candidate {
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     candidates: Vec<Candidate>,
-    /// The request whose scores these are.
+    /// The request for which the scores were computed.
     request: u32,
-    /// Place of the highest of a full pool, while it is known.
+    /// Cached position of the highest candidate in a full pool.
     highest: Option<usize>,
-    /// The lowest score after the last draw, and how many more draws that may spare.
-    bar: f32,
-    spared_left: u32,
+    /// The lowest score after the last draw, and how many more draws may be skipped.
+    threshold: f32,
+    skips_left: u32,
 }
 
 impl Pool {
@@ -62,20 +62,21 @@ impl Pool {
         self.candidates.is_empty()
     }
 
-    /// Notes the lowest candidate after a draw.
-    pub(super) fn drew(&mut self, lowest: Option<Candidate>) {
-        self.bar = lowest.map_or(0.0, |lowest| lowest.score);
-        self.spared_left = SPARED_MAX;
+    /// Records the lowest candidate after a draw.
+    pub(super) fn record_draw(&mut self, lowest: Option<Candidate>) {
+        self.threshold = lowest.map_or(0.0, |lowest| lowest.score);
+        self.skips_left = SKIPPED_DRAWS_MAX;
     }
 
-    /// Whether a candidate may go without a draw, which is counted: one that is worth no more than what the last draw found.
-    pub(super) fn spares_a_draw(&mut self, lowest: &Candidate) -> bool {
-        let spares = self.spared_left > 0 && lowest.score <= self.bar;
-        self.spared_left -= u32::from(spares);
-        spares
+    /// Whether `lowest` may be evicted without a new draw: it scores no higher than the last draw's best. Uses up one of the
+    /// allowed skips.
+    pub(super) fn try_skip_draw(&mut self, lowest: &Candidate) -> bool {
+        let can_skip = self.skips_left > 0 && lowest.score <= self.threshold;
+        self.skips_left -= u32::from(can_skip);
+        can_skip
     }
 
-    /// Scores all candidates anew, once a request; those without a score are no longer candidates.
+    /// Rescores all candidates, once per request, and drops those without a score.
     pub(super) fn refresh(&mut self, request: u32, score: impl Fn(u32) -> Option<f32>) {
         if std::mem::replace(&mut self.request, request) != request {
             self.highest = None;
@@ -90,39 +91,42 @@ impl Pool {
         }
     }
 
-    /// Takes a candidate in; answers the one that has to leave for it, which may be itself.
+    /// Adds a candidate. If the pool is full, returns the id that is dropped, which may be the new one.
     pub(super) fn add(&mut self, candidate: Candidate) -> Option<u32> {
         if self.candidates.len() < POOL {
             self.candidates.push(candidate);
             return None;
         }
-        let place = match self.highest {
-            Some(place) => place,
+        let position = match self.highest {
+            Some(position) => position,
             None => *self.highest.insert(self.find_highest()?),
         };
-        let highest = self.candidates.get_mut(place)?;
-        // Mostly none is better than the worst of the best.
-        if !candidate.goes_before(highest) {
+        let highest = self.candidates.get_mut(position)?;
+        // Usually the new one is no better than the pool's worst.
+        if !candidate.evicts_before(highest) {
             return Some(candidate.id);
         }
         self.highest = None;
         Some(std::mem::replace(highest, candidate).id)
     }
 
-    /// The place of the highest, of equal ones the first.
+    /// Returns the position of the highest candidate; on a tie, the first.
     fn find_highest(&self) -> Option<usize> {
-        let highest = self.ranks().map(|(place, rank)| rank | (PLACES - place));
-        usize::try_from(PLACES - highest.max()? % (PLACES + 1)).ok()
+        let highest = self
+            .ranks()
+            .map(|(position, rank)| rank | (POSITION_MASK - position));
+        usize::try_from(POSITION_MASK - highest.max()? % (POSITION_MASK + 1)).ok()
     }
 
-    /// The place of the lowest, of equal ones the first.
+    /// Returns the lowest candidate and its position; on a tie, the first.
     pub(super) fn lowest(&self) -> Option<(usize, Candidate)> {
-        let lowest = self.ranks().map(|(place, rank)| rank | place).min()?;
-        let place = usize::try_from(lowest % (PLACES + 1)).ok()?;
-        Some((place, *self.candidates.get(place)?))
+        let lowest = self.ranks().map(|(position, rank)| rank | position).min()?;
+        let position = usize::try_from(lowest % (POSITION_MASK + 1)).ok()?;
+        Some((position, *self.candidates.get(position)?))
     }
 
-    /// Places, and ranks with room for a place below: the least of such numbers is found without a branch.
+    /// Yields positions with their ranks, shifted so that the position fits in the low bits. The minimum is then found without
+    /// branches.
     fn ranks(&self) -> impl Iterator<Item = (u64, u64)> {
         let ranks = self
             .candidates
@@ -131,15 +135,15 @@ impl Pool {
         (0..).zip(ranks)
     }
 
-    /// Takes the candidate at a place out.
-    pub(super) fn remove(&mut self, place: usize) {
+    /// Removes the candidate at a position.
+    pub(super) fn remove(&mut self, position: usize) {
         self.highest = None;
-        self.candidates.swap_remove(place);
+        self.candidates.swap_remove(position);
     }
 
-    /// Gives the candidate at a place another score.
-    pub(super) fn rescore(&mut self, place: usize, score: f32) {
-        if let Some(candidate) = self.candidates.get_mut(place) {
+    /// Changes the score of the candidate at a position.
+    pub(super) fn rescore(&mut self, position: usize, score: f32) {
+        if let Some(candidate) = self.candidates.get_mut(position) {
             self.highest = None;
             candidate.score = score;
         }

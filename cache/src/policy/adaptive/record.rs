@@ -5,10 +5,10 @@
     reason = "places are taken modulo the table's length, and what is cut off is 0"
 )]
 
-/// Classes there are.
+/// Number of classes.
 pub(super) const CLASSES: usize = HITS * DEPTHS * CHILDREN * TURNS;
 
-/// Coarser classes that small ones lean on: hits and children only.
+/// Number of families: coarser classes, by hits and children only, that serve as priors for sparse classes.
 pub(super) const FAMILIES: usize = HITS * CHILDREN;
 
 const HITS: usize = 6;
@@ -22,19 +22,19 @@ pub(super) const NOWHERE: u32 = u32::MAX;
 /// In the queue of standalone blocks.
 pub(super) const QUEUED: u32 = NOWHERE - 1;
 
-/// The class of all standalone blocks. No chain needs this number: it stands for a childless root that a second visit stored.
+/// The class of all standalone blocks. No chain uses this number, which would mean a childless root stored in the second turn.
 const STANDALONE: usize = 1;
 
-/// The turn of a block whose chain lies on several shards, none of which sees the visits to it.
+/// The turn value for a block whose chain is on several shards, none of which sees all its turns.
 pub(super) const SPREAD: u32 = 0;
 
-/// What a block has been through; outlives the block. Eight bytes, since millions are remembered.
+/// A block's usage history, which is kept after eviction. Eight bytes, since there are millions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Life {
+pub(super) struct History {
     /// Number of the request that used it last.
     pub(super) used: u32,
     /// `depth 16 │ hits 5 │ children 2 │ turn 3 │ state 6`; the state is that of a [`Record`], and 0 elsewhere.
-    traits: u32,
+    bits: u32,
 }
 
 const STATE_BITS: u32 = 6;
@@ -43,12 +43,12 @@ const CHILDREN_SHIFT: u32 = TURN_SHIFT + 3;
 const HITS_SHIFT: u32 = CHILDREN_SHIFT + 2;
 const DEPTH_SHIFT: u32 = HITS_SHIFT + 5;
 
-/// The greatest numbers that are told apart; each is in the last class of its kind.
+/// Saturation limits. Each falls into the last class of its feature.
 const TURN_MAX: u32 = 7;
 const CHILDREN_MAX: u32 = 2;
 const HITS_MAX: u32 = 31;
 
-/// Classes by hits, children and turn as their bits stand beside one another, of blocks at depth 0.
+/// Lookup table from the packed hits, children and turn bits to the class at depth 0.
 const CLASS_OF: [u16; 1 << (DEPTH_SHIFT - STATE_BITS)] = {
     let mut classes = [0; 1 << (DEPTH_SHIFT - STATE_BITS)];
     let mut at = 0;
@@ -75,33 +75,33 @@ const CLASS_OF: [u16; 1 << (DEPTH_SHIFT - STATE_BITS)] = {
     classes
 };
 
-impl Life {
-    /// A life that begins, with a use by this request.
+impl History {
+    /// A new history, last used by the request `used`.
     pub(super) fn new(used: u32, depth: u32, turn: u32) -> Self {
         Self {
             used,
-            traits: depth.min(0xffff) << DEPTH_SHIFT | turn.min(TURN_MAX) << TURN_SHIFT,
+            bits: depth.min(0xffff) << DEPTH_SHIFT | turn.min(TURN_MAX) << TURN_SHIFT,
         }
     }
 
     /// Blocks before it, up to 65 535.
     pub(super) const fn depth(self) -> u16 {
-        (self.traits >> DEPTH_SHIFT) as u16
+        (self.bits >> DEPTH_SHIFT) as u16
     }
 
     /// Requests that used it after it was stored, up to 31.
     pub(super) const fn hits(self) -> u32 {
-        self.traits >> HITS_SHIFT & HITS_MAX
+        self.bits >> HITS_SHIFT & HITS_MAX
     }
 
-    /// Children it ever had, two of them counted.
+    /// Children it ever had, up to 2.
     pub(super) const fn children(self) -> u32 {
-        self.traits >> CHILDREN_SHIFT & 3
+        self.bits >> CHILDREN_SHIFT & 3
     }
 
-    /// Which visit to its path stored it: the first question of a conversation, the second, up to the seventh.
+    /// The conversation turn that stored it, from 1 to 7.
     pub(super) const fn turn(self) -> u32 {
-        self.traits >> TURN_SHIFT & TURN_MAX
+        self.bits >> TURN_SHIFT & TURN_MAX
     }
 
     /// Whether its chain lies on several shards.
@@ -114,7 +114,7 @@ impl Life {
         self.depth() == 0 && self.children() == 0
     }
 
-    /// Its own value together with what it may lead to on other shards.
+    /// Scales `value` for a spread block: those nearer the root are worth more, because blocks on other shards depend on them.
     pub(super) fn weigh(self, value: f32) -> f32 {
         if self.is_spread() {
             value / (f32::from(self.depth()) + 1.0).sqrt()
@@ -123,28 +123,28 @@ impl Life {
         }
     }
 
-    /// A request uses it.
+    /// Records a use by `request`.
     pub(super) const fn hit(&mut self, request: u32) {
         self.used = request;
         if self.hits() < HITS_MAX {
-            self.traits += 1 << HITS_SHIFT;
+            self.bits += 1 << HITS_SHIFT;
         }
     }
 
-    /// A block is stored after it.
+    /// Records a new child.
     pub(super) const fn gain_child(&mut self) {
         if self.children() < CHILDREN_MAX {
-            self.traits += 1 << CHILDREN_SHIFT;
+            self.bits += 1 << CHILDREN_SHIFT;
         }
     }
 
-    /// It belongs to this visit at the earliest.
-    pub(super) fn not_before(&mut self, turn: u32) {
+    /// Raises the turn to at least `turn`.
+    pub(super) fn raise_turn_to(&mut self, turn: u32) {
         let turn = turn.clamp(self.turn(), TURN_MAX);
-        self.traits = self.traits & !(TURN_MAX << TURN_SHIFT) | turn << TURN_SHIFT;
+        self.bits = self.bits & !(TURN_MAX << TURN_SHIFT) | turn << TURN_SHIFT;
     }
 
-    /// The class of blocks that it is taken to behave like.
+    /// Returns the block's class.
     #[inline]
     pub(super) fn class(self) -> usize {
         if self.is_standalone() {
@@ -153,22 +153,26 @@ impl Life {
         let depth = if self.is_spread() { 0 } else { self.depth() };
         let reached = |from| usize::from(depth >= from);
         let depth = reached(1) + reached(4) + reached(16) + reached(48);
-        let rest = (self.traits >> STATE_BITS) as usize % CLASS_OF.len();
+        let rest = (self.bits >> STATE_BITS) as usize % CLASS_OF.len();
         usize::from(CLASS_OF[rest]) + depth * TURNS
     }
 }
 
-/// A class in words.
-pub(super) fn words(class: usize) -> String {
-    const HITS_WORDS: [&str; HITS] = ["0", "1", "2", "3 to 5", "6 to 15", "16 or more"];
-    const CHILDREN_WORDS: [&str; CHILDREN] = ["0", "1", "2 or more"];
-    const DEPTHS_WORDS: [&str; DEPTHS] = ["0", "1 to 3", "4 to 15", "16 to 47", "48 or more"];
-    const TURNS_WORDS: [&str; TURNS] = ["1", "2", "3 or 4", "5 or later"];
+/// Describes a class as text.
+pub(super) fn describe_class(class: usize) -> String {
+    const HITS_LABELS: [&str; HITS] = ["0", "1", "2", "3 to 5", "6 to 15", "16 or more"];
+    const CHILDREN_LABELS: [&str; CHILDREN] = ["0", "1", "2 or more"];
+    const DEPTHS_LABELS: [&str; DEPTHS] = ["0", "1 to 3", "4 to 15", "16 to 47", "48 or more"];
+    const TURNS_LABELS: [&str; TURNS] = ["1", "2", "3 or 4", "5 or later"];
     if class == STANDALONE {
         return "standalone, in LRU order".to_owned();
     }
-    let word =
-        |words: &[&'static str], at: usize| words.get(at % words.len()).copied().unwrap_or("any");
+    let label = |describe_class: &[&'static str], at: usize| {
+        describe_class
+            .get(at % describe_class.len())
+            .copied()
+            .unwrap_or("any")
+    };
     let spread = if class.is_multiple_of(DEPTHS * TURNS) {
         " (or spread)"
     } else {
@@ -176,10 +180,10 @@ pub(super) fn words(class: usize) -> String {
     };
     format!(
         "hits {}, children {}, depth {}, turn {}{spread}",
-        word(&HITS_WORDS, class / (CHILDREN * DEPTHS * TURNS)),
-        word(&CHILDREN_WORDS, class / (DEPTHS * TURNS)),
-        word(&DEPTHS_WORDS, class / TURNS),
-        word(&TURNS_WORDS, class),
+        label(&HITS_LABELS, class / (CHILDREN * DEPTHS * TURNS)),
+        label(&CHILDREN_LABELS, class / (DEPTHS * TURNS)),
+        label(&DEPTHS_LABELS, class / TURNS),
+        label(&TURNS_LABELS, class),
     )
 }
 
@@ -196,75 +200,75 @@ pub(super) fn hits_up_to_three(class: usize) -> u8 {
 /// A block that is present, 16 bytes: four in a cache line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record {
-    /// With the state in its lowest bits.
-    life: Life,
-    /// Place among the sampled leaves, [`QUEUED`] or [`NOWHERE`].
-    pub(super) place: u32,
-    /// Cost saved for each byte stored, were it used for certain.
+    /// The history, with the state flags in its lowest bits.
+    history: History,
+    /// Position among the sampled leaves, [`QUEUED`] or [`NOWHERE`].
+    pub(super) position: u32,
+    /// Cost saved per stored byte if the block is used again.
     pub(super) value: f32,
 }
 
 const _: () = assert!(size_of::<Record>() == 16);
 
-/// The record is a block's.
+/// The record belongs to a present block.
 pub(super) const PRESENT: u32 = 1;
 /// No child of it is present.
 pub(super) const LEAF: u32 = 2;
-/// Leased, or pinned hard.
+/// Leased or hard-pinned.
 pub(super) const SUSPENDED: u32 = 4;
-/// Pinned softly.
+/// Soft-pinned.
 pub(super) const LAST: u32 = 8;
-/// A client said when it will use it.
+/// It has a client hint.
 pub(super) const EXPECTED: u32 = 16;
 
-/// It is among the candidates that earlier draws left.
+/// It is in the eviction pool.
 pub(super) const POOLED: u32 = 32;
 
 const STATE: u32 = (1 << STATE_BITS) - 1;
 
 impl Default for Record {
     fn default() -> Self {
-        Self::new(Life::default(), 0.0)
+        Self::new(History::default(), 0.0)
     }
 }
 
 impl Record {
-    /// A record in no state yet.
-    pub(super) const fn new(life: Life, value: f32) -> Self {
+    /// A record with no state flags set.
+    pub(super) const fn new(history: History, value: f32) -> Self {
         Self {
-            life,
-            place: NOWHERE,
+            history,
+            position: NOWHERE,
             value,
         }
     }
 
-    /// What outlives the block.
+    /// Returns the history without the state flags.
     #[inline]
-    pub(super) const fn life(&self) -> Life {
-        Life {
-            used: self.life.used,
-            traits: self.life.traits & !STATE,
+    pub(super) const fn history(&self) -> History {
+        History {
+            used: self.history.used,
+            bits: self.history.bits & !STATE,
         }
     }
 
-    /// Its life, to be changed.
-    pub(super) const fn life_mut(&mut self) -> &mut Life {
-        &mut self.life
+    /// Returns the history for modification.
+    pub(super) const fn history_mut(&mut self) -> &mut History {
+        &mut self.history
     }
 
     #[inline]
     pub(super) const fn has(&self, state: u32) -> bool {
-        self.life.traits & state != 0
+        self.history.bits & state != 0
     }
 
     pub(super) const fn set(&mut self, state: u32, on: bool) {
-        self.life.traits = self.life.traits & !state | if on { state } else { 0 };
+        self.history.bits = self.history.bits & !state | if on { state } else { 0 };
     }
 
     /// Which list of leaves it belongs to, if to any.
     #[inline]
     pub(super) const fn list(&self) -> Option<usize> {
-        match self.life.traits & (PRESENT | LEAF | SUSPENDED | LAST) {
+        match self.history.bits & (PRESENT | LEAF | SUSPENDED | LAST) {
             state if state == PRESENT | LEAF => Some(0),
             state if state == PRESENT | LEAF | LAST => Some(1),
             _ => None,
@@ -277,25 +281,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_class_is_told_in_the_words_of_the_lives_in_it() {
-        let life = |hits, children, depth, turn| {
-            let mut life = Life::new(1, depth, turn);
-            (0..hits).for_each(|_| life.hit(2));
-            (0..children).for_each(|_| life.gain_child());
-            life
+    fn class_description_matches_the_history() {
+        let history = |hits, children, depth, turn| {
+            let mut history = History::new(1, depth, turn);
+            (0..hits).for_each(|_| history.hit(2));
+            (0..children).for_each(|_| history.gain_child());
+            history
         };
-        let told = |life: Life| words(life.class());
-        assert_eq!(told(life(3, 0, 0, 1)), "standalone, in LRU order");
+        let description = |history: History| describe_class(history.class());
+        assert_eq!(description(history(3, 0, 0, 1)), "standalone, in LRU order");
         assert_eq!(
-            told(life(0, 1, 0, 1)),
+            description(history(0, 1, 0, 1)),
             "hits 0, children 1, depth 0, turn 1 (or spread)"
         );
         assert_eq!(
-            told(life(4, 2, 20, 4)),
+            description(history(4, 2, 20, 4)),
             "hits 3 to 5, children 2 or more, depth 16 to 47, turn 3 or 4"
         );
         assert_eq!(
-            told(life(200, 1, 60_000, 9)),
+            description(history(200, 1, 60_000, 9)),
             "hits 16 or more, children 1, depth 48 or more, turn 5 or later"
         );
     }

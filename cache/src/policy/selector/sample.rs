@@ -13,18 +13,18 @@ use std::collections::BTreeMap;
 
 use crate::forest::{BlockId, Forest};
 use crate::key::BlockKey;
-use crate::policy::chance::Chance;
 use crate::policy::ghosts::hash_of;
-use crate::policy::{Facts, Newcomer, path};
+use crate::policy::rng::SplitMix64;
+use crate::policy::{BlockInfo, IncomingBlock, path};
 
-/// Blocks sampled at most, but for what chance adds.
+/// Maximum number of sampled blocks, apart from random variation.
 pub(super) const SAMPLED_MAX: u32 = 8_192;
 
-/// With fewer than this a higher rate is taken, if there is one.
+/// With fewer sampled blocks, the sampling rate is raised if possible.
 const SAMPLED_MIN: u32 = 1_024;
 
-/// Uses that wait to be judged; with so many they are judged before the request is over.
-const ASKED_MAX: usize = 4_096;
+/// Maximum pending accesses. At this limit they are evaluated before the request ends.
+const ACCESSES_MAX: usize = 4_096;
 
 /// Which keys are sampled.
 #[derive(Clone, Copy, Debug)]
@@ -35,50 +35,50 @@ struct Rate {
 }
 
 impl Rate {
-    fn takes(self, key: &BlockKey) -> bool {
-        let hash = || Chance::new(self.seed ^ hash_of(key)).next();
+    fn includes(self, key: &BlockKey) -> bool {
+        let hash = || SplitMix64::new(self.seed ^ hash_of(key)).next();
         self.halvings == 0 || self.halvings <= hash().leading_zeros()
     }
 }
 
 /// A use of a sampled block.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked {
+pub(super) struct Access {
     pub(super) key: BlockKey,
-    /// The nearest sampled block before it.
+    /// Its nearest sampled ancestor.
     pub(super) parent: Option<BlockKey>,
-    pub(super) facts: Facts,
+    pub(super) info: BlockInfo,
 }
 
-/// A sampled block that is here.
+/// A sampled block that is present.
 #[derive(Clone, Copy, Debug)]
-struct Known {
-    facts: Facts,
-    /// Number of the latest request that asked for it.
+struct SampledBlock {
+    info: BlockInfo,
+    /// Number of the latest request that accessed it.
     request: u64,
 }
 
-/// The latest block that was asked for and not stored. What follows it in its chain comes without a parent.
+/// The latest block that was not admitted. Its successor in the chain arrives without a parent.
 #[derive(Clone, Copy, Debug)]
 struct Refused {
     depth: u32,
-    /// The nearest sampled block up to it.
+    /// The nearest sampled block at or before it.
     nearest: Option<BlockKey>,
 }
 
-/// The sampled blocks, and what was asked of them since it was last judged.
+/// The sampled blocks, and their accesses since the last evaluation.
 #[derive(Debug)]
 pub(super) struct Sample {
     rate: Rate,
-    /// Blocks that are here, sampled or not.
+    /// Number of present blocks, sampled or not.
     present: u32,
-    known: BTreeMap<u32, Known>,
-    /// Of the known ones together.
+    known: BTreeMap<u32, SampledBlock>,
+    /// Total bytes of the sampled blocks.
     bytes: u64,
     /// Number of the request that is being served.
     request: u64,
-    /// Blocks come after those that they follow.
-    pub(super) asked: Vec<Asked>,
+    /// Pending accesses, parents before children.
+    pub(super) accesses: Vec<Access>,
     refused: Option<Refused>,
 }
 
@@ -90,17 +90,17 @@ impl Sample {
             known: BTreeMap::new(),
             bytes: 0,
             request: 1,
-            asked: Vec::new(),
+            accesses: Vec::new(),
             refused: None,
         }
     }
 
-    /// Sampled blocks that are here.
+    /// Number of sampled blocks that are present.
     pub(super) fn len(&self) -> usize {
         self.known.len()
     }
 
-    /// What they take.
+    /// Total bytes of the sampled blocks.
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -110,14 +110,14 @@ impl Sample {
         1 << self.rate.halvings
     }
 
-    /// Whether what was asked for has to be judged now.
+    /// Whether the pending accesses must be evaluated now.
     pub(super) const fn is_full(&self) -> bool {
-        self.asked.len() >= ASKED_MAX
+        self.accesses.len() >= ACCESSES_MAX
     }
 
     /// Whether blocks with this key are sampled.
-    pub(super) fn takes(&self, key: &BlockKey) -> bool {
-        self.rate.takes(key)
+    pub(super) fn includes(&self, key: &BlockKey) -> bool {
+        self.rate.includes(key)
     }
 
     /// A request begins.
@@ -126,102 +126,106 @@ impl Sample {
         self.refused = None;
     }
 
-    /// A block was stored, so somebody had asked for it in vain.
-    pub(super) fn admit(&mut self, forest: &Forest, id: BlockId, facts: &Facts) {
+    /// Records a stored block, which implies a miss.
+    pub(super) fn admit(&mut self, forest: &Forest, id: BlockId, info: &BlockInfo) {
         self.present += 1;
         let key = forest.key(id);
-        if !self.takes(key) {
+        if !self.includes(key) {
             return;
         }
         let parent = match forest.parent(id) {
             Some(parent) => self.nearest(forest, parent),
             None => self
-                .refused_before(facts.depth)
+                .refused_before(info.depth)
                 .and_then(|refused| refused.nearest),
         };
-        let known = Known {
-            facts: *facts,
+        let known = SampledBlock {
+            info: *info,
             request: self.request,
         };
         self.known.insert(id.0, known);
-        self.bytes += facts.bytes;
-        self.asked.push(Asked {
+        self.bytes += info.bytes;
+        self.accesses.push(Access {
             key: *key,
             parent,
-            facts: *facts,
+            info: *info,
         });
     }
 
-    /// A block was asked for in vain and not stored either.
-    pub(super) fn refuse(&mut self, forest: &Forest, newcomer: &Newcomer<'_>) {
-        let Newcomer { key, facts, .. } = *newcomer;
-        let parent = match newcomer.parent {
+    /// Records a miss on a block that was not admitted.
+    pub(super) fn refuse(&mut self, forest: &Forest, incoming: &IncomingBlock<'_>) {
+        let IncomingBlock {
+            key, facts: info, ..
+        } = *incoming;
+        let parent = match incoming.parent {
             Some(parent) => self.nearest(forest, parent),
-            None if newcomer.is_orphan => match self.refused_before(facts.depth) {
+            None if incoming.is_orphan => match self.refused_before(info.depth) {
                 Some(refused) => refused.nearest,
-                None => return, // Nobody knows what leads to it.
+                None => return, // Its ancestors are unknown.
             },
             None => None,
         };
-        let is_sampled = self.takes(key);
+        let is_sampled = self.includes(key);
         if is_sampled {
             let key = *key;
-            self.asked.push(Asked { key, parent, facts });
+            self.accesses.push(Access { key, parent, info });
         }
         self.refused = Some(Refused {
-            depth: facts.depth,
+            depth: info.depth,
             nearest: if is_sampled { Some(*key) } else { parent },
         });
     }
 
-    /// A block was used, and all before it; each counts once a request.
+    /// Records a use of a block and its ancestors. Each counts once per request.
     pub(super) fn touch(&mut self, forest: &Forest, id: BlockId) {
-        let first = self.asked.len();
+        let first = self.accesses.len();
         for id in path(forest, id) {
             let key = forest.key(id);
-            if !self.rate.takes(key) {
+            if !self.rate.includes(key) {
                 continue;
             }
             let Some(known) = self.known.get_mut(&id.0) else {
                 continue;
             };
-            let after = self.asked.get_mut(first..).and_then(<[Asked]>::last_mut);
+            let after = self
+                .accesses
+                .get_mut(first..)
+                .and_then(<[Access]>::last_mut);
             if let Some(after) = after {
                 after.parent = Some(*key);
             }
             if std::mem::replace(&mut known.request, self.request) == self.request {
-                break; // And so were all above it.
+                break; // This request has already counted all its ancestors too.
             }
-            self.asked.push(Asked {
+            self.accesses.push(Access {
                 key: *key,
                 parent: None,
-                facts: known.facts,
+                info: known.info,
             });
         }
-        if let Some(chain) = self.asked.get_mut(first..) {
+        if let Some(chain) = self.accesses.get_mut(first..) {
             chain.reverse();
         }
     }
 
-    /// A block is stored in another form.
-    pub(super) fn revise(&mut self, id: BlockId, facts: &Facts) {
+    /// Updates a block's size and cost after it was re-encoded.
+    pub(super) fn revise(&mut self, id: BlockId, info: &BlockInfo) {
         if let Some(known) = self.known.get_mut(&id.0) {
-            self.bytes = self.bytes - known.facts.bytes + facts.bytes;
-            known.facts = *facts;
+            self.bytes = self.bytes - known.info.bytes + info.bytes;
+            known.info = *info;
         }
     }
 
-    /// A block goes.
-    pub(super) fn leave(&mut self, id: BlockId) {
+    /// Records a block's removal.
+    pub(super) fn remove(&mut self, id: BlockId) {
         self.present -= 1;
         if let Some(known) = self.known.remove(&id.0) {
-            self.bytes -= known.facts.bytes;
+            self.bytes -= known.info.bytes;
         }
     }
 
-    /// Takes another rate when too many or too few blocks are sampled. Answers whether it did: what was judged so far was another
-    /// sample.
-    pub(super) fn fit(&mut self, forest: &Forest) -> bool {
+    /// Changes the rate if too many or too few blocks are sampled. Returns whether it did, which invalidates earlier evaluations.
+    pub(super) fn adjust_rate(&mut self, forest: &Forest) -> bool {
         let Rate { seed, halvings } = self.rate;
         let sampled = self.present >> halvings;
         if sampled <= SAMPLED_MAX && (halvings == 0 || SAMPLED_MIN <= sampled) {
@@ -234,16 +238,16 @@ impl Sample {
         };
         self.rate = rate;
         self.known
-            .retain(|id, _| rate.takes(forest.key(BlockId(*id))));
-        self.bytes = self.known.values().map(|known| known.facts.bytes).sum();
-        self.asked.clear();
+            .retain(|id, _| rate.includes(forest.key(BlockId(*id))));
+        self.bytes = self.known.values().map(|known| known.info.bytes).sum();
+        self.accesses.clear();
         true
     }
 
     /// The nearest sampled block from this one upwards.
     fn nearest(&self, forest: &Forest, id: BlockId) -> Option<BlockKey> {
         let is_sampled =
-            |id: &BlockId| self.takes(forest.key(*id)) && self.known.contains_key(&id.0);
+            |id: &BlockId| self.includes(forest.key(*id)) && self.known.contains_key(&id.0);
         path(forest, id).find(is_sampled).map(|id| *forest.key(id))
     }
 
@@ -259,7 +263,7 @@ mod tests {
     use super::*;
     use crate::forest::Inserted;
 
-    const FACTS: Facts = Facts {
+    const INFO: BlockInfo = BlockInfo {
         bytes: 2,
         depth: 0,
         cost: 1.0,
@@ -278,18 +282,18 @@ mod tests {
         let Inserted::New(id) = forest.insert(&key(number), parent.map(key).as_ref()) else {
             panic!("keys are new")
         };
-        sample.admit(forest, id, &FACTS);
+        sample.admit(forest, id, &INFO);
         id
     }
 
     #[test]
-    fn few_blocks_are_all_sampled_and_of_many_about_as_many() {
+    fn sample_size_stays_bounded() {
         let (mut forest, mut sample) = (Forest::new(), Sample::new(7));
         let mut ids = Vec::new();
         for number in 0..100_000 {
             ids.push(store(&mut forest, &mut sample, number, None));
-            sample.fit(&forest);
-            sample.asked.clear();
+            sample.adjust_rate(&forest);
+            sample.accesses.clear();
             let sampled = u32::try_from(sample.len()).unwrap();
             if number < SAMPLED_MAX {
                 assert_eq!(sampled, number + 1);
@@ -299,59 +303,66 @@ mod tests {
         }
         assert_eq!(sample.one_in(), 16);
         for id in ids {
-            sample.leave(id);
-            sample.fit(&forest);
+            sample.remove(id);
+            sample.adjust_rate(&forest);
             forest.remove(id);
         }
         assert_eq!((sample.one_in(), sample.bytes()), (1, 0));
     }
 
     #[test]
-    fn what_is_sampled_of_a_chain_is_a_chain() {
+    fn sampled_blocks_of_a_chain_form_a_chain() {
         let (mut forest, mut sample) = (Forest::new(), Sample::new(7));
         sample.rate.halvings = 2;
         let mut last = store(&mut forest, &mut sample, 0, None);
         for number in 1..200 {
             last = store(&mut forest, &mut sample, number, Some(number - 1));
         }
-        let expected: Vec<BlockKey> = (0..200).map(key).filter(|key| sample.takes(key)).collect();
+        let expected: Vec<BlockKey> = (0..200)
+            .map(key)
+            .filter(|key| sample.includes(key))
+            .collect();
         assert!(20 < expected.len() && expected.len() < 90);
         let check = |sample: &mut Sample| {
             let parents = std::iter::once(None).chain(expected.iter().copied().map(Some));
-            let asked = std::mem::take(&mut sample.asked);
-            assert_eq!(asked.len(), expected.len());
-            for ((asked, key), parent) in asked.iter().zip(&expected).zip(parents) {
-                assert_eq!((asked.key, asked.parent), (*key, parent));
+            let accesses = std::mem::take(&mut sample.accesses);
+            assert_eq!(accesses.len(), expected.len());
+            for ((accesses, key), parent) in accesses.iter().zip(&expected).zip(parents) {
+                assert_eq!((accesses.key, accesses.parent), (*key, parent));
             }
         };
         check(&mut sample); // As they were stored,
         sample.touch(&forest, last);
-        assert!(sample.asked.is_empty(), "the same request");
+        assert!(sample.accesses.is_empty(), "the same request");
         sample.begin();
         sample.touch(&forest, last);
         check(&mut sample); // and as they were used.
     }
 
     #[test]
-    fn blocks_that_are_refused_are_asked_for_all_the_same() {
+    fn refused_blocks_count_as_accesses() {
         let (mut forest, mut sample) = (Forest::new(), Sample::new(7));
         let root = store(&mut forest, &mut sample, 0, None);
         let refuse = |sample: &mut Sample, number: u32, parent| {
-            let newcomer = Newcomer {
+            let incoming = IncomingBlock {
                 key: &key(number),
                 parent,
                 is_orphan: parent.is_none(),
-                facts: Facts {
+                facts: BlockInfo {
                     depth: number,
-                    ..FACTS
+                    ..INFO
                 },
             };
-            sample.refuse(&forest, &newcomer);
+            sample.refuse(&forest, &incoming);
         };
         refuse(&mut sample, 1, Some(root));
         refuse(&mut sample, 2, None);
-        refuse(&mut sample, 9, None); // Nothing that was asked for leads to it.
-        let parents: Vec<_> = sample.asked.iter().map(|asked| asked.parent).collect();
+        refuse(&mut sample, 9, None); // No accessed block leads to it.
+        let parents: Vec<_> = sample
+            .accesses
+            .iter()
+            .map(|accesses| accesses.parent)
+            .collect();
         assert_eq!(parents, [None, Some(key(0)), Some(key(1))]);
         assert_eq!((sample.len(), sample.bytes()), (1, 2));
     }

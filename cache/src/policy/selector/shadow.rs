@@ -5,15 +5,15 @@
 
 use crate::forest::{BlockId, Forest, Inserted};
 use crate::key::BlockKey;
-use crate::policy::selector::sample::{Asked, SAMPLED_MAX};
-use crate::policy::{Newcomer, Policy, Rank, victim_sparing};
+use crate::policy::selector::sample::{Access, SAMPLED_MAX};
+use crate::policy::{IncomingBlock, Policy, Rank, victim_excluding};
 use crate::slab::Slab;
 use crate::time::Now;
 
 /// Blocks kept at most, however small they are: twice as many as are sampled.
 const KEPT_MAX: u32 = 2 * SAMPLED_MAX;
 
-/// A small cache without bytes.
+/// A small simulated cache that holds no payloads.
 pub(super) struct Shadow {
     pub(super) forest: Forest,
     pub(super) policy: Box<dyn Policy>,
@@ -25,7 +25,7 @@ pub(super) struct Shadow {
 }
 
 impl Shadow {
-    /// An empty one, whose policy knows no block yet.
+    /// Creates an empty cache. `policy` must be empty too.
     pub(super) fn new(policy: Box<dyn Policy>) -> Self {
         Self {
             forest: Forest::new(),
@@ -36,19 +36,19 @@ impl Shadow {
         }
     }
 
-    /// Serves a request in so many bytes of room: uses what is kept, stores what is not. Answers the cost that this saves.
-    pub(super) fn serve(&mut self, asked: &[Asked], room: u64, now: Now) -> f64 {
+    /// Replays a request with a capacity of `capacity` bytes: touches hits and stores misses. Returns the cost that the hits save.
+    pub(super) fn serve(&mut self, accesses: &[Access], capacity: u64, now: Now) -> f64 {
         self.policy.begin(now);
         let mut saved = 0.0;
         let mut latest = None;
-        for block in asked {
+        for block in accesses {
             let Some(id) = self.forest.find(&block.key) else {
                 self.touch(latest.take());
-                self.store(block, room);
+                self.store(block, capacity);
                 continue;
             };
-            saved += f64::from(block.facts.cost);
-            self.weigh(id, block);
+            saved += f64::from(block.info.cost);
+            self.update_size(id, block);
             // Its ancestors are touched with it.
             if latest.is_some() && self.forest.parent(id) != latest {
                 self.touch(latest);
@@ -59,11 +59,11 @@ impl Shadow {
         saved
     }
 
-    /// Drops a block that nobody can have any longer.
+    /// Drops a block that was removed from the shard for a reason other than eviction.
     pub(super) fn forget(&mut self, key: &BlockKey) {
         if let Some(id) = self.forest.find(key) {
-            let heir = self.forest.parent(id);
-            self.policy.forget(&self.forest, id, heir);
+            let parent = self.forest.parent(id);
+            self.policy.forget(&self.forest, id, parent);
             self.drop_block(id);
         }
     }
@@ -74,51 +74,51 @@ impl Shadow {
         }
     }
 
-    /// Takes note of the bytes that a block takes by now.
-    fn weigh(&mut self, id: BlockId, block: &Asked) {
-        let before = std::mem::replace(&mut self.sizes[id.0], block.facts.bytes);
-        if before != block.facts.bytes {
-            self.bytes = self.bytes - before + block.facts.bytes;
-            self.policy.revise(id, &block.facts);
+    /// Updates a block's size if it has changed.
+    fn update_size(&mut self, id: BlockId, block: &Access) {
+        let before = std::mem::replace(&mut self.sizes[id.0], block.info.bytes);
+        if before != block.info.bytes {
+            self.bytes = self.bytes - before + block.info.bytes;
+            self.policy.update_info(id, &block.info);
         }
     }
 
-    fn store(&mut self, block: &Asked, room: u64) {
+    fn store(&mut self, block: &Access, capacity: u64) {
         let parent = block.parent.and_then(|key| self.forest.find(&key));
         if parent.is_none() && block.parent.is_some() {
-            return; // What leads to it was not admitted, so nothing would find it.
+            return; // Its parent was not admitted, so no match could reach it.
         }
-        let newcomer = Newcomer {
+        let incoming = IncomingBlock {
             key: &block.key,
             parent,
             is_orphan: false,
-            facts: block.facts,
+            facts: block.info,
         };
-        if !self.make_room(&newcomer, room) {
+        if !self.make_space(&incoming, capacity) {
             return;
         }
         if let Inserted::New(id) = self.forest.insert(&block.key, block.parent.as_ref()) {
-            self.sizes.reach(id.0);
-            self.sizes[id.0] = block.facts.bytes;
+            self.sizes.grow_to(id.0);
+            self.sizes[id.0] = block.info.bytes;
             self.kept += 1;
-            self.bytes += block.facts.bytes;
-            self.policy.admit(&self.forest, id, &block.facts);
+            self.bytes += block.info.bytes;
+            self.policy.admit(&self.forest, id, &block.info);
         }
     }
 
-    /// Whether there is room for a newcomer, made by evicting what is worth less.
-    fn make_room(&mut self, newcomer: &Newcomer<'_>, room: u64) -> bool {
-        while self.kept >= KEPT_MAX || self.bytes.saturating_add(newcomer.facts.bytes) > room {
+    /// Evicts until the incoming block fits. Returns false if there is no victim or the policy does not admit the block.
+    fn make_space(&mut self, incoming: &IncomingBlock<'_>, capacity: u64) -> bool {
+        while self.kept >= KEPT_MAX || self.bytes.saturating_add(incoming.facts.bytes) > capacity {
             let policy = self.policy.as_mut();
-            let spared = newcomer.parent;
+            let excluded = incoming.parent;
             let rank = || Rank::Normal;
-            let victim = victim_sparing(policy, &self.forest, Some(newcomer), spared, rank);
+            let victim = victim_excluding(policy, &self.forest, Some(incoming), excluded, rank);
             let Some(victim) = victim else { return false };
-            if !self.policy.admits(&self.forest, newcomer, victim) {
+            if !self.policy.admits(&self.forest, incoming, victim) {
                 return false;
             }
-            let heir = self.forest.parent(victim);
-            self.policy.evict(&self.forest, victim, heir);
+            let parent = self.forest.parent(victim);
+            self.policy.evict(&self.forest, victim, parent);
             self.drop_block(victim);
         }
         true
@@ -134,40 +134,40 @@ impl Shadow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::{Facts, PolicyKind, Setup};
+    use crate::policy::{BlockInfo, PolicyKind, Setup};
 
     fn key(number: u8) -> BlockKey {
         BlockKey::from_bytes([number; 32])
     }
 
     /// A chain of blocks of a byte.
-    fn chain(numbers: &[u8]) -> Vec<Asked> {
+    fn chain(numbers: &[u8]) -> Vec<Access> {
         let parents = std::iter::once(None).chain(numbers.iter().copied().map(Some));
-        let asked = |(number, parent): (&u8, Option<u8>)| Asked {
+        let access = |(number, parent): (&u8, Option<u8>)| Access {
             key: key(*number),
             parent: parent.map(key),
-            facts: Facts {
+            info: BlockInfo {
                 bytes: 1,
                 depth: 0,
                 cost: 2.0,
             },
         };
-        numbers.iter().zip(parents).map(asked).collect()
+        numbers.iter().zip(parents).map(access).collect()
     }
 
     #[test]
-    fn keeps_what_its_policy_would_keep_in_the_room_that_there_is() {
+    fn shadow_follows_its_policy_within_the_capacity() {
         let mut shadow = Shadow::new(PolicyKind::LRU.make(&Setup::default()));
-        let mut serve = |numbers: &[u8], room| {
-            let saved = shadow.serve(&chain(numbers), room, Now(0));
-            assert!(shadow.bytes <= room && u64::from(shadow.kept) == shadow.bytes);
+        let mut serve = |numbers: &[u8], capacity| {
+            let saved = shadow.serve(&chain(numbers), capacity, Now(0));
+            assert!(shadow.bytes <= capacity && u64::from(shadow.kept) == shadow.bytes);
             assert_eq!(u64::try_from(shadow.forest.len()).unwrap(), shadow.bytes);
             saved
         };
         let costs = [
             serve(&[1, 2, 3], 4),
             serve(&[1, 2, 3], 4),
-            serve(&[4, 5], 4), // The end of the first chain goes.
+            serve(&[4, 5], 4), // Evicts the end of the first chain.
             serve(&[1, 2, 3], 4),
             serve(&[9], 1),
             serve(&[1], 1),
@@ -183,12 +183,14 @@ mod tests {
     }
 
     #[test]
-    fn weighs_blocks_as_they_are_stored_by_now_and_forgets_what_is_gone() {
+    fn shadow_tracks_size_changes_and_removals() {
         let mut shadow = Shadow::new(PolicyKind::LRU.make(&Setup::default()));
-        let mut asked = chain(&[1, 2]);
-        shadow.serve(&asked, 9, Now(0));
-        asked.iter_mut().for_each(|asked| asked.facts.bytes = 3);
-        shadow.serve(&asked, 9, Now(0));
+        let mut accesses = chain(&[1, 2]);
+        shadow.serve(&accesses, 9, Now(0));
+        accesses
+            .iter_mut()
+            .for_each(|accesses| accesses.info.bytes = 3);
+        shadow.serve(&accesses, 9, Now(0));
         assert_eq!((shadow.kept, shadow.bytes), (2, 6));
         shadow.forget(&key(1));
         shadow.forget(&key(7));

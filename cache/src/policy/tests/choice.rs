@@ -2,17 +2,16 @@
 
 use super::*;
 
-/// Policies that are told the same.
+/// Two policies that receive the same calls.
 struct Both([Box<dyn Policy>; 2]);
 
 impl Both {
-    fn tell(&mut self, tell: impl Fn(&mut dyn Policy)) {
-        self.0.iter_mut().for_each(|policy| tell(policy.as_mut()));
+    fn apply(&mut self, apply: impl Fn(&mut dyn Policy)) {
+        self.0.iter_mut().for_each(|policy| apply(policy.as_mut()));
     }
 }
 
-/// Plays the steps on the selector and on the policy that it begins with. They have to name the same victims, for as long as no
-/// other took over.
+/// Applies the steps to the selector and to its initial leader. They must choose the same victims until the leader changes.
 fn play(steps: &[Step]) {
     let make = |name: &str| PolicyKind::named(name).unwrap().make(&Setup { seed: 5 });
     let mut both = Both([make("selector"), make("adaptive")]);
@@ -20,54 +19,54 @@ fn play(steps: &[Step]) {
     let mut present: Vec<BlockId> = Vec::new();
     for (number, step) in steps.iter().enumerate() {
         let now = Now(u64::try_from(number).unwrap());
-        both.tell(|policy| policy.begin(now));
+        both.apply(|policy| policy.begin(now));
         let ids = present.clone();
         let pick = |pick: usize| (!ids.is_empty()).then(|| ids[pick % ids.len()]);
-        let mut gone = None;
+        let mut removed = None;
         match *step {
             Step::Admit { under } => {
                 let parent = under.and_then(pick).map(|id| *forest.key(id));
                 if let Inserted::New(id) = forest.insert(&key(number), parent.as_ref()) {
-                    both.tell(|policy| policy.admit(&forest, id, &FACTS));
+                    both.apply(|policy| policy.admit(&forest, id, &INFO));
                     present.push(id);
                 }
             }
             Step::Touch(at) => {
                 if let Some(id) = pick(at) {
-                    both.tell(|policy| policy.touch(&forest, id));
+                    both.apply(|policy| policy.touch(&forest, id));
                 }
             }
             Step::Suspend(at) => {
                 if let Some(id) = pick(at) {
-                    both.tell(|policy| policy.suspend(id));
+                    both.apply(|policy| policy.suspend(id));
                 }
             }
             Step::Resume(at, last) => {
                 let rank = if last { Rank::Last } else { Rank::Normal };
                 if let Some(id) = pick(at) {
-                    both.tell(|policy| policy.resume(id, rank));
+                    both.apply(|policy| policy.resume(id, rank));
                 }
             }
             Step::ForgetLeaf(at) => {
-                gone = pick(at).filter(|id| forest.is_leaf(*id));
-                if let Some(id) = gone {
-                    both.tell(|policy| policy.forget(&forest, id, forest.parent(id)));
+                removed = pick(at).filter(|id| forest.is_leaf(*id));
+                if let Some(id) = removed {
+                    both.apply(|policy| policy.forget(&forest, id, forest.parent(id)));
                 }
             }
             Step::Evict => {
                 let victims = both.0.each_mut().map(|policy| policy.victim(&forest, None));
-                gone = victims[1];
-                let class = gone.map(|id| both.0[0].explain(&forest, id).class);
+                removed = victims[1];
+                let class = removed.map(|id| both.0[0].explain(&forest, id).class);
                 if class.is_some_and(|class| !class.starts_with("adaptive: ")) {
                     return;
                 }
-                assert_eq!(victims[0], gone, "step {number}");
-                if let Some(id) = gone {
-                    both.tell(|policy| policy.evict(&forest, id, forest.parent(id)));
+                assert_eq!(victims[0], removed, "step {number}");
+                if let Some(id) = removed {
+                    both.apply(|policy| policy.evict(&forest, id, forest.parent(id)));
                 }
             }
         }
-        if let Some(id) = gone {
+        if let Some(id) = removed {
             forest.remove(id);
             present.retain(|other| *other != id);
         }
@@ -78,7 +77,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
     #[test]
-    fn the_selector_names_the_victims_of_the_policy_that_it_goes_by(steps in steps(true)) {
+    fn selector_picks_the_same_victims_as_its_leader(steps in steps(true)) {
         play(&steps);
     }
 }

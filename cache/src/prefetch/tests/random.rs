@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::prefetch::send::FETCH_BLOCKS_MAX;
 
-/// One step of a world.
+/// One step of a random scenario.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Arrive {
@@ -13,10 +13,10 @@ enum Step {
         blocks: u32,
         named: bool,
     },
-    Answer {
+    Locate {
         kind: u32,
     },
-    Land {
+    CompleteFetch {
         kind: u32,
     },
     Demand {
@@ -28,7 +28,7 @@ enum Step {
     },
     Evict {
         chain: u32,
-        place: u32,
+        index: u32,
     },
     Compute {
         us: u32,
@@ -48,11 +48,11 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         4 => (chain.clone(), 1_u32..40, any::<bool>())
             .prop_map(|(chain, blocks, named)| Step::Arrive { chain, blocks, named }),
-        6 => (0_u32..4).prop_map(|kind| Step::Answer { kind }),
-        6 => (0_u32..5).prop_map(|kind| Step::Land { kind }),
+        6 => (0_u32..4).prop_map(|kind| Step::Locate { kind }),
+        6 => (0_u32..5).prop_map(|kind| Step::CompleteFetch { kind }),
         4 => (chain.clone(), 0_u32..20, 1_u32..20, 0_u32..3, any::<bool>())
             .prop_map(|(chain, from, blocks, kind, whole)| Step::Demand { chain, from, blocks, kind, whole }),
-        3 => (chain, 0_u32..40).prop_map(|(chain, place)| Step::Evict { chain, place }),
+        3 => (chain, 0_u32..40).prop_map(|(chain, index)| Step::Evict { chain, index }),
         1 => (1_u32..1_000_000).prop_map(|us| Step::Compute { us }),
         1 => (0_u32..12, 0_u32..3).prop_map(|(session, kind)| Step::Hint { session, kind }),
         1 => Just(Step::Purge),
@@ -60,10 +60,10 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A world around a prefetcher: what it asked for and has no answer yet.
+/// A simulated environment for a prefetcher, with its pending queries and fetches.
 struct World {
-    rig: Rig,
-    asked: VecDeque<(Ticket, usize)>,
+    fixture: Fixture,
+    queries: VecDeque<(Ticket, usize)>,
     fetching: VecDeque<(Ticket, usize)>,
     all: Vec<PrefetchEffect>,
 }
@@ -77,11 +77,11 @@ fn arrived(chain: u32, blocks: u32, named: bool) -> PrefetchEvent {
     })
 }
 
-fn demanded(kind: u32, blocks: u32) -> Vec<Held> {
+fn demanded(kind: u32, blocks: u32) -> Vec<BlockLocation> {
     let held = match kind {
-        0 => Held::Here,
-        1 => THERE,
-        _ => Held::Nowhere,
+        0 => BlockLocation::Here,
+        1 => REMOTE,
+        _ => BlockLocation::Nowhere,
     };
     (0..blocks).map(|_| held).collect()
 }
@@ -102,8 +102,8 @@ fn hinted(session: u32, kind: u32) -> PrefetchEvent {
 impl World {
     fn new(config: PrefetchConfig) -> Self {
         Self {
-            rig: Rig::new(config),
-            asked: VecDeque::new(),
+            fixture: Fixture::new(config),
+            queries: VecDeque::new(),
             fetching: VecDeque::new(),
             all: Vec::new(),
         }
@@ -116,34 +116,34 @@ impl World {
                 blocks,
                 named,
             } => arrived(chain, blocks, named),
-            Step::Answer { kind } => {
-                let (ticket, blocks) = self.asked.pop_front().unwrap_or((Ticket(0), 3));
-                let held = |place: usize| match (kind, place % 5) {
-                    (0, _) | (2, 3) => THERE,
-                    (1, 0) | (3, 4) => Held::Nowhere,
-                    (3, 1) => Held::There {
+            Step::Locate { kind } => {
+                let (ticket, blocks) = self.queries.pop_front().unwrap_or((Ticket(0), 3));
+                let held = |index: usize| match (kind, index % 5) {
+                    (0, _) | (2, 3) => REMOTE,
+                    (1, 0) | (3, 4) => BlockLocation::Nowhere,
+                    (3, 1) => BlockLocation::There {
                         link: LinkId(2),
                         bytes: BLOCK_BYTES,
                     },
-                    _ => Held::Here,
+                    _ => BlockLocation::Here,
                 };
                 PrefetchEvent::Located {
                     ticket,
                     held: (0..blocks).map(held).collect(),
                 }
             }
-            Step::Land { kind } => {
+            Step::CompleteFetch { kind } => {
                 let (ticket, blocks) = self.fetching.pop_front().unwrap_or((Ticket(0), 3));
-                let landing = |place: usize| match (kind, place % 3) {
+                let outcome = |index: usize| match (kind, index % 3) {
                     (0 | 1, _) | (2, 0) => STORED,
-                    (2, 1) => Landing::Known,
-                    _ => Landing::Failed,
+                    (2, 1) => FetchOutcome::Known,
+                    _ => FetchOutcome::Failed,
                 };
-                let told = if kind == 4 { blocks / 2 } else { blocks };
-                let landings = (0..told).map(landing).collect();
+                let reported = if kind == 4 { blocks / 2 } else { blocks };
+                let outcomes = (0..reported).map(outcome).collect();
                 PrefetchEvent::Landed {
                     ticket,
-                    landings,
+                    landings: outcomes,
                     elapsed_us: 777,
                 }
             }
@@ -160,8 +160,8 @@ impl World {
                 is_whole: whole,
                 read_ahead_blocks_max: None,
             }),
-            Step::Evict { chain, place } => PrefetchEvent::Evicted {
-                key: address(chain, place).key,
+            Step::Evict { chain, index } => PrefetchEvent::Evicted {
+                key: address(chain, index).key,
                 bytes: BLOCK_BYTES,
             },
             Step::Compute { us } => PrefetchEvent::Computed {
@@ -172,7 +172,7 @@ impl World {
             Step::Hint { session, kind } => hinted(session, kind),
             Step::Purge => PrefetchEvent::Purged { arena: ARENA },
             Step::Pass { ms } => {
-                self.rig.pass(u64::from(ms));
+                self.fixture.pass(u64::from(ms));
                 PrefetchEvent::Tick
             }
         }
@@ -180,11 +180,11 @@ impl World {
 
     fn step(&mut self, step: Step) {
         let event = self.event(step);
-        let effects = self.rig.tell(event).to_vec();
+        let effects = self.fixture.handle(event).to_vec();
         for effect in &effects {
             match effect {
                 PrefetchEffect::Locate { ticket, blocks, .. } => {
-                    self.asked.push_back((*ticket, blocks.len()));
+                    self.queries.push_back((*ticket, blocks.len()));
                 }
                 PrefetchEffect::Fetch { ticket, blocks, .. } => {
                     assert!(!blocks.is_empty() && blocks.len() <= FETCH_BLOCKS_MAX);
@@ -193,7 +193,7 @@ impl World {
             }
         }
         self.all.extend(effects);
-        let prefetcher = &self.rig.prefetcher;
+        let prefetcher = &self.fixture.prefetcher;
         for source in Source::ALL {
             let at_risk = prefetcher.at_risk_bytes(source);
             assert!(at_risk <= prefetcher.config.at_risk_bytes_max, "{source:?}");
@@ -205,7 +205,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn budgets_hold_and_figures_add_up_after_every_event(
+    fn budgets_hold_and_stats_add_up_after_every_event(
         steps in prop::collection::vec(step(), 1..300),
         cache_blocks in 0_u64..600,
         seed in any::<u64>(),
@@ -215,20 +215,20 @@ proptest! {
             seed,
             ..PrefetchConfig::of_bytes(cache_blocks * BLOCK_BYTES)
         };
-        // The rig checks the ledger, the sessions and the bytes on their way after every event.
+        // The fixture checks the ledger, the sessions and the bytes in flight after every event.
         let (mut world, mut again) = (World::new(config), World::new(config));
         for step in &steps {
             world.step(*step);
             again.step(*step);
         }
         prop_assert_eq!(&world.all, &again.all);
-        prop_assert_eq!(world.rig.prefetcher.figures(), again.rig.prefetcher.figures());
-        // When everything has landed and its time is over, nothing is at risk any more.
+        prop_assert_eq!(world.fixture.prefetcher.figures(), again.fixture.prefetcher.figures());
+        // Once all fetches and hold times have expired, nothing is at risk.
         for _ in 0..40 {
             world.step(Step::Pass { ms: 40_000 });
         }
         for source in Source::ALL {
-            prop_assert_eq!(world.rig.prefetcher.at_risk_bytes(source), 0);
+            prop_assert_eq!(world.fixture.prefetcher.at_risk_bytes(source), 0);
         }
     }
 }

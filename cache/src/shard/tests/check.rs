@@ -33,7 +33,7 @@ impl Counted {
 }
 
 /// Asserts that usage, arenas, leases and counters are what the records add up to.
-pub(super) fn agrees(shard: &Shard) {
+pub(super) fn assert_consistent(shard: &Shard) {
     if shard.forest.slots() > 1_000 {
         return; // Counting from scratch after every event of a large shard would take longer than it is worth.
     }
@@ -41,7 +41,7 @@ pub(super) fn agrees(shard: &Shard) {
     let mut visible = 0;
     let mut timed = 0;
     let mut payload_bytes = 0;
-    let mut leases: BTreeMap<Holding, u32> = BTreeMap::new();
+    let mut leases: BTreeMap<AllocationId, u32> = BTreeMap::new();
     for id in (0..shard.forest.slots()).map(BlockId) {
         let record = &shard.table.records[id.0];
         if !record.is_stored() {
@@ -62,18 +62,18 @@ pub(super) fn agrees(shard: &Shard) {
         }
         timed += u64::from(record.expires() < Now(u64::MAX));
         if record.leases > 0 {
-            let holding = Holding {
+            let allocation = AllocationId {
                 arena: record.arena,
                 first: record.first(),
             };
-            leases.insert(holding, u32::from(record.leases));
+            leases.insert(allocation, u32::from(record.leases));
         }
     }
     assert_eq!(visible, shard.forest.len());
-    for (holding, remains) in &shard.remains {
-        counted.hold(holding.arena, remains.extents.as_slice(), remains.tokens);
+    for (allocation, remains) in &shard.remains {
+        counted.hold(allocation.arena, remains.extents.as_slice(), remains.tokens);
         assert!(
-            leases.insert(*holding, remains.leases).is_none(),
+            leases.insert(*allocation, remains.leases).is_none(),
             "pages of two blocks"
         );
     }
@@ -84,11 +84,11 @@ pub(super) fn agrees(shard: &Shard) {
             counted.usage.pin_bytes += shard.bytes_of(extents);
         }
     }
-    let mut claimed: BTreeMap<Holding, u32> = BTreeMap::new();
+    let mut claimed: BTreeMap<AllocationId, u32> = BTreeMap::new();
     shard
         .leases
         .iter()
-        .for_each(|claim| *claimed.entry(claim.holding).or_default() += 1);
+        .for_each(|claim| *claimed.entry(claim.allocation).or_default() += 1);
     assert_eq!(claimed, leases, "leases and the counts on what they hold");
     counted.usage.entry_bytes = shard.entries.bytes();
     counted.usage.bytes += shard.entries.bytes();
@@ -103,10 +103,10 @@ pub(super) fn agrees(shard: &Shard) {
     assert_eq!(counted.usage, shard.usage);
     assert_eq!(timed, shard.timed_blocks);
     assert_eq!(payload_bytes, shard.payload_bytes);
-    arenas_agree(shard, &counted);
+    assert_arenas_consistent(shard, &counted);
 }
 
-fn arenas_agree(shard: &Shard, counted: &Counted) {
+fn assert_arenas_consistent(shard: &Shard, counted: &Counted) {
     let mut resident_free = 0;
     let mut purging = 0;
     for region in shard.regions.iter() {

@@ -4,27 +4,28 @@ use super::*;
 
 #[test]
 fn a_purge_hides_all_at_once_and_closes_the_arena_after_the_last_reader() {
-    let mut walk = Walk::pages(8);
-    assert_eq!(walk.put(Walk::block(1, 1)), STORED);
+    let mut fixture = Fixture::pages(8);
+    assert_eq!(fixture.put(Fixture::block(1, 1)), STORED);
     assert_eq!(
-        walk.put(ReserveBlock {
+        fixture.put(ReserveBlock {
             parent: Some(key(1)),
-            ..Walk::block(2, 1)
+            ..Fixture::block(2, 1)
         }),
         STORED
     );
     assert_eq!(
-        walk.put(ReserveBlock {
+        fixture.put(ReserveBlock {
             arena: ArenaId(7),
-            ..Walk::block(3, 1)
+            ..Fixture::block(3, 1)
         }),
         STORED
     );
-    let lent = walk.get(1, Term::Held).unwrap();
-    let Some(Effect::Reserved { reservation, .. }) = walk.reserve(Walk::block(4, 1)).pop() else {
+    let lent = fixture.get(1, Term::Held).unwrap();
+    let Some(Effect::Reserved { reservation, .. }) = fixture.reserve(Fixture::block(4, 1)).pop()
+    else {
         panic!("there is room")
     };
-    let purged = walk.event(Event::Purge {
+    let purged = fixture.event(Event::Purge {
         ticket: TICKET,
         arena: ARENA,
     });
@@ -35,19 +36,19 @@ fn a_purge_hides_all_at_once_and_closes_the_arena_after_the_last_reader() {
             blocks: 2
         }]
     );
-    assert!(!walk.holds(1) && !walk.holds(2) && walk.holds(3));
+    assert!(!fixture.holds(1) && !fixture.holds(2) && fixture.holds(3));
     assert_eq!(
-        walk.commit(reservation),
+        fixture.commit(reservation),
         refused(PutRefusal::Gone),
         "late writes are harmless"
     );
     assert_eq!(
-        walk.release(lent.lease),
+        fixture.release(lent.lease),
         [Effect::ArenaClosed { arena: ARENA }]
     );
-    assert_eq!(walk.shard.stats().usage.blocks, 1);
+    assert_eq!(fixture.shard.stats().usage.blocks, 1);
     assert_eq!(
-        walk.put(Walk::block(1, 1)),
+        fixture.put(Fixture::block(1, 1)),
         STORED,
         "a new life of the same arena"
     );
@@ -62,7 +63,7 @@ fn a_purge_of_more_than_one_step_hides_all_and_goes_on_with_ticks() {
     let mut effects = Vec::new();
     for number in 0..blocks {
         effects.clear();
-        let block = Box::new(Walk::block(number, 1));
+        let block = Box::new(Fixture::block(number, 1));
         shard.handle(
             Event::Reserve {
                 ticket: TICKET,
@@ -83,12 +84,12 @@ fn a_purge_of_more_than_one_step_hides_all_and_goes_on_with_ticks() {
             &mut effects,
         );
     }
-    let mut walk = Walk {
+    let mut fixture = Fixture {
         shard,
         now: Now(1),
         effects,
     };
-    let purged = walk.event(Event::Purge {
+    let purged = fixture.event(Event::Purge {
         ticket: TICKET,
         arena: ARENA,
     });
@@ -99,27 +100,31 @@ fn a_purge_of_more_than_one_step_hides_all_and_goes_on_with_ticks() {
             blocks: 70_000
         }]
     );
-    assert!(walk.shard.stats().usage.blocks > 0);
-    assert!((0..blocks).step_by(997).all(|number| !walk.holds(number)));
+    assert!(fixture.shard.stats().usage.blocks > 0);
+    assert!(
+        (0..blocks)
+            .step_by(997)
+            .all(|number| !fixture.holds(number))
+    );
     assert_eq!(
-        walk.put(Walk::block(1, 1)),
+        fixture.put(Fixture::block(1, 1)),
         Effect::NotAdmitted { ticket: TICKET }
     );
     let mut closed = Vec::new();
     for _ in 0..5 {
-        closed.extend(walk.event(Event::Tick));
+        closed.extend(fixture.event(Event::Tick));
     }
     assert_eq!(closed, [Effect::ArenaClosed { arena: ARENA }]);
-    assert_eq!(walk.shard.stats().usage, Usage::default());
+    assert_eq!(fixture.shard.stats().usage, Usage::default());
 }
 
 #[test]
 fn gives_memory_back_before_another_domain_needs_it() {
-    let mut walk = Walk::pages(4);
-    assert_eq!(walk.put(Walk::block(1, 4)), STORED);
-    let effects = walk.reserve(ReserveBlock {
+    let mut fixture = Fixture::pages(4);
+    assert_eq!(fixture.put(Fixture::block(1, 4)), STORED);
+    let effects = fixture.reserve(ReserveBlock {
         arena: ArenaId(1),
-        ..Walk::block(2, 3)
+        ..Fixture::block(2, 3)
     });
     let [
         Effect::Discard {
@@ -134,27 +139,33 @@ fn gives_memory_back_before_another_domain_needs_it() {
         panic!("{effects:?}")
     };
     assert_eq!(pages.pages, 3, "and no more than it needs");
-    assert_eq!(walk.shard.stats().resident_bytes, 4 * u64::from(PAGE_BYTES));
+    assert_eq!(
+        fixture.shard.stats().resident_bytes,
+        4 * u64::from(PAGE_BYTES)
+    );
 }
 
 #[test]
 fn refuses_what_no_empty_shard_could_hold() {
     let mut config = config(4);
     config.budget.tokens_max = Some(20);
-    let mut walk = Walk::new(config);
-    assert_eq!(walk.put(Walk::block(1, 5)), refused(PutRefusal::TooLarge));
-    let mut wordy = Walk::block(1, 1);
-    wordy.header.tokens = 21;
-    assert_eq!(walk.put(wordy), refused(PutRefusal::TooLarge));
-    let mut hollow = Walk::block(1, 1);
-    hollow.header.payload_bytes = 0;
-    assert_eq!(walk.put(hollow), refused(PutRefusal::Malformed));
-    let mut endless = Walk::block(1, 1);
-    endless.header.payload_bytes = u64::MAX;
-    assert_eq!(walk.put(endless), refused(PutRefusal::TooLarge));
-    let mut nothing = Walk::pages(0);
+    let mut fixture = Fixture::new(config);
     assert_eq!(
-        nothing.put(Walk::block(1, 1)),
+        fixture.put(Fixture::block(1, 5)),
+        refused(PutRefusal::TooLarge)
+    );
+    let mut wordy = Fixture::block(1, 1);
+    wordy.header.tokens = 21;
+    assert_eq!(fixture.put(wordy), refused(PutRefusal::TooLarge));
+    let mut hollow = Fixture::block(1, 1);
+    hollow.header.payload_bytes = 0;
+    assert_eq!(fixture.put(hollow), refused(PutRefusal::Malformed));
+    let mut endless = Fixture::block(1, 1);
+    endless.header.payload_bytes = u64::MAX;
+    assert_eq!(fixture.put(endless), refused(PutRefusal::TooLarge));
+    let mut nothing = Fixture::pages(0);
+    assert_eq!(
+        nothing.put(Fixture::block(1, 1)),
         refused(PutRefusal::TooLarge)
     );
 }
@@ -163,37 +174,37 @@ fn refuses_what_no_empty_shard_could_hold() {
 fn tokens_and_blocks_are_limits_too() {
     let mut config = config(100);
     config.budget.tokens_max = Some(32);
-    let mut walk = Walk::new(config);
-    (1..=3).for_each(|number| assert_eq!(walk.put(Walk::block(number, 1)), STORED));
-    assert!(!walk.holds(1) && walk.holds(2) && walk.holds(3));
+    let mut fixture = Fixture::new(config);
+    (1..=3).for_each(|number| assert_eq!(fixture.put(Fixture::block(number, 1)), STORED));
+    assert!(!fixture.holds(1) && fixture.holds(2) && fixture.holds(3));
     config.budget.tokens_max = None;
     config.budget.blocks_max = 2;
-    let mut walk = Walk::new(config);
-    (1..=3).for_each(|number| assert_eq!(walk.put(Walk::block(number, 1)), STORED));
-    assert!(!walk.holds(1) && walk.holds(2) && walk.holds(3));
+    let mut fixture = Fixture::new(config);
+    (1..=3).for_each(|number| assert_eq!(fixture.put(Fixture::block(number, 1)), STORED));
+    assert!(!fixture.holds(1) && fixture.holds(2) && fixture.holds(3));
 }
 
 #[test]
-fn asks_for_eviction_once_a_crossing_and_again_with_a_tick() {
+fn pressure_is_reported_once_per_crossing_and_on_each_tick() {
     let mut config = config(10);
     (config.budget.watermark_high, config.budget.watermark_low) = (800, 500);
-    let mut walk = Walk::new(config);
-    let pressure = |walk: &Walk| {
+    let mut fixture = Fixture::new(config);
+    let pressure = |fixture: &Fixture| {
         let is_pressure = |effect: &&Effect| matches!(effect, Effect::Pressure { .. });
-        walk.effects.iter().find(is_pressure).cloned()
+        fixture.effects.iter().find(is_pressure).cloned()
     };
-    (1..=8).for_each(|number| assert_eq!(walk.put(Walk::block(number, 1)), STORED));
-    assert_eq!(pressure(&walk), None);
-    walk.reserve(Walk::block(9, 1));
-    let asked = Effect::Pressure {
+    (1..=8).for_each(|number| assert_eq!(fixture.put(Fixture::block(number, 1)), STORED));
+    assert_eq!(pressure(&fixture), None);
+    fixture.reserve(Fixture::block(9, 1));
+    let expected = Effect::Pressure {
         bytes_over: 4 * u64::from(PAGE_BYTES),
         tokens_over: 0,
     };
-    assert_eq!(pressure(&walk), Some(asked.clone()));
-    walk.reserve(Walk::block(10, 1));
-    assert_eq!(pressure(&walk), None);
-    walk.event(Event::Tick);
-    assert!(pressure(&walk).is_some());
+    assert_eq!(pressure(&fixture), Some(expected.clone()));
+    fixture.reserve(Fixture::block(10, 1));
+    assert_eq!(pressure(&fixture), None);
+    fixture.event(Event::Tick);
+    assert!(pressure(&fixture).is_some());
     let evict = |batch_max| Event::Evict {
         ticket: TICKET,
         bytes_goal: 5 * u64::from(PAGE_BYTES),
@@ -209,22 +220,22 @@ fn asks_for_eviction_once_a_crossing_and_again_with_a_tick() {
         more,
         shrinkable: Vec::new(),
     };
-    assert_eq!(walk.event(evict(2)), [evicted(2, true)]);
-    assert_eq!(walk.event(evict(100)), [evicted(5, false)]);
+    assert_eq!(fixture.event(evict(2)), [evicted(2, true)]);
+    assert_eq!(fixture.event(evict(100)), [evicted(5, false)]);
     assert_eq!(
-        walk.event(evict(100)),
+        fixture.event(evict(100)),
         [evicted(1, false)],
         "reservations stay"
     );
-    walk.event(Event::Tick);
-    assert_eq!(pressure(&walk), None);
+    fixture.event(Event::Tick);
+    assert_eq!(pressure(&fixture), None);
 }
 
 #[test]
 fn takes_new_limits_when_what_must_stay_fits_them() {
-    let mut walk = Walk::pages(8);
-    (1..=8).for_each(|number| assert_eq!(walk.put(Walk::block(number, 1)), STORED));
-    let lease = walk.get(8, Term::Held).unwrap().lease;
+    let mut fixture = Fixture::pages(8);
+    (1..=8).for_each(|number| assert_eq!(fixture.put(Fixture::block(number, 1)), STORED));
+    let lease = fixture.get(8, Term::Held).unwrap().lease;
     let resize = |pages| Event::Resize {
         ticket: TICKET,
         budget: config(pages).budget,
@@ -233,42 +244,42 @@ fn takes_new_limits_when_what_must_stay_fits_them() {
         ticket: TICKET,
         fit,
     };
-    let effects = walk.event(resize(3));
+    let effects = fixture.event(resize(3));
     assert_eq!(effects[0], resized(Fit::Whole));
     assert!(
         effects
             .iter()
             .any(|effect| matches!(effect, Effect::Discard { .. }))
     );
-    assert_eq!(walk.shard.stats().usage.blocks, 3);
-    assert_eq!(walk.event(resize(0))[0], resized(Fit::Nearing));
-    assert!(walk.holds(8), "what is lent stays");
-    let budget = walk.shard.stats().budget;
+    assert_eq!(fixture.shard.stats().usage.blocks, 3);
+    assert_eq!(fixture.event(resize(0))[0], resized(Fit::Nearing));
+    assert!(fixture.holds(8), "what is lent stays");
+    let budget = fixture.shard.stats().budget;
     assert_eq!(
         budget.bytes_max,
         u64::from(PAGE_BYTES),
         "and is the limit until it is given back"
     );
-    walk.release(lease);
-    assert_eq!(walk.event(resize(0))[0], resized(Fit::Whole));
-    assert_eq!(walk.shard.stats().resident_bytes, 0);
-    assert_eq!(walk.event(resize(8)), [resized(Fit::Whole)]);
-    assert_eq!(walk.put(Walk::block(1, 8)), STORED);
+    fixture.release(lease);
+    assert_eq!(fixture.event(resize(0))[0], resized(Fit::Whole));
+    assert_eq!(fixture.shard.stats().resident_bytes, 0);
+    assert_eq!(fixture.event(resize(8)), [resized(Fit::Whole)]);
+    assert_eq!(fixture.put(Fixture::block(1, 8)), STORED);
 }
 
 #[test]
 fn a_limit_that_pins_exceed_costs_nothing() {
-    let mut walk = Walk::pages(8);
+    let mut fixture = Fixture::pages(8);
     let chain = |number: usize, parent: Option<usize>| ReserveBlock {
         parent: parent.map(key),
-        ..Walk::block(number, 1)
+        ..Fixture::block(number, 1)
     };
     (1..=3).for_each(|number| {
         let parent = (number > 1).then(|| number - 1);
-        assert_eq!(walk.put(chain(number, parent)), STORED);
+        assert_eq!(fixture.put(chain(number, parent)), STORED);
     });
-    (4..=8).for_each(|number| assert_eq!(walk.put(Walk::block(number, 1)), STORED));
-    assert_eq!(walk.pin(3, Pin::Hard), PinOutcome::Done);
+    (4..=8).for_each(|number| assert_eq!(fixture.put(Fixture::block(number, 1)), STORED));
+    assert_eq!(fixture.pin(3, Pin::Hard), PinOutcome::Done);
     let resize = |pages| Event::Resize {
         ticket: TICKET,
         budget: Budget {
@@ -276,60 +287,60 @@ fn a_limit_that_pins_exceed_costs_nothing() {
             ..config(pages).budget
         },
     };
-    // One block is pinned, and two lead to it.
+    // One block is pinned, and it has two ancestors.
     let pinned = Effect::Resized {
         ticket: TICKET,
         fit: Fit::Pinned,
     };
-    assert_eq!(walk.event(resize(2)), [pinned]);
-    assert_eq!(walk.shard.stats().usage.blocks, 8);
-    assert_eq!(walk.shard.stats().budget, config(8).budget);
-    walk.event(resize(3));
-    assert!((1..=8).all(|number| walk.holds(number) == (number <= 3)));
+    assert_eq!(fixture.event(resize(2)), [pinned]);
+    assert_eq!(fixture.shard.stats().usage.blocks, 8);
+    assert_eq!(fixture.shard.stats().budget, config(8).budget);
+    fixture.event(resize(3));
+    assert!((1..=8).all(|number| fixture.holds(number) == (number <= 3)));
 }
 
 #[test]
 fn closes_an_idle_arena_or_empties_one_when_a_new_domain_comes() {
     let mut config = config(8);
     config.arenas_max = 2;
-    let mut walk = Walk::new(config);
+    let mut fixture = Fixture::new(config);
     for arena in 0..4_u32 {
         let number = usize::try_from(arena).unwrap();
         assert_eq!(
-            walk.put(ReserveBlock {
+            fixture.put(ReserveBlock {
                 arena: ArenaId(arena),
-                ..Walk::block(number, 1)
+                ..Fixture::block(number, 1)
             }),
             STORED
         );
     }
-    assert_eq!(walk.shard.stats().arenas, 2);
-    assert!(walk.holds(2) && walk.holds(3) && !walk.holds(0) && !walk.holds(1));
+    assert_eq!(fixture.shard.stats().arenas, 2);
+    assert!(fixture.holds(2) && fixture.holds(3) && !fixture.holds(0) && !fixture.holds(1));
     for number in [2, 3] {
-        walk.get(number, Term::Held).unwrap();
+        fixture.get(number, Term::Held).unwrap();
     }
     let fifth = ReserveBlock {
         arena: ArenaId(9),
-        ..Walk::block(9, 1)
+        ..Fixture::block(9, 1)
     };
-    assert_eq!(walk.put(fifth), refused(PutRefusal::NoRoom));
+    assert_eq!(fixture.put(fifth), refused(PutRefusal::NoRoom));
 }
 
 #[test]
 fn opens_no_more_leases_and_reservations_than_it_may() {
     let mut config = config(8);
     (config.leases_max, config.reservations_max) = (2, 1);
-    let mut walk = Walk::new(config);
-    assert_eq!(walk.put(Walk::block(1, 1)), STORED);
+    let mut fixture = Fixture::new(config);
+    assert_eq!(fixture.put(Fixture::block(1, 1)), STORED);
     assert_eq!(
-        walk.put(ReserveBlock {
+        fixture.put(ReserveBlock {
             parent: Some(key(1)),
-            ..Walk::block(2, 1)
+            ..Fixture::block(2, 1)
         }),
         STORED
     );
-    walk.get(1, Term::Held).unwrap();
-    let matched = walk.event(Event::Match {
+    fixture.get(1, Term::Held).unwrap();
+    let matched = fixture.event(Event::Match {
         ticket: TICKET,
         chain: vec![key(1), key(2)],
         lease: Some(Term::Held),
@@ -342,47 +353,52 @@ fn opens_no_more_leases_and_reservations_than_it_may() {
             lease: None
         }]
     );
-    walk.get(1, Term::Held).unwrap();
-    assert!(walk.get(1, Term::Held).is_none(), "doubt is a miss");
+    fixture.get(1, Term::Held).unwrap();
+    assert!(fixture.get(1, Term::Held).is_none(), "doubt is a miss");
     assert!(matches!(
-        walk.reserve(Walk::block(3, 1))[..],
+        fixture.reserve(Fixture::block(3, 1))[..],
         [Effect::Reserved { .. }]
     ));
-    assert_eq!(walk.put(Walk::block(4, 1)), refused(PutRefusal::NoRoom));
+    assert_eq!(
+        fixture.put(Fixture::block(4, 1)),
+        refused(PutRefusal::NoRoom)
+    );
 }
 
 #[test]
 fn time_never_goes_back() {
-    let mut walk = Walk::pages(4);
+    let mut fixture = Fixture::pages(4);
     let brief = Retain {
         pin: Pin::None,
         ttl_ms: Some(10),
-        leeway: Leeway::NONE,
+        leeway: ContractId::NONE,
     };
     assert_eq!(
-        walk.put(ReserveBlock {
+        fixture.put(ReserveBlock {
             retain: brief,
-            ..Walk::block(1, 1)
+            ..Fixture::block(1, 1)
         }),
         STORED
     );
-    walk.later(10);
-    assert!(!walk.holds(1));
-    walk.now = Now(0);
-    assert!(!walk.holds(1));
+    fixture.later(10);
+    assert!(!fixture.holds(1));
+    fixture.now = Now(0);
+    assert!(!fixture.holds(1));
 }
 
 #[test]
 fn a_resize_that_tokens_refuse_evicts_no_entries() {
-    let mut walk = Walk::pages(32);
-    assert_eq!(walk.put(Walk::block(1, 1)), STORED);
-    let _reader = walk.get(1, Term::Held).unwrap();
-    walk.entry(7, 10, crate::entry::EntryClass::Cached).unwrap();
+    let mut fixture = Fixture::pages(32);
+    assert_eq!(fixture.put(Fixture::block(1, 1)), STORED);
+    let _reader = fixture.get(1, Term::Held).unwrap();
+    fixture
+        .entry(7, 10, crate::entry::EntryClass::Cached)
+        .unwrap();
     let budget = Budget {
         tokens_max: Some(15),
-        ..walk.shard.stats().budget
+        ..fixture.shard.stats().budget
     };
-    let resized = walk.event(Event::Resize {
+    let resized = fixture.event(Event::Resize {
         ticket: TICKET,
         budget,
     });
@@ -393,30 +409,30 @@ fn a_resize_that_tokens_refuse_evicts_no_entries() {
             ..
         }]
     ));
-    assert_eq!(walk.shard.stats().entries, 1);
+    assert_eq!(fixture.shard.stats().entries, 1);
 }
 
 #[test]
 fn times_that_no_record_can_hold_are_never() {
-    let mut walk = Walk::pages(8);
+    let mut fixture = Fixture::pages(8);
     for (number, ttl_ms) in [(1, u64::MAX), (2, 1 << 50), (3, (1 << 48) - 1 - 1_000)] {
         let retain = Retain {
             pin: Pin::None,
             ttl_ms: Some(ttl_ms),
-            leeway: Leeway::NONE,
+            leeway: ContractId::NONE,
         };
         assert_eq!(
-            walk.put(ReserveBlock {
+            fixture.put(ReserveBlock {
                 retain,
-                ..Walk::block(number, 1)
+                ..Fixture::block(number, 1)
             }),
             STORED
         );
     }
-    assert_eq!(walk.shard.timed_blocks, 0, "nothing to sweep for");
-    walk.later(1 << 40);
-    walk.event(Event::Tick);
-    assert!((1..=3).all(|number| walk.holds(number)));
+    assert_eq!(fixture.shard.timed_blocks, 0, "nothing to sweep for");
+    fixture.later(1 << 40);
+    fixture.event(Event::Tick);
+    assert!((1..=3).all(|number| fixture.holds(number)));
 }
 
 #[test]
@@ -437,21 +453,21 @@ fn parts_of_any_limit_are_exact() {
 fn removed_parents_take_no_memory_beyond_the_limit_of_blocks() {
     let mut config = config(64);
     config.budget.blocks_max = 16;
-    let mut walk = Walk::new(config);
+    let mut fixture = Fixture::new(config);
     for pair in 0..100 {
         let (parent, child) = (2 * pair, 2 * pair + 1);
-        assert_eq!(walk.put(Walk::block(parent, 1)), STORED);
+        assert_eq!(fixture.put(Fixture::block(parent, 1)), STORED);
         let child = ReserveBlock {
             parent: Some(key(parent)),
-            ..Walk::block(child, 1)
+            ..Fixture::block(child, 1)
         };
-        assert_eq!(walk.put(child), STORED);
+        assert_eq!(fixture.put(child), STORED);
         let keys = vec![key(parent)];
-        walk.event(Event::Remove {
+        fixture.event(Event::Remove {
             ticket: TICKET,
             keys,
         });
-        assert!(walk.shard.forest.slots() <= 16);
+        assert!(fixture.shard.forest.slots() <= 16);
     }
-    assert_eq!(walk.shard.forest.ghosts(), 8);
+    assert_eq!(fixture.shard.forest.ghosts(), 8);
 }

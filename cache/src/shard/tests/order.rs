@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const ROOM: usize = 8;
+const CAPACITY: usize = 8;
 
 /// One-page blocks under leaf-first LRU, naively.
 #[derive(Default)]
@@ -30,10 +30,10 @@ impl Model {
         }
     }
 
-    /// Stores a block; `false` when only its parent could make room.
+    /// Stores a block. Returns `false` if only its parent could be evicted.
     fn put(&mut self, number: usize, parent: Option<usize>) -> bool {
         let parent = parent.filter(|parent| self.blocks.contains_key(parent));
-        if self.blocks.len() == ROOM {
+        if self.blocks.len() == CAPACITY {
             let is_leaf = |number: usize| {
                 self.blocks
                     .values()
@@ -64,30 +64,30 @@ proptest! {
         // Block 2·n continues block n, and so does 2·n + 1: a tree of prefixes.
         steps in proptest::collection::vec((1..40_usize, any::<bool>()), 1..120),
     ) {
-        let mut walk = Walk::pages(u64::try_from(ROOM).unwrap());
+        let mut fixture = Fixture::pages(u64::try_from(CAPACITY).unwrap());
         let mut model = Model::default();
         for (number, is_put) in steps {
             if is_put && !model.blocks.contains_key(&number) {
                 let parent = Some(number / 2).filter(|parent| *parent > 0);
-                let block = ReserveBlock { parent: parent.map(key), ..Walk::block(number, 1) };
+                let block = ReserveBlock { parent: parent.map(key), ..Fixture::block(number, 1) };
                 let expected = if model.put(number, parent) { STORED } else { refused(PutRefusal::NoRoom) };
-                prop_assert_eq!(walk.put(block), expected);
+                prop_assert_eq!(fixture.put(block), expected);
             } else {
                 let chain: Vec<usize> = (0..6).map(|up| number >> up).take_while(|at| *at > 0).collect();
                 let chain: Vec<usize> = chain.into_iter().rev().collect();
                 let expected = chain.iter().take_while(|at| model.blocks.contains_key(*at)).count();
                 if let Some(deepest) = expected.checked_sub(1) {
-                    // In the model's terms the whole prefix is used; a block without its parent linked is walked to singly.
+                    // The model touches the whole linked prefix; the shard touches only the deepest block.
                     model.touch(chain[deepest]);
-                    walk.event(Event::Touch { keys: vec![key(chain[deepest])] });
+                    fixture.event(Event::Touch { keys: vec![key(chain[deepest])] });
                 }
                 let chain = chain.into_iter().map(key).collect();
-                let matched = walk.event(Event::Match { ticket: TICKET, chain, lease: None });
-                let answer = Effect::Matched { ticket: TICKET, blocks: expected, lease: None };
-                prop_assert_eq!(matched, [answer]);
+                let matched = fixture.event(Event::Match { ticket: TICKET, chain, lease: None });
+                let response = Effect::Matched { ticket: TICKET, blocks: expected, lease: None };
+                prop_assert_eq!(matched, [response]);
             }
             for number in 1..40 {
-                let is_held = walk.shard.forest.find(&key(number)).is_some();
+                let is_held = fixture.shard.forest.find(&key(number)).is_some();
                 prop_assert_eq!(is_held, model.blocks.contains_key(&number), "block {}", number);
             }
         }

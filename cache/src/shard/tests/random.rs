@@ -33,9 +33,9 @@ fn run_of(of: usize) -> BlockKey {
     key(if is_head { of } else { of / 2 })
 }
 
-/// A domain's blocks, and the entries whose key is its number.
-fn place_of(arena: u32) -> DomainPlace {
-    DomainPlace {
+/// The location of domain `arena`: its arena, and the entries whose key is that number.
+fn location_of(arena: u32) -> DomainLocation {
+    DomainLocation {
         arena: ArenaId(arena),
         owner: EntryOwner::of(&[u8::try_from(arena).unwrap()]),
     }
@@ -47,8 +47,8 @@ fn chain_to(of: usize) -> Vec<usize> {
     chain
 }
 
-/// Equal keys have equal values, so the number decides the header: one to eight pages.
-/// Every third block is raw, the others encoded, one of them with loss: what a shard counts is what is stored.
+/// Returns the header for a block number, since equal keys have equal values: one to eight pages. A third of the blocks are raw, a
+/// third lossless and a third lossy, to check that the shard counts stored bytes.
 fn header_of(of: usize) -> BlockHeader {
     let raw = header(&key(of), u32::try_from(of).unwrap(), 100 + of * 83);
     match of % 3 {
@@ -72,7 +72,8 @@ fn header_of(of: usize) -> BlockHeader {
     }
 }
 
-/// Another form of a block: fewer bytes without loss, the same once more, or more loss. A finer one than the lossy is refused.
+/// Returns a header for re-encoding a block: smaller and lossless, unchanged, or more lossy. With `is_finer`, a lossy block gets a
+/// finer codec, which must be refused.
 fn recast_of(of: usize, is_finer: bool) -> BlockHeader {
     let stored = header_of(of);
     let payload_bytes = stored.payload_bytes / 2;
@@ -103,7 +104,7 @@ struct KnownBlock {
     expires: Now,
 }
 
-/// Pages that nobody else may get, until `until` or their release.
+/// Pages that must not be reallocated until `until` or their release.
 #[derive(Debug)]
 struct Held {
     arena: u32,
@@ -111,7 +112,7 @@ struct Held {
     until: Now,
 }
 
-/// A shard, and what a naive observer of its effects knows.
+/// A shard with a naive model built from its effects.
 struct Player {
     shard: Shard,
     now: Now,
@@ -122,17 +123,17 @@ struct Player {
     leases: BTreeMap<LeaseId, Held>,
     run_leases: Vec<LeaseId>,
     resident: BTreeSet<(u32, u32)>,
-    /// What a directory would know from the changes that were told: each block and its run.
-    told: BTreeMap<BlockKey, BlockKey>,
+    /// Each block and its run, as a directory would know them from the change notifications.
+    reported: BTreeMap<BlockKey, BlockKey>,
     trace: Vec<Effect>,
-    /// What the commit or abort being played names.
-    named: ReservationId,
+    /// The reservation that the current commit or abort refers to.
+    target: ReservationId,
     /// Reservations whose domain was purged.
-    doomed: BTreeSet<ReservationId>,
-    quota: Option<(DomainPlace, Quota)>,
-    /// Blocks that are in another form than they were stored in.
+    invalidated: BTreeSet<ReservationId>,
+    quota: Option<(DomainLocation, Quota)>,
+    /// The current headers of blocks that were re-encoded.
     forms: BTreeMap<usize, BlockHeader>,
-    /// Reservations for such forms.
+    /// Open reservations for re-encodings.
     recasts: BTreeMap<ReservationId, (usize, BlockHeader)>,
 }
 
@@ -172,17 +173,17 @@ impl Player {
             leases: BTreeMap::new(),
             run_leases: Vec::new(),
             resident: BTreeSet::new(),
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
             trace: Vec::new(),
-            named: ReservationId(0),
-            doomed: BTreeSet::new(),
+            target: ReservationId(0),
+            invalidated: BTreeSet::new(),
             quota: None,
             forms: BTreeMap::new(),
             recasts: BTreeMap::new(),
         }
     }
 
-    /// What a reader of a block must be told of it.
+    /// Returns the header that a reader of the block must get.
     fn form_of(&self, of: usize) -> BlockHeader {
         let form = self.forms.get(&of).copied();
         form.unwrap_or_else(|| header_of(of))
@@ -198,7 +199,7 @@ impl Player {
     fn play(&mut self, step: &Step) {
         if let Step::Wait(ms) = step {
             self.now = self.now.add_ms(*ms);
-            self.forget_what_is_over();
+            self.drop_expired();
             return;
         }
         self.ticket += 1;
@@ -206,11 +207,11 @@ impl Player {
             let before = self.shard.stats();
             let effects = self.play_entry(step);
             assert!(effects.iter().all(|effect| ticket_of(effect).is_none()));
-            self.take_in(&Step::Tick, effects, &before);
+            self.apply_effects(&Step::Tick, effects, &before);
             return;
         }
         let event = self.event(step);
-        let is_asking = !matches!(
+        let has_ticket = !matches!(
             event,
             Event::Abort { .. }
                 | Event::Release { .. }
@@ -223,28 +224,28 @@ impl Player {
         let own_before = self.own_use();
         let mut effects = Vec::new();
         self.shard.handle(event, self.now, &mut effects);
-        self.keeps_its_quota(&own_before);
-        let answers = effects
+        self.assert_within_quota(&own_before);
+        let responses = effects
             .iter()
             .filter(|effect| ticket_of(effect) == Some(self.ticket))
             .count();
-        assert_eq!(answers, usize::from(is_asking), "{step:?} {effects:?}");
+        assert_eq!(responses, usize::from(has_ticket), "{step:?} {effects:?}");
         let tickets = effects
             .iter()
             .filter(|effect| ticket_of(effect).is_some())
             .count();
-        assert_eq!(tickets, answers, "an answer to nobody");
-        self.take_in(step, effects, &before);
+        assert_eq!(tickets, responses, "an answer to nobody");
+        self.apply_effects(step, effects, &before);
     }
 
     /// What the domain with a quota uses.
     fn own_use(&self) -> DomainUse {
-        let place = self.quota.map(|(place, _)| place);
-        place.map_or_else(DomainUse::default, |place| self.shard.use_of(&place))
+        let location = self.quota.map(|(location, _)| location);
+        location.map_or_else(DomainUse::default, |location| self.shard.use_of(&location))
     }
 
-    /// Within its quota after every event; what it had before that was lowered, and may not go, is all that may exceed it.
-    fn keeps_its_quota(&self, before: &DomainUse) {
+    /// Asserts that the domain is within its quota, or at least has not grown if the quota was lowered below its usage.
+    fn assert_within_quota(&self, before: &DomainUse) {
         let Some((_, quota)) = self.quota else {
             return;
         };
@@ -261,8 +262,8 @@ impl Player {
         );
     }
 
-    /// Takes in what the shard asks for, and compares what it holds.
-    fn take_in(&mut self, step: &Step, effects: Vec<Effect>, before: &ShardStats) {
+    /// Applies the shard's effects to the model, then compares the two.
+    fn apply_effects(&mut self, step: &Step, effects: Vec<Effect>, before: &ShardStats) {
         for effect in &effects {
             self.observe(step, effect, before);
         }
@@ -270,16 +271,16 @@ impl Player {
         let ids = (0..forest.slots()).map(BlockId);
         let stored = ids.filter(|id| self.shard.table.records[id.0].is_stored());
         let stored: BTreeSet<_> = stored.map(|id| *forest.key(id)).collect();
-        let told: BTreeSet<_> = self.told.keys().copied().collect();
-        assert_eq!(told, stored, "the changes tell another story");
-        self.lists_what_can_be_found();
-        check::agrees(&self.shard);
-        self.sees_what_it_should(before);
+        let reported: BTreeSet<_> = self.reported.keys().copied().collect();
+        assert_eq!(reported, stored, "the changes tell another story");
+        self.assert_listing_complete();
+        check::assert_consistent(&self.shard);
+        self.assert_visibility(before);
         self.trace.extend(effects);
     }
 
-    /// Going through all numbers, a few at a time, meets every block once, with its run's slot and the parent it has.
-    fn lists_what_can_be_found(&self) {
+    /// Asserts that a paged listing returns every visible block once, with the right slot and parent.
+    fn assert_listing_complete(&self) {
         let blocks_max = u32::try_from(self.ticket % 5).unwrap();
         let (mut listed, mut from) = (BTreeMap::new(), Some(0));
         while let Some(at) = from {
@@ -294,7 +295,7 @@ impl Player {
             };
             assert!(blocks.len() <= usize::try_from(blocks_max.max(1)).unwrap());
             for block in blocks {
-                let run = self.told[&block.key];
+                let run = self.reported[&block.key];
                 assert_eq!(block.slot, run.slot());
                 assert!(block.run.is_none_or(|found| found == run));
                 let id = self.shard.find_live(&block.key).unwrap();
@@ -309,7 +310,7 @@ impl Player {
             from = next;
         }
         let live = self
-            .told
+            .reported
             .keys()
             .filter(|key| self.shard.find_live(key).is_some());
         assert!(
@@ -318,15 +319,15 @@ impl Player {
         );
     }
 
-    fn forget_what_is_over(&mut self) {
+    fn drop_expired(&mut self) {
         let now = self.now;
         self.blocks.retain(|_, block| now < block.expires);
         self.leases.retain(|_, held| now < held.until);
         self.reservations.retain(|_, (_, _, held)| now < held.until);
     }
 
-    /// What is visible is what was stored, less what was evicted: and no more is missing than was evicted.
-    fn sees_what_it_should(&mut self, before: &ShardStats) {
+    /// Asserts that only stored data is visible, and that no more is missing than was evicted.
+    fn assert_visibility(&mut self, before: &ShardStats) {
         let stats = self.shard.stats();
         let stored = self.blocks.len();
         let shard = &self.shard;
@@ -363,7 +364,7 @@ impl Player {
         assert!(resident + stats.usage.entry_bytes <= stats.budget.bytes_max);
     }
 
-    /// Ends every claim and removes every block: nothing may be left.
+    /// Ends every lease and reservation and removes all data, then asserts that nothing is left.
     fn wind_down(&mut self) {
         let mut effects = Vec::new();
         let events = std::mem::take(&mut self.leases)
@@ -378,11 +379,11 @@ impl Player {
         }));
         for event in events {
             self.shard.handle(event, self.now.add_ms(100), &mut effects);
-            check::agrees(&self.shard);
+            check::assert_consistent(&self.shard);
         }
         for at in 0..entries::BOXES {
             self.shard.entries(&mut effects).clear(EntryBox(at));
-            check::agrees(&self.shard);
+            check::assert_consistent(&self.shard);
         }
         let stats = self.shard.stats();
         assert_eq!(

@@ -7,22 +7,22 @@ use ultrakv_cluster::NodeId;
 use ultrakv_cluster::wire::{Encoded, Envelope, Kind, Limits, VERSION};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Where the fields of a frame lie, as `wire/src/frame.rs` draws them.
+/// The offsets of a frame's fields, as documented in `wire/src/frame.rs`.
 const VERSION_AT: usize = 4;
 const PAYLOAD_LENGTH_AT: usize = 12;
 const PRELUDE_CHECK_AT: usize = 40;
 const TRAILER_BYTES: usize = 8;
 
-/// What a node says first.
+/// The header of a node's first frame.
 #[derive(Serialize)]
 struct Hello {
     boot: &'static str,
     version: &'static str,
 }
 
-/// A way to be wrong.
+/// A frame defect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Bad {
+pub(super) enum FrameDefect {
     Older,
     Newer,
     Torn,
@@ -34,7 +34,7 @@ pub(super) enum Bad {
     NoHello,
 }
 
-impl Bad {
+impl FrameDefect {
     pub(super) const ALL: [Self; 9] = [
         Self::Older,
         Self::Newer,
@@ -61,7 +61,7 @@ impl Bad {
         }
     }
 
-    /// The codes of which one must be told.
+    /// The error codes of which one must be returned.
     pub(super) const fn codes(self) -> &'static [&'static str] {
         match self {
             Self::Older | Self::Newer => &["wire_version"],
@@ -76,7 +76,7 @@ impl Bad {
     }
 }
 
-/// A good hello of this node.
+/// Returns a valid hello frame of this node.
 pub(super) fn hello(node: NodeId) -> Result<Vec<u8>> {
     frame(node, Kind::Hello)
 }
@@ -94,44 +94,44 @@ fn frame(node: NodeId, kind: Kind) -> Result<Vec<u8>> {
     Ok(Encoded::new(envelope, &header, Bytes::new(), Limits::SMALL)?.to_vec())
 }
 
-/// A frame of `node` that is wrong in this way; `victim` is the node whose name is abused.
-pub(super) fn bad(bad: Bad, node: NodeId, victim: NodeId) -> Result<Vec<u8>> {
+/// Returns a frame of `node` with this defect; `victim` is the node id that it falsely claims.
+pub(super) fn bad(bad: FrameDefect, node: NodeId, victim: NodeId) -> Result<Vec<u8>> {
     let mut bytes = hello(node)?;
     match bad {
-        Bad::Older => put(&mut bytes, VERSION_AT, &(VERSION - 1).to_le_bytes()),
-        Bad::Newer => put(&mut bytes, VERSION_AT, &(VERSION + 1).to_le_bytes()),
-        Bad::Torn => bytes.truncate(bytes.len() - TRAILER_BYTES - 1),
-        Bad::Turned => {
+        FrameDefect::Older => put(&mut bytes, VERSION_AT, &(VERSION - 1).to_le_bytes()),
+        FrameDefect::Newer => put(&mut bytes, VERSION_AT, &(VERSION + 1).to_le_bytes()),
+        FrameDefect::Torn => bytes.truncate(bytes.len() - TRAILER_BYTES - 1),
+        FrameDefect::Turned => {
             if let Some(last) = bytes.last_mut() {
                 *last ^= 1;
             }
             return Ok(bytes);
         }
-        Bad::TurnedPrelude => {
+        FrameDefect::TurnedPrelude => {
             if let Some(length) = bytes.get_mut(PAYLOAD_LENGTH_AT) {
                 *length ^= 1;
             }
             return Ok(bytes);
         }
-        Bad::Endless => put(&mut bytes, PAYLOAD_LENGTH_AT, &u32::MAX.to_le_bytes()),
-        Bad::Noise => return Ok(vec![0xa5; 4096]),
-        Bad::OtherNode => return hello(victim),
-        Bad::NoHello => return frame(node, Kind::BlockRead),
+        FrameDefect::Endless => put(&mut bytes, PAYLOAD_LENGTH_AT, &u32::MAX.to_le_bytes()),
+        FrameDefect::Noise => return Ok(vec![0xa5; 4096]),
+        FrameDefect::OtherNode => return hello(victim),
+        FrameDefect::NoHello => return frame(node, Kind::BlockRead),
     }
-    if bad != Bad::Torn {
-        check(&mut bytes);
+    if bad != FrameDefect::Torn {
+        fix_checksums(&mut bytes);
     }
     Ok(bytes)
 }
 
 fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
-    if let Some(place) = bytes.get_mut(at..at + value.len()) {
-        place.copy_from_slice(value);
+    if let Some(field) = bytes.get_mut(at..at + value.len()) {
+        field.copy_from_slice(value);
     }
 }
 
-/// Makes both checks right again, so that only what was meant is wrong.
-fn check(bytes: &mut [u8]) {
+/// Recomputes both checksums, so that the frame has only the intended defect.
+fn fix_checksums(bytes: &mut [u8]) {
     let prelude = xxh3_64(bytes.get(..PRELUDE_CHECK_AT).unwrap_or_default());
     put(bytes, PRELUDE_CHECK_AT, &prelude.to_le_bytes());
     let end = bytes.len().saturating_sub(TRAILER_BYTES);
@@ -158,12 +158,12 @@ mod tests {
     fn each_frame_is_refused_for_its_own_fault_and_for_no_other() {
         let (node, victim) = (NodeId::from_u128(7), NodeId::from_u128(8));
         assert_eq!(decode(&hello(node).unwrap()), Ok(Kind::Hello));
-        for kind in Bad::ALL {
+        for kind in FrameDefect::ALL {
             let bytes = bad(kind, node, victim).unwrap();
             match kind {
-                // Whole frames: whoever knows the certificate refuses them.
-                Bad::OtherNode => assert_eq!(decode(&bytes), Ok(Kind::Hello)),
-                Bad::NoHello => assert_eq!(decode(&bytes), Ok(Kind::BlockRead)),
+                // These frames are well-formed: they are refused by the layer that knows the peer's certificate.
+                FrameDefect::OtherNode => assert_eq!(decode(&bytes), Ok(Kind::Hello)),
+                FrameDefect::NoHello => assert_eq!(decode(&bytes), Ok(Kind::BlockRead)),
                 _ => {
                     let code = decode(&bytes).unwrap_err().code();
                     assert!(kind.codes().contains(&code), "{}: {code}", kind.name());

@@ -17,31 +17,31 @@ use ultrakv_cluster::lane::tls::{Credentials, Identity, NODE_CERT, NODE_KEY};
 use ultrakv_cluster::peer::Refused;
 use ultrakv_cluster::wire::{Decoder, Kind, Limits};
 
-/// How long an intruder listens.
-pub(super) const HEARS_FOR: Duration = Duration::from_secs(5);
-/// What it hears at most.
-const HEARD_BYTES_MAX: u64 = 1 << 20;
+/// The timeout for connecting, reading and writing.
+pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of bytes that are read.
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
-/// What an intruder was told.
+/// The node's response to the test client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Told {
-    /// The handshake was refused, in TLS' own words.
+pub(super) enum NodeReaction {
+    /// The handshake was refused, with this TLS error.
     Alert(String),
-    /// A frame of refusal with this code.
+    /// A refusal frame with this code.
     Refusal(String),
-    /// The connection ended without a word.
+    /// The connection was closed without a response.
     Closed,
-    /// A frame that is no refusal: it was let in.
+    /// A frame other than a refusal: the client was accepted.
     LetIn,
-    /// Nothing, for [`HEARS_FOR`].
+    /// No response within [`IO_TIMEOUT`].
     Nothing,
 }
 
-/// Somebody who knows the cluster's authority, as anybody may, and shows whatever certificate there is.
+/// A test client that trusts the cluster's public CA certificate, and presents any client certificate.
 pub(super) struct Intruder(Arc<ClientConfig>);
 
 impl Intruder {
-    /// One that knows servers as the node does whose folder this is.
+    /// Creates a client that verifies servers as the node with this certificate folder does.
     pub(super) fn new(folder: &Path) -> Result<Self> {
         let credentials = Credentials::load(folder, Clock::machine().unix())?;
         Ok(Self(Identity::new(&credentials)?.client_config()))
@@ -50,7 +50,7 @@ impl Intruder {
     /// TLS with the certificate of a folder, or with none.
     fn config(&self, folder: Option<&Path>) -> Result<ClientConfig> {
         let mut config = ClientConfig::clone(&self.0);
-        let mut shown = None;
+        let mut certificate = None;
         if let Some(folder) = folder {
             let cert =
                 CertificateDer::from_pem_file(folder.join(NODE_CERT)).context("its certificate")?;
@@ -59,38 +59,38 @@ impl Intruder {
                 .crypto_provider()
                 .key_provider
                 .load_private_key(key)?;
-            shown = Some(Arc::new(CertifiedKey::new(vec![cert], key)));
+            certificate = Some(Arc::new(CertifiedKey::new(vec![cert], key)));
         }
-        config.client_auth_cert_resolver = Arc::new(Shown(shown));
+        config.client_auth_cert_resolver = Arc::new(FixedCertificate(certificate));
         Ok(config)
     }
 
-    /// Connects with the certificate of a folder (or none), sends bytes, and listens until the other side ends it.
+    /// Connects with the certificate of a folder (or none), sends bytes, and reads until the other side closes.
     pub(super) fn visit(
         &self,
         port: SocketAddr,
         folder: Option<&Path>,
         bytes: &[u8],
-    ) -> Result<Told> {
+    ) -> Result<NodeReaction> {
         let socket = connect(port)?;
         let name = ServerName::try_from("ultrakv")?;
         let connection = ClientConnection::new(Arc::new(self.config(folder)?), name)?;
         let mut stream = StreamOwned::new(connection, socket);
-        // A refusal of the handshake comes while writing or reading; the reader hears it either way.
+        // A refused handshake may surface while writing or reading; the read reports it either way.
         let _may_be_refused = stream.write_all(bytes).and_then(|()| stream.flush());
         stream.conn.send_close_notify();
         let _may_be_gone = stream.flush();
-        let mut heard = Vec::new();
-        let ended = stream.take(HEARD_BYTES_MAX).read_to_end(&mut heard);
-        Ok(told(&heard, ended))
+        let mut received = Vec::new();
+        let ended = stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut received);
+        Ok(classify(&received, ended))
     }
 }
 
-/// The certificate that is shown, whoever asks; or none.
+/// Presents a fixed client certificate, or none, to any server.
 #[derive(Debug)]
-struct Shown(Option<Arc<CertifiedKey>>);
+struct FixedCertificate(Option<Arc<CertifiedKey>>);
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for FixedCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.0.clone()
     }
@@ -100,45 +100,47 @@ impl ResolvesClientCert for Shown {
     }
 }
 
-/// The same without TLS.
-pub(super) fn visit_plain(port: SocketAddr, bytes: &[u8]) -> Result<Told> {
+/// Like [`Intruder::visit`], but without TLS.
+pub(super) fn visit_plain(port: SocketAddr, bytes: &[u8]) -> Result<NodeReaction> {
     let mut socket = connect(port)?;
     let _may_be_refused = socket.write_all(bytes);
     let _may_be_gone = socket.shutdown(Shutdown::Write);
-    let mut heard = Vec::new();
-    let ended = socket.take(HEARD_BYTES_MAX).read_to_end(&mut heard);
-    // TLS answers what is no TLS with an alert record: type 21.
-    if heard.first() == Some(&21) {
-        return Ok(Told::Alert("a TLS alert".to_owned()));
+    let mut received = Vec::new();
+    let ended = socket.take(RESPONSE_BYTES_MAX).read_to_end(&mut received);
+    // TLS responds to other data with an alert record, which has type 21.
+    if received.first() == Some(&21) {
+        return Ok(NodeReaction::Alert("a TLS alert".to_owned()));
     }
-    Ok(told(&heard, ended))
+    Ok(classify(&received, ended))
 }
 
 fn connect(port: SocketAddr) -> Result<TcpStream> {
-    let socket = TcpStream::connect_timeout(&port, HEARS_FOR).context("connecting")?;
-    socket.set_read_timeout(Some(HEARS_FOR))?;
-    socket.set_write_timeout(Some(HEARS_FOR))?;
+    let socket = TcpStream::connect_timeout(&port, IO_TIMEOUT).context("connecting")?;
+    socket.set_read_timeout(Some(IO_TIMEOUT))?;
+    socket.set_write_timeout(Some(IO_TIMEOUT))?;
     Ok(socket)
 }
 
-fn told(heard: &[u8], ended: io::Result<usize>) -> Told {
+fn classify(received: &[u8], ended: io::Result<usize>) -> NodeReaction {
     let mut decoder = Decoder::new(Limits::SMALL);
-    decoder.push(heard);
+    decoder.push(received);
     if let Ok(Some(frame)) = decoder.next_frame() {
         return match frame.envelope.kind {
             Kind::Refusal => {
                 let code = frame.header::<Refused>().map(|refused| refused.code);
-                Told::Refusal(code.unwrap_or_else(|error| error.to_string()))
+                NodeReaction::Refusal(code.unwrap_or_else(|error| error.to_string()))
             }
-            _ => Told::LetIn,
+            _ => NodeReaction::LetIn,
         };
     }
     match ended {
-        Ok(_) => Told::Closed,
+        Ok(_) => NodeReaction::Closed,
         Err(error) => match error.kind() {
-            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Told::Nothing,
-            io::ErrorKind::InvalidData | io::ErrorKind::Other => Told::Alert(error.to_string()),
-            _ => Told::Closed,
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => NodeReaction::Nothing,
+            io::ErrorKind::InvalidData | io::ErrorKind::Other => {
+                NodeReaction::Alert(error.to_string())
+            }
+            _ => NodeReaction::Closed,
         },
     }
 }
@@ -164,31 +166,38 @@ mod tests {
         Credentials::write(folder, pem, &issued, true).unwrap();
     }
 
-    /// A node's side of the handshake; answers what it was given with one frame.
-    fn serve(listener: &TcpListener, identity: &Identity, answer: &[u8]) {
+    /// The server side of a handshake; responds to any input with one frame.
+    fn serve(listener: &TcpListener, identity: &Identity, response: &[u8]) {
         let (socket, _) = listener.accept().unwrap();
         let connection = ServerConnection::new(identity.server_config()).unwrap();
         let mut stream = Owned::new(connection, socket);
-        let mut heard = Vec::new();
-        if stream.read_to_end(&mut heard).is_ok() {
-            stream.write_all(answer).unwrap();
+        let mut received = Vec::new();
+        if stream.read_to_end(&mut received).is_ok() {
+            stream.write_all(response).unwrap();
             stream.conn.send_close_notify();
         }
         drop(stream.flush());
     }
 
     #[test]
-    fn an_intruder_hears_alerts_and_refusals() {
+    fn intruder_receives_alerts_and_refusals() {
         let folder = tempfile::tempdir().unwrap();
         let now = Clock::machine().unix();
         let name = ClusterName::parse("blue").unwrap();
         let (authority, ca) = Authority::create(name.clone(), now).unwrap();
-        let (stranger, other_ca) = Authority::create(name, now).unwrap();
+        let (other_authority, other_ca) = Authority::create(name, now).unwrap();
         let at = |name: &str| folder.path().join(name);
         issue(&authority, &ca.cert_pem, &at("node"), 1, 1, 0);
         issue(&authority, &ca.cert_pem, &at("good"), 2, 1, 0);
         issue(&authority, &ca.cert_pem, &at("old"), 3, 1, 3 * 86_400_000);
-        issue(&stranger, &other_ca.cert_pem, &at("strange"), 4, 1, 0);
+        issue(
+            &other_authority,
+            &other_ca.cert_pem,
+            &at("strange"),
+            4,
+            1,
+            0,
+        );
         let identity = Identity::new(&Credentials::load(&at("node"), now).unwrap()).unwrap();
         let refused = Refused {
             code: "wire_version".to_owned(),
@@ -207,35 +216,37 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap();
         let intruder = Intruder::new(&at("good")).unwrap();
-        let ask = |folder: Option<&Path>| {
+        let connect_with = |folder: Option<&Path>| {
             thread::scope(|scope| {
                 let server = scope.spawn(|| serve(&listener, &identity, &frame));
-                let told = intruder.visit(port, folder, b"anything").unwrap();
+                let reaction = intruder.visit(port, folder, b"anything").unwrap();
                 server.join().unwrap();
-                told
+                reaction
             })
         };
         assert_eq!(
-            ask(Some(&at("good"))),
-            Told::Refusal("wire_version".to_owned())
+            connect_with(Some(&at("good"))),
+            NodeReaction::Refusal("wire_version".to_owned())
         );
-        for (folder, word) in [
+        for (folder, expected) in [
             (Some(at("old")), "xpired"),
-            // Same name, other key: its signature does not fit.
+            // The same CA name with another key: the signature is invalid.
             (Some(at("strange")), "DecryptError"),
             (None, "ertificate"),
         ] {
-            match ask(folder.as_deref()) {
-                Told::Alert(alert) => assert!(alert.contains(word), "{word}: {alert}"),
+            match connect_with(folder.as_deref()) {
+                NodeReaction::Alert(alert) => {
+                    assert!(alert.contains(expected), "{expected}: {alert}")
+                }
                 other => panic!("{folder:?}: {other:?}"),
             }
         }
         let server = thread::scope(|scope| {
             let server = scope.spawn(|| serve(&listener, &identity, &frame));
-            let told = visit_plain(port, b"GET / HTTP/1.0\r\n\r\n").unwrap();
+            let reaction = visit_plain(port, b"GET / HTTP/1.0\r\n\r\n").unwrap();
             server.join().unwrap();
-            told
+            reaction
         });
-        assert!(matches!(server, Told::Alert(_)), "{server:?}");
+        assert!(matches!(server, NodeReaction::Alert(_)), "{server:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! The directory's single writer: applies batches in log order, and advances the sweep of void records with each batch.
+//! The directory's single writer: applies batches in log order, and advances the sweep of invalidated records with each batch.
 //!
 //! It must not use the time or anything else that differs between replicas.
 
@@ -10,66 +10,67 @@ use ultrakv_wire::BootId;
 
 use super::batch::{Change, Section};
 use super::freeze::Frozen;
-use super::incarnation::{IncarnationNumber, Incarnations, LIVES_MAX, Life, LiveBits};
-use super::key::{DirectoryKey, Place};
+use super::incarnation::{
+    DirectoryIncarnation, INCARNATIONS_MAX, IncarnationNumber, Incarnations, LiveBits,
+};
+use super::key::{DirectoryKey, RecordLocation};
 use super::partition::{Added, Addition, Holder, Partition, Row, Tally};
 use super::table::{Entry, Table};
-use super::{BESIDE_CHARGE_BYTES, Directory, DirectoryStats, RECORD_CHARGE_BYTES};
+use super::{Directory, DirectoryStats, OVERFLOW_CHARGE_BYTES, RECORD_CHARGE_BYTES};
 
-/// Rows that a sweep reads with each batch: a few microseconds a thousand, and ten million are swept within 2 500
-/// batches.
+/// Rows swept per batch. A thousand take a few microseconds, and ten million are swept within 2 500 batches.
 const SWEEP_ROWS: usize = 4_096;
 /// Partitions that a sweep visits with each batch, so that empty ones cost no more.
 const SWEEP_PARTITIONS: usize = 512;
 /// Rows that a sweep alters under one lock.
 const SWEEP_LOCKED_ROWS: usize = 64;
 
-/// What became of one numbered section.
+/// The outcome of applying one section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ReportOutcome {
-    /// It was in turn.
+    /// The section was the next in sequence and was applied.
     Applied,
-    /// It, or a later one, was applied before: sent twice.
+    /// A duplicate: this section or a later one was already applied.
     Old,
-    /// Reports before it are missing. Nothing of it was applied; the life must send an inventory.
+    /// Earlier reports are missing. Nothing was applied, and the shard must send an inventory.
     Gap {
-        /// The number that is in turn.
+        /// The expected sequence number.
         expected: u64,
     },
-    /// No such life is known: it was voided, or never opened. Its shard must open it, if it still runs.
+    /// The incarnation is unknown: invalidated, or never opened. Its shard must open it if it is still running.
     Unknown,
-    /// No number for one more life; void ones are freed as batches are applied. To be sent again.
+    /// No incarnation number is free. Invalidated numbers are freed as batches are applied, so the section should be sent again.
     LivesFull,
 }
 
-/// What a batch did.
+/// The result of applying a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Applied {
-    /// What became of each section that names a life, in order.
+    /// The outcome of each section that names an incarnation, in order.
     pub outcomes: Vec<(BootId, ReportOutcome)>,
     /// Holders newly listed.
     pub added: u64,
-    /// Holders struck off by reports and corrections.
+    /// Holders removed by reports and corrections.
     pub removed: u64,
-    /// Additions refused, for want of memory or since [`super::HOLDERS_MAX`] lives hold the block already.
+    /// Additions refused for lack of memory, or because the block already has [`super::HOLDERS_MAX`] holders.
     pub refused: u64,
 }
 
-/// A sweep that runs: everything before this place is done.
+/// The cursor of a running sweep. Everything before it has been swept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sweep {
     pub(super) slot: u16,
     pub(super) key: DirectoryKey,
 }
 
-/// What only the writer changes.
+/// State that only the writer changes.
 #[derive(Debug)]
 pub(super) struct Writer {
     pub(super) bytes_max: u64,
     pub(super) tally: Tally,
-    /// The last report applied, by the number of its life.
+    /// Sequence number of the last applied report, indexed by incarnation number.
     sequences: Box<[u64]>,
-    /// Holders by the number of their life.
+    /// Holder counts, indexed by incarnation number.
     pub(super) held: Box<[u64]>,
     pub(super) sweep: Option<Sweep>,
     pub(super) frozen: Option<Arc<Frozen>>,
@@ -81,8 +82,8 @@ impl Writer {
         Self {
             bytes_max,
             tally: Tally::default(),
-            sequences: vec![0; LIVES_MAX].into_boxed_slice(),
-            held: vec![0; LIVES_MAX].into_boxed_slice(),
+            sequences: vec![0; INCARNATIONS_MAX].into_boxed_slice(),
+            held: vec![0; INCARNATIONS_MAX].into_boxed_slice(),
             sweep: None,
             frozen: None,
             refused: 0,
@@ -92,12 +93,12 @@ impl Writer {
     pub(super) fn charged_bytes(&self) -> u64 {
         let charge = |count: i64, bytes: u64| u64::try_from(count).unwrap_or(0) * bytes;
         charge(self.tally.records, RECORD_CHARGE_BYTES)
-            + charge(self.tally.beside, BESIDE_CHARGE_BYTES)
+            + charge(self.tally.overflow, OVERFLOW_CHARGE_BYTES)
     }
 
-    /// Whether one block more may be listed, with a holder beside it at worst.
-    fn has_room(&self) -> bool {
-        self.charged_bytes() + RECORD_CHARGE_BYTES + BESIDE_CHARGE_BYTES <= self.bytes_max
+    /// Whether one more block fits, allowing for one overflow holder.
+    fn has_capacity(&self) -> bool {
+        self.charged_bytes() + RECORD_CHARGE_BYTES + OVERFLOW_CHARGE_BYTES <= self.bytes_max
     }
 
     pub(super) fn sequence(&self, number: IncarnationNumber) -> u64 {
@@ -113,33 +114,33 @@ impl Writer {
         }
     }
 
-    pub(super) fn gain(&mut self, number: IncarnationNumber) {
+    pub(super) fn add_held(&mut self, number: IncarnationNumber) {
         if let Some(held) = self.held.get_mut(usize::from(number)) {
             *held += 1;
         }
     }
 
-    fn lose(&mut self, number: IncarnationNumber) {
+    fn remove_held(&mut self, number: IncarnationNumber) {
         if let Some(held) = self.held.get_mut(usize::from(number)) {
             *held -= 1;
         }
     }
 
-    pub(super) fn stats(&self, lives: &Incarnations) -> DirectoryStats {
+    pub(super) fn stats(&self, incarnations: &Incarnations) -> DirectoryStats {
         let numbered = (0..).zip(self.held.iter());
-        let (mut holders, mut void_holders) = (0, 0);
+        let (mut holders, mut invalid_holders) = (0, 0);
         for (number, held) in numbered {
-            if lives.live.is_live(number) {
+            if incarnations.live.is_live(number) {
                 holders += held;
             } else {
-                void_holders += held;
+                invalid_holders += held;
             }
         }
         DirectoryStats {
             records: u64::try_from(self.tally.records).unwrap_or(0),
             holders,
-            void_holders,
-            lives: u64::try_from(lives.currents().count()).unwrap_or(u64::MAX),
+            void_holders: invalid_holders,
+            lives: u64::try_from(incarnations.currents().count()).unwrap_or(u64::MAX),
             charged_bytes: self.charged_bytes(),
             bytes_max: self.bytes_max,
             refused: self.refused,
@@ -148,9 +149,9 @@ impl Writer {
 }
 
 impl Directory {
-    /// Applies the sections of one batch, in order, and then a bounded piece of the sweep.
+    /// Applies the sections of one batch in order, then a bounded part of the sweep.
     ///
-    /// Whoever calls it, calls it in the order of the log; two calls at once take turns.
+    /// The caller must apply batches in log order. Concurrent calls are serialized.
     pub fn apply(&self, sections: &[Section]) -> Applied {
         let mut applied = Applied::default();
         let mut writer = self.writer.lock();
@@ -164,17 +165,17 @@ impl Directory {
 
     fn section(&self, writer: &mut Writer, section: &Section, applied: &mut Applied) {
         match section {
-            Section::Open(life) => {
-                let outcome = self.open(writer, *life);
-                applied.outcomes.push((life.boot, outcome));
+            Section::Open(incarnation) => {
+                let outcome = self.open(writer, *incarnation);
+                applied.outcomes.push((incarnation.boot, outcome));
             }
-            Section::Close(node) => self.lives.write().close(*node),
+            Section::Close(node) => self.incarnations.write().close(*node),
             Section::Report {
                 boot,
                 sequence,
                 changes,
             } => {
-                let outcome = self.turn(writer, *boot, *sequence, false);
+                let outcome = self.advance_sequence(writer, *boot, *sequence, false);
                 applied.outcomes.push((*boot, outcome));
                 if outcome == ReportOutcome::Applied {
                     self.changes(writer, *boot, changes, applied);
@@ -185,22 +186,22 @@ impl Directory {
                 applied.outcomes.push((*boot, outcome));
             }
             Section::InventoryEnd { boot, sequence } => {
-                let outcome = self.turn(writer, *boot, *sequence, false);
+                let outcome = self.advance_sequence(writer, *boot, *sequence, false);
                 applied.outcomes.push((*boot, outcome));
                 if outcome == ReportOutcome::Applied {
-                    self.lives.write().end_inventory(*boot);
+                    self.incarnations.write().end_inventory(*boot);
                 }
             }
             Section::Correction {
                 boot,
                 sequence,
-                place,
-            } => self.correct(writer, (*boot, *sequence), *place, applied),
+                place: location,
+            } => self.correct(writer, (*boot, *sequence), *location, applied),
         }
     }
 
-    /// Whether a numbered section is in turn; when it is, the next one is.
-    fn turn(
+    /// Checks that a section is the next in sequence and, if so, advances the sequence number.
+    fn advance_sequence(
         &self,
         writer: &mut Writer,
         boot: BootId,
@@ -208,7 +209,7 @@ impl Directory {
         after_gap: bool,
     ) -> ReportOutcome {
         let Some(number) = self
-            .lives
+            .incarnations
             .read()
             .current(boot)
             .map(|current| current.number)
@@ -230,14 +231,14 @@ impl Directory {
         ReportOutcome::Applied
     }
 
-    fn open(&self, writer: &mut Writer, life: Life) -> ReportOutcome {
-        let mut lives = self.lives.write();
-        let is_known = lives.current(life.boot).is_some();
-        if !is_known && !lives.open(life) {
+    fn open(&self, writer: &mut Writer, incarnation: DirectoryIncarnation) -> ReportOutcome {
+        let mut incarnations = self.incarnations.write();
+        let is_known = incarnations.current(incarnation.boot).is_some();
+        if !is_known && !incarnations.open(incarnation) {
             return ReportOutcome::LivesFull;
         }
-        let number = lives
-            .current(life.boot)
+        let number = incarnations
+            .current(incarnation.boot)
             .filter(|_| !is_known)
             .map(|current| current.number);
         if let Some(number) = number {
@@ -247,20 +248,20 @@ impl Directory {
     }
 
     fn begin_inventory(&self, writer: &mut Writer, boot: BootId, sequence: u64) -> ReportOutcome {
-        // Asked first: a number that is not given must leave the section to be sent again.
-        if !self.lives.read().has_free() {
+        // Checked first: if no number is free, the sequence must not advance, so that the section can be sent again.
+        if !self.incarnations.read().has_free() {
             return ReportOutcome::LivesFull;
         }
-        let outcome = self.turn(writer, boot, sequence, true);
+        let outcome = self.advance_sequence(writer, boot, sequence, true);
         if outcome == ReportOutcome::Applied
-            && let Some(number) = self.lives.write().begin_inventory(boot)
+            && let Some(number) = self.incarnations.write().begin_inventory(boot)
         {
             writer.set_sequence(number, sequence);
         }
         outcome
     }
 
-    /// The changes of one report; neighbours of one partition under one lock.
+    /// Applies the changes of one report, taking one lock for consecutive changes in a partition.
     fn changes(
         &self,
         writer: &mut Writer,
@@ -268,12 +269,12 @@ impl Directory {
         changes: &[Change],
         applied: &mut Applied,
     ) {
-        let lives = self.lives.read();
-        let Some(current) = lives.current(boot).copied() else {
+        let incarnations = self.incarnations.read();
+        let Some(current) = incarnations.current(boot).copied() else {
             return;
         };
-        let (live, numbers) = (lives.live.clone(), (current.number, current.before));
-        drop(lives);
+        let (live, numbers) = (incarnations.live.clone(), (current.number, current.before));
+        drop(incarnations);
         for group in changes.chunk_by(|left, right| left.place().slot == right.place().slot) {
             let Some(first) = group.first() else {
                 continue;
@@ -283,13 +284,13 @@ impl Directory {
                 .filter(|change| matches!(change, Change::Add { .. }))
                 .count();
             let keys = group.iter().map(|change| change.place().key);
-            let Some(mut writing) = self.write(writer, first.place().slot, adds, keys) else {
+            let Some(mut locked) = self.write(writer, first.place().slot, adds, keys) else {
                 continue;
             };
             for change in group {
-                change_one(
+                apply_change(
                     writer,
-                    &mut writing.partition,
+                    &mut locked.partition,
                     (&live, numbers),
                     change,
                     applied,
@@ -302,40 +303,41 @@ impl Directory {
         &self,
         writer: &mut Writer,
         (boot, sequence): (BootId, u64),
-        place: Place,
+        location: RecordLocation,
         applied: &mut Applied,
     ) {
-        let lives = self.lives.read();
-        // A later report may have listed the block again, and the answer that the reader had is older than that.
-        let current = lives
+        let incarnations = self.incarnations.read();
+        // Ignore the correction if a later report was applied, because that may have listed the block again.
+        let current = incarnations
             .current(boot)
             .copied()
             .filter(|current| writer.sequence(current.number) <= sequence);
-        drop(lives);
+        drop(incarnations);
         let Some(current) = current else {
             return;
         };
-        let Some(mut writing) = self.write(writer, place.slot, 0, [place.key].into_iter()) else {
+        let Some(mut locked) = self.write(writer, location.slot, 0, [location.key].into_iter())
+        else {
             return;
         };
-        strike(
+        remove_holder(
             writer,
-            &mut writing.partition,
-            place.key,
+            &mut locked.partition,
+            location.key,
             (current.number, current.before),
             applied,
         );
     }
 
-    /// A partition to write in, with room for `more` rows. What takes time is done before the lock is taken, since
-    /// nobody else writes: a larger table is built, the rows to be changed are brought near, a snapshot gets its copy.
+    /// Locks a partition for writing, with capacity for `more` rows. As there is only one writer, the slow work is done before
+    /// taking the write lock: building a larger table, prefetching the rows, and saving a copy for a snapshot.
     fn write(
         &self,
         writer: &Writer,
         slot: u16,
         more: usize,
         keys: impl Iterator<Item = DirectoryKey>,
-    ) -> Option<Writing<'_>> {
+    ) -> Option<LockedPartition<'_>> {
         let cell = self.cell(slot)?;
         let partition = cell.read();
         if let Some(frozen) = &writer.frozen {
@@ -343,24 +345,24 @@ impl Directory {
         }
         let resized = partition.rows().resized(more);
         if resized.is_none() {
-            keys.for_each(|key| partition.ask(key));
+            keys.for_each(|key| partition.prefetch(key));
         }
         drop(partition);
         let mut partition = cell.write();
         let former = resized.map(|rows| partition.replace_rows(rows));
-        Some(Writing {
+        Some(LockedPartition {
             partition,
             _former: former,
         })
     }
 
-    /// Strikes void holders off the next rows. A number is free once a sweep that began after its end has passed over
-    /// all.
+    /// Removes invalidated holders from the next rows. A number is freed once a sweep that began after its invalidation has covered
+    /// all rows.
     fn sweep(&self, writer: &mut Writer) {
         let Some(mut sweep) = writer.sweep.or_else(|| self.begin_sweep()) else {
             return;
         };
-        let live = self.lives.read().live.clone();
+        let live = self.incarnations.read().live.clone();
         let mut rows = SWEEP_ROWS;
         for _ in 0..SWEEP_PARTITIONS {
             if rows == 0 {
@@ -370,23 +372,23 @@ impl Directory {
                 break;
             };
             let partition = cell.read();
-            let mut void = Vec::new();
+            let mut invalid_keys = Vec::new();
             let mut next = None;
             for row in partition.rows_from(sweep.key) {
-                if rows == 0 || void.len() == SWEEP_LOCKED_ROWS {
+                if rows == 0 || invalid_keys.len() == SWEEP_LOCKED_ROWS {
                     next = Some(row.key());
                     break;
                 }
                 rows -= 1;
                 if partition
                     .holders(row)
-                    .any(|holder| !live.is_live(holder.life))
+                    .any(|holder| !live.is_live(holder.incarnation))
                 {
-                    void.push(row.key());
+                    invalid_keys.push(row.key());
                 }
             }
             drop(partition);
-            self.sweep_rows(writer, sweep.slot, &void, &live);
+            self.sweep_rows(writer, sweep.slot, &invalid_keys, &live);
             sweep = match next {
                 Some(key) => Sweep { key, ..sweep },
                 None => Sweep {
@@ -397,97 +399,115 @@ impl Directory {
         }
         let done = sweep.slot >= SLOT_COUNT;
         if done {
-            self.lives.write().end_sweep();
+            self.incarnations.write().end_sweep();
         }
         writer.sweep = (!done).then_some(sweep);
     }
 
     fn begin_sweep(&self) -> Option<Sweep> {
-        let begun = self.lives.write().begin_sweep();
+        let begun = self.incarnations.write().begin_sweep();
         begun.then_some(Sweep {
             slot: 0,
             key: DirectoryKey::default(),
         })
     }
 
-    fn sweep_rows(&self, writer: &mut Writer, slot: u16, void: &[DirectoryKey], live: &LiveBits) {
-        if void.is_empty() {
+    fn sweep_rows(
+        &self,
+        writer: &mut Writer,
+        slot: u16,
+        invalid_keys: &[DirectoryKey],
+        live: &LiveBits,
+    ) {
+        if invalid_keys.is_empty() {
             return;
         }
-        let Some(mut writing) = self.write(writer, slot, 0, void.iter().copied()) else {
+        let Some(mut locked) = self.write(writer, slot, 0, invalid_keys.iter().copied()) else {
             return;
         };
-        for key in void {
+        for key in invalid_keys {
             let mut tally = writer.tally;
-            let is_void = |number| {
-                let is_void = !live.is_live(number);
-                if is_void {
-                    writer.lose(number);
+            let is_invalid = |number| {
+                let is_invalid = !live.is_live(number);
+                if is_invalid {
+                    writer.remove_held(number);
                 }
-                is_void
+                is_invalid
             };
-            writing.partition.strike(*key, is_void, &mut tally);
+            locked
+                .partition
+                .remove_holders(*key, is_invalid, &mut tally);
             writer.tally = tally;
         }
     }
 
-    /// The life of a shard that the directory knows by this boot id, and the last of its reports that was applied.
+    /// Returns the shard incarnation with this boot id, and the sequence number of its last applied report.
     #[must_use]
-    pub fn life(&self, boot: BootId) -> Option<(Life, u64)> {
+    pub fn life(&self, boot: BootId) -> Option<(DirectoryIncarnation, u64)> {
         let writer = self.writer.lock();
-        let lives = self.lives.read();
-        let number = lives.current(boot)?.number;
-        lives
-            .life(number)
-            .map(|life| (life, writer.sequence(number)))
+        let incarnations = self.incarnations.read();
+        let number = incarnations.current(boot)?.number;
+        incarnations
+            .incarnation(number)
+            .map(|incarnation| (incarnation, writer.sequence(number)))
     }
 }
 
-/// A partition locked for the writer. Fields are dropped in order: memory that a resize left is given back, which can
-/// take long, after the lock is.
-struct Writing<'a> {
+/// A write-locked partition. Fields are dropped in order, so the table that a resize replaced, which can be slow to free, is freed
+/// after the lock is released.
+struct LockedPartition<'a> {
     partition: RwLockWriteGuard<'a, Partition>,
     _former: Option<Table<Row>>,
 }
 
-/// The number of a life, and the one from before an inventory.
+/// An incarnation's number, and its number from before a running inventory.
 type Numbers = (IncarnationNumber, Option<IncarnationNumber>);
 
-fn change_one(
+fn apply_change(
     writer: &mut Writer,
     partition: &mut Partition,
     (live, numbers): (&LiveBits, Numbers),
     change: &Change,
     applied: &mut Applied,
 ) {
-    let (place, form) = match *change {
-        Change::Add { place, form } => (place, form),
-        Change::Remove { place } => return strike(writer, partition, place.key, numbers, applied),
+    let (location, form) = match *change {
+        Change::Add {
+            place: location,
+            form,
+        } => (location, form),
+        Change::Remove { place: location } => {
+            return remove_holder(writer, partition, location.key, numbers, applied);
+        }
     };
     let (number, before) = numbers;
     let mut tally = writer.tally;
     let mut dropped = Vec::new();
     let addition = Addition {
-        key: place.key,
-        holder: Holder { life: number, form },
+        key: location.key,
+        holder: Holder {
+            incarnation: number,
+            form,
+        },
         before,
-        room: writer.has_room(),
+        has_capacity: writer.has_capacity(),
     };
     let added = partition.add(&addition, live, &mut tally, &mut dropped);
     writer.tally = tally;
-    dropped.into_iter().for_each(|number| writer.lose(number));
+    dropped
+        .into_iter()
+        .for_each(|number| writer.remove_held(number));
     match added {
         Added::New => {
             applied.added += 1;
-            writer.gain(number);
+            writer.add_held(number);
         }
-        Added::Renumbered => writer.gain(number),
+        Added::Renumbered => writer.add_held(number),
         Added::Known => {}
-        Added::HoldersFull | Added::NoRoom => applied.refused += 1,
+        Added::HoldersFull | Added::NoCapacity => applied.refused += 1,
     }
 }
 
-fn strike(
+fn remove_holder(
     writer: &mut Writer,
     partition: &mut Partition,
     key: DirectoryKey,
@@ -497,18 +517,19 @@ fn strike(
     let (number, before) = numbers;
     let mut tally = writer.tally;
     let mut lost = Vec::new();
-    partition.strike(
+    partition.remove_holders(
         key,
         |held| {
-            let is_it = held == number || Some(held) == before;
-            if is_it {
+            let is_match = held == number || Some(held) == before;
+            if is_match {
                 lost.push(held);
             }
-            is_it
+            is_match
         },
         &mut tally,
     );
     writer.tally = tally;
     applied.removed += u64::from(!lost.is_empty());
-    lost.into_iter().for_each(|number| writer.lose(number));
+    lost.into_iter()
+        .for_each(|number| writer.remove_held(number));
 }

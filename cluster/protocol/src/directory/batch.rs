@@ -11,8 +11,8 @@
 use ultrakv_wire::{BootId, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::incarnation::Life;
-use super::key::{DirectoryKey, Form, Place};
+use super::incarnation::DirectoryIncarnation;
+use super::key::{DirectoryKey, Form, RecordLocation};
 
 /// The most bytes of one batch, which is one Raft entry of 64 KiB together with its envelope.
 pub const BATCH_BYTES_MAX: usize = 63 * 1024;
@@ -25,76 +25,79 @@ const HEAD_BYTES: usize = 16;
 const MAGIC: [u8; 4] = *b"UKVD";
 const VERSION: u16 = 1;
 
-/// One change of what a shard holds.
+/// One change to the blocks that a shard holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// The shard has the block, or has it in another form now.
     Add {
         /// The block.
-        place: Place,
+        place: RecordLocation,
         /// The form it is in.
         form: Form,
     },
-    /// The shard has the block no more.
+    /// The shard no longer has the block.
     Remove {
         /// The block.
-        place: Place,
+        place: RecordLocation,
     },
 }
 
 impl Change {
-    /// The place of the block that changed.
+    /// The location of the block that changed.
     #[must_use]
-    pub const fn place(&self) -> Place {
+    pub const fn place(&self) -> RecordLocation {
         match self {
-            Self::Add { place, .. } | Self::Remove { place } => *place,
+            Self::Add {
+                place: location, ..
+            }
+            | Self::Remove { place: location } => *location,
         }
     }
 }
 
-/// One thing told to the directory.
+/// One update to the directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Section {
-    /// A shard began a life; its former one is void. Told before the shard's first report.
-    Open(Life),
-    /// All lives of a node are void: it left, or lost its data.
+    /// A shard started a new incarnation, which invalidates its previous one. Sent before the shard's first report.
+    Open(DirectoryIncarnation),
+    /// Invalidates all incarnations of a node that left or lost its data.
     Close(NodeId),
-    /// What changed at a shard.
+    /// A report of a shard's block changes.
     Report {
-        /// The shard's life.
+        /// The shard's incarnation.
         boot: BootId,
-        /// One more than that of the life's report before; its first is 1.
+        /// The incarnation's report number: consecutive, starting at 1.
         sequence: u64,
-        /// In the order in which they happened; at most [`BATCH_RECORDS_MAX`] with the record that precedes them.
+        /// The changes in the order in which they happened. At most [`BATCH_RECORDS_MAX`], counting the report's own record.
         changes: Vec<Change>,
     },
     /// A shard begins to list everything that it holds, since reports were lost.
     InventoryBegin {
-        /// The shard's life.
+        /// The shard's incarnation.
         boot: BootId,
-        /// Numbered like a report; the one that may leave a gap before it.
+        /// Numbered like a report, but may follow a gap.
         sequence: u64,
     },
-    /// Everything is listed: what was not is void.
+    /// Ends an inventory, and invalidates the shard's records that were not listed again.
     InventoryEnd {
-        /// The shard's life.
+        /// The shard's incarnation.
         boot: BootId,
         /// Numbered like a report.
         sequence: u64,
     },
-    /// A reader did not find a block where the directory said.
+    /// A reader did not find a block at the holder that the directory listed.
     Correction {
-        /// The life that answered that it has no such block.
+        /// The incarnation that responded that it lacks the block.
         boot: BootId,
-        /// The last report that this life had cut when it answered so.
+        /// The sequence number of that incarnation's last report when it responded.
         sequence: u64,
         /// The block.
-        place: Place,
+        place: RecordLocation,
     },
 }
 
 impl Section {
-    /// Records of 48 bytes that it takes.
+    /// The number of 48-byte records in the section's encoding.
     #[must_use]
     pub const fn records(&self) -> usize {
         match self {
@@ -108,7 +111,7 @@ impl Section {
 /// damaged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// Not the length of a head and whole records, or longer than a batch may be.
+    /// The length is not a header plus whole records, or exceeds the limit.
     #[error(
         "invalid directory batch length of {bytes} bytes: expected 16 plus a multiple of 48, at most {BATCH_BYTES_MAX}"
     )]
@@ -116,19 +119,19 @@ pub enum BatchError {
         /// Bytes given.
         bytes: usize,
     },
-    /// It does not begin as a batch of this version.
+    /// The header is not that of a batch of this version.
     #[error("the bytes {found:02x?} are not the header of a version {VERSION} batch")]
     Head {
         /// The first eight bytes.
         found: [u8; 8],
     },
-    /// It was damaged.
+    /// The checksum does not match.
     #[error("directory batch checksum mismatch")]
     Checksum,
-    /// A record that means nothing, or that has another encoding.
+    /// A record is invalid or not canonically encoded.
     #[error("record {record} of a batch (op {op}) is invalid")]
     Record {
-        /// Its place in the batch.
+        /// The record's index in the batch.
         record: usize,
         /// Its first byte.
         op: u8,
@@ -136,13 +139,13 @@ pub enum BatchError {
     /// A report announces more changes than follow, or other records follow it.
     #[error("record {record} of a batch is not the change that the preceding report announced")]
     Changes {
-        /// Its place in the batch.
+        /// The record's index in the batch.
         record: usize,
     },
     /// A change that no report announced.
     #[error("record {record} of a batch is a change that belongs to no report")]
     Stray {
-        /// Its place in the batch.
+        /// The record's index in the batch.
         record: usize,
     },
 }
@@ -176,7 +179,7 @@ impl BatchError {
     }
 }
 
-/// Sections on their way into one Raft entry.
+/// Encodes sections into one batch for a Raft entry.
 #[derive(Clone, Debug, Default)]
 pub struct BatchBuilder {
     records: Vec<u8>,
@@ -197,13 +200,13 @@ impl BatchBuilder {
         BATCH_RECORDS_MAX.saturating_sub(self.records.len() / RECORD_BYTES)
     }
 
-    /// Whether nothing was put in.
+    /// Whether no section has been added.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// Puts a section in; `false`, and nothing changed, when it does not fit.
+    /// Appends a section. Returns `false` and changes nothing if it does not fit.
     pub fn push(&mut self, section: &Section) -> bool {
         let fits = section.records() <= self.room();
         if fits {
@@ -295,14 +298,14 @@ const OP_CORRECTION: u8 = 6;
 const OP_ADD: u8 = 7;
 const OP_REMOVE: u8 = 9;
 
-/// What a record is within a batch.
+/// A record's role within a batch.
 enum Op {
     Single,
     Report,
     Change,
 }
 
-/// The fields of a record, whatever they mean.
+/// The raw fields of a record. Their meaning depends on the op.
 #[derive(Clone, Copy, Default)]
 struct Record {
     op: u8,
@@ -323,11 +326,11 @@ impl Record {
             ..Self::default()
         };
         let record = match section {
-            Section::Open(life) => Self {
+            Section::Open(incarnation) => Self {
                 op: OP_OPEN,
-                number: life.shard,
-                first: life.node.to_u128(),
-                second: life.boot.to_u128(),
+                number: incarnation.shard,
+                first: incarnation.node.to_u128(),
+                second: incarnation.boot.to_u128(),
                 ..Self::default()
             },
             Section::Close(node) => Self {
@@ -351,11 +354,11 @@ impl Record {
             Section::Correction {
                 boot,
                 sequence,
-                place,
+                place: location,
             } => Self {
                 op: OP_CORRECTION,
-                slot: place.slot,
-                first: place.key.to_u128(),
+                slot: location.slot,
+                first: location.key.to_u128(),
                 second: boot.to_u128(),
                 sequence: *sequence,
                 ..Self::default()
@@ -365,10 +368,10 @@ impl Record {
     }
 
     fn of_change(change: &Change) -> Self {
-        let place = change.place();
+        let location = change.place();
         let named = Self {
-            slot: place.slot,
-            first: place.key.to_u128(),
+            slot: location.slot,
+            first: location.key.to_u128(),
             ..Self::default()
         };
         match change {
@@ -387,7 +390,7 @@ impl Record {
     fn section(&self) -> Option<Section> {
         let (boot, sequence) = (BootId::from_u128(self.first), self.sequence);
         Some(match self.op {
-            OP_OPEN => Section::Open(Life {
+            OP_OPEN => Section::Open(DirectoryIncarnation {
                 node: NodeId::from_u128(self.first),
                 shard: self.number,
                 boot: BootId::from_u128(self.second),
@@ -398,27 +401,30 @@ impl Record {
             OP_CORRECTION => Section::Correction {
                 boot: BootId::from_u128(self.second),
                 sequence,
-                place: self.place()?,
+                place: self.location()?,
             },
             _ => return None,
         })
     }
 
     fn change(&self) -> Option<Change> {
-        let (place, form) = (self.place()?, Form::from_byte(self.form)?);
+        let (location, form) = (self.location()?, Form::from_byte(self.form)?);
         match self.op {
-            OP_ADD => Some(Change::Add { place, form }),
-            OP_REMOVE => Some(Change::Remove { place }),
+            OP_ADD => Some(Change::Add {
+                place: location,
+                form,
+            }),
+            OP_REMOVE => Some(Change::Remove { place: location }),
             _ => None,
         }
     }
 
-    fn place(&self) -> Option<Place> {
-        let place = Place {
+    fn location(&self) -> Option<RecordLocation> {
+        let location = RecordLocation {
             slot: self.slot,
             key: DirectoryKey::from_u128(self.first),
         };
-        place.is_valid().then_some(place)
+        location.is_valid().then_some(location)
     }
 
     fn encode(&self) -> [u8; RECORD_BYTES] {
@@ -440,7 +446,7 @@ impl Record {
         bytes
     }
 
-    /// Reads a record and asks whether it means something and is written as this build would write it.
+    /// Decodes a record, and checks that it is valid and canonically encoded.
     fn decode(at: usize, bytes: &[u8; RECORD_BYTES]) -> Result<(Self, Op), BatchError> {
         let [op, form, s0, s1, n0, n1, _, _, names @ ..] = *bytes;
         let (first, rest) = names.split_first_chunk().unwrap_or((&[0; 16], &[]));
@@ -455,7 +461,7 @@ impl Record {
             second: u128::from_be_bytes(*second),
             sequence: u64::from_le_bytes(*sequence),
         };
-        let again = match op {
+        let canonical = match op {
             OP_REPORT => {
                 let (number, first, sequence) = (record.number, record.first, record.sequence);
                 Some((
@@ -476,8 +482,9 @@ impl Record {
                 .section()
                 .map(|section| (Self::of(&section).0, Op::Single)),
         };
-        let kept = again.filter(|(again, _)| again.encode() == *bytes);
-        kept.map(|(_, op)| (record, op))
+        let verified = canonical.filter(|(canonical, _)| canonical.encode() == *bytes);
+        verified
+            .map(|(_, op)| (record, op))
             .ok_or(BatchError::Record { record: at, op })
     }
 }

@@ -14,7 +14,7 @@ use super::key::DirectoryKey;
 use super::partition::Partition;
 use super::snapshot::{ChunkWriter, encode_head, encode_rows};
 
-/// Copies that wait for the reader of the picture.
+/// Partition copies saved for the snapshot reader.
 #[derive(Debug, Default)]
 pub(super) struct Frozen {
     state: Mutex<Progress>,
@@ -49,7 +49,7 @@ impl Frozen {
     }
 }
 
-/// A picture is being taken already; there is one at a time, so that at most one copy of the rows exists.
+/// A snapshot is already in progress. Only one runs at a time, so that at most one copy of the rows exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a directory snapshot is already in progress")]
 pub struct FreezeBusy;
@@ -68,7 +68,7 @@ impl FreezeBusy {
     }
 }
 
-/// The picture: chunks to be sent or stored in order. Dropped, it ends the copying.
+/// A snapshot in progress, which yields chunks to send or store in order. Dropping it stops the copying.
 #[derive(Debug)]
 pub struct Freeze {
     directory: Arc<Directory>,
@@ -76,7 +76,7 @@ pub struct Freeze {
     head: Option<Vec<u8>>,
     chunks: ChunkWriter,
     slot: u16,
-    /// The partition at hand and where in it to go on.
+    /// The current partition and the key at which to continue.
     partition: Option<(Partition, DirectoryKey)>,
     done: bool,
 }
@@ -93,7 +93,7 @@ impl Directory {
         }
         let frozen = Arc::new(Frozen::default());
         writer.frozen = Some(Arc::clone(&frozen));
-        let head = encode_head(&writer, &self.lives.read());
+        let head = encode_head(&writer, &self.incarnations.read());
         Ok(Freeze {
             directory: Arc::clone(self),
             frozen,
@@ -111,7 +111,7 @@ impl Directory {
     pub fn digest(&self) -> u128 {
         let writer = self.writer.lock();
         let mut hash = xxhash_rust::xxh3::Xxh3::new();
-        hash.update(&encode_head(&writer, &self.lives.read()));
+        hash.update(&encode_head(&writer, &self.incarnations.read()));
         let mut bytes = Vec::new();
         for (slot, cell) in (0..).zip(self.cells.iter()) {
             let mut from = Some(DirectoryKey::default());
@@ -147,10 +147,10 @@ impl Freeze {
         Some(self.chunks.end())
     }
 
-    /// Adds rows of one partition and says how many; `None` when there are no more partitions.
+    /// Appends rows of one partition and returns their number, or `None` if no partitions remain.
     fn next_rows(&mut self, body: &mut Vec<u8>) -> Option<u32> {
         let (partition, from) = match self.partition.take() {
-            Some(at_hand) => at_hand,
+            Some(current) => current,
             None => {
                 let cell = self.directory.cell(self.slot)?;
                 (

@@ -1,37 +1,38 @@
 //! Assigns small numbers to shard incarnations, and tracks which of them are live.
 //!
 //! ```text
-//! free ──open──▶ live ──another boot id, or close──▶ void ──one whole sweep──▶ free
+//! free ──open──▶ live ──another boot id, or close──▶ invalid ──one whole sweep──▶ free
 //! ```
 //!
-//! Records name their holders by number, and one bit per number says whether it is live, so clearing one bit voids a million
-//! records. A number is reused only after a sweep has since passed over every record, so a void record never becomes valid again.
+//! Records name their holders by number, and one bit per number says whether it is live, so clearing one bit invalidates a million
+//! records. A number is reused only after a sweep has since passed over every record, so an invalidated record never becomes valid
+//! again.
 
 use std::collections::BTreeMap;
 
 use ultrakv_wire::{BootId, NodeId};
 
-/// Lives known at one time, void ones that are not yet swept among them: 32 nodes of 64 shards, and one former life
-/// each.
-pub const LIVES_MAX: usize = 4_096;
+/// Maximum incarnations known at once, including invalidated ones not yet swept: 32 nodes of 64 shards, each with one previous
+/// incarnation.
+pub const INCARNATIONS_MAX: usize = 4_096;
 
-const WORDS: usize = LIVES_MAX / 64;
+const WORDS: usize = INCARNATIONS_MAX / 64;
 
-/// One life of one shard, as it is opened.
+/// One incarnation of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Life {
+pub struct DirectoryIncarnation {
     /// The shard's node.
     pub node: NodeId,
     /// The shard's number in its node.
     pub shard: u16,
-    /// The id that the shard drew at its start.
+    /// The random id that the shard generated at its start.
     pub boot: BootId,
 }
 
 /// The small number that stands for a shard incarnation in records.
 pub(super) type IncarnationNumber = u16;
 
-/// Which numbers live: half a kilobyte, so that it stays in the first cache of a core that looks up.
+/// Bitmap of the live incarnation numbers. At half a kilobyte, it stays in a reader's L1 cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LiveBits([u64; WORDS]);
 
@@ -50,24 +51,24 @@ impl LiveBits {
     }
 }
 
-/// What a number stands for.
+/// The state of an allocated incarnation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Live,
-    /// Waits for a sweep that begins.
-    Void,
-    /// The sweep that runs frees it at its end.
+    /// Invalidated, and waiting for the next sweep to begin.
+    Invalid,
+    /// Invalidated, and freed when the running sweep ends.
     Sweeping,
 }
 
-/// One number that is not free.
+/// An allocated incarnation number's incarnation and state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Numbered {
-    pub(super) life: Life,
+    pub(super) incarnation: DirectoryIncarnation,
     pub(super) state: State,
 }
 
-/// What is known of a life that lives.
+/// The numbers of a live incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Current {
     pub(super) number: IncarnationNumber,
@@ -98,15 +99,15 @@ impl Incarnations {
         self.by_boot.get(&boot)
     }
 
-    /// Whether one life more can get a number.
+    /// Whether a number is available for another incarnation.
     pub(super) fn has_free(&self) -> bool {
-        self.numbered.len() < LIVES_MAX || self.numbered.iter().any(Option::is_none)
+        self.numbered.len() < INCARNATIONS_MAX || self.numbered.iter().any(Option::is_none)
     }
 
-    /// The life of a number, when it lives.
-    pub(super) fn life(&self, number: IncarnationNumber) -> Option<Life> {
+    /// Returns the incarnation with this number, if it is live.
+    pub(super) fn incarnation(&self, number: IncarnationNumber) -> Option<DirectoryIncarnation> {
         let numbered = self.numbered(number)?;
-        (numbered.state == State::Live).then_some(numbered.life)
+        (numbered.state == State::Live).then_some(numbered.incarnation)
     }
 
     pub(super) fn numbered(&self, number: IncarnationNumber) -> Option<Numbered> {
@@ -121,108 +122,114 @@ impl Incarnations {
             .filter_map(|(number, numbered)| Some((number, (*numbered)?)))
     }
 
-    /// Every life that lives, with what is known of it, in order of boot ids.
+    /// Iterates over the live incarnations and their numbers, in boot id order.
     pub(super) fn currents(&self) -> impl Iterator<Item = (BootId, Current)> {
         self.by_boot.iter().map(|(boot, current)| (*boot, *current))
     }
 
-    /// Gives a life a number and voids the former life of its shard. `false` when no number is free.
-    pub(super) fn open(&mut self, life: Life) -> bool {
-        if self.by_boot.contains_key(&life.boot) {
+    /// Assigns a number to an incarnation and invalidates its shard's previous one. Returns `false` if no number is free.
+    pub(super) fn open(&mut self, incarnation: DirectoryIncarnation) -> bool {
+        if self.by_boot.contains_key(&incarnation.boot) {
             return true;
         }
-        if let Some(former) = self.by_shard.get(&(life.node, life.shard)).copied() {
-            self.void(former);
+        if let Some(former) = self
+            .by_shard
+            .get(&(incarnation.node, incarnation.shard))
+            .copied()
+        {
+            self.invalidate(former);
         }
-        let Some(number) = self.take(life) else {
+        let Some(number) = self.allocate(incarnation) else {
             return false;
         };
-        self.by_shard.insert((life.node, life.shard), life.boot);
+        self.by_shard
+            .insert((incarnation.node, incarnation.shard), incarnation.boot);
         let current = Current {
             number,
             before: None,
         };
-        self.by_boot.insert(life.boot, current);
+        self.by_boot.insert(incarnation.boot, current);
         true
     }
 
-    /// Voids every life of a node.
+    /// Invalidates every incarnation of a node.
     pub(super) fn close(&mut self, node: NodeId) {
         let shards = self.by_shard.range((node, 0)..=(node, u16::MAX));
         let boots: Vec<BootId> = shards.map(|(_, boot)| *boot).collect();
-        boots.into_iter().for_each(|boot| self.void(boot));
+        boots.into_iter().for_each(|boot| self.invalidate(boot));
     }
 
-    fn void(&mut self, boot: BootId) {
+    fn invalidate(&mut self, boot: BootId) {
         let Some(current) = self.by_boot.remove(&boot) else {
             return;
         };
         if let Some(numbered) = self.numbered(current.number) {
             self.by_shard
-                .remove(&(numbered.life.node, numbered.life.shard));
+                .remove(&(numbered.incarnation.node, numbered.incarnation.shard));
         }
         for number in [Some(current.number), current.before].into_iter().flatten() {
-            self.set_void(number);
+            self.set_invalid(number);
         }
     }
 
-    fn set_void(&mut self, number: IncarnationNumber) {
+    fn set_invalid(&mut self, number: IncarnationNumber) {
         self.live.set(number, false);
         if let Some(Some(numbered)) = self.numbered.get_mut(usize::from(number)) {
-            numbered.state = State::Void;
+            numbered.state = State::Invalid;
         }
     }
 
-    fn take(&mut self, life: Life) -> Option<IncarnationNumber> {
+    fn allocate(&mut self, incarnation: DirectoryIncarnation) -> Option<IncarnationNumber> {
         let free = self.numbered.iter().position(Option::is_none);
         let at = free.unwrap_or(self.numbered.len());
         let number = IncarnationNumber::try_from(at)
             .ok()
-            .filter(|_| at < LIVES_MAX)?;
+            .filter(|_| at < INCARNATIONS_MAX)?;
         if at == self.numbered.len() {
             self.numbered.push(None);
         }
         self.put(
             number,
             Numbered {
-                life,
+                incarnation,
                 state: State::Live,
             },
         );
         Some(number)
     }
 
-    /// Begins an inventory: the life goes on under a new number, and what it claimed so far is shown until the end.
-    /// The answer is the new number; none when the life is not known or no number is free.
+    /// Begins an inventory: the incarnation gets a new number, and its earlier records stay visible until the inventory ends.
+    /// Returns the new number, or `None` if the incarnation is unknown or no number is free.
     pub(super) fn begin_inventory(&mut self, boot: BootId) -> Option<IncarnationNumber> {
         let current = self.by_boot.get(&boot).copied()?;
-        let number = self.take(self.life(current.number)?)?;
-        // What an inventory listed that did not end is from before, as what it was to replace was.
+        let number = self.allocate(self.incarnation(current.number)?)?;
+        // If an earlier inventory is unfinished, its records become the old generation, and the ones that it was replacing are
+        // invalidated.
         if let Some(before) = current.before {
-            self.set_void(before);
+            self.set_invalid(before);
         }
-        if let Some(of) = self.by_boot.get_mut(&boot) {
-            (of.number, of.before) = (number, Some(current.number));
+        if let Some(entry) = self.by_boot.get_mut(&boot) {
+            (entry.number, entry.before) = (number, Some(current.number));
         }
         Some(number)
     }
 
-    /// Ends an inventory: what was not listed again is void.
+    /// Ends an inventory, and invalidates the records that were not listed again.
     pub(super) fn end_inventory(&mut self, boot: BootId) {
         let before = self
             .by_boot
             .get_mut(&boot)
             .and_then(|current| current.before.take());
         if let Some(before) = before {
-            self.set_void(before);
+            self.set_invalid(before);
         }
     }
 
-    /// Takes all void numbers into a sweep that begins; `false` when there is nothing to sweep.
+    /// Assigns all invalidated numbers to a new sweep. Returns `false` if there is nothing to sweep.
     pub(super) fn begin_sweep(&mut self) -> bool {
         let mut any = false;
         for numbered in self.numbered.iter_mut().flatten() {
-            if numbered.state == State::Void {
+            if numbered.state == State::Invalid {
                 numbered.state = State::Sweeping;
                 any = true;
             }
@@ -248,16 +255,16 @@ impl Incarnations {
             .is_some_and(|numbered| numbered.state == State::Sweeping)
     }
 
-    /// Whether every number is one that will be freed: by a life's end when it lives, by a sweep when it does not.
-    pub(super) fn is_whole(&self, is_sweeping: bool) -> bool {
-        let of_lives = |current: &Current| 1 + usize::from(current.before.is_some());
-        let owned: usize = self.by_boot.values().map(of_lives).sum();
+    /// Whether every allocated number will eventually be freed: a live one when its incarnation ends, any other by a sweep.
+    pub(super) fn is_consistent(&self, is_sweeping: bool) -> bool {
+        let numbers_owned = |current: &Current| 1 + usize::from(current.before.is_some());
+        let owned: usize = self.by_boot.values().map(numbers_owned).sum();
         let states = || self.iter().map(|(_, numbered)| numbered.state);
         let live = states().filter(|state| *state == State::Live).count();
         live == owned && (is_sweeping || states().all(|state| state != State::Sweeping))
     }
 
-    /// Puts a number of a snapshot back; [`Incarnations::restore`] follows for those that live.
+    /// Restores a number from a snapshot. [`Incarnations::restore`] follows for the live ones.
     pub(super) fn put(&mut self, number: IncarnationNumber, numbered: Numbered) {
         let at = usize::from(number);
         if self.numbered.len() <= at {
@@ -269,20 +276,21 @@ impl Incarnations {
         }
     }
 
-    /// Puts a current life of a snapshot back; `false` when its numbers do not stand for it, or another has its place.
+    /// Restores a live incarnation from a snapshot. Returns `false` if its numbers do not belong to it, or its shard or boot id is
+    /// already present.
     pub(super) fn restore(&mut self, boot: BootId, current: Current) -> bool {
-        let Some(life) = self.life(current.number) else {
+        let Some(incarnation) = self.incarnation(current.number) else {
             return false;
         };
-        let before = current
-            .before
-            .is_none_or(|before| before != current.number && self.life(before) == Some(life));
-        let place = (life.node, life.shard);
-        let fresh = !self.by_boot.contains_key(&boot) && !self.by_shard.contains_key(&place);
-        if life.boot != boot || !before || !fresh {
+        let before = current.before.is_none_or(|before| {
+            before != current.number && self.incarnation(before) == Some(incarnation)
+        });
+        let shard_key = (incarnation.node, incarnation.shard);
+        let fresh = !self.by_boot.contains_key(&boot) && !self.by_shard.contains_key(&shard_key);
+        if incarnation.boot != boot || !before || !fresh {
             return false;
         }
-        self.by_shard.insert(place, boot);
+        self.by_shard.insert(shard_key, boot);
         self.by_boot.insert(boot, current);
         true
     }

@@ -5,7 +5,7 @@ use ultrakv_cache::{BlockAddress, BlockKey, SLOT_COUNT};
 /// The first 16 bytes of a block's digest, ordered as its bytes are.
 ///
 /// Half a digest is enough for a hint: two blocks out of 50 million share one with a probability below 2⁻⁷⁶, and the
-/// holder compares all 32 bytes before it answers.
+/// holder compares all 32 bytes before it responds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DirectoryKey(u128);
 
@@ -37,17 +37,17 @@ impl DirectoryKey {
     }
 }
 
-/// Where the directory keeps a block's record: the block's key in the partition of its run.
+/// The location of a block's record in the directory: the partition of its run, and its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct RecordLocation {
     /// The slot of the run's head, below [`SLOT_COUNT`]; it is the partition too.
     pub slot: u16,
     /// The block.
     pub key: DirectoryKey,
 }
 
-impl Place {
-    /// The place of an address.
+impl RecordLocation {
+    /// Returns the directory location of a block address.
     #[must_use]
     #[inline]
     pub fn of(address: &BlockAddress) -> Self {
@@ -57,14 +57,14 @@ impl Place {
         }
     }
 
-    /// Whether the slot is one.
+    /// Whether the slot is in range.
     #[must_use]
     pub const fn is_valid(self) -> bool {
         self.slot < SLOT_COUNT
     }
 }
 
-/// Where in a node a copy lies, fastest first.
+/// The storage tier of a copy within a node, fastest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tier {
     /// Memory of a GPU.
@@ -137,7 +137,7 @@ impl Form {
     }
 }
 
-/// The codecs that a reader accepts; a copy in any other is no copy to it.
+/// The set of codecs that a reader accepts. Copies in other codecs are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Accept(u16);
 
@@ -145,7 +145,7 @@ impl Accept {
     /// Every codec, also those that this build does not know: for counting, not for reading.
     pub const ALL: Self = Self(u16::MAX);
 
-    /// These codec numbers; numbers of 16 and more name no codec and are passed over.
+    /// The set of these codec numbers. Numbers of 16 or more name no codec and are ignored.
     #[must_use]
     pub fn codecs(numbers: &[u8]) -> Self {
         let known = numbers.iter().filter(|number| **number < CODECS);
@@ -153,7 +153,7 @@ impl Accept {
     }
 
     #[inline]
-    pub(super) const fn takes(self, form: Form) -> bool {
+    pub(super) const fn accepts(self, form: Form) -> bool {
         self.0 >> form.codec() & 1 == 1
     }
 }
@@ -183,8 +183,8 @@ mod tests {
         let raw_and_five = Accept::codecs(&[0, 5, 16, 255]);
         for codec in 0..CODECS {
             let form = Form::new(Tier::Disk, codec).unwrap();
-            assert_eq!(raw_and_five.takes(form), codec == 0 || codec == 5);
-            assert!(Accept::ALL.takes(form));
+            assert_eq!(raw_and_five.accepts(form), codec == 0 || codec == 5);
+            assert!(Accept::ALL.accepts(form));
         }
     }
 

@@ -1,7 +1,7 @@
 //! The directory records of one slot: which shard incarnations hold each block, and in which form.
 //!
 //! ```text
-//! row, 32 bytes, two in a cache line:  key 16 │ lives 4 × 2 │ forms 4 × 1 │ state 4
+//! row, 32 bytes, two in a cache line:  key 16 │ incarnations 4 × 2 │ forms 4 × 1 │ state 4
 //! ```
 //!
 //! A row stores four holders inline, since a block usually has one or two copies and only a hot one has more. Further holders, up
@@ -13,23 +13,24 @@ use super::incarnation::{IncarnationNumber, LiveBits};
 use super::key::{DirectoryKey, Form};
 use super::table::{Entry, Table};
 
-/// Lives that the directory names for one block; the rest are holders that nobody is sent to.
+/// Maximum holders listed for one block. Readers are never sent to further holders.
 pub const HOLDERS_MAX: usize = 32;
 
 const IN_ROW: usize = 4;
 
 const STATE_TAKEN: u32 = 1;
-const STATE_BESIDE: u32 = 1 << 1;
+const STATE_OVERFLOW: u32 = 1 << 1;
 const STATE_LEN_SHIFT: u32 = 2;
 
-/// One block.
+/// The record of one block.
 #[derive(Clone, Copy, Debug)]
 #[repr(align(32))]
 pub(super) struct Row {
     key: DirectoryKey,
-    lives: [IncarnationNumber; IN_ROW],
+    incarnations: [IncarnationNumber; IN_ROW],
     forms: [u8; IN_ROW],
-    /// From the lowest bit: whether the row is taken, whether holders lie beside it, and three bits of holders in it.
+    /// From the lowest bit: whether the row is occupied, whether it has overflow holders, and three bits for the number of inline
+    /// holders.
     state: u32,
 }
 
@@ -41,7 +42,7 @@ const _: () = assert!(
 impl Entry for Row {
     const GAP: Self = Self {
         key: DirectoryKey::MAX,
-        lives: [0; IN_ROW],
+        incarnations: [0; IN_ROW],
         forms: [0; IN_ROW],
         state: 0,
     };
@@ -72,8 +73,8 @@ impl Row {
     }
 
     #[inline]
-    const fn has_beside(&self) -> bool {
-        self.state & STATE_BESIDE != 0
+    const fn has_overflow(&self) -> bool {
+        self.state & STATE_OVERFLOW != 0
     }
 
     const fn set(&mut self, bit: u32, on: bool) {
@@ -84,103 +85,107 @@ impl Row {
         };
     }
 
-    /// Whether both are held by the same lives in the same forms, as neighbours mostly are. With holders beside the row
-    /// the answer is no.
+    /// Whether both rows have the same holders in the same forms, as neighbouring blocks usually do. Always `false` with overflow
+    /// holders.
     #[inline]
-    pub(super) fn is_held_as(&self, other: &Self) -> bool {
-        const HOLDERS: u32 = 7 << STATE_LEN_SHIFT | STATE_BESIDE;
-        let both = (self.state ^ other.state) & HOLDERS | self.state & STATE_BESIDE;
-        both == 0 && self.lives == other.lives && self.forms == other.forms
+    pub(super) fn has_same_holders(&self, other: &Self) -> bool {
+        const HOLDERS: u32 = 7 << STATE_LEN_SHIFT | STATE_OVERFLOW;
+        let both = (self.state ^ other.state) & HOLDERS | self.state & STATE_OVERFLOW;
+        both == 0 && self.incarnations == other.incarnations && self.forms == other.forms
     }
 
     #[inline]
     fn holders(&self) -> impl Iterator<Item = Holder> {
-        let pairs = self.lives.iter().zip(&self.forms).take(self.in_row());
-        pairs.filter_map(|(life, form)| {
+        let pairs = self
+            .incarnations
+            .iter()
+            .zip(&self.forms)
+            .take(self.in_row());
+        pairs.filter_map(|(incarnation, form)| {
             Some(Holder {
-                life: *life,
+                incarnation: *incarnation,
                 form: Form::from_byte(*form)?,
             })
         })
     }
 }
 
-/// A life that has the block, and in which form.
+/// An incarnation that holds the block, and the form of its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Holder {
-    pub(super) life: IncarnationNumber,
+    pub(super) incarnation: IncarnationNumber,
     pub(super) form: Form,
 }
 
-/// How the numbers of the whole directory change by one step.
+/// Record counts of the whole directory, updated by each change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
     /// Blocks with a holder.
     pub(super) records: i64,
-    /// Holders that lie beside their row.
-    pub(super) beside: i64,
+    /// Holders stored outside their row.
+    pub(super) overflow: i64,
 }
 
-/// What became of an addition.
+/// The outcome of an addition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Added {
-    /// It is listed now, and was not.
+    /// The holder was newly listed.
     New,
-    /// The life held it already; its form is the new one.
+    /// The incarnation was already listed. Its form was updated.
     Known,
-    /// The life held it under its number from before an inventory.
+    /// The incarnation was listed under its number from before an inventory.
     Renumbered,
-    /// As many lives as can be named hold it already.
+    /// The block already has the maximum number of holders.
     HoldersFull,
-    /// No memory is left for one block, or one holder beside its row, more.
-    NoRoom,
+    /// No memory is left for another block or overflow holder.
+    NoCapacity,
 }
 
-/// What is to be written about one addition.
+/// The parameters of one addition.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Addition {
     pub(super) key: DirectoryKey,
     pub(super) holder: Holder,
-    /// The number of the same life from before an inventory.
+    /// The same incarnation's number from before an inventory.
     pub(super) before: Option<IncarnationNumber>,
     /// Whether the directory may list one block more.
-    pub(super) room: bool,
+    pub(super) has_capacity: bool,
 }
 
 /// The records of one slot.
 #[derive(Clone, Debug)]
 pub(super) struct Partition {
     rows: Table<Row>,
-    /// Holders for which a row has no room; most slots have none.
-    beside: BTreeMap<DirectoryKey, Vec<Holder>>,
+    /// Holders that do not fit in their row. Most slots have none.
+    overflow: BTreeMap<DirectoryKey, Vec<Holder>>,
 }
 
 impl Partition {
-    /// Holders beyond this many lie beside their row.
+    /// Holders beyond this many are stored in the overflow map.
     pub(super) const HOLDERS_IN_ROW: usize = IN_ROW;
 
     pub(super) const fn new() -> Self {
         Self {
             rows: Table::new(),
-            beside: BTreeMap::new(),
+            overflow: BTreeMap::new(),
         }
     }
 
     /// A partition of rows in order of their keys, each with its holders.
     pub(super) fn from_sorted(rows: &[(DirectoryKey, Vec<Holder>)]) -> Self {
-        let mut made = Self::new();
+        let mut partition = Self::new();
         let bare = rows.iter().map(|(key, _)| Row::new(*key));
-        made.rows = Table::from_sorted(bare, rows.len());
+        partition.rows = Table::from_sorted(bare, rows.len());
         for (key, holders) in rows {
-            made.set_holders(*key, holders);
+            partition.set_holders(*key, holders);
         }
-        made
+        partition
     }
 
-    /// Asks the memory for a row that will be read soon.
+    /// Prefetches a row that will be read soon.
     #[inline]
-    pub(super) fn ask(&self, key: DirectoryKey) {
-        self.rows.ask(key);
+    pub(super) fn prefetch(&self, key: DirectoryKey) {
+        self.rows.prefetch(key);
     }
 
     #[inline]
@@ -200,30 +205,30 @@ impl Partition {
         std::mem::replace(&mut self.rows, rows)
     }
 
-    /// Every holder of a row, void ones among them, in order.
+    /// Every holder of a row in order, including invalidated ones.
     #[inline]
     pub(super) fn holders<'a>(&'a self, row: &'a Row) -> impl Iterator<Item = Holder> + 'a {
-        let beside = if row.has_beside() {
-            self.beside_of(row.key)
+        let overflow = if row.has_overflow() {
+            self.overflow_of(row.key)
         } else {
             &[]
         };
-        row.holders().chain(beside.iter().copied())
+        row.holders().chain(overflow.iter().copied())
     }
 
-    fn beside_of(&self, key: DirectoryKey) -> &[Holder] {
-        self.beside.get(&key).map_or(&[], Vec::as_slice)
+    fn overflow_of(&self, key: DirectoryKey) -> &[Holder] {
+        self.overflow.get(&key).map_or(&[], Vec::as_slice)
     }
 
     /// Bytes of memory of the tables.
     pub(super) fn bytes(&self) -> usize {
-        let beside = self.beside.values();
-        let beside =
-            beside.map(|list| list.capacity() * size_of::<Holder>() + HOLDERS_BESIDE_BYTES);
-        size_of::<Self>() + self.rows.bytes() + beside.sum::<usize>()
+        let overflow = self.overflow.values();
+        let overflow =
+            overflow.map(|list| list.capacity() * size_of::<Holder>() + OVERFLOW_LIST_BYTES);
+        size_of::<Self>() + self.rows.bytes() + overflow.sum::<usize>()
     }
 
-    /// Lists a holder. The caller made room in the table for one row more.
+    /// Lists a holder. The caller must have reserved capacity for one more row.
     pub(super) fn add(
         &mut self,
         addition: &Addition,
@@ -235,18 +240,19 @@ impl Partition {
             key,
             holder,
             before,
-            room,
+            has_capacity,
         } = *addition;
         let row = self.rows.get(key);
         let is_listed = row.is_some();
-        if !is_listed && !room {
-            return Added::NoRoom;
+        if !is_listed && !has_capacity {
+            return Added::NoCapacity;
         }
         let mut holders: Vec<Holder> = row
             .map(|row| self.holders(row).collect())
             .unwrap_or_default();
-        let same = |life: IncarnationNumber| move |held: &Holder| held.life == life;
-        let outcome = if let Some(at) = holders.iter().position(same(holder.life)) {
+        let same =
+            |incarnation: IncarnationNumber| move |held: &Holder| held.incarnation == incarnation;
+        let outcome = if let Some(at) = holders.iter().position(same(holder.incarnation)) {
             replace(&mut holders, at, holder);
             Added::Known
         } else if let Some(at) = before.and_then(|before| holders.iter().position(same(before))) {
@@ -255,16 +261,16 @@ impl Partition {
             Added::Renumbered
         } else {
             holders.retain(|held| {
-                let lives = live.is_live(held.life);
-                if !lives {
-                    dropped.push(held.life);
+                let is_live = live.is_live(held.incarnation);
+                if !is_live {
+                    dropped.push(held.incarnation);
                 }
-                lives
+                is_live
             });
             if holders.len() == HOLDERS_MAX {
                 Added::HoldersFull
-            } else if holders.len() >= IN_ROW && !room {
-                Added::NoRoom
+            } else if holders.len() >= IN_ROW && !has_capacity {
+                Added::NoCapacity
             } else {
                 holders.push(holder);
                 Added::New
@@ -274,15 +280,15 @@ impl Partition {
             self.rows.insert(Row::new(key));
         }
         tally.records += i64::from(!is_listed);
-        tally.beside += self.set_holders(key, &holders);
+        tally.overflow += self.set_holders(key, &holders);
         outcome
     }
 
-    /// Strikes holders off a block. Where nobody is left, the block goes.
-    pub(super) fn strike(
+    /// Removes the matching holders of a block, and the block itself if none remain.
+    pub(super) fn remove_holders(
         &mut self,
         key: DirectoryKey,
-        mut strike: impl FnMut(IncarnationNumber) -> bool,
+        mut should_remove: impl FnMut(IncarnationNumber) -> bool,
         tally: &mut Tally,
     ) {
         let Some(row) = self.rows.get(key) else {
@@ -291,46 +297,48 @@ impl Partition {
         let count = self.holders(row).count();
         let holders: Vec<Holder> = self
             .holders(row)
-            .filter(|held| !strike(held.life))
+            .filter(|held| !should_remove(held.incarnation))
             .collect();
         if holders.len() == count {
             return;
         }
-        tally.beside += self.set_holders(key, &holders);
+        tally.overflow += self.set_holders(key, &holders);
         if holders.is_empty() {
             tally.records -= 1;
             self.rows.remove(key);
         }
     }
 
-    /// Writes the holders of a row; the answer is by how many more lie beside it than before.
+    /// Sets a row's holders, and returns the change in the number of overflow holders.
     fn set_holders(&mut self, key: DirectoryKey, holders: &[Holder]) -> i64 {
-        let (near, far) = holders.split_at(holders.len().min(IN_ROW));
+        let (inline, spilled) = holders.split_at(holders.len().min(IN_ROW));
         let Some(row) = self.rows.get_mut(key) else {
             return 0;
         };
-        (row.lives, row.forms) = ([0; IN_ROW], [0; IN_ROW]);
-        for ((life, form), held) in row.lives.iter_mut().zip(&mut row.forms).zip(near) {
-            (*life, *form) = (held.life, held.form.to_byte());
+        (row.incarnations, row.forms) = ([0; IN_ROW], [0; IN_ROW]);
+        for ((incarnation, form), held) in
+            row.incarnations.iter_mut().zip(&mut row.forms).zip(inline)
+        {
+            (*incarnation, *form) = (held.incarnation, held.form.to_byte());
         }
-        let len = u32::try_from(near.len()).unwrap_or(0);
+        let len = u32::try_from(inline.len()).unwrap_or(0);
         row.state = row.state & !(7 << STATE_LEN_SHIFT) | len << STATE_LEN_SHIFT;
-        let had = row.has_beside();
-        row.set(STATE_BESIDE, !far.is_empty());
-        if !had && far.is_empty() {
+        let had = row.has_overflow();
+        row.set(STATE_OVERFLOW, !spilled.is_empty());
+        if !had && spilled.is_empty() {
             return 0;
         }
-        let before = if far.is_empty() {
-            self.beside.remove(&key)
+        let before = if spilled.is_empty() {
+            self.overflow.remove(&key)
         } else {
-            self.beside.insert(key, far.to_vec())
+            self.overflow.insert(key, spilled.to_vec())
         };
-        count(far.len()) - count(before.map_or(0, |before| before.len()))
+        count(spilled.len()) - count(before.map_or(0, |before| before.len()))
     }
 }
 
-/// What a list of holders beside a row costs besides the holders: a map's entry at its worst fill.
-const HOLDERS_BESIDE_BYTES: usize = 96;
+/// Overhead of an overflow list: one map entry at the map's worst fill.
+const OVERFLOW_LIST_BYTES: usize = 96;
 
 fn replace(holders: &mut [Holder], at: usize, holder: Holder) {
     if let Some(held) = holders.get_mut(at) {

@@ -6,8 +6,8 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use ultrakv_cache::{BlockAddress, near};
 use ultrakv_wire::NodeId;
 
-use super::incarnation::{IncarnationNumber, Incarnations, Life};
-use super::key::{Accept, DirectoryKey, Form, Place, Tier};
+use super::incarnation::{DirectoryIncarnation, IncarnationNumber, Incarnations};
+use super::key::{Accept, DirectoryKey, Form, RecordLocation, Tier};
 use super::partition::{Holder, Partition, Row};
 use super::table::Entry;
 use super::{Cell, Directory};
@@ -15,38 +15,38 @@ use super::{Cell, Directory};
 /// Blocks looked up under one lock, and the bits of [`RunHolder::held`]: no run has more.
 const PIECE_BLOCKS: usize = ultrakv_cache::PLACEMENT_RUN_BLOCKS;
 
-/// Runs whose partitions are asked for ahead of their turn to be locked: a lock comes from memory like anything else.
-const ASKED_RUNS: usize = 8;
+/// Number of runs ahead whose partition locks are prefetched: a lock can miss the cache like any other memory.
+const PREFETCH_RUNS: usize = 8;
 
-/// A stretch of the prefix within one run.
+/// A segment of the prefix within one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefixRun {
-    /// Where in the chain it begins.
+    /// Index of its first block in the chain.
     pub first: usize,
     /// Its blocks, 1 to 16.
     pub blocks: usize,
     holders: (usize, usize),
 }
 
-/// One that holds blocks of a stretch.
+/// A holder of blocks in one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunHolder {
-    /// Index of its life in [`Prefix::lives`].
+    /// Index of the holder's incarnation in [`Prefix::incarnations`].
     pub life: usize,
-    /// Which blocks of the stretch it holds in an accepted form: bit 0 is the first.
+    /// Bitmap of the segment's blocks that it holds in an accepted form. Bit 0 is the first block.
     pub held: u16,
     /// The slowest tier among them.
     pub tier: Tier,
     number: IncarnationNumber,
 }
 
-/// The longest prefix of a chain; one is kept by a caller, so that asking allocates nothing.
+/// The longest cached prefix of a chain. A caller reuses one across lookups to avoid allocation.
 #[derive(Clone, Debug, Default)]
 pub struct Prefix {
     blocks: usize,
     runs: Vec<PrefixRun>,
     holders: Vec<RunHolder>,
-    lives: Vec<Life>,
+    incarnations: Vec<DirectoryIncarnation>,
     numbers: Vec<IncarnationNumber>,
 }
 
@@ -57,56 +57,56 @@ impl Prefix {
         self.blocks
     }
 
-    /// Stretches of the prefix, in order, each within one run.
+    /// The segments of the prefix in order, each within one run.
     #[must_use]
     pub fn runs(&self) -> &[PrefixRun] {
         &self.runs
     }
 
-    /// Who holds blocks of a stretch. Every block of it has a holder; one holder may lack some of them.
+    /// The holders of a segment. Every block has a holder, but one holder may lack some of the blocks.
     #[must_use]
     pub fn holders(&self, run: &PrefixRun) -> &[RunHolder] {
         let (first, end) = run.holders;
         self.holders.get(first..end).unwrap_or_default()
     }
 
-    /// The lives that hold blocks of the prefix.
+    /// The incarnations that hold blocks of the prefix.
     #[must_use]
-    pub fn lives(&self) -> &[Life] {
-        &self.lives
+    pub fn lives(&self) -> &[DirectoryIncarnation] {
+        &self.incarnations
     }
 
     fn clear(&mut self) {
         self.blocks = 0;
         self.runs.clear();
         self.holders.clear();
-        self.lives.clear();
+        self.incarnations.clear();
         self.numbers.clear();
     }
 
-    /// Puts names to numbers, while nobody can give a number to another life.
-    fn name(&mut self, lives: &Incarnations) {
+    /// Resolves incarnation numbers to incarnations, under the lock that prevents a number from being reassigned.
+    fn resolve_incarnations(&mut self, incarnations: &Incarnations) {
         for holder in &mut self.holders {
             let known = self
                 .numbers
                 .iter()
                 .position(|number| *number == holder.number);
             holder.life = known.unwrap_or_else(|| {
-                if let Some(life) = lives.life(holder.number) {
+                if let Some(incarnation) = incarnations.incarnation(holder.number) {
                     self.numbers.push(holder.number);
-                    self.lives.push(life);
+                    self.incarnations.push(incarnation);
                 }
-                self.lives.len().saturating_sub(1)
+                self.incarnations.len().saturating_sub(1)
             });
         }
     }
 }
 
-/// One that holds a block.
+/// A holder of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlockHolder {
     /// The holder.
-    pub life: Life,
+    pub life: DirectoryIncarnation,
     /// In which form it has the block.
     pub form: Form,
 }
@@ -116,26 +116,26 @@ pub struct BlockHolder {
 pub struct Listing {
     /// The block.
     pub key: DirectoryKey,
-    /// Who holds it: never nobody.
+    /// The block's holders; never empty.
     pub holders: Vec<BlockHolder>,
 }
 
 impl Directory {
-    /// The longest prefix of `chain` of which every block is held by somebody in a form that the reader accepts.
+    /// Finds the longest prefix of `chain` in which every block has a holder in an accepted form.
     ///
-    /// Blocks are taken one after another from the root: with gaps, which eviction and lost nodes leave, no binary
-    /// search would be right. Consecutive addresses of one run cost one lock.
+    /// Blocks are checked in order from the root, because eviction and lost nodes leave gaps that would make a binary search wrong.
+    /// Consecutive addresses of one run cost one lock.
     ///
-    /// What takes time is the memory, so the next run's rows are asked for while one run is read, block by block: a processor
-    /// waits for some twenty lines at once, and what is asked for beyond them is forgotten.
+    /// Memory latency dominates, so the next run's rows are prefetched one by one while the current run is read. A processor tracks
+    /// only about twenty outstanding cache lines and drops further prefetches.
     pub fn longest_prefix(&self, chain: &[BlockAddress], accept: Accept, found: &mut Prefix) {
         found.clear();
-        let lives = self.lives.read();
+        let incarnations = self.incarnations.read();
         let mut pieces = Pieces::new(self, pieces(chain), pieces(chain));
         let mut first = pieces.wait();
         while let Some(piece) = first {
             let next = pieces.next_if_free();
-            let matched = piece.find(&lives, accept, found, next.as_ref());
+            let matched = piece.find(&incarnations, accept, found, next.as_ref());
             found.blocks += matched;
             if matched < piece.blocks.len() {
                 break;
@@ -143,44 +143,48 @@ impl Directory {
             drop(piece);
             first = next.or_else(|| pieces.wait());
         }
-        found.name(&lives);
+        found.resolve_incarnations(&incarnations);
     }
 
     fn cell_of(&self, piece: &[BlockAddress]) -> Option<&Cell> {
         self.cells.get(usize::from(piece.first()?.slot()))
     }
 
-    /// The nodes of which lives are known, in order.
+    /// The nodes that have live incarnations, in order.
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {
-        let lives = self.lives.read();
-        let currents = lives.currents();
+        let incarnations = self.incarnations.read();
+        let currents = incarnations.currents();
         let mut nodes: Vec<NodeId> = currents
-            .filter_map(|(_, current)| lives.life(current.number))
-            .map(|life| life.node)
+            .filter_map(|(_, current)| incarnations.incarnation(current.number))
+            .map(|incarnation| incarnation.node)
             .collect();
         nodes.sort_unstable();
         nodes.dedup();
         nodes
     }
 
-    /// Who holds a block, in the order in which they reported it.
+    /// Returns the holders of a block, in the order in which they reported it.
     #[must_use]
-    pub fn holders(&self, place: Place) -> Vec<BlockHolder> {
-        let lives = self.lives.read();
-        let Some(partition) = self.cell(place.slot) else {
+    pub fn holders(&self, location: RecordLocation) -> Vec<BlockHolder> {
+        let incarnations = self.incarnations.read();
+        let Some(partition) = self.cell(location.slot) else {
             return Vec::new();
         };
         let partition = partition.read();
-        let row = partition.row(place.key);
-        row.map_or_else(Vec::new, |row| named(&partition, row, &lives))
+        let row = partition.row(location.key);
+        row.map_or_else(Vec::new, |row| live_holders(&partition, row, &incarnations))
     }
 
-    /// What a slot lists from a key on, in order of keys; repair and moves go through a slot with it. At most
-    /// `blocks_max` are looked at, and the second answer is where to go on, `None` at the end.
+    /// Lists a slot's blocks in key order, starting at `from`, for repair and slot moves. Examines at most `blocks_max` blocks, and
+    /// also returns the position to continue at, or `None` at the end.
     #[must_use]
-    pub fn list(&self, from: Place, blocks_max: usize) -> (Vec<Listing>, Option<Place>) {
-        let lives = self.lives.read();
+    pub fn list(
+        &self,
+        from: RecordLocation,
+        blocks_max: usize,
+    ) -> (Vec<Listing>, Option<RecordLocation>) {
+        let incarnations = self.incarnations.read();
         let Some(partition) = self.cell(from.slot) else {
             return (Vec::new(), None);
         };
@@ -188,7 +192,7 @@ impl Directory {
         let mut rows = partition.rows_from(from.key);
         let mut listings = Vec::new();
         for row in rows.by_ref().take(blocks_max) {
-            let holders = named(&partition, row, &lives);
+            let holders = live_holders(&partition, row, &incarnations);
             if !holders.is_empty() {
                 listings.push(Listing {
                     key: row.key(),
@@ -196,7 +200,7 @@ impl Directory {
                 });
             }
         }
-        let next = rows.next().map(|row| Place {
+        let next = rows.next().map(|row| RecordLocation {
             key: row.key(),
             ..from
         });
@@ -204,7 +208,7 @@ impl Directory {
     }
 }
 
-/// Stretches of one run, of at most sixteen blocks.
+/// Splits a chain into segments of one run, of at most sixteen blocks each.
 fn pieces(chain: &[BlockAddress]) -> impl Iterator<Item = &[BlockAddress]> {
     let runs = chain.chunk_by(|left, right| left.run == right.run);
     runs.flat_map(|run| run.chunks(PIECE_BLOCKS))
@@ -214,40 +218,40 @@ fn pieces(chain: &[BlockAddress]) -> impl Iterator<Item = &[BlockAddress]> {
 struct Pieces<'a, P: Iterator<Item = &'a [BlockAddress]>> {
     directory: &'a Directory,
     left: Peekable<P>,
-    /// The same, some pieces ahead.
-    asked: P,
+    /// The same sequence, a few pieces ahead, for prefetching.
+    ahead: P,
 }
 
 impl<'a, P: Iterator<Item = &'a [BlockAddress]>> Pieces<'a, P> {
-    fn new(directory: &'a Directory, left: P, asked: P) -> Self {
+    fn new(directory: &'a Directory, left: P, ahead: P) -> Self {
         let mut pieces = Self {
             directory,
             left: left.peekable(),
-            asked,
+            ahead,
         };
-        (0..ASKED_RUNS).for_each(|_| pieces.ask());
+        (0..PREFETCH_RUNS).for_each(|_| pieces.prefetch());
         pieces
     }
 
-    /// Asks for one partition more.
-    fn ask(&mut self) {
-        let cell = self.asked.next();
+    /// Prefetches the next partition's lock.
+    fn prefetch(&mut self) {
+        let cell = self.ahead.next();
         if let Some(cell) = cell.and_then(|blocks| self.directory.cell_of(blocks)) {
-            near::ask(cell);
+            near::prefetch(cell);
         }
     }
 
-    /// The next piece, as soon as nobody writes in its partition. The caller holds none: else whoever writes might wait for
-    /// that one meanwhile.
+    /// Returns the next piece, waiting for its partition's lock. The caller must hold no partition lock, or the writer might wait
+    /// for that one meanwhile.
     fn wait(&mut self) -> Option<Piece<'a>> {
         let piece = self.take(|partition| Some(partition.read()))?;
         for address in piece.blocks {
-            piece.partition.ask(DirectoryKey::of(&address.key));
+            piece.partition.prefetch(DirectoryKey::of(&address.key));
         }
         Some(piece)
     }
 
-    /// The next piece, unless somebody writes in its partition now.
+    /// Returns the next piece, unless its partition is being written.
     fn next_if_free(&mut self) -> Option<Piece<'a>> {
         self.take(RwLock::try_read)
     }
@@ -259,55 +263,55 @@ impl<'a, P: Iterator<Item = &'a [BlockAddress]>> Pieces<'a, P> {
         let cell = self.directory.cell_of(self.left.peek()?)?;
         let partition = lock(&cell.partition)?;
         let blocks = self.left.next()?;
-        self.ask();
+        self.prefetch();
         Some(Piece { blocks, partition })
     }
 }
 
-/// A stretch of one run, and the partition that lists it.
+/// A segment of one run, and its locked partition.
 struct Piece<'a> {
     blocks: &'a [BlockAddress],
     partition: RwLockReadGuard<'a, Partition>,
 }
 
 impl Piece<'_> {
-    /// Blocks that are held, from the first; they and their holders are added to what was found. As many rows of the next
-    /// piece are asked for.
+    /// Adds the leading blocks that are held, with their holders, to `found`, and returns their number. Prefetches one row of the
+    /// next piece per block.
     fn find(
         &self,
-        lives: &Incarnations,
+        incarnations: &Incarnations,
         accept: Accept,
         found: &mut Prefix,
         next: Option<&Self>,
     ) -> usize {
         let first = found.holders.len();
         let mut blocks = 0;
-        // Neighbours mostly have the same holders, which are then looked at once.
+        // Neighbouring blocks usually have the same holders, which are then examined once.
         let mut alike: Option<(&Row, u16)> = None;
         for address in self.blocks {
             if let Some(next) = next
                 && let Some(address) = next.blocks.get(blocks)
             {
-                next.partition.ask(DirectoryKey::of(&address.key));
+                next.partition.prefetch(DirectoryKey::of(&address.key));
             }
             let Some(row) = self.partition.row(DirectoryKey::of(&address.key)) else {
                 break;
             };
             let bit = 1 << blocks;
             match &mut alike {
-                Some((of, bits)) if of.is_held_as(row) => *bits |= bit,
+                Some((of, bits)) if of.has_same_holders(row) => *bits |= bit,
                 _ => {
                     let mut holders = self.partition.holders(row);
-                    if !holders.any(|holder| is_taken(holder, lives, accept)) {
+                    if !holders.any(|holder| is_usable(holder, incarnations, accept)) {
                         break;
                     }
                     let former = alike.replace((row, bit));
-                    self.note(former, (lives, accept), (first, found));
+                    self.record_blocks(former, (incarnations, accept), (first, found));
                 }
             }
             blocks += 1;
         }
-        self.note(alike, (lives, accept), (first, found));
+        self.record_blocks(alike, (incarnations, accept), (first, found));
         if blocks > 0 {
             let holders = (first, found.holders.len());
             found.runs.push(PrefixRun {
@@ -319,35 +323,38 @@ impl Piece<'_> {
         blocks
     }
 
-    /// Adds blocks that are held alike to their holders.
-    fn note(
+    /// Credits a group of blocks with identical holders to each of those holders.
+    fn record_blocks(
         &self,
         alike: Option<(&Row, u16)>,
-        (lives, accept): (&Incarnations, Accept),
+        (incarnations, accept): (&Incarnations, Accept),
         (first, found): (usize, &mut Prefix),
     ) {
         let Some((row, bits)) = alike else {
             return;
         };
         let holders = self.partition.holders(row);
-        for holder in holders.filter(|holder| is_taken(*holder, lives, accept)) {
-            note(&mut found.holders, first, holder, bits);
+        for holder in holders.filter(|holder| is_usable(*holder, incarnations, accept)) {
+            record_blocks(&mut found.holders, first, holder, bits);
         }
     }
 }
 
-fn is_taken(holder: Holder, lives: &Incarnations, accept: Accept) -> bool {
-    lives.live.is_live(holder.life) && accept.takes(holder.form)
+fn is_usable(holder: Holder, incarnations: &Incarnations, accept: Accept) -> bool {
+    incarnations.live.is_live(holder.incarnation) && accept.accepts(holder.form)
 }
 
-/// Adds blocks to a holder of the stretch whose holders begin at `first`.
-fn note(holders: &mut Vec<RunHolder>, first: usize, holder: Holder, bits: u16) {
+/// Adds blocks to a holder of the segment whose holders start at index `first`.
+fn record_blocks(holders: &mut Vec<RunHolder>, first: usize, holder: Holder, bits: u16) {
     let of_run = holders.get_mut(first..).unwrap_or_default();
-    if let Some(known) = of_run.iter_mut().find(|known| known.number == holder.life) {
+    if let Some(known) = of_run
+        .iter_mut()
+        .find(|known| known.number == holder.incarnation)
+    {
         known.held |= bits;
         known.tier = known.tier.max(holder.form.tier());
     } else {
-        let (tier, number) = (holder.form.tier(), holder.life);
+        let (tier, number) = (holder.form.tier(), holder.incarnation);
         holders.push(RunHolder {
             life: 0,
             held: bits,
@@ -357,15 +364,15 @@ fn note(holders: &mut Vec<RunHolder>, first: usize, holder: Holder, bits: u16) {
     }
 }
 
-fn named(partition: &Partition, row: &Row, lives: &Incarnations) -> Vec<BlockHolder> {
+fn live_holders(partition: &Partition, row: &Row, incarnations: &Incarnations) -> Vec<BlockHolder> {
     let holders = partition.holders(row);
-    let living = holders.filter_map(|holder| {
+    let live = holders.filter_map(|holder| {
         Some(BlockHolder {
-            life: lives.life(holder.life)?,
+            life: incarnations.incarnation(holder.incarnation)?,
             form: holder.form,
         })
     });
-    living.collect()
+    live.collect()
 }
 
 #[cfg(test)]

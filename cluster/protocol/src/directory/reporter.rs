@@ -11,61 +11,62 @@ use std::ops::Bound;
 use ultrakv_wire::BootId;
 
 use super::batch::{BATCH_RECORDS_MAX, Change, Section};
-use super::key::{Form, Place};
+use super::key::{Form, RecordLocation};
 
-/// What waits for one block.
+/// The pending change of one block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Waiting {
+enum PendingChange {
     Add {
         form: Form,
-        /// Whether the directory cannot have it listed, so that a removal leaves nothing to say.
+        /// The directory cannot have the block listed, so a later removal needs no report.
         fresh: bool,
     },
     Remove,
 }
 
-/// How far an inventory is.
+/// The progress of an inventory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Inventory {
     None,
-    /// Its first record is to be sent.
+    /// The opening section is still to be sent.
     Begun {
-        /// Whether all is listed already.
+        /// Whether every block has already been added.
         listed: bool,
     },
-    /// The shard lists what it holds.
+    /// The shard is adding the blocks that it holds.
     Listing,
-    /// All is listed; the last record follows when nothing listed waits any more.
+    /// Every block was added. The closing section follows when no change is pending.
     Ending,
 }
 
-/// What was given up for want of room since the start.
+/// Counts of changes dropped because the buffer was full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Dropped {
-    /// Additions that were not told.
+    /// Additions that were not reported.
     pub adds: u64,
-    /// Removals that were not told; each made an inventory due.
+    /// Removals that were not reported. Each made an inventory due.
     pub removals: u64,
 }
 
-/// Changes of one shard's life on their way into reports.
+/// Buffers the changes of one shard incarnation and turns them into reports.
 #[derive(Clone, Debug)]
 pub struct Reporter {
     boot: BootId,
     sequence: u64,
-    waiting: BTreeMap<Place, Waiting>,
+    waiting: BTreeMap<RecordLocation, PendingChange>,
     waiting_max: usize,
-    /// Places of waiting additions, so that one to drop is found at once.
-    adds: BTreeSet<Place>,
-    /// The place that the last report ended with.
-    cursor: Option<Place>,
+    /// Locations of pending additions, for finding one to drop quickly.
+    adds: BTreeSet<RecordLocation>,
+    /// The location at which the last report ended.
+    cursor: Option<RecordLocation>,
     inventory: Inventory,
     inventory_due: bool,
     dropped: Dropped,
 }
 
 impl Reporter {
-    /// The reporter of a life that has reported nothing yet; at most `waiting_max` changes wait (about 100 bytes each).
+    /// Creates the reporter of an incarnation that has reported nothing yet. It buffers at most `waiting_max` changes of about 100
+    /// bytes each.
     #[must_use]
     pub fn new(boot: BootId, waiting_max: usize) -> Self {
         Self {
@@ -81,12 +82,12 @@ impl Reporter {
         }
     }
 
-    /// The shard has a block that it had not, or (`fresh` false) has it in another form now.
-    pub fn add(&mut self, place: Place, form: Form, fresh: bool) {
-        let fresh = match self.waiting.get(&place) {
+    /// Records that the shard has a new block or, if `fresh` is false, has a block in another form.
+    pub fn add(&mut self, location: RecordLocation, form: Form, fresh: bool) {
+        let fresh = match self.waiting.get(&location) {
             // The directory may still list it from before the removal.
-            Some(Waiting::Remove) => false,
-            Some(Waiting::Add {
+            Some(PendingChange::Remove) => false,
+            Some(PendingChange::Add {
                 fresh: was_fresh, ..
             }) => *was_fresh,
             None if self.waiting.len() < self.waiting_max => fresh,
@@ -95,15 +96,15 @@ impl Reporter {
                 return;
             }
         };
-        self.put(place, Waiting::Add { form, fresh });
+        self.put(location, PendingChange::Add { form, fresh });
     }
 
-    /// The shard has a block no more.
-    pub fn remove(&mut self, place: Place) {
-        match self.waiting.get(&place) {
-            Some(Waiting::Add { fresh: true, .. }) => {
-                self.waiting.remove(&place);
-                self.adds.remove(&place);
+    /// Records that the shard no longer has a block.
+    pub fn remove(&mut self, location: RecordLocation) {
+        match self.waiting.get(&location) {
+            Some(PendingChange::Add { fresh: true, .. }) => {
+                self.waiting.remove(&location);
+                self.adds.remove(&location);
                 return;
             }
             Some(_) => {}
@@ -115,10 +116,10 @@ impl Reporter {
                 }
             }
         }
-        self.put(place, Waiting::Remove);
+        self.put(location, PendingChange::Remove);
     }
 
-    /// Changes that can still wait before one is dropped. An inventory lists no more at once than this.
+    /// How many more changes fit before one is dropped. An inventory adds no more than this at once.
     #[must_use]
     pub fn room(&self) -> usize {
         self.waiting_max - self.waiting.len()
@@ -130,31 +131,31 @@ impl Reporter {
         self.waiting.len()
     }
 
-    /// What was given up so far.
+    /// Counts of the changes dropped so far.
     #[must_use]
     pub const fn dropped(&self) -> Dropped {
         self.dropped
     }
 
-    /// The number of the last report cut; a holder names it where it answers that it has no such block.
+    /// The sequence number of the last report. A holder includes it when it responds that it lacks a block.
     #[must_use]
     pub const fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// Whether the directory may list what the shard has no more, so that an inventory should begin.
+    /// Whether an inventory should begin, because the directory may list blocks that the shard no longer has.
     #[must_use]
     pub const fn inventory_due(&self) -> bool {
         self.inventory_due
     }
 
-    /// The directory missed a report, or a report was lost on its way.
+    /// Makes an inventory due, because the directory missed a report or one was lost.
     pub const fn require_inventory(&mut self) {
         self.inventory_due = true;
     }
 
-    /// Begins an inventory: from here on the caller adds every block that the shard holds, as [`Reporter::room`]
-    /// allows, and ends it. What still waits is forgotten: the list says it all.
+    /// Begins an inventory. The caller then adds every block that the shard holds, as [`Reporter::room`] allows, and ends it.
+    /// Pending changes are discarded because the inventory supersedes them.
     pub fn begin_inventory(&mut self) {
         self.waiting.clear();
         self.adds.clear();
@@ -171,10 +172,9 @@ impl Reporter {
         };
     }
 
-    /// The next section to be told, of at most `records_max` records; `None` when there is nothing to tell.
+    /// Returns the next section to send, of at most `records_max` records, or `None` if there is nothing to report.
     ///
-    /// Sections must reach the directory in this order. One that is lost leaves a gap, which the directory answers with
-    /// the wish for an inventory.
+    /// Sections must reach the directory in this order. A lost one leaves a gap, and the directory then requests an inventory.
     pub fn cut(&mut self, records_max: usize) -> Option<Section> {
         let boot = self.boot;
         let changes_max = records_max.min(BATCH_RECORDS_MAX).checked_sub(1)?;
@@ -218,7 +218,7 @@ impl Reporter {
         let both = later.chain(earlier.into_iter().flatten());
         let changes: Vec<Change> = both
             .take(count)
-            .map(|(place, waiting)| change(*place, *waiting))
+            .map(|(location, waiting)| change(*location, *waiting))
             .collect();
         for change in &changes {
             self.waiting.remove(&change.place());
@@ -228,20 +228,20 @@ impl Reporter {
         changes
     }
 
-    fn put(&mut self, place: Place, waiting: Waiting) {
-        if matches!(waiting, Waiting::Add { .. }) {
-            self.adds.insert(place);
+    fn put(&mut self, location: RecordLocation, waiting: PendingChange) {
+        if matches!(waiting, PendingChange::Add { .. }) {
+            self.adds.insert(location);
         } else {
-            self.adds.remove(&place);
+            self.adds.remove(&location);
         }
-        self.waiting.insert(place, waiting);
+        self.waiting.insert(location, waiting);
     }
 
-    /// Drops an addition, the one of the highest place; `false` when none waits.
+    /// Drops the pending addition with the highest location. Returns `false` if there is none.
     fn drop_add(&mut self) -> bool {
         let dropped = self.adds.pop_last();
-        if let Some(place) = dropped {
-            self.waiting.remove(&place);
+        if let Some(location) = dropped {
+            self.waiting.remove(&location);
             self.dropped.adds += 1;
         }
         dropped.is_some()
@@ -253,10 +253,13 @@ impl Reporter {
     }
 }
 
-const fn change(place: Place, waiting: Waiting) -> Change {
+const fn change(location: RecordLocation, waiting: PendingChange) -> Change {
     match waiting {
-        Waiting::Add { form, .. } => Change::Add { place, form },
-        Waiting::Remove => Change::Remove { place },
+        PendingChange::Add { form, .. } => Change::Add {
+            place: location,
+            form,
+        },
+        PendingChange::Remove => Change::Remove { place: location },
     }
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! chunk:  "UKVS", version LE16, kind, 0, number LE32, body length LE32, checksum LE64 (XXH3 of the rest), body
 //! head:   limit 8, sweep (0, or 1 slot 2 key 16), numbers 2, each: number 2 state 1 node 16 shard 2 boot 16,
-//!         lives 2, each: boot 16 number 2 before (0, or 1 number 2) sequence 8
+//!         incarnations 2, each: boot 16 number 2 before (0, or 1 number 2) sequence 8
 //! rows:   groups: slot 2, rows 4, each: key 16, holders 1, each holder: number 2 form 1
 //! end:    rows in all 8
 //! ```
@@ -19,9 +19,10 @@ use xxhash_rust::xxh3::Xxh3;
 use super::Directory;
 use super::apply::{Sweep, Writer};
 use super::incarnation::{
-    Current, IncarnationNumber, Incarnations, LIVES_MAX, Life, Numbered, State,
+    Current, DirectoryIncarnation, INCARNATIONS_MAX, IncarnationNumber, Incarnations, Numbered,
+    State,
 };
-use super::key::{DirectoryKey, Form, Place};
+use super::key::{DirectoryKey, Form, RecordLocation};
 use super::partition::{HOLDERS_MAX, Holder, Partition};
 use super::table::Entry;
 
@@ -31,46 +32,45 @@ pub const SNAPSHOT_CHUNK_BYTES_MAX: usize = 512 * 1024;
 const MAGIC: [u8; 4] = *b"UKVS";
 const VERSION: u16 = 1;
 const HEAD_BYTES: usize = 24;
-/// A chunk is closed past this many bytes: what is added last is at most one row, and the group's head.
+/// Body size at which a chunk is closed. The margin leaves space for one more row and its group header.
 const BODY_BYTES_FULL: usize = SNAPSHOT_CHUNK_BYTES_MAX - 1_024;
 
 const KIND_HEAD: u8 = 1;
 const KIND_ROWS: u8 = 2;
 const KIND_END: u8 = 3;
 
-/// Why a directory cannot be made of these chunks. The receiver asks for the snapshot again, from another node if it
-/// repeats.
+/// Why a directory cannot be rebuilt from the chunks. The receiver requests the snapshot again, from another node if the error repeats.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// Shorter or longer than a chunk can be, or than it says.
+    /// The chunk's length is out of range or differs from its header.
     #[error("invalid directory snapshot chunk length: {bytes} bytes")]
     Length {
         /// Bytes given.
         bytes: usize,
     },
-    /// It does not begin as a chunk of this version.
+    /// The header is not that of a chunk of this version.
     #[error("the bytes {found:02x?} are not the header of a version {VERSION} chunk")]
     Head {
         /// The first eight bytes.
         found: [u8; 8],
     },
-    /// It was damaged.
+    /// The checksum does not match.
     #[error("directory snapshot chunk checksum mismatch")]
     Checksum,
     /// A chunk is missing, or comes twice.
     #[error("received directory snapshot chunk {found}, expected chunk {expected}")]
     Order {
-        /// The chunk that should have come.
+        /// The expected chunk number.
         expected: u32,
-        /// The one that came.
+        /// The received chunk number.
         found: u32,
     },
-    /// It was made under another limit of memory, so its replica refuses other additions than this one.
+    /// The snapshot was made under a different memory limit, so its replica refuses different additions than this one.
     #[error("the snapshot was made under a limit of {theirs} bytes, this node has {ours}")]
     Limit {
         /// The limit in the snapshot.
         theirs: u64,
-        /// This node's.
+        /// This node's limit.
         ours: u64,
     },
     /// It lists more than its limit allows.
@@ -79,16 +79,16 @@ pub enum SnapshotError {
         /// The limit.
         bytes_max: u64,
     },
-    /// What it says cannot be: an unknown number, rows out of order, a slot that is none.
+    /// The content is invalid, such as an unknown incarnation number, rows out of order or a slot out of range.
     #[error("the directory snapshot is invalid: {what}")]
     Content {
         /// What was found.
         what: &'static str,
     },
-    /// The last chunk has not come.
+    /// The last chunk is missing.
     #[error("the directory snapshot is incomplete: it ended after {chunks} chunks")]
     Incomplete {
-        /// Chunks that came.
+        /// The number of chunks received.
         chunks: u32,
     },
 }
@@ -174,8 +174,8 @@ fn checksum(head: &[u8], body: &[u8]) -> u64 {
     hash.digest()
 }
 
-/// What is not rows.
-pub(super) fn encode_head(writer: &Writer, lives: &Incarnations) -> Vec<u8> {
+/// Encodes everything except the rows: the limit, the sweep cursor and the incarnations.
+pub(super) fn encode_head(writer: &Writer, incarnations: &Incarnations) -> Vec<u8> {
     let mut bytes = writer.bytes_max.to_le_bytes().to_vec();
     bytes.push(u8::from(writer.sweep.is_some()));
     if let Some(sweep) = writer.sweep {
@@ -183,20 +183,20 @@ pub(super) fn encode_head(writer: &Writer, lives: &Incarnations) -> Vec<u8> {
         bytes.extend_from_slice(&sweep.key.to_u128().to_be_bytes());
     }
     let length = |count: usize| u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes();
-    bytes.extend_from_slice(&length(lives.iter().count()));
-    for (number, numbered) in lives.iter() {
+    bytes.extend_from_slice(&length(incarnations.iter().count()));
+    for (number, numbered) in incarnations.iter() {
         bytes.extend_from_slice(&number.to_le_bytes());
         bytes.push(match numbered.state {
             State::Live => 0,
-            State::Void => 1,
+            State::Invalid => 1,
             State::Sweeping => 2,
         });
-        bytes.extend_from_slice(&numbered.life.node.to_u128().to_be_bytes());
-        bytes.extend_from_slice(&numbered.life.shard.to_le_bytes());
-        bytes.extend_from_slice(&numbered.life.boot.to_u128().to_be_bytes());
+        bytes.extend_from_slice(&numbered.incarnation.node.to_u128().to_be_bytes());
+        bytes.extend_from_slice(&numbered.incarnation.shard.to_le_bytes());
+        bytes.extend_from_slice(&numbered.incarnation.boot.to_u128().to_be_bytes());
     }
-    bytes.extend_from_slice(&length(lives.currents().count()));
-    for (boot, current) in lives.currents() {
+    bytes.extend_from_slice(&length(incarnations.currents().count()));
+    for (boot, current) in incarnations.currents() {
         bytes.extend_from_slice(&boot.to_u128().to_be_bytes());
         bytes.extend_from_slice(&current.number.to_le_bytes());
         bytes.push(u8::from(current.before.is_some()));
@@ -211,8 +211,8 @@ pub(super) fn encode_head(writer: &Writer, lives: &Incarnations) -> Vec<u8> {
     bytes
 }
 
-/// Adds the rows of a partition from a key on as one group; the answer is how many, and where to go on when the body is
-/// full.
+/// Appends a partition's rows from key `from` as one group. Returns the number of rows and, if the body is full, the key to
+/// continue at.
 pub(super) fn encode_rows(
     slot: u16,
     partition: &Partition,
@@ -224,7 +224,7 @@ pub(super) fn encode_rows(
     body.extend_from_slice(&[0; 4]);
     let (mut rows, mut next) = (0_u32, None);
     for row in partition.rows_from(from) {
-        // The first one always: the group's head alone may have filled the body, which has room again without it.
+        // Always write the first row. The group header alone may have filled the body, and removing it again would make no progress.
         if rows > 0 && ChunkWriter::is_full(body) {
             next = Some(row.key());
             break;
@@ -236,7 +236,7 @@ pub(super) fn encode_rows(
         let mut count = 0;
         for holder in partition.holders(row) {
             count += 1;
-            body.extend_from_slice(&holder.life.to_le_bytes());
+            body.extend_from_slice(&holder.incarnation.to_le_bytes());
             body.push(holder.form.to_byte());
         }
         body.iter_mut()
@@ -297,9 +297,9 @@ impl Reader<'_> {
         }
     }
 
-    fn place(&mut self) -> Option<Place> {
+    fn location(&mut self) -> Option<RecordLocation> {
         let slot = self.u16()?;
-        Some(Place {
+        Some(RecordLocation {
             slot,
             key: DirectoryKey::from_u128(self.id()?),
         })
@@ -313,9 +313,9 @@ impl Reader<'_> {
         }
         let mut holders = Vec::with_capacity(count);
         for _ in 0..count {
-            let life = self.u16()?;
+            let incarnation = self.u16()?;
             holders.push(Holder {
-                life,
+                incarnation,
                 form: Form::from_byte(self.u8()?)?,
             });
         }
@@ -323,13 +323,13 @@ impl Reader<'_> {
     }
 }
 
-/// Makes a directory of chunks, each of which may be anything.
+/// Rebuilds a directory from untrusted snapshot chunks.
 #[derive(Debug)]
 pub struct Rebuild {
     writer: Writer,
-    lives: Incarnations,
+    incarnations: Incarnations,
     partitions: Vec<Partition>,
-    /// Rows of the slot at hand, which the next chunk may go on with.
+    /// Rows of the current slot, which the next chunk may continue.
     rows: Vec<RowRead>,
     slot: u16,
     chunks: u32,
@@ -338,12 +338,12 @@ pub struct Rebuild {
 }
 
 impl Rebuild {
-    /// Begins with nothing. `bytes_max` is this node's limit, which must be that of the snapshot.
+    /// Starts an empty rebuild. `bytes_max` is this node's limit, which must equal the snapshot's.
     #[must_use]
     pub fn new(bytes_max: u64) -> Self {
         Self {
             writer: Writer::new(bytes_max),
-            lives: Incarnations::new(),
+            incarnations: Incarnations::new(),
             partitions: Vec::new(),
             rows: Vec::new(),
             slot: 0,
@@ -353,12 +353,12 @@ impl Rebuild {
         }
     }
 
-    /// Takes the next chunk in.
+    /// Adds the next chunk.
     ///
     /// # Errors
-    /// [`SnapshotError`]; the rebuild is then to be dropped.
+    /// [`SnapshotError`] if the chunk is invalid. The rebuild must then be dropped.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
-        let (kind, number, body) = open(chunk)?;
+        let (kind, number, body) = parse_chunk(chunk)?;
         if number != self.chunks || self.is_complete {
             return Err(SnapshotError::Order {
                 expected: self.chunks,
@@ -399,7 +399,11 @@ impl Rebuild {
         self.close_slots(SLOT_COUNT);
         let mut partitions = self.partitions.into_iter();
         let partition = |_| partitions.next().unwrap_or_else(Partition::new);
-        Ok(Arc::new(Directory::of(self.lives, self.writer, partition)))
+        Ok(Arc::new(Directory::from_parts(
+            self.incarnations,
+            self.writer,
+            partition,
+        )))
     }
 
     fn head(&mut self, reader: &mut Reader<'_>) -> Result<(), SnapshotError> {
@@ -410,29 +414,29 @@ impl Rebuild {
             return Err(SnapshotError::Limit { theirs, ours });
         }
         if reader.flag().ok_or_else(short)? {
-            let place = reader.place().filter(|place| place.is_valid());
-            let place = place.ok_or_else(|| content("an invalid sweep position"))?;
+            let location = reader.location().filter(|location| location.is_valid());
+            let location = location.ok_or_else(|| content("an invalid sweep position"))?;
             self.writer.sweep = Some(Sweep {
-                slot: place.slot,
-                key: place.key,
+                slot: location.slot,
+                key: location.key,
             });
         }
         for _ in 0..reader.u16().ok_or_else(short)? {
             let (number, numbered) =
                 read_numbered(reader).ok_or_else(|| content("an invalid incarnation number"))?;
-            if self.lives.numbered(number).is_some() {
+            if self.incarnations.numbered(number).is_some() {
                 return Err(content("a duplicate incarnation number"));
             }
-            self.lives.put(number, numbered);
+            self.incarnations.put(number, numbered);
         }
         for _ in 0..reader.u16().ok_or_else(short)? {
             let (boot, current, sequence) = read_current(reader).ok_or_else(short)?;
-            if !self.lives.restore(boot, current) {
+            if !self.incarnations.restore(boot, current) {
                 return Err(content("an incarnation that does not match its number"));
             }
             self.writer.set_sequence(current.number, sequence);
         }
-        if !self.lives.is_whole(self.writer.sweep.is_some()) {
+        if !self.incarnations.is_consistent(self.writer.sweep.is_some()) {
             return Err(content("an incarnation number that would never be freed"));
         }
         Ok(())
@@ -460,23 +464,23 @@ impl Rebuild {
             return Err(content("rows out of order"));
         }
         for (at, holder) in holders.iter().enumerate() {
-            let is_known = self.lives.numbered(holder.life).is_some();
+            let is_known = self.incarnations.numbered(holder.incarnation).is_some();
             let twice = holders
                 .iter()
                 .take(at)
-                .any(|other| other.life == holder.life);
+                .any(|other| other.incarnation == holder.incarnation);
             if !is_known || twice {
                 return Err(content("an unknown or duplicate holder"));
             }
-            if self.is_swept(*key) && self.lives.is_sweeping(holder.life) {
+            if self.is_swept(*key) && self.incarnations.is_sweeping(holder.incarnation) {
                 return Err(content("a holder that the sweep has already removed"));
             }
-            self.writer.gain(holder.life);
+            self.writer.add_held(holder.incarnation);
         }
-        let beside = holders.len().saturating_sub(Partition::HOLDERS_IN_ROW);
+        let overflow = holders.len().saturating_sub(Partition::HOLDERS_IN_ROW);
         let tally = &mut self.writer.tally;
         tally.records += 1;
-        tally.beside += i64::try_from(beside).unwrap_or(0);
+        tally.overflow += i64::try_from(overflow).unwrap_or(0);
         if self.writer.charged_bytes() > self.writer.bytes_max {
             return Err(SnapshotError::TooLarge {
                 bytes_max: self.writer.bytes_max,
@@ -493,7 +497,7 @@ impl Rebuild {
         sweep.is_some_and(|sweep| (self.slot, key) < (sweep.slot, sweep.key))
     }
 
-    /// Makes the partitions before `slot`, of which all rows have come.
+    /// Builds the partitions before `slot`, whose rows have all been received.
     fn close_slots(&mut self, slot: u16) {
         while self.slot < slot {
             self.partitions.push(Partition::from_sorted(&self.rows));
@@ -503,7 +507,7 @@ impl Rebuild {
     }
 }
 
-fn open(chunk: &[u8]) -> Result<(u8, u32, &[u8]), SnapshotError> {
+fn parse_chunk(chunk: &[u8]) -> Result<(u8, u32, &[u8]), SnapshotError> {
     let length = SnapshotError::Length { bytes: chunk.len() };
     if chunk.len() > SNAPSHOT_CHUNK_BYTES_MAX {
         return Err(length);
@@ -531,10 +535,10 @@ fn open(chunk: &[u8]) -> Result<(u8, u32, &[u8]), SnapshotError> {
 fn read_numbered(reader: &mut Reader<'_>) -> Option<(IncarnationNumber, Numbered)> {
     let number = reader
         .u16()
-        .filter(|number| usize::from(*number) < LIVES_MAX)?;
+        .filter(|number| usize::from(*number) < INCARNATIONS_MAX)?;
     let state = match reader.u8()? {
         0 => State::Live,
-        1 => State::Void,
+        1 => State::Invalid,
         2 => State::Sweeping,
         _ => return None,
     };
@@ -544,7 +548,7 @@ fn read_numbered(reader: &mut Reader<'_>) -> Option<(IncarnationNumber, Numbered
     Some((
         number,
         Numbered {
-            life: Life { node, shard, boot },
+            incarnation: DirectoryIncarnation { node, shard, boot },
             state,
         },
     ))

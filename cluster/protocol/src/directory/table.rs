@@ -20,7 +20,7 @@ use super::key::DirectoryKey;
 
 /// An entry of fixed size with a key.
 pub(super) trait Entry: Copy {
-    /// What stands in a gap. Its key is the greatest there is, so that a search ends there.
+    /// The value of an empty bucket. It has the greatest key, so a search stops there.
     const GAP: Self;
 
     fn key(&self) -> DirectoryKey;
@@ -28,23 +28,23 @@ pub(super) trait Entry: Copy {
     fn is_gap(&self) -> bool;
 }
 
-/// Places at most filled before the table grows: 5 of 8. An entry then stands less than one place from its home on average, and
-/// one in thirty beyond the two cache lines that [`Table::ask`] brings near.
+/// Maximum load factor before the table grows: 5/8. An entry is then on average less than one bucket from its home, and one in
+/// thirty lies beyond the two cache lines that [`Table::prefetch`] prefetches.
 const FILL_MAX: (usize, usize) = (5, 8);
-/// Places filled after a resize: 1 of 2, so a table is copied once while it grows by a quarter.
+/// Load factor after a resize: 1/2, so a table is copied once each time it grows by a quarter.
 const FILL_RESIZED: (usize, usize) = (1, 2);
-/// Places at least filled before the table shrinks: 2 of 5. Bytes an entry are at most 2.5 times its size.
+/// Minimum load factor before the table shrinks: 2/5. Memory per entry is at most 2.5 times its size.
 const FILL_MIN: (usize, usize) = (2, 5);
-/// Places after the last home, for the entries that the last homes push on.
+/// Extra buckets after the last home, for entries displaced from the last homes.
 const SLACK: usize = 4;
 const HOMES_MIN: usize = 4;
-/// Places that a search looks at together; most entries stand in one of them.
-const AT_ONCE: usize = 3;
+/// Buckets that a search compares at once. Most entries are in one of them.
+const PROBE_WIDTH: usize = 3;
 
 /// Entries sorted by key. Every entry is at or after its home, with no gap between.
 #[derive(Clone, Debug)]
 pub(super) struct Table<E> {
-    places: Vec<E>,
+    buckets: Vec<E>,
     homes: u32,
     len: u32,
 }
@@ -52,7 +52,7 @@ pub(super) struct Table<E> {
 impl<E: Entry> Table<E> {
     pub(super) const fn new() -> Self {
         Self {
-            places: Vec::new(),
+            buckets: Vec::new(),
             homes: 0,
             len: 0,
         }
@@ -62,20 +62,20 @@ impl<E: Entry> Table<E> {
     pub(super) fn from_sorted(entries: impl Iterator<Item = E>, count: usize) -> Self {
         let homes = homes_for(count);
         let mut table = Self {
-            places: Vec::with_capacity(homes + SLACK),
+            buckets: Vec::with_capacity(homes + SLACK),
             homes: u32::try_from(homes).unwrap_or(u32::MAX),
             len: 0,
         };
         for entry in entries {
             let home = table.home(entry.key());
-            while table.places.len() < home {
-                table.places.push(E::GAP);
+            while table.buckets.len() < home {
+                table.buckets.push(E::GAP);
             }
             table.push(entry);
             table.len += 1;
         }
-        while table.places.len() < homes {
-            table.places.push(E::GAP);
+        while table.buckets.len() < homes {
+            table.buckets.push(E::GAP);
         }
         table
     }
@@ -86,7 +86,7 @@ impl<E: Entry> Table<E> {
 
     /// Bytes of memory.
     pub(super) const fn bytes(&self) -> usize {
-        self.places.capacity() * size_of::<E>()
+        self.buckets.capacity() * size_of::<E>()
     }
 
     #[inline]
@@ -95,13 +95,13 @@ impl<E: Entry> Table<E> {
         ((first as u128 * self.homes as u128) >> 64) as usize
     }
 
-    /// Asks the memory for the places of a key and does not wait for them: two cache lines.
+    /// Prefetches the two cache lines at a key's home position.
     #[inline]
-    pub(super) fn ask(&self, key: DirectoryKey) {
+    pub(super) fn prefetch(&self, key: DirectoryKey) {
         let home = self.home(key);
-        for place in [home, home + AT_ONCE - 1] {
-            if let Some(entry) = self.places.get(place) {
-                near::ask(entry);
+        for index in [home, home + PROBE_WIDTH - 1] {
+            if let Some(entry) = self.buckets.get(index) {
+                near::prefetch(entry);
             }
         }
     }
@@ -109,16 +109,16 @@ impl<E: Entry> Table<E> {
     #[inline]
     fn position(&self, key: DirectoryKey) -> Result<usize, usize> {
         let mut at = self.home(key);
-        let first = self.places.get(at..).and_then(<[E]>::first_chunk);
+        let first = self.buckets.get(at..).and_then(<[E]>::first_chunk);
         if let Some(first) = first {
-            // Which of them it is no processor can foretell, so it is counted and not branched on.
-            let first: &[E; AT_ONCE] = first;
+            // The matching bucket is unpredictable, so count instead of branching.
+            let first: &[E; PROBE_WIDTH] = first;
             at += first
                 .iter()
                 .map(|entry| usize::from(entry.key() < key))
                 .sum::<usize>();
         }
-        while let Some(entry) = self.places.get(at) {
+        while let Some(entry) = self.buckets.get(at) {
             if entry.key() >= key {
                 let is_there = entry.key() == key && !entry.is_gap();
                 return if is_there { Ok(at) } else { Err(at) };
@@ -130,11 +130,11 @@ impl<E: Entry> Table<E> {
 
     #[inline]
     pub(super) fn get(&self, key: DirectoryKey) -> Option<&E> {
-        self.position(key).ok().map(|at| &self.places[at])
+        self.position(key).ok().map(|at| &self.buckets[at])
     }
 
     pub(super) fn get_mut(&mut self, key: DirectoryKey) -> Option<&mut E> {
-        self.position(key).ok().map(|at| &mut self.places[at])
+        self.position(key).ok().map(|at| &mut self.buckets[at])
     }
 
     /// Adds an entry, or replaces the one with its key.
@@ -144,41 +144,41 @@ impl<E: Entry> Table<E> {
         }
         let at = match self.position(entry.key()) {
             Ok(at) => {
-                self.places[at] = entry;
+                self.buckets[at] = entry;
                 return;
             }
             Err(at) => at,
         };
-        let rest = &self.places[at..];
+        let rest = &self.buckets[at..];
         let gap = at + rest.iter().position(E::is_gap).unwrap_or(rest.len());
-        if gap == self.places.len() {
+        if gap == self.buckets.len() {
             self.push(E::GAP);
         }
-        self.places.copy_within(at..gap, at + 1);
-        self.places[at] = entry;
+        self.buckets.copy_within(at..gap, at + 1);
+        self.buckets[at] = entry;
         self.len += 1;
     }
 
     pub(super) fn remove(&mut self, key: DirectoryKey) -> Option<E> {
         let at = self.position(key).ok()?;
-        let removed = self.places[at];
-        // Those after it that are not at home come one nearer.
+        let removed = self.buckets[at];
+        // Shift the following displaced entries one bucket closer to their homes.
         let mut end = at + 1;
-        while let Some(entry) = self.places.get(end) {
+        while let Some(entry) = self.buckets.get(end) {
             if entry.is_gap() || self.home(entry.key()) == end {
                 break;
             }
             end += 1;
         }
-        self.places.copy_within(at + 1..end, at);
-        self.places[end - 1] = E::GAP;
+        self.buckets.copy_within(at + 1..end, at);
+        self.buckets[end - 1] = E::GAP;
         self.len -= 1;
         Some(removed)
     }
 
-    /// The table to put in this one's place before `more` entries come, when this one is too full or too empty.
+    /// Returns a resized copy if this table would be too full or too empty with `more` additional entries.
     ///
-    /// It reads only, so that the one writer can build it while readers go on.
+    /// It only reads, so the single writer can build the copy while readers continue.
     pub(super) fn resized(&self, more: usize) -> Option<Self> {
         let (count, homes) = (self.len() + more, self.homes as usize);
         let full = count * FILL_MAX.1 > homes * FILL_MAX.0;
@@ -188,22 +188,22 @@ impl<E: Entry> Table<E> {
 
     /// Every entry in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &E> {
-        self.places.iter().filter(|entry| !entry.is_gap())
+        self.buckets.iter().filter(|entry| !entry.is_gap())
     }
 
     /// The entries from this key on, in order.
     pub(super) fn iter_from(&self, key: DirectoryKey) -> impl Iterator<Item = &E> {
         let (Ok(at) | Err(at)) = self.position(key);
-        let rest = self.places.get(at..).unwrap_or_default();
+        let rest = self.buckets.get(at..).unwrap_or_default();
         rest.iter().filter(|entry| !entry.is_gap())
     }
 
-    /// Adds a place at the end; room is made for a few, since doubling would double the memory.
+    /// Appends a bucket. Capacity grows by a small step, because doubling would double the memory.
     fn push(&mut self, entry: E) {
-        if self.places.len() == self.places.capacity() {
-            self.places.reserve_exact(SLACK + self.places.len() / 16);
+        if self.buckets.len() == self.buckets.capacity() {
+            self.buckets.reserve_exact(SLACK + self.buckets.len() / 16);
         }
-        self.places.push(entry);
+        self.buckets.push(entry);
     }
 }
 
@@ -238,7 +238,7 @@ mod tests {
         }
     }
 
-    /// Spread like a digest, or all within `few` homes, as no digest would be.
+    /// A key that is uniform like a digest or, if `few` is not 0, collides in that many homes.
     fn key(number: u32, few: u32) -> u128 {
         let spread = u128::from_be_bytes(
             blake3::hash(&number.to_le_bytes()).as_bytes()[..16]
@@ -261,7 +261,7 @@ mod tests {
         ) {
             let mut table = Table::new();
             let mut model = BTreeMap::new();
-            for (turn, (number, step)) in (1..).zip(steps) {
+            for (value, (number, step)) in (1..).zip(steps) {
                 let key = key(number, few);
                 if step == 0 {
                     prop_assert_eq!(table.remove(DirectoryKey::from_u128(key)).map(|pair: Pair| pair.1), model.remove(&key));
@@ -269,8 +269,8 @@ mod tests {
                     if let Some(resized) = table.resized(1) {
                         table = resized;
                     }
-                    table.insert(Pair(key, turn));
-                    model.insert(key, turn);
+                    table.insert(Pair(key, value));
+                    model.insert(key, value);
                 }
                 prop_assert_eq!(table.len(), model.len());
             }
@@ -285,7 +285,7 @@ mod tests {
             for key in model.keys() {
                 prop_assert!(table.remove(DirectoryKey::from_u128(*key)).is_some());
             }
-            prop_assert!(table.places.iter().all(Entry::is_gap));
+            prop_assert!(table.buckets.iter().all(Entry::is_gap));
         }
     }
 

@@ -9,7 +9,7 @@ use ultrakv_wire::{BootId, NodeId};
 
 use super::*;
 
-const PLENTY_BYTES: u64 = 1 << 30;
+const LARGE_LIMIT_BYTES: u64 = 1 << 30;
 
 fn key(number: u64) -> BlockKey {
     BlockKey::from_bytes(*blake3::hash(&number.to_le_bytes()).as_bytes())
@@ -28,8 +28,8 @@ fn host() -> Form {
     Form::new(Tier::Host, 0).unwrap()
 }
 
-fn life(node: u128, shard: u16, boot: u128) -> Life {
-    Life {
+fn incarnation(node: u128, shard: u16, boot: u128) -> DirectoryIncarnation {
+    DirectoryIncarnation {
         node: NodeId::from_u128(node),
         shard,
         boot: BootId::from_u128(boot),
@@ -37,8 +37,11 @@ fn life(node: u128, shard: u16, boot: u128) -> Life {
 }
 
 fn add(address: &BlockAddress, form: Form) -> Change {
-    let place = Place::of(address);
-    Change::Add { place, form }
+    let location = RecordLocation::of(address);
+    Change::Add {
+        place: location,
+        form,
+    }
 }
 
 fn adds(chain: &[BlockAddress]) -> Vec<Change> {
@@ -46,13 +49,15 @@ fn adds(chain: &[BlockAddress]) -> Vec<Change> {
 }
 
 fn removes(chain: &[BlockAddress]) -> Vec<Change> {
-    let places = chain.iter().map(Place::of);
-    places.map(|place| Change::Remove { place }).collect()
+    let locations = chain.iter().map(RecordLocation::of);
+    locations
+        .map(|location| Change::Remove { place: location })
+        .collect()
 }
 
-fn report(life: Life, sequence: u64, changes: Vec<Change>) -> Section {
+fn report(incarnation: DirectoryIncarnation, sequence: u64, changes: Vec<Change>) -> Section {
     Section::Report {
-        boot: life.boot,
+        boot: incarnation.boot,
         sequence,
         changes,
     }
@@ -68,7 +73,7 @@ fn prefix(directory: &Directory, chain: &[BlockAddress]) -> usize {
     found.blocks()
 }
 
-/// Applies nothing until every void holder is swept.
+/// Applies empty batches until every invalidated holder is swept.
 fn settle(directory: &Directory) {
     for _ in 0..10_000 {
         directory.apply(&[]);
@@ -81,8 +86,8 @@ fn settle(directory: &Directory) {
 
 #[test]
 fn the_longest_prefix_stops_at_the_first_gap() {
-    let directory = Directory::new(PLENTY_BYTES);
-    let (one, two) = (life(1, 0, 11), life(2, 0, 22));
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
+    let (one, two) = (incarnation(1, 0, 11), incarnation(2, 0, 22));
     let chain = chain(0, 100);
     let mut changes = adds(&chain);
     changes.remove(70);
@@ -121,9 +126,9 @@ fn the_longest_prefix_stops_at_the_first_gap() {
 }
 
 #[test]
-fn a_copy_in_a_codec_that_the_reader_does_not_accept_is_no_copy() {
-    let directory = Directory::new(PLENTY_BYTES);
-    let one = life(1, 0, 11);
+fn copy_in_an_unaccepted_codec_is_ignored() {
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
+    let one = incarnation(1, 0, 11);
     let chain = chain(0, 3);
     let mut changes = adds(&chain);
     let coarse = Form::new(Tier::Disk, 5).unwrap();
@@ -142,9 +147,9 @@ fn a_copy_in_a_codec_that_the_reader_does_not_accept_is_no_copy() {
 }
 
 #[test]
-fn reports_are_applied_once_and_in_turn() {
-    let directory = Directory::new(PLENTY_BYTES);
-    let one = life(1, 0, 11);
+fn reports_are_applied_once_and_in_order() {
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
+    let one = incarnation(1, 0, 11);
     let blocks = chain(0, 4);
     let add = |at: usize, sequence| report(one, sequence, adds(&blocks[at..=at]));
     assert_eq!(outcome(&directory, add(0, 1)), ReportOutcome::Unknown);
@@ -162,7 +167,7 @@ fn reports_are_applied_once_and_in_turn() {
         ReportOutcome::Gap { expected: 2 }
     );
     assert_eq!(prefix(&directory, &blocks), 1, "neither was applied");
-    // An inventory may leave a gap; what it does not list is void at its end, and not before.
+    // An inventory may follow a gap. Records that it does not list are invalidated at its end, not before.
     let boot = one.boot;
     assert_eq!(
         outcome(&directory, Section::InventoryBegin { boot, sequence: 7 }),
@@ -189,8 +194,8 @@ fn reports_are_applied_once_and_in_turn() {
 
 #[test]
 fn a_correction_counts_unless_a_later_report_was_applied() {
-    let directory = Directory::new(PLENTY_BYTES);
-    let one = life(1, 0, 11);
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
+    let one = incarnation(1, 0, 11);
     let blocks = chain(0, 2);
     directory.apply(&[
         Section::Open(one),
@@ -200,7 +205,7 @@ fn a_correction_counts_unless_a_later_report_was_applied() {
     let correction = |boot, sequence| Section::Correction {
         boot,
         sequence,
-        place: Place::of(&blocks[1]),
+        place: RecordLocation::of(&blocks[1]),
     };
     assert_eq!(
         directory.apply(&[correction(one.boot, 1)]).removed,
@@ -225,9 +230,9 @@ fn a_correction_counts_unless_a_later_report_was_applied() {
 }
 
 #[test]
-fn a_new_boot_id_voids_every_record_at_once_and_the_sweep_frees_them_later() {
-    let directory = Directory::new(PLENTY_BYTES);
-    let (old, new) = (life(1, 0, 11), life(1, 0, 12));
+fn new_boot_id_invalidates_all_records_and_the_sweep_frees_them_later() {
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
+    let (old, new) = (incarnation(1, 0, 11), incarnation(1, 0, 12));
     let blocks = chain(0, 20_000);
     directory.apply(&[Section::Open(old), report(old, 1, adds(&blocks))]);
     assert_eq!(directory.stats().holders, 20_000);
@@ -253,30 +258,33 @@ fn a_new_boot_id_voids_every_record_at_once_and_the_sweep_frees_them_later() {
 }
 
 #[test]
-fn as_many_holders_as_can_be_named_and_no_more() {
-    let directory = Directory::new(PLENTY_BYTES);
+fn holders_per_block_are_limited() {
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
     let blocks = chain(0, 1);
-    let place = Place::of(&blocks[0]);
-    let lives: Vec<Life> = (0..40)
-        .map(|number| life(number, 0, 100 + number))
+    let location = RecordLocation::of(&blocks[0]);
+    let incarnations: Vec<DirectoryIncarnation> = (0..40)
+        .map(|number| incarnation(number, 0, 100 + number))
         .collect();
     let mut refused = 0;
-    for life in &lives {
+    for incarnation in &incarnations {
         refused += directory
-            .apply(&[Section::Open(*life), report(*life, 1, adds(&blocks))])
+            .apply(&[
+                Section::Open(*incarnation),
+                report(*incarnation, 1, adds(&blocks)),
+            ])
             .refused;
     }
     assert_eq!(refused, 40 - u64::try_from(HOLDERS_MAX).unwrap());
-    let named: Vec<Life> = directory
-        .holders(place)
+    let named: Vec<DirectoryIncarnation> = directory
+        .holders(location)
         .iter()
         .map(|holder| holder.life)
         .collect();
-    assert_eq!(named, lives[..HOLDERS_MAX]);
-    for life in &lives[..HOLDERS_MAX] {
+    assert_eq!(named, incarnations[..HOLDERS_MAX]);
+    for incarnation in &incarnations[..HOLDERS_MAX] {
         assert_eq!(
             directory
-                .apply(&[report(*life, 2, removes(&blocks))])
+                .apply(&[report(*incarnation, 2, removes(&blocks))])
                 .removed,
             1
         );
@@ -292,7 +300,7 @@ fn as_many_holders_as_can_be_named_and_no_more() {
 fn a_full_directory_refuses_additions_and_takes_removals() {
     let bytes_max = 100_000;
     let directory = Directory::new(bytes_max);
-    let one = life(1, 0, 11);
+    let one = incarnation(1, 0, 11);
     let blocks = chain(0, 2_000);
     let applied = directory.apply(&[Section::Open(one), report(one, 1, adds(&blocks))]);
     let stats = directory.stats();
@@ -326,13 +334,13 @@ fn a_full_directory_refuses_additions_and_takes_removals() {
 }
 
 #[test]
-fn lives_run_out_only_until_a_sweep_frees_void_ones() {
-    let directory = Directory::new(PLENTY_BYTES);
+fn incarnation_numbers_run_out_only_until_a_sweep_frees_some() {
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
     let many: Vec<Section> = (0..4_096)
-        .map(|number| Section::Open(life(number, 0, 10_000 + number)))
+        .map(|number| Section::Open(incarnation(number, 0, 10_000 + number)))
         .collect();
     directory.apply(&many);
-    let one_more = Section::Open(life(5_000, 0, 1));
+    let one_more = Section::Open(incarnation(5_000, 0, 1));
     assert_eq!(
         outcome(&directory, one_more.clone()),
         ReportOutcome::LivesFull
@@ -356,8 +364,8 @@ fn lives_run_out_only_until_a_sweep_frees_void_ones() {
 
 #[test]
 fn a_slot_is_listed_in_pieces() {
-    let directory = Directory::new(PLENTY_BYTES);
-    let one = life(1, 0, 11);
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
+    let one = incarnation(1, 0, 11);
     // One run of a hundred blocks: branches behind one head.
     let run = key(0);
     let blocks: Vec<BlockAddress> = (0..100)
@@ -369,13 +377,13 @@ fn a_slot_is_listed_in_pieces() {
     directory.apply(&[Section::Open(one), report(one, 1, adds(&blocks))]);
     let (mut listed, mut from) = (
         Vec::new(),
-        Some(Place {
+        Some(RecordLocation {
             slot: run.slot(),
             key: DirectoryKey::default(),
         }),
     );
-    while let Some(place) = from {
-        let (more, next) = directory.list(place, 7);
+    while let Some(location) = from {
+        let (more, next) = directory.list(location, 7);
         listed.extend(more);
         from = next;
     }
@@ -395,7 +403,7 @@ fn a_slot_is_listed_in_pieces() {
         }]));
     assert_eq!(
         directory.list(
-            Place {
+            RecordLocation {
                 slot: u16::MAX,
                 key: DirectoryKey::default()
             },

@@ -20,7 +20,7 @@ const SCOPES_MAX: usize = 64;
 /// Hard pins of one cluster.
 const PINS_MAX: usize = 65_536;
 
-/// BLAKE3 of a token. Tokens are long and random, so the digest gives nothing away; shown by its first bytes only.
+/// BLAKE3 digest of a token. Tokens are long and random, so the digest reveals nothing. `Debug` prints only its first bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TokenDigest(pub [u8; 32]);
 
@@ -34,11 +34,11 @@ impl fmt::Debug for TokenDigest {
 /// One token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
-    /// A name for people.
+    /// A human-readable name.
     pub name: String,
-    /// What it allows.
+    /// The scopes that the token grants.
     pub scopes: BTreeSet<String>,
-    /// From when on it is refused; none for never.
+    /// Expiry time; `None` if the token never expires.
     pub expires_unix_ms: Option<u64>,
     /// The log index at which this record was written.
     pub written_index: u64,
@@ -55,7 +55,7 @@ pub struct QuotaRecord {
     pub requests_per_minute_max: Option<u64>,
     /// Bytes of hard pins.
     pub pinned_bytes_max: Option<u64>,
-    /// The log index at which this record was written; what a command says here is ignored.
+    /// The log index at which this record was written. The value in a command is ignored.
     pub written_index: u64,
 }
 
@@ -83,7 +83,7 @@ pub struct Access {
     tokens: BTreeMap<TokenDigest, Arc<TokenRecord>>,
     quotas: BTreeMap<String, QuotaRecord>,
     pins: BTreeMap<PinKey, PinRecord>,
-    /// Their bytes, by whose they are.
+    /// Total pinned bytes per domain.
     pinned_bytes: BTreeMap<Sharing, u64>,
 }
 
@@ -187,8 +187,8 @@ impl Access {
         Outcome::Applied(Done::Set)
     }
 
-    /// Pins a block, or ends that. `sharers` are the services whose block it is: together they may pin as much as the most
-    /// generous of their quotas allows.
+    /// Pins or unpins a block. `sharers` are the services that share its domain. Together they may pin as much as the largest of
+    /// their quotas allows.
     pub(super) fn set_pin<'a>(
         &mut self,
         set: &PinSet,
@@ -237,12 +237,12 @@ impl Access {
         Outcome::Applied(Done::Set)
     }
 
-    /// A service that is there no more has no quota.
+    /// Drops the quota of a removed service.
     pub(super) fn forget_service(&mut self, service: &str) {
         self.quotas.remove(service);
     }
 
-    /// A domain that was purged, or is there no more, has nothing pinned.
+    /// Drops the pins of a purged or removed domain.
     pub(super) fn forget_pins(&mut self, sharing: &Sharing) {
         self.pins.retain(|pin, _| pin.sharing != *sharing);
         self.pinned_bytes.remove(sharing);

@@ -23,55 +23,55 @@ use super::slots::SlotsStage;
 use super::{ClusterId, packed};
 use crate::{Epoch, replica};
 
-/// One change.
+/// One change to the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// The first command of every cluster.
     Found(Found),
     /// A node becomes a member.
     MemberJoin(MemberJoin),
-    /// A member began a new life; its former one is lost.
+    /// A member started a new incarnation, which ends its previous one.
     MemberStart(MemberStart),
-    /// A shard began a new life; its former one is lost.
+    /// A shard started a new incarnation, which ends its previous one.
     ShardStart {
-        /// The node's present life.
+        /// The node's current incarnation.
         life: Incarnation,
         /// The shard's number in its node.
         shard: u16,
-        /// The shard's new life.
+        /// The shard's new incarnation.
         boot: BootId,
     },
     /// A member goes from one state to another.
     MemberState {
-        /// Its present life.
+        /// The member's current incarnation.
         life: Incarnation,
-        /// Where it must be.
+        /// The expected current state.
         from: MemberState,
-        /// Where it goes.
+        /// The new state.
         to: MemberState,
     },
-    /// The granted tenure of this life ran out: its slots go on without it, where others hold them.
+    /// This incarnation's tenure expired. Its slots continue without it where other replicas hold them.
     NodeDown {
-        /// The life that no longer serves.
+        /// The incarnation that no longer serves.
         life: Incarnation,
-        /// The index of its last change that must be the present one: a late command fells no life that came back.
+        /// The expected log index of its last change, so that a late command cannot mark a recovered incarnation down.
         changed_index: u64,
     },
-    /// A member that was drained, that is down or that never came up is one no more.
+    /// Removes a member that was drained, is down or never came up.
     MemberLeave {
-        /// Its present life.
+        /// The member's current incarnation.
         life: Incarnation,
     },
     /// Every member understands this version: its commands are allowed from now on.
     VersionRaise {
-        /// The version that must be the present one.
+        /// The expected current version.
         from: u16,
-        /// The next one.
+        /// The next version.
         to: u16,
     },
-    /// A service and whom it shares blocks with.
+    /// Sets a service and its sharing domain.
     ServiceSet(ServiceSet),
-    /// A service is there no more. The secret of its sharing goes with its last service.
+    /// Removes a service. A domain's secret is removed with its last service.
     ServiceRemove {
         /// Its name.
         service: String,
@@ -80,43 +80,43 @@ pub enum Command {
     Purge {
         /// The domain.
         sharing: Sharing,
-        /// The generation that must be the present one.
+        /// The expected current generation.
         generation: u64,
     },
-    /// A life applied a purge.
+    /// An incarnation has applied a purge.
     PurgeConfirm(PurgeConfirm),
-    /// A life lost its metadata lease: it serves nothing before it knows every purge, so none waits for it.
+    /// An incarnation lost its metadata lease. It serves nothing until it has seen every purge, so no purge waits for it.
     LeaseLost {
-        /// The life.
+        /// The incarnation.
         life: Incarnation,
     },
-    /// A token may be used.
+    /// Creates or replaces a token.
     TokenSet(TokenSet),
-    /// A token may be used no more.
+    /// Revokes a token.
     TokenRemove {
         /// Its digest.
         digest: TokenDigest,
     },
-    /// A service's quota, or none.
+    /// Sets or removes a service's quota.
     QuotaSet(QuotaSet),
-    /// A hard pin, set or taken away.
+    /// Sets or removes a hard pin.
     PinSet(PinSet),
-    /// Other members hold a slot.
+    /// Changes a slot's in-sync replicas.
     SlotChange(SlotChange),
-    /// A slot that nobody holds begins empty.
+    /// Claims an unowned slot, which starts empty.
     SlotClaim(SlotClaim),
-    /// Nodes that are to hold a range of slots.
+    /// Sets the target nodes of a range of slots.
     SlotsStage(SlotsStage),
-    /// A job is asked for.
+    /// Creates a job.
     JobCreate(JobCreate),
-    /// A job went on.
+    /// Records a job's progress.
     JobUpdate(JobUpdate),
-    /// A job is to stop.
+    /// Cancels a job.
     JobCancel {
         /// The job.
         id: JobId,
     },
-    /// How much a job may move.
+    /// Sets a job's transfer rate limit.
     JobThrottle {
         /// The job.
         id: JobId,
@@ -125,13 +125,13 @@ pub enum Command {
     },
     /// A batch of directory records ([`crate::directory::BatchBuilder`]), as bytes.
     Directory(DirectoryBatch),
-    /// How the blocks of a service are stored from now on, whatever the nodes' settings say.
+    /// Sets the storage strategy for a service's blocks, overriding the nodes' settings.
     StrategySet {
         /// The service.
         service: String,
-        /// The strategy by its documented name; none for what the settings say.
+        /// The strategy's documented name; `None` to use the nodes' settings.
         strategy: Option<String>,
-        /// What is said beside it; without a strategy it does not count. Left out where empty, as by builds that knew none.
+        /// The strategy's options, ignored without a strategy. Omitted when empty, to match the encoding of builds without options.
         #[serde(default, skip_serializing_if = "StrategyOptions::is_empty")]
         options: StrategyOptions,
     },
@@ -162,7 +162,7 @@ pub enum Command {
     DomainRestore {
         /// The domain.
         sharing: Sharing,
-        /// The generation that must be the present one.
+        /// The expected current generation.
         generation: u64,
         /// The backup's keys.
         keys: KeySource,
@@ -186,7 +186,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// The version of the cluster that allows it.
+    /// The minimum cluster version that allows this command.
     #[must_use]
     pub const fn since(&self) -> u16 {
         match self {
@@ -202,8 +202,8 @@ impl Command {
         }
     }
 
-    /// The version that a binary must know to read it: one that cannot live in the version that it sets stops here, and
-    /// not at some later entry.
+    /// The version that a binary must support to read this command. A binary that does not support the version that the command
+    /// sets stops here, not at a later entry.
     #[must_use]
     pub const fn readable_since(&self) -> u16 {
         match self {
@@ -213,7 +213,7 @@ impl Command {
         }
     }
 
-    /// Whether it goes before directory records.
+    /// Whether this is a control command, which is ordered before directory records.
     #[must_use]
     pub const fn is_control(&self) -> bool {
         !matches!(self, Self::Directory(_))
@@ -223,24 +223,24 @@ impl Command {
 /// The founding of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
-    /// Drawn by the founder.
+    /// Generated randomly by the founder.
     pub cluster: ClusterId,
     /// The version of commands that the cluster begins with.
     pub version: u16,
-    /// What the directory may charge on every node; the same everywhere, or replicas would differ.
+    /// The directory's memory limit. It must be equal on every node, or replicas would diverge.
     pub directory_bytes_max: u64,
-    /// When.
+    /// The time of the founding.
     pub at_unix_ms: u64,
 }
 
-/// What a node tells of itself.
+/// A node's description of itself when it joins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberJoin {
     /// Its id.
     pub node: NodeId,
     /// Its disk, as Raft names it.
     pub disk: u64,
-    /// Its present life.
+    /// Its current incarnation.
     pub boot: BootId,
     /// The name it was configured with.
     pub name: String,
@@ -248,22 +248,22 @@ pub struct MemberJoin {
     pub binary: String,
     /// Versions of commands that this binary understands.
     pub versions: VersionRange,
-    /// Where it is reached.
+    /// Its network addresses.
     pub addresses: Addresses,
-    /// What it can hold.
+    /// Its capacity.
     pub capacity: MemberCapacity,
     /// Its failure zone; empty when it has no label.
     pub zone: String,
-    /// When its present life began.
+    /// The start time of its current incarnation.
     pub at_unix_ms: u64,
 }
 
-/// A member's new life.
+/// A member's new incarnation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStart {
-    /// What it tells of itself now.
+    /// The member's current description.
     pub about: MemberJoin,
-    /// The life that must be the present one, and is over.
+    /// The expected current incarnation, which this one replaces.
     pub replaces: BootId,
 }
 
@@ -272,20 +272,20 @@ pub struct MemberStart {
 pub struct ServiceSet {
     /// Its name.
     pub service: String,
-    /// Whom it shares blocks with.
+    /// The domain in which it shares blocks.
     pub sharing: Sharing,
-    /// Drawn by the proposer; used only when the sharing has none yet.
+    /// Generated randomly by the proposer. Used only if the domain has no secret yet.
     pub secret: Secret,
 }
 
-/// A purge applied by one life.
+/// A purge applied by one incarnation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeConfirm {
     /// The domain.
     pub sharing: Sharing,
-    /// The generation that the life moved to.
+    /// The generation that the incarnation moved to.
     pub generation: u64,
-    /// The life.
+    /// The incarnation.
     pub life: Incarnation,
 }
 
@@ -294,13 +294,13 @@ pub struct PurgeConfirm {
 pub struct TokenSet {
     /// Digest of the token; the token itself is never kept.
     pub digest: TokenDigest,
-    /// A name for people.
+    /// A human-readable name.
     pub name: String,
-    /// What it allows.
+    /// The scopes that the token grants.
     pub scopes: BTreeSet<String>,
-    /// From when on it is refused; none for never.
+    /// Expiry time; `None` if the token never expires.
     pub expires_unix_ms: Option<u64>,
-    /// The index at which the record that must be the present one was written; none when there must be none.
+    /// The log index of the expected current record; `None` if no record may exist.
     pub replaces: Option<u64>,
 }
 
@@ -309,9 +309,9 @@ pub struct TokenSet {
 pub struct QuotaSet {
     /// The service.
     pub service: String,
-    /// The limits; none takes them away.
+    /// The limits; `None` removes the quota.
     pub quota: Option<QuotaRecord>,
-    /// The index at which the record that must be the present one was written; none when there must be none.
+    /// The log index of the expected current record; `None` if no record may exist.
     pub replaces: Option<u64>,
 }
 
@@ -320,18 +320,18 @@ pub struct QuotaSet {
 pub struct PinSet {
     /// The block.
     pub pin: PinKey,
-    /// Bytes that the block holds; none takes the pin away.
+    /// The block's size in bytes; `None` removes the pin.
     pub bytes: Option<u64>,
-    /// When.
+    /// The time of the change.
     pub at_unix_ms: u64,
 }
 
-/// Other members of a slot, as a replica of it proposes them.
+/// A change of a slot's in-sync replicas, proposed by one of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotChange {
     /// The slot.
     pub slot: u16,
-    /// The epoch that must be the present one.
+    /// The expected current epoch.
     pub epoch: Epoch,
     /// The members from then on; the first is the owner, and must be a member already.
     #[serde(with = "packed")]
@@ -339,7 +339,7 @@ pub struct SlotChange {
 }
 
 impl SlotChange {
-    /// What a replica asks for. Why it asks is no part of the decision, so it is not written to the log.
+    /// Builds the command from a replica's proposal. The proposal's reason does not affect the decision, so it is not logged.
     #[must_use]
     pub fn of(slot: u16, proposal: &replica::Proposal) -> Self {
         Self {
@@ -350,48 +350,48 @@ impl SlotChange {
     }
 }
 
-/// The founding of a slot.
+/// A claim of an unowned slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotClaim {
     /// The slot.
     pub slot: u16,
-    /// The epoch that must be the present one.
+    /// The expected current epoch.
     pub epoch: Epoch,
-    /// The life of the shard that is to own it. Its node is the first of the slot's targets that is alive.
+    /// The incarnation of the shard that is to own the slot. Its node is the first live one among the slot's targets.
     pub member: Incarnation,
 }
 
-/// A job, asked for.
+/// A request to create a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobCreate {
-    /// Drawn by the proposer.
+    /// Generated randomly by the proposer.
     pub id: JobId,
-    /// What it is about.
+    /// The kind of job.
     pub kind: JobKind,
     /// The most bytes a second that it may move; none for no limit.
     pub throttle_bytes_s: Option<u64>,
-    /// When.
+    /// The creation time.
     pub at_unix_ms: u64,
 }
 
-/// How far a job is now.
+/// An update of a job's progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobUpdate {
     /// The job.
     pub id: JobId,
-    /// The index of its last change that must be the present one.
+    /// The expected log index of the job's last change.
     pub changed_index: u64,
     /// Its state from now on.
     pub state: JobState,
     /// Why it waits, or its last error.
     pub reason: String,
-    /// Slots that are as they are to be.
+    /// Slots that have reached their target.
     pub done: u32,
-    /// Slots that it is about.
+    /// Slots that the job covers.
     pub total: u32,
 }
 
-/// Bytes of directory records; shown by their number only.
+/// An encoded batch of directory records. `Debug` prints only its length.
 #[derive(Clone, PartialEq, Eq)]
 pub struct DirectoryBatch(pub Vec<u8>);
 

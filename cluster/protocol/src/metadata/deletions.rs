@@ -8,7 +8,7 @@ use ultrakv_wire::NodeId;
 
 use super::outcome::{Done, Outcome};
 
-/// The blocks that are listed for all members together. Beyond that, the longest list is given up.
+/// Maximum blocks listed for all members together. Beyond that, the longest list is dropped and marked as overflowed.
 pub const DELETIONS_MAX: usize = 65_536;
 
 /// The key of a deleted block, and that of its run.

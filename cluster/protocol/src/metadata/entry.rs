@@ -15,7 +15,7 @@ const HEAD_BYTES: usize = 6;
 /// Commands of one entry.
 const COMMANDS_MAX: usize = 1_024;
 
-/// Bytes of an entry: a whole directory batch, and room for its envelope.
+/// Maximum size of an entry: a full directory batch plus space for its envelope.
 pub const ENTRY_BYTES_MAX: usize = directory::BATCH_BYTES_MAX + 1_024;
 
 /// Why bytes are not an entry. A node that finds one in its log must stop: skipping it would make it differ.
@@ -28,10 +28,10 @@ pub enum EntryDecodeError {
     Newer {
         /// The version that it needs.
         found: u16,
-        /// The newest of this binary.
+        /// The newest version that this binary supports.
         known: u16,
     },
-    /// Not what was written.
+    /// The bytes are corrupt.
     #[error("the log entry cannot be read: {what}")]
     Damaged {
         /// What is wrong.
@@ -66,10 +66,10 @@ impl EntryDecodeError {
 pub struct Entry(pub Vec<Command>);
 
 impl Entry {
-    /// Reads an entry; the bytes may be anything.
+    /// Decodes an entry from untrusted bytes.
     ///
     /// # Errors
-    /// [`EntryDecodeError`].
+    /// [`EntryDecodeError`] if the entry is corrupt or needs a newer build.
     pub fn decode(bytes: &[u8]) -> Result<Self, EntryDecodeError> {
         let damaged = |what| EntryDecodeError::Damaged { what };
         if bytes.len() > ENTRY_BYTES_MAX {
@@ -115,9 +115,9 @@ impl Entry {
 fn command_of(bytes: &[u8]) -> Option<Command> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(bytes);
     let command: Command = serde::Deserialize::deserialize(&mut reader).ok()?;
-    // Nothing may follow it, and it is written in one way only.
-    let again = rmp_serde::to_vec(&command).ok()?;
-    (again == bytes).then_some(command)
+    // Require the canonical encoding, with no trailing bytes.
+    let reencoded = rmp_serde::to_vec(&command).ok()?;
+    (reencoded == bytes).then_some(command)
 }
 
 /// Gathers commands until an entry is full.
@@ -130,27 +130,27 @@ pub struct EntryBuilder {
 }
 
 impl EntryBuilder {
-    /// Begins with nothing.
+    /// Creates an empty builder.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether nothing was taken.
+    /// Whether no command has been added.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.control.is_empty() && self.records.is_empty()
     }
 
-    /// Takes a command when it fits; `false` when it does not, and is for the next entry. One that an empty builder
-    /// does not take fits in no entry.
+    /// Adds a command if it fits, and otherwise returns `false` so that it goes in the next entry. A command that an empty builder
+    /// rejects fits in no entry.
     pub fn push(&mut self, command: &Command) -> bool {
-        let place = self.control.len() + self.records.len();
+        let index = self.control.len() + self.records.len();
         let Ok(bytes) = rmp_serde::to_vec(command) else {
             return false;
         };
         let after = self.bytes + 4 + bytes.len();
-        if HEAD_BYTES + after > ENTRY_BYTES_MAX || place >= COMMANDS_MAX {
+        if HEAD_BYTES + after > ENTRY_BYTES_MAX || index >= COMMANDS_MAX {
             return false;
         }
         self.bytes = after;
@@ -160,12 +160,11 @@ impl EntryBuilder {
         } else {
             &mut self.records
         };
-        list.push((place, bytes));
+        list.push((index, bytes));
         true
     }
 
-    /// The entry's bytes, and for each of its commands, in order, as how many-eth it was pushed: control commands
-    /// come first.
+    /// Returns the entry's bytes and, for each command in entry order, the index at which it was pushed. Control commands come first.
     #[must_use]
     pub fn finish(self) -> (Vec<u8>, Vec<usize>) {
         let mut bytes = Vec::with_capacity(HEAD_BYTES + self.bytes);
@@ -174,14 +173,14 @@ impl EntryBuilder {
         bytes.extend(self.since.to_le_bytes());
         bytes.extend(u16::try_from(count).unwrap_or(u16::MAX).to_le_bytes());
         let mut order = Vec::with_capacity(count);
-        for (place, command) in self.control.into_iter().chain(self.records) {
+        for (index, command) in self.control.into_iter().chain(self.records) {
             bytes.extend(
                 u32::try_from(command.len())
                     .unwrap_or(u32::MAX)
                     .to_le_bytes(),
             );
             bytes.extend(command);
-            order.push(place);
+            order.push(index);
         }
         (bytes, order)
     }

@@ -13,10 +13,10 @@ use super::is_text;
 use super::member::{MemberState, Members};
 use super::outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
 
-/// Jobs of one cluster, those that are over and are remembered among them.
+/// Maximum job records per cluster, including finished jobs.
 pub const JOBS_MAX: usize = 256;
 
-/// The id of a job, drawn by who asks for it.
+/// The id of a job, generated randomly by its requester.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JobId(pub u128);
 
@@ -52,7 +52,7 @@ impl<'de> Deserialize<'de> for JobId {
     }
 }
 
-/// What a job is about.
+/// The kind of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobKind {
@@ -68,12 +68,12 @@ pub enum JobKind {
         /// Whether it is a member no more once it holds nothing.
         then_leave: bool,
     },
-    /// Slots are spread anew over the members that are there.
+    /// Slots are redistributed over the current members.
     Rebalance,
 }
 
 impl JobKind {
-    /// The member that it is about.
+    /// The member that the job concerns, if any.
     #[must_use]
     pub const fn node(&self) -> Option<NodeId> {
         match self {
@@ -83,7 +83,7 @@ impl JobKind {
     }
 }
 
-/// How far a job is.
+/// The state of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
@@ -91,16 +91,16 @@ pub enum JobState {
     Running,
     /// It is being undone or stopped.
     Cancelling,
-    /// All of it was carried out.
+    /// The job completed.
     Done,
-    /// It was given up.
+    /// The job failed.
     Failed,
-    /// It was stopped because somebody asked.
+    /// The job was stopped on request.
     Cancelled,
 }
 
 impl JobState {
-    /// The word for it.
+    /// The state's lower-case name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -112,15 +112,15 @@ impl JobState {
         }
     }
 
-    /// Whether nothing happens any more.
+    /// Whether the state is final.
     #[must_use]
     pub const fn is_over(self) -> bool {
         matches!(self, Self::Done | Self::Failed | Self::Cancelled)
     }
 
-    /// Whether who drives a job may take it there. Into `Cancelling` leads a command of its own, and out of it no way
-    /// back.
-    const fn leads_to(self, to: Self) -> bool {
+    /// Whether a job update may move from this state to `to`. `Cancelling` is entered only by its own command and never returns to
+    /// `Running`.
+    const fn may_change_to(self, to: Self) -> bool {
         matches!(
             (self, to),
             (Self::Running, Self::Running | Self::Done | Self::Failed)
@@ -137,29 +137,29 @@ impl JobState {
 pub struct Job {
     /// Its id.
     pub id: JobId,
-    /// What it is about.
+    /// The kind of job.
     pub kind: JobKind,
-    /// How far it is.
+    /// The job's state.
     pub state: JobState,
-    /// Why it waits, or its last error; empty when there is nothing to say.
+    /// Why the job is waiting, or its last error. May be empty.
     pub reason: String,
-    /// Slots that are as they are to be.
+    /// Slots that have reached their target.
     pub done: u32,
-    /// Slots that it is about.
+    /// Slots that the job covers.
     pub total: u32,
     /// The most bytes a second that it may move; none for no limit.
     pub throttle_bytes_s: Option<u64>,
-    /// When it was asked for, by the clock of who asked; but later than every job before it, and no sooner than any present life
-    /// began: clocks differ, and the order counts. A drain is dated anew when its node starts again, and with it a rebalance that was
-    /// asked for last.
+    /// Creation time by the requester's clock. Because clocks differ and the order matters, it is raised to be later than every
+    /// earlier job and no earlier than the start of any current incarnation. A drain is re-dated when its node restarts, and so is
+    /// the most recent job if that is a rebalance.
     pub created_unix_ms: u64,
     /// The log index of its last change.
     pub changed_index: u64,
 }
 
 impl Job {
-    /// Whether somebody asked it to end.
-    pub(crate) const fn is_called_off(&self) -> bool {
+    /// Whether cancellation was requested.
+    pub(crate) const fn is_cancel_requested(&self) -> bool {
         matches!(self.state, JobState::Cancelling | JobState::Cancelled)
     }
 
@@ -183,17 +183,17 @@ impl Jobs {
         self.0.get(&id)
     }
 
-    /// Every job, those that are over among them, by id.
+    /// Every job, including finished ones, in id order.
     pub fn iter(&self) -> impl Iterator<Item = &Job> {
         self.0.values()
     }
 
-    /// Jobs that are not over, by id.
+    /// The unfinished jobs, in id order.
     pub fn running(&self) -> impl Iterator<Item = &Job> {
         self.iter().filter(|job| !job.state.is_over())
     }
 
-    /// The lowest limit of all jobs that are not over.
+    /// The lowest rate limit among the unfinished jobs.
     #[must_use]
     pub fn throttle_bytes_s(&self) -> Option<u64> {
         self.running().filter_map(|job| job.throttle_bytes_s).min()
@@ -205,28 +205,28 @@ impl Jobs {
             .find(|job| job.kind.node() == Some(node) && matches!(job.kind, JobKind::Drain { .. }))
     }
 
-    /// The drain that emptied a member in the life that began at this time. The member stayed, and slots were not spread anew since; or
-    /// that was called off before it was given any.
+    /// Returns the completed drain that emptied a member, without removing it, in the incarnation that started at
+    /// `started_unix_ms`. A later rebalance supersedes the drain, unless it was cancelled before the member got any slot.
     pub(super) fn emptied(
         &self,
         node: NodeId,
         started_unix_ms: u64,
-        has_part: bool,
+        has_slots: bool,
     ) -> Option<&Job> {
         let emptying = JobKind::Drain {
             node,
             then_leave: false,
         };
-        let spread = self
-            .iter()
-            .filter(|job| job.kind == JobKind::Rebalance && (has_part || !job.is_called_off()));
+        let spread = self.iter().filter(|job| {
+            job.kind == JobKind::Rebalance && (has_slots || !job.is_cancel_requested())
+        });
         let since = spread.fold(started_unix_ms, |since, job| since.max(job.created_unix_ms));
         self.iter().find(|job| {
             job.kind == emptying && job.state == JobState::Done && job.created_unix_ms >= since
         })
     }
 
-    /// The drain after which a member is to leave, if it is over; the member's life began at this time.
+    /// Returns the completed drain after which a member is to leave, in the incarnation that started at `started_unix_ms`.
     pub(super) fn leaving(&self, node: NodeId, started_unix_ms: u64) -> Option<&Job> {
         let leaving = JobKind::Drain {
             node,
@@ -239,8 +239,8 @@ impl Jobs {
         })
     }
 
-    /// A member began another life, later than every job, and its drain counts for that from now on. If a rebalance was asked for last,
-    /// that stays so: when it was called off, slots stay where they are until somebody asks for something else.
+    /// Re-dates a drain so that it applies to its member's new incarnation, which started after every job. If the most recent job
+    /// is a rebalance, it stays the most recent: after a cancelled one, slots stay where they are until another job is requested.
     pub(super) fn carry_over(&mut self, drain: JobId, started_unix_ms: u64) {
         let last = self.iter().max_by_key(|job| (job.created_unix_ms, job.id));
         let last = last.filter(|job| job.kind == JobKind::Rebalance);
@@ -252,7 +252,7 @@ impl Jobs {
         }
     }
 
-    /// What comes next is later than this.
+    /// The latest creation time of any job. Later jobs and incarnations are dated after it.
     pub(super) fn latest_unix_ms(&self) -> u64 {
         let created = self.iter().map(|job| job.created_unix_ms);
         created.max().unwrap_or(0)
@@ -264,17 +264,19 @@ impl Jobs {
                 .0
                 .iter()
                 .all(|(id, job)| *id == job.id && job.is_valid())
-            && self
-                .running()
-                .all(|job| self.rival(&job.kind).map(|rival| rival.id) == Some(job.id))
+            && self.running().all(|job| {
+                self.conflicting(&job.kind)
+                    .map(|conflicting| conflicting.id)
+                    == Some(job.id)
+            })
     }
 
-    /// The job under way about the same.
-    fn rival(&self, kind: &JobKind) -> Option<&Job> {
+    /// Returns the unfinished job with the same subject: the same member, or the whole cluster.
+    fn conflicting(&self, kind: &JobKind) -> Option<&Job> {
         self.running().find(|job| job.kind.node() == kind.node())
     }
 
-    /// Begins a job. Those that are `kept` are forgotten last.
+    /// Creates a job. When the table is full, the jobs in `kept` are evicted last.
     pub(super) fn create(
         &mut self,
         create: &JobCreate,
@@ -282,13 +284,13 @@ impl Jobs {
         kept: &BTreeSet<JobId>,
         index: u64,
     ) -> Outcome {
-        let there = self.get(create.id);
-        if let Some(there) = there {
-            // Sent twice; anything else is another job under this id.
-            return if there.kind == create.kind {
+        let existing = self.get(create.id);
+        if let Some(existing) = existing {
+            // The same kind means a duplicate command. Anything else is a different job with this id.
+            return if existing.kind == create.kind {
                 Outcome::Applied(Done::Already)
             } else {
-                there.stale()
+                existing.stale()
             };
         }
         if create.throttle_bytes_s == Some(0) {
@@ -301,15 +303,15 @@ impl Jobs {
         if !create.kind.node().is_none_or(is_member) {
             return Outcome::Refused(Refusal::UnknownMember);
         }
-        if let Some(rival) = self.rival(&create.kind) {
-            return rival.stale();
+        if let Some(conflicting) = self.conflicting(&create.kind) {
+            return conflicting.stale();
         }
-        if !self.make_room(kept) {
+        if !self.ensure_capacity(kept) {
             let (what, max) = (Bound::Jobs, u64::try_from(JOBS_MAX).unwrap_or(u64::MAX));
             return Outcome::Refused(Refusal::Full { what, max });
         }
-        let lives = members.iter().map(|(_, record)| record.started_unix_ms);
-        let began = lives.max().unwrap_or(0);
+        let start_times = members.iter().map(|(_, record)| record.started_unix_ms);
+        let began = start_times.max().unwrap_or(0);
         let earliest = began.max(self.latest_unix_ms().saturating_add(1));
         let job = Job {
             id: create.id,
@@ -326,8 +328,8 @@ impl Jobs {
         Outcome::Applied(Done::Set)
     }
 
-    /// Forgets the job that was over first when there is no room.
-    fn make_room(&mut self, kept: &BTreeSet<JobId>) -> bool {
+    /// Evicts the job that finished first if the table is full. Returns whether there is capacity for another.
+    fn ensure_capacity(&mut self, kept: &BTreeSet<JobId>) -> bool {
         if self.0.len() < JOBS_MAX {
             return true;
         }
@@ -350,7 +352,7 @@ impl Jobs {
         if update.done > update.total {
             return refused(FieldName::Progress);
         }
-        if !job.state.leads_to(update.state) {
+        if !job.state.may_change_to(update.state) {
             return refused(FieldName::JobState);
         }
         job.state = update.state;

@@ -27,7 +27,7 @@ pub struct EntryLogState {
     pub is_failing: bool,
 }
 
-/// A bitmap of slots, without its words that are zero.
+/// A sparse bitmap of slots, which omits zero words.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct SlotSet(BTreeMap<u16, u64>);
 
@@ -130,7 +130,7 @@ impl View {
         log.is_some_and(|log| !log.last.0.is_empty())
     }
 
-    /// Whether a node can still need the copy of a slot that it completed at an epoch. An old view errs towards yes.
+    /// Whether a node can still need the copy of a slot that it completed at an epoch. A stale view errs towards `true`.
     #[must_use]
     pub fn needs_copy(&self, slot: u16, node: NodeId, completed: Epoch) -> bool {
         self.slots().get(slot).is_some_and(|record| {
@@ -148,12 +148,16 @@ impl Core {
         self.disks.deletions.is_valid() && nodes.all(|node| self.members.get(*node).is_some())
     }
 
-    pub(super) fn set_log(&mut self, life: Incarnation, state: Option<EntryLogState>) -> Outcome {
-        if !self.members.is_present(life) {
+    pub(super) fn set_log(
+        &mut self,
+        incarnation: Incarnation,
+        state: Option<EntryLogState>,
+    ) -> Outcome {
+        if !self.members.is_present(incarnation) {
             return Outcome::Refused(Refusal::OtherLife);
         }
         let logs = Arc::make_mut(&mut self.disks.logs);
-        let known = logs.remove(&life.node);
+        let known = logs.remove(&incarnation.node);
         if let Some(state) = state {
             let same = known.filter(|known| known.state.id == state.id);
             let (current, last) = same.map(|log| (log.current, log.last)).unwrap_or_default();
@@ -162,13 +166,13 @@ impl Core {
                 current,
                 last,
             };
-            logs.insert(life.node, log);
+            logs.insert(incarnation.node, log);
         }
         Outcome::Applied(Done::Set)
     }
 
-    /// Notes the slots of which a node's log is current, before its replicas, or those of one shard, leave their in-sync sets.
-    pub(super) fn note_removal(&mut self, node: NodeId, shard: Option<BootId>, may_empty: bool) {
+    /// Records the slots for which a node's log is current, before its replicas, or those of one shard, leave their in-sync sets.
+    pub(super) fn record_removal(&mut self, node: NodeId, shard: Option<BootId>, may_empty: bool) {
         let Some(mut log) = self.disks.logs.get(&node).cloned() else {
             return;
         };

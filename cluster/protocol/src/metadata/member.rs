@@ -10,19 +10,19 @@ use super::command::{MemberJoin, MemberStart};
 use super::outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
 use super::{is_name, is_text};
 
-/// Members, those that left and are remembered among them.
+/// Maximum member records, including those of members that have left.
 pub const MEMBERS_MAX: usize = 1_024;
 /// Shards of one node.
 pub const SHARDS_MAX: u16 = 256;
 
-/// Where a member is reached: `host:port`, or empty for a lane that it does not open.
+/// A member's addresses, each `host:port`, or empty if the member does not listen there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
     /// Raft, control and mesh, over QUIC.
     pub control: String,
     /// Block bytes, over TCP.
     pub bulk: String,
-    /// The main HTTP door, for redirects and for people.
+    /// The main HTTP listener, for redirects and for operators.
     pub door: String,
 }
 
@@ -43,30 +43,30 @@ impl VersionRange {
     }
 }
 
-/// What a member can hold.
+/// A member's capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberCapacity {
     /// Shards.
     pub shards: u16,
     /// Budget in bytes, over all shards.
     pub bytes_max: u64,
-    /// Budget in tokens, over all shards; none when bytes alone bind.
+    /// Budget in tokens, over all shards; `None` if only bytes are limited.
     pub tokens_max: Option<u64>,
 }
 
-/// Whether a member serves.
+/// The lifecycle state of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberState {
-    /// It is known, and not yet given anything to serve.
+    /// Registered, but not yet given anything to serve.
     Joining,
     /// It serves its slots.
     Up,
     /// It serves while its slots are moved away.
     Draining,
-    /// Its tenure ran out: others serve.
+    /// Its tenure expired, and other members serve its slots.
     Down,
-    /// It is no longer a member; remembered so that a life that does not know it is refused.
+    /// No longer a member. The record is kept to refuse an incarnation that does not know it has left.
     Left,
 }
 
@@ -89,8 +89,8 @@ impl MemberState {
         matches!(self, Self::Joining | Self::Up | Self::Draining)
     }
 
-    /// Whether a member may be told to go there. To `Down` and `Left` lead commands of their own.
-    const fn leads_to(self, to: Self) -> bool {
+    /// Whether a state command may move from this state to `to`. `Down` and `Left` are entered only by their own commands.
+    const fn may_change_to(self, to: Self) -> bool {
         matches!(
             (self, to),
             (Self::Joining | Self::Draining | Self::Down, Self::Up)
@@ -104,7 +104,7 @@ impl MemberState {
 pub struct MemberRecord {
     /// Its disk, as Raft names it together with the node's id: a node that lost it is a new voter.
     pub disk: u64,
-    /// Its present life; of one that is down or left, its last.
+    /// Its current incarnation, or its last one if it is down or has left.
     pub boot: BootId,
     /// The name it was configured with.
     pub name: String,
@@ -112,17 +112,17 @@ pub struct MemberRecord {
     pub binary: String,
     /// Versions of commands that this binary understands.
     pub versions: VersionRange,
-    /// Where it is reached.
+    /// Its network addresses.
     pub addresses: Addresses,
-    /// What it can hold.
+    /// Its capacity.
     pub capacity: MemberCapacity,
     /// Its failure zone; empty when it has no label.
     pub zone: String,
-    /// Whether it serves.
+    /// Its lifecycle state.
     pub state: MemberState,
-    /// The present life of each shard that told of itself in the node's present life.
+    /// The current incarnation of each shard that registered during the node's current incarnation.
     pub shards: BTreeMap<u16, BootId>,
-    /// When its present life began, in unix ms of its own clock; but later than every job that was asked for before.
+    /// The start time of its current incarnation, in Unix ms by its own clock, raised to be later than every earlier job.
     pub started_unix_ms: u64,
     /// The log index of the last change of state.
     pub changed_index: u64,
@@ -139,7 +139,7 @@ impl Members {
         self.0.get(&node)
     }
 
-    /// Every member, those that left among them, by id.
+    /// Every member, including those that have left, in id order.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &MemberRecord)> {
         self.0.iter().map(|(node, record)| (*node, record))
     }
@@ -150,11 +150,13 @@ impl Members {
             .filter(|(_, record)| record.state != MemberState::Left)
     }
 
-    /// Whether this is a node's present life.
+    /// Whether this is a member's current incarnation.
     #[must_use]
-    pub fn is_present(&self, life: Incarnation) -> bool {
-        let record = self.get(life.node);
-        record.is_some_and(|record| record.boot == life.boot && record.state != MemberState::Left)
+    pub fn is_present(&self, incarnation: Incarnation) -> bool {
+        let record = self.get(incarnation.node);
+        record.is_some_and(|record| {
+            record.boot == incarnation.boot && record.state != MemberState::Left
+        })
     }
 
     /// Whether a node is a member that is joining, up or draining.
@@ -163,13 +165,13 @@ impl Members {
         self.get(node).is_some_and(|record| record.state.is_alive())
     }
 
-    /// Whether this is the present life of a *shard*, of a member that is joining, up or draining.
+    /// Whether this is the current incarnation of a *shard* whose member is joining, up or draining.
     #[must_use]
     pub fn is_alive_shard(&self, shard: Incarnation) -> bool {
         self.is_alive(shard.node) && self.has_shard(shard)
     }
 
-    /// Whether this is the present life of a shard of a member, which may be down.
+    /// Whether this is the current incarnation of a shard. Its member may be down.
     pub(super) fn has_shard(&self, shard: Incarnation) -> bool {
         let record = self.get(shard.node);
         record.is_some_and(|record| record.shards.values().any(|boot| *boot == shard.boot))
@@ -178,7 +180,7 @@ impl Members {
     /// Whether every record is one that commands could have made.
     pub(super) fn is_valid(&self) -> bool {
         let valid = |record: &MemberRecord| {
-            told(
+            validate_texts(
                 &record.name,
                 &record.binary,
                 &record.addresses,
@@ -197,29 +199,29 @@ impl Members {
         self.0.len() <= MEMBERS_MAX && self.0.values().all(valid)
     }
 
-    /// A new member, or one that left and comes again.
+    /// Adds a new member, or one that left and rejoins.
     pub(super) fn join(
         &mut self,
         join: &MemberJoin,
         version: u16,
         (index, since_unix_ms): (u64, u64),
     ) -> Outcome {
-        if let Err(refusal) = fields(join, version) {
+        if let Err(refusal) = validate_join(join, version) {
             return Outcome::Refused(refusal);
         }
-        if let Some(there) = self
+        if let Some(existing) = self
             .get(join.node)
-            .filter(|there| there.state != MemberState::Left)
+            .filter(|existing| existing.state != MemberState::Left)
         {
-            // Sent twice; anything else is another node under this id.
-            let same = there.boot == join.boot && there.disk == join.disk;
+            // The same boot id and disk mean a duplicate command. Anything else is a different node with this id.
+            let same = existing.boot == join.boot && existing.disk == join.disk;
             return if same {
                 Outcome::Applied(Done::Already)
             } else {
                 Outcome::Refused(Refusal::MemberThere)
             };
         }
-        if !self.0.contains_key(&join.node) && !self.make_room() {
+        if !self.0.contains_key(&join.node) && !self.ensure_capacity() {
             let what = Bound::Members;
             let max = u64::try_from(MEMBERS_MAX).unwrap_or(u64::MAX);
             return Outcome::Refused(Refusal::Full { what, max });
@@ -242,8 +244,8 @@ impl Members {
         Outcome::Applied(Done::Set)
     }
 
-    /// Forgets the member that left first when there is no room.
-    fn make_room(&mut self) -> bool {
+    /// Evicts the member that left first if the table is full. Returns whether there is capacity for another.
+    fn ensure_capacity(&mut self) -> bool {
         if self.0.len() < MEMBERS_MAX {
             return true;
         }
@@ -255,7 +257,7 @@ impl Members {
         oldest.is_some_and(|node| self.0.remove(&node).is_some())
     }
 
-    /// A member's next life. Gives the life that is over, when this one is news.
+    /// Registers a member's next incarnation. Returns the one that ended, or `None` if the new one was already registered.
     pub(super) fn start(
         &mut self,
         start: &MemberStart,
@@ -263,7 +265,7 @@ impl Members {
         (index, since_unix_ms): (u64, u64),
     ) -> Result<Option<Incarnation>, Outcome> {
         let about = &start.about;
-        fields(about, version).map_err(Outcome::Refused)?;
+        validate_join(about, version).map_err(Outcome::Refused)?;
         let record = self.0.get_mut(&about.node);
         let record = record.ok_or(Outcome::Refused(Refusal::UnknownMember))?;
         if record.state == MemberState::Left {
@@ -275,7 +277,7 @@ impl Members {
         if record.boot != start.replaces {
             return Err(Outcome::Stale(Present::Member(Box::new(record.clone()))));
         }
-        let over = Incarnation {
+        let ended = Incarnation {
             node: about.node,
             boot: record.boot,
         };
@@ -290,22 +292,22 @@ impl Members {
         record.shards.clear();
         record.started_unix_ms = about.at_unix_ms.max(since_unix_ms.saturating_add(1));
         record.changed_index = index;
-        // It has nothing yet; one that was to leave still is.
+        // The new incarnation holds nothing yet. A draining member keeps draining.
         if record.state != MemberState::Draining {
             record.state = MemberState::Joining;
         }
-        Ok(Some(over))
+        Ok(Some(ended))
     }
 
-    /// A shard's next life. Gives its former one, when this one is news.
+    /// Registers a shard's next incarnation. Returns its previous one, if any, or `None` if the new one was already registered.
     pub(super) fn start_shard(
         &mut self,
-        life: Incarnation,
+        incarnation: Incarnation,
         shard: u16,
         boot: BootId,
     ) -> Result<Option<Option<BootId>>, Refusal> {
-        let record = self.life(life)?;
-        // A life that two shards had would end twice.
+        let record = self.current_record_mut(incarnation)?;
+        // An incarnation shared by two shards would end twice.
         let is_taken = |(other, theirs): (&u16, &BootId)| *other != shard && *theirs == boot;
         if shard >= record.capacity.shards || record.shards.iter().any(is_taken) {
             return Err(Refusal::Field {
@@ -316,16 +318,23 @@ impl Members {
         Ok((former != Some(boot)).then_some(former))
     }
 
-    pub(super) fn set_disk(&mut self, life: Incarnation, disk: u64) -> Result<(), Refusal> {
-        self.life(life).map(|record| record.disk = disk)
+    pub(super) fn set_disk(&mut self, incarnation: Incarnation, disk: u64) -> Result<(), Refusal> {
+        self.current_record_mut(incarnation)
+            .map(|record| record.disk = disk)
     }
 
-    /// The record of a present life.
-    fn life(&mut self, life: Incarnation) -> Result<&mut MemberRecord, Refusal> {
-        let record = self.0.get_mut(&life.node).ok_or(Refusal::UnknownMember)?;
+    /// Returns the member's record if this is its current incarnation.
+    fn current_record_mut(
+        &mut self,
+        incarnation: Incarnation,
+    ) -> Result<&mut MemberRecord, Refusal> {
+        let record = self
+            .0
+            .get_mut(&incarnation.node)
+            .ok_or(Refusal::UnknownMember)?;
         match record.state {
             MemberState::Left => Err(Refusal::UnknownMember),
-            _ if record.boot != life.boot => Err(Refusal::OtherLife),
+            _ if record.boot != incarnation.boot => Err(Refusal::OtherLife),
             _ => Ok(record),
         }
     }
@@ -333,11 +342,11 @@ impl Members {
     /// Moves a member from one state to another.
     pub(super) fn set_state(
         &mut self,
-        life: Incarnation,
+        incarnation: Incarnation,
         (from, to): (MemberState, MemberState),
         index: u64,
     ) -> Outcome {
-        let record = match self.life(life) {
+        let record = match self.current_record_mut(incarnation) {
             Ok(record) => record,
             Err(refusal) => return Outcome::Refused(refusal),
         };
@@ -347,7 +356,7 @@ impl Members {
         if record.state != from {
             return Outcome::Stale(Present::Member(Box::new(record.clone())));
         }
-        if !from.leads_to(to) {
+        if !from.may_change_to(to) {
             return Outcome::Refused(Refusal::Transition { from, to });
         }
         record.state = to;
@@ -355,9 +364,14 @@ impl Members {
         Outcome::Applied(Done::Set)
     }
 
-    /// The granted tenure of this life ran out.
-    pub(super) fn down(&mut self, life: Incarnation, changed_index: u64, index: u64) -> Outcome {
-        match self.life(life) {
+    /// Marks an incarnation down because its tenure expired.
+    pub(super) fn down(
+        &mut self,
+        incarnation: Incarnation,
+        changed_index: u64,
+        index: u64,
+    ) -> Outcome {
+        match self.current_record_mut(incarnation) {
             Ok(record) if record.state == MemberState::Down => Outcome::Applied(Done::Already),
             Ok(record) if record.changed_index != changed_index => {
                 Outcome::Stale(Present::Member(Box::new(record.clone())))
@@ -371,14 +385,16 @@ impl Members {
         }
     }
 
-    /// A member is one no more.
-    pub(super) fn leave(&mut self, life: Incarnation, index: u64) -> Outcome {
-        let gone = self.get(life.node);
-        if gone.is_some_and(|gone| gone.state == MemberState::Left && gone.boot == life.boot) {
+    /// Marks a member as having left.
+    pub(super) fn leave(&mut self, incarnation: Incarnation, index: u64) -> Outcome {
+        let existing = self.get(incarnation.node);
+        if existing.is_some_and(|existing| {
+            existing.state == MemberState::Left && existing.boot == incarnation.boot
+        }) {
             return Outcome::Applied(Done::Already);
         }
         let is_last = self.present().count() == 1;
-        let record = match self.life(life) {
+        let record = match self.current_record_mut(incarnation) {
             Ok(record) => record,
             Err(refusal) => return Outcome::Refused(refusal),
         };
@@ -396,17 +412,22 @@ impl Members {
     }
 }
 
-fn told(name: &str, binary: &str, addresses: &Addresses, zone: &str) -> Result<(), Refusal> {
+fn validate_texts(
+    name: &str,
+    binary: &str,
+    addresses: &Addresses,
+    zone: &str,
+) -> Result<(), Refusal> {
     let Addresses {
         control,
         bulk,
-        door,
+        door: http,
     } = addresses;
     let checks = [
         (is_name(name), FieldName::Name),
         (is_name(binary), FieldName::Version),
         (
-            is_text(control) && is_text(bulk) && is_text(door),
+            is_text(control) && is_text(bulk) && is_text(http),
             FieldName::Address,
         ),
         (is_text(zone), FieldName::Zone),
@@ -415,9 +436,9 @@ fn told(name: &str, binary: &str, addresses: &Addresses, zone: &str) -> Result<(
     wrong.map_or(Ok(()), |(_, field)| Err(Refusal::Field { field }))
 }
 
-/// Whether what a node tells of itself may be kept.
-fn fields(about: &MemberJoin, version: u16) -> Result<(), Refusal> {
-    told(&about.name, &about.binary, &about.addresses, &about.zone)?;
+/// Validates a node's description of itself.
+fn validate_join(about: &MemberJoin, version: u16) -> Result<(), Refusal> {
+    validate_texts(&about.name, &about.binary, &about.addresses, &about.zone)?;
     if about.capacity.shards == 0 || about.capacity.shards > SHARDS_MAX {
         return Err(Refusal::Field {
             field: FieldName::Shard,

@@ -11,25 +11,25 @@ use super::member::MemberRecord;
 use crate::directory;
 use crate::replica::Ownership;
 
-/// What became of one command.
+/// The result of one command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// It was carried out.
+    /// The command was applied.
     Applied(Done),
-    /// It was not, and would not be if it were sent again unchanged.
+    /// The command was refused, and would be refused again if resent unchanged.
     Refused(Refusal),
-    /// What it compared with is no longer so: nothing was changed. The record as it is now.
+    /// The compare-and-set failed and nothing changed. Contains the current record.
     Stale(Present),
 }
 
 impl Outcome {
-    /// Whether it was carried out.
+    /// Whether the command was applied.
     #[must_use]
     pub const fn is_applied(&self) -> bool {
         matches!(self, Self::Applied(_))
     }
 
-    /// Raft's word about the slot that the command was about, when it was carried out and when it came too late.
+    /// The committed ownership of the command's slot, if the command was applied or stale.
     #[must_use]
     pub fn ownership(&self) -> Option<&Ownership> {
         match self {
@@ -41,27 +41,27 @@ impl Outcome {
     }
 }
 
-/// What a command that was carried out did.
+/// The effect of an applied command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Done {
-    /// The state is as the command says.
+    /// The state was changed as the command requested.
     Set,
-    /// It was so before: sent twice.
+    /// The state was already as requested, as after a duplicate command.
     Already,
     /// A purge was ordered.
     Purge {
         /// The generation from now on.
         generation: u64,
-        /// Lives that must confirm it, or lose their metadata lease, before it is answered.
+        /// Incarnations that must confirm the purge, or lose their metadata lease, before it is acknowledged.
         waiting: Vec<Incarnation>,
     },
-    /// A slot has other members.
+    /// A slot's in-sync replicas changed.
     Slot(Box<Ownership>),
     /// A batch of directory records.
     Directory(directory::Applied),
 }
 
-/// A record that was compared with.
+/// The current record, returned when a compare-and-set fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Present {
     /// A member.
@@ -74,11 +74,11 @@ pub enum Present {
     Quota(Option<QuotaRecord>),
     /// The version of the cluster's commands.
     Version(u16),
-    /// Who holds a slot. With the epoch that was compared: a member that was to be new is not alive.
+    /// A slot's ownership. If its epoch is the expected one, a member to be added is not alive.
     Slot(Box<Ownership>),
     /// The number of the plan.
     Plan(u64),
-    /// A job: the one that was meant, or the one that is under way about the same.
+    /// The job that the command named, or the unfinished job that conflicts with it.
     Job(Box<Job>),
 }
 
@@ -102,15 +102,15 @@ pub enum Refusal {
     /// The command is newer than what all members understand.
     #[error("the command needs version {needed}, the cluster is at {present}")]
     VersionNotReached {
-        /// The version it came with.
+        /// The version that the command needs.
         needed: u16,
-        /// The cluster's.
+        /// The cluster's version.
         present: u16,
     },
-    /// A version that some member does not speak.
+    /// Some member does not support the version.
     #[error("not every member supports version {version}")]
     VersionNotSpoken {
-        /// The version that was meant.
+        /// The requested version.
         version: u16,
     },
     /// No such member.
@@ -119,15 +119,15 @@ pub enum Refusal {
     /// A member that joins has an id that another one uses.
     #[error("a member with this id already exists")]
     MemberThere,
-    /// A life that is over, or was never told.
+    /// The incarnation has ended or was never registered.
     #[error("this is not the current incarnation of the node or shard")]
     OtherLife,
-    /// A change of state that no member makes.
+    /// The state transition is not allowed.
     #[error("a member cannot change from {from} to {to}")]
     Transition {
-        /// Where it is.
+        /// The current state.
         from: super::MemberState,
-        /// Where it was to go.
+        /// The requested state.
         to: super::MemberState,
     },
     /// The last member cannot leave.
@@ -139,15 +139,15 @@ pub enum Refusal {
     /// No such job.
     #[error("there is no such job")]
     UnknownJob,
-    /// A bound is reached.
+    /// A limit is reached.
     #[error("the limit of {max} {what} is reached")]
     Full {
-        /// What there would be too many of.
+        /// The limited resource.
         what: Bound,
-        /// How many there may be.
+        /// The limit.
         max: u64,
     },
-    /// A field is not what it may be.
+    /// A field has an invalid value.
     #[error("the field {field} is invalid")]
     Field {
         /// Its name.
@@ -156,15 +156,15 @@ pub enum Refusal {
     /// A directory batch that cannot be read.
     #[error("the directory batch cannot be read")]
     DirectoryBatch,
-    /// A node that asks to join has a store that another cluster wrote.
+    /// A joining node has a store that another cluster wrote.
     #[error("this node's data belongs to a different cluster than the one it tried to join")]
     OtherCluster,
 }
 
-/// What a bound is on.
+/// A resource with a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Bound {
-    /// Members, those that left among them.
+    /// Members, including those that have left.
     Members,
     /// Services.
     Services,
@@ -216,11 +216,11 @@ pub enum FieldName {
     Targets,
     /// Why a job waits.
     Reason,
-    /// How far a job is.
+    /// A job's progress.
     Progress,
     /// The state of a job.
     JobState,
-    /// The limit of what a job moves.
+    /// A job's transfer rate limit.
     Throttle,
 }
 

@@ -7,15 +7,15 @@ use serde::de::{Error, Visitor};
 use serde::{Deserializer, Serializer};
 use ultrakv_wire::{BootId, Incarnation, NodeId};
 
-/// What has a fixed number of bytes.
+/// A value with a fixed-size encoding.
 pub(super) trait Packed: Sized {
-    /// How many.
+    /// The encoded size in bytes.
     const BYTES: usize;
 
-    /// Writes it.
+    /// Appends the encoding to `to`.
     fn put(&self, to: &mut Vec<u8>);
 
-    /// Reads it from as many bytes.
+    /// Decodes a value from exactly `BYTES` bytes.
     fn take(bytes: &[u8]) -> Option<Self>;
 }
 

@@ -17,9 +17,9 @@ use super::outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
 /// Services of one cluster.
 pub const SERVICES_MAX: usize = 1_024;
 
-/// Whose blocks are shared: a share group by its name, or a service on its own.
+/// The scope in which blocks are shared: a named share group, or a single service.
 ///
-/// Two variants and not one name, so that a group and a service of one name stay apart.
+/// There are two variants so that a group and a service with the same name stay distinct.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Sharing {
     /// A service on its own.
@@ -29,7 +29,7 @@ pub enum Sharing {
 }
 
 impl Sharing {
-    /// How operators are told.
+    /// A label for operators.
     #[must_use]
     pub fn label(&self) -> String {
         match self {
@@ -45,12 +45,12 @@ impl Sharing {
     }
 }
 
-/// 32 random bytes, never printed; written to the log and to snapshots only, where bytes are.
+/// 32 random bytes. Never printed, and serialized only in binary formats: the log and snapshots.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
 impl Secret {
-    /// The secret with these bytes, which a caller drew at random.
+    /// Wraps bytes that the caller generated randomly.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
@@ -95,13 +95,13 @@ pub struct KeySource {
     pub generation: u64,
 }
 
-/// The secret of one sharing, which purge it is at, and who has not confirmed that yet.
+/// A domain's secret, its purge generation, and the incarnations that have not confirmed that generation yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyring {
     secret: Secret,
     /// How often it was purged.
     pub generation: u64,
-    /// Lives that must confirm, each with the last generation that it did.
+    /// Incarnations that must confirm, each with the last generation that it confirmed.
     waiting: BTreeMap<Incarnation, u64>,
     /// The keys of a restored backup, until the next purge. Tags never derive from it, so an ended tag never returns. Left out
     /// while there is none, so that builds that do not know it can read the snapshot.
@@ -122,7 +122,7 @@ impl Keyring {
         self.restored
     }
 
-    /// What keys are derived from now.
+    /// The current source of the domain's keys.
     #[must_use]
     pub fn key_source(&self) -> KeySource {
         self.restored.unwrap_or(KeySource {
@@ -138,7 +138,7 @@ impl Keyring {
         DomainSecret::from_bytes(secret.0).effective(generation, salt)
     }
 
-    /// What nodes call the domain at a generation among themselves.
+    /// The tag that identifies the domain at a generation in traffic between nodes.
     #[must_use]
     pub fn tag(&self, generation: u64) -> DomainTag {
         self.secret.tag(generation)
@@ -150,19 +150,19 @@ impl Keyring {
         blake3::derive_key(purpose, &self.secret.0)
     }
 
-    /// Lives that have not applied the purge to this generation, and still hold a metadata lease for all that is known.
+    /// Incarnations that have not confirmed the purge to this generation and may still hold a metadata lease.
     pub fn waiting_for(&self, generation: u64) -> impl Iterator<Item = Incarnation> {
         let behind = self
             .waiting
             .iter()
             .filter(move |(_, confirmed)| **confirmed < generation);
-        behind.map(|(life, _)| *life)
+        behind.map(|(incarnation, _)| *incarnation)
     }
 
-    fn confirm(&mut self, life: Incarnation, generation: u64) {
+    fn confirm(&mut self, incarnation: Incarnation, generation: u64) {
         if generation >= self.generation {
-            self.waiting.remove(&life);
-        } else if let Some(confirmed) = self.waiting.get_mut(&life) {
+            self.waiting.remove(&incarnation);
+        } else if let Some(confirmed) = self.waiting.get_mut(&incarnation) {
             *confirmed = generation.max(*confirmed);
         }
     }
@@ -173,11 +173,10 @@ impl Keyring {
 pub struct Services {
     services: BTreeMap<String, Sharing>,
     keyrings: BTreeMap<Sharing, Keyring>,
-    /// Strategies that were ordered while the cluster runs, by service. Left out while there are none: a build that knew none reads
-    /// such snapshots, and writes them.
+    /// Strategies set at run time, by service. Omitted when empty, so that snapshots stay compatible with builds that lack this field.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     strategies: BTreeMap<String, String>,
-    /// What was ordered beside them, where anything was. Never without a strategy: fields are told apart by their places.
+    /// The options of those strategies, where any were set. Never present without a strategy, because fields are encoded by position.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     options: BTreeMap<String, StrategyOptions>,
 }
@@ -190,13 +189,13 @@ impl Services {
         Some((sharing, self.keyrings.get(sharing)?))
     }
 
-    /// The strategy that was ordered for a service; none where the nodes' settings say.
+    /// The strategy set at run time for a service; `None` if the nodes' settings apply.
     #[must_use]
     pub fn strategy(&self, service: &str) -> Option<&str> {
         self.strategies.get(service).map(String::as_str)
     }
 
-    /// What was ordered beside a service's strategy.
+    /// The options set with a service's strategy.
     #[must_use]
     pub fn options(&self, service: &str) -> StrategyOptions {
         self.options.get(service).copied().unwrap_or_default()
@@ -325,7 +324,7 @@ impl Services {
         sharing: &Sharing,
         generation: u64,
         restored: Option<KeySource>,
-        lives: impl Iterator<Item = Incarnation>,
+        incarnations: impl Iterator<Item = Incarnation>,
     ) -> Outcome {
         let Some(keyring) = self.keyrings.get_mut(sharing) else {
             return Outcome::Refused(Refusal::UnknownService);
@@ -340,8 +339,8 @@ impl Services {
         };
         keyring.generation = next;
         keyring.restored = restored;
-        for life in lives {
-            keyring.waiting.entry(life).or_insert(generation);
+        for incarnation in incarnations {
+            keyring.waiting.entry(incarnation).or_insert(generation);
         }
         let waiting = keyring.waiting_for(next).collect();
         Outcome::Applied(Done::Purge {
@@ -361,17 +360,17 @@ impl Services {
         Outcome::Applied(Done::Set)
     }
 
-    /// Whether any purge waits for this life.
-    pub(super) fn waits_for(&self, life: Incarnation) -> bool {
+    /// Whether any purge waits for this incarnation.
+    pub(super) fn waits_for(&self, incarnation: Incarnation) -> bool {
         self.keyrings
             .values()
-            .any(|keyring| keyring.waiting.contains_key(&life))
+            .any(|keyring| keyring.waiting.contains_key(&incarnation))
     }
 
-    /// No purge waits for this life any longer: it is over, or serves nothing before it knows them all.
-    pub(super) fn excuse(&mut self, life: Incarnation) {
+    /// Stops all purges from waiting for this incarnation, which has ended or serves nothing until it has seen them all.
+    pub(super) fn stop_waiting_for(&mut self, incarnation: Incarnation) {
         for keyring in self.keyrings.values_mut() {
-            keyring.waiting.remove(&life);
+            keyring.waiting.remove(&incarnation);
         }
     }
 }

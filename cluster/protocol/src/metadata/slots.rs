@@ -9,7 +9,7 @@
 mod change;
 mod codec;
 mod stage;
-mod sums;
+mod totals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -21,12 +21,12 @@ pub use stage::SlotsStage;
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::NodeId;
 
-use self::sums::SlotTotals;
+use self::totals::SlotTotals;
 use super::member::{MemberState, Members};
 use crate::Epoch;
-use crate::replica::{Ownership, Wish};
+use crate::replica::{Ownership, SlotTarget};
 
-/// Members of one slot, and nodes that the plan names for one.
+/// Maximum in-sync replicas, and maximum target nodes, per slot.
 pub const COPIES_MAX: usize = 8;
 
 /// Slots of one chunk.
@@ -37,9 +37,9 @@ const _: () = assert!(CHUNKS * CHUNK_SLOTS == SLOT_COUNT);
 /// One slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotRecord {
-    /// Raft's word about the slot's entries. Epoch 0: it was never claimed.
+    /// The committed ownership of the slot's entries. Epoch 0 means that it was never claimed.
     pub ownership: Ownership,
-    /// The nodes that are to hold it, the wanted owner first; empty before the first plan.
+    /// The nodes that should hold the slot, the target owner first. Empty before the first plan.
     pub targets: Arc<[NodeId]>,
 }
 
@@ -57,7 +57,7 @@ impl Default for SlotRecord {
 }
 
 impl SlotRecord {
-    /// Whether those who hold it are those who are to, with the wanted owner first.
+    /// Whether the in-sync replicas are on the target nodes, and the owner is the target owner.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let members = &self.ownership.in_sync;
@@ -88,7 +88,7 @@ impl SlotRecord {
             && are_few_and_distinct(nodes.clone())
             && are_few_and_distinct(self.targets.iter().copied())
             && in_sync.iter().all(|member| members.has_shard(*member))
-            // One that is down stays only where nobody else has the data.
+            // A replica that is down stays in the set only if no other has the data.
             && (in_sync.len() <= 1 || !nodes.into_iter().any(is_down))
     }
 }
@@ -98,20 +98,20 @@ fn are_few_and_distinct(mut nodes: impl ExactSizeIterator<Item = NodeId>) -> boo
     nodes.len() <= COPIES_MAX && nodes.all(|node| seen.insert(node))
 }
 
-/// What one node has of the slots.
+/// One node's slot counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SlotCounts {
     /// Slots that it owns.
     pub owned: u32,
-    /// Slots that it is in sync of without owning them.
+    /// Slots of which it is an in-sync follower.
     pub following: u32,
-    /// Slots that it is to own.
+    /// Slots of which it is the target owner.
     pub target_owned: u32,
-    /// Slots that it is to follow.
+    /// Slots of which it is a target follower.
     pub target_following: u32,
-    /// Slots that it is to hold and is not in sync of.
+    /// Slots of which it is a target but not yet an in-sync replica.
     pub arriving: u32,
-    /// Slots that it is in sync of and is not to hold.
+    /// Slots of which it is an in-sync replica but not a target.
     pub leaving: u32,
 }
 
@@ -121,7 +121,7 @@ pub struct Slots {
     chunks: Vec<Arc<[SlotRecord]>>,
     plan: u64,
     revision: u64,
-    sums: SlotTotals,
+    totals: SlotTotals,
 }
 
 impl Default for Slots {
@@ -131,7 +131,7 @@ impl Default for Slots {
             chunks: vec![chunk; usize::from(CHUNKS)],
             plan: 0,
             revision: 0,
-            sums: SlotTotals {
+            totals: SlotTotals {
                 ownerless: SLOT_COUNT.into(),
                 ..SlotTotals::default()
             },
@@ -142,8 +142,8 @@ impl Default for Slots {
 impl SlotRecord {
     /// The nodes that should hold the slot's entries, given which members are up.
     #[must_use]
-    pub fn target(&self, members: &Members) -> Wish {
-        Wish::new(&self.targets, |node| {
+    pub fn target(&self, members: &Members) -> SlotTarget {
+        SlotTarget::new(&self.targets, |node| {
             let member = members.get(*node);
             member.is_some_and(|member| member.state == MemberState::Up)
         })
@@ -163,8 +163,7 @@ impl Slots {
         (0..SLOT_COUNT).zip(self.chunks.iter().flat_map(|chunk| chunk.iter()))
     }
 
-    /// Ranges of neighbouring slots of which some may differ between two views; all others are the same. Costs no look
-    /// at any record.
+    /// The slot ranges that may differ between two views; all other slots are equal. Compares only chunk pointers.
     pub fn changed_chunks<'a>(
         old: &'a Self,
         new: &'a Self,
@@ -175,8 +174,7 @@ impl Slots {
             .map(|(chunk, _)| chunk * CHUNK_SLOTS..(chunk + 1) * CHUNK_SLOTS)
     }
 
-    /// The slots that differ between two views, as the newer has them. Every change of who holds a slot raises its
-    /// epoch.
+    /// The slots that differ between two views, with their new records. Every change of a slot's replicas raises its epoch.
     pub fn changed<'a>(
         old: &'a Self,
         new: &'a Self,
@@ -201,22 +199,22 @@ impl Slots {
         self.revision
     }
 
-    /// What each node has, and is to have; none that has nothing and is to have nothing.
+    /// The slot counts per node. Nodes without current or target slots are omitted.
     #[must_use]
     pub const fn counts(&self) -> &BTreeMap<NodeId, SlotCounts> {
-        &self.sums.nodes
+        &self.totals.nodes
     }
 
-    /// Slots that are not yet held as the plan says.
+    /// The number of slots whose replicas do not yet match the plan.
     #[must_use]
     pub const fn unsettled(&self) -> u32 {
-        self.sums.unsettled
+        self.totals.unsettled
     }
 
-    /// Slots that nobody is in sync of: their next owner begins empty.
+    /// The number of slots without an in-sync replica. Their next owner starts empty.
     #[must_use]
     pub const fn ownerless(&self) -> u32 {
-        self.sums.ownerless
+        self.totals.ownerless
     }
 
     pub(super) fn is_valid(&self, members: &Members) -> bool {
@@ -227,9 +225,9 @@ impl Slots {
     fn update<T>(&mut self, slot: u16, change: impl FnOnce(&mut SlotRecord) -> T) -> Option<T> {
         let chunk = self.chunks.get_mut(usize::from(slot / CHUNK_SLOTS))?;
         let record = Arc::make_mut(chunk).get_mut(usize::from(slot % CHUNK_SLOTS))?;
-        self.sums.remove(record);
+        self.totals.remove(record);
         let changed = change(record);
-        self.sums.add(record);
+        self.totals.add(record);
         Some(changed)
     }
 }

@@ -20,7 +20,8 @@ const KIND_CORE: u8 = 0;
 const KIND_DIRECTORY: u8 = 1;
 const KIND_END: u8 = 2;
 const KIND_SLOTS: u8 = 3;
-/// Everything but slots and directory: 1 024 members, as many services, 16 384 tokens and 65 536 pins are well below.
+/// Size limit for everything except slots and directory. 1 024 members, as many services, 16 384 tokens and 65 536 pins are well
+/// below it.
 const CORE_BYTES_MAX: usize = 128 << 20;
 
 /// Bytes of a chunk.
@@ -36,16 +37,16 @@ pub enum SnapshotError {
     Newer {
         /// The version that it needs.
         found: u16,
-        /// The newest of this binary.
+        /// The newest version that this binary supports.
         known: u16,
     },
-    /// Not what was written.
+    /// The bytes are corrupt.
     #[error("the snapshot cannot be read: {what}")]
     Damaged {
         /// What is wrong.
         what: &'static str,
     },
-    /// The directory's part of it.
+    /// The directory's part is invalid.
     #[error(transparent)]
     Directory(#[from] directory::SnapshotError),
 }
@@ -74,7 +75,7 @@ impl SnapshotError {
     }
 }
 
-/// A picture of the state, written chunk by chunk while the state goes on. Dropped, it ends the directory's copying.
+/// A snapshot in progress, encoded chunk by chunk while the state keeps changing. Dropping it stops the directory's copying.
 #[derive(Debug)]
 pub struct Freeze {
     version: u16,
@@ -97,7 +98,7 @@ impl State {
         Ok(Freeze {
             version: self.view.core.version,
             number: 0,
-            // A list of plain values in memory: it cannot fail, and an empty one is refused when it is read.
+            // Encoding plain values in memory cannot fail, and an empty result is refused when it is read.
             core: rmp_serde::to_vec(&self.view.core).unwrap_or_default(),
             cut: 0,
             slots: directory.map(|_| Arc::clone(&self.view.core.slots)),
@@ -174,7 +175,7 @@ const fn damaged(what: &'static str) -> SnapshotError {
     SnapshotError::Damaged { what }
 }
 
-/// Makes a state of chunks, each of which may be anything.
+/// Rebuilds the state from untrusted snapshot chunks.
 #[derive(Debug, Default)]
 pub struct Rebuild {
     number: u32,
@@ -187,16 +188,16 @@ pub struct Rebuild {
 }
 
 impl Rebuild {
-    /// Begins with nothing.
+    /// Starts an empty rebuild.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes the next chunk in.
+    /// Adds the next chunk.
     ///
     /// # Errors
-    /// [`SnapshotError`]; the rebuild is then to be dropped.
+    /// [`SnapshotError`] if the chunk is invalid. The rebuild must then be dropped.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), SnapshotError> {
         if chunk.len() > CHUNK_BYTES_MAX {
             return Err(damaged("a chunk is too long"));
@@ -260,7 +261,7 @@ impl Rebuild {
         Ok(())
     }
 
-    /// Reads what is neither slots nor directory once it is all there.
+    /// Decodes everything except slots and directory, once all its chunks have arrived.
     fn read_core(&mut self) -> Result<(), SnapshotError> {
         if self.core.is_some() {
             return Ok(());
@@ -282,7 +283,7 @@ impl Rebuild {
         Ok(())
     }
 
-    /// Takes the slots in once they are all there, and with them everything but the directory.
+    /// Installs the slots once all their chunks have arrived, and validates everything except the directory.
     fn read_slots(&mut self) -> Result<(), SnapshotError> {
         self.read_core()?;
         if self.is_checked {

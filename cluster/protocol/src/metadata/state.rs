@@ -20,7 +20,7 @@ use super::member::{MemberState, Members};
 use super::outcome::{Done, Outcome, Present, Refusal};
 use super::services::{KeySource, Services, Sharing};
 use super::slots::Slots;
-use crate::directory::{self, Directory, Life, Section};
+use crate::directory::{self, Directory, DirectoryIncarnation, Section};
 
 /// Everything but the directory's records: small, and cloned by counting references.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +41,7 @@ pub(super) struct Core {
     pub(super) slots: Arc<Slots>,
 }
 
-/// The metadata as one applied command left it. Cheap to clone and to publish; the directory in it goes on.
+/// The metadata after one applied command. Cheap to clone and publish. The directory is shared and keeps changing.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     pub(super) core: Core,
@@ -55,7 +55,7 @@ impl View {
         self.core.founded.map(|found| found.cluster)
     }
 
-    /// The newest commands that are allowed; 0 before the founding.
+    /// The cluster's command version; 0 before the founding.
     #[must_use]
     pub const fn version(&self) -> u16 {
         self.core.version
@@ -85,7 +85,7 @@ impl View {
         &self.core.services
     }
 
-    /// Services and their domains, shared with whoever keeps them.
+    /// The services and their domains, as a shared pointer.
     #[must_use]
     pub const fn shared_services(&self) -> &Arc<Services> {
         &self.core.services
@@ -97,13 +97,13 @@ impl View {
         &self.core.access
     }
 
-    /// The same, shared with whoever keeps it.
+    /// Tokens, quotas and pins, as a shared pointer.
     #[must_use]
     pub const fn shared_access(&self) -> &Arc<Access> {
         &self.core.access
     }
 
-    /// What operators asked for that takes its time.
+    /// The long-running operations: joins, drains and rebalances.
     #[must_use]
     pub fn jobs(&self) -> &Jobs {
         &self.core.jobs
@@ -115,7 +115,7 @@ impl View {
         self.core.disks.deletions.0.get(&node)
     }
 
-    /// The drain that emptied a member, which stayed and was given nothing since.
+    /// The drain that emptied a member, if the member stayed and was given no slots since.
     pub fn emptied(&self, node: NodeId) -> Option<&Job> {
         let record = self.members().get(node)?;
         let counts = self.slots().counts().get(&node);
@@ -124,14 +124,14 @@ impl View {
         self.jobs().emptied(node, record.started_unix_ms, has_part)
     }
 
-    /// The drain that a member is to leave after, and has not left yet though it is over.
+    /// The completed drain after which a member is to leave, if it has not left yet.
     pub fn leaving(&self, node: NodeId) -> Option<&Job> {
         let record = self.members().get(node);
         let record = record.filter(|record| record.state != MemberState::Left)?;
         self.jobs().leaving(node, record.started_unix_ms)
     }
 
-    /// Who holds which slot, and who is to. Keep a view, not a copy, to find what changed since.
+    /// The slots' current replicas and targets. Keep a view, not a copy, to find out later what changed.
     #[must_use]
     pub fn slots(&self) -> &Slots {
         &self.core.slots
@@ -151,13 +151,13 @@ pub struct State {
 }
 
 impl State {
-    /// Before the first command.
+    /// Creates the state before the first command.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Goes on from a view, in a process whose one writer was restarted.
+    /// Continues from a view, as after a restart of the process's single writer.
     #[must_use]
     pub const fn resume(view: View) -> Self {
         Self { view }
@@ -209,12 +209,12 @@ impl State {
         core.founded = core.founded.map(|found| Found { cluster, ..found });
         core.revision += 1;
         for (other, record) in members.present().filter(|(other, _)| *other != node) {
-            let life = Incarnation {
+            let incarnation = Incarnation {
                 node: other,
                 boot: record.boot,
             };
-            self.node_down(index, life, record.changed_index);
-            self.member_leave(index, life);
+            self.node_down(index, incarnation, record.changed_index);
+            self.member_leave(index, incarnation);
         }
         Ok(())
     }
@@ -271,7 +271,7 @@ impl State {
                 life,
                 changed_index,
             } => self.node_down(index, *life, *changed_index),
-            Command::MemberLeave { life } => self.member_leave(index, *life),
+            Command::MemberLeave { life: incarnation } => self.member_leave(index, *incarnation),
             Command::VersionRaise { from, to } => self.raise(*from, *to),
             Command::ServiceSet(set) => self.service_set(set, 0, None),
             Command::ServiceRestore {
@@ -295,7 +295,7 @@ impl State {
                 keys,
             } => self.purge(sharing, *generation, Some(*keys)),
             Command::PurgeConfirm(confirm) => Arc::make_mut(&mut core.services).confirm(confirm),
-            Command::LeaseLost { life } => self.lease_lost(*life),
+            Command::LeaseLost { life: incarnation } => self.lease_lost(*incarnation),
             Command::TokenSet(set) => Arc::make_mut(&mut core.access).set_token(set, index),
             Command::TokenRemove { digest } => Arc::make_mut(&mut core.access).remove_token(digest),
             Command::QuotaSet(set) if core.services.find(&set.service).is_none() => {
@@ -373,28 +373,28 @@ impl State {
         Arc::make_mut(&mut core.access).set_pin(set, sharers)
     }
 
-    fn node_down(&mut self, index: u64, life: Incarnation, changed_index: u64) -> Outcome {
+    fn node_down(&mut self, index: u64, incarnation: Incarnation, changed_index: u64) -> Outcome {
         let core = &mut self.view.core;
-        let outcome = Arc::make_mut(&mut core.members).down(life, changed_index, index);
+        let outcome = Arc::make_mut(&mut core.members).down(incarnation, changed_index, index);
         if outcome == Outcome::Applied(Done::Set) {
-            core.note_removal(life.node, None, false);
-            Arc::make_mut(&mut core.slots).suspend(life.node);
+            core.record_removal(incarnation.node, None, false);
+            Arc::make_mut(&mut core.slots).suspend(incarnation.node);
         }
         outcome
     }
 
-    fn member_leave(&mut self, index: u64, life: Incarnation) -> Outcome {
+    fn member_leave(&mut self, index: u64, incarnation: Incarnation) -> Outcome {
         let core = &mut self.view.core;
-        let outcome = Arc::make_mut(&mut core.members).leave(life, index);
+        let outcome = Arc::make_mut(&mut core.members).leave(incarnation, index);
         if outcome == Outcome::Applied(Done::Set) {
-            Arc::make_mut(&mut core.disks.deletions).confirm(life.node, index);
-            core.disks.forget_log(life.node);
-            self.close(life.node);
+            Arc::make_mut(&mut core.disks.deletions).confirm(incarnation.node, index);
+            core.disks.forget_log(incarnation.node);
+            self.close(incarnation.node);
         }
         outcome
     }
 
-    /// A change of a service; what its former sharing had goes when nobody shares it any more.
+    /// Applies a change to a service, and drops the pins of its former domain if no service uses that any more.
     fn service(&mut self, name: &str, change: impl FnOnce(&mut Core) -> Outcome) -> Outcome {
         let core = &mut self.view.core;
         let former = core.services.find(name).map(|(sharing, _)| sharing.clone());
@@ -406,7 +406,7 @@ impl State {
     fn job_create(&mut self, index: u64, create: &JobCreate) -> Outcome {
         let view = &self.view;
         let members = view.members().present();
-        // Without them those members would be given slots again.
+        // Without these drains, the emptied members would be given slots again.
         let kept = members.filter_map(|(node, _)| view.emptied(node));
         let kept: BTreeSet<_> = kept.map(|drain| drain.id).collect();
         let core = &mut self.view.core;
@@ -415,7 +415,7 @@ impl State {
 
     fn member_start(&mut self, index: u64, start: &MemberStart) -> Outcome {
         let node = start.about.node;
-        // What was asked of its former life holds for this one.
+        // A drain of the previous incarnation carries over to this one.
         let view = &self.view;
         let drain = view.jobs().draining(node);
         let drain = drain.or_else(|| view.leaving(node));
@@ -423,13 +423,13 @@ impl State {
         let core = &mut self.view.core;
         let (version, since) = (core.version, core.jobs.latest_unix_ms());
         match Arc::make_mut(&mut core.members).start(start, version, (index, since)) {
-            Ok(Some(over)) => {
-                if let (Some(drain), Some(life)) = (drain, core.members.get(node)) {
-                    Arc::make_mut(&mut core.jobs).carry_over(drain, life.started_unix_ms);
+            Ok(Some(ended)) => {
+                if let (Some(drain), Some(record)) = (drain, core.members.get(node)) {
+                    Arc::make_mut(&mut core.jobs).carry_over(drain, record.started_unix_ms);
                 }
-                Arc::make_mut(&mut core.services).excuse(over);
-                core.note_removal(over.node, None, true);
-                self.close(over.node);
+                Arc::make_mut(&mut core.services).stop_waiting_for(ended);
+                core.record_removal(ended.node, None, true);
+                self.close(ended.node);
                 Outcome::Applied(Done::Set)
             }
             Ok(None) => Outcome::Applied(Done::Already),
@@ -439,21 +439,25 @@ impl State {
 
     fn shard_start(
         &mut self,
-        life: Incarnation,
+        incarnation: Incarnation,
         shard: u16,
         boot: ultrakv_wire::BootId,
     ) -> Outcome {
         let members = Arc::make_mut(&mut self.view.core.members);
-        match members.start_shard(life, shard, boot) {
+        match members.start_shard(incarnation, shard, boot) {
             Ok(None) => Outcome::Applied(Done::Already),
             Ok(Some(former)) => {
-                let node = life.node;
+                let node = incarnation.node;
                 if let Some(boot) = former {
-                    let over = Incarnation { node, boot };
-                    self.view.core.note_removal(node, Some(boot), true);
-                    Arc::make_mut(&mut self.view.core.slots).forget_shard(over);
+                    let ended = Incarnation { node, boot };
+                    self.view.core.record_removal(node, Some(boot), true);
+                    Arc::make_mut(&mut self.view.core.slots).forget_shard(ended);
                 }
-                self.tell(&[Section::Open(Life { node, shard, boot })]);
+                self.apply_to_directory(&[Section::Open(DirectoryIncarnation {
+                    node,
+                    shard,
+                    boot,
+                })]);
                 Outcome::Applied(Done::Set)
             }
             Err(refusal) => Outcome::Refused(refusal),
@@ -465,12 +469,12 @@ impl State {
         if core.version != from {
             return Outcome::Stale(Present::Version(core.version));
         }
-        // What this build knows is no part of the decision, or replicas would differ: reading the entry decided that.
-        let spoken = core
+        // This build's own version must not affect the decision, or replicas would diverge. Decoding the entry already checked it.
+        let is_supported = core
             .members
             .present()
             .all(|(_, record)| record.versions.contains(to));
-        if from.checked_add(1) != Some(to) || !spoken {
+        if from.checked_add(1) != Some(to) || !is_supported {
             return Outcome::Refused(Refusal::VersionNotSpoken { version: to });
         }
         core.version = to;
@@ -485,24 +489,25 @@ impl State {
     ) -> Outcome {
         let core = &mut self.view.core;
         let members = Arc::clone(&core.members);
-        let lives = members.present().map(|(node, record)| Incarnation {
+        let incarnations = members.present().map(|(node, record)| Incarnation {
             node,
             boot: record.boot,
         });
-        let outcome = Arc::make_mut(&mut core.services).purge(sharing, generation, restored, lives);
+        let outcome =
+            Arc::make_mut(&mut core.services).purge(sharing, generation, restored, incarnations);
         if outcome.is_applied() {
-            // What was pinned cannot be named any more.
+            // The pinned blocks can no longer be addressed.
             Arc::make_mut(&mut core.access).forget_pins(sharing);
         }
         outcome
     }
 
-    fn lease_lost(&mut self, life: Incarnation) -> Outcome {
+    fn lease_lost(&mut self, incarnation: Incarnation) -> Outcome {
         let services = &mut self.view.core.services;
-        if !services.waits_for(life) {
+        if !services.waits_for(incarnation) {
             return Outcome::Applied(Done::Already);
         }
-        Arc::make_mut(services).excuse(life);
+        Arc::make_mut(services).stop_waiting_for(incarnation);
         Outcome::Applied(Done::Set)
     }
 
@@ -522,13 +527,13 @@ impl State {
         }
     }
 
-    /// Whatever a node held is lost, and what the directory lists of it is void.
+    /// Removes a node from every slot and invalidates its directory records.
     fn close(&mut self, node: NodeId) {
         Arc::make_mut(&mut self.view.core.slots).forget_node(node);
-        self.tell(&[Section::Close(node)]);
+        self.apply_to_directory(&[Section::Close(node)]);
     }
 
-    fn tell(&self, sections: &[Section]) {
+    fn apply_to_directory(&self, sections: &[Section]) {
         if let Some(directory) = &self.view.directory {
             directory.apply(sections);
         }
@@ -536,7 +541,7 @@ impl State {
 }
 
 impl Core {
-    /// Whether commands could have made it; for what came from outside.
+    /// Whether commands could have produced this state. Used to validate untrusted input.
     pub(super) fn is_valid(&self) -> bool {
         let Some(found) = self.founded else {
             let applied_index = self.applied_index;

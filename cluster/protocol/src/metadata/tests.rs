@@ -13,7 +13,7 @@ use ultrakv_wire::{BootId, Incarnation, NodeId};
 
 use super::*;
 use crate::directory::{
-    BatchBuilder, Change, DirectoryKey, Form, Place, ReportOutcome, Section, Tier,
+    BatchBuilder, Change, DirectoryKey, Form, RecordLocation, ReportOutcome, Section, Tier,
 };
 
 const VERSIONS: VersionRange = VersionRange {
@@ -21,14 +21,14 @@ const VERSIONS: VersionRange = VersionRange {
     max: COMMANDS_VERSION,
 };
 
-fn life(node: u128, boot: u128) -> Incarnation {
+fn incarnation(node: u128, boot: u128) -> Incarnation {
     Incarnation {
         node: NodeId::from_u128(node),
         boot: BootId::from_u128(boot),
     }
 }
 
-fn about(node: u128, boot: u128) -> MemberJoin {
+fn join_request(node: u128, boot: u128) -> MemberJoin {
     MemberJoin {
         node: NodeId::from_u128(node),
         disk: 7,
@@ -59,13 +59,17 @@ fn found() -> Command {
 fn start(node: u128, boot: u128, replaces: u128) -> Command {
     let replaces = BootId::from_u128(replaces);
     Command::MemberStart(MemberStart {
-        about: about(node, boot),
+        about: join_request(node, boot),
         replaces,
     })
 }
 
-fn go(life: Incarnation, from: MemberState, to: MemberState) -> Command {
-    Command::MemberState { life, from, to }
+fn transition(incarnation: Incarnation, from: MemberState, to: MemberState) -> Command {
+    Command::MemberState {
+        life: incarnation,
+        from,
+        to,
+    }
 }
 
 fn alone(service: &str) -> Sharing {
@@ -81,11 +85,11 @@ fn service(name: &str, secret: u8) -> Command {
     })
 }
 
-fn confirm(service: &str, generation: u64, life: Incarnation) -> Command {
+fn confirm(service: &str, generation: u64, incarnation: Incarnation) -> Command {
     Command::PurgeConfirm(PurgeConfirm {
         sharing: alone(service),
         generation,
-        life,
+        life: incarnation,
     })
 }
 
@@ -95,17 +99,21 @@ struct Rig {
 }
 
 impl Rig {
-    /// A cluster of these nodes in their first lives, all up, with the service `a`.
+    /// A cluster of `nodes` nodes in their first incarnations, all up, with the service `a`.
     fn of(nodes: u128) -> Self {
         let mut rig = Self {
             state: State::new(),
             index: 0,
         };
-        rig.done(&found());
-        rig.done(&service("a", 1));
+        rig.assert_applied(&found());
+        rig.assert_applied(&service("a", 1));
         for node in 1..=nodes {
-            rig.done(&Command::MemberJoin(about(node, 1)));
-            rig.done(&go(life(node, 1), MemberState::Joining, MemberState::Up));
+            rig.assert_applied(&Command::MemberJoin(join_request(node, 1)));
+            rig.assert_applied(&transition(
+                incarnation(node, 1),
+                MemberState::Joining,
+                MemberState::Up,
+            ));
         }
         rig
     }
@@ -115,17 +123,17 @@ impl Rig {
         self.state.apply(self.index, command)
     }
 
-    fn done(&mut self, command: &Command) {
+    fn assert_applied(&mut self, command: &Command) {
         let outcome = self.apply(command);
         assert_eq!(outcome, Outcome::Applied(Done::Set), "{command:?}");
     }
 
-    /// The tenure of a node's life runs out.
-    fn fell(&mut self, life: Incarnation) {
+    /// Marks an incarnation down, as when its tenure expires.
+    fn mark_down(&mut self, incarnation: Incarnation) {
         let view = self.state.view();
-        let changed_index = view.members().get(life.node).unwrap().changed_index;
-        self.done(&Command::NodeDown {
-            life,
+        let changed_index = view.members().get(incarnation.node).unwrap().changed_index;
+        self.assert_applied(&Command::NodeDown {
+            life: incarnation,
             changed_index,
         });
     }
@@ -164,14 +172,14 @@ fn rebuilt(chunks: &[Vec<u8>]) -> Result<State, SnapshotError> {
 }
 
 #[test]
-fn nothing_is_done_before_the_founding_and_there_is_one() {
+fn founding_comes_first_and_only_once() {
     let mut rig = Rig {
         state: State::new(),
         index: 0,
     };
     assert_eq!(rig.refused(&service("a", 1)), "cluster_not_founded");
     rig.state = rebuilt(&chunks(&rig.state)).unwrap();
-    rig.done(&found());
+    rig.assert_applied(&found());
     assert_eq!(rig.refused(&found()), "cluster_founded_already");
     let again = rig.state.apply(rig.index, &service("a", 1));
     assert!(matches!(
@@ -181,61 +189,66 @@ fn nothing_is_done_before_the_founding_and_there_is_one() {
 }
 
 #[test]
-fn a_member_goes_through_its_states_and_not_around_them() {
+fn member_makes_only_valid_state_transitions() {
     use MemberState::{Down, Draining, Joining, Left, Up};
     let mut rig = Rig::of(2);
-    let one = life(1, 1);
+    let one = incarnation(1, 1);
     assert!(matches!(
-        rig.apply(&go(one, Joining, Up)),
+        rig.apply(&transition(one, Joining, Up)),
         Outcome::Applied(Done::Already)
     ));
     assert!(matches!(
-        rig.apply(&go(one, Joining, Draining)),
+        rig.apply(&transition(one, Joining, Draining)),
         Outcome::Stale(Present::Member(_))
     ));
-    assert_eq!(rig.refused(&go(one, Up, Left)), "member_transition");
+    assert_eq!(rig.refused(&transition(one, Up, Left)), "member_transition");
     assert_eq!(
         rig.refused(&Command::MemberLeave { life: one }),
         "member_transition"
     );
-    rig.fell(one);
-    rig.done(&go(one, Down, Up));
-    rig.done(&go(one, Up, Draining));
-    rig.done(&Command::MemberLeave { life: one });
-    assert_eq!(rig.refused(&go(one, Left, Up)), "unknown_member");
+    rig.mark_down(one);
+    rig.assert_applied(&transition(one, Down, Up));
+    rig.assert_applied(&transition(one, Up, Draining));
+    rig.assert_applied(&Command::MemberLeave { life: one });
+    assert_eq!(rig.refused(&transition(one, Left, Up)), "unknown_member");
     assert_eq!(rig.refused(&start(1, 2, 1)), "unknown_member");
-    rig.done(&go(life(2, 1), Up, Draining));
+    rig.assert_applied(&transition(incarnation(2, 1), Up, Draining));
     assert_eq!(
-        rig.refused(&Command::MemberLeave { life: life(2, 1) }),
+        rig.refused(&Command::MemberLeave {
+            life: incarnation(2, 1)
+        }),
         "last_member"
     );
-    rig.done(&Command::MemberJoin(about(1, 2)));
+    rig.assert_applied(&Command::MemberJoin(join_request(1, 2)));
 }
 
 #[test]
-fn a_new_life_voids_the_old_one_its_shards_and_its_records() {
+fn new_incarnation_invalidates_the_old_one_its_shards_and_its_records() {
     let mut rig = Rig::of(1);
     let (shard_boot, shard) = (BootId::from_u128(70), 1);
-    rig.done(&Command::ShardStart {
-        life: life(1, 1),
+    rig.assert_applied(&Command::ShardStart {
+        life: incarnation(1, 1),
         shard,
         boot: shard_boot,
     });
     assert_eq!(
         rig.refused(&Command::ShardStart {
-            life: life(1, 1),
+            life: incarnation(1, 1),
             shard: 2,
             boot: shard_boot
         }),
         "metadata_field"
     );
     let mut batch = BatchBuilder::new();
-    let place = Place {
+    let location = RecordLocation {
         slot: 3,
         key: DirectoryKey::from_u128(5),
     };
     let form = Form::new(Tier::Device, 0).unwrap();
-    let changes = vec![Change::Add { place, form }];
+    let changes = vec![Change::Add {
+        place: location,
+        form,
+    }];
     assert!(batch.push(&Section::Report {
         boot: shard_boot,
         sequence: 1,
@@ -248,12 +261,12 @@ fn a_new_life_voids_the_old_one_its_shards_and_its_records() {
     assert_eq!(applied.outcomes, [(shard_boot, ReportOutcome::Applied)]);
     assert_eq!(rig.state.view().directory().unwrap().stats().holders, 1);
 
-    // Another life than the one it means to replace is not replaced.
+    // A start that names the wrong previous incarnation replaces nothing.
     assert!(matches!(
         rig.apply(&start(1, 3, 2)),
         Outcome::Stale(Present::Member(_))
     ));
-    rig.done(&start(1, 2, 1));
+    rig.assert_applied(&start(1, 2, 1));
     assert_eq!(rig.apply(&start(1, 2, 1)), Outcome::Applied(Done::Already));
     let view = rig.state.view();
     let member = view.members().get(NodeId::from_u128(1)).unwrap();
@@ -262,26 +275,29 @@ fn a_new_life_voids_the_old_one_its_shards_and_its_records() {
         (MemberState::Joining, 0)
     );
     assert_eq!(view.directory().unwrap().stats().holders, 0);
-    assert!(view.members().is_present(life(1, 2)) && !view.members().is_present(life(1, 1)));
-    // What the old life still asks for is void.
+    assert!(
+        view.members().is_present(incarnation(1, 2))
+            && !view.members().is_present(incarnation(1, 1))
+    );
+    // Late commands of the old incarnation are refused.
     for late in [
         Command::NodeDown {
-            life: life(1, 1),
+            life: incarnation(1, 1),
             changed_index: 0,
         },
         Command::ShardStart {
-            life: life(1, 1),
+            life: incarnation(1, 1),
             shard: 0,
             boot: shard_boot,
         },
-        go(life(1, 1), MemberState::Up, MemberState::Draining),
+        transition(incarnation(1, 1), MemberState::Up, MemberState::Draining),
     ] {
         assert_eq!(rig.refused(&late), "other_life");
     }
 }
 
 #[test]
-fn a_purge_waits_for_every_life_that_has_not_confirmed_lost_its_lease_or_ended() {
+fn purge_waits_until_each_incarnation_confirms_loses_its_lease_or_ends() {
     let mut rig = Rig::of(4);
     let before = rig.state.view();
     let purge = Command::Purge {
@@ -295,35 +311,52 @@ fn a_purge_waits_for_every_life_that_has_not_confirmed_lost_its_lease_or_ended()
     else {
         panic!("not purged");
     };
-    assert_eq!(waiting, [life(1, 1), life(2, 1), life(3, 1), life(4, 1)]);
+    assert_eq!(
+        waiting,
+        [
+            incarnation(1, 1),
+            incarnation(2, 1),
+            incarnation(3, 1),
+            incarnation(4, 1)
+        ]
+    );
     // Sent twice, it does not purge twice.
     assert_eq!(rig.apply(&purge), Outcome::Stale(Present::Generation(1)));
     let after = rig.state.view();
     let domain = |view: &View| view.services().find("a").unwrap().1.effective(b"");
     assert!(domain(&before) != domain(&after));
 
-    rig.done(&confirm("a", 1, life(1, 1)));
-    rig.done(&start(2, 2, 1));
-    rig.done(&Command::LeaseLost { life: life(3, 1) });
-    assert_eq!(rig.waiting(1), [life(4, 1)]);
-    // A second purge asks everybody again; who confirms only the first is still waited for.
+    rig.assert_applied(&confirm("a", 1, incarnation(1, 1)));
+    rig.assert_applied(&start(2, 2, 1));
+    rig.assert_applied(&Command::LeaseLost {
+        life: incarnation(3, 1),
+    });
+    assert_eq!(rig.waiting(1), [incarnation(4, 1)]);
+    // A second purge waits for every member again, including one that confirms only the first.
     let purge = Command::Purge {
         sharing: alone("a"),
         generation: 1,
     };
     assert!(rig.apply(&purge).is_applied());
-    rig.done(&confirm("a", 1, life(4, 1)));
+    rig.assert_applied(&confirm("a", 1, incarnation(4, 1)));
     assert!(rig.waiting(1).is_empty());
     assert_eq!(
         rig.waiting(2),
-        [life(1, 1), life(2, 2), life(3, 1), life(4, 1)]
+        [
+            incarnation(1, 1),
+            incarnation(2, 2),
+            incarnation(3, 1),
+            incarnation(4, 1)
+        ]
     );
-    let early = rig.apply(&confirm("a", 3, life(4, 1)));
+    let early = rig.apply(&confirm("a", 3, incarnation(4, 1)));
     assert_eq!(early, Outcome::Stale(Present::Generation(2)));
     // A node that left may still serve until its lease ends.
-    rig.fell(life(4, 1));
-    rig.done(&Command::MemberLeave { life: life(4, 1) });
-    assert!(rig.waiting(2).contains(&life(4, 1)));
+    rig.mark_down(incarnation(4, 1));
+    rig.assert_applied(&Command::MemberLeave {
+        life: incarnation(4, 1),
+    });
+    assert!(rig.waiting(2).contains(&incarnation(4, 1)));
 }
 
 #[test]
@@ -348,16 +381,16 @@ fn a_secret_is_kept_while_a_service_uses_it_and_is_never_shown() {
         "{shown}"
     );
     assert!(serde_json::to_string(&service("a", 1)).is_err());
-    rig.done(&Command::ServiceRemove {
+    rig.assert_applied(&Command::ServiceRemove {
         service: "a".to_owned(),
     });
     assert!(domain(&rig).is_none());
-    rig.done(&service("a", 99));
+    rig.assert_applied(&service("a", 99));
     assert!(domain(&rig) != Some(first));
 }
 
 #[test]
-fn records_are_replaced_only_by_who_knows_the_present_one() {
+fn record_updates_are_compare_and_set() {
     let mut rig = Rig::of(1);
     let digest = TokenDigest([4; 32]);
     let token = |replaces| {
@@ -371,14 +404,14 @@ fn records_are_replaced_only_by_who_knows_the_present_one() {
             replaces,
         })
     };
-    rig.done(&token(None));
+    rig.assert_applied(&token(None));
     let written = rig.index;
     let Outcome::Stale(Present::Token(Some(present))) = rig.apply(&token(None)) else {
         panic!("not stale");
     };
     assert_eq!(present.written_index, written);
-    rig.done(&token(Some(written)));
-    rig.done(&Command::TokenRemove { digest });
+    rig.assert_applied(&token(Some(written)));
+    rig.assert_applied(&Command::TokenRemove { digest });
     assert_eq!(
         rig.apply(&token(Some(written))),
         Outcome::Stale(Present::Token(None))
@@ -396,7 +429,7 @@ fn records_are_replaced_only_by_who_knows_the_present_one() {
         })
     };
     assert_eq!(rig.refused(&quota("b", None)), "unknown_service");
-    rig.done(&quota("a", None));
+    rig.assert_applied(&quota("a", None));
     assert!(matches!(
         rig.apply(&quota("a", None)),
         Outcome::Stale(Present::Quota(Some(_)))
@@ -406,7 +439,7 @@ fn records_are_replaced_only_by_who_knows_the_present_one() {
         sharing: alone("a"),
         key: [1; 32],
     };
-    rig.done(&Command::PinSet(PinSet {
+    rig.assert_applied(&Command::PinSet(PinSet {
         pin: pin.clone(),
         bytes: Some(10),
         at_unix_ms: 1,
@@ -426,31 +459,31 @@ fn records_are_replaced_only_by_who_knows_the_present_one() {
 }
 
 #[test]
-fn a_version_is_raised_only_when_every_member_speaks_it() {
+fn version_is_raised_only_when_every_member_supports_it() {
     let mut rig = Rig::of(1);
     let next = COMMANDS_VERSION + 1;
     for version in 1..COMMANDS_VERSION {
         let (from, to) = (version, version + 1);
-        rig.done(&Command::VersionRaise { from, to });
+        rig.assert_applied(&Command::VersionRaise { from, to });
     }
     let raise = Command::VersionRaise {
         from: COMMANDS_VERSION,
         to: next,
     };
     assert_eq!(rig.refused(&raise), "cluster_version_not_spoken");
-    let mut wide = about(1, 2);
+    let mut wide = join_request(1, 2);
     wide.versions.max = next;
     let replaces = BootId::from_u128(1);
-    rig.done(&Command::MemberStart(MemberStart {
+    rig.assert_applied(&Command::MemberStart(MemberStart {
         about: wide,
         replaces,
     }));
-    rig.done(&raise);
+    rig.assert_applied(&raise);
     assert_eq!(rig.apply(&raise), Outcome::Stale(Present::Version(next)));
     // The old binary is not let in again.
     assert_eq!(rig.refused(&start(1, 3, 2)), "cluster_version_not_spoken");
     assert_eq!(
-        rig.refused(&Command::MemberJoin(about(2, 1))),
+        rig.refused(&Command::MemberJoin(join_request(2, 1))),
         "cluster_version_not_spoken"
     );
 }
@@ -464,8 +497,8 @@ fn a_newer_command_waits_for_the_version_that_it_came_with() {
         options: ultrakv_config::StrategyOptions::default(),
     };
     assert_eq!(rig.refused(&order), "cluster_version_not_reached");
-    rig.done(&Command::VersionRaise { from: 1, to: 2 });
-    rig.done(&order);
+    rig.assert_applied(&Command::VersionRaise { from: 1, to: 2 });
+    rig.assert_applied(&order);
 }
 
 #[test]
@@ -484,7 +517,7 @@ fn an_entry_of_a_newer_build_stops_the_reader_and_control_commands_go_first() {
     let newer = Entry::decode(&bytes).unwrap_err();
     assert_eq!(newer, EntryDecodeError::Newer { found, known });
     assert_eq!(newer.code(), "entry_newer");
-    // To raise the version is of the version that it raises to.
+    // A command that raises the version needs the version that it raises to.
     let mut builder = EntryBuilder::new();
     assert!(builder.push(&Command::VersionRaise {
         from: known,
@@ -497,7 +530,7 @@ fn an_entry_of_a_newer_build_stops_the_reader_and_control_commands_go_first() {
 }
 
 #[test]
-fn services_without_an_ordered_strategy_are_written_as_by_builds_that_knew_none() {
+fn services_without_a_strategy_keep_the_older_encoding() {
     let services = Rig::of(1).state.view().services().clone();
     let bytes = rmp_serde::to_vec(&services).unwrap();
     assert_eq!(bytes[0], 0x92, "an array of two");
@@ -508,7 +541,7 @@ fn services_without_an_ordered_strategy_are_written_as_by_builds_that_knew_none(
 #[test]
 fn options_come_and_go_with_their_strategy_in_the_log_and_in_snapshots() {
     let mut rig = Rig::of(1);
-    rig.done(&Command::VersionRaise { from: 1, to: 2 });
+    rig.assert_applied(&Command::VersionRaise { from: 1, to: 2 });
     for (strategy, bits, kept) in [
         (Some("lru"), Some(8), Some(8)),
         (Some("lru"), None, None),
@@ -525,7 +558,7 @@ fn options_come_and_go_with_their_strategy_in_the_log_and_in_snapshots() {
         };
         let mut builder = EntryBuilder::new();
         assert!(builder.push(&order));
-        rig.done(&Entry::decode(&builder.finish().0).unwrap().0[0]);
+        rig.assert_applied(&Entry::decode(&builder.finish().0).unwrap().0[0]);
         let bytes = rmp_serde::to_vec(rig.state.view().services()).unwrap();
         let read: Services = rmp_serde::from_slice(&bytes).unwrap();
         assert_eq!(

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use super::Quota;
 use super::draft::{Draft, Tally};
 
-/// One follower of a slot gives way to another node.
+/// The replacement of one follower of a slot by another node.
 #[derive(Clone, Copy, Debug)]
 struct Link {
     slot: usize,
@@ -20,17 +20,17 @@ struct Link {
 
 struct Balance<'a> {
     draft: &'a mut Draft,
-    /// How many slots each follows more than its quota, or fewer.
+    /// Per node, the slots followed minus its quota.
     excess: Tally,
-    /// The slots that each follows, in an order of its own.
+    /// Per node, the slots that it follows, initially ordered by its score.
     follows: Vec<Vec<usize>>,
-    /// From whom no path leads on.
+    /// Per node, whether no path leads from it to a receiver.
     is_stuck: Vec<bool>,
 }
 
-/// Brings what nodes follow as near to their quotas as zones allow.
+/// Brings the nodes' follower counts as close to their quotas as zones allow.
 pub(super) fn level(draft: &mut Draft, quotas: &[Quota]) {
-    let mut follows = vec![Vec::new(); draft.spots.len()];
+    let mut follows = vec![Vec::new(); draft.draft_nodes.len()];
     for (slot, row) in draft.rows.iter().enumerate() {
         for at in row.followers() {
             if let Some(slots) = follows.get_mut(at) {
@@ -43,18 +43,18 @@ pub(super) fn level(draft: &mut Draft, quotas: &[Quota]) {
     }
     let mut balance = Balance {
         excess: draft.excess(quotas),
-        is_stuck: vec![false; draft.spots.len()],
+        is_stuck: vec![false; draft.draft_nodes.len()],
         follows,
         draft,
     };
-    // First only to who lacks some: a copy that goes to anybody else is fetched for a smaller gain.
+    // First move copies only to nodes below their quotas. Any other move costs the same transfer for a smaller gain.
     balance.run(|_, to| to < 0, |from| from > 0);
     balance.is_stuck.fill(false);
     balance.run(|from, to| to <= from - 2, |_| true);
 }
 
 impl Balance<'_> {
-    /// Gives on for as long as somebody may give (by its excess) and finds one that may take (by both).
+    /// Moves copies while some node may give one, judged by its excess, and finds a node that may take it, judged by both excesses.
     fn run(&mut self, may_take: impl Fn(i64, i64) -> bool, may_give: impl Fn(i64) -> bool) {
         while let Some((from, excess)) = self.fullest(&may_give) {
             let may_take = |to| may_take(excess, self.excess.get(to));
@@ -62,20 +62,20 @@ impl Balance<'_> {
                 Some(link) => vec![link],
                 None => match self.path(from, may_take) {
                     Ok(links) => links,
-                    // None of those that were reached reaches anybody: they are not tried again.
+                    // No reached node has a path to a receiver, so none is tried again.
                     Err(reached) => {
-                        reached.into_iter().for_each(|at| self.stick(at));
+                        reached.into_iter().for_each(|at| self.mark_stuck(at));
                         continue;
                     }
                 },
             };
-            if !self.carry_out(&links) {
-                self.stick(from);
+            if !self.apply_path(&links) {
+                self.mark_stuck(from);
             }
         }
     }
 
-    fn stick(&mut self, at: usize) {
+    fn mark_stuck(&mut self, at: usize) {
         if let Some(is_stuck) = self.is_stuck.get_mut(at) {
             *is_stuck = true;
         }
@@ -83,18 +83,24 @@ impl Balance<'_> {
 
     fn fullest(&self, may_give: &impl Fn(i64) -> bool) -> Option<(usize, i64)> {
         let nodes = self.excess.iter().zip(&self.is_stuck);
-        // Who may not gain gives nothing of its quota: the next one would be less by that, and every plan would take some more.
-        let may_gain = |at: usize| self.draft.spots.get(at).is_some_and(|spot| spot.may_gain);
+        // A node that may not gain slots never goes below its quota. Otherwise its next quota would shrink by that much, and every
+        // plan would take more.
+        let may_gain = |at: usize| {
+            self.draft
+                .draft_nodes
+                .get(at)
+                .is_some_and(|draft_node| draft_node.may_gain)
+        };
         let givers = nodes.filter(|((at, excess), is_stuck)| {
             !**is_stuck && may_give(*excess) && (*excess > 0 || may_gain(*at))
         });
-        // Of several the first, or the one that is found last would depend on nothing.
+        // Break ties by the lowest index rather than by iteration order.
         givers
             .map(|(node, _)| node)
             .max_by_key(|(at, excess)| (*excess, std::cmp::Reverse(*at)))
     }
 
-    /// A single link to the emptiest node that may take the place of this one.
+    /// Finds a single link to the node with the lowest excess that may replace `from`.
     fn link(&self, from: usize, may_take: impl Fn(usize) -> bool) -> Option<Link> {
         let mut takers: Vec<(i64, usize)> = self
             .excess
@@ -115,10 +121,10 @@ impl Balance<'_> {
         })
     }
 
-    /// A shortest path to a node that may take; or all nodes that paths lead to.
+    /// Finds a shortest path to a node that may take a copy. Otherwise returns all reachable nodes.
     fn path(&self, from: usize, may_take: impl Fn(usize) -> bool) -> Result<Vec<Link>, Vec<usize>> {
-        let nodes = self.draft.spots.len();
-        let mut ways: Vec<Option<Link>> = vec![None; nodes];
+        let nodes = self.draft.draft_nodes.len();
+        let mut predecessors: Vec<Option<Link>> = vec![None; nodes];
         let mut unseen: Vec<usize> = (0..nodes).filter(|at| *at != from).collect();
         let mut reached = vec![from];
         let mut queue = VecDeque::from([from]);
@@ -133,15 +139,15 @@ impl Balance<'_> {
                     !may
                 });
                 for enters in found {
-                    if let Some(way) = ways.get_mut(enters) {
-                        *way = Some(Link {
+                    if let Some(predecessor) = predecessors.get_mut(enters) {
+                        *predecessor = Some(Link {
                             slot,
                             leaves,
                             enters,
                         });
                     }
                     if may_take(enters) {
-                        return Ok(links(&ways, enters));
+                        return Ok(links(&predecessors, enters));
                     }
                     reached.push(enters);
                     queue.push_back(enters);
@@ -154,8 +160,8 @@ impl Balance<'_> {
         Err(reached)
     }
 
-    /// Carries a path out; `false`, and nothing changed, when two links of it are in each other's way.
-    fn carry_out(&mut self, links: &[Link]) -> bool {
+    /// Applies a path. Returns `false` and changes nothing if two of its links conflict.
+    fn apply_path(&mut self, links: &[Link]) -> bool {
         for (done, link) in links.iter().enumerate() {
             if !self
                 .draft
@@ -172,9 +178,9 @@ impl Balance<'_> {
             self.excess.add(link.leaves, -1);
             self.excess.add(link.enters, 1);
             if let Some(slots) = self.follows.get_mut(link.leaves)
-                && let Some(place) = slots.iter().position(|slot| *slot == link.slot)
+                && let Some(position) = slots.iter().position(|slot| *slot == link.slot)
             {
-                slots.swap_remove(place);
+                slots.swap_remove(position);
             }
             if let Some(slots) = self.follows.get_mut(link.enters) {
                 slots.push(link.slot);
@@ -184,11 +190,11 @@ impl Balance<'_> {
     }
 }
 
-/// From a node back to where the search began.
-fn links(ways: &[Option<Link>], to: usize) -> Vec<Link> {
+/// Traces the path from a node back to the start of the search.
+fn links(predecessors: &[Option<Link>], to: usize) -> Vec<Link> {
     let mut links = Vec::new();
     let mut at = to;
-    while let Some(link) = ways.get(at).copied().flatten() {
+    while let Some(link) = predecessors.get(at).copied().flatten() {
         at = link.leaves;
         links.push(link);
     }

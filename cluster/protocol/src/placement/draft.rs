@@ -22,10 +22,10 @@ pub(super) struct DraftNode {
 }
 
 impl DraftNode {
-    /// How much this node is for this slot: as good as random, and the same everywhere.
+    /// This node's rendezvous score for a slot: pseudorandom, and the same on every node.
     pub(super) const fn score(&self, slot: usize) -> u64 {
         // The finishing steps of SplitMix64 (Steele, Lea, Flood, "Fast Splittable Pseudorandom Number Generators").
-        let mixed = self.seed ^ (slot_word(slot).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mixed = self.seed ^ (slot_seed(slot).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^ (mixed >> 31)
@@ -36,28 +36,28 @@ impl DraftNode {
     clippy::as_conversions,
     reason = "widens on every target, and is const"
 )]
-const fn slot_word(slot: usize) -> u64 {
+const fn slot_seed(slot: usize) -> u64 {
     slot as u64 + 1
 }
 
 /// One slot.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Row {
-    /// Who held it by the plan before, of those who may.
-    pub(super) had: Vec<usize>,
-    /// Its owner by the plan before, if that may hold it still.
-    pub(super) had_owner: Option<usize>,
-    /// Who is to hold it, the owner first.
-    pub(super) now: Vec<usize>,
+    /// The slot's targets in the previous plan that may still hold it.
+    pub(super) previous: Vec<usize>,
+    /// The slot's owner in the previous plan, if it may still hold the slot.
+    pub(super) previous_owner: Option<usize>,
+    /// The slot's new targets, the owner first.
+    pub(super) next: Vec<usize>,
 }
 
 impl Row {
     pub(super) fn followers(&self) -> impl Iterator<Item = usize> + Clone {
-        self.now.iter().copied().skip(1)
+        self.next.iter().copied().skip(1)
     }
 }
 
-/// A number for each node.
+/// A counter for each node.
 #[derive(Clone, Debug)]
 pub(super) struct Tally(Vec<i64>);
 
@@ -82,12 +82,12 @@ impl Tally {
     }
 }
 
-/// The plan in the making.
+/// A plan under construction.
 #[derive(Clone, Debug)]
 pub(super) struct Draft {
-    pub(super) spots: Vec<DraftNode>,
+    pub(super) draft_nodes: Vec<DraftNode>,
     pub(super) rows: Vec<Row>,
-    /// How many a slot is to have.
+    /// Copies per slot.
     pub(super) copies: usize,
     /// How many zones there are; a node without a label is one of its own.
     pub(super) zones: usize,
@@ -102,7 +102,7 @@ impl Draft {
             .collect();
         let mut labels = BTreeMap::<&str, usize>::new();
         let mut zones = 0;
-        let mut spots = Vec::with_capacity(nodes.len());
+        let mut draft_nodes = Vec::with_capacity(nodes.len());
         for (id, node) in &nodes {
             let fresh = zones;
             let zone = match &*node.zone {
@@ -110,7 +110,7 @@ impl Draft {
                 label => *labels.entry(label).or_insert(fresh),
             };
             zones += usize::from(zone == fresh);
-            spots.push(DraftNode {
+            draft_nodes.push(DraftNode {
                 id: *id,
                 weight: node.capacity_bytes,
                 zone,
@@ -120,36 +120,38 @@ impl Draft {
         }
         let numbers: BTreeMap<NodeId, usize> = nodes.into_keys().zip(0..).collect();
         let row = |targets: &Targets| Row {
-            had: targets
+            previous: targets
                 .iter()
                 .filter_map(|node| numbers.get(node).copied())
                 .collect(),
-            had_owner: targets
+            previous_owner: targets
                 .first()
                 .and_then(|owner| numbers.get(owner).copied()),
-            now: Vec::new(),
+            next: Vec::new(),
         };
         Self {
-            copies: copies.min(spots.len()),
+            copies: copies.min(draft_nodes.len()),
             rows: present.iter().map(row).collect(),
-            spots,
+            draft_nodes,
             zones,
         }
     }
 
     pub(super) fn targets(&self) -> impl Iterator<Item = Targets> {
         self.rows.iter().map(|row| {
-            let ids = row.now.iter().filter_map(|at| self.spots.get(*at));
-            ids.map(|spot| spot.id).collect()
+            let ids = row.next.iter().filter_map(|at| self.draft_nodes.get(*at));
+            ids.map(|draft_node| draft_node.id).collect()
         })
     }
 
     pub(super) fn score(&self, slot: usize, at: usize) -> u64 {
-        self.spots.get(at).map_or(0, |spot| spot.score(slot))
+        self.draft_nodes
+            .get(at)
+            .map_or(0, |draft_node| draft_node.score(slot))
     }
 
     pub(super) fn zone(&self, at: usize) -> Option<usize> {
-        self.spots.get(at).map(|spot| spot.zone)
+        self.draft_nodes.get(at).map(|draft_node| draft_node.zone)
     }
 
     /// Zones that a slot should be in.
@@ -157,9 +159,9 @@ impl Draft {
         self.zones.min(self.copies)
     }
 
-    /// How many slots each follows more than its quota says, or fewer.
+    /// Per node, the slots followed minus its quota.
     pub(super) fn excess(&self, quotas: &[Quota]) -> Tally {
-        let mut excess = Tally::new(self.spots.len());
+        let mut excess = Tally::new(self.draft_nodes.len());
         for (at, quota) in quotas.iter().enumerate() {
             excess.add(at, -i64::from(quota.following));
         }
@@ -169,34 +171,37 @@ impl Draft {
         excess
     }
 
-    /// Whether a node may be among the targets of a slot that it is not among.
+    /// Whether a node may be added to a slot's targets.
     pub(super) fn may_enter(&self, row: &Row, at: usize) -> bool {
-        let may_gain = self.spots.get(at).is_some_and(|spot| spot.may_gain);
-        (may_gain || row.had.contains(&at)) && !row.now.contains(&at)
+        let may_gain = self
+            .draft_nodes
+            .get(at)
+            .is_some_and(|draft_node| draft_node.may_gain);
+        (may_gain || row.previous.contains(&at)) && !row.next.contains(&at)
     }
 
-    /// Whether one of these is in the zone.
+    /// Whether any of `nodes` is in `zone`.
     fn covers(&self, mut nodes: impl Iterator<Item = usize>, zone: Option<usize>) -> bool {
         nodes.any(|at| self.zone(at) == zone)
     }
 
-    /// How many zones these are in.
-    pub(super) fn cover(&self, nodes: &[usize]) -> usize {
-        let firsts = nodes.iter().enumerate().filter(|(place, at)| {
-            let before = nodes.iter().copied().take(*place);
+    /// The number of distinct zones among `nodes`.
+    pub(super) fn zone_count(&self, nodes: &[usize]) -> usize {
+        let firsts = nodes.iter().enumerate().filter(|(position, at)| {
+            let before = nodes.iter().copied().take(*position);
             !self.covers(before, self.zone(**at))
         });
         firsts.count()
     }
 
     /// Whether a slot has another node in the zone of this one.
-    fn is_double(&self, row: &Row, at: usize) -> bool {
-        let others = row.now.iter().copied().filter(|other| *other != at);
+    fn shares_zone(&self, row: &Row, at: usize) -> bool {
+        let others = row.next.iter().copied().filter(|other| *other != at);
         self.covers(others, self.zone(at))
     }
 
-    /// Whether a follower of a slot may give way to another node: the slot is in as many zones as it should be, or in
-    /// no fewer than before.
+    /// Whether a follower of a slot may be replaced by another node: the slot must keep the wanted number of zones, or at least as
+    /// many as before.
     pub(super) fn may_replace(&self, slot: usize, (leaves, enters): (usize, usize)) -> bool {
         let Some(row) = self
             .rows
@@ -205,21 +210,21 @@ impl Draft {
         else {
             return false;
         };
-        let stay = row.now.iter().copied().filter(|at| *at != leaves);
+        let stay = row.next.iter().copied().filter(|at| *at != leaves);
         !self.covers(stay, self.zone(enters))
-            || self.is_double(row, leaves)
-            || self.cover(&row.now) > self.zones_wanted()
+            || self.shares_zone(row, leaves)
+            || self.zone_count(&row.next) > self.zones_wanted()
     }
 
-    /// Puts one follower in another's place.
+    /// Replaces one follower of a slot with another node.
     pub(super) fn replace(&mut self, slot: usize, (leaves, enters): (usize, usize)) {
         if let Some(row) = self.rows.get_mut(slot) {
-            row.now.retain(|at| *at != leaves);
-            row.now.push(enters);
+            row.next.retain(|at| *at != leaves);
+            row.next.push(enters);
         }
     }
 
-    /// Lets go whom a slot has too many of, and whose place another zone needs. Who follows most over its quota goes
+    /// Removes surplus followers, and followers whose copy is needed in another zone. The node furthest above its quota is removed
     /// first.
     pub(super) fn trim(&mut self, quotas: &[Quota]) {
         let mut excess = self.excess(quotas);
@@ -227,7 +232,7 @@ impl Draft {
             while let Some(at) = self.unwanted(slot, &excess) {
                 excess.add(at, -1);
                 if let Some(row) = self.rows.get_mut(slot) {
-                    row.now.retain(|other| *other != at);
+                    row.next.retain(|other| *other != at);
                 }
             }
         }
@@ -235,41 +240,41 @@ impl Draft {
 
     fn unwanted(&self, slot: usize, excess: &Tally) -> Option<usize> {
         let row = self.rows.get(slot)?;
-        let cover = self.cover(&row.now);
-        let missing = self.zones_wanted().saturating_sub(cover);
-        let is_over = row.now.len() > self.copies;
+        let zone_count = self.zone_count(&row.next);
+        let missing = self.zones_wanted().saturating_sub(zone_count);
+        let is_over = row.next.len() > self.copies;
         if !is_over {
-            // Without zones that it could enter, a slot stays as it is.
+            // A slot is left unchanged if no further zone is available to it.
             let zones = || self.widening(row).map(|at| self.zone(at));
             let missing = if missing > 0 {
                 missing.min(zones().collect::<BTreeSet<_>>().len())
             } else {
                 0
             };
-            if self.copies - row.now.len() >= missing {
+            if self.copies - row.next.len() >= missing {
                 return None;
             }
         }
-        let may_go = |at: &usize| self.is_double(row, *at) || cover > self.zones_wanted();
+        let may_go = |at: &usize| self.shares_zone(row, *at) || zone_count > self.zones_wanted();
         let candidates = row.followers().filter(may_go);
         candidates.max_by_key(|at| (excess.get(*at), Reverse(self.score(slot, *at))))
     }
 
-    /// Nodes by which a slot would be in one more zone.
+    /// The nodes that would add a zone to a slot.
     fn widening<'a>(&'a self, row: &'a Row) -> impl Iterator<Item = usize> + 'a {
-        (0..self.spots.len()).filter(|at| {
-            self.may_enter(row, *at) && !self.covers(row.now.iter().copied(), self.zone(*at))
+        (0..self.draft_nodes.len()).filter(|at| {
+            self.may_enter(row, *at) && !self.covers(row.next.iter().copied(), self.zone(*at))
         })
     }
 
-    /// Fills what slots lack with who follows least of its quota, in a new zone where one is wanted.
+    /// Adds missing followers, choosing the node furthest below its quota, in a new zone if the slot needs one.
     pub(super) fn fill(&mut self, quotas: &[Quota]) {
         let mut excess = self.excess(quotas);
         for slot in 0..self.rows.len() {
             while let Some(at) = self.wanted(slot, &excess) {
                 excess.add(at, 1);
                 if let Some(row) = self.rows.get_mut(slot) {
-                    row.now.push(at);
+                    row.next.push(at);
                 }
             }
         }
@@ -277,26 +282,31 @@ impl Draft {
 
     fn wanted(&self, slot: usize, excess: &Tally) -> Option<usize> {
         let row = self.rows.get(slot)?;
-        if row.now.len() >= self.copies {
+        if row.next.len() >= self.copies {
             return None;
         }
-        let widens = |at: usize| !self.covers(row.now.iter().copied(), self.zone(at));
-        let widening = (self.cover(&row.now) < self.zones_wanted())
+        let widens = |at: usize| !self.covers(row.next.iter().copied(), self.zone(at));
+        let widening = (self.zone_count(&row.next) < self.zones_wanted())
             .then(|| self.emptiest(slot, excess, |at| self.may_enter(row, at) && widens(at)))
             .flatten();
         widening.or_else(|| self.emptiest(slot, excess, |at| self.may_enter(row, at)))
     }
 
-    /// Who follows least of its quota, and of several the one that scores highest. Asks whether it may as late as it can:
-    /// that costs most.
-    fn emptiest(&self, slot: usize, excess: &Tally, may: impl Fn(usize) -> bool) -> Option<usize> {
+    /// Returns the allowed node furthest below its quota, with ties broken by the highest score. Calls `is_allowed` as late as
+    /// possible, because it is the most expensive check.
+    fn emptiest(
+        &self,
+        slot: usize,
+        excess: &Tally,
+        is_allowed: impl Fn(usize) -> bool,
+    ) -> Option<usize> {
         let mut best: Option<(i64, Reverse<u64>, usize)> = None;
         for (at, over) in excess.iter() {
             if best.is_some_and(|(least, ..)| over > least) {
                 continue;
             }
             let rank = (over, Reverse(self.score(slot, at)), at);
-            if best.is_none_or(|best| rank < best) && may(at) {
+            if best.is_none_or(|best| rank < best) && is_allowed(at) {
                 best = Some(rank);
             }
         }

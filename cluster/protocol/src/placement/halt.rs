@@ -7,8 +7,8 @@ use ultrakv_wire::NodeId;
 use super::{PlanNode, Share, Targets};
 use crate::metadata::Slots;
 
-/// The targets under which only missing copies move: whoever holds a slot keeps it, its owner first, and who was to get it
-/// still does where there would be fewer copies than were planned.
+/// Returns targets under which only missing copies move. A slot's current replicas keep it, the owner first, and planned targets
+/// are kept only to reach the planned number of copies.
 #[must_use]
 pub fn halted(nodes: &[PlanNode], slots: &Slots) -> Vec<Targets> {
     let eligible = eligible(nodes);
@@ -21,7 +21,7 @@ pub fn halted(nodes: &[PlanNode], slots: &Slots) -> Vec<Targets> {
                 next.push(*other);
             }
         }
-        // A slot that nobody holds, or may hold, waits for whom it was planned for.
+        // A slot without any eligible replica or target keeps its planned targets.
         match next.is_empty() || next == **present {
             true => Targets::clone(present),
             false => next.into(),
@@ -39,14 +39,14 @@ pub fn halted(nodes: &[PlanNode], slots: &Slots) -> Vec<Targets> {
 /// Whether a plan gives every slot as many copies as are wanted and there are nodes for, all of them at nodes that may hold
 /// them.
 #[must_use]
-pub fn is_whole(nodes: &[PlanNode], copies: usize, present: &[Targets]) -> bool {
+pub fn is_fully_replicated(nodes: &[PlanNode], copies: usize, present: &[Targets]) -> bool {
     let eligible = eligible(nodes);
     let ready = nodes.iter().filter(|node| node.share == Share::Full);
     let wanted = copies.min(ready.count());
-    let is_whole = |targets: &Targets| {
+    let is_fully_replicated = |targets: &Targets| {
         targets.len() >= wanted && targets.iter().all(|node| eligible.contains(node))
     };
-    present.iter().all(is_whole)
+    present.iter().all(is_fully_replicated)
 }
 
 fn eligible(nodes: &[PlanNode]) -> BTreeSet<NodeId> {

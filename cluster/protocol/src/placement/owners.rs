@@ -14,7 +14,7 @@ struct Promotion {
 
 /// The slots' owners while they are being adjusted to the quotas.
 struct OwnerAssignment {
-    /// How many slots each owns more than its quota, or fewer.
+    /// Per node, the slots owned minus its quota.
     excess: Tally,
     /// The owner of each slot; none while it has none.
     owners: Vec<Option<usize>>,
@@ -25,15 +25,15 @@ impl OwnerAssignment {
         self.excess.get(at) < 0
     }
 
-    /// Whether a slot may still go: it has no owner, or its owner has too many.
-    fn may_go(&self, slot: usize, from: Option<usize>) -> bool {
+    /// Whether a slot may still be reassigned: it has no owner, or its owner is above its quota.
+    fn may_move(&self, slot: usize, from: Option<usize>) -> bool {
         let owner = self.owners.get(slot).copied().flatten();
         owner == from && from.is_none_or(|from| self.excess.get(from) > 0)
     }
 
     fn give(&mut self, slot: usize, to: usize) {
-        if let Some(place) = self.owners.get_mut(slot) {
-            if let Some(from) = place.replace(to) {
+        if let Some(owner) = self.owners.get_mut(slot) {
+            if let Some(from) = owner.replace(to) {
                 self.excess.add(from, -1);
             }
             self.excess.add(to, 1);
@@ -41,38 +41,38 @@ impl OwnerAssignment {
     }
 }
 
-/// Gives every slot an owner, and the copies that it had.
+/// Gives every slot an owner, and keeps its previous copies as followers.
 pub(super) fn assign(draft: &mut Draft, quotas: &[Quota]) {
-    let mut hands = OwnerAssignment {
-        excess: Tally::new(draft.spots.len()),
-        owners: draft.rows.iter().map(|row| row.had_owner).collect(),
+    let mut assignment = OwnerAssignment {
+        excess: Tally::new(draft.draft_nodes.len()),
+        owners: draft.rows.iter().map(|row| row.previous_owner).collect(),
     };
     for (at, quota) in quotas.iter().enumerate() {
-        hands.excess.add(at, -i64::from(quota.owned));
+        assignment.excess.add(at, -i64::from(quota.owned));
     }
-    for owner in draft.rows.iter().filter_map(|row| row.had_owner) {
-        hands.excess.add(owner, 1);
+    for owner in draft.rows.iter().filter_map(|row| row.previous_owner) {
+        assignment.excess.add(owner, 1);
     }
-    promote(draft, &mut hands);
-    hand_out(draft, &mut hands);
-    for (row, owner) in draft.rows.iter_mut().zip(hands.owners) {
-        let others = row.had.iter().copied().filter(|at| Some(*at) != owner);
-        row.now = owner.into_iter().chain(others).collect();
+    promote(draft, &mut assignment);
+    assign_rest(draft, &mut assignment);
+    for (row, owner) in draft.rows.iter_mut().zip(assignment.owners) {
+        let others = row.previous.iter().copied().filter(|at| Some(*at) != owner);
+        row.next = owner.into_iter().chain(others).collect();
     }
 }
 
-/// First to those that hold a copy: nothing has to be fetched, and the slot is served again at once.
-fn promote(draft: &Draft, hands: &mut OwnerAssignment) {
+/// First pass: assigns slots to nodes that already hold a copy, so that nothing is fetched and the slot is served again at once.
+fn promote(draft: &Draft, assignment: &mut OwnerAssignment) {
     let mut promotions = Vec::new();
     for (slot, row) in draft.rows.iter().enumerate() {
-        if !hands.may_go(slot, row.had_owner) {
+        if !assignment.may_move(slot, row.previous_owner) {
             continue;
         }
-        let holders = row.had.iter().copied();
-        let holders = holders.filter(|at| Some(*at) != row.had_owner && hands.lacks(*at));
+        let holders = row.previous.iter().copied();
+        let holders = holders.filter(|at| Some(*at) != row.previous_owner && assignment.lacks(*at));
         promotions.extend(holders.map(|to| Promotion {
             slot,
-            from: row.had_owner,
+            from: row.previous_owner,
             to,
         }));
     }
@@ -81,39 +81,45 @@ fn promote(draft: &Draft, hands: &mut OwnerAssignment) {
         (from.is_some(), score, *slot, *to)
     });
     for Promotion { slot, from, to } in promotions {
-        if hands.lacks(to) && hands.may_go(slot, from) {
-            hands.give(slot, to);
+        if assignment.lacks(to) && assignment.may_move(slot, from) {
+            assignment.give(slot, to);
         }
     }
 }
 
-/// Then what is left, wherever there is room.
-fn hand_out(draft: &Draft, hands: &mut OwnerAssignment) {
-    let mut going: Vec<(bool, u64, usize)> = Vec::new();
+/// Second pass: assigns the remaining slots to nodes below their quotas.
+fn assign_rest(draft: &Draft, assignment: &mut OwnerAssignment) {
+    let mut movable: Vec<(bool, u64, usize)> = Vec::new();
     for (slot, row) in draft.rows.iter().enumerate() {
-        let owner = hands.owners.get(slot).copied().flatten();
-        // The slots that are the least to their owner go first.
+        let owner = assignment.owners.get(slot).copied().flatten();
+        // The slots with the lowest score for their owner move first.
         match owner {
-            None => going.push((false, draft.score(slot, usize::MAX), slot)),
-            Some(owner) if row.had_owner == Some(owner) && hands.excess.get(owner) > 0 => {
-                going.push((true, draft.score(slot, owner), slot));
+            None => movable.push((false, draft.score(slot, usize::MAX), slot)),
+            Some(owner)
+                if row.previous_owner == Some(owner) && assignment.excess.get(owner) > 0 =>
+            {
+                movable.push((true, draft.score(slot, owner), slot));
             }
             Some(_) => {}
         }
     }
-    going.sort_unstable();
-    let mut takers: Vec<usize> = hands
+    movable.sort_unstable();
+    let mut takers: Vec<usize> = assignment
         .excess
         .iter()
         .filter(|(_, excess)| *excess < 0)
         .map(|(at, _)| at)
         .collect();
-    for (.., slot) in going {
-        let owner = hands.owners.get(slot).copied().flatten();
-        let Some(row) = draft.rows.get(slot).filter(|_| hands.may_go(slot, owner)) else {
+    for (.., slot) in movable {
+        let owner = assignment.owners.get(slot).copied().flatten();
+        let Some(row) = draft
+            .rows
+            .get(slot)
+            .filter(|_| assignment.may_move(slot, owner))
+        else {
             continue;
         };
-        let fits = |at: usize| (row.had.contains(&at), has_room(draft, row, at));
+        let fits = |at: usize| (row.previous.contains(&at), zone_is_free(draft, row, at));
         let best = takers
             .iter()
             .copied()
@@ -121,19 +127,19 @@ fn hand_out(draft: &Draft, hands: &mut OwnerAssignment) {
         let Some(to) = best else {
             return;
         };
-        hands.give(slot, to);
-        if !hands.lacks(to) {
+        assignment.give(slot, to);
+        if !assignment.lacks(to) {
             takers.retain(|at| *at != to);
         }
     }
 }
 
-/// Whether nobody would have to leave a slot for the zone of its new owner: a copy that leaves must be fetched elsewhere.
-fn has_room(draft: &Draft, row: &Row, at: usize) -> bool {
-    // An owner that stays as follower makes one too many anyhow.
-    row.had_owner.is_some()
+/// Whether a new owner's zone displaces none of the slot's copies. A displaced copy must be fetched elsewhere.
+fn zone_is_free(draft: &Draft, row: &Row, at: usize) -> bool {
+    // A previous owner that stays as a follower makes one copy too many anyway.
+    row.previous_owner.is_some()
         || !row
-            .had
+            .previous
             .iter()
             .any(|other| draft.zone(*other) == draft.zone(at))
 }

@@ -13,23 +13,28 @@ use std::cmp::Reverse;
 use super::Quota;
 use super::draft::{Draft, Row};
 
-/// What is known of one that gets a part.
+/// One recipient's weight and bounds in an apportionment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Claim {
     /// Its weight among the others.
     pub(super) weight: u128,
-    /// It gets no less.
-    pub(super) least: u32,
-    /// It gets no more.
-    pub(super) most: u32,
-    /// What it has now; decides between equal remainders.
+    /// Lower bound on its part.
+    pub(super) min: u32,
+    /// Upper bound on its part.
+    pub(super) max: u32,
+    /// Its current part, which breaks ties between equal remainders.
     pub(super) held: u32,
 }
 
-/// The quotas, in order of the nodes' numbers.
+/// Computes the quotas of a draft, indexed by node.
 pub(super) fn of(draft: &Draft) -> Vec<Quota> {
-    let mut held = vec![Quota::default(); draft.spots.len()];
-    for Row { had, had_owner, .. } in &draft.rows {
+    let mut held = vec![Quota::default(); draft.draft_nodes.len()];
+    for Row {
+        previous: had,
+        previous_owner: had_owner,
+        ..
+    } in &draft.rows
+    {
         for at in had {
             if let Some(held) = held.get_mut(*at) {
                 let is_owner = *had_owner == Some(*at);
@@ -38,24 +43,24 @@ pub(super) fn of(draft: &Draft) -> Vec<Quota> {
             }
         }
     }
-    given(draft, count(draft.rows.len()), &held)
+    for_counts(draft, count(draft.rows.len()), &held)
 }
 
-/// The same of so many slots, where it is known what each node has of them.
-pub(super) fn given(draft: &Draft, slots: u32, held: &[Quota]) -> Vec<Quota> {
-    let nodes = draft.spots.len();
+/// Computes the quotas for `slots` slots, given each node's current counts.
+pub(super) fn for_counts(draft: &Draft, slots: u32, held: &[Quota]) -> Vec<Quota> {
+    let nodes = draft.draft_nodes.len();
     let owned: Vec<u32> = held.iter().map(|held| held.owned).collect();
     let held: Vec<u32> = held
         .iter()
         .map(|held| held.owned + held.following)
         .collect();
-    let claims = |held: &[u32], least: &[u32]| -> Vec<Claim> {
-        let spots = draft.spots.iter().zip(held.iter().zip(least));
-        spots
-            .map(|(spot, (held, least))| Claim {
-                weight: spot.weight.into(),
-                least: *least,
-                most: if spot.may_gain { slots } else { *held },
+    let claims = |held: &[u32], min: &[u32]| -> Vec<Claim> {
+        let draft_nodes = draft.draft_nodes.iter().zip(held.iter().zip(min));
+        draft_nodes
+            .map(|(draft_node, (held, min))| Claim {
+                weight: draft_node.weight.into(),
+                min: *min,
+                max: if draft_node.may_gain { slots } else { *held },
                 held: *held,
             })
             .collect()
@@ -71,35 +76,36 @@ pub(super) fn given(draft: &Draft, slots: u32, held: &[Quota]) -> Vec<Quota> {
         .collect()
 }
 
-/// How many copies each node is to hold: first what each zone is to, then each node of it.
+/// Computes how many copies each node should hold: first per zone, then per node within each zone.
 fn copies(draft: &Draft, slots: u32, nodes: &[Claim]) -> Vec<u32> {
     let wanted = count(draft.zones_wanted());
     let copies = count(draft.copies);
-    // A slot is in as many zones as it can be; what is left of its copies may be in any one of them.
-    let most = slots * (copies + 1 - wanted);
+    // A slot spans as many zones as possible, and its remaining copies may all be in any one of them.
+    let max = slots * (copies + 1 - wanted);
     let floor = if wanted < copies { slots } else { 0 };
     let mut zones = vec![Claim::default(); draft.zones];
-    for (spot, node) in draft.spots.iter().zip(nodes) {
-        if let Some(zone) = zones.get_mut(spot.zone) {
+    for (draft_node, node) in draft.draft_nodes.iter().zip(nodes) {
+        if let Some(zone) = zones.get_mut(draft_node.zone) {
             zone.weight += node.weight;
-            zone.least += node.least;
-            zone.most = zone.most.saturating_add(node.most);
+            zone.min += node.min;
+            zone.max = zone.max.saturating_add(node.max);
             zone.held += node.held;
         }
     }
     for zone in &mut zones {
-        zone.most = zone.most.min(most);
-        zone.least = zone.least.max(floor.min(zone.most));
+        zone.max = zone.max.min(max);
+        zone.min = zone.min.max(floor.min(zone.max));
     }
-    let room = zones.iter().map(|zone| u64::from(zone.most)).sum::<u64>();
-    let total = u32::try_from(room.min(u64::from(slots) * u64::from(copies))).unwrap_or(u32::MAX);
+    let capacity = zones.iter().map(|zone| u64::from(zone.max)).sum::<u64>();
+    let total =
+        u32::try_from(capacity.min(u64::from(slots) * u64::from(copies))).unwrap_or(u32::MAX);
     let mut quotas = vec![0; nodes.len()];
     for (zone, total) in apportion(total, &zones).into_iter().enumerate() {
-        let members = draft.spots.iter().zip(nodes).enumerate();
-        let members = members.filter(|(_, (spot, _))| spot.zone == zone);
-        let (places, claims): (Vec<usize>, Vec<Claim>) =
+        let members = draft.draft_nodes.iter().zip(nodes).enumerate();
+        let members = members.filter(|(_, (draft_node, _))| draft_node.zone == zone);
+        let (indexes, claims): (Vec<usize>, Vec<Claim>) =
             members.map(|(at, (_, node))| (at, *node)).unzip();
-        for (at, part) in places.into_iter().zip(apportion(total, &claims)) {
+        for (at, part) in indexes.into_iter().zip(apportion(total, &claims)) {
             if let Some(quota) = quotas.get_mut(at) {
                 *quota = part;
             }
@@ -112,11 +118,11 @@ fn count(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-/// Parts of a whole by weight, by the largest remainder, none outside its bounds. The bounds together must leave room
-/// for the whole. Without any weight all weigh the same.
+/// Divides `total` by weight with the largest remainder method, keeping each part within its bounds. The bounds must allow the
+/// total. If all weights are zero, they count as equal.
 ///
-/// Whoever a fair part would be too little for, or too much, is fixed at its bound, the greater evil of both first,
-/// until all others can have their fair part of what is left.
+/// Claims whose proportional part is out of bounds are fixed at their bound, starting with the side (under or over) that has the
+/// larger total violation, until all others can get their proportional part of the rest.
 pub(super) fn apportion(total: u32, claims: &[Claim]) -> Vec<u32> {
     let mut fixed: Vec<Option<u32>> = vec![None; claims.len()];
     let (mut rest, mut weights);
@@ -132,18 +138,18 @@ pub(super) fn apportion(total: u32, claims: &[Claim]) -> Vec<u32> {
         let (mut under, mut over) = (0_u128, 0_u128);
         for (claim, _) in claims.iter().zip(&fixed).filter(|(_, p)| p.is_none()) {
             let part = rest * claim.weight;
-            under += (u128::from(claim.least) * weights).saturating_sub(part);
-            over += part.saturating_sub(u128::from(claim.most) * weights);
+            under += (u128::from(claim.min) * weights).saturating_sub(part);
+            over += part.saturating_sub(u128::from(claim.max) * weights);
         }
         if under == 0 && over == 0 {
             break;
         }
-        for (claim, place) in claims.iter().zip(&mut fixed).filter(|(_, p)| p.is_none()) {
+        for (claim, fixed_part) in claims.iter().zip(&mut fixed).filter(|(_, p)| p.is_none()) {
             let part = rest * claim.weight;
-            if under >= over && part < u128::from(claim.least) * weights {
-                *place = Some(claim.least);
-            } else if under < over && part > u128::from(claim.most) * weights {
-                *place = Some(claim.most);
+            if under >= over && part < u128::from(claim.min) * weights {
+                *fixed_part = Some(claim.min);
+            } else if under < over && part > u128::from(claim.max) * weights {
+                *fixed_part = Some(claim.max);
             }
         }
     }
@@ -153,7 +159,7 @@ pub(super) fn apportion(total: u32, claims: &[Claim]) -> Vec<u32> {
     by_remainder(rest, weights, claims, &fixed)
 }
 
-/// What is left goes in equal parts to those that weigh nothing.
+/// Divides the rest equally among the claims with zero weight.
 fn evenly(rest: u128, claims: &[Claim], fixed: Vec<Option<u32>>) -> Vec<u32> {
     if rest == 0 || fixed.iter().all(Option::is_some) {
         return fixed.into_iter().map(Option::unwrap_or_default).collect();
@@ -182,7 +188,7 @@ fn by_remainder(rest: u128, weights: u128, claims: &[Claim], fixed: &[Option<u32
         .collect();
     let free = claims.iter().zip(fixed).enumerate();
     let free = free.filter(|(_, (_, part))| part.is_none());
-    // Between equals, who has one more already keeps it: nothing moves for the sake of a number.
+    // On equal remainders, prefer a claim that already holds the extra unit, so that rounding moves nothing.
     let mut order: Vec<_> = free
         .map(|(at, (claim, _))| {
             let remainder = rest * claim.weight % weights;

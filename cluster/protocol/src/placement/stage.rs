@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use super::Targets;
 use crate::metadata::{ENTRY_BYTES_MAX, SlotsStage};
 
-/// Bytes that one command may have: the rest of an entry is for its envelope and the command's own fields.
+/// Maximum payload bytes of one command. The rest of an entry is for its envelope and the command's own fields.
 const STAGE_BYTES_MAX: usize = ENTRY_BYTES_MAX - 256;
-/// Nodes that one byte numbers.
+/// Maximum nodes that a one-byte index can address.
 const NARROW_NODES_MAX: usize = 255;
 const NODE_BYTES: usize = 16;
 
-/// The commands that make `next` of `present`, beginning with the number of the present plan; each counts on the one
-/// before. They go over the slots from the first to the last that differs; none when none does.
+/// Returns the commands that turn `present` into `next`, numbered from the current plan number so that each depends on the one
+/// before. They cover the slots from the first to the last that differs, and there are none if no slot differs.
 ///
-/// Proposed one after the other or together: when somebody else staged in between, the rest is stale and nothing but a
-/// part of this plan is staged, from which the next plan goes on.
+/// They may be proposed one by one or together. If another proposer stages in between, the remaining commands are stale, and the
+/// next plan continues from the part that was staged.
 #[must_use]
 pub fn stages(plan: u64, present: &[Targets], next: &[Targets]) -> Vec<SlotsStage> {
     let differs = |at: &usize| present.get(*at) != next.get(*at);

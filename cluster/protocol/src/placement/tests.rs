@@ -25,15 +25,15 @@ fn nodes(count: usize) -> Vec<PlanNode> {
     (1..=count).map(node).collect()
 }
 
-fn nothing(slots: usize) -> Vec<Targets> {
+fn empty_plan(slots: usize) -> Vec<Targets> {
     vec![Targets::default(); slots]
 }
 
-fn whole() -> Vec<Targets> {
-    nothing(usize::from(SLOT_COUNT))
+fn empty_full_size_plan() -> Vec<Targets> {
+    empty_plan(usize::from(SLOT_COUNT))
 }
 
-/// How many slots each owns, follows, and holds.
+/// The slots that one node owns and follows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Load {
     owned: u32,
@@ -49,16 +49,16 @@ impl Load {
 fn loads(targets: &[Targets]) -> BTreeMap<NodeId, Load> {
     let mut loads = BTreeMap::<NodeId, Load>::new();
     for list in targets {
-        for (place, node) in list.iter().enumerate() {
+        for (rank, node) in list.iter().enumerate() {
             let load = loads.entry(*node).or_default();
-            load.owned += u32::from(place == 0);
-            load.following += u32::from(place > 0);
+            load.owned += u32::from(rank == 0);
+            load.following += u32::from(rank > 0);
         }
     }
     loads
 }
 
-/// Makes a plan and checks all that is promised of any.
+/// Makes a plan and checks the guarantees that hold for every plan.
 fn checked(nodes: &[PlanNode], copies: usize, present: &[Targets]) -> Plan {
     let plan = Plan::make(nodes, copies, present);
     let eligible: BTreeMap<NodeId, &PlanNode> = nodes
@@ -175,7 +175,7 @@ fn settles(nodes: &[PlanNode], copies: usize, plan: &Plan) {
 
 #[test]
 fn one_node_holds_everything_and_a_second_copy_waits_for_a_second_node() {
-    let one = checked(&nodes(1), COPIES_DEFAULT, &whole());
+    let one = checked(&nodes(1), COPIES_DEFAULT, &empty_full_size_plan());
     assert_eq!(one.owners_moved(), usize::from(SLOT_COUNT));
     settles(&nodes(1), COPIES_DEFAULT, &one);
     let two = checked(&nodes(2), COPIES_DEFAULT, &one.targets);
@@ -183,28 +183,30 @@ fn one_node_holds_everything_and_a_second_copy_waits_for_a_second_node() {
     assert_eq!(two.copies_moved(), usize::from(SLOT_COUNT));
     let three = checked(&nodes(3), COPIES_DEFAULT, &two.targets);
     assert_eq!(three.copies_moved(), usize::from(SLOT_COUNT));
-    let none = plan(&[], 3, &whole()).unwrap_err();
+    let none = plan(&[], 3, &empty_full_size_plan()).unwrap_err();
     assert_eq!((none, none.code()), (PlanError::NoNode, "plan_no_node"));
     assert_eq!(
-        plan(&nodes(9), 9, &whole()).unwrap_err().code(),
+        plan(&nodes(9), 9, &empty_full_size_plan())
+            .unwrap_err()
+            .code(),
         "plan_copies"
     );
-    assert!(plan(&nodes(9), 0, &whole()).is_err());
+    assert!(plan(&nodes(9), 0, &empty_full_size_plan()).is_err());
 }
 
 #[test]
 fn a_join_and_a_drain_move_the_fewest_for_one_to_a_thousand_nodes() {
     for count in [1, 2, 3, 4, 8, 31, 100, 999] {
-        let first = checked(&nodes(count), 3, &whole());
+        let first = checked(&nodes(count), 3, &empty_full_size_plan());
         let joined = checked(&nodes(count + 1), 3, &first.targets);
         let mut drained = nodes(count + 1);
         drained[count / 2].share = Share::Nothing;
         let left = checked(&drained, 3, &joined.targets);
         settles(&drained, 3, &left);
-        // With few nodes nobody fetches what it will not keep; with many, each of them has so few slots that a chain of
-        // two is needed now and then.
+        // With few nodes, only missing copies are fetched. With many, each node has so few slots that a chain of two moves is
+        // occasionally needed.
         for (was, plan) in [
-            (&whole(), &first),
+            (&empty_full_size_plan(), &first),
             (&first.targets, &joined),
             (&joined.targets, &left),
         ] {
@@ -218,8 +220,8 @@ fn a_join_and_a_drain_move_the_fewest_for_one_to_a_thousand_nodes() {
 }
 
 #[test]
-fn a_drained_node_is_followed_by_who_holds_a_copy_already() {
-    let first = checked(&nodes(5), 3, &whole());
+fn drained_owner_is_succeeded_by_an_existing_follower() {
+    let first = checked(&nodes(5), 3, &empty_full_size_plan());
     let mut drained = nodes(5);
     drained[2].share = Share::Nothing;
     let left = checked(&drained, 3, &first.targets);
@@ -240,13 +242,13 @@ fn a_drained_node_is_followed_by_who_holds_a_copy_already() {
 
 #[test]
 fn a_node_that_is_down_keeps_what_it_has_and_gets_nothing_new() {
-    let first = checked(&nodes(4), 3, &whole());
+    let first = checked(&nodes(4), 3, &empty_full_size_plan());
     let mut down = nodes(5);
     down[1].share = Share::Present;
     let joined = checked(&down, 3, &first.targets);
     let gains = joined.moves.iter().flat_map(|slot| &slot.gains);
     assert!(gains.clone().all(|node| *node != down[1].node));
-    // It makes room for the new one as all others do.
+    // It gives up slots to the new node as all others do.
     let share = u32::from(SLOT_COUNT) / 5;
     let owned = loads(&joined.targets)[&down[1].node].owned;
     assert!(owned == share || owned == share + 1, "{owned}");
@@ -259,7 +261,7 @@ fn copies_lie_in_different_zones_and_weight_is_what_a_node_can_hold() {
         node.zone = label(1 + at % 3);
     }
     racks[5].capacity_bytes *= 3;
-    let plan = checked(&racks, 3, &whole());
+    let plan = checked(&racks, 3, &empty_full_size_plan());
     let load = loads(&plan.targets);
     let [small, large] = [4, 5].map(|at| load[&racks[at].node]);
     assert_eq!(large.owned, u32::from(SLOT_COUNT) * 3 / 8);
@@ -269,14 +271,14 @@ fn copies_lie_in_different_zones_and_weight_is_what_a_node_can_hold() {
     assert_eq!(large.copies(), u32::from(SLOT_COUNT) * 3 / 4);
 }
 
-/// What happens to a cluster.
+/// A change to the cluster.
 #[derive(Clone, Debug)]
 enum Step {
     Join { capacity: u64, zone: usize },
     Share(usize, Share),
     Capacity(usize, u64),
     Zone(usize, usize),
-    Gone(usize),
+    Remove(usize),
     Copies(usize),
 }
 
@@ -297,12 +299,12 @@ fn any_step(zones: usize) -> impl Strategy<Value = Step> {
         4 => (at(), share).prop_map(|(at, share)| Step::Share(at, share)),
         1 => (at(), any_capacity()).prop_map(|(at, capacity)| Step::Capacity(at, capacity)),
         1 => (at(), 0..=zones).prop_map(|(at, zone)| Step::Zone(at, zone)),
-        2 => at().prop_map(Step::Gone),
+        2 => at().prop_map(Step::Remove),
         1 => (1..5_usize).prop_map(Step::Copies),
     ]
 }
 
-/// Up to so many labels; none for the first.
+/// The label of a zone; empty for zone 0.
 fn label(zone: usize) -> String {
     if zone == 0 {
         String::new()
@@ -311,7 +313,7 @@ fn label(zone: usize) -> String {
     }
 }
 
-fn happen(step: &Step, nodes: &mut Vec<PlanNode>, copies: &mut usize) {
+fn apply_step(step: &Step, nodes: &mut Vec<PlanNode>, copies: &mut usize) {
     let count = nodes.len().max(1);
     match step {
         Step::Join { capacity, zone } => {
@@ -325,7 +327,7 @@ fn happen(step: &Step, nodes: &mut Vec<PlanNode>, copies: &mut usize) {
         Step::Share(which, share) => nodes[which % count].share = *share,
         Step::Capacity(which, capacity) => nodes[which % count].capacity_bytes = *capacity,
         Step::Zone(which, zone) => nodes[which % count].zone = label(*zone),
-        Step::Gone(which) => {
+        Step::Remove(which) => {
             nodes.remove(which % count);
         }
         Step::Copies(number) => *copies = *number,
@@ -338,21 +340,21 @@ fn steps() -> impl Strategy<Value = (usize, Vec<Step>)> {
     })
 }
 
-/// Plans after every step, from one node on.
-fn live_through(slots: usize, steps: &[Step]) {
+/// Starts with one node, and makes and checks a plan after every step.
+fn run_steps(slots: usize, steps: &[Step]) {
     let (mut members, mut copies) = (nodes(1), 3);
-    let mut present = nothing(slots);
+    let mut present = empty_plan(slots);
     for step in steps {
-        happen(step, &mut members, &mut copies);
+        apply_step(step, &mut members, &mut copies);
         if !members.iter().any(|node| node.share == Share::Full) {
             assert_eq!(plan(&members, copies, &present), Err(PlanError::NoNode));
             continue;
         }
         let next = checked(&members, copies, &present);
-        // The order in which members are told is nothing to the plan.
-        let mut turned = members.clone();
-        turned.reverse();
-        assert_eq!(&plan(&turned, copies, &present).unwrap(), &next.targets);
+        // The order of the members does not affect the plan.
+        let mut reversed = members.clone();
+        reversed.reverse();
+        assert_eq!(&plan(&reversed, copies, &present).unwrap(), &next.targets);
         let is_plain = |node: &PlanNode| node.share != Share::Present && node.zone.is_empty();
         if members.iter().all(is_plain) {
             let detours = detours(&present, &next);
@@ -362,7 +364,7 @@ fn live_through(slots: usize, steps: &[Step]) {
         if members.iter().all(|node| node.share != Share::Present) {
             settles(&members, copies, &next);
         } else {
-            // What it has now bounds its share from now on, so it takes a few plans more.
+            // The current slots of a node that may not gain any bound its next share, so convergence takes a few more plans.
             let mut last = next.clone();
             for _ in 0..8 {
                 last = checked(&members, copies, &last.targets);
@@ -377,23 +379,23 @@ fn live_through(slots: usize, steps: &[Step]) {
 fn plan_after_plan_takes_no_more_from_nodes_that_are_down() {
     let join = |capacity| Step::Join { capacity, zone: 0 };
     let down = |at| Step::Share(at, Share::Present);
-    let mut steps = vec![Step::Gone(0)];
+    let mut steps = vec![Step::Remove(0)];
     steps.extend([81, 64, 64, 64, 27].map(join));
     steps.extend([
         Step::Share(2, Share::Nothing),
         down(1),
         Step::Share(2, Share::Full),
         down(0),
-        Step::Gone(4),
+        Step::Remove(4),
     ]);
-    live_through(170, &steps);
+    run_steps(170, &steps);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_happens_the_next_plan_keeps_its_promises((slots, steps) in steps()) {
-        live_through(slots, &steps);
+    fn next_plan_keeps_its_guarantees_after_any_change((slots, steps) in steps()) {
+        run_steps(slots, &steps);
     }
 }

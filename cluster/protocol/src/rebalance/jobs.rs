@@ -2,38 +2,38 @@
 
 use ultrakv_wire::{Incarnation, NodeId};
 
-use super::{Steward, StewardWorld};
+use super::{Rebalancer, RebalancerContext};
 use crate::metadata::{
     Command, Job, JobCreate, JobKind, JobState, JobUpdate, MemberState, SlotCounts, View,
 };
 
-/// What a cancelled rebalance says.
-pub(super) const STAYS: &str = "cancelled; what had not moved stays where it is";
+/// The reason of a cancelled rebalance.
+pub(super) const CANCELLED_REASON: &str = "cancelled; what had not moved stays where it is";
 
-/// What a drain says whose slots are elsewhere. The node itself may add why its blocks stay.
+/// The reason of a drain whose slots have moved. The node may append why its blocks have not.
 pub const DRAIN_BLOCKS: &str = "its slots are elsewhere; blocks are moving";
 
-/// The last join of a member, if it was cancelled after the member came.
+/// A member's last join job, if it was cancelled.
 fn cancelled_join(view: &View, node: NodeId) -> Option<&Job> {
     let joins = view
         .jobs()
         .iter()
         .filter(|job| matches!(job.kind, JobKind::Join { node: joining } if joining == node));
     let last = joins.max_by_key(|job| (job.created_unix_ms, job.id));
-    last.filter(|job| job.is_called_off())
+    last.filter(|job| job.is_cancel_requested())
 }
 
-/// Whether a member stays without slots because its join was cancelled, and they were not spread anew since.
+/// Whether a member stays without slots because its join was cancelled and there was no rebalance since.
 pub(super) fn was_join_cancelled(view: &View, node: NodeId) -> bool {
-    let is_spread_since = |cancelled: &Job| {
+    let is_rebalanced_since = |cancelled: &Job| {
         view.jobs().iter().any(|job| {
             job.kind == JobKind::Rebalance && job.created_unix_ms >= cancelled.created_unix_ms
         })
     };
-    cancelled_join(view, node).is_some_and(|job| !is_spread_since(job))
+    cancelled_join(view, node).is_some_and(|job| !is_rebalanced_since(job))
 }
 
-/// Whether spreading slots was called off, and how far that is: nobody asked for another job since, and none is under way.
+/// The state of the most recent job if it is a cancelled rebalance and no job of another kind is running.
 pub(super) fn halt(view: &View) -> Option<JobState> {
     let mut running = view.jobs().running();
     if running.any(|job| job.kind != JobKind::Rebalance) {
@@ -41,7 +41,7 @@ pub(super) fn halt(view: &View) -> Option<JobState> {
     }
     let jobs = view.jobs().iter();
     let last = jobs.max_by_key(|job| (job.created_unix_ms, job.id));
-    let last = last.filter(|job| job.kind == JobKind::Rebalance && job.is_called_off());
+    let last = last.filter(|job| job.kind == JobKind::Rebalance && job.is_cancel_requested());
     last.map(|job| job.state)
 }
 
@@ -63,7 +63,7 @@ impl JobStatus {
         }
     }
 
-    fn over(state: JobState, reason: &str, job: &Job) -> Self {
+    fn finished(state: JobState, reason: &str, job: &Job) -> Self {
         Self {
             state,
             reason: reason.to_owned(),
@@ -77,11 +77,11 @@ impl JobStatus {
     }
 }
 
-impl Steward {
-    /// A member that came up and has no part in a plan that others have one in: its join is a job, so that people see it.
-    pub(super) fn see_to_joins(
+impl Rebalancer {
+    /// Creates a join job, visible to operators, for each member that is up but has no slots in the existing plan.
+    pub(super) fn create_join_jobs(
         view: &View,
-        world: &mut StewardWorld<'_>,
+        context: &mut RebalancerContext<'_>,
         commands: &mut Vec<Command>,
     ) {
         if view.slots().plan() == 0 {
@@ -89,59 +89,59 @@ impl Steward {
         }
         let counts = view.slots().counts();
         for (node, record) in view.members().present() {
-            let has_part = counts
+            let has_slots = counts
                 .get(&node)
                 .is_some_and(|count| count.target_owned + count.target_following > 0);
-            let is_asked = view
+            let has_job = view
                 .jobs()
                 .running()
                 .any(|job| job.kind.node() == Some(node));
-            // Who has none because somebody asked for that is taken in by a rebalance, which is a job by itself.
+            // A member that was left without slots on request gets them from a rebalance, which is its own job.
             let is_left_out = cancelled_join(view, node).is_some()
                 || was_emptied(view, node, record.started_unix_ms)
                 || view.leaving(node).is_some();
-            let is_new = record.state == MemberState::Up && !has_part && !is_asked;
+            let is_new = record.state == MemberState::Up && !has_slots && !has_job;
             if is_new && !is_left_out {
                 commands.push(Command::JobCreate(JobCreate {
-                    id: (world.draw)(),
+                    id: (context.draw)(),
                     kind: JobKind::Join { node },
                     throttle_bytes_s: None,
-                    at_unix_ms: world.unix_ms,
+                    at_unix_ms: context.unix_ms,
                 }));
             }
         }
     }
 
-    /// Carries every job that is not over one step on.
-    pub(super) fn see_to_jobs(
+    /// Advances every unfinished job by one step.
+    pub(super) fn advance_jobs(
         &mut self,
         view: &View,
-        world: &StewardWorld<'_>,
+        context: &RebalancerContext<'_>,
         commands: &mut Vec<Command>,
     ) {
         let counts = view.slots().counts();
-        let of = |node| counts.get(&node).copied().unwrap_or_default();
+        let counts_of = |node| counts.get(&node).copied().unwrap_or_default();
         for job in view.jobs().running() {
-            let word = match job.kind {
-                JobKind::Join { node } => join(view, job, of(node)),
+            let status = match job.kind {
+                JobKind::Join { node } => join(view, job, counts_of(node)),
                 JobKind::Drain { node, .. } => {
-                    let may_return = self.may_return(view, node, world.now);
-                    drain(view, job, (node, of(node)), may_return, commands)
+                    let may_return = self.may_return(view, node, context.now);
+                    drain(view, job, (node, counts_of(node)), may_return, commands)
                 }
                 JobKind::Rebalance => self.rebalance(view, job, commands),
             };
-            self.tell(job, word, world, commands);
+            self.report_status(job, status, context, commands);
         }
         for job in view.jobs().iter().filter(|job| job.state == JobState::Done) {
-            see_to_leaving(view, job, commands);
+            leave_after_drain(view, job, commands);
         }
         self.reported.retain(|id, _| view.jobs().get(*id).is_some());
     }
 
-    /// Whether a member that is down still has the time that one gets to start again.
+    /// Whether a member that is down is still within the grace period for restarts.
     fn may_return(&self, view: &View, node: NodeId, now: ultrakv_cache::Now) -> bool {
         let record = view.members().get(node);
-        let since = record.and_then(|record| self.down.get(&super::life_of((node, record))));
+        let since = record.and_then(|record| self.down.get(&super::incarnation_of((node, record))));
         since.is_some_and(|since| now.since_ms(*since) < self.rules.grace_ms)
     }
 
@@ -156,8 +156,8 @@ impl Steward {
                     total - unsettled,
                     total,
                 ),
-                Some(_) => JobStatus::over(JobState::Cancelled, STAYS, job),
-                None => JobStatus::over(
+                Some(_) => JobStatus::finished(JobState::Cancelled, CANCELLED_REASON, job),
+                None => JobStatus::finished(
                     JobState::Cancelled,
                     "cancelled; another job is moving slots",
                     job,
@@ -196,37 +196,37 @@ impl Steward {
         JobStatus::running(job, "slots are moving", total - unsettled, total)
     }
 
-    /// Proposes what a job has to say: at once when it is over or has another reason, else not too often.
-    fn tell(
+    /// Proposes a job's new status: immediately if its state or reason changed, otherwise rate-limited.
+    fn report_status(
         &mut self,
         job: &Job,
-        word: JobStatus,
-        world: &StewardWorld<'_>,
+        status: JobStatus,
+        context: &RebalancerContext<'_>,
         commands: &mut Vec<Command>,
     ) {
-        let is_progress = (job.done, job.total) != (word.done, word.total);
-        let is_news = job.state != word.state || job.reason != word.reason;
+        let is_progress = (job.done, job.total) != (status.done, status.total);
+        let is_changed = job.state != status.state || job.reason != status.reason;
         let is_early = self
             .reported
             .get(&job.id)
-            .is_some_and(|at| world.now.since_ms(*at) < self.rules.report_ms);
-        if !is_news && (!is_progress || is_early) {
+            .is_some_and(|at| context.now.since_ms(*at) < self.rules.report_ms);
+        if !is_changed && (!is_progress || is_early) {
             return;
         }
-        self.reported.insert(job.id, world.now);
+        self.reported.insert(job.id, context.now);
         commands.push(Command::JobUpdate(JobUpdate {
             id: job.id,
             changed_index: job.changed_index,
-            state: word.state,
-            reason: word.reason,
-            done: word.done,
-            total: word.total,
+            state: status.state,
+            reason: status.reason,
+            done: status.done,
+            total: status.total,
         }));
     }
 }
 
-/// A member whose drain is over and that is to leave, leaves.
-fn see_to_leaving(view: &View, job: &Job, commands: &mut Vec<Command>) {
+/// Removes a member whose drain has finished and that is to leave.
+fn leave_after_drain(view: &View, job: &Job, commands: &mut Vec<Command>) {
     let JobKind::Drain {
         node,
         then_leave: true,
@@ -237,20 +237,20 @@ fn see_to_leaving(view: &View, job: &Job, commands: &mut Vec<Command>) {
     let Some(record) = view.members().get(node) else {
         return;
     };
-    // A node that came again under the same id is not the one that was drained.
+    // A node that rejoined under the same id is not the one that was drained.
     if record.state == MemberState::Left || record.started_unix_ms > job.created_unix_ms {
         return;
     }
     let boot = record.boot;
-    let life = Incarnation { node, boot };
+    let incarnation = Incarnation { node, boot };
     commands.push(match record.state {
-        // It was down when its drain ended, and came back at the same moment. Nobody leaves who is up.
+        // It was down when its drain ended, and came back at the same moment. A member that is up cannot leave.
         MemberState::Up => Command::MemberState {
-            life,
+            life: incarnation,
             from: MemberState::Up,
             to: MemberState::Draining,
         },
-        _ => Command::MemberLeave { life },
+        _ => Command::MemberLeave { life: incarnation },
     });
 }
 
@@ -258,17 +258,17 @@ fn join(view: &View, job: &Job, counts: SlotCounts) -> JobStatus {
     let total = counts.target_owned + counts.target_following;
     let done = total.saturating_sub(counts.arriving);
     if job.state == JobState::Cancelling {
-        return JobStatus::over(
+        return JobStatus::finished(
             JobState::Cancelled,
             "cancelled; its slots are moving back",
             job,
         );
     }
     let Some(record) = job.kind.node().and_then(|node| view.members().get(node)) else {
-        return JobStatus::over(JobState::Failed, "the node is no longer a member", job);
+        return JobStatus::finished(JobState::Failed, "the node is no longer a member", job);
     };
     match record.state {
-        MemberState::Left => JobStatus::over(JobState::Failed, "the node left", job),
+        MemberState::Left => JobStatus::finished(JobState::Failed, "the node left", job),
         MemberState::Down => JobStatus::running(job, "the node is down", done, total),
         _ if total > 0 && view.slots().unsettled() == 0 => JobStatus {
             state: JobState::Done,
@@ -289,16 +289,22 @@ fn drain(
     commands: &mut Vec<Command>,
 ) -> JobStatus {
     let Some(record) = view.members().get(node) else {
-        return JobStatus::over(JobState::Failed, "the node is no longer a member", job);
+        return JobStatus::finished(JobState::Failed, "the node is no longer a member", job);
     };
-    let life = Incarnation {
+    let incarnation = Incarnation {
         node,
         boot: record.boot,
     };
-    let mut go = |from, to| commands.push(Command::MemberState { life, from, to });
+    let mut transition = |from, to| {
+        commands.push(Command::MemberState {
+            life: incarnation,
+            from,
+            to,
+        })
+    };
     if job.state == JobState::Cancelling {
         if record.state == MemberState::Draining {
-            go(MemberState::Draining, MemberState::Up);
+            transition(MemberState::Draining, MemberState::Up);
             return JobStatus::running(
                 job,
                 "the node is receiving slots again",
@@ -306,10 +312,10 @@ fn drain(
                 job.total,
             );
         }
-        return JobStatus::over(JobState::Cancelled, "cancelled", job);
+        return JobStatus::finished(JobState::Cancelled, "cancelled", job);
     }
     if matches!(record.state, MemberState::Up) {
-        go(MemberState::Up, MemberState::Draining);
+        transition(MemberState::Up, MemberState::Draining);
     }
     let held = counts.owned + counts.following;
     let total = job
@@ -322,15 +328,15 @@ fn drain(
         .present()
         .all(|(other, record)| other == node || record.state != MemberState::Up);
     match record.state {
-        MemberState::Left => JobStatus::over(JobState::Done, "the node left", job),
+        MemberState::Left => JobStatus::finished(JobState::Done, "the node left", job),
         _ if is_only => {
             JobStatus::running(job, "no other node is up to take its slots", done, total)
         }
-        // It may only be starting again: what is over now would not hold for its next life.
+        // The node may only be restarting, and a drain that ended now would not apply to its next incarnation.
         MemberState::Down if held == 0 && may_return => {
             JobStatus::running(job, "the node is down and may come back", done, total)
         }
-        MemberState::Down if held == 0 => JobStatus::over(
+        MemberState::Down if held == 0 => JobStatus::finished(
             JobState::Done,
             "the node is down; its blocks were not moved",
             job,
@@ -341,7 +347,7 @@ fn drain(
             done,
             total,
         ),
-        // What is left are its blocks, which only the node itself can bring away and report.
+        // Only its blocks remain, which the node itself must move and report.
         _ if held == 0 && job.reason.starts_with(DRAIN_BLOCKS) => {
             JobStatus::running(job, &job.reason, done, total)
         }

@@ -14,30 +14,30 @@ use crate::metadata::{
     Outcome, SlotChange, SlotClaim, State, VersionRange,
 };
 
-/// The metadata, a leader's steward, and slots that settle when they are told to.
+/// The metadata, a leader's rebalancer, and slots that settle on request.
 struct Rig {
     state: State,
-    steward: Steward,
+    rebalancer: Rebalancer,
     index: u64,
     now: Now,
     jobs: u128,
-    /// A leader is followed by another after so many looks; 0 for one that stays.
-    looks_max: u32,
-    looks: u32,
+    /// Decisions after which the leader is replaced; 0 for never.
+    decisions_max: u32,
+    decisions: u32,
 }
 
 fn node(number: u128) -> NodeId {
     NodeId::from_u128(number)
 }
 
-fn life(number: u128, boot: u128) -> Incarnation {
+fn incarnation(number: u128, boot: u128) -> Incarnation {
     Incarnation {
         node: node(number),
         boot: BootId::from_u128(boot),
     }
 }
 
-fn about(number: u128, boot: u128) -> MemberJoin {
+fn join_request(number: u128, boot: u128) -> MemberJoin {
     MemberJoin {
         node: node(number),
         disk: 1,
@@ -60,14 +60,14 @@ impl Rig {
     fn new() -> Self {
         let mut rig = Self {
             state: State::new(),
-            steward: Steward::new(StewardRules::default()),
+            rebalancer: Rebalancer::new(RebalancerRules::default()),
             index: 0,
             now: Now(0),
             jobs: 0,
-            looks_max: 0,
-            looks: 0,
+            decisions_max: 0,
+            decisions: 0,
         };
-        rig.done(Command::Found(Found {
+        rig.assert_applied(Command::Found(Found {
             cluster: ClusterId(1),
             version: 1,
             directory_bytes_max: 0,
@@ -81,86 +81,86 @@ impl Rig {
         self.state.apply(self.index, command)
     }
 
-    fn done(&mut self, command: Command) {
+    fn assert_applied(&mut self, command: Command) {
         let outcome = self.apply(&command);
         assert!(outcome.is_applied(), "{command:?}: {outcome:?}");
     }
 
-    /// A new member that told of its one shard and is up.
+    /// Adds a member with one registered shard and marks it up.
     fn join(&mut self, number: u128) {
-        self.done(Command::MemberJoin(about(number, number)));
+        self.assert_applied(Command::MemberJoin(join_request(number, number)));
         self.come_up(number, number);
     }
 
     fn come_up(&mut self, number: u128, boot: u128) {
-        let life = life(number, boot);
-        self.done(Command::ShardStart {
-            life,
+        let incarnation = incarnation(number, boot);
+        self.assert_applied(Command::ShardStart {
+            life: incarnation,
             shard: 0,
-            boot: life.boot,
+            boot: incarnation.boot,
         });
-        self.done(Command::MemberState {
-            life,
+        self.assert_applied(Command::MemberState {
+            life: incarnation,
             from: MemberState::Joining,
             to: MemberState::Up,
         });
     }
 
-    fn fall(&mut self, number: u128, boot: u128) {
+    fn mark_down(&mut self, number: u128, boot: u128) {
         let view = self.state.view();
         let changed_index = view.members().get(node(number)).unwrap().changed_index;
-        self.done(Command::NodeDown {
-            life: life(number, boot),
+        self.assert_applied(Command::NodeDown {
+            life: incarnation(number, boot),
             changed_index,
         });
     }
 
-    /// One look of the steward; gives how many commands it had.
-    fn look(&mut self) -> usize {
+    /// Runs one decision and applies its commands. Returns their number.
+    fn step(&mut self) -> usize {
         let commands = self.decide();
         for command in &commands {
-            self.done(command.clone());
+            self.assert_applied(command.clone());
         }
         commands.len()
     }
 
-    /// What the present leader's steward wants.
+    /// Returns the commands of the current leader's rebalancer.
     fn decide(&mut self) -> Vec<Command> {
-        self.looks += 1;
-        if self.looks == self.looks_max {
-            (self.steward, self.looks) = (Steward::new(StewardRules::default()), 0);
+        self.decisions += 1;
+        if self.decisions == self.decisions_max {
+            (self.rebalancer, self.decisions) = (Rebalancer::new(RebalancerRules::default()), 0);
         }
         let mut jobs = self.jobs;
-        let mut draw = || {
+        let mut new_job_id = || {
             jobs += 1;
             JobId(jobs)
         };
-        let mut world = StewardWorld {
+        let mut context = RebalancerContext {
             now: self.now,
             unix_ms: self.now.0 + 2,
-            draw: &mut draw,
+            draw: &mut new_job_id,
         };
-        let commands = self.steward.decide(&self.state.view(), &mut world);
+        let commands = self.rebalancer.decide(&self.state.view(), &mut context);
         self.jobs = jobs;
         commands
     }
 
-    fn pass(&mut self, ms: u64) {
+    fn advance_time(&mut self, ms: u64) {
         self.now = self.now.add_ms(ms);
     }
 
-    /// Looks until there is nothing to see to; fails when that takes too long.
-    fn rest(&mut self) {
+    /// Runs decisions until one yields no command. Fails if that takes too long.
+    fn run_until_idle(&mut self) {
         for _ in 0..20 {
-            self.pass(1_000);
-            if self.look() == 0 {
+            self.advance_time(1_000);
+            if self.step() == 0 {
                 return;
             }
         }
         panic!("the steward never comes to rest");
     }
 
-    /// What the nodes do by themselves: claim, join, hand over, dismiss, for every slot.
+    /// Simulates the nodes' own work for every slot: claim, join, hand over and dismiss.
     fn settle(&mut self) {
         self.settle_some(0..SLOT_COUNT);
     }
@@ -177,7 +177,7 @@ impl Rig {
             let targets = record.target(view.members()).ready;
             if record.ownership.in_sync.is_empty() {
                 let member = boot(targets[0]);
-                self.done(Command::SlotClaim(SlotClaim {
+                self.assert_applied(Command::SlotClaim(SlotClaim {
                     slot,
                     epoch: record.ownership.epoch,
                     member,
@@ -186,7 +186,7 @@ impl Rig {
             let view = self.state.view();
             let members = view.slots().get(slot).unwrap().ownership.in_sync.clone();
             let wanted: Vec<Incarnation> = targets.iter().map(|node| boot(*node)).collect();
-            // First everybody joins behind the present owner, then the wanted one takes over.
+            // First all targets join behind the current owner, then the target owner takes over.
             let mut all = members.clone();
             all.extend(wanted.iter().filter(|member| !members.contains(member)));
             for in_sync in [all.clone(), reordered(&all, wanted[0]), wanted.clone()] {
@@ -199,7 +199,7 @@ impl Rig {
                     .ownership
                     .clone();
                 if record.in_sync != in_sync {
-                    self.done(Command::SlotChange(SlotChange {
+                    self.assert_applied(Command::SlotChange(SlotChange {
                         slot,
                         epoch: record.epoch,
                         in_sync,
@@ -209,11 +209,11 @@ impl Rig {
         }
     }
 
-    /// Has somebody ask for a job, later than for all before.
-    fn ask(&mut self, kind: JobKind) -> JobId {
+    /// Requests a job, dated after all earlier ones.
+    fn request_job(&mut self, kind: JobKind) -> JobId {
         let id = JobId(u128::MAX / 2 + u128::from(self.index));
-        self.pass(1);
-        self.done(Command::JobCreate(JobCreate {
+        self.advance_time(1);
+        self.assert_applied(Command::JobCreate(JobCreate {
             id,
             kind,
             throttle_bytes_s: None,
@@ -222,11 +222,11 @@ impl Rig {
         id
     }
 
-    /// What a drained node says once its blocks are elsewhere too.
-    fn emptied(&mut self, drain: JobId) {
+    /// Completes a drain as the drained node does once its blocks have moved.
+    fn finish_drain(&mut self, drain: JobId) {
         let job = self.state.view().jobs().get(drain).unwrap().clone();
         assert_eq!(job.reason, DRAIN_BLOCKS);
-        self.done(Command::JobUpdate(crate::metadata::JobUpdate {
+        self.assert_applied(Command::JobUpdate(crate::metadata::JobUpdate {
             id: drain,
             changed_index: job.changed_index,
             state: JobState::Done,
@@ -255,15 +255,15 @@ impl Rig {
 }
 
 fn reordered(members: &[Incarnation], first: Incarnation) -> Vec<Incarnation> {
-    let rest = members.iter().copied().filter(|member| *member != first);
-    std::iter::once(first).chain(rest).collect()
+    let run_until_idle = members.iter().copied().filter(|member| *member != first);
+    std::iter::once(first).chain(run_until_idle).collect()
 }
 
 #[test]
 fn a_founder_gets_every_slot_and_the_second_and_third_their_share() {
     let mut rig = Rig::new();
     rig.join(1);
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
     assert_eq!(rig.counts(1), (16_384, 0));
     assert!(
@@ -273,11 +273,11 @@ fn a_founder_gets_every_slot_and_the_second_and_third_their_share() {
 
     rig.join(2);
     rig.join(3);
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(rig.job().kind, JobKind::Join { node: node(3) });
     assert_eq!(rig.job().state, JobState::Running);
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     let jobs: Vec<_> = rig
         .state
         .view()
@@ -300,27 +300,27 @@ fn a_plan_that_was_not_agreed_on_is_made_again() {
     let lost = rig.decide();
     assert!(matches!(lost[..], [Command::SlotsStage(_), ..]), "{lost:?}");
     assert!(rig.decide().is_empty(), "it is on its way");
-    rig.steward.plan_again();
+    rig.rebalancer.plan_again();
     assert_eq!(rig.decide(), lost);
 }
 
 #[test]
-fn the_version_is_raised_once_every_member_speaks_the_next() {
+fn version_is_raised_once_every_member_supports_the_next() {
     let mut rig = Rig::new();
     let speaking = |number, boot| MemberJoin {
         versions: VersionRange { min: 1, max: 2 },
-        ..about(number, boot)
+        ..join_request(number, boot)
     };
-    rig.done(Command::MemberJoin(speaking(1, 1)));
+    rig.assert_applied(Command::MemberJoin(speaking(1, 1)));
     rig.come_up(1, 1);
     rig.join(2);
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(rig.state.view().version(), 1, "the second does not");
-    rig.done(Command::MemberStart(MemberStart {
+    rig.assert_applied(Command::MemberStart(MemberStart {
         about: speaking(2, 22),
         replaces: BootId::from_u128(2),
     }));
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(rig.state.view().version(), 2);
 }
 
@@ -328,32 +328,32 @@ fn the_version_is_raised_once_every_member_speaks_the_next() {
 fn a_member_that_is_away_for_a_moment_keeps_its_part_and_one_that_stays_away_does_not() {
     let mut rig = Rig::new();
     (1..=4).for_each(|number| rig.join(number));
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     let plan = rig.state.view().slots().plan();
 
-    rig.fall(4, 4);
-    rig.look();
-    rig.pass(20_000);
-    rig.look();
+    rig.mark_down(4, 4);
+    rig.step();
+    rig.advance_time(20_000);
+    rig.step();
     assert_eq!(rig.state.view().slots().plan(), plan, "it may come back");
-    rig.done(Command::MemberStart(MemberStart {
-        about: about(4, 44),
+    rig.assert_applied(Command::MemberStart(MemberStart {
+        about: join_request(4, 44),
         replaces: BootId::from_u128(4),
     }));
     rig.come_up(4, 44);
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(rig.state.view().slots().plan(), plan);
     rig.settle();
 
-    rig.fall(4, 44);
-    rig.look();
-    rig.pass(30_000);
-    rig.look();
+    rig.mark_down(4, 44);
+    rig.step();
+    rig.advance_time(30_000);
+    rig.step();
     assert!(rig.state.view().slots().plan() > plan);
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(rig.counts(4), (0, 0));
     assert_eq!(
         (1..=3).map(|number| rig.counts(number).0).sum::<u32>(),
@@ -365,11 +365,11 @@ fn a_member_that_is_away_for_a_moment_keeps_its_part_and_one_that_stays_away_doe
 fn a_drain_empties_a_member_waits_for_its_blocks_and_lets_it_leave() {
     let mut rig = Rig::new();
     (1..=4).for_each(|number| rig.join(number));
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     let id = JobId(u128::MAX);
-    rig.done(Command::JobCreate(JobCreate {
+    rig.assert_applied(Command::JobCreate(JobCreate {
         id,
         kind: JobKind::Drain {
             node: node(2),
@@ -378,20 +378,20 @@ fn a_drain_empties_a_member_waits_for_its_blocks_and_lets_it_leave() {
         throttle_bytes_s: None,
         at_unix_ms: rig.now.0,
     }));
-    rig.rest();
+    rig.run_until_idle();
     let state = |rig: &Rig| rig.state.view().members().get(node(2)).unwrap().state;
     assert_eq!(state(&rig), MemberState::Draining);
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(rig.counts(2), (0, 0));
     assert_eq!(rig.job().state, JobState::Running);
     assert_eq!(rig.job().reason, DRAIN_BLOCKS);
     assert_eq!(rig.job().done, rig.job().total);
 
-    // What the node says of its blocks stays until it says something else.
+    // The node's own reason about its blocks stays until the node changes it.
     let job = rig.job();
     let why = format!("{}; no room elsewhere", DRAIN_BLOCKS);
-    rig.done(Command::JobUpdate(crate::metadata::JobUpdate {
+    rig.assert_applied(Command::JobUpdate(crate::metadata::JobUpdate {
         id,
         changed_index: job.changed_index,
         state: JobState::Running,
@@ -399,11 +399,11 @@ fn a_drain_empties_a_member_waits_for_its_blocks_and_lets_it_leave() {
         done: job.done,
         total: job.total,
     }));
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(rig.job().reason, why);
 
     let job = rig.job();
-    rig.done(Command::JobUpdate(crate::metadata::JobUpdate {
+    rig.assert_applied(Command::JobUpdate(crate::metadata::JobUpdate {
         id,
         changed_index: job.changed_index,
         state: JobState::Done,
@@ -411,7 +411,7 @@ fn a_drain_empties_a_member_waits_for_its_blocks_and_lets_it_leave() {
         done: job.total,
         total: job.total,
     }));
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(state(&rig), MemberState::Left);
 }
 
@@ -419,11 +419,11 @@ fn a_drain_empties_a_member_waits_for_its_blocks_and_lets_it_leave() {
 fn a_cancelled_drain_gives_the_slots_back_and_a_cancelled_join_takes_none() {
     let mut rig = Rig::new();
     (1..=3).for_each(|number| rig.join(number));
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     let drain = JobId(u128::MAX);
-    rig.done(Command::JobCreate(JobCreate {
+    rig.assert_applied(Command::JobCreate(JobCreate {
         id: drain,
         kind: JobKind::Drain {
             node: node(3),
@@ -432,38 +432,38 @@ fn a_cancelled_drain_gives_the_slots_back_and_a_cancelled_join_takes_none() {
         throttle_bytes_s: None,
         at_unix_ms: rig.now.0,
     }));
-    rig.rest();
-    rig.done(Command::JobCancel { id: drain });
-    rig.rest();
+    rig.run_until_idle();
+    rig.assert_applied(Command::JobCancel { id: drain });
+    rig.run_until_idle();
     assert_eq!(rig.job().state, JobState::Cancelled);
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     assert!(rig.counts(3).0 >= 5_461);
 
     rig.join(4);
-    rig.look();
+    rig.step();
     let view = rig.state.view();
     let join = view.jobs().running().next().unwrap().id;
-    rig.done(Command::JobCancel { id: join });
-    rig.rest();
+    rig.assert_applied(Command::JobCancel { id: join });
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(rig.counts(4), (0, 0));
     assert_eq!(
         rig.state.view().jobs().get(join).unwrap().state,
         JobState::Cancelled
     );
-    // Spreading the slots anew takes it in after all.
-    let spread = rig.apply(&Command::JobCreate(JobCreate {
+    // A rebalance gives the node slots after all.
+    let rebalance = rig.apply(&Command::JobCreate(JobCreate {
         id: JobId(u128::MAX - 1),
         kind: JobKind::Rebalance,
         throttle_bytes_s: None,
         at_unix_ms: rig.now.0 + 10,
     }));
-    assert_eq!(spread, Outcome::Applied(Done::Set));
-    rig.rest();
+    assert_eq!(rebalance, Outcome::Applied(Done::Set));
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(rig.counts(4).0, 4_096);
 }
 
@@ -471,11 +471,11 @@ fn a_cancelled_drain_gives_the_slots_back_and_a_cancelled_join_takes_none() {
 fn a_member_that_was_emptied_and_stayed_takes_slots_again_when_they_are_spread() {
     let mut rig = Rig::new();
     (1..=3).for_each(|number| rig.join(number));
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     let drain = JobId(u128::MAX - 1);
-    rig.done(Command::JobCreate(JobCreate {
+    rig.assert_applied(Command::JobCreate(JobCreate {
         id: drain,
         kind: JobKind::Drain {
             node: node(3),
@@ -484,11 +484,11 @@ fn a_member_that_was_emptied_and_stayed_takes_slots_again_when_they_are_spread()
         throttle_bytes_s: None,
         at_unix_ms: rig.now.0 + 1,
     }));
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     let job = rig.state.view().jobs().get(drain).unwrap().clone();
-    rig.done(Command::JobUpdate(crate::metadata::JobUpdate {
+    rig.assert_applied(Command::JobUpdate(crate::metadata::JobUpdate {
         id: drain,
         changed_index: job.changed_index,
         state: JobState::Done,
@@ -496,17 +496,17 @@ fn a_member_that_was_emptied_and_stayed_takes_slots_again_when_they_are_spread()
         done: job.total,
         total: job.total,
     }));
-    rig.rest();
+    rig.run_until_idle();
     assert_eq!(rig.counts(3), (0, 0));
-    rig.done(Command::JobCreate(JobCreate {
+    rig.assert_applied(Command::JobCreate(JobCreate {
         id: JobId(u128::MAX),
         kind: JobKind::Rebalance,
         throttle_bytes_s: None,
         at_unix_ms: rig.now.0 + 2,
     }));
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     assert!(rig.counts(3).0 >= 5_461);
     assert_eq!(rig.job().state, JobState::Done);
 }

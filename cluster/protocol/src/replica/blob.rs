@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserializer, Serializer};
 
-/// The most bytes made room for before they have arrived.
+/// Maximum bytes preallocated before they have been read.
 const CAPACITY_BYTES_MAX: usize = 4096;
 
 pub(super) fn serialize<S: Serializer>(bytes: &Arc<[u8]>, to: S) -> Result<S::Ok, S::Error> {

@@ -13,33 +13,34 @@ use super::machine::{Replica, Role};
 use super::message::Effect;
 use super::stream::append;
 
-/// Lives that are remembered; more than a cluster has shards. Past it all are forgotten, and say it again with their next word.
-const LIVES_MAX: usize = 4_096;
+/// Maximum tracked incarnations; more than a cluster has shards. Beyond it all are forgotten, and each reports again with its next
+/// acknowledgement.
+const INCARNATIONS_MAX: usize = 4_096;
 
-/// What the shards of other nodes said last of their room.
+/// The free capacity that the shards of other nodes last reported.
 #[derive(Debug, Default)]
-pub struct Rooms(BTreeMap<Incarnation, u64>);
+pub struct PeerCapacities(BTreeMap<Incarnation, u64>);
 
-impl Rooms {
-    pub(super) fn told(&mut self, life: Incarnation, room_bytes: u64) {
-        if self.0.len() >= LIVES_MAX && !self.0.contains_key(&life) {
+impl PeerCapacities {
+    pub(super) fn record(&mut self, incarnation: Incarnation, free_bytes: u64) {
+        if self.0.len() >= INCARNATIONS_MAX && !self.0.contains_key(&incarnation) {
             self.0.clear();
         }
-        self.0.insert(life, room_bytes);
+        self.0.insert(incarnation, free_bytes);
     }
 
-    /// Whether so much is more than a life has said to have room for.
-    fn lacks(&self, life: Incarnation, bytes: u64) -> bool {
-        self.0.get(&life).is_some_and(|room| *room < bytes)
+    /// Whether an incarnation reported less than `bytes` of free capacity.
+    fn lacks(&self, incarnation: Incarnation, bytes: u64) -> bool {
+        self.0.get(&incarnation).is_some_and(|free| *free < bytes)
     }
 }
 
 impl Replica {
-    /// Whether every member has room for so many bytes more, as far as it has said. One that has not is asked again, and owes an
-    /// answer like any other: where nothing is written nothing is heard of it.
+    /// Whether every in-sync replica has capacity for `more_bytes`, according to its last report. One that lacks it is probed and
+    /// must respond as to any message, because it reports nothing while nothing is written.
     ///
-    /// Whoever joins is not looked at. It is no copy yet, and must not keep clients from writing.
-    pub(super) fn have_all_room(
+    /// Joiners are ignored: they are not yet copies and must not block clients' writes.
+    pub(super) fn all_have_capacity(
         &mut self,
         more_bytes: usize,
         world: &World<'_>,
@@ -55,18 +56,18 @@ impl Replica {
         if more_bytes == 0 || owner.peers.is_empty() {
             return true;
         }
-        // This shard follows other owners, whose writes are under way too.
-        let mut have_room = world.store.room_bytes() >= needed;
+        // This shard also follows other owners, whose writes are in flight too.
+        let mut have_capacity = world.store.room_bytes() >= needed;
         for (to, peer) in &mut owner.peers {
             if !world.rooms.lacks(*to, needed) {
                 continue;
             }
-            have_room = false;
-            if peer.is_synced && !peer.is_asked && peer.is_due(resend_ms, now) {
-                if !peer.owes(last) {
-                    peer.owes_since = now;
+            have_capacity = false;
+            if peer.is_synced && !peer.is_probed && peer.is_due(resend_ms, now) {
+                if !peer.has_outstanding(last) {
+                    peer.outstanding_since = now;
                 }
-                peer.is_asked = true;
+                peer.is_probed = true;
                 append(
                     (to, peer),
                     (epoch, committed),
@@ -76,6 +77,6 @@ impl Replica {
                 );
             }
         }
-        have_room
+        have_capacity
     }
 }

@@ -1,5 +1,5 @@
 //! Optimistic transactions on the keys of one slot. The owner checks every step, then numbers all changes as one write. A write
-//! is replicated, committed and logged as a whole, so nobody sees a part of it.
+//! is replicated, committed and logged as a whole, so no reader sees a part of it.
 
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::EntryClass;
@@ -9,7 +9,7 @@ use super::machine::{Replica, Role};
 use super::message::Effect;
 use super::order::{Denied, holds};
 use super::owner::{PARKED_MAX, Parked};
-use super::request::{Answer, Delay, OnlyIf, Refusal};
+use super::request::{Delay, OnlyIf, Refusal, SlotResponse};
 use super::types::{Change, Key, NAME_BYTES_MAX, RECORD_BYTES_MAX, Version, entry_bytes};
 
 /// Steps of one commit, at most.
@@ -56,7 +56,7 @@ impl Step {
 }
 
 impl Replica {
-    /// Decides a commit against all earlier writes. One without a change is a read, and is answered with version 0.
+    /// Decides a commit against all earlier writes. A commit without a change is a read, and returns version 0.
     pub(super) fn transact(
         &mut self,
         ticket: u64,
@@ -70,7 +70,7 @@ impl Replica {
         if !Step::fit(&steps) {
             return Err(Refusal::TooLarge.into());
         }
-        let (now, mut rests_on, mut more_bytes) = (world.now, None, 0_usize);
+        let (now, mut depends_on, mut more_bytes) = (world.now, None, 0_usize);
         let mut parts: Vec<(Key, Change)> = Vec::new();
         for step in steps {
             let key = step.key;
@@ -84,7 +84,7 @@ impl Replica {
                 self.refuse(ticket, &key, Refusal::Condition { version }, world, effects);
                 return Ok(());
             }
-            rests_on = self.list.last_about(&key).max(rests_on);
+            depends_on = self.list.last_about(&key).max(depends_on);
             if let Some(Change::Put { value, .. }) = &step.change {
                 let kept = state.filter(|stored| stored.class == EntryClass::Kept);
                 let held_bytes = kept.map_or(0, |stored| entry_bytes(&key, stored.value.len()));
@@ -92,7 +92,9 @@ impl Replica {
             }
             parts.extend(step.change.map(|change| (key, change)));
         }
-        if !self.have_all_room(more_bytes, world, effects) || !self.has_room_for(&parts, world) {
+        if !self.all_have_capacity(more_bytes, world, effects)
+            || !self.has_capacity_for(&parts, world)
+        {
             return Err(Refusal::Full.into());
         }
         let mut version = Version(0);
@@ -103,26 +105,29 @@ impl Replica {
                 (key.group(), Change::group(&parts))
             };
             version = self.number(key, change, now)?;
-            rests_on = Some(version.seq());
+            depends_on = Some(version.seq());
         } else if !world.tenure.is_held() {
             return Err(Delay::NoTenure.into());
         }
-        let answer = Answer::Done {
+        let response = SlotResponse::Done {
             version,
             existed: false,
         };
-        match (&mut self.role, rests_on) {
+        match (&mut self.role, depends_on) {
             (Role::Owner(owner), Some(at)) if owner.parked.len() < PARKED_MAX => {
-                owner.park(at, ticket, Parked::Write(answer));
+                owner.park(at, ticket, Parked::Write(response));
             }
             (_, Some(_)) => return Err(Delay::Busy.into()),
-            (_, None) => effects.push(Effect::Answer { ticket, answer }),
+            (_, None) => effects.push(Effect::Answer {
+                ticket,
+                answer: response,
+            }),
         }
         Ok(())
     }
 
-    /// Whether this store has room for all of the puts together.
-    fn has_room_for(&self, parts: &[(Key, Change)], world: &mut World<'_>) -> bool {
+    /// Whether this store has capacity for all of the puts together.
+    fn has_capacity_for(&self, parts: &[(Key, Change)], world: &mut World<'_>) -> bool {
         let mut ahead_bytes = self.list.bytes();
         for (key, change) in parts {
             if let Change::Put { value, .. } = change {

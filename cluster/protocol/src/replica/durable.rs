@@ -12,9 +12,9 @@ use ultrakv_cache::{EntryClass, Now};
 use super::environment::{Full, Page, Store, World};
 use super::log::{Log, LogRecord};
 use super::machine::{Replica, Role};
-use super::message::{Effect, Event, Message, Proposal, Why};
+use super::message::{Effect, Event, Message, Proposal, ProposalReason};
 use super::prepared::List;
-use super::request::Answer;
+use super::request::SlotResponse;
 use super::stream::append;
 use super::types::{Change, Key, Ownership, Record, Seq, Stored, Version};
 use crate::Epoch;
@@ -26,7 +26,7 @@ const HELD_MS_MAX: u64 = 10_000;
 /// even after a run that could not record its epoch.
 const FIRST_SEQ_MAX: u64 = 1 << 43;
 
-/// How far a replica's copy is.
+/// The progress of a replica's copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Mark {
     committed: Seq,
@@ -46,7 +46,7 @@ struct Logging {
 }
 
 impl Logging {
-    /// Takes in the log's synced position, and returns whether more of this copy is on disk.
+    /// Updates the marks from the log's synced position, and returns whether more of this copy is on disk.
     fn advance(&mut self, committed: Seq, synced: u64) -> bool {
         let before = self.synced;
         let present = Mark {
@@ -71,7 +71,7 @@ struct Held {
     seq: Seq,
     since: Now,
     ticket: u64,
-    answer: Answer,
+    response: SlotResponse,
 }
 
 /// A replica's state that concerns the log. Without one it keeps its default.
@@ -102,7 +102,7 @@ struct Logged<'a> {
     is_cleared: bool,
 }
 
-/// Makes a change what the log holds.
+/// Converts a change to its logged form.
 fn convert_for_log(change: &mut Change, log: &dyn Log) {
     // A cached entry is not logged, but may replace one that is.
     if matches!(
@@ -202,7 +202,7 @@ impl Store for Logged<'_> {
 
 impl Replica {
     /// As [`Replica::handle`], on a node with a log. Use only one of the two for a replica. Before a restore is proposed, the
-    /// replica must have been told of the epoch without an owner.
+    /// replica must have been notified of the epoch without an owner.
     pub fn handle_logged(
         &mut self,
         (slot, event): (u16, Event),
@@ -228,19 +228,19 @@ impl Replica {
         };
         self.handle(event, &mut logged, effects);
         let (mut logging, is_cleared) = (store.logging, store.is_cleared);
-        let is_whole = matches!(&self.role, Role::Joining(joining) if joining.is_whole());
-        if !logging.is_complete && (is_whole || self.is_member()) {
+        let has_full_copy = matches!(&self.role, Role::Joining(joining) if joining.is_whole());
+        if !logging.is_complete && (has_full_copy || self.is_member()) {
             logging.is_complete = true;
             logging.position = log.append(LogRecord::Complete(slot, self.epoch()));
         }
         let has_advanced = logging.advance(self.committed(), log.synced());
         self.durability.logging = logging;
         if has_advanced && !effects.iter().skip(first).any(is_ack) {
-            self.report(is_whole, world, effects);
+            self.report(has_full_copy, world, effects);
         }
         let held = self.durability.held.len();
         for effect in effects.split_off(first) {
-            effects.extend(self.screen(effect, world.now));
+            effects.extend(self.filter_effect(effect, world.now));
         }
         if self.durability.held.len() > held {
             self.announce_commit(world.now, effects);
@@ -263,7 +263,7 @@ impl Replica {
         }
     }
 
-    /// Notes what an event means for the log, before it is handled.
+    /// Records an event's effect on the logging state, before the event is handled.
     fn preview(
         &mut self,
         (slot, event): (u16, &Event),
@@ -330,17 +330,17 @@ impl Replica {
         }
     }
 
-    /// Tells the owner that more is on disk.
-    fn report(&self, is_whole: bool, world: &World<'_>, effects: &mut Vec<Effect>) {
+    /// Reports to the owner that more is on disk.
+    fn report(&self, has_full_copy: bool, world: &World<'_>, effects: &mut Vec<Effect>) {
         let is_following = matches!(self.role, Role::Follower { is_synced: true });
         let owner = self.ownership.as_ref().and_then(Ownership::owner);
-        if let Some(owner) = owner.filter(|_| is_following || is_whole) {
+        if let Some(owner) = owner.filter(|_| is_following || has_full_copy) {
             self.ack(owner, self.epoch(), world, effects);
         }
     }
 
     /// Limits an acknowledgement to what is on disk, and holds back a response that must wait for the disks.
-    fn screen(&mut self, mut effect: Effect, now: Now) -> Option<Effect> {
+    fn filter_effect(&mut self, mut effect: Effect, now: Now) -> Option<Effect> {
         let durability = &mut self.durability;
         match &mut effect {
             Effect::Send {
@@ -351,14 +351,18 @@ impl Replica {
                 progress.committed = progress.committed.min(synced.committed);
                 progress.is_whole &= synced.is_complete;
             }
-            Effect::Answer { ticket, answer } => {
-                if matches!(answer, Answer::Done { .. }) && durability.tickets.contains_key(ticket)
+            Effect::Answer {
+                ticket,
+                answer: response,
+            } => {
+                if matches!(response, SlotResponse::Done { .. })
+                    && durability.tickets.contains_key(ticket)
                 {
                     durability.held.push_back(Held {
                         seq: self.list.committed(),
                         since: now,
                         ticket: *ticket,
-                        answer: answer.clone(),
+                        response: response.clone(),
                     });
                     return None;
                 }
@@ -398,8 +402,11 @@ impl Replica {
             durability.released = Seq(0);
             for Held { ticket, .. } in durability.held.drain(..) {
                 durability.tickets.remove(&ticket);
-                let answer = Answer::Unknown;
-                effects.push(Effect::Answer { ticket, answer });
+                let response = SlotResponse::Unknown;
+                effects.push(Effect::Answer {
+                    ticket,
+                    answer: response,
+                });
             }
             return;
         };
@@ -415,20 +422,23 @@ impl Replica {
             let is_required = durability.tickets.remove(&ticket) == Some(true);
             let mut members = ownership.in_sync.iter();
             let is_done = is_synced(&held) && (!is_required || members.all(|it| log.has_log(*it)));
-            let mut answer = Answer::Unknown;
+            let mut response = SlotResponse::Unknown;
             if is_done {
-                (durability.released, answer) = (held.seq, held.answer);
+                (durability.released, response) = (held.seq, held.response);
             } else if !owner.joiners.is_empty() {
                 // A joiner may be the cause, and a new epoch restarts its copy.
                 durability.confirmed = Epoch(0);
             }
-            effects.push(Effect::Answer { ticket, answer });
+            effects.push(Effect::Answer {
+                ticket,
+                answer: response,
+            });
         }
         if !is_confirmed && !durability.held.is_empty() && !owner.has_proposed() {
             let proposal = Proposal {
                 epoch: ownership.epoch,
                 in_sync: ownership.in_sync.clone(),
-                why: Why::Renew,
+                why: ProposalReason::Renew,
             };
             owner.propose(proposal, now, effects);
         }

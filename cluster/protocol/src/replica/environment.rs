@@ -2,21 +2,20 @@
 
 use ultrakv_cache::Now;
 
-use super::capacity::Rooms;
-use super::target::Wish;
+use super::capacity::PeerCapacities;
+use super::target::SlotTarget;
 use super::types::{Change, CopyEntry, Key, Stored, Version};
 
-/// The committed entries of one slot. They never expire by themselves here: an entry whose time is over stays,
-/// readable, until the owner's numbered delete.
+/// The committed entries of one slot. The store never expires entries itself: an expired entry stays readable here until the
+/// owner's numbered delete.
 pub trait Store {
-    /// What a key holds, also past its time.
+    /// Returns a key's entry, even if it has expired.
     fn get(&mut self, key: &Key) -> Option<Stored>;
 
-    /// Does what a committed write says. `Put` and `Expire` count their remaining time from `now`; `Expire` of a key
-    /// that holds nothing and `Delete` of one do nothing.
+    /// Applies a committed write. `Put` and `Expire` count their TTL from `now`. `Expire` and `Delete` of a missing key do nothing.
     ///
     /// # Errors
-    /// [`Full`] when a put finds no room. The replica then leaves the slot: a member in sync holds every write.
+    /// [`Full`] if a put does not fit. The replica then leaves the slot, because an in-sync replica must hold every write.
     fn apply(&mut self, key: &Key, change: &Change, version: Version, now: Now)
     -> Result<(), Full>;
 
@@ -36,22 +35,22 @@ pub trait Store {
         Ok(())
     }
 
-    /// Whether a put of this much would find room besides `ahead_bytes` already promised to this slot. Asked of the owner before a
-    /// write is numbered, so that a full quota refuses instead of losing a member.
+    /// Whether a put of this size fits in addition to the `ahead_bytes` already reserved for this slot. The owner checks this
+    /// before it numbers a write, so that a full quota refuses the write instead of failing a replica.
     fn has_room(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool;
 
-    /// Bytes of kept entries that may still come from other owners: what is free besides what is promised to this shard's other
-    /// slots, less a reserve for what is under way already when that is said.
+    /// Bytes of kept entries that this shard can still accept from other owners: the free bytes, minus those reserved for its other
+    /// slots, minus a margin for writes already in flight.
     fn room_bytes(&self) -> u64;
 
-    /// The next entries in the order of keys after `after` (from the first if none): at least one if there is one, then
-    /// no more than fit `bytes_max`.
+    /// Returns the entries after `after` (or from the start) in key order: at least one if any remain, and otherwise no more than
+    /// fit in `bytes_max`.
     fn page(&mut self, after: Option<&Key>, bytes_max: usize, now: Now) -> Page;
 
-    /// Up to `keys_max` keys whose time is over, the longest over first.
+    /// Returns up to `keys_max` expired keys, earliest expiry first.
     fn due(&mut self, now: Now, keys_max: usize) -> Vec<Key>;
 
-    /// Forgets everything of the slot.
+    /// Removes all entries of the slot.
     fn clear(&mut self);
 }
 
@@ -60,24 +59,23 @@ pub trait Store {
 pub struct Page {
     /// Entries in the order of keys.
     pub entries: Vec<CopyEntry>,
-    /// Whether nothing lies behind them.
+    /// Whether this is the last page.
     pub is_last: bool,
 }
 
-/// There is no room for an entry, and nothing may give way.
+/// An entry does not fit, and nothing may be evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no room for an entry")]
 pub struct Full;
 
 /// Whether this replica's node may serve as owner.
 pub trait Tenure {
-    /// Whether the node's tenure holds at the moment of the call, by a clock read inside the call. The machine calls it
-    /// *after* it has read the value: then the value was current when it was read, however long the thread slept
-    /// between.
+    /// Whether the node's tenure holds now, by a clock read inside the call. The replica calls it *after* reading a value, which
+    /// proves that the value was current when read, however long the thread paused in between.
     fn is_held(&mut self) -> bool;
 }
 
-/// What one event is handled with.
+/// The environment in which one event is handled.
 pub struct World<'a> {
     /// The time, in milliseconds on this replica's monotonic clock.
     pub now: Now,
@@ -85,8 +83,8 @@ pub struct World<'a> {
     pub store: &'a mut dyn Store,
     /// Whether the node may serve as owner.
     pub tenure: &'a mut dyn Tenure,
-    /// Who is to hold the slot.
-    pub wish: &'a Wish,
-    /// How much room the shards of others have said to have, the same for all slots of this one.
-    pub rooms: &'a mut Rooms,
+    /// The slot's target nodes.
+    pub wish: &'a SlotTarget,
+    /// The free capacity that other nodes' shards have reported, shared by all slots of this shard.
+    pub rooms: &'a mut PeerCapacities,
 }

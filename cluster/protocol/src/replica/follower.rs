@@ -11,12 +11,12 @@ use super::types::{Record, Seq};
 use crate::Epoch;
 
 impl Replica {
-    /// The owner of a new epoch sends its whole list.
+    /// Handles the complete list that the owner of a new epoch sends.
     ///
-    /// What it has committed is in our list at the same places, because we were in sync when it was committed. So that
-    /// part is committed from ours; the rest of ours was answered to nobody unless it is in the owner's, which takes
-    /// its place.
-    pub(super) fn synced(
+    /// The writes that the owner has committed are in our list at the same positions, because we were in sync when they were
+    /// committed, so they are committed from our list. The owner's list replaces the rest: any write that it lacks was never
+    /// acknowledged.
+    pub(super) fn on_sync(
         &mut self,
         from: Incarnation,
         epoch: Epoch,
@@ -26,20 +26,20 @@ impl Replica {
     ) {
         match self.role {
             Role::Follower { is_synced: true } => {
-                self.appended(from, epoch, (committed, records), world, effects);
+                self.on_append(from, epoch, (committed, records), world, effects);
             }
             Role::Follower { is_synced: false } => {
                 let end = records
                     .last()
                     .map_or(committed, |record| record.version.seq());
                 let lacks = self.list.last() < committed || end < self.list.committed();
-                if lacks && !self.sabotage.boot_forgotten() {
-                    self.role = Role::Failed { asked_at: None };
+                if lacks && !self.faults.boot_id_ignored() {
+                    self.role = Role::Failed { proposed_at: None };
                     send(from, Message::Void { epoch }, effects);
                     return;
                 }
                 if lacks {
-                    self.list = super::prepared::List::after(committed); // The planted bug.
+                    self.list = super::prepared::List::after(committed); // Injected bug.
                 }
                 if !self.commit_through(committed, world, effects) {
                     return;
@@ -53,8 +53,8 @@ impl Replica {
         }
     }
 
-    /// The owner sends the next writes.
-    pub(super) fn appended(
+    /// Handles the owner's next writes.
+    pub(super) fn on_append(
         &mut self,
         from: Incarnation,
         epoch: Epoch,
@@ -71,10 +71,10 @@ impl Replica {
             return;
         }
         for record in records {
-            // Commits in between keep the list as short as the owner's, also where it brings much that is committed.
+            // Committing after each record keeps the list as short as the owner's, even if the message has many committed writes.
             let is_next = record.version.seq() == self.list.last().next();
             let write = Prepared::new(record, world.now);
-            if is_next && self.list.has_room(write.bytes()) {
+            if is_next && self.list.has_capacity(write.bytes()) {
                 self.list.push(write);
             }
             if !self.commit_through(committed, world, effects) {
@@ -86,7 +86,8 @@ impl Replica {
         }
     }
 
-    /// Commits what the owner has committed, as far as it is here; whether this replica still stands.
+    /// Commits the local writes up to the owner's commit point. Returns `false` if this replica dropped out because a write did not
+    /// fit.
     fn commit_through(
         &mut self,
         committed: Seq,
@@ -102,7 +103,7 @@ impl Replica {
                 }
                 Ok(None) => break,
                 Err(_) => {
-                    self.fall_out(world, effects);
+                    self.drop_out(world, effects);
                     return false;
                 }
             }
@@ -110,8 +111,8 @@ impl Replica {
         true
     }
 
-    /// There was no room for a write.
-    fn fall_out(&mut self, world: &mut World<'_>, effects: &mut Vec<Effect>) {
+    /// Drops out of the slot because a write did not fit.
+    fn drop_out(&mut self, world: &mut World<'_>, effects: &mut Vec<Effect>) {
         if matches!(self.role, Role::Joining(_)) {
             self.drop_copy(world);
         } else {

@@ -3,7 +3,7 @@
 
 use super::types::RECORD_BYTES_MAX;
 
-/// What a guarded value begins with.
+/// The prefix of a guarded value.
 pub const GUARD_MARK: &[u8; 16] = b"\xffultrakv:guard\x9c\x01";
 
 /// The cluster version from which every owner keeps the rule.

@@ -19,27 +19,26 @@ use super::owner::{JOINERS_MAX, Joiner, Owner, Peer, Serving, backed_off};
 use super::prepared::{List, Prepared};
 use super::types::{Change, CopyEntry, Key, Seq};
 
-/// Bytes of one part of a copy, about.
+/// Approximate size of one part of a copy, in bytes.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 
-/// Keys remembered between a question and its answer, at most. Past it the answer is not used and the question
-/// repeated.
+/// Maximum keys tracked between a part request and its response. Beyond it the response is discarded and the request repeated.
 const TOUCHED_MAX: usize = 4096;
 
-/// Who asked so often again is not unlucky: his owner has others to see to first.
-const PUT_OFF_REPEATS: u32 = 2;
+/// Resends after which a joiner assumes that the owner is serving other joiners first, rather than that messages were lost.
+const DEFERRED_REPEATS: u32 = 2;
 
-/// What streamed writes did to a key since a question.
+/// The effect of streamed writes on a key since the last part request.
 #[derive(Debug, Default)]
 struct Touched {
     /// Number of the last put or delete.
     written: Seq,
-    /// Number of the last change of its time, and the time.
+    /// Sequence number of the last TTL change, and the new expiry time.
     expired: Option<(Seq, Option<Now>)>,
 }
 
 impl Touched {
-    /// What is left to do for an entry that a part shows as of a number.
+    /// Merges the streamed writes into an entry of a part taken at `as_of`. Returns `None` if they supersede it.
     fn overlay(&self, mut entry: CopyEntry, as_of: Seq, now: Now) -> Option<CopyEntry> {
         if self.written > as_of {
             return None;
@@ -55,17 +54,17 @@ impl Touched {
 #[derive(Debug)]
 pub(super) struct Joining {
     from: Incarnation,
-    /// Whether the first part came, so that the stream has something to stand on.
+    /// Whether the first part has arrived, which gives the stream its starting point.
     has_base: bool,
     /// The last key copied.
     after: Option<Key>,
-    /// The number of the question that began the copy.
+    /// The number of the request that began the copy.
     copy: u64,
-    ask: u64,
-    asked_at: Now,
-    /// How often it was said again since without an answer.
+    request_id: u64,
+    requested_at: Now,
+    /// Resends of the current request without a response.
     repeats: u32,
-    /// What was applied to keys since the question; none when they were too many.
+    /// The writes applied to each key since the request; `None` if there were too many keys.
     touched: Option<BTreeMap<Key, Touched>>,
     is_copied: bool,
     /// The last write that any part reflects.
@@ -82,17 +81,17 @@ impl Joining {
         self.copy
     }
 
-    /// Whether everything committed is here: from then on it is as good as a follower, and Raft may make it one.
+    /// Whether every committed write is here. The joiner is then equivalent to a follower, and Raft may make it one.
     pub(super) const fn is_whole(&self) -> bool {
         self.is_whole
     }
 
-    /// Whether it asked for the same part several times without an answer.
-    pub(super) const fn is_put_off(&self) -> bool {
-        !self.is_copied && self.repeats >= PUT_OFF_REPEATS
+    /// Whether the same part was requested several times without a response.
+    pub(super) const fn is_deferred(&self) -> bool {
+        !self.is_copied && self.repeats >= DEFERRED_REPEATS
     }
 
-    /// A streamed write was applied.
+    /// Records a streamed write that was applied.
     pub(super) fn applied(&mut self, write: &Prepared) {
         let seq = write.seq();
         if self.is_copied {
@@ -113,10 +112,10 @@ impl Joining {
         }
     }
 
-    fn ask(&mut self, number: &mut u64, now: Now) {
+    fn request_id(&mut self, number: &mut u64, now: Now) {
         *number += 1;
-        self.ask = *number;
-        self.asked_at = now;
+        self.request_id = *number;
+        self.requested_at = now;
         self.repeats = 0;
         self.touched = Some(BTreeMap::new());
     }
@@ -136,22 +135,22 @@ impl Replica {
             has_base: false,
             after: None,
             copy: 0,
-            ask: 0,
-            asked_at: world.now,
+            request_id: 0,
+            requested_at: world.now,
             repeats: 0,
             touched: None,
             is_copied: false,
             as_of_max: Seq(0),
             is_whole: false,
         };
-        joining.ask(&mut self.ask, world.now);
-        joining.copy = joining.ask;
+        joining.request_id(&mut self.request_id, world.now);
+        joining.copy = joining.request_id;
         self.role = Role::Joining(Box::new(joining));
-        self.ask_part(effects);
+        self.request_part(effects);
     }
 
-    /// The plan wants it no more. Once it called its copy whole Raft may have been asked to add it, so it keeps what it
-    /// has until a new epoch tells: if it is a member then, only its owner's proposal ends that.
+    /// Cancels joining. Once the copy was reported complete, its addition may have been proposed, so the replica keeps its data
+    /// until the next epoch. If it is a member then, only the owner's proposal removes it.
     pub(super) fn leave(&mut self, world: &mut World<'_>) {
         self.is_wanted = false;
         if !matches!(&self.role, Role::Joining(joining) if joining.is_whole) {
@@ -159,7 +158,7 @@ impl Replica {
         }
     }
 
-    /// Stops to copy. If Raft adds it nevertheless, it fails and asks to go.
+    /// Stops copying and discards the copy. If Raft adds this replica anyway, it fails and proposes its own removal.
     pub(super) fn drop_copy(&mut self, world: &mut World<'_>) {
         self.is_wanted = false;
         if matches!(self.role, Role::Joining(_)) {
@@ -169,39 +168,39 @@ impl Replica {
         }
     }
 
-    fn ask_part(&self, effects: &mut Vec<Effect>) {
+    fn request_part(&self, effects: &mut Vec<Effect>) {
         if let Role::Joining(joining) = &self.role {
             let message = Message::CopyAsk {
                 epoch: self.epoch(),
-                ask: joining.ask,
+                ask: joining.request_id,
                 after: joining.after.clone(),
             };
             send(joining.from, message, effects);
         }
     }
 
-    /// Says again what was not answered.
+    /// Resends the last request or acknowledgement if it got no response.
     pub(super) fn tick_joining(&mut self, world: &World<'_>, effects: &mut Vec<Effect>) {
         let (resend_ms, now) = (self.timing.resend_ms, world.now);
         let epoch = self.epoch();
         let Role::Joining(joining) = &mut self.role else {
             return;
         };
-        if now.since_ms(joining.asked_at) < backed_off(resend_ms, joining.repeats) {
+        if now.since_ms(joining.requested_at) < backed_off(resend_ms, joining.repeats) {
             return;
         }
-        joining.asked_at = now;
+        joining.requested_at = now;
         joining.repeats = joining.repeats.saturating_add(1);
         if joining.is_copied {
             let from = joining.from;
             self.ack(from, epoch, world, effects);
         } else {
-            self.ask_part(effects);
+            self.request_part(effects);
         }
     }
 
-    /// The owner's answer: the next part of the copy.
-    pub(super) fn chunk(
+    /// Handles the owner's response with the next part of the copy.
+    pub(super) fn on_chunk(
         &mut self,
         message: Message,
         world: &mut World<'_>,
@@ -209,7 +208,7 @@ impl Replica {
     ) {
         let Message::Chunk {
             epoch,
-            ask,
+            ask: request_id,
             as_of,
             entries,
             is_last,
@@ -220,7 +219,7 @@ impl Replica {
         let Role::Joining(joining) = &mut self.role else {
             return;
         };
-        if joining.ask != ask || joining.is_copied {
+        if joining.request_id != request_id || joining.is_copied {
             return;
         }
         if !joining.has_base {
@@ -249,17 +248,22 @@ impl Replica {
             let from = joining.from;
             self.ack(from, epoch, world, effects);
         } else {
-            joining.ask(&mut self.ask, world.now);
-            self.ask_part(effects);
+            joining.request_id(&mut self.request_id, world.now);
+            self.request_part(effects);
         }
     }
 
-    /// The owner does not know this copy, and never asked Raft to add it: whole or not, it is worth nothing.
-    pub(super) fn copy_void(&mut self, ask: u64, world: &mut World<'_>, effects: &mut Vec<Effect>) {
+    /// Discards a copy, even a complete one, that the owner does not know and has never proposed to add.
+    pub(super) fn on_copy_invalid(
+        &mut self,
+        request_id: u64,
+        world: &mut World<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
         let Role::Joining(joining) = &self.role else {
             return;
         };
-        if joining.ask != ask && joining.copy != ask {
+        if joining.request_id != request_id && joining.copy != request_id {
             return;
         }
         if self.is_wanted {
@@ -274,7 +278,7 @@ impl Replica {
     pub(super) fn copy(
         &mut self,
         from: Incarnation,
-        ask: u64,
+        request_id: u64,
         after: Option<Key>,
         world: &mut World<'_>,
         effects: &mut Vec<Effect>,
@@ -286,30 +290,37 @@ impl Replica {
         if owner.serving != Serving::Open || owner.peers.contains_key(&from) {
             return;
         }
-        match owner.admit(from, ask, after.is_none(), as_of, world.now) {
+        match owner.admit(from, request_id, after.is_none(), as_of, world.now) {
             Admitted::Yes => {
                 let page = world.store.page(after.as_ref(), CHUNK_BYTES_MAX, world.now);
                 let message = Message::Chunk {
                     epoch,
-                    ask,
+                    ask: request_id,
                     as_of,
                     entries: page.entries,
                     is_last: page.is_last,
                 };
                 send(from, message, effects);
             }
-            Admitted::Unknown => send(from, Message::CopyVoid { epoch, ask }, effects),
+            Admitted::Unknown => send(
+                from,
+                Message::CopyVoid {
+                    epoch,
+                    ask: request_id,
+                },
+                effects,
+            ),
             Admitted::No => {}
         }
     }
 }
 
-/// Whether a question for a part is served.
+/// Whether a part request is served.
 enum Admitted {
     Yes,
-    /// It belongs to a copy that is not under way here.
+    /// The request belongs to a copy that is not in progress here.
     Unknown,
-    /// It is old, or there is no place.
+    /// The request is outdated, or the joiner limit is reached.
     No,
 }
 
@@ -317,31 +328,34 @@ impl Owner {
     fn admit(
         &mut self,
         from: Incarnation,
-        ask: u64,
+        request_id: u64,
         is_first: bool,
         as_of: Seq,
         now: Now,
     ) -> Admitted {
-        let (places, is_void) = (self.joiners.len(), self.is_void(from, ask));
+        let (joiner_count, is_invalid) =
+            (self.joiners.len(), self.is_invalidated(from, request_id));
         match self.joiners.get_mut(&from) {
-            Some(joiner) if ask < joiner.ask || joiner.is_required => return Admitted::No,
-            Some(joiner) if ask == joiner.ask || !is_first => {
-                joiner.ask = ask;
-                joiner.peer.owes_since = now;
+            Some(joiner) if request_id < joiner.request_id || joiner.is_required => {
+                return Admitted::No;
+            }
+            Some(joiner) if request_id == joiner.request_id || !is_first => {
+                joiner.request_id = request_id;
+                joiner.peer.outstanding_since = now;
                 return Admitted::Yes;
             }
             Some(_) => {}
-            None if !is_first || is_void => {
-                self.void(from, ask);
+            None if !is_first || is_invalid => {
+                self.invalidated(from, request_id);
                 return Admitted::Unknown;
             }
-            None if places >= JOINERS_MAX => return Admitted::No,
+            None if joiner_count >= JOINERS_MAX => return Admitted::No,
             None => {}
         }
         let joiner = Joiner {
             peer: Peer::new(as_of, true, now),
-            copy: ask,
-            ask,
+            copy: request_id,
+            request_id,
             is_whole: false,
             is_required: false,
         };
@@ -350,7 +364,7 @@ impl Owner {
     }
 }
 
-/// Puts a copied entry into the store; whether there was room.
+/// Puts a copied entry into the store. Returns whether it fit.
 fn store(entry: CopyEntry, world: &mut World<'_>) -> bool {
     let change = Change::Put {
         value: entry.value,

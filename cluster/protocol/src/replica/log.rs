@@ -26,7 +26,7 @@ pub trait Log {
     /// See [`LogImage::copy`].
     fn copy(&self, slot: u16, founded: Epoch) -> Option<Vec<Record>>;
 
-    /// Whether a request asks for `ack=disk`.
+    /// Whether a request specifies `ack=disk`.
     fn is_required(&self, ticket: u64) -> bool;
 
     /// Whether a replica's node has a log.

@@ -6,23 +6,23 @@ use ultrakv_wire::Incarnation;
 
 use super::durable::Durability;
 use super::environment::World;
+use super::fault_injection::InjectedFaults;
 use super::join::Joining;
-use super::message::{Effect, Event, Message, Proposal, Why};
+use super::message::{Effect, Event, Message, Proposal, ProposalReason};
 use super::owner::{Owner, Serving};
 use super::prepared::List;
-use super::request::{Answer, Delay};
-use super::sabotage::Sabotage;
+use super::request::{Delay, SlotResponse};
 use super::types::{Ownership, Seq};
 use crate::Epoch;
 
-/// When things are said again, and when a silence is too long. All in milliseconds.
+/// Resend intervals and timeouts, all in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// What is not acknowledged is sent again after this long.
+    /// An unacknowledged message is resent after this long.
     pub resend_ms: u64,
     /// A member that owes an acknowledgement for longer is proposed for removal.
     pub silence_ms_max: u64,
-    /// What is asked of Raft is asked again after this long without its word.
+    /// A proposal is repeated after this long without a Raft decision.
     pub propose_ms: u64,
 }
 
@@ -36,66 +36,66 @@ impl Default for Timing {
     }
 }
 
-/// What a replica is at the moment.
+/// A replica's current role.
 #[derive(Debug)]
 pub(super) enum Role {
-    /// No member; holds nothing.
+    /// Not a member, and holds nothing.
     Idle,
-    /// Orders writes and answers.
+    /// Orders writes and responds to clients.
     Owner(Box<Owner>),
-    /// Prepares what the owner sends; whether its list is the owner's of this epoch.
+    /// Prepares the owner's writes. `is_synced` is whether its list matches the owner's in this epoch.
     Follower { is_synced: bool },
-    /// No member yet: copies, and prepares what the owner sends.
+    /// Not yet a member: copies the entries and prepares the owner's writes.
     Joining(Box<Joining>),
-    /// A member in name that lacks writes or room. It serves nothing and asks to be removed.
-    Failed { asked_at: Option<Now> },
+    /// Listed as a member, but lacks writes or capacity. It serves nothing and proposes its own removal.
+    Failed { proposed_at: Option<Now> },
 }
 
-/// One slot's replica in one life of a shard.
+/// One slot's replica in one incarnation of a shard.
 #[derive(Debug)]
 pub struct Replica {
     pub(super) me: Incarnation,
     pub(super) timing: Timing,
-    pub(super) sabotage: Sabotage,
+    pub(super) faults: InjectedFaults,
     pub(super) ownership: Option<Ownership>,
     pub(super) list: List,
     pub(super) role: Role,
     /// Whether the plan wants this replica to join.
     pub(super) is_wanted: bool,
-    /// Number of the last question for a part of a copy.
-    pub(super) ask: u64,
+    /// Number of the last request for a part of a copy.
+    pub(super) request_id: u64,
     pub(super) durability: Durability,
 }
 
 impl Replica {
-    /// A replica that holds nothing and knows nothing yet. Exactly one per slot and life `me` of its shard: whoever
-    /// loses its store must come back under another boot id.
+    /// Creates an empty replica. There must be exactly one per slot and shard incarnation `me`: a shard that loses its store must
+    /// restart under a new boot id.
     #[must_use]
     pub fn new(me: Incarnation, timing: Timing) -> Self {
         Self {
             me,
             timing,
-            sabotage: Sabotage::NONE,
+            faults: InjectedFaults::NONE,
             ownership: None,
             list: List::default(),
             role: Role::Idle,
             is_wanted: false,
-            ask: 0,
+            request_id: 0,
             durability: Durability::default(),
         }
     }
 
-    /// A replica with planted bugs, for the tests of the tests.
+    /// Creates a replica with injected bugs, to check that the tests detect them.
     #[cfg(feature = "sabotage")]
     #[must_use]
-    pub fn sabotaged(me: Incarnation, timing: Timing, sabotage: Sabotage) -> Self {
+    pub fn sabotaged(me: Incarnation, timing: Timing, faults: InjectedFaults) -> Self {
         Self {
-            sabotage,
+            faults,
             ..Self::new(me, timing)
         }
     }
 
-    /// Takes in one event. What it wants done is added to `effects`, in order.
+    /// Handles one event, and appends the resulting effects to `effects` in order.
     pub fn handle(&mut self, event: Event, world: &mut World<'_>, effects: &mut Vec<Effect>) {
         match event {
             Event::Ownership(ownership) => self.adopt(ownership, world, effects),
@@ -116,9 +116,9 @@ impl Replica {
             Event::Leave => self.leave(world),
             Event::HandOver { to } => self.hand_over(to, world.now),
             Event::Dismiss { member } => {
-                // Whoever stays has proven to have everything.
+                // Dismiss only once the remaining members have confirmed that they hold every write.
                 if self.are_others_synced(member) {
-                    self.dismiss(Why::Dismiss(member), world.now, effects);
+                    self.dismiss(ProposalReason::Dismiss(member), world.now, effects);
                 }
             }
             Event::Tick => self.tick(world, effects),
@@ -126,7 +126,7 @@ impl Replica {
         self.settle(world, effects);
     }
 
-    /// Raft's last word as this replica knows it.
+    /// The latest committed ownership that this replica knows.
     #[must_use]
     pub const fn ownership(&self) -> Option<&Ownership> {
         self.ownership.as_ref()
@@ -144,48 +144,48 @@ impl Replica {
         self.list.last()
     }
 
-    /// Whether it is the owner and answers reads, tenure permitting.
+    /// Whether this replica is the owner and serves reads, tenure permitting.
     #[must_use]
     pub fn is_open(&self) -> bool {
         matches!(&self.role, Role::Owner(owner) if owner.serving == Serving::Open)
     }
 
-    /// Whether it holds every answered write, as far as it knows.
+    /// Whether this replica holds every acknowledged write, as far as it knows.
     #[must_use]
     pub const fn is_member(&self) -> bool {
         matches!(self.role, Role::Owner(_) | Role::Follower { .. })
     }
 
-    /// Whether it copies, to become a member.
+    /// Whether this replica is joining the in-sync set.
     #[must_use]
     pub const fn is_joining(&self) -> bool {
         matches!(self.role, Role::Joining(_))
     }
 
-    /// Whether it still copies; one whose copy is whole only waits for Raft's word.
+    /// Whether this replica is still copying. A joiner with a complete copy only waits for Raft's decision.
     #[must_use]
     pub fn is_copying(&self) -> bool {
         matches!(&self.role, Role::Joining(joining) if !joining.is_whole())
     }
 
-    /// Whether it copies and its owner keeps it waiting.
+    /// Whether this replica is copying and the owner has deferred its requests.
     #[must_use]
     pub fn is_put_off(&self) -> bool {
-        matches!(&self.role, Role::Joining(joining) if joining.is_put_off())
+        matches!(&self.role, Role::Joining(joining) if joining.is_deferred())
     }
 
-    /// What the entries that are prepared and not committed will be charged.
+    /// The bytes that prepared but uncommitted entries will be charged.
     #[must_use]
     pub const fn prepared_bytes(&self) -> usize {
         self.list.bytes()
     }
 
-    /// Whether ticks are needed soon: something may have to be said again.
+    /// Whether ticks are needed soon, because something may have to be resent.
     #[must_use]
     pub fn is_restless(&self) -> bool {
         match &self.role {
             Role::Idle | Role::Follower { .. } => false,
-            Role::Owner(owner) => owner.is_restless(&self.list) || !self.durability.is_idle(),
+            Role::Owner(owner) => owner.needs_tick(&self.list) || !self.durability.is_idle(),
             Role::Joining(_) | Role::Failed { .. } => true,
         }
     }
@@ -198,7 +198,7 @@ impl Replica {
     }
 
     pub(super) fn is_me(&self, other: Incarnation) -> bool {
-        other == self.me || self.sabotage.boot_forgotten() && other.node == self.me.node
+        other == self.me || self.faults.boot_id_ignored() && other.node == self.me.node
     }
 
     fn message(
@@ -220,36 +220,42 @@ impl Replica {
             | Message::Chunk { epoch, .. }
             | Message::CopyVoid { epoch, .. } => *epoch,
         };
-        if epoch < self.epoch() && !self.sabotage.epoch_unchecked() {
+        if epoch < self.epoch() && !self.faults.epoch_unchecked() {
             self.refuse_stale(from, &message, effects);
             return;
         }
         if epoch > self.epoch() {
-            return; // Raft's word is on its way here, and the sender repeats itself.
+            return; // The newer ownership will arrive here, and the sender retries.
         }
         match message {
             Message::Sync {
                 committed, records, ..
-            } => self.synced(from, epoch, (committed, records), world, effects),
+            } => self.on_sync(from, epoch, (committed, records), world, effects),
             Message::Append {
                 committed, records, ..
-            } => self.appended(from, epoch, (committed, records), world, effects),
-            Message::Ack { progress, .. } => self.acked(from, progress, world, effects),
-            Message::Void { .. } => self.dismiss(Why::Remove(from), world.now, effects),
-            Message::CopyAsk { ask, after, .. } => self.copy(from, ask, after, world, effects),
-            Message::Chunk { .. } => self.chunk(message, world, effects),
-            Message::CopyVoid { ask, .. } => self.copy_void(ask, world, effects),
+            } => self.on_append(from, epoch, (committed, records), world, effects),
+            Message::Ack { progress, .. } => self.on_ack(from, progress, world, effects),
+            Message::Void { .. } => self.dismiss(ProposalReason::Remove(from), world.now, effects),
+            Message::CopyAsk {
+                ask: request_id,
+                after,
+                ..
+            } => self.copy(from, request_id, after, world, effects),
+            Message::Chunk { .. } => self.on_chunk(message, world, effects),
+            Message::CopyVoid {
+                ask: request_id, ..
+            } => self.on_copy_invalid(request_id, world, effects),
             Message::Stale { .. } => {}
         }
     }
 
-    /// Tells the sender of an older epoch's question or order that its time is over.
+    /// Replies to a sync, append or copy request of an older epoch with the current ownership.
     fn refuse_stale(&self, from: Incarnation, message: &Message, effects: &mut Vec<Effect>) {
-        let is_order = matches!(
+        let is_request = matches!(
             message,
             Message::Sync { .. } | Message::Append { .. } | Message::CopyAsk { .. }
         );
-        if is_order && let Some(ownership) = self.ownership.clone() {
+        if is_request && let Some(ownership) = self.ownership.clone() {
             effects.push(Effect::Send {
                 to: from,
                 message: Message::Stale { ownership },
@@ -257,17 +263,17 @@ impl Replica {
         }
     }
 
-    /// Raft has spoken: takes up the role that the newer record gives.
+    /// Adopts a newer committed ownership and the role that it assigns.
     fn adopt(&mut self, new: Ownership, world: &mut World<'_>, effects: &mut Vec<Effect>) {
         let known = self.ownership.as_ref().map(|ownership| ownership.epoch);
         if known.is_some_and(|known| new.epoch <= known) {
             return;
         }
-        let is_void = known.is_none_or(|known| new.founded > known);
+        let is_refounded = known.is_none_or(|known| new.founded > known);
         let is_member = new.in_sync.iter().any(|member| self.is_me(*member));
         let is_owner = new.owner().is_some_and(|owner| self.is_me(owner));
         let old = std::mem::replace(&mut self.role, Role::Idle);
-        let has_standing = match &old {
+        let has_all_writes = match &old {
             Role::Owner(_) | Role::Follower { .. } => true,
             Role::Joining(joining) => joining.is_whole(),
             Role::Idle | Role::Failed { .. } => false,
@@ -276,11 +282,11 @@ impl Replica {
             Role::Owner(owner) => Some(owner),
             _ => None,
         };
-        if is_void || !is_member {
+        if is_refounded || !is_member {
             world.store.clear();
             self.list = List::default();
         }
-        if (!is_owner || is_void)
+        if (!is_owner || is_refounded)
             && let Some(owner) = owned.take()
         {
             owner.abandon(&new, effects);
@@ -288,8 +294,8 @@ impl Replica {
         self.ownership = Some(new);
         if !is_member {
             self.start_joining(world, effects);
-        } else if !has_standing && !is_void {
-            self.role = Role::Failed { asked_at: None };
+        } else if !has_all_writes && !is_refounded {
+            self.role = Role::Failed { proposed_at: None };
         } else if is_owner {
             self.is_wanted = false;
             self.own(owned, world.now, effects);
@@ -299,9 +305,9 @@ impl Replica {
         }
     }
 
-    /// This replica cannot hold what it must: it serves nothing from now on.
+    /// Fails this replica because it cannot hold what it must. It serves nothing from now on.
     pub(super) fn fail(&mut self, effects: &mut Vec<Effect>) {
-        let role = std::mem::replace(&mut self.role, Role::Failed { asked_at: None });
+        let role = std::mem::replace(&mut self.role, Role::Failed { proposed_at: None });
         if let (Role::Owner(owner), Some(ownership)) = (role, &self.ownership) {
             owner.abandon(ownership, effects);
         }
@@ -312,19 +318,19 @@ impl Replica {
             Role::Idle | Role::Follower { .. } => {}
             Role::Owner(_) => self.tick_owner(world, effects),
             Role::Joining(_) => self.tick_joining(world, effects),
-            Role::Failed { asked_at } => {
+            Role::Failed { proposed_at } => {
                 let again_ms = self.timing.propose_ms;
-                if asked_at.is_none_or(|at| world.now.since_ms(at) >= again_ms) {
-                    self.ask_to_go(world.now, effects);
+                if proposed_at.is_none_or(|at| world.now.since_ms(at) >= again_ms) {
+                    self.propose_own_removal(world.now, effects);
                 }
             }
         }
     }
 
-    /// A failed member asks to be removed, unless nobody else is left: then only a person can decide that all is lost.
-    fn ask_to_go(&mut self, now: Now, effects: &mut Vec<Effect>) {
+    /// Proposes this failed member's removal, unless it is the only member: then only an operator may decide that the data is lost.
+    fn propose_own_removal(&mut self, now: Now, effects: &mut Vec<Effect>) {
         self.role = Role::Failed {
-            asked_at: Some(now),
+            proposed_at: Some(now),
         };
         let Some(ownership) = &self.ownership else {
             return;
@@ -335,19 +341,19 @@ impl Replica {
             effects.push(Effect::Propose(Proposal {
                 epoch: ownership.epoch,
                 in_sync,
-                why: Why::Remove(self.me),
+                why: ProposalReason::Remove(self.me),
             }));
         }
     }
 
-    /// What a replica that does not own the slot says to a client.
-    pub(super) fn redirect(&self) -> Answer {
+    /// The response to a client when this replica does not own the slot.
+    pub(super) fn redirect(&self) -> SlotResponse {
         match &self.ownership {
             Some(ownership) if ownership.owner().is_some_and(|owner| !self.is_me(owner)) => {
-                Answer::Moved(ownership.clone())
+                SlotResponse::Moved(ownership.clone())
             }
-            Some(_) => Answer::Retry(Delay::Ownerless),
-            None => Answer::Retry(Delay::Behind),
+            Some(_) => SlotResponse::Retry(Delay::Ownerless),
+            None => SlotResponse::Retry(Delay::Behind),
         }
     }
 }

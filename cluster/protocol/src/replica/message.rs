@@ -3,41 +3,41 @@
 use serde::{Deserialize, Serialize};
 use ultrakv_wire::Incarnation;
 
-use super::request::{Answer, Request};
+use super::request::{Request, SlotResponse};
 use super::types::{CopyEntry, Key, Ownership, Record, Seq};
 use crate::Epoch;
 
-/// How far a follower or joiner is.
+/// The replication progress of a follower or joiner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The last number it has.
+    /// The sequence number of its last prepared write.
     pub through: Seq,
-    /// Up to where it has committed.
+    /// Its commit point.
     pub committed: Seq,
-    /// The number of the question that began the joiner's copy, so that a copy given up in between is not taken for the
-    /// present one; zero of a follower.
+    /// The number of the request that began the joiner's copy, so that an abandoned copy is not mistaken for the current one. Zero
+    /// for a follower.
     pub copy: u64,
-    /// The joiner has copied everything: it may enter.
+    /// The joiner's copy is complete, so it may be added.
     pub is_whole: bool,
-    /// Bytes of entries that its shard can still take, whatever slot they are of. A build that does not say is taken to have room.
-    #[serde(default = "plenty")]
+    /// Bytes of entries that its shard can still accept, over all slots. Unlimited for a build that does not send this field.
+    #[serde(default = "unlimited")]
     pub room_bytes: u64,
 }
 
-const fn plenty() -> u64 {
+const fn unlimited() -> u64 {
     u64::MAX
 }
 
-/// From one replica of a slot to another. The lane adds the slot, the sender and the life it is meant for; all messages
-/// may be lost, repeated and reordered.
+/// A message between the replicas of a slot. The transport adds the slot, the sender and the recipient's incarnation. Any message
+/// may be lost, duplicated or reordered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Owner to follower, first under each epoch: all that the owner has prepared and not committed. The follower's own
-    /// list gives way to it at once and as a whole, so that a follower promoted in between has the old or the new list.
+    /// Owner to follower, first in each epoch: all of the owner's prepared but uncommitted writes. They replace the follower's list
+    /// atomically, so that a follower promoted meanwhile has either the old or the new list.
     Sync {
-        /// Raft's word under which it is sent.
+        /// The committed ownership under which it is sent.
         ownership: Ownership,
-        /// Up to where the owner has committed.
+        /// The owner's commit point.
         committed: Seq,
         /// Everything prepared after that.
         records: Vec<Record>,
@@ -46,19 +46,19 @@ pub enum Message {
     Append {
         /// The owner's epoch.
         epoch: Epoch,
-        /// Up to where the owner has committed.
+        /// The owner's commit point.
         committed: Seq,
-        /// Writes with neighbouring numbers.
+        /// Writes with consecutive sequence numbers.
         records: Vec<Record>,
     },
     /// Follower or joiner to owner: it has all writes up to a number, and its list is the owner's of this epoch.
     Ack {
         /// The epoch of both.
         epoch: Epoch,
-        /// How far it is.
+        /// The sender's progress.
         progress: Progress,
     },
-    /// An answer to a message of an older epoch.
+    /// The reply to a message of an older epoch.
     Stale {
         /// The newer record.
         ownership: Ownership,
@@ -68,11 +68,11 @@ pub enum Message {
         /// The owner's epoch.
         epoch: Epoch,
     },
-    /// Joiner to owner: the next part of the copy, please.
+    /// Joiner to owner: requests the next part of the copy.
     CopyAsk {
         /// The owner's epoch.
         epoch: Epoch,
-        /// The joiner's number for this question.
+        /// The joiner's number for this request.
         ask: u64,
         /// The last key it has; none to begin, which also begins the stream of writes.
         after: Option<Key>,
@@ -81,51 +81,51 @@ pub enum Message {
     Chunk {
         /// The owner's epoch.
         epoch: Epoch,
-        /// The question's number.
+        /// The number of the request.
         ask: u64,
         /// The last write that they reflect.
         as_of: Seq,
         /// Entries in the order of keys.
         entries: Vec<CopyEntry>,
-        /// Whether nothing lies behind them.
+        /// Whether this is the last part.
         is_last: bool,
     },
-    /// Owner to joiner: writes it needs are no longer kept, or it is not known; begin again. The copy was not, and will
+    /// Owner to joiner: restart the copy, because it is unknown or needs writes that are no longer kept. The copy was not, and will
     /// not be, proposed to Raft.
     CopyVoid {
         /// The owner's epoch.
         epoch: Epoch,
-        /// The last question seen of it, or the one that began the copy.
+        /// The number of the joiner's last request seen, or of the one that began the copy.
         ask: u64,
     },
 }
 
-/// What can happen to a replica.
+/// An input event of a replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Raft's word about the slot. Old ones are ignored.
+    /// A committed ownership of the slot. Older ones are ignored.
     Ownership(Ownership),
-    /// Questions of clients, one pipeline window at a time. They are taken in order.
+    /// Client requests, one pipeline window at a time. They are handled in order.
     Requests(Vec<Request>),
-    /// Another replica says something.
+    /// A message from another replica.
     Message {
-        /// Who, proven by its lane.
+        /// The sender, authenticated by the transport.
         from: Incarnation,
-        /// Which life of this shard it is meant for.
+        /// The incarnation of this shard that it is addressed to.
         to: Incarnation,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// The plan wants this replica to become a member: copy, stream, and ask to enter.
+    /// The plan requires this replica to become a member: copy, follow the stream, and request admission.
     Join,
-    /// The plan does not want that any more. Too late once the copy is whole; the owner then has to dismiss it.
+    /// Cancels a join. Once the copy is complete this is too late, and the owner has to dismiss the replica.
     Leave,
     /// The plan wants a member in sync to own the slot. Ignored unless this replica owns it.
     HandOver {
         /// The next owner.
         to: Incarnation,
     },
-    /// The plan wants a member gone. Ignored unless this replica owns the slot and the member is another.
+    /// The plan removes a member. Ignored unless this replica owns the slot and the member is another replica.
     Dismiss {
         /// The member.
         member: Incarnation,
@@ -134,50 +134,50 @@ pub enum Event {
     Tick,
 }
 
-/// What a replica wants done.
+/// An action that a replica requests from its caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Answer a client.
+    /// Respond to a client.
     Answer {
-        /// The question's number.
+        /// The request's ticket.
         ticket: u64,
-        /// The answer.
-        answer: Answer,
+        /// The response.
+        answer: SlotResponse,
     },
-    /// Send something to another replica.
+    /// Send a message to another replica.
     Send {
-        /// To whom; another life of it must not get it.
+        /// The recipient. No other incarnation of it may receive the message.
         to: Incarnation,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// Ask Raft for a change. Its word comes back as [`Event::Ownership`]; until then this is asked again.
+    /// Propose a change to Raft. The decision arrives as [`Event::Ownership`], and the proposal is repeated until then.
     Propose(Proposal),
 }
 
-/// A change of a slot that Raft is asked for: if the slot's epoch is still `epoch`, the members are `in_sync` from now
-/// on and the epoch is one more; else nothing. Everything in it that is not in the present record must be alive.
+/// A compare-and-set change of a slot, proposed to Raft. If the slot's epoch is still `epoch`, its members become `in_sync` and the
+/// epoch is incremented. Every member that it adds must be alive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Compared.
+    /// The expected current epoch.
     pub epoch: Epoch,
-    /// Set; the first is the owner.
+    /// The new members; the first is the owner.
     pub in_sync: Vec<Incarnation>,
-    /// What it is for, for those who count or log.
-    pub why: Why,
+    /// The reason, for metrics and logs.
+    pub why: ProposalReason,
 }
 
-/// What a proposed change is for.
+/// The reason for a proposed change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Why {
-    /// A member is silent or failed.
+pub enum ProposalReason {
+    /// A member is unresponsive or has failed.
     Remove(Incarnation),
-    /// The plan can do without a member.
+    /// The plan no longer needs a member.
     Dismiss(Incarnation),
-    /// A joiner has everything.
+    /// A joiner's copy is complete.
     Add(Incarnation),
-    /// The slot changes hands.
+    /// Ownership moves to another member.
     HandOver(Incarnation),
-    /// Nothing but the epoch: it decides whether an earlier proposal of the same epoch was taken.
+    /// Raises only the epoch, which settles whether an earlier proposal of the same epoch took effect.
     Renew,
 }

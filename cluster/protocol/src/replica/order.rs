@@ -9,34 +9,34 @@ use super::machine::{Replica, Role};
 use super::message::Effect;
 use super::owner::{PARKED_MAX, Parked, Serving};
 use super::prepared::{List, Prepared};
-use super::request::{Answer, Delay, OnlyIf, Op, Refusal, Request};
+use super::request::{Delay, OnlyIf, Op, Refusal, Request, SlotResponse};
 use super::types::{Change, Key, NAME_BYTES_MAX, Record, Stored, Version, entry_bytes};
 
-/// Entries whose time is over that one tick ends, at most.
+/// Maximum expired entries that one tick deletes.
 const EXPIRED_MAX: usize = 64;
 
-/// How a write fares that is not parked.
+/// The outcome of a write that is not numbered.
 pub(super) enum Denied {
-    /// Answered now.
-    Now(Answer),
-    /// Refused for what the key holds or will hold: to be answered when that is committed.
+    /// Respond immediately.
+    Now(SlotResponse),
+    /// Refused because of the key's current or pending state. The response waits until that state is committed.
     Condition(Refusal),
 }
 
 impl From<Delay> for Denied {
     fn from(delay: Delay) -> Self {
-        Self::Now(Answer::Retry(delay))
+        Self::Now(SlotResponse::Retry(delay))
     }
 }
 
 impl From<Refusal> for Denied {
     fn from(refusal: Refusal) -> Self {
-        Self::Now(Answer::Refused(refusal))
+        Self::Now(SlotResponse::Refused(refusal))
     }
 }
 
 impl Replica {
-    /// Takes one question.
+    /// Handles one client request.
     pub(super) fn request(
         &mut self,
         request: Request,
@@ -44,8 +44,11 @@ impl Replica {
         effects: &mut Vec<Effect>,
     ) {
         let ticket = request.ticket;
-        if let Some(answer) = self.turned_away(&request) {
-            effects.push(Effect::Answer { ticket, answer });
+        if let Some(response) = self.rejection(&request) {
+            effects.push(Effect::Answer {
+                ticket,
+                answer: response,
+            });
             return;
         }
         if request.op == Op::Get {
@@ -60,35 +63,38 @@ impl Replica {
         };
         match written {
             Ok(()) => {}
-            Err(Denied::Now(answer)) => effects.push(Effect::Answer { ticket, answer }),
+            Err(Denied::Now(response)) => effects.push(Effect::Answer {
+                ticket,
+                answer: response,
+            }),
             Err(Denied::Condition(refusal)) => {
                 self.refuse(ticket, &key, refusal, world, effects);
             }
         }
     }
 
-    /// The answer to a question that this replica must not look at.
-    fn turned_away(&self, request: &Request) -> Option<Answer> {
+    /// The response to a request that this replica must not serve; `None` if it may serve it.
+    fn rejection(&self, request: &Request) -> Option<SlotResponse> {
         let Some(ownership) = &self.ownership else {
-            return Some(Answer::Retry(Delay::Behind));
+            return Some(SlotResponse::Retry(Delay::Behind));
         };
         if request.epoch > ownership.epoch {
-            return Some(Answer::Retry(Delay::Behind));
+            return Some(SlotResponse::Retry(Delay::Behind));
         }
         let Role::Owner(owner) = &self.role else {
             return Some(self.redirect());
         };
-        if request.epoch < ownership.epoch && !self.sabotage.epoch_unchecked() {
-            return Some(Answer::Moved(ownership.clone()));
+        if request.epoch < ownership.epoch && !self.faults.epoch_unchecked() {
+            return Some(SlotResponse::Moved(ownership.clone()));
         }
         match owner.serving {
             Serving::Open => None,
-            Serving::Reconciling { .. } => Some(Answer::Retry(Delay::Reconciling)),
-            Serving::HandingOver { .. } => Some(Answer::Retry(Delay::HandingOver)),
+            Serving::Reconciling { .. } => Some(SlotResponse::Retry(Delay::Reconciling)),
+            Serving::HandingOver { .. } => Some(SlotResponse::Retry(Delay::HandingOver)),
         }
     }
 
-    /// Decides a write and numbers its outcome. What is decided rests on everything numbered before it.
+    /// Decides a write against all earlier numbered writes, and numbers its outcome.
     fn write(
         &mut self,
         request: Request,
@@ -118,7 +124,7 @@ impl Replica {
             return Err(Denied::Condition(Refusal::Condition { version }));
         }
         if let Change::Put { value, .. } = &change {
-            self.check_room(&key, value, state.as_ref(), world, effects)?;
+            self.check_capacity(&key, value, state.as_ref(), world, effects)?;
         }
         let is_sole = self.is_sole();
         let number = if is_sole {
@@ -130,11 +136,14 @@ impl Replica {
             Some(stored) if is_touch => stored.version,
             _ => number,
         };
-        let answer = Answer::Done { version, existed };
-        if is_sole || self.sabotage.answer_early() {
-            effects.push(Effect::Answer { ticket, answer });
+        let response = SlotResponse::Done { version, existed };
+        if is_sole || self.faults.respond_early() {
+            effects.push(Effect::Answer {
+                ticket,
+                answer: response,
+            });
         } else if let Role::Owner(owner) = &mut self.role {
-            owner.park(number.seq(), ticket, Parked::Write(answer));
+            owner.park(number.seq(), ticket, Parked::Write(response));
         }
         Ok(())
     }
@@ -151,14 +160,14 @@ impl Replica {
         let version = Version::new(self.epoch(), seq).ok_or(Refusal::Exhausted)?;
         if world.store.apply(key, change, version, world.now).is_err() {
             self.fail(effects);
-            return Err(Denied::Now(Answer::Unknown));
+            return Err(Denied::Now(SlotResponse::Unknown));
         }
         self.list = List::after(seq);
         Ok(version)
     }
 
-    /// Whether an entry may be put: it is not too large, and there is room for it here and with whoever else is to have it.
-    fn check_room(
+    /// Checks that an entry is not too large, and that this replica and all other in-sync replicas have capacity for it.
+    fn check_capacity(
         &mut self,
         key: &Key,
         value: &[u8],
@@ -170,16 +179,16 @@ impl Replica {
         if key.name.len().saturating_add(value_bytes) > bytes_max(value) {
             return Err(Refusal::TooLarge);
         }
-        // A cached entry may have given way elsewhere, and needs its room again.
+        // A cached entry may have been evicted on other replicas, so it needs its full size again.
         let kept = state.filter(|stored| stored.class == EntryClass::Kept);
         let held_bytes = kept.map_or(0, |stored| entry_bytes(key, stored.value.len()));
         let more_bytes = entry_bytes(key, value_bytes).saturating_sub(held_bytes);
-        let has_room = self.have_all_room(more_bytes, world, effects)
+        let has_capacity = self.all_have_capacity(more_bytes, world, effects)
             && world.store.has_room(key, value_bytes, self.list.bytes());
-        has_room.then_some(()).ok_or(Refusal::Full)
+        has_capacity.then_some(()).ok_or(Refusal::Full)
     }
 
-    /// Gives an outcome the next number.
+    /// Assigns the next sequence number to a change and prepares it.
     pub(super) fn number(
         &mut self,
         key: Key,
@@ -197,14 +206,14 @@ impl Replica {
             change,
         };
         let write = Prepared::new(record, now);
-        if owner.parked.len() >= PARKED_MAX || !self.list.has_room(write.bytes()) {
+        if owner.parked.len() >= PARKED_MAX || !self.list.has_capacity(write.bytes()) {
             return Err(NotNumbered::Busy);
         }
         self.list.push(write);
         Ok(version)
     }
 
-    /// Refuses for what a key holds: a kind of read, so what it rests on must be committed and the tenure must hold.
+    /// Refuses a write because of a key's state. That is a kind of read, so the state must be committed and the tenure must hold.
     pub(super) fn refuse(
         &mut self,
         ticket: u64,
@@ -213,19 +222,22 @@ impl Replica {
         world: &mut World<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        let answer = match (&mut self.role, self.list.last_about(key)) {
+        let response = match (&mut self.role, self.list.last_about(key)) {
             (Role::Owner(owner), Some(at)) if owner.parked.len() < PARKED_MAX => {
                 owner.park(at, ticket, Parked::Refusal(refusal));
                 return;
             }
-            (_, Some(_)) => Answer::Retry(Delay::Busy),
-            (_, None) if world.tenure.is_held() => Answer::Refused(refusal),
-            (_, None) => Answer::Retry(Delay::NoTenure),
+            (_, Some(_)) => SlotResponse::Retry(Delay::Busy),
+            (_, None) if world.tenure.is_held() => SlotResponse::Refused(refusal),
+            (_, None) => SlotResponse::Retry(Delay::NoTenure),
         };
-        effects.push(Effect::Answer { ticket, answer });
+        effects.push(Effect::Answer {
+            ticket,
+            answer: response,
+        });
     }
 
-    /// Ends entries whose time is over, as numbered deletes.
+    /// Deletes expired entries, as numbered writes.
     pub(super) fn expire(&mut self, world: &mut World<'_>) {
         if !self.is_open() || !world.tenure.is_held() {
             return;
@@ -241,22 +253,22 @@ impl Replica {
 
 /// Why a write got no number.
 pub(super) enum NotNumbered {
-    /// As much is under way as may be.
+    /// The limit on writes in flight is reached.
     Busy,
     /// The numbers are used up.
     Exhausted,
 }
 
 impl From<NotNumbered> for Denied {
-    fn from(why: NotNumbered) -> Self {
-        match why {
+    fn from(reason: NotNumbered) -> Self {
+        match reason {
             NotNumbered::Busy => Delay::Busy.into(),
             NotNumbered::Exhausted => Refusal::Exhausted.into(),
         }
     }
 }
 
-/// The outcome that a question asks for, and its condition. Reads and commits do not come here.
+/// The change that a request specifies, and its condition. Not used for reads and commits.
 fn change_of(op: Op) -> (Change, OnlyIf) {
     match op {
         Op::Put {

@@ -6,36 +6,35 @@ use ultrakv_cache::Now;
 use ultrakv_wire::Incarnation;
 
 use super::machine::{Replica, Role};
-use super::message::{Effect, Proposal, Why};
+use super::message::{Effect, Proposal, ProposalReason};
 use super::prepared::{List, Prepared};
-use super::request::{Answer, Refusal};
+use super::request::{Refusal, SlotResponse};
 use super::types::{Key, Ownership, Seq};
 
-/// Answers of one slot that wait for a commit, at most.
+/// Maximum responses per slot that wait for a commit.
 pub const PARKED_MAX: usize = 1024;
 
 /// Replicas that may join one slot at a time.
 pub const JOINERS_MAX: usize = 2;
 
-/// Committed writes kept for joiners, at most; one that lags further begins again.
+/// Maximum committed writes kept for joiners. A joiner that lags further restarts its copy.
 const RECENT_MAX: usize = 1024;
 
 /// Bytes of committed writes kept for joiners, at most.
 const RECENT_BYTES_MAX: usize = 4 << 20;
 
-/// Whether an owner takes questions.
+/// Whether an owner accepts requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Serving {
-    /// Not before this number is committed: the former owner may have answered up to it.
+    /// Not until this sequence number is committed, because the former owner may have acknowledged writes up to it.
     Reconciling { until: Seq },
-    /// Yes.
+    /// Requests are accepted.
     Open,
-    /// No more: the slot changes hands. Once Raft was asked only a new epoch ends this, since the change may be
-    /// committed.
+    /// Not accepted, because ownership is moving. Once proposed, only a new epoch ends this state, since the change may be committed.
     HandingOver { to: Incarnation, since: Now },
 }
 
-/// How long what was said so often is not said again.
+/// The resend delay after `repeats` resends, with capped exponential backoff.
 pub(super) const fn backed_off(resend_ms: u64, repeats: u32) -> u64 {
     const DOUBLINGS_MAX: u32 = 3;
     let doublings = if repeats < DOUBLINGS_MAX {
@@ -46,22 +45,22 @@ pub(super) const fn backed_off(resend_ms: u64, repeats: u32) -> u64 {
     resend_ms << doublings
 }
 
-/// How far another replica is.
+/// The owner's record of another replica's progress.
 #[derive(Debug)]
 pub(super) struct Peer {
     /// It has acknowledged under this epoch: its list is ours up to `acked`.
     pub(super) is_synced: bool,
     pub(super) acked: Seq,
     pub(super) sent: Seq,
-    /// Up to where it says it has committed.
+    /// The commit point that it last reported.
     pub(super) committed: Seq,
     pub(super) sent_at: Now,
-    /// How often it was told again without progress.
+    /// Resends since its last progress.
     pub(super) repeats: u32,
-    /// Since when it owes something without progress.
-    pub(super) owes_since: Now,
-    /// It was asked how much room it has, and has not answered.
-    pub(super) is_asked: bool,
+    /// Since when an acknowledgement has been outstanding without progress.
+    pub(super) outstanding_since: Now,
+    /// A capacity probe was sent to it and has had no response.
+    pub(super) is_probed: bool,
 }
 
 impl Peer {
@@ -73,49 +72,49 @@ impl Peer {
             committed: Seq(0),
             sent_at: now,
             repeats: 0,
-            owes_since: now,
-            is_asked: false,
+            outstanding_since: now,
+            is_probed: false,
         }
     }
 
-    pub(super) fn owes(&self, last: Seq) -> bool {
-        !self.is_synced || self.acked < last || self.is_asked
+    pub(super) fn has_outstanding(&self, last: Seq) -> bool {
+        !self.is_synced || self.acked < last || self.is_probed
     }
 
-    /// Whether it is to be told again. Each time later than the last: a peer that is slow because thousands of slots speak to
-    /// it at once must not be told everything many times over.
+    /// Whether a resend is due. Resends back off, so that a peer that is slow because thousands of slots send to it at once is not
+    /// flooded with duplicates.
     pub(super) const fn is_due(&self, resend_ms: u64, now: Now) -> bool {
         now.since_ms(self.sent_at) >= backed_off(resend_ms, self.repeats)
     }
 
-    pub(super) const fn tell_again(&mut self, now: Now) {
+    pub(super) const fn record_resend(&mut self, now: Now) {
         self.sent_at = now;
         self.repeats = self.repeats.saturating_add(1);
     }
 }
 
-/// A replica that copies.
+/// The owner's record of a joining replica.
 #[derive(Debug)]
 pub(super) struct Joiner {
     pub(super) peer: Peer,
-    /// The number of the question that began its copy.
+    /// The number of the request that began its copy.
     pub(super) copy: u64,
-    /// Its last question's number.
-    pub(super) ask: u64,
+    /// The number of its last request.
+    pub(super) request_id: u64,
     /// It has everything up to `acked`.
     pub(super) is_whole: bool,
-    /// Raft was asked to add it: no write is committed without it any more, since it may be a member already.
+    /// Its addition was proposed. No write is committed without it any more, since it may already be a member.
     pub(super) is_required: bool,
 }
 
-/// What waits for a commit.
+/// A response that waits for a commit.
 #[derive(Debug)]
 pub(super) enum Parked {
     /// A numbered write.
-    Write(Answer),
-    /// A refusal that rests on what was prepared.
+    Write(SlotResponse),
+    /// A refusal that depends on a prepared write.
     Refusal(Refusal),
-    /// A read of what is changing.
+    /// A read of a key that has a pending write.
     Read(Key),
 }
 
@@ -159,29 +158,31 @@ pub(super) struct Owner {
     arrivals: u64,
     pub(super) recent: Recent,
     proposal: Option<(Proposal, Now)>,
-    /// The highest question of each joiner that was told, or is to be told, that its copy is not known here. Such a copy
-    /// is never taken up again: then the joiner may throw it away, since Raft was not and will not be asked to add it.
-    void: BTreeMap<Incarnation, u64>,
+    /// Per joiner, the highest request number whose copy was invalidated. Such a copy is never resumed or proposed to Raft, so the
+    /// joiner may discard it.
+    invalidated: BTreeMap<Incarnation, u64>,
 }
 
 impl Owner {
-    /// Whether a question belongs to a copy that is not known here any more.
-    pub(super) fn is_void(&self, joiner: Incarnation, ask: u64) -> bool {
-        self.void.get(&joiner).is_some_and(|void| ask <= *void)
+    /// Whether a request belongs to an invalidated copy.
+    pub(super) fn is_invalidated(&self, joiner: Incarnation, request_id: u64) -> bool {
+        self.invalidated
+            .get(&joiner)
+            .is_some_and(|invalidated| request_id <= *invalidated)
     }
 
-    /// A copy is not known here any more.
-    pub(super) fn void(&mut self, joiner: Incarnation, ask: u64) {
-        let void = self.void.entry(joiner).or_default();
-        *void = ask.max(*void);
+    /// Invalidates a joiner's copy, up to this request number.
+    pub(super) fn invalidated(&mut self, joiner: Incarnation, request_id: u64) {
+        let invalidated = self.invalidated.entry(joiner).or_default();
+        *invalidated = request_id.max(*invalidated);
     }
 
-    pub(super) fn park(&mut self, at: Seq, ticket: u64, what: Parked) {
+    pub(super) fn park(&mut self, at: Seq, ticket: u64, parked: Parked) {
         self.arrivals += 1;
-        self.parked.insert((at, self.arrivals), (ticket, what));
+        self.parked.insert((at, self.arrivals), (ticket, parked));
     }
 
-    /// Another replica, member or joiner. A forgotten boot id is a planted bug.
+    /// Looks up a member's progress. `by_node` ignores the boot id, which is an injected bug.
     pub(super) fn peer_mut(&mut self, from: Incarnation, by_node: bool) -> Option<&mut Peer> {
         if by_node {
             let mut peers = self.peers.iter_mut();
@@ -202,12 +203,12 @@ impl Owner {
             .fold(list.last(), Seq::min)
     }
 
-    /// Whether a member has acknowledged under this epoch: then it has all that was answered.
+    /// Whether a member has acknowledged in this epoch, and so has every acknowledged write.
     pub(super) fn has_all(&self, member: Incarnation) -> bool {
         self.peers.get(&member).is_some_and(|peer| peer.is_synced)
     }
 
-    /// Keeps a committed write while somebody joins.
+    /// Keeps a committed write while any replica is joining.
     pub(super) fn keep(&mut self, write: Prepared) {
         if self.joiners.is_empty() {
             self.recent.forget();
@@ -216,7 +217,7 @@ impl Owner {
         }
     }
 
-    pub(super) fn is_restless(&self, list: &List) -> bool {
+    pub(super) fn needs_tick(&self, list: &List) -> bool {
         let committed = list.committed();
         !list.is_empty()
             || !self.joiners.is_empty()
@@ -225,23 +226,23 @@ impl Owner {
             || self
                 .peers
                 .values()
-                .any(|peer| !peer.is_synced || peer.committed < committed || peer.is_asked)
+                .any(|peer| !peer.is_synced || peer.committed < committed || peer.is_probed)
     }
 
-    /// Asks Raft, unless the same is asked already. A later proposal of the same epoch takes the earlier one's place
-    /// here; Raft takes one of them at most.
+    /// Proposes a change unless the same one is pending. A later proposal of the same epoch replaces the earlier one here, and Raft
+    /// applies at most one of them.
     pub(super) fn propose(&mut self, proposal: Proposal, now: Now, effects: &mut Vec<Effect>) {
-        let is_asked = self
+        let is_pending = self
             .proposal
             .as_ref()
-            .is_some_and(|(asked, _)| *asked == proposal);
-        if !is_asked {
+            .is_some_and(|(pending, _)| *pending == proposal);
+        if !is_pending {
             effects.push(Effect::Propose(proposal.clone()));
             self.proposal = Some((proposal, now));
         }
     }
 
-    /// Whether something was asked of Raft that is not decided.
+    /// Whether a proposal is undecided.
     pub(super) const fn has_proposed(&self) -> bool {
         self.proposal.is_some()
     }
@@ -255,30 +256,39 @@ impl Owner {
         }
     }
 
-    /// Ends all that waits: this replica orders the slot no more. A numbered write may be in the next owner's list.
+    /// Responds to all parked requests because this replica no longer owns the slot. A numbered write may be in the next owner's
+    /// list, so its outcome is unknown.
     pub(super) fn abandon(self, new: &Ownership, effects: &mut Vec<Effect>) {
-        for (ticket, what) in self.parked.into_values() {
-            let answer = match what {
-                Parked::Write(_) => Answer::Unknown,
-                Parked::Refusal(_) | Parked::Read(_) => Answer::Moved(new.clone()),
+        for (ticket, parked) in self.parked.into_values() {
+            let response = match parked {
+                Parked::Write(_) => SlotResponse::Unknown,
+                Parked::Refusal(_) | Parked::Read(_) => SlotResponse::Moved(new.clone()),
             };
-            effects.push(Effect::Answer { ticket, answer });
+            effects.push(Effect::Answer {
+                ticket,
+                answer: response,
+            });
         }
     }
 }
 
 impl Replica {
     /// Becomes, or stays, owner at a new epoch. All others must prepare our list anew before they count.
-    pub(super) fn own(&mut self, was: Option<Box<Owner>>, now: Now, effects: &mut Vec<Effect>) {
+    pub(super) fn own(
+        &mut self,
+        previous: Option<Box<Owner>>,
+        now: Now,
+        effects: &mut Vec<Effect>,
+    ) {
         let Some(ownership) = &self.ownership else {
             return;
         };
         let until = self.list.last();
-        let (serving, parked, arrivals) = match was.map(|was| *was) {
-            Some(was) if matches!(was.serving, Serving::Reconciling { .. }) => {
-                (was.serving, was.parked, was.arrivals)
+        let (serving, parked, arrivals) = match previous.map(|previous| *previous) {
+            Some(previous) if matches!(previous.serving, Serving::Reconciling { .. }) => {
+                (previous.serving, previous.parked, previous.arrivals)
             }
-            Some(was) => (Serving::Open, was.parked, was.arrivals),
+            Some(previous) => (Serving::Open, previous.parked, previous.arrivals),
             None => (Serving::Reconciling { until }, BTreeMap::new(), 0),
         };
         let others = ownership.in_sync.iter().copied();
@@ -294,12 +304,12 @@ impl Replica {
             arrivals,
             recent: Recent::default(),
             proposal: None,
-            void: BTreeMap::new(),
+            invalidated: BTreeMap::new(),
         }));
         self.sync_all(now, effects);
     }
 
-    /// The plan wants another owner: takes no more questions; [`Replica::settle`] asks Raft when nothing is under way.
+    /// Starts a hand-over and stops accepting requests. [`Replica::settle`] proposes it once no write is in flight.
     pub(super) fn hand_over(&mut self, to: Incarnation, now: Now) {
         if self.can_hand_over(to)
             && let Role::Owner(owner) = &mut self.role
@@ -308,7 +318,8 @@ impl Replica {
         }
     }
 
-    /// Whether it owns the slot, serves, has nothing under way with Raft that would end a hand-over, and the other has everything.
+    /// Whether this replica is the serving owner, has no pending proposal that would end a hand-over, and `to` has every
+    /// acknowledged write.
     #[must_use]
     pub fn can_hand_over(&self, to: Incarnation) -> bool {
         let Role::Owner(owner) = &self.role else {
@@ -320,7 +331,7 @@ impl Replica {
     /// Starts loading the owner's state into the processor's caches.
     pub fn prefetch(&self) {
         if let Role::Owner(owner) = &self.role {
-            ultrakv_cache::near::ask_all(&**owner);
+            ultrakv_cache::near::prefetch_all(&**owner);
         }
     }
 
@@ -338,18 +349,18 @@ impl Replica {
             && self.list.is_empty()
     }
 
-    /// Whether every other member has acknowledged under this epoch, but for one.
-    pub(super) fn are_others_synced(&self, but: Incarnation) -> bool {
+    /// Whether every other member except `except` has acknowledged in this epoch.
+    pub(super) fn are_others_synced(&self, except: Incarnation) -> bool {
         let Role::Owner(owner) = &self.role else {
             return false;
         };
-        let mut others = owner.peers.iter().filter(|(member, _)| **member != but);
+        let mut others = owner.peers.iter().filter(|(member, _)| **member != except);
         others.all(|(_, peer)| peer.is_synced)
     }
 
-    /// Asks Raft to remove a member, for what that is worth.
-    pub(super) fn dismiss(&mut self, why: Why, now: Now, effects: &mut Vec<Effect>) {
-        let (Why::Remove(member) | Why::Dismiss(member)) = why else {
+    /// Proposes to remove the member that `why` names.
+    pub(super) fn dismiss(&mut self, why: ProposalReason, now: Now, effects: &mut Vec<Effect>) {
+        let (ProposalReason::Remove(member) | ProposalReason::Dismiss(member)) = why else {
             return;
         };
         let (Role::Owner(owner), Some(ownership)) = (&mut self.role, &self.ownership) else {

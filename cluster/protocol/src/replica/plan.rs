@@ -7,15 +7,15 @@ use std::collections::BTreeSet;
 
 use ultrakv_wire::{Incarnation, NodeId};
 
-use crate::replica::{Ownership, Why, Wish};
+use crate::replica::{Ownership, ProposalReason, SlotTarget};
 
-/// How soon something is to be agreed on: what is agreed on together costs every node less.
+/// How urgently a proposal must be committed. Batched proposals cost every node less.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Haste {
-    /// Nobody waits for it.
+pub enum Urgency {
+    /// Nothing waits for the proposal.
     #[default]
     Later,
-    /// Somebody waits for it, and can wait for what others ask at the same moment.
+    /// Requests wait for the proposal, but it can be batched with others made at the same moment.
     Soon,
     /// At once.
     Now,
@@ -23,88 +23,88 @@ pub enum Haste {
 
 /// One step towards the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wanted {
-    /// None of this replica's.
+pub enum PlanAction {
+    /// Nothing to do for this replica.
     Nothing,
-    /// Nobody holds the slot, and this node is to own it: it begins empty.
+    /// Claim the slot, which has no replica. It starts empty.
     Claim,
-    /// To become a member.
+    /// Become a member.
     Join,
-    /// Not to become one.
+    /// Do not become a member; stop joining.
     Leave,
-    /// To give the slot to the wanted owner, which has everything.
+    /// Hand the slot over to the target owner, which is in sync.
     HandOver(Incarnation),
-    /// To remove a member that is not in the plan, now that all that are have everything.
+    /// Remove a member that is not in the plan, now that all targets are in sync.
     Dismiss(Incarnation),
 }
 
-/// What is asked of a life of a shard. One that the metadata does not list as alive must not become a member.
+/// Returns the next step for a shard incarnation. One that the metadata does not list as alive must not become a member.
 #[must_use]
-pub fn wanted(
+pub fn next_action(
     ownership: &Ownership,
-    wish: &Wish,
+    target: &SlotTarget,
     me: Incarnation,
     is_listed: bool,
     alive: &BTreeSet<NodeId>,
-) -> Wanted {
+) -> PlanAction {
     let members = &ownership.in_sync;
     let is_alive = |node: &&NodeId| alive.contains(*node);
     if members.is_empty() {
-        let first = wish.ready.iter().find(is_alive);
+        let first = target.ready.iter().find(is_alive);
         return if is_listed && first == Some(&me.node) {
-            Wanted::Claim
+            PlanAction::Claim
         } else {
-            Wanted::Nothing
+            PlanAction::Nothing
         };
     }
     if !members.contains(&me) {
-        // A former life of this shard goes first: no set names a node twice.
+        // A previous incarnation of this shard must be removed first: no set names a node twice.
         let has_former = members.iter().any(|member| member.node == me.node);
-        return if is_listed && wish.ready.contains(&me.node) && !has_former {
-            Wanted::Join
+        return if is_listed && target.ready.contains(&me.node) && !has_former {
+            PlanAction::Join
         } else {
-            Wanted::Leave
+            PlanAction::Leave
         };
     }
     if ownership.owner() != Some(me) {
-        return Wanted::Nothing;
+        return PlanAction::Nothing;
     }
     let member_of = |node: &NodeId| members.iter().find(|member| member.node == *node).copied();
-    let first = wish.ready.first().filter(is_alive).and_then(member_of);
+    let first = target.ready.first().filter(is_alive).and_then(member_of);
     if let Some(first) = first
         && first != me
     {
-        return Wanted::HandOver(first);
+        return PlanAction::HandOver(first);
     }
     let is_in_sync = |node: NodeId| member_of(&node).is_some();
     let mut others = members.iter().filter(|member| **member != me);
-    let next = others.find(|member| wish.is_dispensable(member.node, is_in_sync));
-    next.map_or(Wanted::Nothing, |member| Wanted::Dismiss(*member))
+    let next = others.find(|member| target.is_dispensable(member.node, is_in_sync));
+    next.map_or(PlanAction::Nothing, |member| PlanAction::Dismiss(*member))
 }
 
-/// Whether a node gives a slot up, for good or for as long as it is away: then nothing waits for those who ask.
-pub fn is_going(wish: &Wish, node: NodeId) -> bool {
-    !wish.ready.contains(&node)
+/// Whether a node is giving up a slot, permanently or while it is away. Its moves then do not yield to clients.
+pub fn is_giving_up(target: &SlotTarget, node: NodeId) -> bool {
+    !target.ready.contains(&node)
 }
 
-/// Whether a slot's owner has a part in moving it: others are to hold it, or another is to own it.
-pub fn is_moving(ownership: &Ownership, wish: &Wish, me: Incarnation) -> bool {
+/// Whether `me` owns the slot and has a part in moving it, because the members or the owner differ from the target.
+pub fn is_moving(ownership: &Ownership, target: &SlotTarget, me: Incarnation) -> bool {
     let members = ownership.in_sync.iter().map(|member| member.node);
-    let is_settled = wish.ready.first() == Some(&me.node)
-        && members.len() == wish.ready.len()
-        && members.clone().all(|node| wish.ready.contains(&node));
+    let is_settled = target.ready.first() == Some(&me.node)
+        && members.len() == target.ready.len()
+        && members.clone().all(|node| target.ready.contains(&node));
     ownership.owner() == Some(me) && !is_settled
 }
 
-/// How soon a change of a slot is to be agreed on. What moves slots makes way for clients, unless the node is going.
-pub const fn haste(why: Why, is_going: bool, are_clients_there: bool) -> Haste {
+/// The urgency of a slot change. Steps of a move yield to clients, unless the node is giving up the slot.
+pub const fn urgency(why: ProposalReason, is_giving_up: bool, has_clients: bool) -> Urgency {
     match why {
-        _ if is_going || !are_clients_there => Haste::Now,
+        _ if is_giving_up || !has_clients => Urgency::Now,
         // A write waits for each of these.
-        Why::Remove(_) | Why::Renew => Haste::Now,
-        // So do questions for this one, but many slots change hands at once.
-        Why::HandOver(_) => Haste::Soon,
-        Why::Add(_) | Why::Dismiss(_) => Haste::Later,
+        ProposalReason::Remove(_) | ProposalReason::Renew => Urgency::Now,
+        // Requests wait for this one too, but many slots are handed over at once.
+        ProposalReason::HandOver(_) => Urgency::Soon,
+        ProposalReason::Add(_) | ProposalReason::Dismiss(_) => Urgency::Later,
     }
 }
 
@@ -115,90 +115,112 @@ mod tests {
     use super::*;
     use crate::Epoch;
 
-    fn life(node: u128, boot: u128) -> Incarnation {
+    fn incarnation(node: u128, boot: u128) -> Incarnation {
         Incarnation {
             node: NodeId::from_u128(node),
             boot: BootId::from_u128(boot),
         }
     }
 
-    /// What is asked of the first life of node 1, when nodes 1 to 4 are alive.
-    fn check(members: &[(u128, u128)], targets: &[u128], is_listed: bool, expected: Wanted) {
+    /// Checks the step of node 1's first incarnation when nodes 1 to 4 are alive.
+    fn check(members: &[(u128, u128)], targets: &[u128], is_listed: bool, expected: PlanAction) {
         let node = |id: &u128| NodeId::from_u128(*id);
         let ownership = Ownership {
             epoch: Epoch(1),
             founded: Epoch(1),
             in_sync: members
                 .iter()
-                .map(|(node, boot)| life(*node, *boot))
+                .map(|(node, boot)| incarnation(*node, *boot))
                 .collect(),
         };
         let plan = targets.iter().map(node).collect();
         let alive = [1, 2, 3, 4].iter().map(node).collect();
-        let wish = Wish::new(&plan, |_| true);
-        let found = wanted(&ownership, &wish, life(1, 1), is_listed, &alive);
+        let target = SlotTarget::new(&plan, |_| true);
+        let found = next_action(&ownership, &target, incarnation(1, 1), is_listed, &alive);
         assert_eq!(found, expected, "{members:?} {targets:?}");
     }
 
     #[test]
     fn each_replica_takes_the_one_step_that_is_its_own() {
         let (me, two, three) = ((1, 1), (2, 1), (3, 1));
-        // Nobody holds it: the first alive target claims it, if its life is known.
-        check(&[], &[1, 2], true, Wanted::Claim);
-        check(&[], &[9, 1], true, Wanted::Claim);
-        check(&[], &[2, 1], true, Wanted::Nothing);
-        check(&[], &[1, 2], false, Wanted::Nothing);
-        check(&[], &[], true, Wanted::Nothing);
+        // The slot has no replica: the first live target claims it, if its incarnation is listed.
+        check(&[], &[1, 2], true, PlanAction::Claim);
+        check(&[], &[9, 1], true, PlanAction::Claim);
+        check(&[], &[2, 1], true, PlanAction::Nothing);
+        check(&[], &[1, 2], false, PlanAction::Nothing);
+        check(&[], &[], true, PlanAction::Nothing);
         // Others hold it.
-        check(&[two], &[2, 1], true, Wanted::Join);
-        check(&[two], &[2, 1], false, Wanted::Leave);
-        check(&[two], &[2, 3], true, Wanted::Leave);
-        check(&[two, (1, 7)], &[1, 2], true, Wanted::Leave);
+        check(&[two], &[2, 1], true, PlanAction::Join);
+        check(&[two], &[2, 1], false, PlanAction::Leave);
+        check(&[two], &[2, 3], true, PlanAction::Leave);
+        check(&[two, (1, 7)], &[1, 2], true, PlanAction::Leave);
         // A follower does nothing.
-        check(&[two, me], &[1, 2], true, Wanted::Nothing);
+        check(&[two, me], &[1, 2], true, PlanAction::Nothing);
         // The owner.
-        check(&[me, two], &[1, 2], true, Wanted::Nothing);
-        check(&[me, two], &[2, 1], true, Wanted::HandOver(life(2, 1)));
-        check(&[me, two], &[2, 3], true, Wanted::HandOver(life(2, 1)));
-        check(&[me, two], &[3, 2], true, Wanted::Nothing);
+        check(&[me, two], &[1, 2], true, PlanAction::Nothing);
+        check(
+            &[me, two],
+            &[2, 1],
+            true,
+            PlanAction::HandOver(incarnation(2, 1)),
+        );
+        check(
+            &[me, two],
+            &[2, 3],
+            true,
+            PlanAction::HandOver(incarnation(2, 1)),
+        );
+        check(&[me, two], &[3, 2], true, PlanAction::Nothing);
         check(
             &[me, two, three],
             &[1, 3],
             true,
-            Wanted::Dismiss(life(2, 1)),
+            PlanAction::Dismiss(incarnation(2, 1)),
         );
-        check(&[me, two], &[1, 3], true, Wanted::Nothing);
-        check(&[me, two], &[], true, Wanted::Nothing);
-        check(&[me, (9, 1)], &[9, 1], true, Wanted::Nothing);
+        check(&[me, two], &[1, 3], true, PlanAction::Nothing);
+        check(&[me, two], &[], true, PlanAction::Nothing);
+        check(&[me, (9, 1)], &[9, 1], true, PlanAction::Nothing);
     }
 
     #[test]
     fn only_steps_of_a_move_wait_and_only_for_clients() {
-        let member = life(2, 1);
-        let whys = [
-            (Why::Add(member), Haste::Later),
-            (Why::Dismiss(member), Haste::Later),
-            (Why::HandOver(member), Haste::Soon),
-            (Why::Remove(member), Haste::Now),
-            (Why::Renew, Haste::Now),
+        let member = incarnation(2, 1);
+        let cases = [
+            (ProposalReason::Add(member), Urgency::Later),
+            (ProposalReason::Dismiss(member), Urgency::Later),
+            (ProposalReason::HandOver(member), Urgency::Soon),
+            (ProposalReason::Remove(member), Urgency::Now),
+            (ProposalReason::Renew, Urgency::Now),
         ];
-        for (why, expected) in whys {
-            assert_eq!(haste(why, false, true), expected, "{why:?}");
-            assert_eq!(haste(why, false, false), Haste::Now, "nobody asks: {why:?}");
-            assert_eq!(haste(why, true, true), Haste::Now, "it is going: {why:?}");
+        for (why, expected) in cases {
+            assert_eq!(urgency(why, false, true), expected, "{why:?}");
+            assert_eq!(
+                urgency(why, false, false),
+                Urgency::Now,
+                "nobody asks: {why:?}"
+            );
+            assert_eq!(
+                urgency(why, true, true),
+                Urgency::Now,
+                "it is going: {why:?}"
+            );
         }
     }
 
     #[test]
-    fn a_slot_moves_until_those_hold_it_who_are_to_with_the_right_owner() {
+    fn slot_is_moving_until_members_and_owner_match_the_target() {
         let moving = |members: &[u128], plan: &[u128]| {
             let plan = plan.iter().copied().map(NodeId::from_u128).collect();
             let ownership = Ownership {
                 epoch: Epoch(1),
                 founded: Epoch(1),
-                in_sync: members.iter().map(|id| life(*id, 1)).collect(),
+                in_sync: members.iter().map(|id| incarnation(*id, 1)).collect(),
             };
-            is_moving(&ownership, &Wish::new(&plan, |_| true), life(1, 1))
+            is_moving(
+                &ownership,
+                &SlotTarget::new(&plan, |_| true),
+                incarnation(1, 1),
+            )
         };
         assert!(!moving(&[1, 2], &[1, 2]) && !moving(&[1, 2, 3], &[1, 3, 2]));
         assert!(moving(&[1, 2], &[2, 1]), "another owner");
@@ -210,25 +232,25 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_going_when_the_plan_does_without_it_or_it_is_about_to_stop() {
-        let going = |plan: &[u128], up: &[u128]| {
+    fn node_gives_up_a_slot_when_unplanned_or_about_to_stop() {
+        let giving_up = |plan: &[u128], up: &[u128]| {
             let plan = plan.iter().copied().map(NodeId::from_u128).collect();
-            let wish = Wish::new(&plan, |node| up.contains(&node.to_u128()));
-            is_going(&wish, NodeId::from_u128(1))
+            let target = SlotTarget::new(&plan, |node| up.contains(&node.to_u128()));
+            is_giving_up(&target, NodeId::from_u128(1))
         };
-        assert!(!going(&[1, 2], &[1, 2]));
-        assert!(!going(&[2, 1], &[1, 2]), "it follows");
+        assert!(!giving_up(&[1, 2], &[1, 2]));
+        assert!(!giving_up(&[2, 1], &[1, 2]), "it follows");
         assert!(
-            going(&[2, 3], &[1, 2, 3]),
+            giving_up(&[2, 3], &[1, 2, 3]),
             "drained, or another has its place"
         );
-        assert!(going(&[1, 2], &[2]), "stepping aside before a restart");
-        assert!(!going(&[1, 2], &[]), "nobody else is there");
-        assert!(going(&[], &[1]), "nothing is known");
+        assert!(giving_up(&[1, 2], &[2]), "stepping aside before a restart");
+        assert!(!giving_up(&[1, 2], &[]), "nobody else is there");
+        assert!(giving_up(&[], &[1]), "nothing is known");
     }
 
     #[test]
-    fn any_start_ends_as_the_plan_says_within_few_steps_and_keeps_a_member_always() {
+    fn any_start_converges_to_the_plan_in_few_steps_and_keeps_a_member() {
         let node = NodeId::from_u128;
         let sets: Vec<Vec<u128>> = [
             vec![1],
@@ -245,26 +267,30 @@ mod tests {
         for start in [Vec::new()].iter().chain(&sets) {
             for targets in &sets {
                 let plan = targets.iter().copied().map(node).collect();
-                let wish = Wish::new(&plan, |_| true);
-                let mut members: Vec<_> = start.iter().map(|id| life(*id, *id)).collect();
+                let target = SlotTarget::new(&plan, |_| true);
+                let mut members: Vec<_> = start.iter().map(|id| incarnation(*id, *id)).collect();
                 for _ in 0..12 {
                     let ownership = Ownership {
                         epoch: Epoch(1),
                         founded: Epoch(1),
                         in_sync: members.clone(),
                     };
-                    let step = |id: u128| wanted(&ownership, &wish, life(id, id), true, &alive);
-                    let steps = (1..=4).map(|id| (life(id, id), step(id)));
+                    let step = |id: u128| {
+                        next_action(&ownership, &target, incarnation(id, id), true, &alive)
+                    };
+                    let steps = (1..=4).map(|id| (incarnation(id, id), step(id)));
                     let step = steps
                         .into_iter()
-                        .find(|(_, step)| !matches!(step, Wanted::Nothing | Wanted::Leave));
+                        .find(|(_, step)| !matches!(step, PlanAction::Nothing | PlanAction::Leave));
                     match step {
-                        Some((me, Wanted::Claim | Wanted::Join)) => members.push(me),
-                        Some((_, Wanted::HandOver(to))) => {
+                        Some((me, PlanAction::Claim | PlanAction::Join)) => members.push(me),
+                        Some((_, PlanAction::HandOver(to))) => {
                             members.retain(|member| *member != to);
                             members.insert(0, to);
                         }
-                        Some((_, Wanted::Dismiss(who))) => members.retain(|member| *member != who),
+                        Some((_, PlanAction::Dismiss(dismissed))) => {
+                            members.retain(|member| *member != dismissed)
+                        }
                         _ => break,
                     }
                     assert!(!members.is_empty());

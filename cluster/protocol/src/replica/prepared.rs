@@ -9,10 +9,11 @@ use super::environment::{Full, Store};
 use super::group::Part;
 use super::types::{Change, Key, RECORD_OVERHEAD_BYTES, Record, Seq, Stored};
 
-/// Writes of one slot under way at most.
+/// Maximum writes in flight per slot.
 pub const PREPARED_MAX: usize = 256;
 
-/// Bytes of writes of one slot under way at most. With names and numbers it fits the 4 MiB of a small lane's frame.
+/// Maximum bytes of writes in flight per slot. With names and sequence numbers, they fit the 4 MiB frame of the small-message
+/// transport.
 pub const PREPARED_BYTES_MAX: usize = 2 << 20;
 
 /// A write with its time to live counted on this replica's clock.
@@ -26,7 +27,7 @@ pub(super) struct Prepared {
 }
 
 impl Prepared {
-    /// Takes in a record whose remaining time counts from `since`.
+    /// Wraps a record whose TTL counts from `since`.
     pub(super) fn new(record: Record, since: Now) -> Self {
         let group = record.parts();
         Self {
@@ -75,7 +76,7 @@ impl Prepared {
         self.parts().map(|(key, _)| key)
     }
 
-    /// For a change of an entry's time alone: the time when it is over.
+    /// The new expiry time, if this write changes only an entry's TTL.
     pub(super) fn expiry(&self) -> Option<Option<Now>> {
         match self.record.change {
             Change::Expire { ttl_ms } => Some(self.expires(ttl_ms)),
@@ -149,12 +150,12 @@ impl List {
         self.bytes
     }
 
-    /// Whether `bytes` more may be under way.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
+    /// Whether another write of `bytes` fits within the in-flight limits.
+    pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         self.prepared.len() < PREPARED_MAX && self.bytes.saturating_add(bytes) <= PREPARED_BYTES_MAX
     }
 
-    /// Takes the next write; whether it was the next.
+    /// Appends a write if it is the next in sequence, and returns whether it was.
     pub(super) fn push(&mut self, prepared: Prepared) -> bool {
         let is_next = prepared.seq() == self.last().next();
         if is_next {
@@ -164,7 +165,7 @@ impl List {
         is_next
     }
 
-    /// Another list takes the place of all that is prepared.
+    /// Replaces all prepared writes with `records`.
     pub(super) fn replace(&mut self, records: Vec<Record>, now: Now) {
         self.prepared.clear();
         self.bytes = 0;

@@ -4,11 +4,11 @@ use super::environment::World;
 use super::machine::{Replica, Role};
 use super::message::Effect;
 use super::owner::{PARKED_MAX, Parked};
-use super::request::{Answer, Delay, Found};
+use super::request::{Delay, Found, SlotResponse};
 use super::types::{Change, Key};
 
 impl Replica {
-    /// Reads a key, or waits for what is deciding it.
+    /// Reads a key. If its entry has expired, the response waits for a commit.
     pub(super) fn read(
         &mut self,
         ticket: u64,
@@ -16,33 +16,35 @@ impl Replica {
         world: &mut World<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        let was_held = self.sabotage.tenure_first() && world.tenure.is_held();
+        let was_held = self.faults.tenure_first() && world.tenure.is_held();
         let stored = world.store.get(&key);
         if stored
             .as_ref()
             .is_some_and(|stored| stored.is_over(world.now))
         {
-            self.read_over(ticket, key, world, effects);
+            self.read_expired(ticket, key, world, effects);
             return;
         }
-        let is_held = was_held || !self.sabotage.tenure_first() && world.tenure.is_held();
-        let answer = if is_held {
-            Answer::Found(stored.map(|stored| Found {
+        let is_held = was_held || !self.faults.tenure_first() && world.tenure.is_held();
+        let response = if is_held {
+            SlotResponse::Found(stored.map(|stored| Found {
                 ttl_ms: stored.expires.map(|expires| expires.since_ms(world.now)),
                 value: stored.value,
                 version: stored.version,
                 class: stored.class,
             }))
         } else {
-            Answer::Retry(Delay::NoTenure)
+            SlotResponse::Retry(Delay::NoTenure)
         };
-        effects.push(Effect::Answer { ticket, answer });
+        effects.push(Effect::Answer {
+            ticket,
+            answer: response,
+        });
     }
 
-    /// The time of what is stored is over: that becomes true for readers when it is a numbered delete that everybody
-    /// has. Were "absent" answered by the clock alone, the next owner, whose clock began later, could show the value
-    /// again.
-    fn read_over(
+    /// Reads an expired entry. Expiry becomes visible only through a numbered delete that every replica has. If the clock alone
+    /// decided, the next owner, whose TTL started later, could return the value again.
+    fn read_expired(
         &mut self,
         ticket: u64,
         key: Key,
@@ -67,7 +69,7 @@ impl Replica {
             }
             _ => effects.push(Effect::Answer {
                 ticket,
-                answer: Answer::Retry(delay),
+                answer: SlotResponse::Retry(delay),
             }),
         }
     }

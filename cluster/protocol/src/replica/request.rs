@@ -9,7 +9,7 @@ use super::blob;
 use super::types::{ClassForm, Key, Ownership, Value, Version};
 use crate::Epoch;
 
-/// When to write at all.
+/// The condition of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnlyIf {
     /// No condition.
@@ -17,26 +17,26 @@ pub enum OnlyIf {
     Always,
     /// Nothing is stored under the key.
     Absent,
-    /// Something is.
+    /// An entry is stored under the key.
     Present,
     /// The stored entry has this version.
     Version(u64),
 }
 
-/// One question about one key.
+/// One client request for one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The asker's number; exactly one [`Answer`] carries it.
+    /// The client's request number. Exactly one [`SlotResponse`] is sent for it.
     pub ticket: u64,
-    /// The slot's epoch as the asker knows it.
+    /// The slot's epoch as the client knows it.
     pub epoch: Epoch,
-    /// About which key.
+    /// The key.
     pub key: Key,
-    /// What to do.
+    /// The operation.
     pub op: Op,
 }
 
-/// What to do with a key.
+/// An operation on a key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
     /// Read it.
@@ -93,13 +93,13 @@ impl fmt::Debug for Op {
     }
 }
 
-/// What a read found.
+/// The entry that a read found.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
     /// The bytes.
     #[serde(with = "blob")]
     pub value: Value,
-    /// Which write made them.
+    /// The version of the write that stored them.
     pub version: Version,
     /// Kept or cached.
     #[serde(with = "ClassForm")]
@@ -115,10 +115,10 @@ impl fmt::Debug for Found {
     }
 }
 
-/// How a question ends.
+/// The response to a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
-    /// What the key holds; none when nothing.
+pub enum SlotResponse {
+    /// The key's entry, or `None` if there is none.
     Found(Option<Found>),
     /// The write was done, and every member in sync has it.
     Done {
@@ -127,12 +127,11 @@ pub enum Answer {
         /// Whether the key held something before.
         existed: bool,
     },
-    /// The write was certainly not done, and asking again as it is would not help.
+    /// The write was certainly not applied, and an unchanged retry would not help.
     Refused(Refusal),
-    /// Certainly not done: another replica answers for this slot, or the asker's epoch is old. Here is the newer
-    /// record.
+    /// Certainly not applied: another replica owns this slot, or the client's epoch is old. Contains the newer ownership.
     Moved(Ownership),
-    /// Certainly not done now; asking again soon may help.
+    /// Certainly not applied. A retry soon may succeed.
     Retry(Delay),
     /// The write may have been done, or may be done yet. It must not be sent again blindly.
     Unknown,
@@ -146,7 +145,7 @@ pub enum Refusal {
         /// The version stored; none when nothing is.
         version: Option<Version>,
     },
-    /// The quota is full and nothing may give way.
+    /// The quota is full and nothing may be evicted.
     Full,
     /// Key and value together are larger than a record may be.
     TooLarge,
@@ -156,19 +155,19 @@ pub enum Refusal {
     Purged,
 }
 
-/// Why to ask again.
+/// Why a request should be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Delay {
     /// This node may not serve now: its tenure is not confirmed.
     NoTenure,
     /// A new owner is bringing the others to its last number.
     Reconciling,
-    /// The slot is changing hands.
+    /// Ownership of the slot is being handed over.
     HandingOver,
-    /// As much is under way as may be.
+    /// The limit on requests in flight is reached.
     Busy,
-    /// This replica has not heard yet of the asker's epoch.
+    /// This replica has not yet learned of the client's epoch.
     Behind,
-    /// Nobody owns the slot, or this replica has failed.
+    /// The slot has no owner, or this replica has failed.
     Ownerless,
 }

@@ -5,19 +5,19 @@ use ultrakv_wire::{Incarnation, NodeId};
 
 use super::environment::World;
 use super::machine::{Replica, Role};
-use super::message::{Effect, Message, Progress, Proposal, Why};
+use super::message::{Effect, Message, Progress, Proposal, ProposalReason};
 use super::owner::{Joiner, Owner, Parked, Peer, Recent, Serving};
 use super::prepared::{List, PREPARED_BYTES_MAX, PREPARED_MAX, Prepared};
-use super::request::{Answer, Delay};
-use super::target::Wish;
+use super::request::{Delay, SlotResponse};
+use super::target::SlotTarget;
 use super::types::{Record, Seq};
 use crate::Epoch;
 
 impl Replica {
-    /// After every event: commits what all have, answers who waited for it, sends what is new, and asks Raft for what
-    /// has become possible.
+    /// Runs after every event: commits the writes that all replicas have, releases their responses, makes the proposals that have
+    /// become possible, and sends new writes.
     pub(super) fn settle(&mut self, world: &mut World<'_>, effects: &mut Vec<Effect>) {
-        // A sole replica has committed and answered each write at once.
+        // A sole replica has already committed and acknowledged each write.
         if self.is_sole() {
             return;
         }
@@ -47,20 +47,25 @@ impl Replica {
         }
     }
 
-    /// Answers all that waited for what is committed now.
+    /// Responds to all requests that waited for writes that are now committed.
     fn release(&mut self, world: &mut World<'_>, effects: &mut Vec<Effect>) {
         let committed = self.list.committed();
-        while let Some((ticket, what)) = self.next_released(committed) {
-            let answer = match what {
-                Parked::Write(answer) => answer,
-                Parked::Refusal(refusal) if world.tenure.is_held() => Answer::Refused(refusal),
-                Parked::Refusal(_) => Answer::Retry(Delay::NoTenure),
+        while let Some((ticket, parked)) = self.next_released(committed) {
+            let response = match parked {
+                Parked::Write(response) => response,
+                Parked::Refusal(refusal) if world.tenure.is_held() => {
+                    SlotResponse::Refused(refusal)
+                }
+                Parked::Refusal(_) => SlotResponse::Retry(Delay::NoTenure),
                 Parked::Read(key) => {
                     self.read(ticket, key, world, effects);
                     continue;
                 }
             };
-            effects.push(Effect::Answer { ticket, answer });
+            effects.push(Effect::Answer {
+                ticket,
+                answer: response,
+            });
         }
     }
 
@@ -72,10 +77,11 @@ impl Replica {
         (first.key().0 <= committed).then(|| first.remove())
     }
 
-    /// What the commit point allows: to serve, to hand over, to add.
+    /// Does what the commit point allows: starts serving, or proposes a hand-over or the addition of joiners.
     ///
-    /// A change takes along what the plan wants besides: each agreement is heard by every copy, which then says anew how far it is.
-    fn advance_serving(&mut self, wish: &Wish, now: Now, effects: &mut Vec<Effect>) {
+    /// A proposal also includes the removals that the plan requires, because every committed change makes each replica report its
+    /// progress again.
+    fn advance_serving(&mut self, target: &SlotTarget, now: Now, effects: &mut Vec<Effect>) {
         let me = self.me;
         let (Role::Owner(owner), Some(ownership)) = (&mut self.role, &self.ownership) else {
             return;
@@ -92,8 +98,8 @@ impl Replica {
                 let proven = |member: &Incarnation| *member == me || owner.has_all(*member);
                 let proposal = Proposal {
                     epoch: ownership.epoch,
-                    in_sync: without_unwanted(in_sync.collect(), wish, &[to], proven),
-                    why: Why::HandOver(to),
+                    in_sync: without_unwanted(in_sync.collect(), target, &[to], proven),
+                    why: ProposalReason::HandOver(to),
                 };
                 owner.propose(proposal, now, effects);
             }
@@ -104,20 +110,20 @@ impl Replica {
             joiner.is_whole && joiner.peer.acked >= committed && joiner.peer.committed >= released
         };
         let joiners = owner.joiners.iter().filter(|(_, joiner)| whole(joiner));
-        // All that are whole at once: an epoch ends every copy that is under way.
+        // Add all complete joiners at once, because a new epoch aborts every copy in progress.
         let added: Vec<Incarnation> = joiners.map(|(member, _)| *member).collect();
         if can_add && let Some(first) = added.first() {
             let in_sync: Vec<Incarnation> =
                 ownership.in_sync.iter().chain(&added).copied().collect();
-            // A newcomer has acknowledged everything up to now, and no write is committed without it any more.
+            // An added joiner has acknowledged everything so far, and no further write is committed without it.
             let proven = |member: &Incarnation| {
                 *member == me || added.contains(member) || owner.has_all(*member)
             };
             let stay: Vec<Incarnation> = added.iter().copied().chain([me]).collect();
             let proposal = Proposal {
                 epoch: ownership.epoch,
-                in_sync: without_unwanted(in_sync, wish, &stay, proven),
-                why: Why::Add(*first),
+                in_sync: without_unwanted(in_sync, target, &stay, proven),
+                why: ProposalReason::Add(*first),
             };
             for member in &added {
                 if let Some(joiner) = owner.joiners.get_mut(member) {
@@ -162,7 +168,7 @@ impl Replica {
             return;
         };
         for (to, peer) in owner.peers.iter_mut().filter(|(_, peer)| !peer.is_synced) {
-            peer.tell_again(now);
+            peer.record_resend(now);
             let records = self.list.above(self.list.committed());
             effects.push(Effect::Send {
                 to: *to,
@@ -175,18 +181,18 @@ impl Replica {
         }
     }
 
-    /// Another replica has all writes up to a number.
-    pub(super) fn acked(
+    /// Handles another replica's acknowledgement.
+    pub(super) fn on_ack(
         &mut self,
         from: Incarnation,
         progress: Progress,
         world: &mut World<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        world.rooms.told(from, progress.room_bytes);
+        world.rooms.record(from, progress.room_bytes);
         let now = world.now;
         let (last, epoch) = (self.list.last(), self.epoch());
-        let by_node = self.sabotage.boot_forgotten();
+        let by_node = self.faults.boot_id_ignored();
         let Role::Owner(owner) = &mut self.role else {
             return;
         };
@@ -195,10 +201,10 @@ impl Replica {
             if !peer.is_synced {
                 peer.is_synced = true;
                 peer.sent = through;
-                peer.owes_since = now;
+                peer.outstanding_since = now;
                 peer.repeats = 0;
             }
-            if std::mem::take(&mut peer.is_asked) {
+            if std::mem::take(&mut peer.is_probed) {
                 peer.repeats = 0;
             }
             advance(peer, through, committed, now);
@@ -208,17 +214,20 @@ impl Replica {
                 joiner.is_whole |= progress.is_whole;
             }
         } else if progress.copy > 0 {
-            // It was silent for too long and is forgotten here: it would wait for ever.
-            let ask = progress.copy;
-            owner.void(from, ask);
+            // The joiner was unresponsive for too long and was dropped here. Without a reply it would wait forever.
+            let request_id = progress.copy;
+            owner.invalidated(from, request_id);
             effects.push(Effect::Send {
                 to: from,
-                message: Message::CopyVoid { epoch, ask },
+                message: Message::CopyVoid {
+                    epoch,
+                    ask: request_id,
+                },
             });
         }
     }
 
-    /// Says again what is not acknowledged, and gives up on who is silent.
+    /// Resends unacknowledged messages and gives up on unresponsive replicas.
     pub(super) fn tick_owner(&mut self, world: &mut World<'_>, effects: &mut Vec<Effect>) {
         self.expire(world);
         let now = world.now;
@@ -256,13 +265,13 @@ impl Replica {
         } = &mut **owner;
         let is_due = |peer: &Peer| {
             let is_behind = peer.acked < last || peer.committed < committed;
-            (is_behind || peer.is_asked) && peer.is_due(resend_ms, now)
+            (is_behind || peer.is_probed) && peer.is_due(resend_ms, now)
         };
         for (to, peer) in peers.iter_mut().filter(|(_, peer)| peer.is_synced) {
             if is_due(peer) {
                 let writes = self.list.above(peer.acked);
                 append((to, peer), (epoch, committed), writes, now, effects);
-                peer.tell_again(now);
+                peer.record_resend(now);
             }
         }
         let mut left_behind = Vec::new();
@@ -277,49 +286,54 @@ impl Replica {
                 None => peer.acked < last,
             };
             if has_gap {
-                left_behind.push((*to, joiner.ask));
+                left_behind.push((*to, joiner.request_id));
             } else {
                 append((to, peer), (epoch, committed), writes, now, effects);
-                peer.tell_again(now);
+                peer.record_resend(now);
             }
         }
-        for (to, ask) in left_behind {
+        for (to, request_id) in left_behind {
             owner.joiners.remove(&to);
-            owner.void(to, ask);
-            let message = Message::CopyVoid { epoch, ask };
+            owner.invalidated(to, request_id);
+            let message = Message::CopyVoid {
+                epoch,
+                ask: request_id,
+            };
             effects.push(Effect::Send { to, message });
         }
     }
 
-    /// Forgets silent joiners that Raft was not asked to add. They begin again when they are heard of.
+    /// Drops unresponsive joiners whose addition was not proposed. They restart their copy when they next make contact.
     fn drop_silent_joiners(&mut self, now: Now) {
         let (last, silence_ms_max) = (self.list.last(), self.timing.silence_ms_max);
         if let Role::Owner(owner) = &mut self.role {
             let is_silent = |joiner: &Joiner| {
-                let silent_ms = now.since_ms(joiner.peer.owes_since);
-                !joiner.is_required && joiner.peer.owes(last) && silent_ms >= silence_ms_max
+                let silent_ms = now.since_ms(joiner.peer.outstanding_since);
+                !joiner.is_required
+                    && joiner.peer.has_outstanding(last)
+                    && silent_ms >= silence_ms_max
             };
             let silent: Vec<(Incarnation, u64)> = owner
                 .joiners
                 .extract_if(.., |_, joiner| is_silent(joiner))
-                .map(|(member, joiner)| (member, joiner.ask))
+                .map(|(member, joiner)| (member, joiner.request_id))
                 .collect();
-            for (member, ask) in silent {
-                owner.void(member, ask);
+            for (member, request_id) in silent {
+                owner.invalidated(member, request_id);
             }
         }
     }
 
-    /// Asks Raft to remove members that owe an acknowledgement for too long. No write is answered before its word. What
-    /// was proposed and may never be taken (a silent joiner, a hand-over that Raft does not want) is decided by an
-    /// epoch.
+    /// Proposes to remove members whose acknowledgement is overdue. No write is acknowledged before Raft decides. A proposal that
+    /// may never apply (an unresponsive joiner, or a hand-over that Raft refuses) is settled by a new epoch.
     fn remove_silent(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let (last, silence_ms_max) = (self.list.last(), self.timing.silence_ms_max);
         let (Role::Owner(owner), Some(ownership)) = (&mut self.role, &self.ownership) else {
             return;
         };
-        let is_silent =
-            |peer: &Peer| peer.owes(last) && now.since_ms(peer.owes_since) >= silence_ms_max;
+        let is_silent = |peer: &Peer| {
+            peer.has_outstanding(last) && now.since_ms(peer.outstanding_since) >= silence_ms_max
+        };
         let silent = |member: &Incarnation| owner.peers.get(member).is_some_and(is_silent);
         let first = ownership.in_sync.iter().copied().find(silent);
         let is_joiner_silent = |joiner: &Joiner| joiner.is_required && is_silent(&joiner.peer);
@@ -328,8 +342,10 @@ impl Replica {
             Serving::Reconciling { .. } | Serving::Open => false,
         };
         let why = match first {
-            Some(member) => Why::Remove(member),
-            None if is_stuck || owner.joiners.values().any(is_joiner_silent) => Why::Renew,
+            Some(member) => ProposalReason::Remove(member),
+            None if is_stuck || owner.joiners.values().any(is_joiner_silent) => {
+                ProposalReason::Renew
+            }
             None => return,
         };
         let members = ownership.in_sync.iter().copied();
@@ -343,7 +359,7 @@ impl Replica {
     }
 }
 
-/// A higher number is acknowledged.
+/// Records a peer's acknowledged progress.
 fn advance(peer: &mut Peer, through: Seq, committed: Seq, now: Now) {
     if committed > peer.committed || through > peer.acked {
         peer.repeats = 0;
@@ -352,7 +368,7 @@ fn advance(peer: &mut Peer, through: Seq, committed: Seq, now: Now) {
     if through > peer.acked {
         peer.acked = through;
         peer.sent = peer.sent.max(through);
-        peer.owes_since = now;
+        peer.outstanding_since = now;
     }
 }
 
@@ -365,10 +381,11 @@ fn writes_above<'a>(
     recent.above(seq).chain(list.above(seq))
 }
 
-/// A set without those that the plan can do without, where everybody else is proven to have everything. Some stay in any case.
+/// Returns `in_sync` without the members that the plan can spare, given which members are `proven` to have every write. The members
+/// in `stay` always remain.
 fn without_unwanted(
     in_sync: Vec<Incarnation>,
-    wish: &Wish,
+    target: &SlotTarget,
     stay: &[Incarnation],
     proven: impl Fn(&Incarnation) -> bool,
 ) -> Vec<Incarnation> {
@@ -376,9 +393,14 @@ fn without_unwanted(
         let mut members = in_sync.iter();
         members.any(|member| member.node == node && proven(member))
     };
-    let goes =
-        |member: &Incarnation| !stay.contains(member) && wish.is_dispensable(member.node, has_all);
-    in_sync.iter().copied().filter(|it| !goes(it)).collect()
+    let is_removed = |member: &Incarnation| {
+        !stay.contains(member) && target.is_dispensable(member.node, has_all)
+    };
+    in_sync
+        .iter()
+        .copied()
+        .filter(|it| !is_removed(it))
+        .collect()
 }
 
 /// Sends as many writes as fit one message.
@@ -401,7 +423,7 @@ pub(super) fn append<'a>(
         let was_idle = peer.acked >= peer.sent;
         peer.sent = peer.sent.max(last.version.seq());
         if was_idle {
-            peer.owes_since = now;
+            peer.outstanding_since = now;
         }
     }
     peer.sent_at = now;

@@ -2,6 +2,6 @@
 
 mod commits;
 mod fixture;
-mod planted;
+mod injected;
 mod random;
 mod scenarios;

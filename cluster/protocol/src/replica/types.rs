@@ -11,15 +11,15 @@ use ultrakv_wire::{DomainTag, Incarnation};
 use super::blob;
 use crate::Epoch;
 
-/// Longest key and value of one record, in bytes together. Two of them fit the prepared list, and the whole list fits
-/// one frame of a small lane.
+/// Maximum combined size of a record's key and value, in bytes. Such a record fits the prepared list, and the whole list fits one
+/// frame of the small-message transport.
 pub const RECORD_BYTES_MAX: usize = 1 << 20;
 
 /// Longest name of an entry inside its domain, in bytes.
 pub const NAME_BYTES_MAX: usize = 64 << 10;
 
-/// What a record is charged besides its name and value, in bytes: exactly what its entry will be charged in the shard's table, so
-/// that room can be promised for what is under way. Its numbers, and their names on the wire, take less.
+/// Bytes charged per record besides its name and value. It equals the entry's overhead in the shard's table, so that capacity can
+/// be reserved for writes in flight. The record's numbers and field names on the wire take less.
 pub(super) const RECORD_OVERHEAD_BYTES: usize = 288;
 const _: () = assert!(RECORD_OVERHEAD_BYTES == 32 + overhead());
 
@@ -31,14 +31,14 @@ const fn overhead() -> usize {
 /// An entry's bytes, shared and never copied.
 pub type Value = Arc<[u8]>;
 
-/// An entry's name in the whole cluster. Arenas are numbered by each node, so the domain itself stands here.
+/// An entry's cluster-wide key. Arena numbers are local to each node, so the key contains the domain itself.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Key {
-    /// The domain that the entry belongs to: the tag of its generation, then 16 bytes of a digest of the effective domain.
+    /// The entry's domain: the tag of its generation, then 16 bytes of a digest of the effective domain.
     ///
-    /// The tag first, so that what a purge voids lies together and can be recognised by a node that knows no secrets. Half
-    /// a digest is enough for the rest: without the secret two salts of one domain that meet can only be found by asking,
-    /// 2^64 times.
+    /// The tag comes first, so that the entries of a purged generation are adjacent and a node without the secrets can recognise
+    /// them. Half a digest is enough for the rest: without the secret, finding two colliding salts of one domain takes 2^64
+    /// requests.
     #[serde(with = "blob::digest")]
     pub domain: [u8; 32],
     /// The key inside the domain.
@@ -80,7 +80,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The number of a write of one slot: 1 is the first, and each has the next number. Epochs do not restart it.
+/// The sequence number of a write within one slot, consecutive from 1. Epochs do not restart it.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -94,12 +94,12 @@ impl Seq {
     }
 }
 
-/// Which write made an entry what it is: epoch and number of the write in one word, so that compare-and-set never
-/// mistakes one write for another, whoever owned the slot and however often shards restarted.
+/// Identifies the write that produced an entry: its epoch and sequence number in one `u64`. Compare-and-set therefore never
+/// confuses two writes, across owner changes and shard restarts.
 ///
 /// # Units
-/// The upper 20 bits are the epoch (a change a minute for two years), the lower 44 the number (100 000 writes a second
-/// to one slot for five years). Past either the owner refuses writes: it never wraps.
+/// The upper 20 bits are the epoch (a change a minute for two years), and the lower 44 the sequence number (100 000 writes a second
+/// to one slot for five years). Beyond either limit the owner refuses writes; the version never wraps.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version(pub u64);
 
@@ -141,16 +141,16 @@ impl fmt::Debug for Version {
 pub struct Stored {
     /// Its bytes.
     pub value: Value,
-    /// Which write made it.
+    /// The version of the write that stored it.
     pub version: Version,
     /// Kept or cached.
     pub class: EntryClass,
-    /// When its time is over, on this replica's clock. Over is not gone: only the owner's numbered delete ends it.
+    /// The expiry time on this replica's clock. An expired entry remains until the owner's numbered delete.
     pub expires: Option<Now>,
 }
 
 impl Stored {
-    /// Whether its time is over.
+    /// Whether the entry has expired.
     #[must_use]
     pub fn is_over(&self, now: Now) -> bool {
         self.expires.is_some_and(|expires| expires <= now)
@@ -169,7 +169,7 @@ impl fmt::Debug for Stored {
     }
 }
 
-/// The kept/cached mark as it stands in messages.
+/// The wire form of `EntryClass`.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "EntryClass")]
 pub(super) enum ClassForm {
@@ -224,16 +224,16 @@ impl fmt::Debug for Change {
 /// One numbered write, as it goes to the other members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its number, and the epoch under which it was numbered first.
+    /// Its sequence number, and the epoch in which it was first numbered.
     pub version: Version,
-    /// What it is about.
+    /// The key that it changes.
     pub key: Key,
-    /// What it does.
+    /// The change.
     pub change: Change,
 }
 
 impl Record {
-    /// What it is charged in lists and messages.
+    /// The bytes that the record is charged in lists and messages.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let value = match &self.change {
@@ -259,7 +259,7 @@ pub struct CopyEntry {
     /// Its bytes.
     #[serde(with = "blob")]
     pub value: Value,
-    /// Which write made it.
+    /// The version of the write that stored it.
     pub version: Version,
     /// Kept or cached.
     #[serde(with = "ClassForm")]
@@ -269,7 +269,7 @@ pub struct CopyEntry {
 }
 
 impl CopyEntry {
-    /// What it is charged in messages.
+    /// The bytes that the entry is charged in messages.
     #[must_use]
     pub fn bytes(&self) -> usize {
         entry_bytes(&self.key, self.value.len())
@@ -288,20 +288,20 @@ impl fmt::Debug for CopyEntry {
     }
 }
 
-/// Raft's word about a slot.
+/// A slot's ownership record, as committed by Raft.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
     /// Grows with every change of this record.
     pub epoch: Epoch,
-    /// The epoch at which the slot last began empty: what anybody holds from before it is void. A slot begins empty
-    /// when it is first given out, and when it is given out again after its last member was lost.
+    /// The epoch at which the slot last started empty; data from before it is invalid. A slot starts empty when it is first
+    /// claimed, and when it is claimed again after its last member was lost.
     pub founded: Epoch,
-    /// Members that hold every answered write; the first is the owner. Empty: nobody owns it.
+    /// The members that hold every acknowledged write; the first is the owner. Empty if the slot has no owner.
     pub in_sync: Vec<Incarnation>,
 }
 
 impl Ownership {
-    /// Who orders the slot's writes and answers its reads.
+    /// The replica that orders the slot's writes and serves its reads.
     #[must_use]
     pub fn owner(&self) -> Option<Incarnation> {
         self.in_sync.first().copied()

@@ -4,56 +4,59 @@ use std::collections::VecDeque;
 
 use ultrakv_wire::Incarnation;
 
-use super::{TenureAsk, TenureGrant};
+use super::{TenureGrant, TenureRequest};
 
-/// Questions remembered at most. An answer to an older one is of no use: its tenure is nearly over.
-pub const ASKS_MAX: usize = 16;
+/// Maximum remembered requests. A grant for an older one is useless, because its tenure is nearly over.
+pub const REQUESTS_MAX: usize = 16;
 
-/// One life of a node, and until when it may serve as owner.
+/// One node incarnation's tenure: until when it may serve as owner.
 #[derive(Clone, Debug)]
 pub struct Holder {
     me: Incarnation,
-    /// No grant counts longer than this, whatever the leader says.
+    /// Upper bound on the length of a tenure, regardless of the grant.
     tenure_us_max: u64,
     number: u64,
-    /// Number and time of questions that may still be answered, the oldest first.
-    asks: VecDeque<(u64, u64)>,
+    /// Number and send time of the requests that may still be granted, oldest first.
+    requests: VecDeque<(u64, u64)>,
     until_us: Option<u64>,
 }
 
 impl Holder {
-    /// A life that holds nothing yet.
+    /// Creates a holder without a tenure.
     #[must_use]
     pub const fn new(me: Incarnation, tenure_us_max: u64) -> Self {
         Self {
             me,
             tenure_us_max,
             number: 0,
-            asks: VecDeque::new(),
+            requests: VecDeque::new(),
             until_us: None,
         }
     }
 
-    /// Asks again. `now_us` must be read *before* the question leaves; asking every 100 ms keeps a tenure of 360 ms
-    /// alive through two lost answers. What was applied up to `applied_index` must have reached whoever serves.
-    pub fn ask(&mut self, now_us: u64, applied_index: u64) -> TenureAsk {
+    /// Creates the next request. `now_us` must be read *before* the request is sent. One request every 100 ms keeps a tenure of 360
+    /// ms alive through two lost responses. Everything applied up to `applied_index` must have reached the components that serve.
+    pub fn ask(&mut self, now_us: u64, applied_index: u64) -> TenureRequest {
         self.number += 1;
-        if self.asks.len() >= ASKS_MAX {
-            self.asks.pop_front();
+        if self.requests.len() >= REQUESTS_MAX {
+            self.requests.pop_front();
         }
-        self.asks.push_back((self.number, now_us));
-        TenureAsk {
+        self.requests.push_back((self.number, now_us));
+        TenureRequest {
             holder: self.me,
             number: self.number,
             applied_index,
         }
     }
 
-    /// Takes an answer, whenever and however often it comes: each counts from when its own question was sent, and the
-    /// latest end counts. Answers to another life, or to what was not asked, are ignored.
+    /// Records a grant, which may be late or duplicated. Each counts from when its own request was sent, and the latest end wins.
+    /// Grants for another incarnation or an unknown request are ignored.
     pub fn granted(&mut self, grant: TenureGrant) {
-        let asked = self.asks.iter().find(|(number, _)| *number == grant.number);
-        if let (true, Some((_, sent_us))) = (grant.holder == self.me, asked) {
+        let sent = self
+            .requests
+            .iter()
+            .find(|(number, _)| *number == grant.number);
+        if let (true, Some((_, sent_us))) = (grant.holder == self.me, sent) {
             let tenure_us = grant.tenure_us.min(self.tenure_us_max);
             let until_us = sent_us.saturating_add(tenure_us);
             self.until_us = self.until_us.max(Some(until_us));

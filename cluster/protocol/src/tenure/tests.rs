@@ -24,11 +24,11 @@ fn holder() -> Holder {
 }
 
 #[test]
-fn a_tenure_counts_from_when_it_was_asked_for() {
+fn tenure_counts_from_when_its_request_was_sent() {
     let mut holder = holder();
-    let ask = holder.ask(1000 * MS, 0);
+    let request = holder.ask(1000 * MS, 0);
     let mut grantor = Grantor::new(timing());
-    grantor.asked(ask);
+    grantor.asked(request);
     let round = grantor.begin(50 * MS).unwrap();
     let grants = grantor.confirmed(round, |_| Some(0));
     assert_eq!(grants.len(), 1);
@@ -40,7 +40,7 @@ fn a_tenure_counts_from_when_it_was_asked_for() {
 }
 
 #[test]
-fn who_led_before_is_waited_for_less_unless_it_asks() {
+fn former_leader_has_a_shorter_timeout_until_it_renews() {
     let overdue = |grantor: &mut Grantor, at_ms: u64| {
         grantor.overdue([node(1), node(2)], at_ms * MS);
         let both = grantor.overdue([node(1), node(2)], (at_ms + 100) * MS);
@@ -70,7 +70,7 @@ fn who_led_before_is_waited_for_less_unless_it_asks() {
 }
 
 #[test]
-fn a_round_under_way_answers_no_later_question() {
+fn round_in_progress_serves_no_later_request() {
     let mut grantor = Grantor::new(timing());
     let mut holder = holder();
     grantor.asked(Holder::new(node(2), u64::MAX).ask(0, 0));
@@ -92,11 +92,11 @@ fn a_round_under_way_answers_no_later_question() {
 }
 
 #[test]
-fn late_repeated_and_foreign_answers_do_no_harm() {
+fn late_duplicate_and_foreign_grants_are_harmless() {
     let mut holder = holder();
-    let grant = |ask: TenureAsk| TenureGrant {
-        holder: ask.holder,
-        number: ask.number,
+    let grant = |request: TenureRequest| TenureGrant {
+        holder: request.holder,
+        number: request.number,
         tenure_us: timing().tenure_us,
     };
     let (first, second) = (holder.ask(0, 0), holder.ask(100 * MS, 0));
@@ -104,21 +104,21 @@ fn late_repeated_and_foreign_answers_do_no_harm() {
     holder.granted(grant(first));
     holder.granted(grant(second));
     assert_eq!(holder.until_us(), Some(460 * MS));
-    let mut reborn = Holder::new(
+    let mut restarted = Holder::new(
         Incarnation {
             boot: BootId::from_u128(9),
             ..node(1)
         },
         timing().tenure_us,
     );
-    reborn.ask(0, 0);
-    reborn.granted(grant(first));
-    assert_eq!(reborn.until_us(), None, "a grant to a former life");
-    let unasked = TenureAsk {
+    restarted.ask(0, 0);
+    restarted.granted(grant(first));
+    assert_eq!(restarted.until_us(), None, "a grant to a former life");
+    let unknown = TenureRequest {
         number: 77,
         ..second
     };
-    holder.granted(grant(unasked));
+    holder.granted(grant(unknown));
     holder.granted(TenureGrant {
         tenure_us: u64::MAX,
         ..grant(second)
@@ -128,7 +128,7 @@ fn late_repeated_and_foreign_answers_do_no_harm() {
         Some(460 * MS),
         "never more than is configured"
     );
-    for _ in 0..ASKS_MAX {
+    for _ in 0..REQUESTS_MAX {
         holder.ask(200 * MS, 0);
     }
     let forgotten = holder.clone().until_us();
@@ -137,7 +137,7 @@ fn late_repeated_and_foreign_answers_do_no_harm() {
 }
 
 #[test]
-fn nobody_is_down_while_a_grant_may_last_and_nobody_down_is_granted() {
+fn granted_node_is_not_declared_down_and_down_node_is_not_granted() {
     let mut grantor = Grantor::new(timing());
     let mut holder = holder();
     assert!(grantor.overdue([node(1)], 0).is_empty());
@@ -166,7 +166,7 @@ fn nobody_is_down_while_a_grant_may_last_and_nobody_down_is_granted() {
     grantor.forget(|_| false);
     grantor.asked(holder.ask(370 * MS, 0));
     assert_eq!(grantor.begin(440 * MS), None, "still barred");
-    // Once that is decided a life that came back has as much time to ask as any other.
+    // Once that is decided, an incarnation that came back gets the same time to send a request as any other.
     grantor.decided(node(1));
     assert!(grantor.overdue([node(1)], 500 * MS).is_empty());
     assert!(grantor.overdue([node(1)], 899 * MS).is_empty());
@@ -178,7 +178,7 @@ fn nobody_is_down_while_a_grant_may_last_and_nobody_down_is_granted() {
 }
 
 #[test]
-fn a_node_that_has_not_heard_of_its_coming_up_is_granted_nothing() {
+fn node_that_has_not_applied_its_coming_up_is_granted_nothing() {
     let mut grantor = Grantor::new(timing());
     let mut holder = holder();
     let came_up = |_| Some(7);
@@ -191,7 +191,7 @@ fn a_node_that_has_not_heard_of_its_coming_up_is_granted_nothing() {
 }
 
 #[test]
-fn of_several_that_ran_out_the_one_heard_of_last_goes_last() {
+fn overdue_nodes_are_ordered_by_their_last_grant() {
     let mut grantor = Grantor::new(timing());
     for (at_us, number) in [(0, 2), (20 * MS, 3), (40 * MS, 1)] {
         grantor.asked(Holder::new(node(number), u64::MAX).ask(at_us, 0));
@@ -203,7 +203,7 @@ fn of_several_that_ran_out_the_one_heard_of_last_goes_last() {
 }
 
 #[test]
-fn only_who_is_alive_in_the_applied_state_is_granted() {
+fn only_nodes_alive_in_the_applied_state_are_granted() {
     let mut grantor = Grantor::new(timing());
     grantor.asked(holder().ask(0, 0));
     let round = grantor.begin(0).unwrap();
@@ -217,8 +217,8 @@ fn only_who_is_alive_in_the_applied_state_is_granted() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// True time against a holder's clock that runs up to a tenth slower or faster and began anywhere, and answers that
-    /// come late, twice, in any order or never: no tenure is held when its leader may be replaced, or says "down".
+    /// The holder's clock has an arbitrary offset and runs up to a tenth slower or faster than true time, and grants arrive late,
+    /// twice, out of order or never. No tenure is held once its leader may be replaced or may declare the node down.
     #[test]
     fn no_tenure_outlives_what_the_leader_counts(
         skew_us in 0_u64..1_000_000_000,
@@ -231,17 +231,17 @@ proptest! {
         let mut grantor = Grantor::new(timing());
         let mut arrivals = Vec::new();
         let (mut now_us, mut bound_us) = (0, 0);
-        for (wait_ms, way_ms, back_ms, is_twice) in steps {
+        for (wait_ms, request_ms, response_ms, is_twice) in steps {
             now_us += wait_ms * MS;
-            let ask = holder.ask(local(now_us), 0);
-            now_us += way_ms * MS;
-            grantor.asked(ask);
+            let request = holder.ask(local(now_us), 0);
+            now_us += request_ms * MS;
+            grantor.asked(request);
             if let Some(round) = grantor.begin(now_us) {
                 let t0_us = now_us;
                 for grant in grantor.confirmed(round, |_| Some(0)) {
-                    arrivals.push((now_us + back_ms * MS, grant, t0_us));
+                    arrivals.push((now_us + response_ms * MS, grant, t0_us));
                     if is_twice {
-                        arrivals.push((now_us + 2 * back_ms * MS, grant, t0_us));
+                        arrivals.push((now_us + 2 * response_ms * MS, grant, t0_us));
                     }
                 }
             }

@@ -9,13 +9,13 @@ const SEGMENT_BYTES: usize = 16 << 20;
 /// Pages that sled keeps in memory; the log is read from its end, so little is enough.
 const CACHE_BYTES: u64 = 32 << 20;
 
-/// What a disk said when it refused.
+/// A failed disk operation.
 #[derive(Debug, thiserror::Error)]
 #[error("{doing}: {source}")]
 pub struct DiskError {
-    /// What was being done.
+    /// The operation that failed.
     pub doing: &'static str,
-    /// What the system said.
+    /// The underlying I/O error.
     pub source: io::Error,
 }
 
@@ -39,10 +39,10 @@ pub trait Disk: Send + Sync + 'static {
     /// When the disk cannot be read.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError>;
 
-    /// The first items from one key (inclusive) to another (exclusive), in order, at most as many as told.
+    /// Returns up to `items_max` items from one key (inclusive) to another (exclusive), in order.
     ///
     /// # Errors
-    /// When the disk cannot be read.
+    /// If the disk cannot be read.
     fn range(&self, from: &[u8], to: &[u8], items_max: usize) -> Result<Vec<Pair>, DiskError>;
 
     /// The last item from one key (inclusive) to another (exclusive).
@@ -51,7 +51,7 @@ pub trait Disk: Send + Sync + 'static {
     /// When the disk cannot be read.
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Pair>, DiskError>;
 
-    /// Puts items and removes keys, all or nothing. A crash leaves no write without those before it.
+    /// Puts items and removes keys, all or nothing. A write survives a crash only if all earlier writes do.
     ///
     /// # Errors
     /// When the disk cannot be written.
@@ -60,15 +60,15 @@ pub trait Disk: Send + Sync + 'static {
     /// Makes all earlier writes durable.
     ///
     /// # Errors
-    /// When the disk cannot; what is durable is then unknown.
+    /// If the flush fails; what is durable is then unknown.
     fn flush(&self) -> Result<(), DiskError>;
 }
 
 /// A disk in the form of a sled database.
 pub struct SledDisk {
     tree: sled::Db,
-    /// The file that sled writes. Its flush on Linux is `sync_file_range`, after which neither the file's length nor the device's cache
-    /// is durable: a power cut takes everything since the file system last saw to that by itself.
+    /// The file that sled writes, which needs an extra sync. On Linux sled flushes with `sync_file_range`, which makes neither the
+    /// file's length nor the device's cache durable: a power cut would lose everything since the file system's last own commit.
     file: File,
     path: PathBuf,
 }
@@ -135,7 +135,7 @@ impl Disk for SledDisk {
     }
 
     fn write(&self, put: Vec<Pair>, remove: Vec<Vec<u8>>) -> Result<(), DiskError> {
-        // A batch has sled write to the disk twice more, and wait for it.
+        // A batch costs sled two more synchronous disk writes.
         let alone = match (put.as_slice(), remove.as_slice()) {
             ([(key, value)], []) => Some(self.tree.insert(key, value.as_slice())),
             ([], [key]) => Some(self.tree.remove(key)),
@@ -166,14 +166,14 @@ impl Disk for SledDisk {
     }
 }
 
-/// Makes what lies in a folder durable, and the way to it.
+/// Syncs the contents of a folder, the folder itself and its ancestors.
 fn sync_folder(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
         File::open(entry?.path())?.sync_all()?;
     }
     File::open(path)?.sync_all()?;
     for above in std::path::absolute(path)?.ancestors().skip(1) {
-        // One that cannot be read or flushed was not made by us.
+        // An ancestor that cannot be opened or synced was not created by us.
         let _ = File::open(above).and_then(|folder| folder.sync_all());
     }
     Ok(())

@@ -5,30 +5,30 @@ use super::DiskError;
 /// Why a store could not be opened, read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// The disk, or the library that writes to it, refused.
+    /// The disk or sled failed.
     #[error("the Raft log store cannot be used")]
     Disk(#[from] DiskError),
-    /// An item is not what was written.
+    /// A stored item is corrupt.
     #[error("the Raft log store is damaged: {what}")]
     Corrupt {
         /// Which item, and how.
         what: String,
     },
-    /// Another version of the layout.
+    /// The store has a different layout version.
     #[error("the Raft log store has layout {found}, but this build reads {wanted}")]
     Version {
-        /// What the store says.
+        /// The store's version.
         found: u64,
-        /// What this build reads.
+        /// The version that this build reads.
         wanted: u64,
     },
-    /// The writing thread is gone, after an error or a stop.
+    /// The writer thread has ended, after an error or a stop.
     #[error("the Raft log store is closed")]
     Closed,
 }
 
 impl LogError {
-    /// A stable name for logs and metrics.
+    /// The stable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -39,7 +39,7 @@ impl LogError {
         }
     }
 
-    /// What to do about it.
+    /// Advice on how to fix the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

@@ -16,20 +16,20 @@ pub(super) const KEY_COMMITTED: &[u8] = b"m/committed";
 pub(super) const KEY_PURGED: &[u8] = b"m/purged";
 pub(super) const KEY_PROBE: &[u8] = b"m/probe";
 
-/// Before every log item, and after all of them.
+/// The lower and upper bounds of all log entry keys.
 pub(super) const LOGS_FROM: &[u8] = b"l/";
 pub(super) const LOGS_TO: &[u8] = b"l0";
 
 const SUM_BYTES: usize = 8;
 
-/// The key of a log item; keys sort as their indexes do.
+/// The key of a log entry; keys sort as their indexes do.
 pub(super) fn log_key(index: u64) -> Vec<u8> {
     let mut key = LOGS_FROM.to_vec();
     key.extend_from_slice(&index.to_be_bytes());
     key
 }
 
-/// The index that a log item's key names.
+/// Returns the index in a log entry's key.
 pub(super) fn log_index(key: &[u8]) -> Result<u64, LogError> {
     let digits = key
         .strip_prefix(LOGS_FROM)
@@ -41,7 +41,7 @@ pub(super) fn log_index(key: &[u8]) -> Result<u64, LogError> {
         })
 }
 
-/// The key is part of the sum, so that a value under another's key is found too.
+/// The checksum covers the key, so that a value stored under the wrong key is detected too.
 fn sum(key: &[u8], payload: &[u8]) -> [u8; SUM_BYTES] {
     let mut hasher = Xxh3::new();
     hasher.update(key);

@@ -14,7 +14,7 @@ use super::{Disk, DiskError};
 pub struct MemoryDisk(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
 
 impl MemoryDisk {
-    /// Without an item.
+    /// Creates an empty disk.
     #[must_use]
     pub fn new() -> Self {
         Self::default()

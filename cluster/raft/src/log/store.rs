@@ -19,15 +19,15 @@ use super::layout::{
 };
 use super::tail::Tail;
 use super::writer::Writer;
-use super::{Disk, DiskError, FlushFigures, LogError, SledDisk};
+use super::{Disk, DiskError, FlushStats, LogError, SledDisk};
 use crate::types::{Entry, LogId, RaftTypes, StorageError, Vote};
 
-/// Items that are read or removed in one step.
+/// Entries read or removed in one step.
 const STEP_ITEMS: usize = 1024;
-/// What is read at once for a member that lags, about: more than fits one message is read in vain.
+/// Approximate bytes read at once for a lagging member. Reading more than fits in one message would be wasted.
 const READ_BYTES_MAX: usize = 2 << 20;
 const READ_STEP_ITEMS: usize = 16;
-/// Flushes that measure the disk at the start, and the longest that they may take.
+/// Limits on the number and total duration of the flushes that measure the disk at startup.
 const PROBES_MAX: u64 = 256;
 const PROBE_TIME_MAX: Duration = Duration::from_millis(500);
 
@@ -44,20 +44,20 @@ pub struct LogStore {
     last: Option<LogId>,
 }
 
-/// Reads logs for consensus while the store is written to.
+/// Reads log entries for Raft, concurrently with writes to the store.
 #[derive(Clone)]
 pub struct LogReader {
     disk: Arc<dyn Disk>,
     tail: Arc<Tail>,
-    /// The first item that was not purged: those before it may be on the disk a while longer.
+    /// Index of the first unpurged entry. Earlier entries may remain on disk for a while.
     first: Arc<AtomicU64>,
 }
 
 impl LogStore {
-    /// Opens the sled store of a folder, or makes it, and checks every item. Blocks.
+    /// Opens or creates the sled store in a directory and verifies every entry. Blocks.
     ///
     /// # Errors
-    /// When the folder cannot be used or an item is damaged; see [`LogError::must_rejoin`].
+    /// If the directory cannot be used or an entry is corrupt; see [`LogError::must_rejoin`].
     pub fn open(path: &Path, entropy: &Entropy, clock: Clock) -> Result<Self, LogError> {
         let disk = SledDisk::open(path)?;
         match disk.blob_count()? {
@@ -84,7 +84,7 @@ impl LogStore {
         Ok(Self {
             disk,
             tail: Arc::default(),
-            first: Arc::new(AtomicU64::new(after(purged))),
+            first: Arc::new(AtomicU64::new(index_after(purged))),
             writer,
             disk_id,
             purged,
@@ -92,22 +92,22 @@ impl LogStore {
         })
     }
 
-    /// Drawn when the store was made: the part of [`crate::types::RaftId`] that a lost disk changes.
+    /// The random id generated when the store was created: the part of [`crate::types::RaftId`] that changes when a disk is lost.
     #[must_use]
     pub const fn disk_id(&self) -> u64 {
         self.disk_id
     }
 
-    /// The last item that is gone from the log, since a snapshot has it.
+    /// The last entry that was purged from the log because a snapshot covers it.
     #[must_use]
     pub const fn purged(&self) -> Option<LogId> {
         self.purged
     }
 
-    /// How long flushes took so far.
+    /// Returns the flush latency histogram.
     #[must_use]
-    pub fn flush_figures(&self) -> FlushFigures {
-        self.writer.figures()
+    pub fn flush_figures(&self) -> FlushStats {
+        self.writer.stats()
     }
 
     /// Measures the disk, and warns when elections would suffer from it: p99.9 of a flush must stay under half of the
@@ -124,17 +124,17 @@ impl LogStore {
         let probing = clock.stopwatch();
         for round in 0..PROBES_MAX {
             let value = seal(KEY_PROBE, &round)?;
-            let answer = self
+            let flushed = self
                 .writer
                 .submit(vec![(vec![(KEY_PROBE.to_vec(), value)], vec![])])?;
-            answer.blocking_recv().map_err(|_| LogError::Closed)??;
+            flushed.blocking_recv().map_err(|_| LogError::Closed)??;
             if probing.elapsed() > PROBE_TIME_MAX {
                 break;
             }
         }
         let worst_us = self.flush_figures().under_us(999);
-        let fine = u128::from(worst_us) < limit.as_micros();
-        if !fine {
+        let is_fast_enough = u128::from(worst_us) < limit.as_micros();
+        if !is_fast_enough {
             tracing::warn!(
                 flush_p999_us = worst_us,
                 limit_ms = u64::try_from(limit.as_millis()).ok(),
@@ -143,10 +143,10 @@ impl LogStore {
                 (worst_us / 500).next_multiple_of(50)
             );
         }
-        Ok(fine)
+        Ok(is_fast_enough)
     }
 
-    async fn durable(&self, steps: Steps) -> Result<(), LogError> {
+    async fn write_durably(&self, steps: Steps) -> Result<(), LogError> {
         self.writer
             .submit(steps)?
             .await
@@ -155,7 +155,7 @@ impl LogStore {
 
     async fn put(&self, key: &[u8], value: &impl serde::Serialize) -> Result<(), LogError> {
         let sealed = seal(key, value)?;
-        self.durable(vec![(vec![(key.to_vec(), sealed)], vec![])])
+        self.write_durably(vec![(vec![(key.to_vec(), sealed)], vec![])])
             .await
     }
 }
@@ -176,15 +176,15 @@ fn identify(disk: &dyn Disk, entropy: &Entropy) -> Result<u64, LogError> {
                     what: "its version is missing".to_owned(),
                 });
             }
-            let drawn = entropy.draw().map_err(|error| DiskError {
+            let random_bytes = entropy.draw().map_err(|error| DiskError {
                 doing: "generate the store's id",
                 source: std::io::Error::other(error),
             })?;
-            let disk_id = u64::from_le_bytes(drawn);
+            let disk_id = u64::from_le_bytes(random_bytes);
             let put = vec![
                 (KEY_VERSION.to_vec(), seal(KEY_VERSION, &VERSION)?),
                 (KEY_DISK.to_vec(), seal(KEY_DISK, &disk_id)?),
-                // Written from the beginning, so that a vote that vanished is told from one that was never cast.
+                // Written at creation, so that a lost vote can be distinguished from one that was never cast.
                 (KEY_VOTE.to_vec(), seal(KEY_VOTE, &None::<Vote>)?),
             ];
             disk.write(put, vec![])?;
@@ -194,7 +194,7 @@ fn identify(disk: &dyn Disk, entropy: &Entropy) -> Result<u64, LogError> {
     }
 }
 
-/// Checks every log item, removes what a purge left behind, and returns the last id.
+/// Verifies every log entry, removes purged entries that are still on disk, and returns the last log id.
 fn check_logs(disk: &dyn Disk, purged: Option<LogId>) -> Result<Option<LogId>, LogError> {
     let mut last = purged;
     let mut from = LOGS_FROM.to_vec();
@@ -226,25 +226,25 @@ fn check_logs(disk: &dyn Disk, purged: Option<LogId>) -> Result<Option<LogId>, L
     Ok(last)
 }
 
-/// The keys of a range of logs, both ends included, in order. Logs have no holes, so nothing is read to name them.
+/// Returns the keys of an inclusive range of log indexes, in order. The log has no holes, so no disk read is needed.
 fn log_keys(from: u64, last: u64) -> Vec<Vec<u8>> {
     (from..=last).map(log_key).collect()
 }
 
-/// The item that follows a purge point.
-fn after(purged: Option<LogId>) -> u64 {
+/// Returns the index that follows a purge point.
+fn index_after(purged: Option<LogId>) -> u64 {
     purged.map_or(0, |purged| purged.index.saturating_add(1))
 }
 
-fn on_write(error: LogError) -> StorageError {
+fn write_error(error: LogError) -> StorageError {
     StorageIOError::write_logs(&error).into()
 }
 
-fn on_read(error: LogError) -> StorageError {
+fn read_error(error: LogError) -> StorageError {
     StorageIOError::read_logs(&error).into()
 }
 
-/// Runs what may wait for the disk away from the runtime's threads.
+/// Runs disk work that may block on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LogError> + Send + 'static,
 ) -> Result<T, LogError> {
@@ -281,7 +281,7 @@ impl RaftLogReader<RaftTypes> for LogReader {
                 .map(|(key, sealed)| unseal(key, sealed))
                 .collect()
         };
-        blocking(read).await.map_err(on_read)
+        blocking(read).await.map_err(read_error)
     }
 
     async fn limited_get_log_entries(
@@ -309,7 +309,7 @@ impl RaftLogReader<RaftTypes> for LogReader {
             }
             Ok(entries)
         };
-        blocking(read).await.map_err(on_read)
+        blocking(read).await.map_err(read_error)
     }
 }
 
@@ -354,19 +354,19 @@ impl RaftLogStorage<RaftTypes> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        // Only a hint for the start, so it gets no flush of its own: a lost one is learnt again from the leader.
-        let sealed = seal(KEY_COMMITTED, &committed).map_err(on_write)?;
+        // Only a startup hint, so it gets no flush of its own. If it is lost, the leader sends it again.
+        let sealed = seal(KEY_COMMITTED, &committed).map_err(write_error)?;
         let put = vec![(KEY_COMMITTED.to_vec(), sealed)];
-        self.writer.hint((put, vec![])).map_err(on_write)
+        self.writer.hint((put, vec![])).map_err(write_error)
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        // Through the writer first: a hint that is still queued would be missed.
-        self.durable(vec![]).await.map_err(on_read)?;
+        // Drain the writer first, or a hint that is still queued would be missed.
+        self.write_durably(vec![]).await.map_err(read_error)?;
         let disk = Arc::clone(&self.disk);
         let found = blocking(move || read(&*disk, KEY_COMMITTED))
             .await
-            .map_err(on_read)?;
+            .map_err(read_error)?;
         Ok(found.flatten())
     }
 
@@ -387,12 +387,12 @@ impl RaftLogStorage<RaftTypes> for LogStore {
                 batch.trace().logged();
             }
             last = Some(entry.log_id);
-            let sealed = seal(&key, &entry).map_err(on_write)?;
-            // One by one: whatever a crash leaves of them is a log.
+            let sealed = seal(&key, &entry).map_err(write_error)?;
+            // One step per entry, so that a crash leaves a valid prefix of the log.
             steps.push((vec![(key, sealed)], vec![]));
             appended.push(entry);
         }
-        self.durable(steps).await.map_err(on_write)?;
+        self.write_durably(steps).await.map_err(write_error)?;
         self.last = last;
         self.tail.push(appended);
         callback.log_io_completed(Ok(()));
@@ -407,32 +407,32 @@ impl RaftLogStorage<RaftTypes> for LogStore {
             .rchunks(STEP_ITEMS)
             .map(|chunk| (vec![], chunk.to_vec()))
             .collect();
-        self.durable(steps).await.map_err(on_write)?;
+        self.write_durably(steps).await.map_err(write_error)?;
         let disk = Arc::clone(&self.disk);
         let last = blocking(move || {
             let last = disk.last(LOGS_FROM, LOGS_TO)?;
             last.map(|(key, sealed)| unseal::<Entry>(&key, &sealed))
                 .transpose()
         });
-        let last = last.await.map_err(on_read)?;
-        // What a purge left may still be there.
+        let last = last.await.map_err(read_error)?;
+        // Purged entries may still be on disk.
         self.last = last.map(|entry| entry.log_id).max(self.purged);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let from = after(self.purged);
+        let from = index_after(self.purged);
         let last = self.last.map_or(0, |last| last.index);
-        let sealed = seal(KEY_PURGED, &log_id).map_err(on_write)?;
-        // The purge point first: what a crash leaves below it is removed at the next start.
+        let sealed = seal(KEY_PURGED, &log_id).map_err(write_error)?;
+        // Persist the purge point first. Entries that a crash leaves below it are removed at the next start.
         let step = (vec![(KEY_PURGED.to_vec(), sealed)], vec![]);
-        self.durable(vec![step]).await.map_err(on_write)?;
+        self.write_durably(vec![step]).await.map_err(write_error)?;
         self.first
             .store(log_id.index.saturating_add(1), Ordering::SeqCst);
         self.tail.purge(log_id);
-        // A snapshot may reach beyond what was ever logged here.
+        // A snapshot may cover entries beyond the end of this log.
         let leftovers = log_keys(from, log_id.index.min(last));
-        self.writer.remove_later(leftovers).map_err(on_write)?;
+        self.writer.remove_later(leftovers).map_err(write_error)?;
         self.purged = Some(log_id);
         self.last = self.last.max(Some(log_id));
         Ok(())

@@ -9,20 +9,20 @@ use parking_lot::Mutex;
 
 use crate::types::{Entry, LogId};
 
-/// Items and their bytes that are kept: a member that is further behind reads the disk.
+/// Limits on cached entries and their bytes. Entries for a member that is further behind are read from disk.
 const ITEMS_MAX: usize = 1024;
 const BYTES_MAX: usize = 8 << 20;
 
 #[derive(Default)]
-struct Kept {
-    /// Without holes. When there is any, the last is the last of the log.
+struct CachedEntries {
+    /// Contiguous entries. If not empty, the last one is the last entry of the log.
     entries: VecDeque<Entry>,
     bytes: usize,
 }
 
-/// The newest items.
+/// Cache of the newest log entries.
 #[derive(Default)]
-pub(super) struct Tail(Mutex<Kept>);
+pub(super) struct Tail(Mutex<CachedEntries>);
 
 fn bytes(entry: &Entry) -> usize {
     match &entry.payload {
@@ -31,7 +31,7 @@ fn bytes(entry: &Entry) -> usize {
     }
 }
 
-impl Kept {
+impl CachedEntries {
     fn end(&self) -> Option<u64> {
         let last = self.entries.back()?;
         last.log_id.index.checked_add(1)
@@ -56,42 +56,42 @@ impl Kept {
 }
 
 impl Tail {
-    /// Takes items that are durable now.
+    /// Adds entries that have become durable.
     pub(super) fn push(&self, entries: Vec<Entry>) {
-        let mut kept = self.0.lock();
+        let mut cached = self.0.lock();
         for entry in entries {
-            kept.push(entry);
+            cached.push(entry);
         }
     }
 
-    /// Forgets everything: the log's end is about to change.
+    /// Clears the cache before the log is truncated.
     pub(super) fn clear(&self) {
-        *self.0.lock() = Kept::default();
+        *self.0.lock() = CachedEntries::default();
     }
 
-    /// Forgets what was purged.
+    /// Drops the entries up to and including `upto`.
     pub(super) fn purge(&self, upto: LogId) {
-        let mut kept = self.0.lock();
-        while kept
+        let mut cached = self.0.lock();
+        while cached
             .entries
             .front()
             .is_some_and(|first| first.log_id.index <= upto.index)
         {
-            kept.pop_front();
+            cached.pop_front();
         }
     }
 
-    /// The items of a range, `to` not included, that begins in it: those that there are, at most about so many bytes, but one
-    /// at least. None when the disk has to be asked.
+    /// Returns the cached entries in `from..to`, up to about `bytes_max` bytes but at least one entry. Returns `None` if `from` is
+    /// not cached, so the disk must be read.
     pub(super) fn read(&self, from: u64, to: u64, bytes_max: usize) -> Option<Vec<Entry>> {
-        let kept = self.0.lock();
-        let first = kept.entries.front()?.log_id.index;
-        if kept.end().is_none_or(|end| from >= end) {
+        let cached = self.0.lock();
+        let first = cached.entries.front()?.log_id.index;
+        if cached.end().is_none_or(|end| from >= end) {
             return None;
         }
         let skipped = usize::try_from(from.checked_sub(first)?).ok()?;
         let (mut found, mut taken) = (Vec::new(), 0);
-        for entry in kept.entries.iter().skip(skipped) {
+        for entry in cached.entries.iter().skip(skipped) {
             if entry.log_id.index >= to || taken >= bytes_max {
                 break;
             }
@@ -150,11 +150,11 @@ mod tests {
         let tail = Tail::default();
         tail.push((0..5_000).map(|index| entry(index, 0)).collect());
         assert_eq!(indexes(tail.read(3_975, 5_000, usize::MAX)), None);
-        let kept = tail.read(3_976, 5_000, usize::MAX);
-        assert_eq!(kept.map(|kept| kept.len()), Some(ITEMS_MAX));
+        let cached = tail.read(3_976, 5_000, usize::MAX);
+        assert_eq!(cached.map(|cached| cached.len()), Some(ITEMS_MAX));
         tail.push((5_000..5_300).map(|index| entry(index, 60 << 10)).collect());
-        let kept = (4_000..5_300).find_map(|from| tail.read(from, 5_300, usize::MAX));
-        let kept_bytes: usize = kept.unwrap().iter().map(bytes).sum();
+        let cached = (4_000..5_300).find_map(|from| tail.read(from, 5_300, usize::MAX));
+        let kept_bytes: usize = cached.unwrap().iter().map(bytes).sum();
         assert!((BYTES_MAX - (60 << 10)..=BYTES_MAX).contains(&kept_bytes));
     }
 }

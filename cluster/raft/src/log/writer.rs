@@ -15,37 +15,37 @@ use ultrakv_actors::Clock;
 use super::disk::Pair;
 use super::{Disk, DiskError, LogError};
 
-/// Jobs that wait for the thread; consensus waits for each of its own, so few are ever queued.
+/// Capacity of the job queue. Raft waits for each of its jobs, so few are ever queued.
 const QUEUE_MAX: usize = 256;
 /// Jobs that share one flush.
 const GROUP_MAX: usize = 64;
-/// Leftovers that are removed in one step: a job that comes meanwhile waits for them.
+/// Purged keys removed in one step. A job that arrives meanwhile waits for the step.
 const LEFTOVERS_STEP: usize = 16;
-/// Between two such steps: this thread goes ahead of others, and would keep a core from them until thousands are gone.
-const LEFTOVERS_REST: Duration = Duration::from_millis(5);
+/// Pause between removal steps. This thread has a raised priority and would otherwise hold a core until thousands of keys are removed.
+const LEFTOVERS_PAUSE: Duration = Duration::from_millis(5);
 /// Buckets of the histogram: bucket n holds flushes of less than 2^n µs.
 const BUCKETS: usize = 32;
 
-/// What is put and what is removed, all or nothing.
+/// The pairs to put and the keys to remove in one atomic write.
 type Step = (Vec<Pair>, Vec<Vec<u8>>);
 
-/// What one job asks for; its parts are written one by one, and durable together.
+/// A write request. Its steps are written one by one and become durable together.
 struct Job {
-    /// Each is written all or nothing, in this order.
+    /// Each step is written atomically, in this order.
     steps: Vec<Step>,
-    /// Keys that are removed when there is time. A crash may leave them.
+    /// Keys to remove in the background. A crash may leave them on disk.
     leftovers: Vec<Vec<u8>>,
-    /// Nobody waits for a hint: it becomes durable with whatever is flushed next.
+    /// Signals durability. `None` for a hint, which becomes durable with the next flush.
     done: Option<oneshot::Sender<Result<(), LogError>>>,
 }
 
-/// How long flushes took, in buckets of powers of two.
+/// Histogram of flush latencies, with power-of-two buckets.
 #[derive(Clone, Debug, Default)]
-pub struct FlushFigures {
+pub struct FlushStats {
     buckets: [u64; BUCKETS],
 }
 
-impl FlushFigures {
+impl FlushStats {
     fn record(&mut self, took_us: u64) {
         let bits = u64::BITS - took_us.leading_zeros();
         let bucket = usize::try_from(bits).unwrap_or(BUCKETS).min(BUCKETS - 1);
@@ -60,10 +60,10 @@ impl FlushFigures {
         self.buckets.iter().sum()
     }
 
-    /// The time that this many of a thousand flushes stayed under, in µs, rounded up to a power of two; 0 without any.
+    /// Returns the flush latency in µs at a quantile given in thousandths, rounded up to a power of two, or 0 without samples.
     #[must_use]
-    pub fn under_us(&self, of_thousand: u64) -> u64 {
-        let wanted = (self.count() * of_thousand).div_ceil(1000);
+    pub fn under_us(&self, per_mille: u64) -> u64 {
+        let wanted = (self.count() * per_mille).div_ceil(1000);
         let mut seen = 0;
         for (bits, count) in self.buckets.iter().enumerate() {
             seen += count;
@@ -75,21 +75,21 @@ impl FlushFigures {
     }
 }
 
-/// The thread's other end.
+/// Handle to the writer thread.
 pub(super) struct Writer {
     queue: Option<SyncSender<Job>>,
     thread: Option<JoinHandle<()>>,
-    figures: Arc<Mutex<FlushFigures>>,
+    stats: Arc<Mutex<FlushStats>>,
 }
 
 impl Writer {
     pub(super) fn start(disk: Arc<dyn Disk>, clock: Clock) -> Result<Self, LogError> {
         let (queue, jobs) = sync_channel(QUEUE_MAX);
-        let figures = Arc::new(Mutex::new(FlushFigures::default()));
-        let thread_figures = Arc::clone(&figures);
+        let stats = Arc::new(Mutex::new(FlushStats::default()));
+        let thread_stats = Arc::clone(&stats);
         let thread = thread::Builder::new()
             .name("raft-log".into())
-            .spawn(move || write_all(&*disk, &clock, &jobs, &thread_figures))
+            .spawn(move || write_all(&*disk, &clock, &jobs, &thread_stats))
             .map_err(|source| DiskError {
                 doing: "start the writer thread",
                 source,
@@ -97,29 +97,29 @@ impl Writer {
         Ok(Self {
             queue: Some(queue),
             thread: Some(thread),
-            figures,
+            stats,
         })
     }
 
-    pub(super) fn figures(&self) -> FlushFigures {
-        self.figures.lock().clone()
+    pub(super) fn stats(&self) -> FlushStats {
+        self.stats.lock().clone()
     }
 
-    /// Queues a job; the answer comes when it is durable.
+    /// Queues a job. The returned receiver completes when the job is durable.
     pub(super) fn submit(
         &self,
         steps: Vec<Step>,
     ) -> Result<oneshot::Receiver<Result<(), LogError>>, LogError> {
-        let (done, answer) = oneshot::channel();
+        let (done, receiver) = oneshot::channel();
         self.send(Job {
             steps,
             leftovers: Vec::new(),
             done: Some(done),
         })?;
-        Ok(answer)
+        Ok(receiver)
     }
 
-    /// Queues what is written in its turn, and durable with whatever is flushed next.
+    /// Queues a write that is applied in order and becomes durable with the next flush.
     pub(super) fn hint(&self, step: Step) -> Result<(), LogError> {
         self.send(Job {
             steps: vec![step],
@@ -128,7 +128,7 @@ impl Writer {
         })
     }
 
-    /// Has keys removed little by little, between what is waited for: removing many at once would hold up everything.
+    /// Schedules keys for gradual removal between jobs. Removing many at once would stall all writes.
     pub(super) fn remove_later(&self, leftovers: Vec<Vec<u8>>) -> Result<(), LogError> {
         self.send(Job {
             steps: Vec::new(),
@@ -152,7 +152,7 @@ impl Drop for Writer {
     }
 }
 
-/// What is to be removed when there is time.
+/// Purged keys awaiting background removal.
 #[derive(Default)]
 struct Leftovers(VecDeque<Vec<u8>>);
 
@@ -162,16 +162,16 @@ impl Leftovers {
         some.try_for_each(|key| disk.write(Vec::new(), vec![key]))
     }
 
-    /// The next job; removes while there is none.
-    fn until_job(&mut self, disk: &dyn Disk, jobs: &Receiver<Job>) -> Option<Job> {
+    /// Waits for the next job, and removes purged keys while idle.
+    fn next_job(&mut self, disk: &dyn Disk, jobs: &Receiver<Job>) -> Option<Job> {
         while !self.0.is_empty() {
-            match jobs.recv_timeout(LEFTOVERS_REST) {
+            match jobs.recv_timeout(LEFTOVERS_PAUSE) {
                 Ok(job) => return Some(job),
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Err(RecvTimeoutError::Timeout) => {
-                    // Flushed, since the disk may move what stays, and use its former place again.
+                    // Flush, because the disk may move live data and reuse its old location.
                     if let Err(error) = self.remove_some(disk).and_then(|()| disk.flush()) {
-                        // The next write fails as well, and somebody waits for that.
+                        // The next write fails too, and its caller gets the error.
                         tracing::warn!(%error, "failed to remove purged log entries; they remain until the next start");
                         self.0.clear();
                     }
@@ -182,9 +182,9 @@ impl Leftovers {
     }
 }
 
-fn write_all(disk: &dyn Disk, clock: &Clock, jobs: &Receiver<Job>, figures: &Mutex<FlushFigures>) {
+fn write_all(disk: &dyn Disk, clock: &Clock, jobs: &Receiver<Job>, stats: &Mutex<FlushStats>) {
     let mut leftovers = Leftovers::default();
-    while let Some(first) = leftovers.until_job(disk, jobs) {
+    while let Some(first) = leftovers.next_job(disk, jobs) {
         let mut waiting = Vec::new();
         let mut written = Ok(());
         let group = std::iter::once(first).chain(jobs.try_iter().take(GROUP_MAX - 1));
@@ -201,7 +201,7 @@ fn write_all(disk: &dyn Disk, clock: &Clock, jobs: &Receiver<Job>, figures: &Mut
         let flushing = clock.stopwatch();
         let outcome = written.and_then(|()| disk.flush());
         let took = flushing.elapsed();
-        figures
+        stats
             .lock()
             .record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
         metrics::histogram!("ultrakv_raft_flush_seconds").record(took.as_secs_f64());
@@ -213,7 +213,7 @@ fn write_all(disk: &dyn Disk, clock: &Clock, jobs: &Receiver<Job>, figures: &Mut
         });
         if let Err(error) = outcome {
             tracing::error!(%error, "the Raft log store failed; this member is stopping");
-            // What is durable is unknown now, so nothing more is written: later jobs find the queue closed.
+            // The durable state is now unknown, so stop writing. Later jobs find the queue closed.
             for done in waiting {
                 let _ = done.send(Err(LogError::Disk(DiskError {
                     doing: error.doing,

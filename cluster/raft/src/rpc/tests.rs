@@ -8,9 +8,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::types::Addresses;
 
-fn entry(index: u64, what: u8, len: usize) -> Entry {
+fn entry(index: u64, kind: u8, len: usize) -> Entry {
     let id = RaftId::from(3);
-    let payload = match what {
+    let payload = match kind {
         0 => EntryPayload::Blank,
         1 => {
             let voters = BTreeSet::from([id, RaftId::from(index)]);
@@ -32,11 +32,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn items_arrive_as_they_were(
+    fn entries_round_trip(
         items in prop::collection::vec((0..4_u8, 0..3_000_usize), 0..40),
         bytes_max in 0..20_000_usize,
     ) {
-        let all: Vec<Entry> = (1..).zip(&items).map(|(index, (what, len))| entry(index, *what, *len)).collect();
+        let all: Vec<Entry> = (1..).zip(&items).map(|(index, (kind, len))| entry(index, *kind, *len)).collect();
         let rpc = |entries: Vec<Entry>| AppendEntriesRequest {
             vote: Vote::new(2, 3.into()),
             prev_log_id: None,
@@ -44,22 +44,22 @@ proptest! {
             leader_commit: None,
         };
         let mut left = all.clone();
-        let mut came = Vec::new();
+        let mut received = Vec::new();
         loop {
             let packed = pack(9.into(), rpc(left.clone()), bytes_max).unwrap();
-            let head: AppendHead = packed.parcel.header().unwrap();
+            let head: AppendHead = packed.message.header().unwrap();
             prop_assert_eq!(head.to, RaftId::from(9));
-            let entries = unpack(head, packed.parcel.payload).unwrap().entries;
+            let entries = unpack(head, packed.message.payload).unwrap().entries;
             prop_assert!(left.is_empty() || !entries.is_empty());
             left.drain(..entries.len());
             let last = entries.last().map(|entry| entry.log_id);
             prop_assert_eq!(packed.cut_at, last.filter(|_| !left.is_empty()));
-            came.extend(entries);
+            received.extend(entries);
             if left.is_empty() {
                 break;
             }
         }
-        prop_assert_eq!(came, all);
+        prop_assert_eq!(received, all);
     }
 
     #[test]
@@ -68,25 +68,25 @@ proptest! {
         cut in any::<prop::sample::Index>(),
         longer in prop::collection::vec(any::<u8>(), 1..9),
     ) {
-        let entries = (1..).zip(&items).map(|(index, (what, len))| entry(index, *what, *len)).collect();
+        let entries = (1..).zip(&items).map(|(index, (kind, len))| entry(index, *kind, *len)).collect();
         let rpc = AppendEntriesRequest {
             vote: Vote::new(2, 3.into()),
             prev_log_id: None,
             entries,
             leader_commit: None,
         };
-        let parcel = pack(9.into(), rpc, usize::MAX).unwrap().parcel;
-        let short = parcel.payload.slice(..cut.index(parcel.payload.len()));
-        prop_assert!(unpack(parcel.header().unwrap(), short).is_err());
-        let long = Bytes::from([&parcel.payload[..], &longer[..]].concat());
-        prop_assert!(unpack(parcel.header().unwrap(), long).is_err());
+        let message = pack(9.into(), rpc, usize::MAX).unwrap().message;
+        let short = message.payload.slice(..cut.index(message.payload.len()));
+        prop_assert!(unpack(message.header().unwrap(), short).is_err());
+        let long = Bytes::from([&message.payload[..], &longer[..]].concat());
+        prop_assert!(unpack(message.header().unwrap(), long).is_err());
     }
 
     #[test]
-    fn noise_is_no_message(header in prop::collection::vec(any::<u8>(), 0..200), payload in prop::collection::vec(any::<u8>(), 0..64)) {
-        let parcel = Parcel { kind: Kind::RaftAppend, header: header.into(), payload: payload.into() };
-        if let Ok(head) = parcel.header::<AppendHead>() {
-            prop_assert!(unpack(head, parcel.payload).is_err());
+    fn random_bytes_are_rejected(header in prop::collection::vec(any::<u8>(), 0..200), payload in prop::collection::vec(any::<u8>(), 0..64)) {
+        let message = PeerMessage { kind: Kind::RaftAppend, header: header.into(), payload: payload.into() };
+        if let Ok(head) = message.header::<AppendHead>() {
+            prop_assert!(unpack(head, message.payload).is_err());
         }
     }
 }

@@ -13,7 +13,7 @@ pub struct TenureCell {
 }
 
 impl TenureCell {
-    /// Without a tenure.
+    /// Creates a cell that holds no tenure.
     #[must_use]
     pub const fn new(clock: Clock) -> Self {
         Self {
@@ -22,8 +22,8 @@ impl TenureCell {
         }
     }
 
-    /// Whether the node may serve at this moment. Ask after what is served was read, never before: the time is read
-    /// inside, after the end of the tenure.
+    /// Whether the node may serve now. Call it after reading the data to serve, never before. It loads the expiry time first and
+    /// then reads the clock.
     #[must_use]
     pub fn is_held(&self) -> bool {
         let until_us = self.until_us.load(Ordering::SeqCst);

@@ -12,30 +12,30 @@ use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use ultrakv_cluster_protocol::metadata::{Command, MemberState, View};
-use ultrakv_cluster_protocol::tenure::{Grantor, GrantorTiming, TenureAsk, WAITING_MAX};
+use ultrakv_cluster_protocol::tenure::{Grantor, GrantorTiming, TenureRequest, WAITING_MAX};
 use ultrakv_wire::{Incarnation, NodeId};
 
-use super::TenureAnswer;
+use super::TenureResponse;
 use crate::{Consensus, micros};
 
-/// How often the desk looks up by itself.
-const LOOK_EVERY: Duration = Duration::from_millis(25);
-/// How long a proposal may take before it is unknown what becomes of it.
-const PROPOSE_MAX: Duration = Duration::from_secs(5);
+/// Interval at which the service runs a step when no request wakes it.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// Proposal timeout, after which the outcome is unknown.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Waiting = BTreeMap<Incarnation, (TenureAsk, oneshot::Sender<TenureAnswer>)>;
+type Waiting = BTreeMap<Incarnation, (TenureRequest, oneshot::Sender<TenureResponse>)>;
 
 /// Tenure requests that wait for the next round.
 pub(super) struct RequestQueue {
     /// None once it is closed.
     waiting: Mutex<Option<Waiting>>,
-    news: Notify,
+    notify: Notify,
 }
 
-/// Whether the state knows this life as one that may serve.
-pub(super) fn is_alive(view: &View, life: Incarnation) -> bool {
-    let record = view.members().get(life.node);
-    record.is_some_and(|record| record.boot == life.boot && serves(record.state))
+/// Whether the metadata lists this incarnation in a state that may serve.
+pub(super) fn is_alive(view: &View, incarnation: Incarnation) -> bool {
+    let record = view.members().get(incarnation.node);
+    record.is_some_and(|record| record.boot == incarnation.boot && serves(record.state))
 }
 
 const fn serves(state: MemberState) -> bool {
@@ -57,60 +57,62 @@ fn alive(view: &View) -> Vec<Incarnation> {
 }
 
 impl RequestQueue {
-    /// Without a question.
+    /// Creates an empty queue.
     pub(super) fn new() -> Self {
         Self {
             waiting: Mutex::new(Some(Waiting::new())),
-            news: Notify::new(),
+            notify: Notify::new(),
         }
     }
 
-    /// Answers nobody any more.
+    /// Closes the queue and drops all waiting requests.
     pub(super) fn close(&self) {
         *self.waiting.lock() = None;
     }
 
-    /// What waits, and an empty list in its place.
+    /// Takes all waiting requests, leaving the queue empty.
     fn take(&self) -> Waiting {
         let mut waiting = self.waiting.lock();
         waiting.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Takes a question; a life's later one takes the place of its earlier one. None when too many wait, or it is
-    /// closed.
-    pub(super) fn ask(&self, ask: TenureAsk) -> Option<oneshot::Receiver<TenureAnswer>> {
-        let mut desk = self.waiting.lock();
-        let waiting = desk.as_mut()?;
-        let known = waiting.get(&ask.holder);
-        if known.is_some_and(|(known, _)| known.number > ask.number)
+    /// Queues a request, replacing an earlier one of the same incarnation. Returns `None` if the queue is full or closed, or
+    /// already holds a newer request of that incarnation.
+    pub(super) fn request(
+        &self,
+        request: TenureRequest,
+    ) -> Option<oneshot::Receiver<TenureResponse>> {
+        let mut guard = self.waiting.lock();
+        let waiting = guard.as_mut()?;
+        let known = waiting.get(&request.holder);
+        if known.is_some_and(|(known, _)| known.number > request.number)
             || known.is_none() && waiting.len() >= WAITING_MAX
         {
             return None;
         }
-        let (sender, answer) = oneshot::channel();
-        waiting.insert(ask.holder, (ask, sender));
-        drop(desk);
-        self.news.notify_one();
-        Some(answer)
+        let (sender, receiver) = oneshot::channel();
+        waiting.insert(request.holder, (request, sender));
+        drop(guard);
+        self.notify.notify_one();
+        Some(receiver)
     }
 
-    /// Serves for as long as the node lives.
+    /// Runs the service for the lifetime of the node.
     pub(super) async fn run(self: Arc<Self>, consensus: Consensus) {
-        let mut former = None;
+        let mut former_leader = None;
         loop {
-            // A leader that is silent for a while leads on in its term, and what it proposed may still be decided: it
-            // keeps its grantor.
+            // A temporarily muted leader stays leader in its term and its proposals may still commit, so it keeps its grantor.
             match consensus.leads() {
                 Some(term) => {
-                    let mut leadership = Leadership::new(consensus.clone(), former);
+                    let mut leadership = Leadership::new(consensus.clone(), former_leader);
                     while consensus.leads() == Some(term) {
                         leadership.step(&self).await;
                     }
                 }
                 None => {
-                    // Whoever asks here asks the wrong node.
+                    // This node is not the leader, so drop the requests.
                     drop(self.take());
-                    former = consensus.leader().or(former);
+                    former_leader = consensus.leader().or(former_leader);
                     consensus.leadership_changed().await;
                 }
             }
@@ -118,116 +120,123 @@ impl RequestQueue {
     }
 }
 
-/// What became of a proposal: whether that is certain.
+/// A finished proposal. For `Down`, the flag is whether the outcome is certain.
 enum Proposed {
-    Down(Declared, bool),
+    Down(DownDeclaration, bool),
     Excused(Incarnation),
 }
 
-/// One leadership of this node.
+/// One period of leadership of this node.
 struct Leadership {
     consensus: Consensus,
-    longest_us: u64,
+    election_max_us: u64,
     grantor: Grantor,
-    /// Lives that a purge need not wait for, and whose proposal is on its way.
+    /// Incarnations that purges need not wait for, and whose proposal is in flight.
     excused: BTreeSet<Incarnation>,
     proposals: FuturesUnordered<BoxFuture<'static, Proposed>>,
-    unsure: Vec<Declared>,
-    /// Since when rounds were confirmed without a long gap, and the last that was.
+    uncertain: Vec<DownDeclaration>,
+    /// Start of the current run of confirmed rounds without a long gap, and the time of its last round.
     steady_us: Option<(u64, u64)>,
 }
 
 impl Leadership {
-    fn new(consensus: Consensus, former: Option<NodeId>) -> Self {
-        let longest_us = micros(consensus.timing().election_max);
+    fn new(consensus: Consensus, former_leader: Option<NodeId>) -> Self {
+        let election_max_us = micros(consensus.timing().election_max);
         let view = consensus.view();
-        let former = former.and_then(|node| {
+        let former_leader = former_leader.and_then(|node| {
             let boot = view.members().get(node)?.boot;
             Some(Incarnation { node, boot })
         });
         Self {
-            grantor: Grantor::new(GrantorTiming::of_election_timeout(longest_us)).after(former),
+            grantor: Grantor::new(GrantorTiming::of_election_timeout(election_max_us))
+                .after(former_leader),
             excused: BTreeSet::new(),
             proposals: FuturesUnordered::new(),
-            unsure: Vec::new(),
+            uncertain: Vec::new(),
             steady_us: None,
-            longest_us,
+            election_max_us,
             consensus,
         }
     }
 
-    async fn step(&mut self, desk: &RequestQueue) {
+    async fn step(&mut self, queue: &RequestQueue) {
         tokio::select! {
-            () = desk.news.notified() => {}
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = queue.notify.notified() => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             Some(proposed) = self.proposals.next() => match proposed {
-                Proposed::Down(declared, true) => self.grantor.decided(declared.life),
-                Proposed::Down(declared, false) => self.unsure.push(declared),
-                // Asked for again while the state shows that it was not done.
-                Proposed::Excused(life) => {
-                    self.excused.remove(&life);
+                Proposed::Down(declared, true) => self.grantor.decided(declared.incarnation),
+                Proposed::Down(declared, false) => self.uncertain.push(declared),
+                // Proposed again if the metadata shows that it did not take effect.
+                Proposed::Excused(incarnation) => {
+                    self.excused.remove(&incarnation);
                 }
             },
         }
         if self.consensus.leading().is_none() {
-            drop(desk.take());
-        } else if self.round(desk).await {
+            drop(queue.take());
+        } else if self.round(queue).await {
             let now_us = self.consensus.clock().boot_us();
             let last = self.steady_us.filter(|(_, last_us)| {
-                // Whoever could not ask while this node could not answer needs time to ask.
-                now_us.saturating_sub(*last_us) < self.longest_us
+                // Nodes that could not renew while this node could not respond need time to do so.
+                now_us.saturating_sub(*last_us) < self.election_max_us
             });
             let since_us = last.map_or(now_us, |(since_us, _)| since_us);
             self.steady_us = Some((since_us, now_us));
-            self.judge(now_us.saturating_sub(since_us));
+            self.declare_overdue(now_us.saturating_sub(since_us));
         }
     }
 
-    /// Looks who ran out, right after a round was confirmed.
-    /// Rounds were confirmed without a long gap for `steady_us`.
-    fn judge(&mut self, steady_us: u64) {
+    /// Declares nodes with expired tenures down. Call it right after a confirmed round; `steady_us` is how long rounds have been
+    /// confirmed without a long gap.
+    fn declare_overdue(&mut self, steady_us: u64) {
         let view = self.consensus.view();
-        for over in self
-            .unsure
-            .extract_if(.., |declared| declared.is_over(&view))
+        for obsolete in self
+            .uncertain
+            .extract_if(.., |declared| declared.is_obsolete(&view))
         {
-            self.grantor.decided(over.life);
+            self.grantor.decided(obsolete.incarnation);
         }
-        self.grantor.forget(|life| is_alive(&view, life));
+        self.grantor
+            .forget(|incarnation| is_alive(&view, incarnation));
         let now_us = self.consensus.clock().boot_us();
-        for life in self.grantor.overdue(alive(&view), now_us) {
-            let is_steady = steady_us >= self.grantor.steady_us_min(life);
-            let Some(record) = view.members().get(life.node).filter(|_| is_steady) else {
+        for incarnation in self.grantor.overdue(alive(&view), now_us) {
+            let is_steady = steady_us >= self.grantor.steady_us_min(incarnation);
+            let Some(record) = view.members().get(incarnation.node).filter(|_| is_steady) else {
                 continue;
             };
-            if self.grantor.is_barred(life) || self.grantor.declare_down(life, now_us).is_err() {
+            if self.grantor.is_barred(incarnation)
+                || self.grantor.declare_down(incarnation, now_us).is_err()
+            {
                 continue;
             }
-            tracing::warn!(node = %life.node, "a node's tenure expired; it is marked down until it renews");
+            tracing::warn!(node = %incarnation.node, "a node's tenure expired; it is marked down until it renews");
             metrics::counter!("ultrakv_tenure_down_total").increment(1);
-            let declared = Declared {
-                life,
+            let declared = DownDeclaration {
+                incarnation,
                 changed_index: record.changed_index,
             };
             let proposal = propose(self.consensus.clone(), declared.command());
             let proposal = proposal.map(move |is_decided| Proposed::Down(declared, is_decided));
             self.proposals.push(proposal.boxed());
         }
-        for life in excusable(&view) {
-            if self.excused.insert(life) {
-                tracing::info!(node = %life.node, "the node is no longer a member; purges no longer wait for it");
-                let proposal = propose(self.consensus.clone(), Command::LeaseLost { life });
-                let proposal = proposal.map(move |_| Proposed::Excused(life));
+        for incarnation in excusable(&view) {
+            if self.excused.insert(incarnation) {
+                tracing::info!(node = %incarnation.node, "the node is no longer a member; purges no longer wait for it");
+                let proposal = propose(
+                    self.consensus.clone(),
+                    Command::LeaseLost { life: incarnation },
+                );
+                let proposal = proposal.map(move |_| Proposed::Excused(incarnation));
                 self.proposals.push(proposal.boxed());
             }
         }
     }
 
-    /// One round, if one is due. Whether leadership was confirmed.
-    async fn round(&mut self, desk: &RequestQueue) -> bool {
-        if let Some(waiting) = &*desk.waiting.lock() {
-            for (ask, _) in waiting.values() {
-                self.grantor.asked(*ask);
+    /// Runs one round if one is due. Returns whether leadership was confirmed.
+    async fn round(&mut self, queue: &RequestQueue) -> bool {
+        if let Some(waiting) = &*queue.waiting.lock() {
+            for (request, _) in waiting.values() {
+                self.grantor.asked(*request);
             }
         }
         let consensus = &self.consensus;
@@ -235,40 +244,40 @@ impl Leadership {
         let Some(round) = self.grantor.begin(began_us) else {
             return false;
         };
-        // Only what came before the round is confirmed is answered by it.
-        let mut answering = desk.take();
+        // A round serves only the requests that arrived before its confirmation began.
+        let mut pending = queue.take();
         consensus
-            .give_no_vote_before(began_us.saturating_add(self.longest_us))
+            .refuse_votes_until(began_us.saturating_add(self.election_max_us))
             .await;
-        let within = consensus.timing().election_max;
-        let confirming = tokio::time::timeout(within, consensus.confirm_leadership());
+        let timeout = consensus.timing().election_max;
+        let confirming = tokio::time::timeout(timeout, consensus.confirm_leadership());
         let Ok(Ok(read_index)) = confirming.await else {
             self.grantor.unconfirmed(round);
             metrics::counter!("ultrakv_tenure_rounds_unconfirmed_total").increment(1);
             return false;
         };
         let view = consensus.view();
-        let alive_since = |life: Incarnation| {
-            let record = view.members().get(life.node);
+        let alive_since = |incarnation: Incarnation| {
+            let record = view.members().get(incarnation.node);
             record
-                .filter(|_| is_alive(&view, life))
+                .filter(|_| is_alive(&view, incarnation))
                 .map(|record| record.changed_index)
         };
         let grants = self.grantor.confirmed(round, alive_since);
         for grant in grants {
-            let asked = answering.get(&grant.holder);
-            if asked.is_some_and(|(ask, _)| ask.number == grant.number)
-                && let Some((_, answer)) = answering.remove(&grant.holder)
+            let queued = pending.get(&grant.holder);
+            if queued.is_some_and(|(request, _)| request.number == grant.number)
+                && let Some((_, response)) = pending.remove(&grant.holder)
             {
-                // Who waits no longer asks again.
-                let _ = answer.send(TenureAnswer {
+                // A requester that has stopped waiting sends a new request.
+                let _ = response.send(TenureResponse {
                     grant: Some(grant),
                     read_index,
                 });
             }
         }
-        for (_, answer) in answering.into_values() {
-            let _ = answer.send(TenureAnswer {
+        for (_, response) in pending.into_values() {
+            let _ = response.send(TenureResponse {
                 grant: None,
                 read_index,
             });
@@ -277,43 +286,43 @@ impl Leadership {
     }
 }
 
-/// Lives whose word some purge waits for and that are no members any more: they were drained, or an operator said that
-/// they are gone for good. One that is down is waited for: it may go on serving blocks by itself.
+/// Returns the incarnations that a purge still waits for but that are no longer members: drained, or removed by an operator. A node
+/// that is only down is still waited for, because it may keep serving blocks on its own.
 fn excusable(view: &View) -> Vec<Incarnation> {
     let keyrings = view.services().iter().map(|(_, _, keyring)| keyring);
     keyrings
         .flat_map(|keyring| keyring.waiting_for(keyring.generation))
-        .filter(|life| !view.members().is_present(*life))
+        .filter(|incarnation| !view.members().is_present(*incarnation))
         .collect()
 }
 
-/// Proposes something once and from this node only. Whether it is certain what became of it.
+/// Proposes a command once, without forwarding it. Returns whether the outcome is certain.
 async fn propose(consensus: Consensus, command: Command) -> bool {
-    let deadline = consensus.clock().deadline(PROPOSE_MAX);
+    let deadline = consensus.clock().deadline(PROPOSE_TIMEOUT);
     let proposed = consensus.propose_here(vec![command], deadline).await;
     proposed.map_or_else(|error| error.is_certain(), |_| true)
 }
 
-/// A life that was declared down, and the state in which it was.
+/// An incarnation that was declared down, and the log index of its last state change at that time.
 #[derive(Clone, Copy, Debug)]
-struct Declared {
-    life: Incarnation,
+struct DownDeclaration {
+    incarnation: Incarnation,
     changed_index: u64,
 }
 
-impl Declared {
+impl DownDeclaration {
     const fn command(self) -> Command {
         Command::NodeDown {
-            life: self.life,
+            life: self.incarnation,
             changed_index: self.changed_index,
         }
     }
 
-    /// Whether a proposal of it that is still on its way cannot take effect any more.
-    fn is_over(&self, view: &View) -> bool {
-        let record = view.members().get(self.life.node);
+    /// Whether an in-flight proposal of this declaration can no longer take effect.
+    fn is_obsolete(&self, view: &View) -> bool {
+        let record = view.members().get(self.incarnation.node);
         record.is_none_or(|record| {
-            record.boot != self.life.boot || record.changed_index != self.changed_index
+            record.boot != self.incarnation.boot || record.changed_index != self.changed_index
         })
     }
 }

@@ -15,35 +15,35 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 use ultrakv_cluster_protocol::metadata::{Command, MemberState};
-use ultrakv_cluster_protocol::tenure::{GrantorTiming, Holder, TenureAsk};
-use ultrakv_cluster_transport::peer::{Parcel, Refused};
+use ultrakv_cluster_protocol::tenure::{GrantorTiming, Holder, TenureRequest};
+use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::frame::Kind;
 use ultrakv_wire::{Incarnation, NodeId};
 
 use super::leader::RequestQueue;
-use super::{TenureAnswer, TenureCell};
+use super::{TenureCell, TenureResponse};
 use crate::{Consensus, Loops, micros};
 
-/// Questions under way at once; a tenure outlasts two that are lost.
-const ASKS_UNDER_WAY_MAX: usize = 4;
+/// Maximum requests in flight. A tenure survives two lost requests.
+const REQUESTS_IN_FLIGHT_MAX: usize = 4;
 /// Read points that wait to be applied.
 const POINTS_MAX: usize = 64;
 
-/// How tenures are asked for.
+/// Settings for tenure renewal.
 #[derive(Clone, Copy, Debug)]
 pub struct TenurePlan {
-    /// This life of this node, as it is told to the cluster.
+    /// This node's incarnation, as registered with the cluster.
     pub me: Incarnation,
-    /// How often it asks.
+    /// Interval between tenure requests.
     pub ask_every: Duration,
     /// Metadata that may be older than this are stale.
     pub metadata_lease: Duration,
-    /// Between two tries to come back after the node was called down.
+    /// Interval between attempts to be marked up again after being marked down.
     pub back_every: Duration,
 }
 
 impl TenurePlan {
-    /// With the times of the design.
+    /// Creates a plan with the default intervals.
     #[must_use]
     pub const fn new(me: Incarnation) -> Self {
         Self {
@@ -56,20 +56,20 @@ impl TenurePlan {
 }
 
 /// When a tenure request was sent, and its response if one came.
-type TenureExchange = (u64, Option<TenureAnswer>);
+type TenureExchange = (u64, Option<TenureResponse>);
 
 struct Shared {
     consensus: Consensus,
     plan: TenurePlan,
-    desk: Arc<RequestQueue>,
+    queue: Arc<RequestQueue>,
     cell: Arc<TenureCell>,
     holder: Mutex<Holder>,
-    told: watch::Receiver<u64>,
-    /// Everything that was agreed on at this time is applied here; in µs of CLOCK_BOOTTIME, 0 for never.
+    delivered_index: watch::Receiver<u64>,
+    /// Everything committed by this time is applied locally. In µs of `CLOCK_BOOTTIME`; 0 for never.
     fresh_us: AtomicU64,
 }
 
-/// The tenures of this node: asked for, granted to others while it leads, and published.
+/// This node's tenure service: renews and publishes its own tenure, and grants tenures while it leads.
 pub struct Tenures {
     shared: Arc<Shared>,
     loops: Loops,
@@ -84,51 +84,58 @@ impl std::fmt::Debug for Tenures {
 }
 
 impl Tenures {
-    /// Begins to ask, and to grant while this node leads. `told` says up to where this node's replicas have heard the log.
+    /// Starts renewing, and granting while this node leads. `delivered_index` is the log index up to which this node's replicas
+    /// have been updated.
     #[must_use]
-    pub fn start(consensus: Consensus, plan: TenurePlan, told: watch::Receiver<u64>) -> Self {
-        let longest_us = micros(consensus.timing().election_max);
-        let tenure_us = GrantorTiming::of_election_timeout(longest_us).tenure_us;
-        let desk = Arc::new(RequestQueue::new());
+    pub fn start(
+        consensus: Consensus,
+        plan: TenurePlan,
+        delivered_index: watch::Receiver<u64>,
+    ) -> Self {
+        let election_max_us = micros(consensus.timing().election_max);
+        let tenure_us = GrantorTiming::of_election_timeout(election_max_us).tenure_us;
+        let queue = Arc::new(RequestQueue::new());
         let shared = Arc::new(Shared {
             cell: Arc::new(TenureCell::new(consensus.clock().clone())),
             holder: Mutex::new(Holder::new(plan.me, tenure_us)),
-            desk: Arc::clone(&desk),
+            queue: Arc::clone(&queue),
             fresh_us: AtomicU64::new(0),
             consensus: consensus.clone(),
-            told,
+            delivered_index,
             plan,
         });
         let loops = Loops::default();
-        loops.keep("tenure-desk", move || {
-            Arc::clone(&desk).run(consensus.clone())
+        loops.supervise("tenure-desk", move || {
+            Arc::clone(&queue).run(consensus.clone())
         });
-        let asking = Arc::clone(&shared);
-        loops.keep("tenure-holder", move || Arc::clone(&asking).hold());
+        let holder_shared = Arc::clone(&shared);
+        loops.supervise("tenure-holder", move || {
+            Arc::clone(&holder_shared).renew_loop()
+        });
         Self { shared, loops }
     }
 
-    /// The end of this node's tenure, for whoever serves under it.
+    /// The expiry time of this node's tenure, for the components that serve under it.
     #[must_use]
     pub fn cell(&self) -> Arc<TenureCell> {
         Arc::clone(&self.shared.cell)
     }
 
-    /// Whether everything that was agreed on until [`TenurePlan::metadata_lease`] ago is applied here: this node hears of a
-    /// majority.
+    /// Whether everything committed until [`TenurePlan::metadata_lease`] ago is applied locally, which shows that this node is in
+    /// contact with a majority.
     #[must_use]
     pub fn metadata_fresh(&self) -> bool {
         let age_us = self.metadata_age_us();
         age_us.is_some_and(|age_us| age_us < micros(self.shared.plan.metadata_lease))
     }
 
-    /// How long metadata are trusted that nobody confirmed since.
+    /// How long metadata is trusted after it was last confirmed.
     #[must_use]
     pub fn metadata_lease(&self) -> Duration {
         self.shared.plan.metadata_lease
     }
 
-    /// How old this node's metadata may be, in microseconds; none when it never was certain.
+    /// Upper bound on the age of this node's metadata, in microseconds. `None` if it was never confirmed.
     #[must_use]
     pub fn metadata_age_us(&self) -> Option<u64> {
         let fresh_us = self.shared.fresh_us.load(Ordering::SeqCst);
@@ -136,120 +143,124 @@ impl Tenures {
         (fresh_us > 0).then(|| now_us.saturating_sub(fresh_us))
     }
 
-    /// Answers another node's question of kind [`Kind::Tenure`]; waits for the round that answers it.
+    /// Handles another node's [`Kind::Tenure`] request, waiting for the round that decides it.
     ///
     /// # Errors
-    /// [`Refused`] when this node does not lead, or when the question is not its sender's own.
-    pub async fn serve(&self, peer: NodeId, parcel: &Parcel) -> Result<Parcel, Refused> {
+    /// [`Refused`] if this node is not the leader, or if the request is for a node other than its sender.
+    pub async fn serve(
+        &self,
+        peer: NodeId,
+        received: &PeerMessage,
+    ) -> Result<PeerMessage, Refused> {
         let refused = |code: &str, message: &str| Refused {
             code: code.to_owned(),
             message: message.to_owned(),
             hint: "ask the leader again".to_owned(),
         };
-        let ask: TenureAsk = parcel
+        let request: TenureRequest = received
             .header()
             .map_err(|error| refused("tenure_unreadable", &error.to_string()))?;
-        if ask.holder.node != peer {
+        if request.holder.node != peer {
             let message = "the certificate names another node than the question";
             return Err(refused("tenure_other_node", message));
         }
-        let answer = self.shared.desk.ask(ask);
-        let answer = answer.ok_or_else(|| refused("tenure_busy", "too many questions wait"))?;
+        let response = self.shared.queue.request(request);
+        let response = response.ok_or_else(|| refused("tenure_busy", "too many questions wait"))?;
         let message = "this node does not lead, or could not confirm that it does";
-        let within = self.shared.consensus.timing().election_max;
-        let answer = tokio::time::timeout(within, answer).await;
-        let answer = answer.ok().and_then(Result::ok);
-        let answer = answer.ok_or_else(|| refused("tenure_not_granted", message))?;
-        Parcel::new(Kind::Answer, &answer, Bytes::new())
+        let timeout = self.shared.consensus.timing().election_max;
+        let response = tokio::time::timeout(timeout, response).await;
+        let response = response.ok().and_then(Result::ok);
+        let response = response.ok_or_else(|| refused("tenure_not_granted", message))?;
+        PeerMessage::new(Kind::Answer, &response, Bytes::new())
             .map_err(|error| refused("tenure_unreadable", &error.to_string()))
     }
 
     /// Ends the tenure and everything that runs for it.
     pub async fn shutdown(&self) {
         self.loops.stop().await;
-        self.shared.desk.close();
+        self.shared.queue.close();
         self.shared.cell.end();
     }
 }
 
 impl Shared {
-    async fn hold(self: Arc<Self>) {
+    async fn renew_loop(self: Arc<Self>) {
         let mut tick = tokio::time::interval(self.plan.ask_every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut asked: FuturesUnordered<BoxFuture<'static, TenureExchange>> =
+        let mut in_flight: FuturesUnordered<BoxFuture<'static, TenureExchange>> =
             FuturesUnordered::new();
-        let mut back: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
+        let mut marking_up: FuturesUnordered<BoxFuture<'static, ()>> = FuturesUnordered::new();
         let mut points = VecDeque::new();
-        let mut back_after_us = 0;
+        let mut mark_up_after_us = 0;
         loop {
             tokio::select! {
                 _ = tick.tick() => {
-                    if asked.len() < ASKS_UNDER_WAY_MAX
+                    if in_flight.len() < REQUESTS_IN_FLIGHT_MAX
                         && let Some(leader) = self.consensus.leader()
                     {
-                        asked.push(Arc::clone(&self).ask(leader));
+                        in_flight.push(Arc::clone(&self).request(leader));
                     }
                     let now_us = self.consensus.clock().boot_us();
-                    if back.is_empty() && now_us >= back_after_us && self.is_down() {
-                        back_after_us = now_us.saturating_add(micros(self.plan.back_every));
-                        back.push(Arc::clone(&self).come_back());
+                    if marking_up.is_empty() && now_us >= mark_up_after_us && self.is_down() {
+                        mark_up_after_us = now_us.saturating_add(micros(self.plan.back_every));
+                        marking_up.push(Arc::clone(&self).mark_up());
                     }
                 }
-                Some((sent_us, answer)) = asked.next() => {
-                    if let Some(answer) = answer {
-                        self.answered(answer);
-                        points.push_back((sent_us, answer.read_index));
+                Some((sent_us, response)) = in_flight.next() => {
+                    if let Some(response) = response {
+                        self.on_response(response);
+                        points.push_back((sent_us, response.read_index));
                         if points.len() > POINTS_MAX {
                             points.pop_front();
                         }
                     }
                 }
-                Some(()) = back.next() => {}
+                Some(()) = marking_up.next() => {}
             }
-            self.freshen(&mut points);
+            self.update_freshness(&mut points);
         }
     }
 
-    /// Asks one question. Its time is read before it leaves.
-    fn ask(self: Arc<Self>, leader: NodeId) -> BoxFuture<'static, TenureExchange> {
+    /// Sends one tenure request. The send time is read before the request leaves.
+    fn request(self: Arc<Self>, leader: NodeId) -> BoxFuture<'static, TenureExchange> {
         let sent_us = self.consensus.clock().boot_us();
-        let told = *self.told.borrow();
-        let ask = self.holder.lock().ask(sent_us, told);
-        let within = self.consensus.timing().election_max;
+        let delivered_index = *self.delivered_index.borrow();
+        let request = self.holder.lock().ask(sent_us, delivered_index);
+        let timeout = self.consensus.timing().election_max;
         Box::pin(async move {
-            let answer = if leader == self.plan.me.node {
-                match self.desk.ask(ask) {
-                    Some(answer) => tokio::time::timeout(within, answer)
+            let response = if leader == self.plan.me.node {
+                match self.queue.request(request) {
+                    Some(response) => tokio::time::timeout(timeout, response)
                         .await
                         .ok()
                         .and_then(Result::ok),
                     None => None,
                 }
             } else {
-                self.ask_there(leader, ask, within).await
+                self.request_remote(leader, request, timeout).await
             };
-            (sent_us, answer)
+            (sent_us, response)
         })
     }
 
-    async fn ask_there(
+    async fn request_remote(
         &self,
         leader: NodeId,
-        ask: TenureAsk,
-        within: Duration,
-    ) -> Option<TenureAnswer> {
-        let parcel = Parcel::new(Kind::Tenure, &ask, Bytes::new()).ok()?;
-        let deadline = self.consensus.clock().deadline(within);
-        let answer = self
+        request: TenureRequest,
+        timeout: Duration,
+    ) -> Option<TenureResponse> {
+        let message = PeerMessage::new(Kind::Tenure, &request, Bytes::new()).ok()?;
+        let deadline = self.consensus.clock().deadline(timeout);
+        let response = self
             .consensus
             .callers()
-            .call(leader, parcel, deadline)
+            .call(leader, message, deadline)
             .await;
-        answer.ok()?.header().ok()
+        response.ok()?.header().ok()
     }
 
-    fn answered(&self, answer: TenureAnswer) {
-        let Some(grant) = answer.grant else { return };
+    fn on_response(&self, response: TenureResponse) {
+        let Some(grant) = response.grant else { return };
         let mut holder = self.holder.lock();
         holder.granted(grant);
         if let Some(until_us) = holder.until_us() {
@@ -257,8 +268,8 @@ impl Shared {
         }
     }
 
-    /// Takes note of the newest read point that is applied here.
-    fn freshen(&self, points: &mut VecDeque<(u64, u64)>) {
+    /// Records the newest read point that is applied locally.
+    fn update_freshness(&self, points: &mut VecDeque<(u64, u64)>) {
         let applied = self.consensus.applied_index();
         points.retain(|(sent_us, read_index)| {
             let is_applied = *read_index <= applied;
@@ -269,7 +280,7 @@ impl Shared {
         });
     }
 
-    /// Whether the state calls this life down.
+    /// Whether the metadata marks this incarnation as down.
     fn is_down(&self) -> bool {
         let view = self.consensus.view();
         let me = self.plan.me;
@@ -277,8 +288,8 @@ impl Shared {
         record.is_some_and(|record| record.boot == me.boot && record.state == MemberState::Down)
     }
 
-    /// Asks to be up again: this life lives, and holds nothing.
-    fn come_back(self: Arc<Self>) -> BoxFuture<'static, ()> {
+    /// Proposes to mark this incarnation up again: it is running and holds nothing.
+    fn mark_up(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let up = Command::MemberState {
                 life: self.plan.me,
@@ -293,7 +304,7 @@ impl Shared {
                         "this node was marked down and asked to be marked up again"
                     );
                 }
-                // It is tried again.
+                // Retried on a later tick.
                 Err(error) => {
                     tracing::debug!(%error, "this node is marked down and cannot reach a leader")
                 }

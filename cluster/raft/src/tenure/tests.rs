@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use ultrakv_cluster_protocol::metadata::{Command, MemberState, Sharing};
-use ultrakv_cluster_protocol::tenure::TenureAsk;
-use ultrakv_cluster_transport::peer::Parcel;
+use ultrakv_cluster_protocol::tenure::TenureRequest;
+use ultrakv_cluster_transport::peer::PeerMessage;
 use ultrakv_wire::frame::Kind;
 
 use crate::tests::fixture::{Node, TIMING, TestCluster, id, leader_of, until};
 
-/// Watches one node's view at each of its changes: whenever another node is down in it, that node holds nothing.
+/// Checks on every change of one node's view that any node marked down in it holds no tenure.
 fn guard(viewer: &Arc<Node>, watched: &[Arc<Node>]) -> JoinHandle<usize> {
     let (viewer, watched) = (Arc::clone(viewer), watched.to_vec());
     tokio::spawn(async move {
@@ -19,8 +19,8 @@ fn guard(viewer: &Arc<Node>, watched: &[Arc<Node>]) -> JoinHandle<usize> {
         let mut seen = 0;
         while changes.changed().await.is_ok() {
             for other in &watched {
-                let number = u64::try_from(other.life.node.to_u128()).unwrap();
-                // The tenure is looked at first: what is down now may be up again and granted a moment later.
+                let number = u64::try_from(other.incarnation.node.to_u128()).unwrap();
+                // Read the tenure first: a node that is down now may be up and granted a tenure a moment later.
                 let is_held = other.is_held();
                 if viewer.state_of(number) == Some(MemberState::Down) {
                     seen += 1;
@@ -37,14 +37,14 @@ fn guard(viewer: &Arc<Node>, watched: &[Arc<Node>]) -> JoinHandle<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_cut_off_is_down_after_its_tenure_and_comes_back() {
-    let mut bench = TestCluster::new();
-    let nodes = bench.cluster(3).await;
+async fn isolated_node_is_down_after_its_tenure_and_recovers() {
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(3).await;
     let guards: Vec<_> = nodes.iter().map(|viewer| guard(viewer, &nodes)).collect();
-    let boot = nodes[2].life.boot;
+    let boot = nodes[2].incarnation.boot;
     for _ in 0..2 {
-        let took = bench.clock.stopwatch();
-        bench.net.cut_off(3, [1, 2]);
+        let took = cluster.clock.stopwatch();
+        cluster.net.cut_off(3, [1, 2]);
         until("its tenure ends", || !nodes[2].is_held()).await;
         until("it is called down", || {
             nodes[0].state_of(3) == Some(MemberState::Down)
@@ -56,7 +56,7 @@ async fn who_is_cut_off_is_down_after_its_tenure_and_comes_back() {
             nodes[0].is_held() && nodes[1].is_held()
         })
         .await;
-        bench.net.heal();
+        cluster.net.heal();
         until(
             "it is up again in the same life, and holds a tenure",
             || {
@@ -72,17 +72,17 @@ async fn who_is_cut_off_is_down_after_its_tenure_and_comes_back() {
         assert!(guard.await.is_err_and(|error| error.is_cancelled()));
     }
     for node in nodes {
-        bench.stop(node).await;
+        cluster.stop(node).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_leader_is_down_and_the_others_serve_on() {
-    let mut bench = TestCluster::new();
-    let nodes = bench.cluster(3).await;
+async fn lost_leader_is_marked_down_and_others_keep_serving() {
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(3).await;
     let guards: Vec<_> = nodes.iter().map(|viewer| guard(viewer, &nodes)).collect();
-    let took = bench.clock.stopwatch();
-    bench.net.cut_off(1, [2, 3]);
+    let took = cluster.clock.stopwatch();
+    cluster.net.cut_off(1, [2, 3]);
     until("the old leader is down and holds nothing", || {
         nodes[1].state_of(1) == Some(MemberState::Down) && !nodes[0].is_held()
     })
@@ -94,11 +94,11 @@ async fn a_lost_leader_is_down_and_the_others_serve_on() {
     println!("a lost leader's slots are free after {:?}", took.elapsed());
     assert_eq!(nodes[1].state_of(2), Some(MemberState::Up));
     assert_eq!(nodes[1].state_of(3), Some(MemberState::Up));
-    // It knows nothing of that, and its metadata grow old.
+    // The old leader does not know that, and its metadata ages.
     assert_eq!(nodes[0].state_of(1), Some(MemberState::Up));
     let age_us = nodes[0].tenures.metadata_age_us().unwrap();
     assert!(age_us > 1_000_000 && age_us > nodes[1].tenures.metadata_age_us().unwrap());
-    bench.net.heal();
+    cluster.net.heal();
     until("it is up again", || {
         nodes[1].state_of(1) == Some(MemberState::Up) && nodes[0].is_held()
     })
@@ -109,40 +109,40 @@ async fn a_lost_leader_is_down_and_the_others_serve_on() {
         assert!(guard.await.is_err_and(|error| error.is_cancelled()));
     }
     for node in nodes {
-        bench.stop(node).await;
+        cluster.stop(node).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_a_calm_network_nobody_is_called_down() {
-    let mut bench = TestCluster::new();
-    let nodes = bench.cluster(3).await;
-    let standing = || {
+async fn healthy_network_marks_no_node_down() {
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(3).await;
+    let member_states = || {
         let view = nodes[0].consensus.view();
         let records = (1..=3).map(|number| view.members().get(id(number)).unwrap());
-        let standing = records.map(|record| (record.changed_index, record.state));
-        standing.collect::<Vec<_>>()
+        let member_states = records.map(|record| (record.changed_index, record.state));
+        member_states.collect::<Vec<_>>()
     };
     let are_held = || nodes.iter().all(|node| node.is_held());
     for watch in 1.. {
         until("all are up and hold tenures", || {
-            let mut standing = standing().into_iter();
-            are_held() && standing.all(|(_, state)| state == MemberState::Up)
+            let mut member_states = member_states().into_iter();
+            are_held() && member_states.all(|(_, state)| state == MemberState::Up)
         })
         .await;
-        let (before, calm) = (standing(), bench.clock.stopwatch());
-        let (mut looked, mut pause, mut gaps) = (calm, Duration::ZERO, 0);
+        let (before, calm) = (member_states(), cluster.clock.stopwatch());
+        let (mut last_poll, mut pause, mut gaps) = (calm, Duration::ZERO, 0);
         until("some time has passed", || {
-            pause = pause.max(looked.elapsed());
-            looked = bench.clock.stopwatch();
+            pause = pause.max(last_poll.elapsed());
+            last_poll = cluster.clock.stopwatch();
             gaps += usize::from(!are_held());
             calm.elapsed() > TIMING.election_max * 3
         })
         .await;
-        if gaps == 0 && standing() == before {
+        if gaps == 0 && member_states() == before {
             break;
         }
-        // A machine that stood still proves nothing, and is watched again.
+        // A run in which the machine stalled proves nothing and is repeated.
         assert!(
             pause > TIMING.heartbeat && watch < 20,
             "{gaps} looks found no tenure; the machine stood still for {pause:?} at most"
@@ -153,69 +153,69 @@ async fn in_a_calm_network_nobody_is_called_down() {
     })
     .await;
     for node in nodes {
-        bench.stop(node).await;
+        cluster.stop(node).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_purge_waits_for_a_node_that_is_down_until_it_is_said_to_be_gone() {
-    let mut bench = TestCluster::new();
-    let nodes = bench.cluster(3).await;
-    bench.write(&nodes[0], "a").await.unwrap();
-    bench.net.cut_off(3, [1, 2]);
+async fn purge_waits_for_down_node_until_it_is_removed() {
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(3).await;
+    cluster.write(&nodes[0], "a").await.unwrap();
+    cluster.net.cut_off(3, [1, 2]);
     let sharing = Sharing::Alone("a".to_owned());
     let purge = Command::Purge {
         sharing: sharing.clone(),
         generation: 0,
     };
     let propose = |command| {
-        let deadline = bench.deadline();
+        let deadline = cluster.deadline();
         let consensus = nodes[1].consensus.clone();
         async move { consensus.propose(vec![command], deadline).await.unwrap()[0].is_applied() }
     };
     assert!(propose(purge).await);
-    let gone = nodes[2].life;
+    let isolated = nodes[2].incarnation;
     let waits = || {
         let view = nodes[0].consensus.view();
         let keyring = view.services().keyring(&sharing).unwrap();
         let mut waiting = keyring.waiting_for(1);
-        waiting.any(|life| life == gone)
+        waiting.any(|incarnation| incarnation == isolated)
     };
     let state = || {
         let view = nodes[0].consensus.view();
-        view.members().get(gone.node).unwrap().state
+        view.members().get(isolated.node).unwrap().state
     };
     until("it is down", || state() == MemberState::Down).await;
     assert!(waits(), "it may serve what was purged");
-    assert!(propose(Command::MemberLeave { life: gone }).await);
+    assert!(propose(Command::MemberLeave { life: isolated }).await);
     until("nobody waits for it", || !waits()).await;
     for node in nodes {
-        bench.stop(node).await;
+        cluster.stop(node).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_asks_for_another_and_only_the_leader_grants() {
-    let mut bench = TestCluster::new();
-    let nodes = bench.cluster(2).await;
-    let ask = TenureAsk {
-        holder: nodes[1].life,
+async fn request_for_another_node_or_to_a_follower_is_refused() {
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(2).await;
+    let request = TenureRequest {
+        holder: nodes[1].incarnation,
         number: 1 << 40,
         applied_index: u64::MAX,
     };
-    let parcel = Parcel::new(Kind::Tenure, &ask, bytes::Bytes::new()).unwrap();
-    let refused = nodes[0].tenures.serve(id(3), &parcel).await.unwrap_err();
+    let message = PeerMessage::new(Kind::Tenure, &request, bytes::Bytes::new()).unwrap();
+    let refused = nodes[0].tenures.serve(id(3), &message).await.unwrap_err();
     assert_eq!(refused.code, "tenure_other_node");
-    let refused = nodes[1].tenures.serve(id(2), &parcel).await.unwrap_err();
+    let refused = nodes[1].tenures.serve(id(2), &message).await.unwrap_err();
     assert_eq!(refused.code, "tenure_not_granted");
-    assert!(nodes[0].tenures.serve(id(2), &parcel).await.is_ok());
+    assert!(nodes[0].tenures.serve(id(2), &message).await.is_ok());
     for node in nodes {
-        bench.stop(node).await;
+        cluster.stop(node).await;
     }
 }
 
 #[test]
 fn messages_keep_their_golden_bytes() {
-    crate::golden::check::<TenureAsk>("tenure", rmp_serde::to_vec_named);
-    crate::golden::check::<super::TenureAnswer>("tenure.response", rmp_serde::to_vec_named);
+    crate::golden::check::<TenureRequest>("tenure", rmp_serde::to_vec_named);
+    crate::golden::check::<super::TenureResponse>("tenure.response", rmp_serde::to_vec_named);
 }

@@ -17,14 +17,14 @@ type Items = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// A disk with a cache that a power cut loses, and a switch that makes it refuse flushes.
 #[derive(Default)]
-struct Forgetful {
+struct VolatileDisk {
     cached: Mutex<Items>,
     durable: Mutex<Items>,
     refuses: AtomicBool,
 }
 
-impl Forgetful {
-    /// The disk after a power cut: another one, so that nothing still writes to it.
+impl VolatileDisk {
+    /// Returns the disk's contents after a power cut, as a new disk so that nothing still writes to it.
     fn after_cut(&self) -> Arc<Self> {
         let durable = self.durable.lock().clone();
         Arc::new(Self {
@@ -40,7 +40,7 @@ impl Forgetful {
     }
 }
 
-impl Disk for Forgetful {
+impl Disk for VolatileDisk {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         Ok(self.cached.lock().get(key).cloned())
     }
@@ -76,8 +76,8 @@ impl Disk for Forgetful {
     }
 }
 
-fn open(disk: &Arc<Forgetful>) -> Result<LogStore, LogError> {
-    let disk: Arc<dyn Disk> = Arc::<Forgetful>::clone(disk);
+fn open(disk: &Arc<VolatileDisk>) -> Result<LogStore, LogError> {
+    let disk: Arc<dyn Disk> = Arc::<VolatileDisk>::clone(disk);
     LogStore::open_on(disk, &Entropy::seeded(5), Clock::machine())
 }
 
@@ -91,8 +91,8 @@ async fn last(store: &mut LogStore) -> Option<u64> {
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_survives_a_power_cut() {
-    let disk = Arc::new(Forgetful::default());
+async fn acknowledged_writes_survive_a_power_cut() {
+    let disk = Arc::new(VolatileDisk::default());
     let mut store = open(&disk).unwrap();
     let vote = Vote::new(4, 1.into());
     store.save_vote(&vote).await.unwrap();
@@ -110,7 +110,7 @@ async fn what_was_acknowledged_survives_a_power_cut() {
 
 #[tokio::test]
 async fn a_disk_that_refuses_once_is_never_written_again() {
-    let disk = Arc::new(Forgetful::default());
+    let disk = Arc::new(VolatileDisk::default());
     let mut store = open(&disk).unwrap();
     store.blocking_append([entry(0)]).await.unwrap();
     disk.refuses.store(true, Ordering::SeqCst);
@@ -125,7 +125,7 @@ async fn a_disk_that_refuses_once_is_never_written_again() {
 }
 
 #[tokio::test]
-async fn damage_means_a_new_member() {
+async fn corruption_requires_rejoining() {
     let log = |index: u64| [b"l/".as_slice(), &index.to_be_bytes()].concat();
     for key in [
         b"m/vote".to_vec(),
@@ -133,7 +133,7 @@ async fn damage_means_a_new_member() {
         b"m/version".to_vec(),
         log(3),
     ] {
-        let disk = Arc::new(Forgetful::default());
+        let disk = Arc::new(VolatileDisk::default());
         let mut store = open(&disk).unwrap();
         store.save_vote(&Vote::new(4, 1.into())).await.unwrap();
         store.blocking_append((0..9).map(entry)).await.unwrap();
@@ -151,13 +151,13 @@ async fn damage_means_a_new_member() {
     }
 }
 
-/// A disk on which removing waits until it is let.
-struct Slow {
-    items: Forgetful,
+/// A disk whose first removal blocks until the test releases it.
+struct SlowRemovalDisk {
+    items: VolatileDisk,
     removed: Mutex<Option<std::sync::mpsc::Receiver<()>>>,
 }
 
-impl Disk for Slow {
+impl Disk for SlowRemovalDisk {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, DiskError> {
         self.items.get(key)
     }
@@ -172,10 +172,10 @@ impl Disk for Slow {
 
     fn write(&self, put: Vec<Pair>, remove: Vec<Vec<u8>>) -> Result<(), DiskError> {
         if !remove.is_empty()
-            && let Some(let_go) = self.removed.lock().take()
+            && let Some(release) = self.removed.lock().take()
         {
-            // The other end goes when the test has seen enough.
-            let _ = let_go.recv();
+            // The test drops the sender to release the removal.
+            let _ = release.recv();
         }
         self.items.write(put, remove)
     }
@@ -190,13 +190,13 @@ fn start(disk: Arc<dyn Disk>) -> LogStore {
 }
 
 #[tokio::test]
-async fn nobody_waits_for_what_a_purge_leaves_and_nobody_reads_it() {
-    let (go, held) = std::sync::mpsc::channel::<()>();
-    let disk = Arc::new(Slow {
-        items: Forgetful::default(),
+async fn purged_entries_on_disk_block_nothing_and_are_not_read() {
+    let (release, held) = std::sync::mpsc::channel::<()>();
+    let disk = Arc::new(SlowRemovalDisk {
+        items: VolatileDisk::default(),
         removed: Mutex::new(Some(held)),
     });
-    let mut store = start(Arc::<Slow>::clone(&disk));
+    let mut store = start(Arc::<SlowRemovalDisk>::clone(&disk));
     store.blocking_append((0..100).map(entry)).await.unwrap();
     store.purge(entry(89).log_id).await.unwrap();
     let mut reader = store.get_log_reader().await;
@@ -206,14 +206,14 @@ async fn nobody_waits_for_what_a_purge_leaves_and_nobody_reads_it() {
     let read = reader.limited_get_log_entries(50, 95).await.unwrap();
     assert_eq!(read.first().map(|entry| entry.log_id.index), Some(90));
     assert!(disk.items.durable.lock().len() > 100, "they are all there");
-    // A power cut now: the next start does not take the leftovers for items.
+    // Power cut now: the next start ignores the purged entries that are still on disk.
     let mut again = start(disk.items.after_cut());
     let state = again.get_log_state().await.unwrap();
     assert_eq!(state.last_purged_log_id, Some(entry(89).log_id));
     assert_eq!(state.last_log_id, Some(entry(99).log_id));
     assert_eq!(again.try_get_log_entries(0..100).await.unwrap().len(), 10);
-    // What is truncated down to the purge point ends there, whatever lies below.
-    drop(go);
+    // A log truncated to the purge point ends there, even if purged entries remain on disk.
+    drop(release);
     store.truncate(entry(90).log_id).await.unwrap();
     let state = store.get_log_state().await.unwrap();
     assert_eq!(state.last_log_id, Some(entry(89).log_id));

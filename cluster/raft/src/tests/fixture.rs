@@ -15,7 +15,7 @@ use ultrakv_cluster_protocol::metadata::{
     Addresses, COMMANDS_VERSION, ClusterId, Command, Done, Found, MemberCapacity, MemberJoin,
     MemberState, Outcome, Secret, ServiceSet, Sharing, VersionRange,
 };
-use ultrakv_cluster_transport::peer::{Caller, Parcel, ParcelStream, PeerError, Refused};
+use ultrakv_cluster_transport::peer::{Caller, MessageStream, PeerError, PeerMessage, Refused};
 use ultrakv_wire::frame::Kind;
 use ultrakv_wire::{Incarnation, NodeId};
 
@@ -26,7 +26,7 @@ use crate::{
     Consensus, ConsensusPlan, ControlError, RaftTiming, SnapshotRules, Storage, VoterRules,
 };
 
-/// Slower than a product's, because tests share their processors.
+/// Slower than the production timing, because tests share processors.
 pub(crate) const TIMING: RaftTiming = RaftTiming {
     heartbeat: Duration::from_millis(100),
     election_min: Duration::from_millis(800),
@@ -34,8 +34,8 @@ pub(crate) const TIMING: RaftTiming = RaftTiming {
     snapshot: Duration::from_secs(60),
 };
 
-/// Before a test gives up.
-pub(crate) const LONG: Duration = Duration::from_secs(120);
+/// Timeout after which a test fails.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn id(number: u64) -> NodeId {
     NodeId::from_u128(number.into())
@@ -45,7 +45,7 @@ pub(crate) fn id(number: u64) -> NodeId {
 pub(crate) struct Node {
     pub(crate) consensus: Consensus,
     pub(crate) tenures: Tenures,
-    pub(crate) life: Incarnation,
+    pub(crate) incarnation: Incarnation,
 }
 
 impl Node {
@@ -59,19 +59,19 @@ impl Node {
         self.tenures.cell().is_held()
     }
 
-    /// What the state says of a node, as this one sees it.
+    /// A node's member state in this node's view.
     pub(crate) fn state_of(&self, number: u64) -> Option<MemberState> {
         let view = self.consensus.view();
         let record = view.members().get(id(number));
         record.map(|record| record.state)
     }
 
-    pub(crate) fn knows(&self, service: &str) -> bool {
+    pub(crate) fn has_service(&self, service: &str) -> bool {
         self.consensus.view().services().find(service).is_some()
     }
 }
 
-/// Who reaches whom.
+/// The simulated network: the running nodes and the cut links.
 #[derive(Default)]
 pub(crate) struct Net {
     nodes: Mutex<BTreeMap<NodeId, Arc<Node>>>,
@@ -89,12 +89,12 @@ impl Net {
         self.nodes.lock().get(&number).cloned()
     }
 
-    /// Nothing from the first reaches the second.
+    /// Drops all traffic from `from` to `to`.
     pub(crate) fn cut(&self, from: u64, to: u64) {
         self.cut.lock().insert((id(from), id(to)));
     }
 
-    /// Nothing comes from a node nor goes to it.
+    /// Cuts both directions between a node and each of `others`.
     pub(crate) fn cut_off(&self, number: u64, others: impl IntoIterator<Item = u64>) {
         for other in others {
             self.cut(number, other);
@@ -112,17 +112,17 @@ impl Net {
     }
 }
 
-/// One node's way into the network.
+/// One node's endpoint on the network.
 struct Port {
     me: NodeId,
     net: Arc<Net>,
     clock: Clock,
 }
 
-async fn answer(node: &Node, peer: NodeId, ask: Parcel) -> Result<Parcel, Refused> {
-    match ask.kind {
-        Kind::Tenure => node.tenures.serve(peer, &ask).await,
-        _ => node.consensus.serve(peer, ask).await,
+async fn serve(node: &Node, peer: NodeId, request: PeerMessage) -> Result<PeerMessage, Refused> {
+    match request.kind {
+        Kind::Tenure => node.tenures.serve(peer, &request).await,
+        _ => node.consensus.serve(peer, request).await,
     }
 }
 
@@ -130,12 +130,12 @@ impl Caller for Port {
     fn call(
         &self,
         peer: NodeId,
-        ask: Parcel,
+        request: PeerMessage,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Parcel, PeerError>> {
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
         let (me, net) = (self.me, Arc::clone(&self.net));
         let left = self.clock.remaining(deadline);
-        let asking = async move {
+        let exchange = async move {
             if !net.carries(me, peer) {
                 return std::future::pending().await;
             }
@@ -145,14 +145,14 @@ impl Caller for Port {
                     reason: "it does not run".to_owned(),
                 });
             };
-            net.seen.lock().push(ask.kind);
-            // The peer goes on with it when nobody waits any more.
-            let answered = tokio::spawn(async move { answer(&node, me, ask).await }).await;
+            net.seen.lock().push(request.kind);
+            // The peer keeps handling the request after the caller stops waiting.
+            let response = tokio::spawn(async move { serve(&node, me, request).await }).await;
             if !net.carries(peer, me) {
                 return std::future::pending().await;
             }
-            match answered {
-                Ok(answered) => answered.map_err(|refused| PeerError::Refused { peer, refused }),
+            match response {
+                Ok(response) => response.map_err(|refused| PeerError::Refused { peer, refused }),
                 Err(_) => Err(PeerError::Lost {
                     peer,
                     reason: "it stopped".to_owned(),
@@ -160,22 +160,22 @@ impl Caller for Port {
             }
         };
         async move {
-            let answered = tokio::time::timeout(left, asking).await;
-            answered.unwrap_or(Err(PeerError::Deadline { peer }))
+            let response = tokio::time::timeout(left, exchange).await;
+            response.unwrap_or(Err(PeerError::Deadline { peer }))
         }
         .boxed()
     }
 
-    fn post(&self, _peer: NodeId, _parcel: Parcel) -> bool {
+    fn post(&self, _peer: NodeId, _message: PeerMessage) -> bool {
         false
     }
 
     fn open(
         &self,
         peer: NodeId,
-        first: Parcel,
+        first: PeerMessage,
         _deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Box<dyn ParcelStream>, PeerError>> {
+    ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>> {
         let (me, net) = (self.me, Arc::clone(&self.net));
         async move {
             let unreachable = || PeerError::Unreachable {
@@ -195,12 +195,12 @@ impl Caller for Port {
     }
 }
 
-/// Both ends of a stream: that of who opens it, and that of who takes it.
+/// Returns both ends of a stream: the opener's and the acceptor's.
 pub(crate) fn pipe(
     net: &Arc<Net>,
     me: NodeId,
     peer: NodeId,
-) -> (Box<dyn ParcelStream>, Box<dyn ParcelStream>) {
+) -> (Box<dyn MessageStream>, Box<dyn MessageStream>) {
     let (there, from_here) = mpsc::channel(4);
     let (back, from_there) = mpsc::channel(4);
     let end = |from, to, out, into| Pipe {
@@ -220,12 +220,12 @@ struct Pipe {
     from: NodeId,
     to: NodeId,
     net: Arc<Net>,
-    out: mpsc::Sender<Parcel>,
-    into: mpsc::Receiver<Parcel>,
+    out: mpsc::Sender<PeerMessage>,
+    into: mpsc::Receiver<PeerMessage>,
 }
 
-impl ParcelStream for Pipe {
-    fn send(&mut self, parcel: Parcel) -> BoxFuture<'_, Result<(), PeerError>> {
+impl MessageStream for Pipe {
+    fn send(&mut self, message: PeerMessage) -> BoxFuture<'_, Result<(), PeerError>> {
         async move {
             let lost = |reason: &str| PeerError::Lost {
                 peer: self.to,
@@ -234,14 +234,14 @@ impl ParcelStream for Pipe {
             if !self.net.carries(self.from, self.to) {
                 return Err(lost("cut"));
             }
-            self.net.seen.lock().push(parcel.kind);
-            let sent = self.out.send(parcel).await;
+            self.net.seen.lock().push(message.kind);
+            let sent = self.out.send(message).await;
             sent.map_err(|_| lost("ended"))
         }
         .boxed()
     }
 
-    fn receive(&mut self) -> BoxFuture<'_, Result<Option<Parcel>, PeerError>> {
+    fn receive(&mut self) -> BoxFuture<'_, Result<Option<PeerMessage>, PeerError>> {
         async move { Ok(self.into.recv().await) }.boxed()
     }
 }
@@ -254,7 +254,7 @@ pub(crate) struct TestCluster {
     pub(crate) voters: VoterRules,
     folder: TempDir,
     disks: BTreeMap<u64, Storage>,
-    lives: u128,
+    boots: u128,
 }
 
 impl TestCluster {
@@ -269,7 +269,7 @@ impl TestCluster {
             },
             folder: tempfile::tempdir().unwrap(),
             disks: BTreeMap::new(),
-            lives: 100,
+            boots: 100,
         }
     }
 
@@ -277,8 +277,8 @@ impl TestCluster {
         self.folder.path().join(name)
     }
 
-    /// Files that are half received or half written in a node's folder of snapshots.
-    pub(crate) fn asides(&self, number: u64) -> usize {
+    /// Counts the partly received or partly written files in a node's snapshot directory.
+    pub(crate) fn temp_snapshots(&self, number: u64) -> usize {
         let Some(Storage::Parts(_, folder)) = self.disks.get(&number) else {
             return 0;
         };
@@ -290,24 +290,24 @@ impl TestCluster {
     }
 
     pub(crate) fn deadline(&self) -> Deadline {
-        self.clock.deadline(LONG)
+        self.clock.deadline(TEST_TIMEOUT)
     }
 
-    /// Puts a node's store elsewhere.
+    /// Sets the storage that a node starts on.
     pub(crate) fn store(&mut self, number: u64, storage: Storage) {
         self.disks.insert(number, storage);
     }
 
-    /// The node's disk is lost.
+    /// Discards a node's disk.
     pub(crate) fn lose_disk(&mut self, number: u64) {
         self.disks.remove(&number);
     }
 
     /// Starts a node on the disk that it had, or on a new one.
     pub(crate) async fn start(&mut self, number: u64) -> Arc<Node> {
-        self.lives += 1;
-        let lives = self.lives;
-        let snapshots = self.path(&format!("{number}-{lives}"));
+        self.boots += 1;
+        let boots = self.boots;
+        let snapshots = self.path(&format!("{number}-{boots}"));
         let storage = self
             .disks
             .entry(number)
@@ -327,34 +327,34 @@ impl TestCluster {
             entropy: Entropy::machine(),
         };
         let consensus = Consensus::start(plan).await.unwrap();
-        let life = Incarnation {
+        let incarnation = Incarnation {
             node: id(number),
-            boot: BootId::from_u128(lives),
+            boot: BootId::from_u128(boots),
         };
-        let plan = TenurePlan::new(life);
+        let plan = TenurePlan::new(incarnation);
         let tenures = Tenures::start(consensus.clone(), plan, consensus.changes());
         let node = Arc::new(Node {
             consensus,
             tenures,
-            life,
+            incarnation,
         });
         self.net.nodes.lock().insert(id(number), Arc::clone(&node));
         node
     }
 
-    /// Stops a node; whoever asks it finds nobody. What it shared must be gone when it returns.
+    /// Stops a node and makes it unreachable. Waits until its shared state has been dropped.
     pub(crate) async fn stop(&self, node: Arc<Node>) {
-        self.net.nodes.lock().remove(&node.life.node);
+        self.net.nodes.lock().remove(&node.incarnation.node);
         let inner = Arc::clone(&node).stop().await;
         drop(node);
         until("nothing of a node remains", || inner.strong_count() == 0).await;
     }
 
-    pub(crate) fn about(&self, node: &Node) -> MemberJoin {
+    pub(crate) fn join_request(&self, node: &Node) -> MemberJoin {
         MemberJoin {
-            node: node.life.node,
+            node: node.incarnation.node,
             disk: node.consensus.id().disk,
-            boot: node.life.boot,
+            boot: node.incarnation.boot,
             name: "node".to_owned(),
             binary: "1".to_owned(),
             versions: VersionRange {
@@ -383,18 +383,24 @@ impl TestCluster {
             directory_bytes_max: 64 << 20,
             at_unix_ms: 1,
         };
-        let about = self.about(node);
-        let founded = node.consensus.found(found, about, self.deadline()).await;
+        let join_request = self.join_request(node);
+        let founded = node
+            .consensus
+            .found(found, join_request, self.deadline())
+            .await;
         assert_eq!(founded, Ok(Ok(())));
     }
 
     pub(crate) async fn join(&self, node: &Node, via: u64) {
-        let (via, about) = ([id(via)], self.about(node));
-        let joined = node.consensus.join(&via, about, self.deadline()).await;
+        let (via, join_request) = ([id(via)], self.join_request(node));
+        let joined = node
+            .consensus
+            .join(&via, join_request, self.deadline())
+            .await;
         let joined = joined.unwrap();
         assert!(joined.outcome.is_applied(), "{joined:?}");
         let up = Command::MemberState {
-            life: node.life,
+            life: node.incarnation,
             from: MemberState::Joining,
             to: MemberState::Up,
         };
@@ -402,7 +408,7 @@ impl TestCluster {
         assert!(outcomes.unwrap().iter().all(Outcome::is_applied));
     }
 
-    /// Nodes 1 to so many, all of them up, with as many voters as there should be.
+    /// Starts nodes 1 to `count`, and waits until all are up and the number of voters is as expected.
     pub(crate) async fn cluster(&mut self, count: u64) -> Vec<Arc<Node>> {
         let mut nodes = vec![self.start(1).await];
         self.found(&nodes[0]).await;
@@ -439,18 +445,18 @@ pub(crate) fn service(name: &str) -> Command {
     })
 }
 
-/// Waits for something, and fails the test when it does not come.
-pub(crate) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+/// Waits for a condition, and fails the test on timeout.
+pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let waiting = async {
-        while !is_so() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    let came = tokio::time::timeout(LONG, waiting).await;
-    assert!(came.is_ok(), "it never came that {what}");
+    let result = tokio::time::timeout(TEST_TIMEOUT, waiting).await;
+    assert!(result.is_ok(), "it never came that {what}");
 }
 
-/// Who leads, once all of these agree.
+/// Waits until all `nodes` agree on a leader, and returns its number.
 pub(crate) async fn leader_of(nodes: &[&Arc<Node>]) -> u64 {
     let mut found = None;
     until("all agree on a leader", || {

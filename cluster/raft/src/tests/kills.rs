@@ -73,10 +73,10 @@ async fn twenty_kills_lose_nothing_that_was_acknowledged() {
             .unwrap();
         let mut seen = 0;
         for line in BufReader::new(child.stdout.take().unwrap()).lines() {
-            let Some(said) = line.unwrap().strip_prefix("durable ").map(str::to_owned) else {
+            let Some(reported) = line.unwrap().strip_prefix("durable ").map(str::to_owned) else {
                 continue;
             };
-            durable = said.parse().unwrap();
+            durable = reported.parse().unwrap();
             seen += 1;
             if seen == 1 + kill * 7 % 23 {
                 child.kill().unwrap();

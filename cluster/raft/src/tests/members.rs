@@ -8,10 +8,10 @@ use openraft::CommittedLeaderId;
 use ultrakv_cluster_protocol::metadata::{
     ClusterId, Command, DirectoryBatch, MemberState, Outcome, Refusal, State,
 };
-use ultrakv_cluster_transport::peer::{Parcel, Refused};
+use ultrakv_cluster_transport::peer::{PeerMessage, Refused};
 use ultrakv_wire::frame::Kind;
 
-use super::fixture::{LONG, TestCluster, id, leader_of, pipe, until};
+use super::fixture::{TEST_TIMEOUT, TestCluster, id, leader_of, pipe, until};
 use crate::SnapshotRules;
 use crate::rpc::{PieceHead, SnapshotHead, pack};
 use crate::snapshot::SnapshotFile;
@@ -19,69 +19,78 @@ use crate::types::{LogId, RaftId, SnapshotMeta, Vote};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_lags_gets_a_snapshot_over_one_stream() {
-    let mut bench = TestCluster::new();
-    bench.snapshots = SnapshotRules {
+    let mut cluster = TestCluster::new();
+    cluster.snapshots = SnapshotRules {
         log_bytes_min: 16 << 10,
         keep_logs: 16,
     };
-    let nodes = bench.cluster(3).await;
-    bench.net.cut_off(3, [1, 2]);
+    let nodes = cluster.cluster(3).await;
+    cluster.net.cut_off(3, [1, 2]);
     let behind = nodes[2].consensus.status().last_index;
     for number in 0..10 {
-        bench.write(&nodes[0], &format!("s{number}")).await.unwrap();
+        cluster
+            .write(&nodes[0], &format!("s{number}"))
+            .await
+            .unwrap();
     }
     let filling = async {
         while nodes[0].consensus.status().purged_index <= behind {
             let records = Command::Directory(DirectoryBatch(vec![7; 4 << 10]));
-            let made = nodes[0].consensus.propose(vec![records], bench.deadline());
+            let made = nodes[0]
+                .consensus
+                .propose(vec![records], cluster.deadline());
             made.await.unwrap();
         }
     };
-    let filled = tokio::time::timeout(LONG, filling).await;
+    let filled = tokio::time::timeout(TEST_TIMEOUT, filling).await;
     assert!(filled.is_ok(), "the log is never cut");
-    assert_eq!(bench.net.seen(Kind::RaftSnapshot), 0);
-    bench.net.heal();
+    assert_eq!(cluster.net.seen(Kind::RaftSnapshot), 0);
+    cluster.net.heal();
     nodes[2]
         .consensus
-        .read_point(bench.deadline())
+        .read_point(cluster.deadline())
         .await
         .unwrap();
     assert!(
-        bench.net.seen(Kind::RaftSnapshot) >= 2,
+        cluster.net.seen(Kind::RaftSnapshot) >= 2,
         "a head and a piece at least"
     );
-    // What is told of a snapshot follows its installation by a moment.
-    let told = async {
+    // The status reports a snapshot shortly after it is installed.
+    let reported = async {
         while nodes[2].consensus.status().snapshot_index <= behind {
             tokio::task::yield_now().await;
         }
     };
-    let told = tokio::time::timeout(LONG, told).await;
-    assert!(told.is_ok(), "{:?}", nodes[2].consensus.status());
+    let reported = tokio::time::timeout(TEST_TIMEOUT, reported).await;
+    assert!(reported.is_ok(), "{:?}", nodes[2].consensus.status());
     for number in 0..10 {
-        assert!(nodes[2].knows(&format!("s{number}")));
+        assert!(nodes[2].has_service(&format!("s{number}")));
     }
-    // It goes on from there, also after a restart.
+    // The member continues from the snapshot, also after a restart.
     let [one, two, three] = <[Arc<_>; 3]>::try_from(nodes).ok().unwrap();
-    bench.stop(three).await;
-    let three = bench.start(3).await;
-    bench.join(&three, 1).await;
-    three.consensus.read_point(bench.deadline()).await.unwrap();
-    assert!(three.knows("s9"));
+    cluster.stop(three).await;
+    let three = cluster.start(3).await;
+    cluster.join(&three, 1).await;
+    three
+        .consensus
+        .read_point(cluster.deadline())
+        .await
+        .unwrap();
+    assert!(three.has_service("s9"));
     for node in [one, two, three] {
-        bench.stop(node).await;
+        cluster.stop(node).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_disk_is_a_new_learner_and_votes_again_later() {
-    let mut bench = TestCluster::new();
-    let nodes = bench.cluster(3).await;
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(3).await;
     let [one, two, three] = <[Arc<_>; 3]>::try_from(nodes).ok().unwrap();
     let lost = three.consensus.id();
-    bench.stop(three).await;
-    bench.lose_disk(3);
-    let three = bench.start(3).await;
+    cluster.stop(three).await;
+    cluster.lose_disk(3);
+    let three = cluster.start(3).await;
     assert!(three.consensus.is_pristine());
     let found = three.consensus.id();
     assert!(found.node == lost.node && found.disk != lost.disk);
@@ -89,7 +98,7 @@ async fn a_node_that_lost_its_disk_is_a_new_learner_and_votes_again_later() {
         !one.consensus.view().members().is_alive(id(3))
     })
     .await;
-    bench.join(&three, 2).await;
+    cluster.join(&three, 2).await;
     until(
         "it votes under its new id, and the old one is forgotten",
         || {
@@ -101,21 +110,25 @@ async fn a_node_that_lost_its_disk_is_a_new_learner_and_votes_again_later() {
         },
     )
     .await;
-    // What is for the member that it was, it refuses.
+    // The node refuses messages for its former member id.
     let rpc = openraft::raft::AppendEntriesRequest {
         vote: one.consensus.inner.raft.metrics().borrow().vote,
         prev_log_id: None,
         entries: vec![],
         leader_commit: None,
     };
-    let ask = pack(lost, rpc.clone(), 1).unwrap().parcel;
-    let refused = three.consensus.serve(id(1), ask).await.unwrap_err();
+    let request = pack(lost, rpc.clone(), 1).unwrap().message;
+    let refused = three.consensus.serve(id(1), request).await.unwrap_err();
     assert_eq!(refused.code, "raft_other_member");
-    let ask = pack(found, rpc, 1).unwrap().parcel;
-    let refused = three.consensus.serve(id(2), ask.clone()).await.unwrap_err();
+    let request = pack(found, rpc, 1).unwrap().message;
+    let refused = three
+        .consensus
+        .serve(id(2), request.clone())
+        .await
+        .unwrap_err();
     assert_eq!(refused.code, "raft_other_node");
-    assert!(three.consensus.serve(id(1), ask).await.is_ok());
-    let noise = Parcel {
+    assert!(three.consensus.serve(id(1), request).await.is_ok());
+    let noise = PeerMessage {
         kind: Kind::RaftAppend,
         header: Bytes::from_static(b"\xc1noise"),
         payload: Bytes::new(),
@@ -123,55 +136,57 @@ async fn a_node_that_lost_its_disk_is_a_new_learner_and_votes_again_later() {
     let refused = three.consensus.serve(id(1), noise).await.unwrap_err();
     assert_eq!(refused.code, "raft_unreadable");
     for node in [one, two, three] {
-        bench.stop(node).await;
+        cluster.stop(node).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_another_cluster_wrote_is_not_let_in() {
-    let mut bench = TestCluster::new();
-    let nodes = bench.cluster(3).await;
+    let mut cluster = TestCluster::new();
+    let nodes = cluster.cluster(3).await;
     let [one, two, three] = <[Arc<_>; 3]>::try_from(nodes).ok().unwrap();
-    bench.stop(one).await;
-    bench.stop(two).await;
+    cluster.stop(one).await;
+    cluster.stop(two).await;
     until("it knows no leader", || three.consensus.leader().is_none()).await;
-    let founder = bench.start(4).await;
-    bench.found_as(&founder, ClusterId(8)).await;
-    let (via, about) = ([id(4)], bench.about(&three));
-    let joined = three.consensus.join(&via, about, bench.deadline()).await;
+    let founder = cluster.start(4).await;
+    cluster.found_as(&founder, ClusterId(8)).await;
+    let (via, about) = ([id(4)], cluster.join_request(&three));
+    let joined = three.consensus.join(&via, about, cluster.deadline()).await;
     let refused = Outcome::Refused(Refusal::OtherCluster);
     assert_eq!(joined.unwrap().outcome, refused);
     assert!(founder.consensus.view().members().get(id(3)).is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_voter_is_replaced_by_a_learner_and_who_left_is_forgotten() {
-    let mut bench = TestCluster::new();
-    bench.voters.dead_after = Duration::from_secs(2);
-    let mut nodes = bench.cluster(4).await;
+async fn dead_voter_is_replaced_by_a_learner_and_removed_after_leaving() {
+    let mut cluster = TestCluster::new();
+    cluster.voters.dead_after = Duration::from_secs(2);
+    let mut nodes = cluster.cluster(4).await;
     let learner = nodes[0].consensus.status().learners;
     assert_eq!(learner.len(), 1);
-    let place = nodes
+    let index = nodes
         .iter()
         .position(|node| node.consensus.id() == learner[0])
         .unwrap();
     // Neither the learner nor the leader.
-    let dead = (1..4).find(|other| *other != place).unwrap();
+    let dead = (1..4).find(|other| *other != index).unwrap();
     let dead = nodes.remove(dead);
-    let (dead_id, dead_life) = (dead.consensus.id(), dead.life);
-    bench.stop(dead).await;
+    let (dead_id, dead_incarnation) = (dead.consensus.id(), dead.incarnation);
+    cluster.stop(dead).await;
     until("the learner votes in its place", || {
         let status = nodes[0].consensus.status();
         status.voters.contains(&learner[0]) && !status.voters.contains(&dead_id)
     })
     .await;
-    let number = u64::try_from(dead_life.node.to_u128()).unwrap();
+    let number = u64::try_from(dead_incarnation.node.to_u128()).unwrap();
     until("it is down", || {
         nodes[0].state_of(number) == Some(MemberState::Down)
     })
     .await;
-    let leave = Command::MemberLeave { life: dead_life };
-    let left = nodes[1].consensus.propose(vec![leave], bench.deadline());
+    let leave = Command::MemberLeave {
+        life: dead_incarnation,
+    };
+    let left = nodes[1].consensus.propose(vec![leave], cluster.deadline());
     assert!(left.await.unwrap()[0].is_applied());
     until("it is forgotten", || {
         let status = nodes[0].consensus.status();
@@ -180,15 +195,15 @@ async fn a_dead_voter_is_replaced_by_a_learner_and_who_left_is_forgotten() {
     .await;
     leader_of(&nodes.iter().collect::<Vec<_>>()).await;
     for node in nodes {
-        bench.stop(node).await;
+        cluster.stop(node).await;
     }
 }
 
 /// A stream that is cut, out of order, too long or damaged is refused, leaves no file, and stops nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn half_a_snapshot_is_never_installed() {
-    let mut bench = TestCluster::new();
-    let one = bench.start(1).await;
+    let mut cluster = TestCluster::new();
+    let one = cluster.start(1).await;
     let leader = RaftId {
         node: id(2),
         disk: 5,
@@ -198,7 +213,7 @@ async fn half_a_snapshot_is_never_installed() {
         last_log_id: Some(LogId::new(CommittedLeaderId::new(4, leader), 9)),
         ..SnapshotMeta::default()
     };
-    let file = SnapshotFile::at(bench.path("sent"));
+    let file = SnapshotFile::at(cluster.path("sent"));
     let mut freeze = State::new().freeze().unwrap();
     let chunks = std::iter::from_fn(|| freeze.next_chunk().map(Bytes::from));
     file.write(&meta, chunks).unwrap();
@@ -210,13 +225,13 @@ async fn half_a_snapshot_is_never_installed() {
             meta: meta.clone(),
             file_bytes: u64::try_from(whole.len()).unwrap(),
         };
-        let (mut ours, theirs) = pipe(&bench.net, id(2), id(1));
-        let first = Parcel::new(Kind::RaftSnapshot, &head, Bytes::new()).unwrap();
+        let (mut ours, theirs) = pipe(&cluster.net, id(2), id(1));
+        let first = PeerMessage::new(Kind::RaftSnapshot, &head, Bytes::new()).unwrap();
         let serving = one.consensus.serve_stream(id(2), first, theirs);
         let sending = async {
             for (at, piece) in pieces {
-                let piece = Parcel::new(Kind::RaftSnapshot, &PieceHead { at }, piece.into());
-                // Who refused takes no more.
+                let piece = PeerMessage::new(Kind::RaftSnapshot, &PieceHead { at }, piece.into());
+                // After a refusal the receiver accepts no more pieces.
                 let _ = ours.send(piece.unwrap()).await;
             }
             ours.receive().await.unwrap()
@@ -253,6 +268,6 @@ async fn half_a_snapshot_is_never_installed() {
     })
     .await;
     assert!(one.consensus.status().fatal.is_none());
-    assert_eq!(bench.asides(1), 0, "no half file is left");
-    bench.stop(one).await;
+    assert_eq!(cluster.temp_snapshots(1), 0, "no half file is left");
+    cluster.stop(one).await;
 }

@@ -17,19 +17,20 @@ fn grant(name: &str, expires_unix_ms: Option<u64>) -> TokenGrant {
     }
 }
 
-/// What a member says of the token once it is sure: one that a busy machine held up for seconds is not for a moment.
-async fn standing(member: &Member) -> TokenStanding {
-    let mut standing = TokenStanding::Unsure;
+/// Returns the token's status on a member once it is not `Unsure`. A member that a busy machine stalled for seconds is briefly
+/// `Unsure`.
+async fn token_status(member: &Member) -> TokenStatus {
+    let mut token_status = TokenStatus::Unsure;
     until("a member hears of a majority", || {
-        standing = member.cluster.token(&DIGEST);
-        standing != TokenStanding::Unsure
+        token_status = member.cluster.token(&DIGEST);
+        token_status != TokenStatus::Unsure
     })
     .await;
-    standing
+    token_status
 }
 
 #[tokio::test]
-async fn a_node_alone_keeps_tokens_and_quotas() {
+async fn single_node_keeps_tokens_and_quotas() {
     let node = Node::start(NodePlan::host(Budget::of_bytes(1 << 20), 4096, 1));
     let node = node.await.unwrap();
     let plan = ClusterPlan {
@@ -43,26 +44,26 @@ async fn a_node_alone_keeps_tokens_and_quotas() {
     };
     let one = ClusterHandle::start(plan, &node).await.unwrap();
     let deadline = one.clock().deadline(Duration::from_secs(60));
-    assert_eq!(one.token(&DIGEST), TokenStanding::Unknown);
+    assert_eq!(one.token(&DIGEST), TokenStatus::Unknown);
 
     one.token_set(DIGEST, grant("ci", None), deadline)
         .await
         .unwrap();
-    let TokenStanding::Valid(token) = one.token(&DIGEST) else {
+    let TokenStatus::Valid(token) = one.token(&DIGEST) else {
         panic!("the token is not valid");
     };
     assert_eq!((token.name.as_str(), token.scopes.len()), ("ci", 1));
-    // Given again it is another one, whatever it was.
+    // Setting a token again replaces its whole grant.
     one.token_set(DIGEST, grant("old", Some(1)), deadline)
         .await
         .unwrap();
     let expired =
-        |standing| matches!(standing, TokenStanding::Expired(token) if token.name == "old");
+        |token_status| matches!(token_status, TokenStatus::Expired(token) if token.name == "old");
     assert!(expired(one.token(&DIGEST)));
     assert_eq!(one.tokens().len(), 1);
     assert_eq!(one.token_remove(DIGEST, deadline).await, Ok(true));
     assert_eq!(one.token_remove(DIGEST, deadline).await, Ok(false));
-    assert_eq!(one.token(&DIGEST), TokenStanding::Unknown);
+    assert_eq!(one.token(&DIGEST), TokenStatus::Unknown);
     let nameless = one.token_set(DIGEST, grant("", None), deadline).await;
     assert_eq!(nameless.unwrap_err().code(), "metadata_field");
 
@@ -84,7 +85,7 @@ async fn a_node_alone_keeps_tokens_and_quotas() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_member_knows_a_token_when_it_is_made_and_none_when_it_is_revoked() {
+async fn token_creation_and_revocation_reach_every_member_before_returning() {
     let cluster = Members::start(2).await;
     let [one, other] = &cluster.members[..] else {
         panic!("two members");
@@ -96,25 +97,25 @@ async fn every_member_knows_a_token_when_it_is_made_and_none_when_it_is_revoked(
             .await
             .unwrap();
         for member in [one, other] {
-            let standing = standing(member).await;
+            let token_status = token_status(member).await;
             assert!(
-                matches!(&standing, TokenStanding::Valid(token) if token.name == name),
-                "{standing:?}"
+                matches!(&token_status, TokenStatus::Valid(token) if token.name == name),
+                "{token_status:?}"
             );
         }
         let removed = other.cluster.token_remove(DIGEST, cluster.deadline());
         assert_eq!(removed.await, Ok(true));
         for member in [one, other] {
-            assert_eq!(standing(member).await, TokenStanding::Unknown);
+            assert_eq!(token_status(member).await, TokenStatus::Unknown);
         }
     }
 
-    // Without its founder the other hears of no majority: it soon trusts no token, nor says that there is none.
+    // Without the founder, the other member has no majority. Soon it reports every token as `Unsure`, neither valid nor unknown.
     let stopped = cluster.deadline();
     one.cluster.shut_down(stopped).await;
     until("the metadata lease ends", || {
         !other.cluster.metadata_fresh()
     })
     .await;
-    assert_eq!(other.cluster.token(&DIGEST), TokenStanding::Unsure);
+    assert_eq!(other.cluster.token(&DIGEST), TokenStatus::Unsure);
 }

@@ -11,7 +11,7 @@ pub enum OperateError {
     /// The node was started without certificates.
     #[error("this node is a cluster of one: it was started without certificates")]
     NoCluster,
-    /// Draining or leaving of the only member that could keep the slots.
+    /// The member cannot drain or leave, because no other member could take its slots.
     #[error("{0} is the last member: no other node could take its slots")]
     LastMember(NodeId),
     /// No such member.
@@ -20,7 +20,7 @@ pub enum OperateError {
     /// No such job.
     #[error("there is no job {0}")]
     UnknownJob(JobId),
-    /// Another job is about the same member, or about all as this one would be.
+    /// A running job concerns the same member, or both jobs are cluster-wide.
     #[error("the conflicting job {0} is still running")]
     JobRunning(JobId),
     /// The job can no longer be changed.
@@ -31,14 +31,14 @@ pub enum OperateError {
         /// How it ended.
         state: JobState,
     },
-    /// A member is in a state that this is not for.
+    /// The member's state does not allow the operation.
     #[error("{node} is {state}; this operation needs a member that is {needed}")]
     WrongState {
         /// The member.
         node: NodeId,
-        /// How it is.
+        /// The member's current state.
         state: MemberState,
-        /// How it would have to be.
+        /// The states that the operation requires.
         needed: &'static str,
     },
     /// The node is a member already.
@@ -47,31 +47,31 @@ pub enum OperateError {
         /// The cluster's name.
         cluster: String,
     },
-    /// What was given as a seed is no address.
+    /// A seed is not a valid `host:port` address.
     #[error("{seed:?} is not the host and port of a member")]
     BadSeed {
-        /// What was given.
+        /// The invalid seed.
         seed: String,
     },
-    /// None of the seeds answered.
+    /// No seed responded.
     #[error("no seed answered: {reason}")]
     NoSeed {
-        /// What each said, or why it did not.
+        /// Each seed's response or failure.
         reason: String,
     },
-    /// Fewer than a majority of the voters answer: nothing about the cluster can be changed.
+    /// No majority of the voters is reachable, so the cluster cannot be changed.
     #[error("no majority of the voters is reachable")]
     NoQuorum,
-    /// The cluster's metadata refused it.
+    /// The metadata state machine refused the operation.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// No answer came; it may have been carried out.
+    /// No response arrived; the operation may have been applied.
     #[error(transparent)]
     Request(#[from] RequestError),
 }
 
 impl OperateError {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -91,7 +91,7 @@ impl OperateError {
         }
     }
 
-    /// What the operator can do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

@@ -9,7 +9,7 @@ use ultrakv_cluster_protocol::metadata::Refusal;
 use super::*;
 use crate::start::plan::ClusterPlan;
 
-async fn one() -> (Node, ClusterHandle, Deadline) {
+async fn start_single_node() -> (Node, ClusterHandle, Deadline) {
     let node = Node::start(NodePlan::host(Budget::of_bytes(1 << 20), 4096, 1))
         .await
         .unwrap();
@@ -29,7 +29,7 @@ async fn one() -> (Node, ClusterHandle, Deadline) {
 
 #[tokio::test]
 async fn a_cluster_of_one_owns_every_slot_and_moves_none() {
-    let (_node, cluster, deadline) = one().await;
+    let (_node, cluster, deadline) = start_single_node().await;
     let layout = cluster.layout();
     let own = layout.node_id;
     assert_eq!(own, cluster.status().node_id);
@@ -62,17 +62,20 @@ async fn a_cluster_of_one_owns_every_slot_and_moves_none() {
     assert_eq!(cluster.leave(own, deadline).await, Err(last));
     let forgotten = cluster.remove_dead(own, deadline).await.unwrap_err();
     assert_eq!(forgotten.code(), "member_state");
-    let stranger = NodeId::draw(&Entropy::seeded(1)).unwrap();
-    let unknown = OperateError::UnknownNode(stranger);
+    let non_member = NodeId::draw(&Entropy::seeded(1)).unwrap();
+    let unknown = OperateError::UnknownNode(non_member);
     assert_eq!(
-        cluster.drain(stranger, false, None, deadline).await,
+        cluster.drain(non_member, false, None, deadline).await,
         Err(unknown.clone())
     );
     assert_eq!(
-        cluster.leave(stranger, deadline).await,
+        cluster.leave(non_member, deadline).await,
         Err(unknown.clone())
     );
-    assert_eq!(cluster.remove_dead(stranger, deadline).await, Err(unknown));
+    assert_eq!(
+        cluster.remove_dead(non_member, deadline).await,
+        Err(unknown)
+    );
 
     let none = OperateError::NoCluster;
     assert_eq!(cluster.rebalance(None, deadline).await, Err(none.clone()));
@@ -88,7 +91,7 @@ async fn a_cluster_of_one_owns_every_slot_and_moves_none() {
 }
 
 #[test]
-fn reports_are_read_as_they_are_written() {
+fn reports_round_trip() {
     let node = NodeId::from_u128(7);
     let job = JobReport {
         id: JobId(3),

@@ -19,13 +19,13 @@ const LAYOUT: BlockLayout = BlockLayout {
     head_size: 8,
 };
 
-struct Rig {
+struct Fixture {
     node: Node,
     cluster: ClusterHandle,
     domain: Domain,
 }
 
-impl Rig {
+impl Fixture {
     async fn start() -> Self {
         let mut plan = NodePlan::host(Budget::of_bytes(4 << 20), 4096, 1);
         plan.restarts.backoff_ms_max = 2;
@@ -75,16 +75,16 @@ impl Rig {
         pinned.await.unwrap()
     }
 
-    /// How firmly the shard keeps a block; none when it is not there.
-    async fn held(&self, key: BlockKey) -> Option<Pin> {
+    /// Returns the block's pin in its shard; `None` if the block is absent.
+    async fn pin_state(&self, key: BlockKey) -> Option<Pin> {
         let found = self.cluster.explain(key, self.deadline()).await.unwrap();
-        found.map(|(_, standing)| standing.pin)
+        found.map(|(_, status)| status.pin)
     }
 
-    /// Waits until the node has seen to a pin by itself.
-    async fn until_held(&self, key: BlockKey, pin: Pin) {
+    /// Waits until the node has applied `pin` to the block by itself.
+    async fn wait_for_pin(&self, key: BlockKey, pin: Pin) {
         let deadline = self.cluster.clock().deadline(Duration::from_secs(60));
-        while self.held(key).await != Some(pin) {
+        while self.pin_state(key).await != Some(pin) {
             let is_late = deadline.passed(self.cluster.clock().now());
             assert!(!is_late, "never {pin:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -94,50 +94,56 @@ impl Rig {
 
 #[tokio::test]
 async fn a_pinned_block_is_kept_until_it_is_unpinned_or_purged() {
-    let rig = Rig::start().await;
-    let (one, other) = (rig.put("one").await, rig.put("other").await);
-    let nowhere = opaque_key(&rig.domain.effective, b"nowhere");
+    let fixture = Fixture::start().await;
+    let (one, other) = (fixture.put("one").await, fixture.put("other").await);
+    let absent = opaque_key(&fixture.domain.effective, b"nowhere");
     assert_eq!(
-        rig.pin(&[one, nowhere]).await,
+        fixture.pin(&[one, absent]).await,
         [PinOutcome::Done, PinOutcome::Absent]
     );
-    assert_eq!(rig.held(one).await, Some(Pin::Hard));
-    let pins = rig.cluster.pins();
+    assert_eq!(fixture.pin_state(one).await, Some(Pin::Hard));
+    let pins = fixture.cluster.pins();
     assert_eq!(pins.len(), 1);
     assert_eq!((&*pins[0].shares, pins[0].bytes), ("service a", 256));
     assert_eq!(pins[0].key, one.to_string());
 
-    // Within the service's quota, which the same pin does not use twice.
+    // Pins count against the service's quota, and a repeated pin counts only once.
     let quota = QuotaRecord {
         pinned_bytes_max: Some(300),
         ..QuotaRecord::default()
     };
-    let set = rig.cluster.quota_set("a", Some(quota), rig.deadline());
+    let set = fixture
+        .cluster
+        .quota_set("a", Some(quota), fixture.deadline());
     set.await.unwrap();
     assert_eq!(
-        rig.pin(&[one, other]).await,
+        fixture.pin(&[one, other]).await,
         [PinOutcome::Done, PinOutcome::QuotaFull]
     );
-    assert_eq!(rig.held(other).await, Some(Pin::None));
+    assert_eq!(fixture.pin_state(other).await, Some(Pin::None));
 
     let unpinned = |keys| {
-        let cluster = &rig.cluster;
-        cluster.unpin("a", &rig.domain, keys, rig.deadline())
+        let cluster = &fixture.cluster;
+        cluster.unpin("a", &fixture.domain, keys, fixture.deadline())
     };
     assert_eq!(unpinned(&[one, other]).await, Ok(1));
-    assert_eq!(rig.held(one).await, Some(Pin::None));
-    assert_eq!(rig.pin(&[other]).await, [PinOutcome::Done]);
-    rig.cluster.purge("a", rig.deadline()).await.unwrap();
-    assert_eq!(rig.cluster.pins(), []);
+    assert_eq!(fixture.pin_state(one).await, Some(Pin::None));
+    assert_eq!(fixture.pin(&[other]).await, [PinOutcome::Done]);
+    fixture
+        .cluster
+        .purge("a", fixture.deadline())
+        .await
+        .unwrap();
+    assert_eq!(fixture.cluster.pins(), []);
 }
 
 #[tokio::test]
 async fn a_block_that_comes_back_after_its_shard_died_is_pinned_again() {
-    let rig = Rig::start().await;
-    let key = rig.put("kept").await;
-    assert_eq!(rig.pin(&[key]).await, [PinOutcome::Done]);
-    assert!(rig.node.kill("node/cache/shard-0"));
-    let back = rig.node.wait_for_tree(|tree| {
+    let fixture = Fixture::start().await;
+    let key = fixture.put("kept").await;
+    assert_eq!(fixture.pin(&[key]).await, [PinOutcome::Done]);
+    assert!(fixture.node.kill("node/cache/shard-0"));
+    let back = fixture.node.wait_for_tree(|tree| {
         let mut shards = tree
             .iter()
             .filter(|actor| actor.path == "node/cache/shard-0");
@@ -147,29 +153,32 @@ async fn a_block_that_comes_back_after_its_shard_died_is_pinned_again() {
     tokio::time::timeout(Duration::from_secs(60), back)
         .await
         .unwrap();
-    assert_eq!(rig.held(key).await, None);
-    rig.put("kept").await;
-    rig.until_held(key, Pin::Hard).await;
-    until("the pin is known", || rig.cluster.pins().len() == 1).await;
+    assert_eq!(fixture.pin_state(key).await, None);
+    fixture.put("kept").await;
+    fixture.wait_for_pin(key, Pin::Hard).await;
+    until("the pin is known", || fixture.cluster.pins().len() == 1).await;
 }
 
 #[tokio::test]
-async fn a_pin_that_ended_while_its_shard_gave_no_answer_ends_there_too() {
-    let rig = Rig::start().await;
-    let key = rig.put("one").await;
-    assert_eq!(rig.pin(&[key]).await, [PinOutcome::Done]);
-    // Pinned again by the node itself, which has thus heard of the pin.
-    let cache = rig.node.cache();
+async fn pin_removed_while_its_shard_is_stalled_is_released_later() {
+    let fixture = Fixture::start().await;
+    let key = fixture.put("one").await;
+    assert_eq!(fixture.pin(&[key]).await, [PinOutcome::Done]);
+    // The node pins the block again by itself, which shows that it has applied the committed pin.
+    let cache = fixture.node.cache();
     let blocks = [address(&key)];
-    let ended = cache.pin(&rig.domain, &blocks, Pin::None, rig.deadline());
+    let ended = cache.pin(&fixture.domain, &blocks, Pin::None, fixture.deadline());
     ended.await.unwrap();
-    rig.until_held(key, Pin::Hard).await;
+    fixture.wait_for_pin(key, Pin::Hard).await;
 
     let stall = cache.stall_shard(0).await.unwrap();
-    let soon = rig.cluster.clock().deadline(Duration::from_secs(3));
-    let unpinned = rig.cluster.unpin("a", &rig.domain, &[key], soon).await;
+    let soon = fixture.cluster.clock().deadline(Duration::from_secs(3));
+    let unpinned = fixture
+        .cluster
+        .unpin("a", &fixture.domain, &[key], soon)
+        .await;
     assert_eq!(unpinned, Err(PinError::Request(RequestError::Deadline)));
-    assert_eq!(rig.cluster.pins(), []);
+    assert_eq!(fixture.cluster.pins(), []);
     drop(stall);
-    rig.until_held(key, Pin::None).await;
+    fixture.wait_for_pin(key, Pin::None).await;
 }

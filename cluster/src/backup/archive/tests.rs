@@ -112,7 +112,7 @@ fn reseal(bytes: &mut [u8]) {
     }
 }
 
-/// Users' backups hold such bytes, so they must always be read like this.
+/// Users' backups contain this format, so it must stay readable.
 #[test]
 fn version_1_is_written_and_read_as_its_golden_file() {
     let golden = std::fs::read(GOLDEN).unwrap();

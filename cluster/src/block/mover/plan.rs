@@ -5,32 +5,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use ultrakv_actors::RequestError;
 use ultrakv_cache::placement::SHARED_CHILDREN_MIN;
 use ultrakv_cache::{BlockKey, Listed};
-use ultrakv_cluster_protocol::directory::{BlockHolder, DirectoryKey, Place, Tier};
+use ultrakv_cluster_protocol::directory::{BlockHolder, DirectoryKey, RecordLocation, Tier};
 use ultrakv_wire::NodeId;
 
-use super::{Inner, STEP, View};
-use crate::block::environment::Standing;
+use super::{Inner, STEP_TIMEOUT, View};
+use crate::block::environment::NodeAvailability;
 
 /// The copies for one page of blocks.
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) copies: Vec<(NodeId, Listed)>,
-    /// Blocks that should be elsewhere, with nowhere to copy them just now.
+    /// Blocks that need a copy elsewhere, but currently have no available target.
     pub(super) stuck: u64,
     /// Blocks that cannot be sent.
     pub(super) stranded: u64,
-    /// Blocks that were handed over, and evicted there or not reported yet.
+    /// Blocks that were handed over, but were evicted by the receiver or are not reported yet.
     pub(super) unlisted: u64,
     /// The blocks that were decided on, and the nodes that get each.
     targets: BTreeMap<BlockKey, Vec<NodeId>>,
 }
 
-/// What a look at one block says.
+/// The result of checking one block.
 enum Verdict {
     Fine,
     /// It should be copied to these nodes.
     Copy(Vec<NodeId>),
-    /// It should be elsewhere, and there is nowhere to copy it just now.
+    /// It needs a copy elsewhere, but no target is currently available.
     Stuck,
 }
 
@@ -55,21 +55,25 @@ impl Inner {
         for block in blocks {
             let is_open = |plan: &Plan, block: &Listed| {
                 !plan.targets.contains_key(&block.key)
-                    && !matches!(self.look(block, view, Rule::Chain(&[])), Verdict::Fine)
+                    && !matches!(
+                        self.check_block(block, view, Rule::Chain(&[])),
+                        Verdict::Fine
+                    )
             };
             if block.depth == 0
                 && !plan.targets.contains_key(&block.key)
-                && let verdict @ Verdict::Copy(_) = self.look(&block, view, Rule::Named)
+                && let verdict @ Verdict::Copy(_) = self.check_block(&block, view, Rule::Named)
                 && matches!(self.describe(Some(block.key)).await?, Some((_, 0)))
             {
                 self.decide(&mut plan, block, verdict).await?;
             } else if is_open(&plan, &block) {
-                // Blocks are listed in no order, and a block goes where its parent does.
-                let is_undecided =
-                    |parent: &Listed| is_open(&plan, parent) && self.takers(&parent.key).is_empty();
+                // Blocks are listed in no particular order, and a block follows its parent, so decide its ancestors first.
+                let is_undecided = |parent: &Listed| {
+                    is_open(&plan, parent) && self.receivers(&parent.key).is_empty()
+                };
                 for block in self.path_to(block, is_undecided).await? {
                     let preferred = self.parent_nodes(&plan, &block).await?;
-                    let verdict = self.look(&block, view, Rule::Chain(&preferred));
+                    let verdict = self.check_block(&block, view, Rule::Chain(&preferred));
                     self.decide(&mut plan, block, verdict).await?;
                 }
             }
@@ -89,14 +93,14 @@ impl Inner {
             plan.stuck += u64::from(matches!(verdict, Verdict::Stuck));
             return Ok(());
         };
-        let takers = self.takers(&block.key);
-        nodes.retain(|node| !takers.contains(node));
+        let receivers = self.receivers(&block.key);
+        nodes.retain(|node| !receivers.contains(node));
         nodes.truncate(
             self.parts
                 .options
                 .copies
                 .max(1)
-                .saturating_sub(takers.len()),
+                .saturating_sub(receivers.len()),
         );
         if nodes.is_empty() {
             plan.unlisted += 1;
@@ -114,13 +118,13 @@ impl Inner {
         Ok(())
     }
 
-    /// The nearest ancestors of a block that are here and are wanted, the first one first, and then the block.
+    /// Returns the block's nearest local ancestors that satisfy `is_wanted`, parents first, followed by the block.
     async fn path_to(
         &self,
         block: Listed,
         is_wanted: impl Fn(&Listed) -> bool,
     ) -> Result<Vec<Listed>, RequestError> {
-        // Clients can name parents in a ring.
+        // Clients can give parents that form a cycle.
         let (mut path, mut seen) = (vec![block], BTreeSet::from([block.key]));
         while let Some((parent, _)) = self
             .describe(path.last().and_then(|last| last.parent))
@@ -138,7 +142,7 @@ impl Inner {
     async fn parent_nodes(&self, plan: &Plan, block: &Listed) -> Result<Vec<NodeId>, RequestError> {
         let parent = self.describe(block.parent).await?;
         let parent = parent.filter(|(_, children)| *children < SHARED_CHILDREN_MIN);
-        let mut nodes = self.takers(&block.key);
+        let mut nodes = self.receivers(&block.key);
         nodes.extend(
             parent
                 .into_iter()
@@ -152,7 +156,7 @@ impl Inner {
             Some(key) => {
                 self.parts
                     .cache
-                    .describe(key, self.parts.clock.deadline(STEP))
+                    .describe(key, self.parts.clock.deadline(STEP_TIMEOUT))
                     .await
             }
             None => Ok(None),
@@ -161,31 +165,32 @@ impl Inner {
 
     /// The nodes that hold a block, have taken it, or are about to get it.
     fn nodes_with(&self, plan: &Plan, block: &Listed) -> Vec<NodeId> {
-        let mut nodes = self.takers(&block.key);
+        let mut nodes = self.receivers(&block.key);
         nodes.extend(plan.targets.get(&block.key).into_iter().flatten());
         nodes.extend(self.holders(block).iter().map(|holder| holder.life.node));
         nodes
     }
 
-    fn takers(&self, key: &BlockKey) -> Vec<NodeId> {
-        self.round.lock().drain.takers(key).collect()
+    fn receivers(&self, key: &BlockKey) -> Vec<NodeId> {
+        self.round.lock().drain.receivers_of(key).collect()
     }
 
     fn holders(&self, block: &Listed) -> Vec<BlockHolder> {
-        (self.parts.directory)().holders(Place {
+        (self.parts.directory)().holders(RecordLocation {
             slot: block.slot,
             key: DirectoryKey::of(&block.key),
         })
     }
 
-    /// Whether a block is where it should be, and if not, what this node does about it.
-    fn look(&self, listed: &Listed, view: &View, rule: Rule<'_>) -> Verdict {
+    /// Checks whether a block is on the right nodes, and if not, what this node must do.
+    fn check_block(&self, listed: &Listed, view: &View, rule: Rule<'_>) -> Verdict {
         let parts = &self.parts;
         let me = parts.me;
-        let standing = |node: &NodeId| parts.layout.standing(*node);
-        let is_leaving =
-            |node: &NodeId| *node == me && view.is_draining || standing(node) == Standing::Draining;
-        let is_down = |node: &NodeId| standing(node) == Standing::Down;
+        let availability = |node: &NodeId| parts.layout.standing(*node);
+        let is_leaving = |node: &NodeId| {
+            *node == me && view.is_draining || availability(node) == NodeAvailability::Draining
+        };
+        let is_down = |node: &NodeId| availability(node) == NodeAvailability::Down;
         let holders = self.holders(listed);
         let in_memory = holders
             .iter()
@@ -200,18 +205,19 @@ impl Inner {
         holders.insert(me);
 
         let mut wanted = parts.layout.targets(listed.slot);
-        // Of those that hold it and can copy it, one does: who stays before who leaves. For a chain it is the same in every slot.
+        // Only one of the holders that can copy the block does so, preferably one that is not leaving. For a chain it is the same
+        // node in every slot.
         let rank = |node: &NodeId| {
-            let place = wanted.iter().position(|target| target == node);
-            let place = place.filter(|_| matches!(rule, Rule::Named));
-            (is_leaving(node), place.unwrap_or(usize::MAX), *node)
+            let position = wanted.iter().position(|target| target == node);
+            let position = position.filter(|_| matches!(rule, Rule::Named));
+            (is_leaving(node), position.unwrap_or(usize::MAX), *node)
         };
-        let able = holders.intersection(&copiers).filter(|node| !is_down(node));
-        let is_mine = able.min_by_key(|node| rank(node)) == Some(&me);
+        let eligible = holders.intersection(&copiers).filter(|node| !is_down(node));
+        let is_responsible = eligible.min_by_key(|node| rank(node)) == Some(&me);
         // While a node is down and not yet lost, it may come back with its copy.
         let held = holders.iter().filter(|node| !is_leaving(node)).count();
         let is_alone = held == 0;
-        if !is_mine && !is_alone {
+        if !is_responsible && !is_alone {
             return Verdict::Fine;
         }
         if let Rule::Chain(preferred) = rule {
@@ -223,8 +229,8 @@ impl Inner {
             .first()
             .copied()
             .filter(|_| matches!(rule, Rule::Named));
-        wanted.retain(|node| !holders.contains(node) && !self.is_away(*node));
-        // Where a named block belongs now, it gets a copy even when there are enough.
+        wanted.retain(|node| !holders.contains(node) && !self.is_unavailable(*node));
+        // A named block's first target gets a copy even if there are enough copies.
         let owed = usize::from(owner.is_some() && wanted.first().copied() == owner);
         wanted.truncate(parts.options.copies.max(1).saturating_sub(held).max(owed));
         match wanted.is_empty() {

@@ -17,8 +17,8 @@ fn prompt(seed: u32, blocks: usize) -> Vec<BlockAddress> {
     ultrakv_cache::Namespace::new(&domain, "model", &[]).chain(names)
 }
 
-impl Rig {
-    /// Nodes that hold so many blocks each. Blocks this small are limited by their number, at one for each 4 KiB.
+impl Fixture {
+    /// Starts nodes that hold `blocks` blocks each. Blocks this small are limited by their count, at one per 4 KiB.
     async fn with_blocks(options: BlockOptions, blocks: u64) -> Self {
         Self::with_bytes(options, blocks << 12).await
     }
@@ -78,9 +78,9 @@ impl Rig {
 
 #[tokio::test]
 async fn prompts_behind_one_head_spread_whole_and_continue_where_they_are() {
-    let rig = Rig::with_blocks(options(), 4_096).await;
-    let prompts = rig.store_prompts(30, Affinity::None).await;
-    let counts = rig.whole(&prompts).await;
+    let fixture = Fixture::with_blocks(options(), 4_096).await;
+    let prompts = fixture.store_prompts(30, Affinity::None).await;
+    let counts = fixture.whole(&prompts).await;
     assert_eq!(counts.iter().sum::<usize>(), 30);
     assert!(
         counts.iter().all(|count| (7..=13).contains(count)),
@@ -88,49 +88,50 @@ async fn prompts_behind_one_head_spread_whole_and_continue_where_they_are() {
     );
     let longer: Vec<_> = (0..30).map(|seed| prompt(seed, LENGTH + 10)).collect();
     for (number, chain) in longer.iter().enumerate() {
-        rig.store(number % 3, chain, Affinity::Node).await;
+        fixture.store(number % 3, chain, Affinity::Node).await;
     }
-    assert_eq!(rig.whole(&longer).await, counts);
+    assert_eq!(fixture.whole(&longer).await, counts);
 }
 
 #[tokio::test]
 async fn a_writer_fills_its_own_node_first_and_then_the_others() {
-    let rig = Rig::with_blocks(options(), 1_024).await;
-    let prompts = rig.store_prompts(7, Affinity::Node).await;
-    assert_eq!(rig.whole(&prompts).await, [7, 0, 0]);
-    let prompts = rig.store_prompts(24, Affinity::Node).await;
-    assert_eq!(rig.whole(&prompts).await.iter().sum::<usize>(), 24);
+    let fixture = Fixture::with_blocks(options(), 1_024).await;
+    let prompts = fixture.store_prompts(7, Affinity::Node).await;
+    assert_eq!(fixture.whole(&prompts).await, [7, 0, 0]);
+    let prompts = fixture.store_prompts(24, Affinity::Node).await;
+    assert_eq!(fixture.whole(&prompts).await.iter().sum::<usize>(), 24);
 }
 
 #[tokio::test]
 async fn a_new_node_that_gets_all_writes_shares_them_with_older_ones() {
-    let rig = Rig::with_blocks(options(), 1_024).await;
+    let fixture = Fixture::with_blocks(options(), 1_024).await;
     for at in [B, C] {
-        let (router, domain) = (&rig.members[at].router.inner, rig.domain(at, 1));
+        let (router, domain) = (&fixture.members[at].router.inner, fixture.domain(at, 1));
         for _ in 0..100 {
-            let offered = router.own_load(&domain, u64::MAX, rig.deadline(at));
+            let offered = router.own_load(&domain, u64::MAX, fixture.deadline(at));
             offered.await.unwrap();
         }
     }
-    let blocks = rig.store_prompts(40, Affinity::Node).await.concat();
+    let blocks = fixture.store_prompts(40, Affinity::Node).await.concat();
     for at in [B, C] {
-        assert!(rig.held(at, &blocks).await >= LENGTH, "{at}");
+        assert!(fixture.held(at, &blocks).await >= LENGTH, "{at}");
     }
 }
 
 #[tokio::test]
 async fn every_node_sees_a_completed_store_before_the_directory_lists_it() {
-    let rig = Rig::with_blocks(options(), 4_096).await;
-    for member in &rig.members {
-        member.pen.held.send_replace(true);
+    let fixture = Fixture::with_blocks(options(), 4_096).await;
+    for member in &fixture.members {
+        member.log_sink.held.send_replace(true);
     }
     for seed in 0..12 {
         for length in [LENGTH, 3 * LENGTH] {
             let chain = prompt(seed, length);
-            rig.store(usize::try_from(seed % 3).unwrap(), &chain, Affinity::None)
+            fixture
+                .store(usize::try_from(seed % 3).unwrap(), &chain, Affinity::None)
                 .await;
             for (at, start) in [(A, 0), (B, 0), (C, 0), (A, 100), (B, 100), (C, 100)] {
-                let found = rig.locate(at, &chain, start).await;
+                let found = fixture.locate(at, &chain, start).await;
                 assert_eq!(
                     (found.holders.len(), found.target),
                     (length - start, None),
@@ -138,25 +139,25 @@ async fn every_node_sees_a_completed_store_before_the_directory_lists_it() {
                 );
                 assert!(found.holders.iter().all(|node| *node == found.holders[0]));
             }
-            rig.reads_all(C, &chain[HEAD..]).await;
+            fixture.reads_all(C, &chain[HEAD..]).await;
         }
     }
-    assert_eq!(rig.members[A].directory.stats().records, 0);
+    assert_eq!(fixture.members[A].directory.stats().records, 0);
 }
 
 #[tokio::test]
 async fn a_chain_larger_than_a_node_spans_several() {
-    let rig = Rig::with_blocks(options(), 256).await;
+    let fixture = Fixture::with_blocks(options(), 256).await;
     // A node learns from its blocks that their number is its limit.
     for at in [A, B, C] {
-        rig.put_chain(at, &chain_at(&rig, at, 0, 1)).await;
+        fixture.put_chain(at, &chain_at(&fixture, at, 0, 1)).await;
     }
     let chain = prompt(1, 500);
-    rig.store(A, &chain, Affinity::Node).await;
-    let holders = rig.locate(B, &chain, 0).await.holders;
+    fixture.store(A, &chain, Affinity::Node).await;
+    let holders = fixture.locate(B, &chain, 0).await.holders;
     assert_eq!(holders.len(), chain.len());
     assert_eq!(holders.chunk_by(|a, b| a == b).count(), 3);
-    rig.reads_all(B, &chain).await;
+    fixture.reads_all(B, &chain).await;
 }
 
 #[tokio::test]
@@ -166,65 +167,68 @@ async fn copies_are_whole_and_so_are_those_that_a_repair_makes() {
         repair_after_ms: 0,
         ..options()
     };
-    let rig = Rig::with_blocks(options, 4_096).await;
-    let prompts = rig.store_prompts(12, Affinity::None).await;
-    let counts = rig.whole(&prompts).await;
+    let fixture = Fixture::with_blocks(options, 4_096).await;
+    let prompts = fixture.store_prompts(12, Affinity::None).await;
+    let counts = fixture.whole(&prompts).await;
     assert!(
         counts.iter().sum::<usize>() >= 24 && counts[B] > 0,
         "{counts:?}"
     );
-    rig.net.cut.lock().insert(node(B));
-    rig.map.set(B, Standing::Down);
+    fixture.net.cut.lock().insert(node(B));
+    fixture.map.set(B, NodeAvailability::Down);
     let blocks = prompts.concat();
     let is_repaired = |block| {
         [A, C]
             .iter()
-            .all(|at| rig.holders(block).contains(&node(*at)))
+            .all(|at| fixture.holders(block).contains(&node(*at)))
     };
-    rig.until("repaired", || blocks.iter().all(is_repaired))
+    fixture
+        .until("repaired", || blocks.iter().all(is_repaired))
         .await;
-    assert_eq!(rig.whole(&prompts).await, [12, counts[B], 12]);
+    assert_eq!(fixture.whole(&prompts).await, [12, counts[B], 12]);
 }
 
 #[tokio::test]
 async fn a_join_moves_no_chain_and_a_drain_moves_each_whole() {
-    let rig = Rig::with_blocks(options(), 4_096).await;
-    rig.map.retarget(&[A]);
-    let prompts = rig.store_prompts(16, Affinity::None).await;
-    rig.until_listed(&prompts.concat(), 1).await;
-    let mut changes = rig.members[A].mover.changes();
-    // The round under way may have begun before; the one after it did not.
+    let fixture = Fixture::with_blocks(options(), 4_096).await;
+    fixture.map.retarget(&[A]);
+    let prompts = fixture.store_prompts(16, Affinity::None).await;
+    fixture.until_listed(&prompts.concat(), 1).await;
+    let mut changes = fixture.members[A].mover.changes();
+    // The round in progress may have started before the change; the next one cannot have.
     for _ in 0..2 {
         let rounds = changes.borrow_and_update().rounds;
-        rig.map.retarget(&[B, C]);
+        fixture.map.retarget(&[B, C]);
         changes.wait_for(|it| it.rounds > rounds).await.unwrap();
     }
-    assert_eq!(rig.members[A].mover.progress().moved_blocks, 0);
-    rig.map.set(A, Standing::Draining);
-    rig.members[A].mover.drain(true);
-    until_drained(&rig, A).await;
-    let [_, on_b, on_c] = rig.whole(&prompts).await;
+    assert_eq!(fixture.members[A].mover.progress().moved_blocks, 0);
+    fixture.map.set(A, NodeAvailability::Draining);
+    fixture.members[A].mover.drain(true);
+    until_drained(&fixture, A).await;
+    let [_, on_b, on_c] = fixture.whole(&prompts).await;
     assert!(on_b + on_c == 16 && on_b > 0 && on_c > 0, "{on_b} {on_c}");
 }
 
 #[tokio::test]
-async fn a_branch_whose_node_fails_goes_on_here() {
-    let rig = Rig::with_blocks(options(), 4_096).await;
-    rig.map.retarget(&[B]);
-    let (router, domain) = (&rig.members[A].router.inner, rig.domain(A, 1));
+async fn branch_continues_locally_when_its_node_fails() {
+    let fixture = Fixture::with_blocks(options(), 4_096).await;
+    fixture.map.retarget(&[B]);
+    let (router, domain) = (&fixture.members[A].router.inner, fixture.domain(A, 1));
     let chain = prompt(1, 1);
     let branch = Branch::open(
         router,
         &domain,
         (&chain, 0),
         (1, Affinity::None),
-        rig.deadline(A),
+        fixture.deadline(A),
     );
     let mut branch = branch.await.unwrap();
-    rig.net.cut.lock().insert(node(B));
-    let stored = branch.put(&[block(&chain[0], None)], rig.deadline(A)).await;
+    fixture.net.cut.lock().insert(node(B));
+    let stored = branch
+        .put(&[block(&chain[0], None)], fixture.deadline(A))
+        .await;
     assert_eq!(
-        (stored, rig.held(A, &chain).await),
+        (stored, fixture.held(A, &chain).await),
         (Ok(vec![Stored::Copies(1)]), 1)
     );
 }

@@ -6,7 +6,7 @@ use ultrakv_cache::{Codec, PolicyKind};
 use super::*;
 
 const TOKENS: u32 = 64;
-/// Sixteen pages a block.
+/// A layout with sixteen pages per block.
 const NUMBERS: TensorLayout = TensorLayout {
     kind: BlockKind::Kv,
     dtype: Dtype::Bf16,
@@ -22,7 +22,7 @@ const LOSSY: Encoding = Encoding::Lossy(Quality {
     coarsest: Codec::Int8,
 });
 
-/// Numbers near a bell curve in bf16, others for each block.
+/// Returns roughly normally distributed bf16 values, different for each block.
 fn numbers(address: &BlockAddress) -> Bytes {
     let count = usize::try_from(NUMBERS.payload_bytes(TOKENS).unwrap()).unwrap() / 2;
     let [a, b, c, d, ..] = *address.key.as_bytes();
@@ -47,8 +47,8 @@ fn floats(bf16: &[u8]) -> Vec<f32> {
     pairs.iter().map(wide).collect()
 }
 
-/// The chain under an encoding that begins with this token.
-fn chain_from(rig: &Rig, encoding: Encoding, seed: u32, blocks: u32) -> Vec<BlockAddress> {
+/// Returns the chain, under `encoding`, whose first token is `seed`.
+fn chain_from(fixture: &Fixture, encoding: Encoding, seed: u32, blocks: u32) -> Vec<BlockAddress> {
     let inputs = KeyInputs {
         weights: [1; 32],
         adapter: [0; 32],
@@ -56,22 +56,27 @@ fn chain_from(rig: &Rig, encoding: Encoding, seed: u32, blocks: u32) -> Vec<Bloc
         layout: NUMBERS,
         block_tokens: TOKENS,
     };
-    let domain = rig.domain(A, 1).for_numbers(encoding);
-    let tokens = (0..blocks * TOKENS).map(|place| if place == 0 { seed } else { place });
+    let domain = fixture.domain(A, 1).for_numbers(encoding);
+    let tokens = (0..blocks * TOKENS).map(|position| if position == 0 { seed } else { position });
     in_long_runs(KeySpace::new(&domain, &inputs).chain(&tokens.collect::<Vec<_>>()))
 }
 
 /// A chain whose first run belongs to a node.
-fn encoded_chain(rig: &Rig, at: usize, encoding: Encoding, blocks: u32) -> Vec<BlockAddress> {
-    let mut chains = (0..).map(|seed| chain_from(rig, encoding, seed, blocks));
-    let is_there = |chain: &Vec<BlockAddress>| rig.map.targets(chain[0].slot())[0] == node(at);
+fn encoded_chain(
+    fixture: &Fixture,
+    at: usize,
+    encoding: Encoding,
+    blocks: u32,
+) -> Vec<BlockAddress> {
+    let mut chains = (0..).map(|seed| chain_from(fixture, encoding, seed, blocks));
+    let is_there = |chain: &Vec<BlockAddress>| fixture.map.targets(chain[0].slot())[0] == node(at);
     chains.find(is_there).unwrap()
 }
 
-/// Stores a chain as doors do: encoded by the node that it comes to, then wherever it belongs.
-async fn put(rig: &Rig, at: usize, encoding: Encoding, chain: &[BlockAddress]) {
-    let member = &rig.members[at];
-    let domain = rig.domain(at, 1).for_numbers(encoding);
+/// Stores a chain as the client APIs do: the receiving node encodes each block and sends it to its target.
+async fn put(fixture: &Fixture, at: usize, encoding: Encoding, chain: &[BlockAddress]) {
+    let member = &fixture.members[at];
+    let domain = fixture.domain(at, 1).for_numbers(encoding);
     let mut parent = None;
     for address in chain {
         let payload = numbers(address);
@@ -83,39 +88,42 @@ async fn put(rig: &Rig, at: usize, encoding: Encoding, chain: &[BlockAddress]) {
         let put = member
             .cache
             .coder()
-            .encode(&domain, put, rig.deadline(at))
+            .encode(&domain, put, fixture.deadline(at))
             .await;
-        let stored = member.router.put(&domain, put, rig.deadline(at)).await;
+        let stored = member.router.put(&domain, put, fixture.deadline(at)).await;
         assert!(matches!(stored, Ok(Stored::Copies(_))), "{stored:?}");
         parent = Some(address.key);
     }
 }
 
-/// Blocks as a node has them or gets them, and the numbers that their reader is given.
+/// Reads blocks through a node, and returns them both as stored and decoded.
 async fn read(
-    rig: &Rig,
+    fixture: &Fixture,
     at: usize,
     encoding: Encoding,
     chain: &[BlockAddress],
 ) -> (Vec<Option<LeasedBlock>>, Vec<Option<LeasedBlock>>) {
-    let member = &rig.members[at];
-    let domain = rig.domain(at, 1).for_numbers(encoding);
-    let stored = member.router.get(&domain, chain, rig.deadline(at)).await;
+    let member = &fixture.members[at];
+    let domain = fixture.domain(at, 1).for_numbers(encoding);
+    let stored = member
+        .router
+        .get(&domain, chain, fixture.deadline(at))
+        .await;
     let stored = stored.unwrap();
     let coder = member.cache.coder();
-    let plain = coder.decode(&domain, chain, stored.clone(), rig.deadline(at));
+    let plain = coder.decode(&domain, chain, stored.clone(), fixture.deadline(at));
     let plain = plain.await;
     (stored, plain)
 }
 
 #[tokio::test]
-async fn every_node_reads_the_bits_that_one_stored_smaller() {
-    let rig = Rig::start(options()).await;
-    let chain = encoded_chain(&rig, B, EXACT, 5);
-    put(&rig, A, EXACT, &chain).await;
-    rig.until_listed(&chain, 1).await;
+async fn every_node_reads_a_compressed_block_exactly() {
+    let fixture = Fixture::start(options()).await;
+    let chain = encoded_chain(&fixture, B, EXACT, 5);
+    put(&fixture, A, EXACT, &chain).await;
+    fixture.until_listed(&chain, 1).await;
     for at in [A, B, C] {
-        let (stored, plain) = read(&rig, at, EXACT, &chain).await;
+        let (stored, plain) = read(&fixture, at, EXACT, &chain).await;
         for (address, (stored, plain)) in chain.iter().zip(stored.iter().zip(plain)) {
             let stored = stored.as_ref().expect("it is cached");
             assert_ne!(
@@ -129,14 +137,14 @@ async fn every_node_reads_the_bits_that_one_stored_smaller() {
 }
 
 #[tokio::test]
-async fn a_loss_is_what_was_stated_on_every_node_and_nobody_else_can_meet_it() {
-    let rig = Rig::start(options()).await;
-    let chain = encoded_chain(&rig, B, LOSSY, 5);
-    put(&rig, A, LOSSY, &chain).await;
-    rig.until_listed(&chain, 1).await;
+async fn lossy_block_meets_its_error_bound_everywhere_and_is_hidden_from_exact_readers() {
+    let fixture = Fixture::start(options()).await;
+    let chain = encoded_chain(&fixture, B, LOSSY, 5);
+    put(&fixture, A, LOSSY, &chain).await;
+    fixture.until_listed(&chain, 1).await;
     let mut first = None;
     for at in [A, B, C] {
-        let (_, plain) = read(&rig, at, LOSSY, &chain).await;
+        let (_, plain) = read(&fixture, at, LOSSY, &chain).await;
         let plain: Vec<LeasedBlock> = plain.into_iter().map(Option::unwrap).collect();
         for (address, block) in chain.iter().zip(&plain) {
             assert!(block.header.error_max > 0.0, "nothing was lost");
@@ -149,28 +157,28 @@ async fn a_loss_is_what_was_stated_on_every_node_and_nobody_else_can_meet_it() {
         let payloads: Vec<Bytes> = plain.into_iter().map(|block| block.payload).collect();
         assert_eq!(*first.get_or_insert_with(|| payloads.clone()), payloads);
     }
-    // An exact reader of the same domain has other keys, and under these it would be told of a miss.
-    let exact = encoded_chain(&rig, B, EXACT, 5);
+    // An exact reader of the same domain has different keys, and would get a miss under the lossy ones.
+    let exact = encoded_chain(&fixture, B, EXACT, 5);
     assert!(chain.iter().all(|address| !exact.contains(address)));
-    let (stored, plain) = read(&rig, C, EXACT, &chain).await;
+    let (stored, plain) = read(&fixture, C, EXACT, &chain).await;
     assert!(stored.iter().all(Option::is_some) && plain.iter().all(Option::is_none));
 }
 
 #[tokio::test]
-async fn what_is_fetched_ahead_comes_as_it_is_stored() {
-    let rig = Rig::start(options()).await;
-    prefetch::connect(&rig, A);
-    let chain = encoded_chain(&rig, B, EXACT, 5);
-    put(&rig, B, EXACT, &chain).await;
-    rig.until_listed(&chain, 1).await;
-    let domain = rig.domain(A, 1).for_numbers(EXACT);
-    let prefetch = rig.members[A].cache.prefetch();
+async fn prefetched_block_arrives_as_stored() {
+    let fixture = Fixture::start(options()).await;
+    prefetch::connect(&fixture, A);
+    let chain = encoded_chain(&fixture, B, EXACT, 5);
+    put(&fixture, B, EXACT, &chain).await;
+    fixture.until_listed(&chain, 1).await;
+    let domain = fixture.domain(A, 1).for_numbers(EXACT);
+    let prefetch = fixture.members[A].cache.prefetch();
     prefetch
         .arrived(&domain, chain.clone(), TOKENS, None)
         .unwrap();
-    prefetch::report(&rig, A, |report| report.arrival.stored_blocks == 5).await;
-    rig.net.cut.lock().insert(node(B));
-    let (stored, plain) = read(&rig, A, EXACT, &chain).await;
+    prefetch::report(&fixture, A, |report| report.arrival.stored_blocks == 5).await;
+    fixture.net.cut.lock().insert(node(B));
+    let (stored, plain) = read(&fixture, A, EXACT, &chain).await;
     for (address, (stored, plain)) in chain.iter().zip(stored.iter().zip(plain)) {
         assert_ne!(
             stored.as_ref().expect("it is here").header.codec,
@@ -181,25 +189,32 @@ async fn what_is_fetched_ahead_comes_as_it_is_stored() {
 }
 
 #[tokio::test]
-async fn a_block_that_its_holder_made_smaller_is_the_same_to_others() {
+async fn block_shrunk_by_its_holder_reads_the_same_on_other_nodes() {
     let late = Encoding::Late(None);
-    let rig = Rig::start(options()).await;
-    rig.map.retarget(&[B]);
-    let holder = &rig.members[B].cache;
+    let fixture = Fixture::start(options()).await;
+    fixture.map.retarget(&[B]);
+    let holder = &fixture.members[B].cache;
     let adaptive = PolicyKind::named("adaptive").unwrap();
-    holder.set_policy(adaptive, rig.deadline(B)).await.unwrap();
+    holder
+        .set_policy(adaptive, fixture.deadline(B))
+        .await
+        .unwrap();
     for _ in 0..100 {
         holder.computed(TOKENS, 0, Duration::from_secs(1));
     }
-    // Two shards of 128 blocks each, and runs of 16 lie together. Above 80 % there would be no time to make any smaller.
+    // Two shards of 128 blocks each, with runs of 16 placed together. With a watermark above 80 %, there would be no time to shrink
+    // any block.
     let budget = Budget {
         watermark_high: 600,
         watermark_low: 500,
         ..holder.budget()
     };
-    holder.set_budget(budget, rig.deadline(B)).await.unwrap();
-    // Nothing says when the next one will be made smaller.
-    let deadline = rig.members[B].parts.clock.deadline(6 * PATIENCE);
+    holder
+        .set_budget(budget, fixture.deadline(B))
+        .await
+        .unwrap();
+    // No notification signals when the next block is shrunk, so poll.
+    let deadline = fixture.members[B].parts.clock.deadline(6 * TIMEOUT);
     let mut chains = Vec::new();
     loop {
         let stats = holder.stats(deadline).await.unwrap();
@@ -214,16 +229,16 @@ async fn a_block_that_its_holder_made_smaller_is_the_same_to_others() {
             continue;
         }
         let seed = u32::try_from(chains.len()).unwrap();
-        let chain = chain_from(&rig, late, 1_000 + seed, 16);
-        put(&rig, A, late, &chain).await;
+        let chain = chain_from(&fixture, late, 1_000 + seed, 16);
+        put(&fixture, A, late, &chain).await;
         chains.push(chain);
     }
     let mut smaller = 0;
     for chain in &chains {
-        let (stored, plain) = read(&rig, A, late, chain).await;
+        let (stored, plain) = read(&fixture, A, late, chain).await;
         for (address, (stored, plain)) in chain.iter().zip(stored.iter().zip(plain)) {
             let Some(stored) = stored else {
-                continue; // It went before others were made smaller.
+                continue; // It was evicted before the others were shrunk.
             };
             smaller += u32::from(stored.header.codec != Codec::Raw);
             assert_eq!(plain.expect("numbers").payload, numbers(address));

@@ -45,15 +45,15 @@ fn packed_lists_keep_their_golden_bytes() {
         Code::Known,
         Code::NotAdmitted,
         Code::TooLarge,
-        Code::NoRoom,
+        Code::NoCapacity,
         Code::PinQuota,
         Code::Malformed,
         Code::Unsure,
         Code::Quota,
     ];
-    // The property tests in `message.rs` show that what is packed is unpacked.
-    check_bytes("block.packed.addresses", &pack_places([&address]).0);
-    check_bytes("block.packed.puts", &pack_brought(&puts).0);
+    // The property tests in `message.rs` check that packed lists round-trip.
+    check_bytes("block.packed.addresses", &pack_addresses([&address]).0);
+    check_bytes("block.packed.puts", &pack_puts(&puts).0);
     check_bytes("block.packed.found", &pack_found(&found).0);
     check_bytes("block.packed.codes", &Code::pack(&codes).0);
 }

@@ -1,27 +1,29 @@
 //! Tests of malformed block requests, and of a peer that exceeds its request limit.
 
 use super::*;
-use crate::block::message::{BlockReadRequest, BlockWriteRequest, NAMES_MAX, Packed, pack_places};
+use crate::block::message::{
+    BlockReadRequest, BlockWriteRequest, NAMES_MAX, Packed, pack_addresses,
+};
 
-fn service(rig: &Rig, at: usize) -> BlockService {
-    rig.net.services.lock()[&node(at)].clone()
+fn service(fixture: &Fixture, at: usize) -> BlockService {
+    fixture.net.services.lock()[&node(at)].clone()
 }
 
 #[tokio::test]
 async fn noise_is_refused_and_breaks_nothing() {
-    let rig = Rig::start(options()).await;
-    let blocks = chain_at(&rig, B, 0, 3);
-    rig.put_chain(A, &blocks).await;
-    rig.until_listed(&blocks, 1).await;
-    let service = service(&rig, B);
-    let ask = BlockReadRequest {
+    let fixture = Fixture::start(options()).await;
+    let blocks = chain_at(&fixture, B, 0, 3);
+    fixture.put_chain(A, &blocks).await;
+    fixture.until_listed(&blocks, 1).await;
+    let service = service(&fixture, B);
+    let request = BlockReadRequest {
         domain: DomainTag([1; 16]),
-        places: pack_places(&blocks),
+        places: pack_addresses(&blocks),
         codecs: vec![0],
         bytes_max: u64::MAX,
         within_ms: u32::MAX,
     };
-    let honest = Parcel::new(Kind::BlockRead, &ask, Bytes::new()).unwrap();
+    let valid = PeerMessage::new(Kind::BlockRead, &request, Bytes::new()).unwrap();
     let mut state = 5_u64;
     let mut draw = |below: usize| {
         state = state
@@ -31,89 +33,89 @@ async fn noise_is_refused_and_breaks_nothing() {
     };
     let mut refused = 0;
     for _ in 0..3_000 {
-        let mut header = honest.header.to_vec();
+        let mut header = valid.header.to_vec();
         for _ in 0..=draw(4) {
             let at = draw(header.len());
             header[at] = u8::try_from(draw(256)).unwrap();
         }
         header.truncate(header.len() - draw(3) * draw(30));
         let kind = Kind::ALL[draw(Kind::ALL.len())];
-        let parcel = Parcel {
+        let message = PeerMessage {
             kind,
             header: header.into(),
             payload: Bytes::from(vec![1; draw(50)]),
         };
-        let answer = service.serve(node(A), parcel).await;
-        refused += u64::from(answer.is_err());
+        let response = service.serve(node(A), message).await;
+        refused += u64::from(response.is_err());
     }
     assert!(refused > 2_000, "{refused}");
-    rig.reads_all(C, &blocks).await;
+    fixture.reads_all(C, &blocks).await;
 }
 
 #[tokio::test]
 async fn more_names_than_a_frame_may_have_and_payloads_that_do_not_fit_are_refused() {
-    let rig = Rig::start(options()).await;
-    let blocks = chain_at(&rig, B, 0, 1);
-    let service = service(&rig, B);
-    let ask = BlockReadRequest {
+    let fixture = Fixture::start(options()).await;
+    let blocks = chain_at(&fixture, B, 0, 1);
+    let service = service(&fixture, B);
+    let request = BlockReadRequest {
         domain: DomainTag([1; 16]),
-        places: pack_places(vec![&blocks[0]; NAMES_MAX + 1]),
+        places: pack_addresses(vec![&blocks[0]; NAMES_MAX + 1]),
         codecs: vec![0],
         bytes_max: 0,
         within_ms: 1_000,
     };
-    let parcel = Parcel::new(Kind::BlockRead, &ask, Bytes::new()).unwrap();
-    let refused = service.serve(node(A), parcel).await.unwrap_err();
+    let message = PeerMessage::new(Kind::BlockRead, &request, Bytes::new()).unwrap();
+    let refused = service.serve(node(A), message).await.unwrap_err();
     assert_eq!(refused.code, "blocks_unreadable");
-    let ask = BlockWriteRequest {
+    let request = BlockWriteRequest {
         domain: DomainTag([1; 16]),
         encoding: Packed(vec![9]),
         blocks: Packed(vec![]),
         committed: false,
         within_ms: 1_000,
     };
-    let parcel = Parcel::new(Kind::BlockWrite, &ask, Bytes::from_static(b"x")).unwrap();
-    let refused = service.serve(node(A), parcel).await.unwrap_err();
+    let message = PeerMessage::new(Kind::BlockWrite, &request, Bytes::from_static(b"x")).unwrap();
+    let refused = service.serve(node(A), message).await.unwrap_err();
     assert_eq!(refused.code, "blocks_unreadable");
 }
 
 #[tokio::test]
-async fn one_peers_many_requests_do_not_take_anothers_turn() {
-    let rig = Rig::start(BlockOptions {
+async fn peer_at_its_request_limit_does_not_block_other_peers() {
+    let fixture = Fixture::start(BlockOptions {
         peer_requests_max: 4,
         ..options()
     })
     .await;
-    let blocks = chain_at(&rig, B, 0, 1);
-    rig.put_chain(A, &blocks).await;
-    let service = service(&rig, B);
-    let ask = BlockReadRequest {
+    let blocks = chain_at(&fixture, B, 0, 1);
+    fixture.put_chain(A, &blocks).await;
+    let service = service(&fixture, B);
+    let request = BlockReadRequest {
         domain: DomainTag([1; 16]),
-        places: pack_places(&blocks),
+        places: pack_addresses(&blocks),
         codecs: vec![0],
         bytes_max: 1 << 20,
         within_ms: 10_000,
     };
-    let parcel = Parcel::new(Kind::BlockRead, &ask, Bytes::new()).unwrap();
+    let message = PeerMessage::new(Kind::BlockRead, &request, Bytes::new()).unwrap();
     let stalls = [
-        rig.members[B].cache.stall_shard(0).await.unwrap(),
-        rig.members[B].cache.stall_shard(1).await.unwrap(),
+        fixture.members[B].cache.stall_shard(0).await.unwrap(),
+        fixture.members[B].cache.stall_shard(1).await.unwrap(),
     ];
     let mut waiting = Vec::new();
     for _ in 0..4 {
-        let (service, parcel) = (service.clone(), parcel.clone());
-        let mut asked = Box::pin(async move { service.serve(node(A), parcel).await });
-        assert!(futures::poll!(&mut asked).is_pending());
-        waiting.push(asked);
+        let (service, message) = (service.clone(), message.clone());
+        let mut pending = Box::pin(async move { service.serve(node(A), message).await });
+        assert!(futures::poll!(&mut pending).is_pending());
+        waiting.push(pending);
     }
-    let refused = service.serve(node(A), parcel.clone()).await.unwrap_err();
+    let refused = service.serve(node(A), message.clone()).await.unwrap_err();
     assert_eq!(refused.code, "busy");
-    let mut other = Box::pin(service.serve(node(C), parcel.clone()));
+    let mut other = Box::pin(service.serve(node(C), message.clone()));
     assert!(futures::poll!(&mut other).is_pending(), "it has its turn");
     drop(stalls);
     assert!(other.await.is_ok());
-    for asked in waiting {
-        assert!(asked.await.is_ok());
+    for pending in waiting {
+        assert!(pending.await.is_ok());
     }
-    assert!(service.serve(node(A), parcel).await.is_ok());
+    assert!(service.serve(node(A), message).await.is_ok());
 }

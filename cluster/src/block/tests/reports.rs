@@ -4,14 +4,14 @@ use proptest::prelude::*;
 use ultrakv_actors::BootId;
 use ultrakv_actors::clock::Now;
 use ultrakv_cache::{BlockKey, Codec};
-use ultrakv_cluster_protocol::directory::{Form, Life};
+use ultrakv_cluster_protocol::directory::{DirectoryIncarnation, Form};
 
 use super::*;
 use crate::block::feed::{Batch, PageRequest};
 
 const SHARDS: usize = 2;
 const KEYS: usize = 24;
-/// A block that comes last of all: with its report every earlier one that was swallowed shows.
+/// The block that is added last. Its report exposes any earlier report that was lost.
 const LAST: usize = KEYS - 1;
 
 fn key(number: usize) -> BlockKey {
@@ -21,8 +21,8 @@ fn key(number: usize) -> BlockKey {
     BlockKey::from_bytes(bytes)
 }
 
-fn place(number: usize) -> Place {
-    Place {
+fn location(number: usize) -> RecordLocation {
+    RecordLocation {
         slot: key(number).slot(),
         key: ultrakv_cluster_protocol::directory::DirectoryKey::of(&key(number)),
     }
@@ -35,28 +35,28 @@ enum Step {
         shard: usize,
         number: usize,
     },
-    /// A shard begins another life.
+    /// A shard restarts.
     Restart(usize),
-    /// A batch is cut and agreed on.
+    /// A batch is built and committed.
     Send,
-    /// A batch is cut; it is applied or not, its sender does not know; what it says may come again later.
+    /// A batch is built and may be applied, but its sender does not learn the outcome. It may arrive again later.
     SendInDoubt {
         applied: bool,
     },
-    /// A batch is lost while its sender hears that it was applied.
-    Swallow,
-    /// The last batch in doubt arrives once more, late.
-    Echo,
-    /// The actor begins another life.
+    /// A batch is lost, but its sender is told that it was applied.
+    Lose,
+    /// The last batch with an unknown outcome arrives again, late.
+    Replay,
+    /// The reporting actor restarts.
     Resume,
-    /// Pages of inventories are told, or asked and never answered.
+    /// Inventory pages are requested, and either reported or never answered.
     Pages {
-        answered: bool,
+        responded: bool,
     },
-    /// Pages are told, but the actor hears of it later.
+    /// Pages are reported, but the actor is notified only later.
     LatePages,
-    /// It hears of it.
-    Heard,
+    /// The actor is notified of the late pages.
+    DeliverLatePages,
     Wait(u64),
 }
 
@@ -66,12 +66,12 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (0..SHARDS).prop_map(Step::Restart),
         6 => Just(Step::Send),
         2 => any::<bool>().prop_map(|applied| Step::SendInDoubt { applied }),
-        1 => Just(Step::Swallow),
-        1 => Just(Step::Echo),
+        1 => Just(Step::Lose),
+        1 => Just(Step::Replay),
         1 => Just(Step::Resume),
-        3 => any::<bool>().prop_map(|answered| Step::Pages { answered }),
+        3 => any::<bool>().prop_map(|responded| Step::Pages { responded }),
         2 => Just(Step::LatePages),
-        2 => Just(Step::Heard),
+        2 => Just(Step::DeliverLatePages),
         2 => (0..1_500_u64).prop_map(Step::Wait),
     ];
     proptest::collection::vec(step, 1..160)
@@ -82,41 +82,41 @@ fn codec(number: usize) -> Codec {
     Codec::ALL[number % Codec::ALL.len()]
 }
 
-/// One node's shards as sets, its reports, and a directory.
-struct Player {
+/// A model of one node: its shards as sets, its reports, and a directory.
+struct Model {
     reports: BlockReports,
     directory: Arc<Directory>,
     held: [BTreeSet<usize>; SHARDS],
-    lives: [u128; SHARDS],
+    incarnations: [u128; SHARDS],
     now: Now,
-    turn: usize,
-    doubted: Option<Vec<u8>>,
-    unheard: Vec<(PageRequest, BootId, Option<u32>)>,
+    rotation: usize,
+    in_doubt: Option<Vec<u8>>,
+    late_pages: Vec<(PageRequest, BootId, Option<u32>)>,
 }
 
-impl Player {
+impl Model {
     fn new(waiting_max: usize) -> Self {
-        let player = Self {
+        let model = Self {
             reports: BlockReports::new(SHARDS, Tier::Host, waiting_max),
             directory: Directory::new(PLENTY),
             held: Default::default(),
-            lives: [1, 1_001],
+            incarnations: [1, 1_001],
             now: Now(0),
-            turn: 0,
-            doubted: None,
-            unheard: Vec::new(),
+            rotation: 0,
+            in_doubt: None,
+            late_pages: Vec::new(),
         };
-        (0..SHARDS).for_each(|shard| player.reports.began(shard, player.life(shard)));
-        player
+        (0..SHARDS).for_each(|shard| model.reports.began(shard, model.incarnation(shard)));
+        model
     }
 
-    fn life(&self, shard: usize) -> BootId {
-        BootId::from_u128(self.lives[shard])
+    fn incarnation(&self, shard: usize) -> BootId {
+        BootId::from_u128(self.incarnations[shard])
     }
 
     fn cut(&mut self) -> Option<Batch> {
-        self.turn += 1;
-        self.reports.cut(node(A), self.turn, self.now)
+        self.rotation += 1;
+        self.reports.cut(node(A), self.rotation, self.now)
     }
 
     fn send(&mut self) -> bool {
@@ -124,7 +124,8 @@ impl Player {
             return false;
         };
         let applied = self.directory.apply(&decode(&batch.bytes).unwrap());
-        self.reports.settle(&batch.lives, Some(&applied), self.now);
+        self.reports
+            .settle(&batch.incarnations, Some(&applied), self.now);
         true
     }
 
@@ -142,8 +143,8 @@ impl Player {
             }
             Step::Restart(shard) => {
                 self.held[shard].clear();
-                self.lives[shard] += 1;
-                self.reports.began(shard, self.life(shard));
+                self.incarnations[shard] += 1;
+                self.reports.began(shard, self.incarnation(shard));
             }
             Step::Send => {
                 self.send();
@@ -153,31 +154,32 @@ impl Player {
                     if applied {
                         self.directory.apply(&decode(&batch.bytes).unwrap());
                     }
-                    self.reports.settle(&batch.lives, None, self.now);
-                    self.doubted = Some(batch.bytes);
+                    self.reports.settle(&batch.incarnations, None, self.now);
+                    self.in_doubt = Some(batch.bytes);
                 }
             }
-            Step::Swallow => {
+            Step::Lose => {
                 if let Some(batch) = self.cut() {
                     let outcomes = batch
-                        .lives
+                        .incarnations
                         .iter()
                         .map(|boot| (*boot, ReportOutcome::Applied));
                     let applied = Applied {
                         outcomes: outcomes.collect(),
                         ..Applied::default()
                     };
-                    self.reports.settle(&batch.lives, Some(&applied), self.now);
+                    self.reports
+                        .settle(&batch.incarnations, Some(&applied), self.now);
                 }
             }
-            Step::Echo => {
-                // A life whose end the log knows is not opened again by what was under way: the log refuses it before the
-                // directory sees it, so here only present lives echo.
+            Step::Replay => {
+                // A delayed batch cannot reopen an incarnation that the log knows has ended, since the log refuses it before the
+                // directory sees it. So only current incarnations are replayed here.
                 let present = |section: &Section| match section {
-                    Section::Open(life) => self.reports.is_present(life.boot),
+                    Section::Open(incarnation) => self.reports.is_present(incarnation.boot),
                     _ => true,
                 };
-                if let Some(bytes) = self.doubted.take() {
+                if let Some(bytes) = self.in_doubt.take() {
                     let sections = decode(&bytes).unwrap();
                     if sections.iter().all(present) {
                         self.directory.apply(&sections);
@@ -185,57 +187,58 @@ impl Player {
                 }
             }
             Step::Resume => self.reports.resume(self.now),
-            Step::Pages { answered } => self.pages(answered),
+            Step::Pages { responded } => self.pages(responded),
             Step::LatePages => {
-                for ask in self.reports.pages() {
-                    let told = (ask, self.life(ask.shard), self.tell(ask));
-                    self.unheard.push(told);
+                for request in self.reports.pages() {
+                    let (boot, page) = (self.incarnation(request.shard), self.report_page(request));
+                    self.late_pages.push((request, boot, page));
                 }
             }
-            Step::Heard => {
-                for (ask, life, next) in self.unheard.drain(..) {
-                    self.reports.paged(ask, Some((life, next)));
+            Step::DeliverLatePages => {
+                for (request, incarnation, next) in self.late_pages.drain(..) {
+                    self.reports.paged(request, Some((incarnation, next)));
                 }
             }
             Step::Wait(ms) => self.now = self.now.add_ms(ms),
         }
     }
 
-    fn pages(&self, answered: bool) {
-        for ask in self.reports.pages() {
-            let told = answered.then(|| (self.life(ask.shard), self.tell(ask)));
-            self.reports.paged(ask, told);
+    fn pages(&self, responded: bool) {
+        for request in self.reports.pages() {
+            let response =
+                responded.then(|| (self.incarnation(request.shard), self.report_page(request)));
+            self.reports.paged(request, response);
         }
     }
 
-    /// A shard's turn: it tells a page, and where to go on.
-    fn tell(&self, ask: PageRequest) -> Option<u32> {
-        let count = usize::try_from(ask.blocks_max).unwrap().min(5);
-        let from = usize::try_from(ask.from).unwrap();
+    /// Simulates a shard step: reports one page, and returns the next position.
+    fn report_page(&self, request: PageRequest) -> Option<u32> {
+        let count = usize::try_from(request.blocks_max).unwrap().min(5);
+        let from = usize::try_from(request.from).unwrap();
         let end = KEYS.min(from + count);
-        for number in self.held[ask.shard].range(from..end) {
+        for number in self.held[request.shard].range(from..end) {
             let slot = key(*number).slot();
             self.reports
-                .listed(ask.shard, &key(*number), slot, codec(*number));
+                .listed(request.shard, &key(*number), slot, codec(*number));
         }
         (end < KEYS).then(|| u32::try_from(end).unwrap())
     }
 
-    /// As below, with a report of each shard after everything else.
-    fn come_to_an_end(&mut self) {
-        self.come_to_rest();
+    /// As [`Self::quiesce`], followed by a final report from each shard.
+    fn finish(&mut self) {
+        self.quiesce();
         for shard in 0..SHARDS {
             self.play(&Step::Change {
                 shard,
                 number: LAST,
             });
         }
-        self.come_to_rest();
+        self.quiesce();
     }
 
-    /// Lets everything that is under way come to its end.
-    fn come_to_rest(&mut self) {
-        self.play(&Step::Heard);
+    /// Completes all work in progress.
+    fn quiesce(&mut self) {
+        self.play(&Step::DeliverLatePages);
         self.reports.resume(self.now);
         for _ in 0..400 {
             self.now = self.now.add_ms(300);
@@ -245,10 +248,10 @@ impl Player {
         assert_eq!(self.reports.has_more(), (false, false));
     }
 
-    /// Shard and number of what the directory lists of living lives.
+    /// Returns the shard and number of each block that the directory lists for live incarnations.
     fn listed(&self) -> BTreeSet<(usize, usize)> {
         let of = |number: usize| {
-            let holders = self.directory.holders(place(number)).into_iter();
+            let holders = self.directory.holders(location(number)).into_iter();
             holders.map(move |holder| {
                 let form = Form::new(Tier::Host, codec(number).code());
                 assert_eq!(Some(holder.form), form, "listed in another form");
@@ -258,7 +261,7 @@ impl Player {
         (0..KEYS).flat_map(of).collect()
     }
 
-    fn truth(&self) -> BTreeSet<(usize, usize)> {
+    fn expected(&self) -> BTreeSet<(usize, usize)> {
         let shards = self.held.iter().enumerate();
         shards
             .flat_map(|(shard, held)| held.iter().map(move |number| (shard, *number)))
@@ -271,156 +274,171 @@ proptest! {
 
     #[test]
     fn the_directory_comes_to_list_what_the_shards_hold(steps in steps()) {
-        let mut player = Player::new(1_000);
-        steps.iter().for_each(|step| player.play(step));
-        player.come_to_an_end();
-        prop_assert_eq!(player.listed(), player.truth());
+        let mut model = Model::new(1_000);
+        steps.iter().for_each(|step| model.play(step));
+        model.finish();
+        prop_assert_eq!(model.listed(), model.expected());
     }
 
     #[test]
     fn under_overload_the_directory_may_lack_a_block_but_lists_none_that_is_gone(steps in steps(), waiting_max in 1..6_usize) {
-        let mut player = Player::new(waiting_max);
-        steps.iter().for_each(|step| player.play(step));
-        player.come_to_an_end();
-        prop_assert!(player.listed().is_subset(&player.truth()));
-        prop_assert!(player.reports.waiting() <= SHARDS * waiting_max);
+        let mut model = Model::new(waiting_max);
+        steps.iter().for_each(|step| model.play(step));
+        model.finish();
+        prop_assert!(model.listed().is_subset(&model.expected()));
+        prop_assert!(model.reports.waiting() <= SHARDS * waiting_max);
     }
 }
 
 #[test]
-fn a_batch_of_unknown_fate_is_sent_again_as_it_was_also_by_the_actors_next_life() {
-    let mut player = Player::new(1_000);
-    player.play(&Step::Restart(0));
-    player.play(&Step::Change {
+fn batch_with_unknown_outcome_is_resent_unchanged_even_after_an_actor_restart() {
+    let mut model = Model::new(1_000);
+    model.play(&Step::Restart(0));
+    model.play(&Step::Change {
         shard: 0,
         number: 1,
     });
-    let batch = player.cut().unwrap();
-    // What comes meanwhile waits for it.
-    player.play(&Step::Change {
+    let batch = model.cut().unwrap();
+    // Later changes wait for the batch in flight.
+    model.play(&Step::Change {
         shard: 0,
         number: 2,
     });
-    assert!(player.cut().is_none());
-    player.reports.settle(&batch.lives, None, player.now);
-    assert!(player.cut().is_none(), "at once again");
+    assert!(model.cut().is_none());
+    model.reports.settle(&batch.incarnations, None, model.now);
+    assert!(model.cut().is_none(), "at once again");
     let sections = |batch: &Batch| {
         let mut sections = decode(&batch.bytes).unwrap();
         sections.sort_by_key(|section| format!("{section:?}"));
         sections
     };
-    player.now = player.now.add_ms(1_000);
-    let again = player.cut().unwrap();
+    model.now = model.now.add_ms(1_000);
+    let again = model.cut().unwrap();
     assert_eq!(sections(&again), sections(&batch));
-    assert!(player.cut().is_none());
-    player.reports.resume(player.now);
-    let again = player.cut().unwrap();
+    assert!(model.cut().is_none());
+    model.reports.resume(model.now);
+    let again = model.cut().unwrap();
     assert_eq!(sections(&again), sections(&batch));
-    let applied = player.directory.apply(&decode(&again.bytes).unwrap());
-    let now = player.now;
-    player.reports.settle(&again.lives, Some(&applied), now);
-    player.come_to_rest();
-    assert_eq!(player.listed(), player.truth());
+    let applied = model.directory.apply(&decode(&again.bytes).unwrap());
+    let now = model.now;
+    model
+        .reports
+        .settle(&again.incarnations, Some(&applied), now);
+    model.quiesce();
+    assert_eq!(model.listed(), model.expected());
 }
 
 #[test]
-fn a_life_that_the_directory_forgot_is_opened_again_and_lists_everything() {
-    let mut player = Player::new(1_000);
+fn incarnation_dropped_by_the_directory_is_reopened_and_lists_everything() {
+    let mut model = Model::new(1_000);
     for number in 0..10 {
-        player.play(&Step::Change { shard: 0, number });
+        model.play(&Step::Change { shard: 0, number });
     }
-    player.come_to_rest();
-    assert_eq!(player.listed().len(), 10);
-    player.directory.apply(&[Section::Close(node(A))]);
-    assert!(player.listed().is_empty());
-    player.play(&Step::Change {
+    model.quiesce();
+    assert_eq!(model.listed().len(), 10);
+    model.directory.apply(&[Section::Close(node(A))]);
+    assert!(model.listed().is_empty());
+    model.play(&Step::Change {
         shard: 0,
         number: 11,
     });
-    player.come_to_rest();
-    assert_eq!(player.listed(), player.truth());
-    let life = Life {
+    model.quiesce();
+    assert_eq!(model.listed(), model.expected());
+    let incarnation = DirectoryIncarnation {
         node: node(A),
         shard: 0,
-        boot: player.life(0),
+        boot: model.incarnation(0),
     };
     assert_eq!(
-        player.directory.life(life.boot).map(|(life, _)| life),
-        Some(life)
+        model
+            .directory
+            .life(incarnation.boot)
+            .map(|(incarnation, _)| incarnation),
+        Some(incarnation)
     );
 }
 
 #[tokio::test]
 async fn a_report_that_is_lost_in_the_log_ends_in_an_inventory_that_is_right() {
-    let rig = Rig::start(options()).await;
+    let fixture = Fixture::start(options()).await;
     let chains: Vec<_> = (0..40).map(|seed| chain(seed, 30)).collect();
-    rig.put_chain(A, &chains[0]).await;
-    rig.until_right().await;
-    rig.log.swallow.store(3, Ordering::SeqCst);
+    fixture.put_chain(A, &chains[0]).await;
+    fixture.until_consistent().await;
+    fixture.log.batches_to_drop.store(3, Ordering::SeqCst);
     for chain in &chains[1..5] {
-        rig.put_chain(A, chain).await;
+        fixture.put_chain(A, chain).await;
     }
-    rig.until("swallowed", || rig.log.swallow.load(Ordering::SeqCst) == 0)
+    fixture
+        .until("swallowed", || {
+            fixture.log.batches_to_drop.load(Ordering::SeqCst) == 0
+        })
         .await;
-    let (router, domain) = (&rig.members[A].router, rig.domain(A, 1));
-    let removed = router.remove(&domain, &chains[0], rig.deadline(A)).await;
+    let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
+    let removed = router
+        .remove(&domain, &chains[0], fixture.deadline(A))
+        .await;
     assert_eq!(removed, Ok(30));
-    // A swallowed report shows with the next one of its shard, so each gets some.
+    // A lost report is detected with the next one of its shard, so give each shard more changes.
     for chain in &chains[5..] {
-        rig.put_chain(A, chain).await;
+        fixture.put_chain(A, chain).await;
     }
-    rig.until_right().await;
+    fixture.until_consistent().await;
 }
 
 #[tokio::test]
 async fn reports_go_on_after_the_actor_died_and_the_shards_began_again() {
-    let rig = Rig::start(options()).await;
+    let fixture = Fixture::start(options()).await;
     for round in 0..4 {
-        rig.put_chain(A, &chain(round, 30)).await;
-        rig.kill(B, "node/cluster/directory").await;
-        rig.kill_shard(usize::try_from(round).unwrap() % 3, 1).await;
+        fixture.put_chain(A, &chain(round, 30)).await;
+        fixture.kill(B, "node/cluster/directory").await;
+        fixture
+            .kill_shard(usize::try_from(round).unwrap() % 3, 1)
+            .await;
     }
-    rig.until_right().await;
+    fixture.until_consistent().await;
 }
 
 #[tokio::test]
-async fn shards_never_wait_for_a_log_that_stands_still() {
-    let rig = Rig::start(BlockOptions {
+async fn shards_never_wait_for_a_stalled_log() {
+    let fixture = Fixture::start(BlockOptions {
         report_waiting_max: 16,
         ..options()
     })
     .await;
-    rig.members[A].pen.held.send_replace(true);
+    fixture.members[A].log_sink.held.send_replace(true);
     let chains: Vec<_> = (0..10)
-        .map(|seed| chain_at(&rig, A, seed * 1_000, 16))
+        .map(|seed| chain_at(&fixture, A, seed * 1_000, 16))
         .collect();
     for chain in &chains {
-        rig.put_chain(A, chain).await;
+        fixture.put_chain(A, chain).await;
     }
-    assert!(rig.members[A].parts.reports.waiting() <= 32);
-    assert!(rig.members[A].directory.stats().records == 0);
-    let (router, domain) = (&rig.members[A].router, rig.domain(A, 1));
-    let removed = router.remove(&domain, &chains[0], rig.deadline(A)).await;
+    assert!(fixture.members[A].parts.reports.waiting() <= 32);
+    assert!(fixture.members[A].directory.stats().records == 0);
+    let (router, domain) = (&fixture.members[A].router, fixture.domain(A, 1));
+    let removed = router
+        .remove(&domain, &chains[0], fixture.deadline(A))
+        .await;
     assert_eq!(removed, Ok(16));
-    rig.members[A].pen.held.send_replace(false);
-    rig.until("told", || rig.members[A].parts.reports.waiting() == 0)
+    fixture.members[A].log_sink.held.send_replace(false);
+    fixture
+        .until("told", || fixture.members[A].parts.reports.waiting() == 0)
         .await;
     assert!(
         chains[0]
             .iter()
-            .all(|address| rig.holders(address).is_empty())
+            .all(|address| fixture.holders(address).is_empty())
     );
 }
 
 #[tokio::test]
 async fn a_sustained_load_is_reported_in_at_most_fifty_batches_a_second() {
-    let rig = Rig::start(options()).await;
-    let watch = rig.members[A].parts.clock.stopwatch();
-    // Each block waits for a batch of its own. After a burst of fewer than 40, each takes 20 ms on average, or more.
+    let fixture = Fixture::start(options()).await;
+    let watch = fixture.members[A].parts.clock.stopwatch();
+    // Each block waits for a batch of its own. After a burst of fewer than 40, each takes at least 20 ms on average.
     for seed in 0..80 {
-        let blocks = chain_at(&rig, A, seed * 1_000, 1);
-        rig.put_chain(A, &blocks).await;
-        rig.until_listed(&blocks, 1).await;
+        let blocks = chain_at(&fixture, A, seed * 1_000, 1);
+        fixture.put_chain(A, &blocks).await;
+        fixture.until_listed(&blocks, 1).await;
     }
     assert!(watch.elapsed() >= Duration::from_millis(20) * 40);
 }

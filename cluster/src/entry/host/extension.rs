@@ -19,56 +19,58 @@ use std::vec::IntoIter;
 
 use metrics::counter;
 use tokio::sync::oneshot;
-use ultrakv_actors::{BootId, DomainTag, GuestMessage, GuestPermit, GuestWorld, ShardGuest};
+use ultrakv_actors::{
+    BootId, DomainTag, ExtensionContext, ExtensionMessage, ExtensionPermit, ShardExtension,
+};
 use ultrakv_cache::{EntryBox, Now};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    Answer, CopyEntry, Effect, Event, Key, Message, Ownership, Replica, Request, Rooms, Wanted,
-    Wish, World, haste, is_going, is_moving, wanted,
+    CopyEntry, Effect, Event, Key, Message, Ownership, PeerCapacities, PlanAction, Replica,
+    Request, SlotResponse, SlotTarget, World, is_giving_up, is_moving, next_action, urgency,
 };
 use ultrakv_wire::Incarnation;
 
 use super::Shared;
-use super::note::{self, Note};
 use super::pace::Pace;
 use super::replicas::Replicas;
+use super::replication_message::{self, ReplicationMessage};
 use super::replies::PendingReplies;
-use super::round_robin::{first_step, some_after};
-use super::slot_states::{Roll, SlotWord};
+use super::round_robin::{first_step, next_slots};
+use super::slot_states::{LiveMembers, SlotState};
 use super::store::BoxStore;
 use super::sweep::Sweep;
 use super::telemetry::{PROPOSALS, ReplicaMetrics, label};
 use super::tenure::SlotTenure;
 use crate::entry::ticks;
 
-/// Slots whose news are heard in one turn. A replica that becomes owner tells all others, which takes some microseconds, and the
-/// death of a node is news of thousands: blocks are read in between.
-const HEARD_MAX: usize = 128;
+/// Slot updates applied per shard step, so that a failover does not stall block reads. A replica that becomes owner notifies all
+/// others, which takes some microseconds, and a node failure updates thousands of slots.
+const SLOT_UPDATES_MAX: usize = 128;
 
-/// Notes of peers that are taken up in one turn; the rest of a frame waits for the next.
-const NOTES_MAX: usize = 256;
+/// Replication messages processed per step. The rest of a frame waits for the next step.
+const MESSAGES_MAX: usize = 256;
 
-/// Restless replicas ticked in one turn: a replica's tick takes about a microsecond, and each has its own next turn.
+/// Replicas ticked per step. A tick takes about a microsecond, and the others are ticked in later steps.
 const TICKS_MAX: usize = 512;
 
-/// Slots brought a step nearer to the plan in one turn.
+/// Slots advanced towards the plan per step.
 const STEPS_MAX: usize = 64;
 
-/// Slots of one shard that join at a time, those included that have their copy and wait for Raft's word: each costs its owner
-/// a little, and the writes that come meanwhile.
+/// The limit on one shard's joining slots, including those that have their copy and wait for Raft to commit. Each costs its owner a
+/// little, plus the writes that arrive meanwhile.
 const JOINING_MAX: usize = 128;
 
-/// How often replicas that join speak by themselves while owners keep half of them waiting: together, or each wakes two nodes for
-/// what will not be answered yet.
+/// The interval at which joining replicas are ticked while owners defer half of them. They are ticked together, or each would wake
+/// two nodes for a request that is not served yet.
 const JOINERS_EVERY_MS: u64 = 50;
 
-/// Boxes with entries whose time is over that are looked at in one turn.
+/// Boxes with expired entries that are checked per step.
 const DUE_MAX: usize = 1_024;
 
-/// How often it is looked at who has left.
-const TIDY_MS: u64 = 250;
+/// The interval between cleanups of pending replies whose callers have gone.
+const CLEANUP_MS: u64 = 250;
 
-/// A copy that was given up for want of room is begun again after this long at first, then twice as long each time.
+/// The initial delay before restarting a copy that was abandoned for lack of capacity. It doubles with each failure.
 const REJOIN_MS: u64 = 200;
 const REJOIN_DOUBLINGS_MAX: u32 = 7;
 
@@ -80,11 +82,11 @@ pub(super) enum ExtensionMsg {
     Scan(scan::Scan, oneshot::Sender<scan::Names>),
     /// A client counts the entries of these keys' domains.
     Count(Vec<Key>, oneshot::Sender<count::EntryCounts>),
-    /// What replicas of a peer say.
-    Notes(Vec<Note>),
+    /// Replication messages from a peer.
+    Replication(Vec<ReplicationMessage>),
     /// A backup reads entries.
     Export(export::Export),
-    /// A domain is void.
+    /// A domain was purged.
     Retire {
         tag: DomainTag,
         reply: oneshot::Sender<u64>,
@@ -97,177 +99,184 @@ pub(super) enum ExtensionMsg {
 #[derive(Debug, Default)]
 struct CopyBackoff {
     failures: u32,
-    again_at: Now,
+    retry_at: Now,
 }
 
 /// The replicas in one incarnation of a shard.
-pub(super) struct ShardExtension {
+pub(super) struct EntryShard {
     shared: Arc<Shared>,
     shard: usize,
     me: Incarnation,
-    roll: Arc<Roll>,
-    /// Slots of which something is new that no turn has come to yet.
-    news: BTreeSet<u16>,
-    /// What peers have said and no turn has come to yet, in order.
-    said: VecDeque<(IntoIter<Note>, GuestPermit)>,
+    live_members: Arc<LiveMembers>,
+    /// Slots with updates that have not been applied yet.
+    updated_slots: BTreeSet<u16>,
+    /// Replication messages from peers that have not been processed yet, in order.
+    inbox: VecDeque<(IntoIter<ReplicationMessage>, ExtensionPermit)>,
     replicas: Replicas,
-    desk: PendingReplies,
-    /// Replicas that need ticks, and where the last turn stopped.
-    restless: BTreeSet<u16>,
+    pending_replies: PendingReplies,
+    /// Replicas that need ticks, and where the last step stopped.
+    needs_tick: BTreeSet<u16>,
     ticked: Option<u16>,
-    /// Slots that we own and that are not where they are to be.
+    /// Slots that this shard owns and that do not match the plan.
     moving: BTreeSet<u16>,
-    /// Slots that are to be copied to us, and the one that began last.
+    /// Slots that are to be copied to this shard, and the one that started last.
     arriving: BTreeSet<u16>,
     begun: Option<u16>,
-    /// Slots of which the plan asks something else of us, and where the last turn stopped.
+    /// Slots for which the plan requires another action of this shard, and where the last step stopped.
     unsettled: BTreeSet<u16>,
     stepped: Option<u16>,
     joining: BTreeSet<u16>,
-    /// Those of them whose copy is not whole yet.
+    /// The joining slots whose copy is not complete yet.
     copying: BTreeSet<u16>,
-    /// Those of them that are kept waiting.
-    put_off: BTreeSet<u16>,
-    /// When it was the joining ones' turn to speak, and whether it still is.
+    /// The copying slots that their owners have deferred.
+    deferred: BTreeSet<u16>,
+    /// When joining replicas were last ticked, and whether they are in the current tick.
     joiners_at: Now,
-    is_joiners_turn: bool,
-    patience: BTreeMap<u16, CopyBackoff>,
+    may_tick_joiners: bool,
+    backoff: BTreeMap<u16, CopyBackoff>,
     claimed_at: BTreeMap<u16, Now>,
     pace: Pace,
-    /// What prepared entries of all slots will be charged.
-    promised_bytes: u64,
-    rooms: Rooms,
-    no_wish: Wish,
-    outbox: BTreeMap<Incarnation, Vec<Note>>,
+    /// The bytes that the prepared entries of all slots will be charged.
+    reserved_bytes: u64,
+    peer_capacities: PeerCapacities,
+    empty_target: SlotTarget,
+    outbox: BTreeMap<Incarnation, Vec<ReplicationMessage>>,
     sweeps: Vec<Sweep>,
-    /// Retired domains, and how many entries of each this life has dropped.
+    /// Retired domains, and how many entries of each this incarnation has dropped.
     swept: BTreeMap<DomainTag, u64>,
     effects: Vec<Effect>,
-    tidied_at: Now,
+    cleaned_at: Now,
     meters: ReplicaMetrics,
     logging: disk::Logging,
 }
 
-impl ShardExtension {
-    pub(super) fn new(shared: Arc<Shared>, shard: usize, life: BootId) -> Self {
-        let roll = shared.words.roll();
+impl EntryShard {
+    pub(super) fn new(shared: Arc<Shared>, shard: usize, boot_id: BootId) -> Self {
+        let live_members = shared.slot_states.live_members();
         Self {
             me: Incarnation {
                 node: shared.plan.me,
-                boot: life,
+                boot: boot_id,
             },
-            // A new life has nothing of domains that were retired before.
-            swept: roll.retired.iter().map(|tag| (*tag, 0)).collect(),
-            roll,
+            // A new incarnation has no entries of domains that were retired earlier.
+            swept: live_members.retired.iter().map(|tag| (*tag, 0)).collect(),
+            live_members,
             shard,
-            news: BTreeSet::new(),
-            said: VecDeque::new(),
+            updated_slots: BTreeSet::new(),
+            inbox: VecDeque::new(),
             replicas: Replicas::new(),
-            desk: PendingReplies::default(),
-            restless: BTreeSet::new(),
+            pending_replies: PendingReplies::default(),
+            needs_tick: BTreeSet::new(),
             ticked: None,
             moving: BTreeSet::new(),
             arriving: BTreeSet::new(),
-            // Nodes that join the same slots begin at different ones: whoever is added ends the other's copy.
+            // Nodes that join the same slots start at different ones, because adding one node to a slot aborts the other's copy.
             begun: Some(first_step(shared.plan.me)),
             unsettled: BTreeSet::new(),
             stepped: None,
             joining: BTreeSet::new(),
             copying: BTreeSet::new(),
-            put_off: BTreeSet::new(),
+            deferred: BTreeSet::new(),
             joiners_at: Now::default(),
-            is_joiners_turn: true,
-            patience: BTreeMap::new(),
+            may_tick_joiners: true,
+            backoff: BTreeMap::new(),
             claimed_at: BTreeMap::new(),
             pace: Pace::default(),
-            promised_bytes: 0,
-            rooms: Rooms::default(),
-            no_wish: Wish::default(),
+            reserved_bytes: 0,
+            peer_capacities: PeerCapacities::default(),
+            empty_target: SlotTarget::default(),
             outbox: BTreeMap::new(),
             sweeps: Vec::new(),
             effects: Vec::new(),
-            tidied_at: Now::default(),
+            cleaned_at: Now::default(),
             meters: ReplicaMetrics::new(shard),
             logging: disk::Logging::default(),
             shared,
         }
     }
 
-    /// Hears what is new of lives, and of some slots. The others' turn comes later, or right before anything else happens to
-    /// them: whatever a replica does rests on the latest word that this node has.
-    fn hear(&mut self, world: &mut GuestWorld<'_>) {
-        let roll = self.shared.words.roll();
-        let is_new = !Arc::ptr_eq(&roll, &self.roll);
-        let others_live =
-            is_new && (roll.lives != self.roll.lives || roll.alive != self.roll.alive);
-        self.roll = roll;
+    /// Applies changes of the live members, and a limited number of slot updates. The other slots are updated later, or right
+    /// before their next event, so a replica always acts on this node's latest slot state.
+    fn apply_updates(&mut self, world: &mut ExtensionContext<'_>) {
+        let live_members = self.shared.slot_states.live_members();
+        let is_new = !Arc::ptr_eq(&live_members, &self.live_members);
+        let members_changed = is_new
+            && (live_members.lives != self.live_members.lives
+                || live_members.alive != self.live_members.alive);
+        self.live_members = live_members;
         if is_new {
             self.begin_sweeps();
         }
-        let mut news = self.shared.words.take_news(self.shard);
-        self.news.append(&mut news);
-        if others_live {
-            // The plan may ask something else of any slot now.
-            self.news.extend(self.shared.slots_of(self.shard));
+        let mut updated_slots = self.shared.slot_states.take_updates(self.shard);
+        self.updated_slots.append(&mut updated_slots);
+        if members_changed {
+            // The action that the plan requires may have changed for any slot.
+            self.updated_slots.extend(self.shared.slots_of(self.shard));
         }
-        for _ in 0..HEARD_MAX {
-            let Some(slot) = self.news.first().copied() else {
+        for _ in 0..SLOT_UPDATES_MAX {
+            let Some(slot) = self.updated_slots.first().copied() else {
                 break;
             };
-            self.hear_of(slot, world);
+            self.apply_slot_update(slot, world);
         }
-        self.pace.left(self.moving.len());
+        self.pace.set_remaining(self.moving.len());
     }
 
-    /// Hears the latest word of a slot, if something is new of it.
-    fn hear_of(&mut self, slot: u16, world: &mut GuestWorld<'_>) {
-        if !self.news.remove(&slot) {
+    /// Applies a slot's latest state, if it has a pending update.
+    fn apply_slot_update(&mut self, slot: u16, world: &mut ExtensionContext<'_>) {
+        if !self.updated_slots.remove(&slot) {
             return;
         }
-        let Some(word) = self.shared.words.get(slot) else {
+        let Some(state) = self.shared.slot_states.get(slot) else {
             return;
         };
         let is_behind = |replica: &Replica| {
             let known = replica.ownership();
-            known.is_none_or(|known| known.epoch < word.ownership.epoch)
+            known.is_none_or(|known| known.epoch < state.ownership.epoch)
         };
         if self.replicas.get(slot).is_some_and(is_behind) {
-            self.handle_one(slot, Event::Ownership(word.ownership.clone()), world);
+            self.handle_one(slot, Event::Ownership(state.ownership.clone()), world);
         }
-        self.look(&word);
+        self.classify_slot(&state);
     }
 
     fn is_listed(&self) -> bool {
-        self.roll.lives.get(&self.shard) == Some(&self.me.boot)
+        self.live_members.lives.get(&self.shard) == Some(&self.me.boot)
     }
 
-    fn wanted(&self, word: &SlotWord) -> Wanted {
-        let replica = self.replicas.get(word.slot);
+    fn wanted(&self, state: &SlotState) -> PlanAction {
+        let replica = self.replicas.get(state.slot);
         let known = replica.and_then(Replica::ownership);
-        let newest = known.filter(|known| known.epoch > word.ownership.epoch);
-        let ownership = newest.unwrap_or(&word.ownership);
-        if self.could_restore(word, ownership) {
-            return Wanted::Claim;
+        let newest = known.filter(|known| known.epoch > state.ownership.epoch);
+        let ownership = newest.unwrap_or(&state.ownership);
+        if self.could_restore(state, ownership) {
+            return PlanAction::Claim;
         }
         let is_listed = self.is_listed();
-        wanted(ownership, &word.wish, self.me, is_listed, &self.roll.alive)
+        next_action(
+            ownership,
+            &state.wish,
+            self.me,
+            is_listed,
+            &self.live_members.alive,
+        )
     }
 
-    /// Notes whether a slot of ours moves, and whether the plan asks something of us for it.
-    fn look(&mut self, word: &SlotWord) {
-        let is_moving = is_moving(&word.ownership, &word.wish, self.me);
-        mark(&mut self.moving, word.slot, is_moving);
-        let wanted = self.wanted(word);
-        mark(&mut self.arriving, word.slot, wanted == Wanted::Join);
-        let is_asked = match wanted {
-            Wanted::Nothing => false,
-            // Whoever joins already may have been told otherwise meanwhile.
-            Wanted::Join | Wanted::Leave => self.joining.contains(&word.slot),
-            Wanted::Claim | Wanted::HandOver(_) | Wanted::Dismiss(_) => true,
+    /// Records whether an owned slot is moving, and whether the plan requires an action of this shard for it.
+    fn classify_slot(&mut self, state: &SlotState) {
+        let is_moving = is_moving(&state.ownership, &state.wish, self.me);
+        mark(&mut self.moving, state.slot, is_moving);
+        let wanted = self.wanted(state);
+        mark(&mut self.arriving, state.slot, wanted == PlanAction::Join);
+        let needs_action = match wanted {
+            PlanAction::Nothing => false,
+            // For a slot that is already joining, the required action may have changed meanwhile.
+            PlanAction::Join | PlanAction::Leave => self.joining.contains(&state.slot),
+            PlanAction::Claim | PlanAction::HandOver(_) | PlanAction::Dismiss(_) => true,
         };
-        mark(&mut self.unsettled, word.slot, is_asked);
-        if !is_asked && wanted != Wanted::Join {
-            self.settled(word.slot);
+        mark(&mut self.unsettled, state.slot, needs_action);
+        if !needs_action && wanted != PlanAction::Join {
+            self.settled(state.slot);
         }
     }
 
@@ -276,183 +285,195 @@ impl ShardExtension {
         self.unsettled.remove(&slot);
         self.claimed_at.remove(&slot);
         if !self.joining.contains(&slot) {
-            self.patience.remove(&slot);
+            self.backoff.remove(&slot);
         }
     }
 
-    /// Brings some slots a step nearer to the plan.
-    fn step(&mut self, world: &mut GuestWorld<'_>) {
-        let is_beat = ticks::is_now(self.shared.links.clock.unix());
-        for slot in some_after(&self.unsettled, &mut self.stepped, STEPS_MAX) {
-            self.hear_of(slot, world);
-            let Some(word) = self.shared.words.get(slot) else {
+    /// Advances a limited number of slots towards the plan.
+    fn step(&mut self, world: &mut ExtensionContext<'_>) {
+        let is_beat = ticks::is_beat(self.shared.links.clock.unix());
+        for slot in next_slots(&self.unsettled, &mut self.stepped, STEPS_MAX) {
+            self.apply_slot_update(slot, world);
+            let Some(state) = self.shared.slot_states.get(slot) else {
                 continue;
             };
-            match self.wanted(&word) {
-                Wanted::Nothing => self.settled(slot),
-                Wanted::Claim => self.claim(&word, world),
-                Wanted::Join => {
+            match self.wanted(&state) {
+                PlanAction::Nothing => self.settled(slot),
+                PlanAction::Claim => self.claim(&state, world),
+                PlanAction::Join => {
                     self.unsettled.remove(&slot);
                     self.arriving.insert(slot);
                     self.join(slot, world);
                 }
-                Wanted::Leave => {
+                PlanAction::Leave => {
                     if self.joining.contains(&slot) {
                         self.feed(slot, Event::Leave, world);
                     }
                     self.settled(slot);
                 }
-                Wanted::HandOver(to) => {
+                PlanAction::HandOver(to) => {
                     let replica = self.replicas.get(slot);
                     let can = replica.is_some_and(|replica| replica.can_hand_over(to));
-                    let is_going = is_going(&word.wish, self.me.node);
-                    if can && (is_going || self.pace.may_hand_over(world.now, is_beat)) {
+                    let is_leaving = is_giving_up(&state.wish, self.me.node);
+                    if can && (is_leaving || self.pace.may_hand_over(world.now, is_beat)) {
                         self.feed(slot, Event::HandOver { to }, world);
                     }
                 }
-                Wanted::Dismiss(member) => self.feed(slot, Event::Dismiss { member }, world),
+                PlanAction::Dismiss(member) => self.feed(slot, Event::Dismiss { member }, world),
             }
         }
     }
 
-    /// Has as many slots join as there are places for, one after the other: what is agreed on together then lies together.
-    fn begin_joins(&mut self, world: &mut GuestWorld<'_>) {
-        if !self.is_joiners_turn {
+    /// Starts as many joins as the limits allow, in slot order, so that slots that are committed together are adjacent.
+    fn begin_joins(&mut self, world: &mut ExtensionContext<'_>) {
+        if !self.may_tick_joiners {
             return;
         }
         let copying_max = self.shared.joins_max().saturating_sub(self.copying.len());
-        let places = JOINING_MAX.saturating_sub(self.joining.len());
-        let places = places.min(copying_max).min(STEPS_MAX);
-        for slot in some_after(&self.arriving, &mut self.begun, places) {
-            if let Some(word) = self.shared.words.get(slot) {
-                match self.wanted(&word) {
-                    Wanted::Join => self.join(slot, world),
-                    _ => self.look(&word),
+        let capacity = JOINING_MAX.saturating_sub(self.joining.len());
+        let capacity = capacity.min(copying_max).min(STEPS_MAX);
+        for slot in next_slots(&self.arriving, &mut self.begun, capacity) {
+            if let Some(state) = self.shared.slot_states.get(slot) {
+                match self.wanted(&state) {
+                    PlanAction::Join => self.join(slot, world),
+                    _ => self.classify_slot(&state),
                 }
             }
         }
     }
 
-    fn join(&mut self, slot: u16, world: &mut GuestWorld<'_>) {
+    fn join(&mut self, slot: u16, world: &mut ExtensionContext<'_>) {
         if self.joining.contains(&slot) {
-            // Had it been told to leave when its copy was whole already, it stays, and is now wanted again.
+            // A replica that was told to leave after its copy was complete is still joining, and is now wanted again.
             self.feed(slot, Event::Join, world);
             return;
         }
         let is_due = self
-            .patience
+            .backoff
             .get(&slot)
-            .is_none_or(|patience| patience.again_at <= world.now);
-        let has_place =
+            .is_none_or(|backoff| backoff.retry_at <= world.now);
+        let has_capacity =
             self.copying.len() < self.shared.joins_max() && self.joining.len() < JOINING_MAX;
-        if is_due && has_place {
+        if is_due && has_capacity {
             self.feed(slot, Event::Join, world);
         }
     }
 
-    /// Hands one event to a slot's replica and does what it wants; makes it if it is not there yet.
-    fn feed(&mut self, slot: u16, event: Event, world: &mut GuestWorld<'_>) {
-        self.hear_of(slot, world);
+    /// Passes one event to a slot's replica and carries out its effects. Creates the replica if it does not exist.
+    fn feed(&mut self, slot: u16, event: Event, world: &mut ExtensionContext<'_>) {
+        self.apply_slot_update(slot, world);
         if self.replicas.get(slot).is_none() {
             let timing = self.shared.plan.timing;
             self.replicas.insert(slot, Replica::new(self.me, timing));
-            if let Some(word) = self.shared.words.get(slot) {
-                self.handle_one(slot, Event::Ownership(word.ownership.clone()), world);
+            if let Some(state) = self.shared.slot_states.get(slot) {
+                self.handle_one(slot, Event::Ownership(state.ownership.clone()), world);
             }
         }
         self.handle_one(slot, event, world);
     }
 
-    fn handle_one(&mut self, slot: u16, event: Event, world: &mut GuestWorld<'_>) {
+    fn handle_one(&mut self, slot: u16, event: Event, world: &mut ExtensionContext<'_>) {
         let Some(replica) = self.replicas.get_mut(slot) else {
             return;
         };
         let bytes = |replica: &Replica| u64::try_from(replica.prepared_bytes()).unwrap_or(u64::MAX);
-        self.promised_bytes = self.promised_bytes.saturating_sub(bytes(replica));
+        self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes(replica));
         let mut store = BoxStore {
             entries: &mut world.entries,
             at: EntryBox(slot),
-            retired: &self.roll.retired,
-            promised_bytes: self.promised_bytes,
+            retired: &self.live_members.retired,
+            reserved_bytes: self.reserved_bytes,
         };
-        let told = match &event {
+        let event_epoch = match &event {
             Event::Ownership(ownership) => ownership.epoch,
             _ => Epoch::default(),
         };
         let mut tenure = SlotTenure {
             tenure: &*self.shared.links.tenure,
-            words: &self.shared.words,
+            slot_states: &self.shared.slot_states,
             slot,
-            heard: replica.epoch().max(told),
+            known_epoch: replica.epoch().max(event_epoch),
         };
-        let word = self.shared.words.peek(slot);
-        let word = word.as_ref().and_then(|word| word.as_deref());
-        let mut around = World {
+        let state = self.shared.slot_states.peek(slot);
+        let state = state.as_ref().and_then(|state| state.as_deref());
+        let mut replica_world = World {
             now: world.now,
             store: &mut store,
             tenure: &mut tenure,
-            wish: word.map_or(&self.no_wish, |word| &word.wish),
-            rooms: &mut self.rooms,
+            wish: state.map_or(&self.empty_target, |state| &state.wish),
+            rooms: &mut self.peer_capacities,
         };
         let mut effects = std::mem::take(&mut self.effects);
-        let (node, logging) = ((&*self.shared, &self.roll.retired), &mut self.logging);
-        logging.handle(node, replica, (slot, event), &mut around, &mut effects);
-        self.promised_bytes = self.promised_bytes.saturating_add(bytes(replica));
-        mark(&mut self.restless, slot, replica.is_restless());
+        let (node, logging) = (
+            (&*self.shared, &self.live_members.retired),
+            &mut self.logging,
+        );
+        logging.handle(
+            node,
+            replica,
+            (slot, event),
+            &mut replica_world,
+            &mut effects,
+        );
+        self.reserved_bytes = self.reserved_bytes.saturating_add(bytes(replica));
+        mark(&mut self.needs_tick, slot, replica.is_restless());
         self.replicas.changed(slot);
-        self.note_joining(slot, world.now);
+        self.track_joining(slot, world.now);
         for effect in effects.drain(..) {
-            self.carry_out(slot, effect, world);
+            self.apply_effect(slot, effect, world);
         }
         self.effects = effects;
     }
 
-    /// Notes whether a slot is being copied, and has a copy that was given up wait before it begins again.
-    fn note_joining(&mut self, slot: u16, now: Now) {
+    /// Records whether a slot is being copied, and starts a backoff if its copy was abandoned.
+    fn track_joining(&mut self, slot: u16, now: Now) {
         let Some(replica) = self.replicas.get(slot) else {
             return;
         };
         mark(&mut self.copying, slot, replica.is_copying());
-        mark(&mut self.put_off, slot, replica.is_put_off());
+        mark(&mut self.deferred, slot, replica.is_put_off());
         if replica.is_joining() {
             self.joining.insert(slot);
         } else if self.joining.remove(&slot) {
             if replica.is_member() {
-                self.patience.remove(&slot);
+                self.backoff.remove(&slot);
                 return;
             }
-            let patience = self.patience.entry(slot).or_default();
-            let doublings = patience.failures.min(REJOIN_DOUBLINGS_MAX);
-            patience.failures += 1;
-            patience.again_at = now.add_ms(REJOIN_MS << doublings);
+            let backoff = self.backoff.entry(slot).or_default();
+            let doublings = backoff.failures.min(REJOIN_DOUBLINGS_MAX);
+            backoff.failures += 1;
+            backoff.retry_at = now.add_ms(REJOIN_MS << doublings);
         }
     }
 
-    fn carry_out(&mut self, slot: u16, effect: Effect, world: &mut GuestWorld<'_>) {
+    fn apply_effect(&mut self, slot: u16, effect: Effect, world: &mut ExtensionContext<'_>) {
         match effect {
-            Effect::Answer { ticket, answer } => {
-                if let Answer::Found(found) = &answer {
+            Effect::Answer {
+                ticket,
+                answer: response,
+            } => {
+                if let SlotResponse::Found(found) = &response {
                     world.entries.count_lookup(found.is_some());
                 }
-                self.desk.answer(ticket, answer);
+                self.pending_replies.respond(ticket, response);
             }
             Effect::Send { to, message } => {
                 if let Message::Chunk { entries, .. } = &message {
                     let throttle = &self.shared.links.throttle;
                     throttle.sent(bytes_of(entries), world.now);
                 }
-                let note = Note {
+                let outgoing = ReplicationMessage {
                     slot,
                     from: self.me,
                     to,
                     message,
                 };
-                self.outbox.entry(to).or_default().push(note);
+                self.outbox.entry(to).or_default().push(outgoing);
             }
             Effect::Propose(proposal) => {
-                let word = self.shared.words.get(slot);
-                let is_going = word.is_some_and(|word| is_going(&word.wish, self.me.node));
-                let haste = haste(proposal.why, is_going, self.pace.is_busy(world.now));
+                let state = self.shared.slot_states.get(slot);
+                let is_leaving = state.is_some_and(|state| is_giving_up(&state.wish, self.me.node));
+                let haste = urgency(proposal.why, is_leaving, self.pace.is_busy(world.now));
                 let label = label(proposal.why);
                 let proposer = &self.shared.links.proposer;
                 if proposer.propose_slot(slot, proposal, haste) {
@@ -462,45 +483,50 @@ impl ShardExtension {
         }
     }
 
-    /// Takes up some of what peers have said.
-    fn take_up(&mut self, world: &mut GuestWorld<'_>) {
-        let mut left = NOTES_MAX;
+    /// Processes a limited number of the queued replication messages.
+    fn process_inbox(&mut self, world: &mut ExtensionContext<'_>) {
+        let mut left = MESSAGES_MAX;
         while left > 0
-            && let Some((mut notes, permit)) = self.said.pop_front()
+            && let Some((mut messages, permit)) = self.inbox.pop_front()
         {
-            let some = left.min(notes.len());
+            let some = left.min(messages.len());
             left -= some;
-            self.notes(notes.by_ref().take(some), world);
-            if !notes.as_slice().is_empty() {
-                self.said.push_front((notes, permit));
+            self.messages(messages.by_ref().take(some), world);
+            if !messages.as_slice().is_empty() {
+                self.inbox.push_front((messages, permit));
             }
         }
     }
 
-    fn notes(&mut self, notes: impl Iterator<Item = Note>, world: &mut GuestWorld<'_>) {
+    fn messages(
+        &mut self,
+        messages: impl Iterator<Item = ReplicationMessage>,
+        world: &mut ExtensionContext<'_>,
+    ) {
         let mut newer = Vec::new();
-        for Note {
+        for ReplicationMessage {
             slot,
             from,
             to,
             message,
-        } in notes
+        } in messages
         {
-            // Meant for a former life; it could not be answered anyway.
-            if to == self.me && !self.waits_its_turn(slot, &message, world.now) {
+            // Drop messages for a previous incarnation, which could not be handled anyway.
+            if to == self.me && !self.is_deferred(slot, &message, world.now) {
                 self.feed(slot, Event::Message { from, to, message }, world);
                 newer.extend(self.newer_ownership(slot));
             }
         }
-        // Together: each time everybody on this node who waits for a word is woken, and after a death peers have thousands.
+        // Apply them as a batch: each call wakes every task on this node that waits for a slot state, and after a node failure
+        // peers send thousands.
         if !newer.is_empty() {
             self.shared.learn_ownerships(newer);
         }
     }
 
-    /// Whether a part of a copy is put off: a job's limit is used up; or the copy could only begin now, changes places, and
-    /// clients ask. Its joiner asks again.
-    fn waits_its_turn(&mut self, slot: u16, message: &Message, now: Now) -> bool {
+    /// Returns whether a request for a chunk of a copy is deferred: because a job's rate limit is used up, or because it would
+    /// start a copy that only moves a slot while clients are active. The joining replica retries.
+    fn is_deferred(&mut self, slot: u16, message: &Message, now: Now) -> bool {
         let Message::CopyAsk { after, .. } = message else {
             return false;
         };
@@ -510,30 +536,31 @@ impl ShardExtension {
         if after.is_some() {
             return false;
         }
-        let word = self.shared.words.get(slot);
+        let state = self.shared.slot_states.get(slot);
         let is_move =
-            word.is_some_and(|word| word.ownership.in_sync.len() >= word.wish.ready.len());
+            state.is_some_and(|state| state.ownership.in_sync.len() >= state.wish.ready.len());
         is_move && !self.pace.may_begin(now)
     }
 
-    /// Who has a slot as its replica has heard it, if that is newer than what this node knows.
+    /// Returns a slot's ownership according to its replica, if that is newer than this node's slot state.
     fn newer_ownership(&self, slot: u16) -> Option<(u16, Ownership)> {
         let newest = self.replicas.get(slot)?.ownership()?;
-        let known = self.shared.words.get(slot);
+        let known = self.shared.slot_states.get(slot);
         let is_newer = known.is_none_or(|known| known.ownership.epoch < newest.epoch);
         is_newer.then(|| (slot, newest.clone()))
     }
 
-    /// Sends what the turn has to say, one frame a peer where it fits.
+    /// Sends the step's outgoing messages, in one frame per peer where they fit.
     fn send(&mut self) {
-        for (to, notes) in std::mem::take(&mut self.outbox) {
-            let is_compact = self.shared.view.load().version() >= note::COMPACT_SINCE;
+        for (to, messages) in std::mem::take(&mut self.outbox) {
+            let is_compact =
+                self.shared.view.load().version() >= replication_message::COMPACT_SINCE;
             let peer = to.node;
-            match note::pack(&notes, is_compact) {
-                Ok(parcels) => {
-                    for parcel in parcels {
-                        // What is lost is said again.
-                        self.shared.links.callers.post(peer, parcel);
+            match replication_message::pack(&messages, is_compact) {
+                Ok(frames) => {
+                    for frame in frames {
+                        // Lost messages are resent.
+                        self.shared.links.callers.post(peer, frame);
                     }
                 }
                 Err(error) => tracing::warn!(%peer, %error, "failed to send replication messages"),
@@ -541,14 +568,14 @@ impl ShardExtension {
         }
     }
 
-    /// Ticks replicas that need it, and owners of entries whose time is over.
-    fn tick_replicas(&mut self, world: &mut GuestWorld<'_>) {
+    /// Ticks the replicas that need it, and the owners of expired entries.
+    fn tick_replicas(&mut self, world: &mut ExtensionContext<'_>) {
         let due = world.entries.due_boxes(world.now, DUE_MAX);
-        let mut slots = some_after(&self.restless, &mut self.ticked, TICKS_MAX);
-        let are_few_put_off = 2 * self.put_off.len() <= self.copying.len();
-        self.is_joiners_turn =
-            are_few_put_off || world.now.since_ms(self.joiners_at) >= JOINERS_EVERY_MS;
-        if self.is_joiners_turn {
+        let mut slots = next_slots(&self.needs_tick, &mut self.ticked, TICKS_MAX);
+        let are_few_deferred = 2 * self.deferred.len() <= self.copying.len();
+        self.may_tick_joiners =
+            are_few_deferred || world.now.since_ms(self.joiners_at) >= JOINERS_EVERY_MS;
+        if self.may_tick_joiners {
             self.joiners_at = world.now;
         } else {
             slots.retain(|slot| !self.joining.contains(slot));
@@ -557,7 +584,7 @@ impl ShardExtension {
         slots.sort_unstable();
         slots.dedup();
         for slot in slots {
-            self.hear_of(slot, world);
+            self.apply_slot_update(slot, world);
             if self.replicas.get(slot).is_some() {
                 self.handle_one(slot, Event::Tick, world);
             }
@@ -565,18 +592,18 @@ impl ShardExtension {
     }
 }
 
-impl ShardGuest for ShardExtension {
-    fn handle(&mut self, messages: Vec<GuestMessage>, world: &mut GuestWorld<'_>) {
-        self.hear(world);
-        // A window's questions about one slot are one event.
+impl ShardExtension for EntryShard {
+    fn handle(&mut self, messages: Vec<ExtensionMessage>, world: &mut ExtensionContext<'_>) {
+        self.apply_updates(world);
+        // A window's requests for one slot form one event.
         let mut windows: BTreeMap<u16, Vec<Request>> = BTreeMap::new();
         let mut clients = 0;
-        for GuestMessage { body, permit } in messages {
-            let Ok(told) = body.downcast::<ExtensionMsg>() else {
+        for ExtensionMessage { body, permit } in messages {
+            let Ok(message) = body.downcast::<ExtensionMsg>() else {
                 tracing::warn!("the shard extension received a message of unknown type");
                 continue;
             };
-            match *told {
+            match *message {
                 ExtensionMsg::Window(window) => {
                     clients += self.admit_window(window, &permit, &mut windows, world.now);
                 }
@@ -584,7 +611,9 @@ impl ShardGuest for ShardExtension {
                 ExtensionMsg::Count(domains, reply) => {
                     drop(reply.send(self.count(&domains, world)))
                 }
-                ExtensionMsg::Notes(notes) => self.said.push_back((notes.into_iter(), permit)),
+                ExtensionMsg::Replication(batch) => {
+                    self.inbox.push_back((batch.into_iter(), permit))
+                }
                 ExtensionMsg::Export(export) => self.export(export, world),
                 ExtensionMsg::Retire { tag, reply } => self.retire(tag, reply),
                 ExtensionMsg::Close(reply) => {
@@ -593,8 +622,8 @@ impl ShardGuest for ShardExtension {
                 }
             }
         }
-        self.pace.asked(clients, world.now);
-        self.take_up(world);
+        self.pace.count_requests(clients, world.now);
+        self.process_inbox(world);
         for (slot, requests) in windows {
             self.feed(slot, Event::Requests(requests), world);
         }
@@ -606,15 +635,15 @@ impl ShardGuest for ShardExtension {
         self.send();
     }
 
-    fn tick(&mut self, world: &mut GuestWorld<'_>) {
-        self.hear(world);
+    fn tick(&mut self, world: &mut ExtensionContext<'_>) {
+        self.apply_updates(world);
         self.tick_replicas(world);
         self.step(world);
         self.begin_joins(world);
         self.sweep(world);
-        if world.now.since_ms(self.tidied_at) >= TIDY_MS {
-            self.tidied_at = world.now;
-            self.desk.tidy();
+        if world.now.since_ms(self.cleaned_at) >= CLEANUP_MS {
+            self.cleaned_at = world.now;
+            self.pending_replies.drop_closed();
             self.meters
                 .publish(self.replicas.count(), self.joining.len());
         }
@@ -622,12 +651,12 @@ impl ShardGuest for ShardExtension {
     }
 
     fn is_restless(&self) -> bool {
-        let sets = [&self.restless, &self.unsettled, &self.arriving];
+        let sets = [&self.needs_tick, &self.unsettled, &self.arriving];
         sets.iter().any(|set| !set.is_empty()) || !self.sweeps.is_empty()
     }
 
     fn goes_on(&self) -> bool {
-        !self.news.is_empty() || !self.said.is_empty()
+        !self.updated_slots.is_empty() || !self.inbox.is_empty()
     }
 
     fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
@@ -635,7 +664,7 @@ impl ShardGuest for ShardExtension {
     }
 }
 
-/// Notes whether a slot belongs to a set.
+/// Adds a slot to a set or removes it.
 fn mark(set: &mut BTreeSet<u16>, slot: u16, belongs: bool) {
     if belongs {
         set.insert(slot);
@@ -644,7 +673,7 @@ fn mark(set: &mut BTreeSet<u16>, slot: u16, belongs: bool) {
     }
 }
 
-/// About what entries of a copy take on their way.
+/// Returns the approximate wire size of a copy's entries.
 fn bytes_of(entries: &[CopyEntry]) -> u64 {
     let bytes: usize = entries.iter().map(CopyEntry::bytes).sum();
     u64::try_from(bytes).unwrap_or(u64::MAX)

@@ -30,12 +30,12 @@ const ERRORS: &str = "ultrakv_entry_log_errors_total";
 
 /// Bytes of records that wait for the writer. Beyond that the queue is dropped, and the file is rewritten.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Between two searches for copies and entries that are no longer needed.
-const TIDY_EVERY: Duration = Duration::from_secs(1);
-/// Between two attempts to write to a failing disk.
-const RETRY_EVERY: Duration = Duration::from_secs(5);
-/// The time for the last sync of a clean stop.
-const CLOSE_WITHIN: Duration = Duration::from_secs(60);
+/// The interval between searches for copies and entries that are no longer needed.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between attempts to write to a failing disk.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The timeout for the last sync of a clean stop.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The entry log of a node.
 pub(crate) struct EntryLog {
@@ -108,7 +108,7 @@ impl EntryLog {
         Journal::with_locator(rmp_serde::to_vec(&record).unwrap_or_default())
     }
 
-    /// What the cluster should know about it.
+    /// Returns the log's state, for the cluster metadata.
     pub(crate) fn status(&self) -> EntryLogState {
         EntryLogState {
             id: self.id,
@@ -211,7 +211,7 @@ impl EntryLog {
     }
 
     /// Discards the copies that no slot can need any more, and the entries of these purged domains.
-    fn tidy(&self, view: &View, me: NodeId, purged: &[DomainTag]) {
+    fn clean_up(&self, view: &View, me: NodeId, purged: &[DomainTag]) {
         for slot in 0..SLOT_COUNT {
             let mut state = self.state.lock();
             let completed = state.image.completed(slot);
@@ -238,7 +238,7 @@ impl EntryHost {
         self.shared.log.get()
     }
 
-    /// Takes in the metadata, before the slot states that come from it.
+    /// Sets the latest metadata. Call it before applying the slot states that come from it.
     pub(crate) fn set_view(&self, view: &View) {
         self.shared.view.store(Arc::new(view.clone()));
     }
@@ -246,27 +246,31 @@ impl EntryHost {
     /// The writer: syncs what the shards append, and wakes them afterwards.
     pub(crate) async fn write_log(self, log: Arc<EntryLog>) -> Failed {
         let (shared, clock) = (&self.shared, &self.shared.links.clock);
-        let (mut tidy_at, mut purged) = (clock.deadline(TIDY_EVERY), BTreeSet::<DomainTag>::new());
+        let (mut cleanup_at, mut purged) = (
+            clock.deadline(CLEANUP_INTERVAL),
+            BTreeSet::<DomainTag>::new(),
+        );
         loop {
-            let _idle = tokio::time::timeout(TIDY_EVERY, log.appended.notified()).await;
-            let mut tidying = None;
-            if tidy_at.passed(clock.now()) {
-                tidy_at = clock.deadline(TIDY_EVERY);
-                let roll = shared.words.roll();
-                let tags: Vec<DomainTag> = roll.retired.difference(&purged).copied().collect();
+            let _idle = tokio::time::timeout(CLEANUP_INTERVAL, log.appended.notified()).await;
+            let mut cleanup = None;
+            if cleanup_at.passed(clock.now()) {
+                cleanup_at = clock.deadline(CLEANUP_INTERVAL);
+                let live_members = shared.slot_states.live_members();
+                let tags: Vec<DomainTag> =
+                    live_members.retired.difference(&purged).copied().collect();
                 purged.extend(&tags);
-                tidying = Some((shared.view.load_full(), tags));
+                cleanup = Some((shared.view.load_full(), tags));
             }
             let (writer, me) = (Arc::clone(&log), shared.plan.me);
             let flushed = spawn_blocking(move || {
-                if let Some((view, tags)) = tidying {
-                    writer.tidy(&view, me, &tags);
+                if let Some((view, tags)) = cleanup {
+                    writer.clean_up(&view, me, &tags);
                 }
                 writer.flush()
             });
             match flushed.await {
                 Ok(true) => shared.wake_all(),
-                Ok(false) => tokio::time::sleep(RETRY_EVERY).await,
+                Ok(false) => tokio::time::sleep(RETRY_INTERVAL).await,
                 Err(error) => return format!("the entry log's writer failed: {error}"),
             }
         }
@@ -288,7 +292,7 @@ impl EntryHost {
             }
             spawn_blocking(move || log.flush()).await
         };
-        let closed = tokio::time::timeout(CLOSE_WITHIN, close).await;
+        let closed = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
         if !matches!(closed, Ok(Ok(true))) {
             tracing::warn!("the last writes of entries did not reach the disk");
         }

@@ -10,78 +10,78 @@ use ultrakv_cache::Now;
 
 use crate::entry::ticks::BEAT_MS;
 
-/// What is counted is counted for so long.
+/// The length of the window in which requests and started copies are counted.
 const WINDOW_MS: u64 = 100;
-/// So many questions in a window mean that clients are there.
-const BUSY_QUESTIONS: usize = 3;
-/// How long that is remembered.
+/// The number of requests in one window from which the shard counts as busy.
+const BUSY_REQUESTS: usize = 3;
+/// How long the shard then counts as busy.
 const BUSY_FOR_MS: u64 = 1_000;
-/// Copies that begin in a window meanwhile, at least: little work each, which is spread.
+/// The minimum number of copies that may start per window while busy. Each is little work, so they are spread out.
 const COPIES_MIN: u64 = 4;
-/// Slots change hands in bursts, one a beat, that last so long: a few turns of the shard, whose questions are brought to the
+/// The length of a handover burst, of which there is one per beat. It spans a few shard steps, whose proposals are sent to the
 /// leader together.
 const BURST_MS: u64 = 20;
-/// Slots that change hands in a burst, at least: as many as copies begin meanwhile, and as many again to make good for delays.
-/// Their clients wait for one agreement.
+/// The minimum number of handovers allowed per burst: twice the copies that start between bursts, to make up for delays. Their
+/// clients wait for one commit.
 const BURST_MIN: u64 = 50;
 const _: () = assert!(BURST_MIN >= 2 * COPIES_MIN * BEAT_MS / WINDOW_MS);
-/// A shard whose turns are long misses beats: its next burst makes good for so long.
+/// The longest gap that a burst makes up for, since a shard with long steps misses beats.
 const LATE_MS_MAX: u64 = 3 * BEAT_MS;
-/// A move of however many slots takes no longer than this.
+/// The maximum duration of a move, however many slots it covers.
 const MOVE_MS: u64 = 60_000;
 
-/// The pace of one shard.
+/// The pacing state of one shard.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     window: u64,
-    questions: usize,
+    requests: usize,
     begun: u64,
     busy_until: Now,
     /// When the last burst began.
     burst_at: Option<Now>,
-    /// For how long it makes good.
+    /// The time span that the last burst covers.
     burst_for_ms: u64,
-    /// Slots that changed hands in it.
-    given: u64,
-    /// The most slots that were to move since there were none.
+    /// Slots handed over in the last burst.
+    handed_over: u64,
+    /// The peak number of slots to move, since that number was last zero.
     slots: u64,
 }
 
 impl Pace {
-    /// Clients asked.
-    pub(super) fn asked(&mut self, questions: usize, now: Now) {
-        self.turn(now);
-        self.questions += questions;
-        if self.questions >= BUSY_QUESTIONS {
+    /// Counts client requests.
+    pub(super) fn count_requests(&mut self, requests: usize, now: Now) {
+        self.advance_window(now);
+        self.requests += requests;
+        if self.requests >= BUSY_REQUESTS {
             self.busy_until = now.add_ms(BUSY_FOR_MS);
         }
     }
 
-    /// Whether clients are there.
+    /// Returns whether clients have recently been active.
     pub(super) const fn is_busy(&self, now: Now) -> bool {
         now.0 < self.busy_until.0
     }
 
-    /// So many slots of the shard are to move now.
-    pub(super) fn left(&mut self, slots: usize) {
+    /// Records how many of the shard's slots remain to be moved.
+    pub(super) fn set_remaining(&mut self, slots: usize) {
         let slots = u64::try_from(slots).unwrap_or(u64::MAX);
         self.slots = if slots == 0 { 0 } else { slots.max(self.slots) };
     }
 
-    /// Whether one more copy may begin now that only changes places; it is counted then.
+    /// Returns whether another copy that only relocates a slot may start now, and if so counts it.
     pub(super) fn may_begin(&mut self, now: Now) -> bool {
-        self.turn(now);
-        let may = !self.is_busy(now) || self.begun < self.share(WINDOW_MS).max(COPIES_MIN);
-        self.begun += u64::from(may);
-        may
+        self.advance_window(now);
+        let is_allowed = !self.is_busy(now) || self.begun < self.share(WINDOW_MS).max(COPIES_MIN);
+        self.begun += u64::from(is_allowed);
+        is_allowed
     }
 
-    /// Whether one more slot may change hands in this turn; it is counted then. A burst begins with a beat.
+    /// Returns whether another slot may be handed over in this step, and if so counts it. A burst starts on a beat.
     pub(super) fn may_hand_over(&mut self, now: Now, is_beat: bool) -> bool {
         if !self.is_busy(now) {
             return true;
         }
-        // A shard that is late for its beats, or whose clock jumps or stands still, gives slots away all the same, and no faster.
+        // A shard that misses beats, or whose clock jumps or stops, still hands slots over, and no faster.
         let is_due = |at| {
             let since_ms = now.since_ms(at);
             since_ms >= 2 * BEAT_MS || is_beat && since_ms >= BEAT_MS / 2
@@ -89,30 +89,31 @@ impl Pace {
         if self.burst_at.is_none_or(is_due) {
             let since_ms = self.burst_at.map_or(BEAT_MS, |at| now.since_ms(at));
             self.burst_for_ms = since_ms.min(LATE_MS_MAX);
-            (self.burst_at, self.given) = (Some(now), 0);
+            (self.burst_at, self.handed_over) = (Some(now), 0);
         }
-        // A turn gives only some away: where turns are long, what must go by the next burst does so after this one.
-        let must = self.share(self.burst_for_ms);
+        // A step hands over only some slots. With long steps, the quota that is due by the next burst may be used after this one
+        // has ended.
+        let required = self.share(self.burst_for_ms);
         let is_over = |at| now.since_ms(at) >= BURST_MS;
-        let most = if self.burst_at.is_some_and(is_over) {
-            must
+        let limit = if self.burst_at.is_some_and(is_over) {
+            required
         } else {
-            must.max(BURST_MIN)
+            required.max(BURST_MIN)
         };
-        let may = self.given < most;
-        self.given += u64::from(may);
-        may
+        let is_allowed = self.handed_over < limit;
+        self.handed_over += u64::from(is_allowed);
+        is_allowed
     }
 
-    /// What must move in so long for all to be over in time.
+    /// Returns how many slots must move within `ms` for the whole move to finish in time.
     const fn share(&self, ms: u64) -> u64 {
         self.slots.saturating_mul(ms).div_ceil(MOVE_MS)
     }
 
-    fn turn(&mut self, now: Now) {
+    fn advance_window(&mut self, now: Now) {
         let window = now.0 / WINDOW_MS;
         if window != self.window {
-            (self.window, self.questions, self.begun) = (window, 0, 0);
+            (self.window, self.requests, self.begun) = (window, 0, 0);
         }
     }
 }
@@ -121,24 +122,24 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// How many copies may begin at an instant, of more than ever may.
+    /// Returns how many copies may start at one instant, out of 1 000 attempts.
     fn begun(pace: &mut Pace, at: u64) -> u64 {
         (0..1_000).map(|_| u64::from(pace.may_begin(Now(at)))).sum()
     }
 
-    /// How many slots may change hands at an instant.
-    fn given(pace: &mut Pace, at: u64, is_beat: bool) -> u64 {
-        let given = (0..1_000).map(|_| u64::from(pace.may_hand_over(Now(at), is_beat)));
-        given.sum()
+    /// Returns how many slots may be handed over at one instant, out of 1 000 attempts.
+    fn handed_over(pace: &mut Pace, at: u64, is_beat: bool) -> u64 {
+        let handed_over = (0..1_000).map(|_| u64::from(pace.may_hand_over(Now(at), is_beat)));
+        handed_over.sum()
     }
 
     #[test]
-    fn moves_are_bounded_while_clients_ask_and_for_a_while_after() {
+    fn moves_are_bounded_during_and_shortly_after_client_load() {
         let mut pace = Pace::default();
         assert_eq!(begun(&mut pace, 10), 1_000, "nobody asks");
-        pace.asked(2, Now(1_000));
+        pace.count_requests(2, Now(1_000));
         assert_eq!(begun(&mut pace, 1_010), 1_000, "hardly anybody");
-        pace.asked(2, Now(1_050));
+        pace.count_requests(2, Now(1_050));
         assert_eq!(begun(&mut pace, 1_100), COPIES_MIN, "a new window");
         assert_eq!(begun(&mut pace, 1_150), 0, "of the same window");
         assert_eq!(begun(&mut pace, 1_250), COPIES_MIN);
@@ -146,29 +147,33 @@ mod tests {
     }
 
     #[test]
-    fn slots_change_hands_once_a_beat_while_clients_ask() {
+    fn slots_are_handed_over_once_per_beat_under_client_load() {
         let mut pace = Pace::default();
-        assert_eq!(given(&mut pace, 10, false), 1_000, "nobody asks");
-        pace.asked(BUSY_QUESTIONS, Now(1_000));
+        assert_eq!(handed_over(&mut pace, 10, false), 1_000, "nobody asks");
+        pace.count_requests(BUSY_REQUESTS, Now(1_000));
         assert!(pace.may_hand_over(Now(1_000), true));
         assert_eq!(
-            given(&mut pace, 1_019, false),
+            handed_over(&mut pace, 1_019, false),
             BURST_MIN - 1,
             "the same burst"
         );
-        assert_eq!(given(&mut pace, 1_490, false), 0);
-        pace.asked(BUSY_QUESTIONS, Now(1_500));
-        assert_eq!(given(&mut pace, 1_500, true), BURST_MIN, "the next beat");
-        assert_eq!(given(&mut pace, 1_520, false), 0, "its burst is over");
-        assert_eq!(given(&mut pace, 2_500, false), 1_000, "they are gone");
+        assert_eq!(handed_over(&mut pace, 1_490, false), 0);
+        pace.count_requests(BUSY_REQUESTS, Now(1_500));
+        assert_eq!(
+            handed_over(&mut pace, 1_500, true),
+            BURST_MIN,
+            "the next beat"
+        );
+        assert_eq!(handed_over(&mut pace, 1_520, false), 0, "its burst is over");
+        assert_eq!(handed_over(&mut pace, 2_500, false), 1_000, "they are gone");
     }
 
     #[test]
-    fn who_is_late_for_beats_or_hears_them_all_the_time_has_bursts_all_the_same() {
+    fn bursts_occur_even_if_beats_are_missed_or_constant() {
         let count = |is_beat: fn(u64) -> bool| {
             let (mut pace, mut bursts) = (Pace::default(), 0);
             for ms in 1..10_000 {
-                pace.asked(BUSY_QUESTIONS, Now(ms));
+                pace.count_requests(BUSY_REQUESTS, Now(ms));
                 let before = pace.burst_at;
                 pace.may_hand_over(Now(ms), is_beat(ms));
                 bursts += u64::from(pace.burst_at != before);
@@ -183,37 +188,40 @@ mod tests {
     #[test]
     fn however_many_slots_there_are_they_move_in_a_minute() {
         let mut pace = Pace::default();
-        pace.left(16_384);
-        // Those that are left go as fast as the first.
-        pace.left(1);
-        let (mut copied, mut given_away) = (0, 0);
+        pace.set_remaining(16_384);
+        // The remaining slots move at the same rate as the first.
+        pace.set_remaining(1);
+        let (mut copied, mut total_handed_over) = (0, 0);
         for ms in (0..MOVE_MS).step_by(10) {
-            pace.asked(BUSY_QUESTIONS, Now(ms));
+            pace.count_requests(BUSY_REQUESTS, Now(ms));
             copied += begun(&mut pace, ms);
-            given_away += given(&mut pace, ms, ms % BEAT_MS == 0);
+            total_handed_over += handed_over(&mut pace, ms, ms % BEAT_MS == 0);
         }
         let few = 16_384 + MOVE_MS / WINDOW_MS;
         assert!((16_384..=few).contains(&copied), "{copied}");
-        assert!((16_384..=few).contains(&given_away), "{given_away}");
-        pace.left(0);
-        pace.left(100);
+        assert!(
+            (16_384..=few).contains(&total_handed_over),
+            "{total_handed_over}"
+        );
+        pace.set_remaining(0);
+        pace.set_remaining(100);
         assert_eq!(begun(&mut pace, MOVE_MS), COPIES_MIN, "another move");
     }
 
     #[test]
-    fn they_do_so_too_where_turns_are_long_and_miss_beats() {
-        const TURN_MS: u64 = 30;
-        // Slots that one turn sees to.
+    fn slots_move_in_a_minute_even_if_long_steps_miss_beats() {
+        const STEP_MS: u64 = 30;
+        // The slots that one step handles.
         const STEPS: usize = 64;
         let mut pace = Pace::default();
-        pace.left(16_384);
-        let (mut ms, mut given_away) = (0, 0);
-        while given_away < 16_384 {
-            pace.asked(BUSY_QUESTIONS, Now(ms));
+        pace.set_remaining(16_384);
+        let (mut ms, mut total_handed_over) = (0, 0);
+        while total_handed_over < 16_384 {
+            pace.count_requests(BUSY_REQUESTS, Now(ms));
             let is_beat = ms % BEAT_MS < 15;
-            let given = (0..STEPS).map(|_| u64::from(pace.may_hand_over(Now(ms), is_beat)));
-            given_away += given.sum::<u64>();
-            ms += TURN_MS;
+            let handed_over = (0..STEPS).map(|_| u64::from(pace.may_hand_over(Now(ms), is_beat)));
+            total_handed_over += handed_over.sum::<u64>();
+            ms += STEP_MS;
         }
         let about_a_minute = MOVE_MS - 2 * BEAT_MS..MOVE_MS + 2 * BEAT_MS;
         assert!(about_a_minute.contains(&ms), "{ms}");

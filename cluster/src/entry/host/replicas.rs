@@ -33,21 +33,21 @@ impl Replicas {
         self.slots.get_mut(usize::from(slot))?.as_deref_mut()
     }
 
-    /// Starts loading what is kept here for a slot.
+    /// Prefetches a slot's fields into the CPU cache.
     pub(super) fn prefetch(&self, slot: u16) {
         let index = usize::from(slot);
         if let Some((replica, open)) = self.slots.get(index).zip(self.open.get(index)) {
-            near::ask(replica);
-            near::ask(open);
+            near::prefetch(replica);
+            near::prefetch(open);
         }
     }
 
-    /// Must follow every change of a replica.
+    /// Updates the cached owner epoch. It must be called after every change of a replica.
     pub(super) fn changed(&mut self, slot: u16) {
         let open = self.get(slot).filter(|replica| replica.is_open());
         let epoch = open.and_then(|replica| u32::try_from(replica.epoch().0).ok());
-        if let Some(place) = self.open.get_mut(usize::from(slot)) {
-            *place = epoch.unwrap_or(0);
+        if let Some(cell) = self.open.get_mut(usize::from(slot)) {
+            *cell = epoch.unwrap_or(0);
         }
     }
 
@@ -58,8 +58,8 @@ impl Replicas {
     }
 
     pub(super) fn insert(&mut self, slot: u16, replica: Replica) {
-        if let Some(place) = self.slots.get_mut(usize::from(slot)) {
-            self.count += usize::from(place.replace(Box::new(replica)).is_none());
+        if let Some(cell) = self.slots.get_mut(usize::from(slot)) {
+            self.count += usize::from(cell.replace(Box::new(replica)).is_none());
         }
     }
 

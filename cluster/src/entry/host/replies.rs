@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use tokio::sync::oneshot;
-use ultrakv_actors::GuestPermit;
-use ultrakv_cluster_protocol::replica::Answer;
+use ultrakv_actors::ExtensionPermit;
+use ultrakv_cluster_protocol::replica::SlotResponse;
 
 /// The ticket of a request whose caller runs the step itself.
 pub(super) const DIRECT: u64 = 0;
 
-/// Waits for an answer, with the right to do so.
+/// A caller that waits for a response, and its permit.
 #[derive(Debug)]
 struct Waiting {
-    reply: oneshot::Sender<Answer>,
-    /// Given back with the answer.
-    permit: GuestPermit,
+    reply: oneshot::Sender<SlotResponse>,
+    /// Released when the response is sent.
+    permit: ExtensionPermit,
 }
 
 /// The callers that wait for a reply. The number of permits bounds it.
@@ -22,31 +22,35 @@ struct Waiting {
 pub(super) struct PendingReplies {
     waiting: BTreeMap<u64, Waiting>,
     last: u64,
-    /// The answer to [`DIRECT`].
-    pub(super) direct: Option<Answer>,
+    /// The response to the [`DIRECT`] request.
+    pub(super) direct: Option<SlotResponse>,
 }
 
 impl PendingReplies {
-    /// Gives the number under which somebody waits.
-    pub(super) fn wait(&mut self, reply: oneshot::Sender<Answer>, permit: GuestPermit) -> u64 {
+    /// Registers a waiting caller, and returns its ticket.
+    pub(super) fn register(
+        &mut self,
+        reply: oneshot::Sender<SlotResponse>,
+        permit: ExtensionPermit,
+    ) -> u64 {
         self.last += 1;
         self.waiting.insert(self.last, Waiting { reply, permit });
         self.last
     }
 
-    /// Answers who waits under a number, if it still does.
-    pub(super) fn answer(&mut self, ticket: u64, answer: Answer) {
+    /// Sends the response for a ticket, if its caller is still waiting.
+    pub(super) fn respond(&mut self, ticket: u64, response: SlotResponse) {
         if ticket == DIRECT {
-            self.direct = Some(answer);
+            self.direct = Some(response);
         } else if let Some(Waiting { reply, permit }) = self.waiting.remove(&ticket) {
-            // Before the answer, so that a caller who asks again at once finds room.
+            // Release the permit first, so that a caller that sends its next request at once finds capacity.
             drop(permit);
-            let _ = reply.send(answer);
+            let _ = reply.send(response);
         }
     }
 
-    /// Forgets who has left: what they asked may wait for a commit much longer than they did.
-    pub(super) fn tidy(&mut self) {
+    /// Drops the callers that have gone, since their requests may wait for a commit much longer than they did.
+    pub(super) fn drop_closed(&mut self) {
         self.waiting.retain(|_, waiting| !waiting.reply.is_closed());
     }
 }

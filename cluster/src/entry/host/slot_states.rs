@@ -11,28 +11,28 @@ use tokio::sync::watch;
 use ultrakv_actors::{BootId, DomainTag};
 use ultrakv_cache::{SLOT_COUNT, near};
 use ultrakv_cluster_protocol::Epoch;
-use ultrakv_cluster_protocol::replica::{Ownership, Wish};
+use ultrakv_cluster_protocol::replica::{Ownership, SlotTarget};
 use ultrakv_wire::NodeId;
 
-/// What Raft and the plan say of one slot.
+/// A slot's committed ownership and its target in the plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SlotWord {
-    /// Which.
+pub struct SlotState {
+    /// The slot's number.
     pub slot: u16,
-    /// Raft's word about its entries.
+    /// The committed ownership of its entries.
     pub ownership: Ownership,
-    /// Who is to hold it.
-    pub wish: Wish,
+    /// The nodes that should hold it.
+    pub wish: SlotTarget,
 }
 
-/// Who lives, as the metadata says.
+/// The live members and retired domains, according to the metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Roll {
-    /// The lives of this node's shards that the metadata lists, by shard.
+pub struct LiveMembers {
+    /// The incarnations of this node's shards that the metadata lists, by shard.
     pub lives: BTreeMap<usize, BootId>,
     /// Nodes that may be given slots.
     pub alive: BTreeSet<NodeId>,
-    /// Generations of domains that were purged: what lies under them is void.
+    /// Purged domain generations, whose entries are invalid.
     pub retired: BTreeSet<DomainTag>,
 }
 
@@ -46,13 +46,13 @@ struct SlotUpdates {
 /// The latest known state of every slot.
 #[derive(Debug)]
 pub(in crate::entry) struct SlotStates {
-    slots: Vec<ArcSwapOption<SlotWord>>,
+    slots: Vec<ArcSwapOption<SlotState>>,
     /// The latest epoch of each slot, which every request checks.
     epochs: Vec<AtomicU64>,
-    /// Held while a word is compared with its predecessor and replaced.
+    /// Held while a state is compared with its predecessor and replaced.
     writing: Mutex<()>,
-    roll: ArcSwap<Roll>,
-    news: Vec<SlotUpdates>,
+    live_members: ArcSwap<LiveMembers>,
+    updates: Vec<SlotUpdates>,
     changes: watch::Sender<()>,
 }
 
@@ -62,55 +62,56 @@ impl SlotStates {
             slots: (0..SLOT_COUNT).map(|_| ArcSwapOption::empty()).collect(),
             epochs: (0..SLOT_COUNT).map(|_| AtomicU64::new(0)).collect(),
             writing: Mutex::default(),
-            roll: ArcSwap::default(),
-            news: (0..shards).map(|_| SlotUpdates::default()).collect(),
+            live_members: ArcSwap::default(),
+            updates: (0..shards).map(|_| SlotUpdates::default()).collect(),
             changes: watch::Sender::new(()),
         }
     }
 
-    pub(in crate::entry) fn get(&self, slot: u16) -> Option<Arc<SlotWord>> {
+    pub(in crate::entry) fn get(&self, slot: u16) -> Option<Arc<SlotState>> {
         self.slots.get(usize::from(slot))?.load_full()
     }
 
     /// As [`Self::get`], and cheaper for a short use.
-    pub(super) fn peek(&self, slot: u16) -> Option<Guard<Option<Arc<SlotWord>>>> {
+    pub(super) fn peek(&self, slot: u16) -> Option<Guard<Option<Arc<SlotState>>>> {
         self.slots.get(usize::from(slot)).map(ArcSwapOption::load)
     }
 
-    /// Starts loading what a request for a slot will read.
+    /// Prefetches into the CPU cache what a request for a slot will read.
     pub(super) fn prefetch(&self, slot: u16) {
         let index = usize::from(slot);
-        if let Some((word, epoch)) = self.slots.get(index).zip(self.epochs.get(index)) {
-            near::ask(word);
-            near::ask(epoch);
+        if let Some((state, epoch)) = self.slots.get(index).zip(self.epochs.get(index)) {
+            near::prefetch(state);
+            near::prefetch(epoch);
         }
     }
 
-    /// Whether more is known of who has a slot than this epoch says.
+    /// Returns whether the slot's latest known epoch is newer than `epoch`.
     pub(in crate::entry) fn is_newer(&self, slot: u16, epoch: Epoch) -> bool {
         let known = self.epochs.get(usize::from(slot));
         known.is_some_and(|known| known.load(Ordering::SeqCst) > epoch.0)
     }
 
-    /// Takes a word unless a newer one is known; a word of the same epoch may bring another wish. Whether it was news.
-    pub(super) fn learn(&self, word: SlotWord, shard: usize) -> bool {
-        self.replace(word.slot, shard, |known| {
-            let is_news = known.is_none_or(|known| {
-                known.ownership.epoch <= word.ownership.epoch && *known != word
+    /// Stores a slot state unless a newer one is known; one with the same epoch may change the target. Returns whether anything
+    /// changed.
+    pub(super) fn learn(&self, state: SlotState, shard: usize) -> bool {
+        self.replace(state.slot, shard, |known| {
+            let is_changed = known.is_none_or(|known| {
+                known.ownership.epoch <= state.ownership.epoch && *known != state
             });
-            is_news.then_some(word)
+            is_changed.then_some(state)
         })
     }
 
-    /// Takes what a replica told of who has a slot, unless as much is known. Whom the plan wants stays as it is at this moment: a
-    /// replica knows less of that than the metadata say. Whether it was news.
+    /// Stores an ownership that a replica reported, if it is newer than the known one. The target is kept, since the metadata knows
+    /// it better than a replica. Returns whether anything changed.
     pub(super) fn learn_ownership(&self, slot: u16, ownership: Ownership, shard: usize) -> bool {
         self.replace(slot, shard, |known| {
-            let is_news = known.is_none_or(|known| known.ownership.epoch < ownership.epoch);
-            is_news.then(|| SlotWord {
+            let is_changed = known.is_none_or(|known| known.ownership.epoch < ownership.epoch);
+            is_changed.then(|| SlotState {
                 slot,
                 ownership,
-                wish: known.map_or_else(Wish::default, |known| known.wish.clone()),
+                wish: known.map_or_else(SlotTarget::default, |known| known.wish.clone()),
             })
         })
     }
@@ -119,73 +120,74 @@ impl SlotStates {
         &self,
         slot: u16,
         shard: usize,
-        newer: impl FnOnce(Option<&SlotWord>) -> Option<SlotWord>,
+        newer: impl FnOnce(Option<&SlotState>) -> Option<SlotState>,
     ) -> bool {
         let index = usize::from(slot);
-        let Some((place, epoch)) = self.slots.get(index).zip(self.epochs.get(index)) else {
+        let Some((cell, epoch)) = self.slots.get(index).zip(self.epochs.get(index)) else {
             return false;
         };
         let writing = self.writing.lock();
-        let known = place.load_full();
+        let known = cell.load_full();
         let newer = newer(known.as_deref());
-        let is_news = newer.is_some();
-        if let Some(word) = newer {
-            epoch.store(word.ownership.epoch.0, Ordering::SeqCst);
-            place.store(Some(Arc::new(word)));
+        let is_changed = newer.is_some();
+        if let Some(state) = newer {
+            epoch.store(state.ownership.epoch.0, Ordering::SeqCst);
+            cell.store(Some(Arc::new(state)));
         }
         drop(writing);
-        if is_news && let Some(news) = self.news.get(shard) {
-            news.slots.lock().insert(slot);
-            news.is_due.store(true, Ordering::SeqCst);
+        if is_changed && let Some(updates) = self.updates.get(shard) {
+            updates.slots.lock().insert(slot);
+            updates.is_due.store(true, Ordering::SeqCst);
         }
-        is_news
+        is_changed
     }
 
-    /// Wakes whoever waits for a word.
-    pub(super) fn tell(&self) {
+    /// Wakes the tasks that wait for a slot state to change.
+    pub(super) fn notify(&self) {
         self.changes.send_replace(());
     }
 
-    /// Tells of every later change.
+    /// Returns a receiver that is notified of every later change.
     pub(in crate::entry) fn changes(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 
-    /// The slots of which a shard has not heard the latest word.
-    pub(super) fn take_news(&self, shard: usize) -> BTreeSet<u16> {
-        match self.news.get(shard) {
-            Some(news) if news.is_due.swap(false, Ordering::SeqCst) => {
-                std::mem::take(&mut news.slots.lock())
+    /// Takes the slots whose latest state a shard has not applied yet.
+    pub(super) fn take_updates(&self, shard: usize) -> BTreeSet<u16> {
+        match self.updates.get(shard) {
+            Some(updates) if updates.is_due.swap(false, Ordering::SeqCst) => {
+                std::mem::take(&mut updates.slots.lock())
             }
             _ => BTreeSet::new(),
         }
     }
 
-    /// A shard begins anew: everything known of its slots is news to it.
-    pub(super) fn forget_told(&self, shard: usize, is_its: impl Fn(u16) -> bool) {
-        if let Some(news) = self.news.get(shard) {
-            let known = (0..SLOT_COUNT).filter(|slot| is_its(*slot) && self.get(*slot).is_some());
-            news.slots.lock().extend(known);
-            news.is_due.store(true, Ordering::SeqCst);
+    /// Marks all known slots of a restarted shard as updated.
+    pub(super) fn mark_all_updated(&self, shard: usize, is_in_shard: impl Fn(u16) -> bool) {
+        if let Some(updates) = self.updates.get(shard) {
+            let known =
+                (0..SLOT_COUNT).filter(|slot| is_in_shard(*slot) && self.get(*slot).is_some());
+            updates.slots.lock().extend(known);
+            updates.is_due.store(true, Ordering::SeqCst);
         }
     }
 
-    pub(in crate::entry) fn roll(&self) -> Arc<Roll> {
-        self.roll.load_full()
+    pub(in crate::entry) fn live_members(&self) -> Arc<LiveMembers> {
+        self.live_members.load_full()
     }
 
-    /// Domains retired by this node's own word stay so. Whether there is news in it.
-    pub(super) fn set_roll(&self, roll: Roll) -> bool {
-        let known = self.roll();
-        if known.lives == roll.lives
-            && known.alive == roll.alive
-            && known.retired.is_superset(&roll.retired)
+    /// Replaces the live members, and returns whether anything changed. Domains that were retired locally stay retired.
+    pub(super) fn set_live_members(&self, live_members: LiveMembers) -> bool {
+        let known = self.live_members();
+        if known.lives == live_members.lives
+            && known.alive == live_members.alive
+            && known.retired.is_superset(&live_members.retired)
         {
             return false;
         }
-        self.change_roll(|known| {
+        self.update_live_members(|known| {
             let mut retired = std::mem::take(&mut known.retired);
-            *known = roll;
+            *known = live_members;
             retired.append(&mut known.retired);
             known.retired = retired;
         });
@@ -193,16 +195,16 @@ impl SlotStates {
     }
 
     pub(super) fn retire(&self, tag: DomainTag) {
-        self.change_roll(|roll| {
-            roll.retired.insert(tag);
+        self.update_live_members(|live_members| {
+            live_members.retired.insert(tag);
         });
     }
 
-    pub(super) fn change_roll(&self, change: impl FnOnce(&mut Roll)) {
+    pub(super) fn update_live_members(&self, change: impl FnOnce(&mut LiveMembers)) {
         let writing = self.writing.lock();
-        let mut roll = Roll::clone(&self.roll.load());
-        change(&mut roll);
-        self.roll.store(Arc::new(roll));
+        let mut live_members = LiveMembers::clone(&self.live_members.load());
+        change(&mut live_members);
+        self.live_members.store(Arc::new(live_members));
         drop(writing);
     }
 }
@@ -211,58 +213,68 @@ impl SlotStates {
 mod tests {
     use super::*;
 
-    fn word(epoch: u64, plan: &[u128]) -> SlotWord {
+    fn state(epoch: u64, plan: &[u128]) -> SlotState {
         let plan = plan.iter().map(|id| NodeId::from_u128(*id)).collect();
-        SlotWord {
+        SlotState {
             slot: 3,
             ownership: Ownership {
                 epoch: Epoch(epoch),
                 founded: Epoch(1),
                 in_sync: Vec::new(),
             },
-            wish: Wish::new(&plan, |_| true),
+            wish: SlotTarget::new(&plan, |_| true),
         }
     }
 
     #[test]
-    fn a_word_gives_way_to_a_newer_one_only_and_a_shard_hears_of_each_once() {
-        let words = SlotStates::new(2);
-        assert!(words.learn(word(2, &[1]), 1));
-        assert!(!words.learn(word(2, &[1]), 1), "the same");
-        assert!(!words.learn(word(1, &[2]), 1), "an older one");
-        assert!(words.learn(word(2, &[2]), 1), "another plan");
-        assert!(words.learn(word(3, &[2]), 1));
-        assert_eq!(words.get(3).as_deref(), Some(&word(3, &[2])));
-        // A replica told who has it before the metadata did, which say alone who is to have it.
-        assert!(!words.learn_ownership(3, word(3, &[]).ownership, 1));
-        assert!(words.learn_ownership(3, word(4, &[]).ownership, 1));
-        assert_eq!(words.get(3).as_deref(), Some(&word(4, &[2])));
+    fn only_newer_state_replaces_a_slot_and_its_shard_gets_each_update_once() {
+        let states = SlotStates::new(2);
+        assert!(states.learn(state(2, &[1]), 1));
+        assert!(!states.learn(state(2, &[1]), 1), "the same");
+        assert!(!states.learn(state(1, &[2]), 1), "an older one");
+        assert!(states.learn(state(2, &[2]), 1), "another plan");
+        assert!(states.learn(state(3, &[2]), 1));
+        assert_eq!(states.get(3).as_deref(), Some(&state(3, &[2])));
+        // A replica reports the ownership before the metadata does, but only the metadata sets the target.
+        assert!(!states.learn_ownership(3, state(3, &[]).ownership, 1));
+        assert!(states.learn_ownership(3, state(4, &[]).ownership, 1));
+        assert_eq!(states.get(3).as_deref(), Some(&state(4, &[2])));
         let newer =
-            [(3, 3), (3, 4), (4, 0)].map(|(slot, epoch)| words.is_newer(slot, Epoch(epoch)));
+            [(3, 3), (3, 4), (4, 0)].map(|(slot, epoch)| states.is_newer(slot, Epoch(epoch)));
         assert_eq!(newer, [true, false, false]);
-        assert_eq!(words.take_news(0), BTreeSet::new());
-        assert_eq!(words.take_news(1), BTreeSet::from([3]));
-        assert_eq!(words.take_news(1), BTreeSet::new());
-        words.forget_told(1, |slot| slot < 10);
-        assert_eq!(words.take_news(1), BTreeSet::from([3]), "to its next life");
-        let beyond = SlotWord {
+        assert_eq!(states.take_updates(0), BTreeSet::new());
+        assert_eq!(states.take_updates(1), BTreeSet::from([3]));
+        assert_eq!(states.take_updates(1), BTreeSet::new());
+        states.mark_all_updated(1, |slot| slot < 10);
+        assert_eq!(
+            states.take_updates(1),
+            BTreeSet::from([3]),
+            "to its next life"
+        );
+        let beyond = SlotState {
             slot: SLOT_COUNT,
-            ..word(1, &[])
+            ..state(1, &[])
         };
-        assert!(!words.learn(beyond, 0));
+        assert!(!states.learn(beyond, 0));
     }
 
     #[test]
-    fn what_was_retired_here_stays_retired() {
-        let words = SlotStates::new(1);
+    fn locally_retired_domain_stays_retired() {
+        let states = SlotStates::new(1);
         let tag = |byte| DomainTag([byte; 16]);
-        words.retire(tag(1));
-        let roll = Roll {
+        states.retire(tag(1));
+        let live_members = LiveMembers {
             retired: [tag(2)].into(),
-            ..Roll::default()
+            ..LiveMembers::default()
         };
-        assert!(words.set_roll(roll.clone()));
-        assert!(!words.set_roll(roll), "the same again is no news");
-        assert_eq!(words.roll().retired, BTreeSet::from([tag(1), tag(2)]));
+        assert!(states.set_live_members(live_members.clone()));
+        assert!(
+            !states.set_live_members(live_members),
+            "the same again is no news"
+        );
+        assert_eq!(
+            states.live_members().retired,
+            BTreeSet::from([tag(1), tag(2)])
+        );
     }
 }

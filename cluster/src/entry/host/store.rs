@@ -12,40 +12,40 @@ use ultrakv_cluster_protocol::replica::{
 /// Bytes of a domain in front of a name.
 const DOMAIN_BYTES: usize = 32;
 
-/// A place of up to this many bytes needs no allocation.
-const SHORT_PLACE_BYTES: usize = 160;
+/// A table key of up to this many bytes needs no allocation.
+const SHORT_KEY_BYTES: usize = 160;
 
-/// This part of what entries may take is not offered to other owners: each hears only with an answer that there is no more, and
-/// what all of them have under way until then must find room.
-const RESERVE_PART: u64 = 16;
+/// The entry budget divided by this is not advertised to other owners. Each learns only from a response that the capacity is used
+/// up, and the writes that they all have in flight until then must still fit.
+const RESERVE_DIVISOR: u64 = 16;
 
 /// A slot's box, for one event.
 pub(super) struct BoxStore<'a, 'b> {
     pub(super) entries: &'a mut EntryTable<'b>,
     pub(super) at: EntryBox,
-    /// Domains of which nothing is stored any more.
+    /// Purged domains, whose entries are no longer stored.
     pub(super) retired: &'a BTreeSet<DomainTag>,
-    /// What is promised to the shard's other slots.
-    pub(super) promised_bytes: u64,
+    /// Bytes reserved for the prepared writes of the shard's other slots.
+    pub(super) reserved_bytes: u64,
 }
 
-/// Where a key lies: in the order of keys.
-pub(super) fn place(key: &Key) -> Vec<u8> {
+/// Returns a key's bytes in the entry table, which sort in the same order as keys.
+pub(super) fn table_key(key: &Key) -> Vec<u8> {
     [&key.domain[..], &key.name].concat()
 }
 
-/// Calls a function with a key's place, which is on the stack unless the name is long.
-fn with_place<T>(key: &Key, call: impl FnOnce(&[u8]) -> T) -> T {
+/// Calls a function with a key's table key, which is on the stack unless the name is long.
+fn with_table_key<T>(key: &Key, call: impl FnOnce(&[u8]) -> T) -> T {
     with_parts(&key.domain, &key.name, call)
 }
 
-/// The same for a key that is given as its domain and name.
+/// As [`with_table_key`], for a key given as its domain and name.
 pub(super) fn with_parts<T>(
     domain: &[u8; DOMAIN_BYTES],
     name: &[u8],
     call: impl FnOnce(&[u8]) -> T,
 ) -> T {
-    let mut buffer = [0_u8; SHORT_PLACE_BYTES];
+    let mut buffer = [0_u8; SHORT_KEY_BYTES];
     let Some(short) = buffer.get_mut(..DOMAIN_BYTES + name.len()) else {
         return call(&[domain, name].concat());
     };
@@ -55,8 +55,8 @@ pub(super) fn with_parts<T>(
     call(short)
 }
 
-fn key_at(place: &[u8]) -> Option<Key> {
-    let (domain, name) = place.split_at_checked(DOMAIN_BYTES)?;
+fn key_at(table_key: &[u8]) -> Option<Key> {
+    let (domain, name) = table_key.split_at_checked(DOMAIN_BYTES)?;
     Some(Key {
         domain: domain.try_into().ok()?,
         name: name.into(),
@@ -65,7 +65,7 @@ fn key_at(place: &[u8]) -> Option<Key> {
 
 impl Store for BoxStore<'_, '_> {
     fn get(&mut self, key: &Key) -> Option<Stored> {
-        let entry = with_place(key, |place| self.entries.get(self.at, place))?;
+        let entry = with_table_key(key, |table_key| self.entries.get(self.at, table_key))?;
         Some(Stored {
             value: entry.value,
             version: Version(entry.version),
@@ -82,7 +82,7 @@ impl Store for BoxStore<'_, '_> {
         now: Now,
     ) -> Result<(), Full> {
         match change {
-            // What was purged is void on every replica, whenever each of them hears of it.
+            // Purged entries are invalid on every replica, whenever each learns of the purge.
             Change::Put { .. } if self.retired.contains(&key.tag()) => {}
             Change::Put {
                 value,
@@ -95,16 +95,17 @@ impl Store for BoxStore<'_, '_> {
                     class: *class,
                     expires: ttl_ms.map(|ms| now.add_ms(ms)),
                 };
-                let stored = with_place(key, |place| self.entries.put(self.at, place, entry));
+                let stored =
+                    with_table_key(key, |table_key| self.entries.put(self.at, table_key, entry));
                 return stored.map_err(|_| Full);
             }
             Change::Delete => {
-                with_place(key, |place| self.entries.remove(self.at, place));
+                with_table_key(key, |table_key| self.entries.remove(self.at, table_key));
             }
             Change::Expire { ttl_ms } => {
                 let expires = ttl_ms.map(|ms| now.add_ms(ms));
-                with_place(key, |place| {
-                    self.entries.set_expires(self.at, place, expires)
+                with_table_key(key, |table_key| {
+                    self.entries.set_expires(self.at, table_key, expires)
                 });
             }
         }
@@ -113,30 +114,31 @@ impl Store for BoxStore<'_, '_> {
 
     fn has_room(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
         let ahead_bytes = u64::try_from(ahead_bytes).unwrap_or(u64::MAX);
-        let ahead_bytes = ahead_bytes.saturating_add(self.promised_bytes);
-        with_place(key, |place| {
-            self.entries.is_within_share(self.at, place, value_bytes)
+        let ahead_bytes = ahead_bytes.saturating_add(self.reserved_bytes);
+        with_table_key(key, |table_key| {
+            self.entries
+                .is_within_share(self.at, table_key, value_bytes)
                 && self
                     .entries
-                    .has_room(self.at, place, value_bytes, ahead_bytes)
+                    .has_room(self.at, table_key, value_bytes, ahead_bytes)
         })
     }
 
     fn room_bytes(&self) -> u64 {
-        let reserve = self.entries.entry_bytes_max() / RESERVE_PART;
-        let taken = self.promised_bytes.saturating_add(reserve);
+        let reserve = self.entries.entry_bytes_max() / RESERVE_DIVISOR;
+        let taken = self.reserved_bytes.saturating_add(reserve);
         self.entries.bytes_left().saturating_sub(taken)
     }
 
     fn page(&mut self, after: Option<&Key>, bytes_max: usize, now: Now) -> Page {
-        let after = after.map(place);
+        let after = after.map(table_key);
         let page = self.entries.page(self.at, after.as_deref(), bytes_max);
         let entries = page.entries.into_iter();
         Page {
             entries: entries
-                .filter_map(|(place, entry)| {
+                .filter_map(|(table_key, entry)| {
                     Some(CopyEntry {
-                        key: key_at(&place)?,
+                        key: key_at(&table_key)?,
                         value: entry.value,
                         version: Version(entry.version),
                         class: entry.class,
@@ -150,7 +152,9 @@ impl Store for BoxStore<'_, '_> {
 
     fn due(&mut self, now: Now, keys_max: usize) -> Vec<Key> {
         let due = self.entries.due(self.at, now, keys_max);
-        due.iter().filter_map(|place| key_at(place)).collect()
+        due.iter()
+            .filter_map(|table_key| key_at(table_key))
+            .collect()
     }
 
     fn clear(&mut self) {
@@ -174,10 +178,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn places_are_in_the_order_of_keys_and_give_them_back(one in keys(), other in keys()) {
-            prop_assert_eq!(place(&one).cmp(&place(&other)), one.cmp(&other));
-            prop_assert_eq!(with_place(&one, |short| short.to_vec()), place(&one));
-            prop_assert_eq!(key_at(&place(&one)), Some(one));
+        fn table_keys_sort_like_keys_and_round_trip(one in keys(), other in keys()) {
+            prop_assert_eq!(table_key(&one).cmp(&table_key(&other)), one.cmp(&other));
+            prop_assert_eq!(with_table_key(&one, |short| short.to_vec()), table_key(&one));
+            prop_assert_eq!(key_at(&table_key(&one)), Some(one));
         }
     }
 }

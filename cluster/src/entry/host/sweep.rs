@@ -6,13 +6,13 @@ use tokio::sync::oneshot;
 use ultrakv_actors::DomainTag;
 use ultrakv_cache::{EntryBox, EntryTable};
 
-/// Boxes looked at in one step.
+/// Boxes visited in one step.
 const BOXES_MAX: usize = 4_096;
 
 /// Entries dropped in one step: some hundred microseconds.
 const ENTRIES_MAX: usize = 1_024;
 
-/// One domain on its way out.
+/// The deletion of one domain's entries.
 #[derive(Debug)]
 pub(super) struct Sweep {
     tag: DomainTag,
@@ -22,7 +22,7 @@ pub(super) struct Sweep {
 }
 
 impl Sweep {
-    /// A sweep, after earlier ones that dropped so many.
+    /// Creates a sweep whose count starts at the `dropped` entries of earlier sweeps.
     pub(super) const fn new(tag: DomainTag, dropped: u64) -> Self {
         Self {
             tag,
@@ -36,23 +36,23 @@ impl Sweep {
         self.tag
     }
 
-    /// How many entries are gone.
+    /// Returns the number of entries dropped so far.
     pub(super) const fn dropped(&self) -> u64 {
         self.dropped
     }
 
-    /// Has somebody told when all are gone.
-    pub(super) fn tell(&mut self, reply: oneshot::Sender<u64>) {
+    /// Registers a waiter, which gets the count once all entries are gone.
+    pub(super) fn add_waiter(&mut self, reply: oneshot::Sender<u64>) {
         self.replies.push(reply);
     }
 
-    /// One step; whether it was the last, which answers whoever waits.
+    /// Runs one step. Returns whether it was the last, in which case the waiters have been notified.
     pub(super) fn step(&mut self, entries: &mut EntryTable<'_>) -> bool {
         let mut left = ENTRIES_MAX;
         for _ in 0..BOXES_MAX {
             let Some(at) = entries.box_after(self.after) else {
                 for reply in self.replies.drain(..) {
-                    // Nobody has to wait for it.
+                    // The waiter may have gone.
                     let _ = reply.send(self.dropped);
                 }
                 return true;
@@ -95,15 +95,15 @@ mod tests {
             put(&mut entries, u16::try_from(number).unwrap(), 2, number);
         }
         put(&mut entries, 9, 1, 0);
-        let (reply, mut answer) = oneshot::channel();
+        let (reply, mut response) = oneshot::channel();
         let mut sweep = Sweep::new(DomainTag([1; 16]), 5);
-        sweep.tell(reply);
+        sweep.add_waiter(reply);
         let mut steps = 1;
         while !sweep.step(&mut entries) {
-            assert!(answer.try_recv().is_err(), "answered before it was done");
+            assert!(response.try_recv().is_err(), "answered before it was done");
             steps += 1;
         }
-        assert_eq!((steps, answer.try_recv()), (3, Ok(3_006)));
+        assert_eq!((steps, response.try_recv()), (3, Ok(3_006)));
         let left = (0..3_000)
             .map(|at| entries.clear(EntryBox(at)))
             .sum::<u64>();

@@ -1,30 +1,30 @@
 //! The metrics of a shard's replicas.
 
 use metrics::{Gauge, gauge};
-use ultrakv_cluster_protocol::replica::Why;
+use ultrakv_cluster_protocol::replica::ProposalReason;
 
-/// Counter: changes of slots that replicas asked Raft for; once more when no word came back. Labels: `why`.
+/// Counter: slot changes that replicas proposed to Raft, counted again when proposed again after no result. Labels: `why`.
 pub(super) const PROPOSALS: &str = "ultrakv_slot_proposals_total";
-/// Gauge: replicas that were needed since the shard began. Labels: `shard`.
+/// Gauge: replicas created since the shard started. Labels: `shard`.
 const REPLICAS: &str = "ultrakv_slot_replicas";
 /// Gauge: slots that are being copied into the shard. Labels: `shard`.
 const JOINING: &str = "ultrakv_slots_joining";
 
-/// Tells the recorder what the metrics mean.
+/// Registers the metrics' descriptions.
 pub(super) fn describe() {
     metrics::describe_counter!(PROPOSALS, "Slot changes proposed by replicas");
     metrics::describe_gauge!(REPLICAS, "Slot replicas in use");
     metrics::describe_gauge!(JOINING, "Slots that are being copied");
 }
 
-/// What a change is for, as a label.
-pub(super) const fn label(why: Why) -> &'static str {
+/// Returns the metric label for a proposal's reason.
+pub(super) const fn label(why: ProposalReason) -> &'static str {
     match why {
-        Why::Remove(_) => "remove",
-        Why::Dismiss(_) => "dismiss",
-        Why::Add(_) => "add",
-        Why::HandOver(_) => "hand_over",
-        Why::Renew => "renew",
+        ProposalReason::Remove(_) => "remove",
+        ProposalReason::Dismiss(_) => "dismiss",
+        ProposalReason::Add(_) => "add",
+        ProposalReason::HandOver(_) => "hand_over",
+        ProposalReason::Renew => "renew",
     }
 }
 
@@ -44,8 +44,8 @@ impl ReplicaMetrics {
     }
 
     pub(super) fn publish(&self, replicas: usize, joining: usize) {
-        let figure = |count: usize| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
-        self.replicas.set(figure(replicas));
-        self.joining.set(figure(joining));
+        let to_f64 = |count: usize| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
+        self.replicas.set(to_f64(replicas));
+        self.joining.set(to_f64(joining));
     }
 }

@@ -3,7 +3,7 @@
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::Tenure;
 
-use super::Tenured;
+use super::TenureCheck;
 use super::slot_states::SlotStates;
 
 /// The node's tenure, as one slot's replica checks it during a shard step.
@@ -11,16 +11,16 @@ use super::slot_states::SlotStates;
 /// A node that was down may have lost the slot. It gets a new tenure as soon as it learns that, possibly during a step that began
 /// earlier. The replica has then not seen the change yet, and its entries are stale.
 pub(super) struct SlotTenure<'a> {
-    pub(super) tenure: &'a dyn Tenured,
-    pub(super) words: &'a SlotStates,
+    pub(super) tenure: &'a dyn TenureCheck,
+    pub(super) slot_states: &'a SlotStates,
     pub(super) slot: u16,
-    /// The newest epoch of the slot that the replica has heard of.
-    pub(super) heard: Epoch,
+    /// The newest epoch of the slot that the replica knows.
+    pub(super) known_epoch: Epoch,
 }
 
 impl Tenure for SlotTenure<'_> {
     fn is_held(&mut self) -> bool {
-        // In this order: what a tenure rests on is known here before it is granted.
-        self.tenure.is_held() && !self.words.is_newer(self.slot, self.heard)
+        // The order matters: this node learns the slot states that a tenure depends on before the tenure is granted.
+        self.tenure.is_held() && !self.slot_states.is_newer(self.slot, self.known_epoch)
     }
 }

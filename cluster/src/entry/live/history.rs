@@ -5,37 +5,38 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What was done to a key, and what came of it.
+/// An operation on a key, with its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Done {
-    /// A write of this value was acknowledged with this version; what the key had to hold before, if that was asked.
+    /// A write of `value` was acknowledged with `version`. `over` is the version that it required, if it was conditional.
     Wrote {
         value: u64,
         version: u64,
         over: Option<u64>,
     },
-    /// A write of this value may have happened, then or later.
+    /// A write of this value may have taken effect, then or later.
     InDoubt { value: u64, over: Option<u64> },
-    /// A read saw this version, and this value with it unless only the version was told; zero for nothing.
+    /// A read saw this version, and this value unless only the version was reported. Zero means absent.
     Saw { value: Option<u64>, version: u64 },
 }
 
-/// One thing that a client did; the numbers count beginnings and ends.
+/// One client operation. `began` and `ended` are ticks of a logical clock.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Act {
+pub(super) struct Operation {
     pub(super) key: usize,
     pub(super) began: u64,
     pub(super) ended: u64,
     pub(super) done: Done,
 }
 
-/// Whether every key behaved like one register; if not, what did not fit.
-pub(super) fn check(acts: &[Act]) -> Result<(), String> {
-    let mut keys: BTreeMap<usize, Vec<Act>> = BTreeMap::new();
-    for act in acts {
-        keys.entry(act.key).or_default().push(*act);
+/// Checks that every key behaved like a single register, and describes the violation if not.
+pub(super) fn check(operations: &[Operation]) -> Result<(), String> {
+    let mut keys: BTreeMap<usize, Vec<Operation>> = BTreeMap::new();
+    for operation in operations {
+        keys.entry(operation.key).or_default().push(*operation);
     }
-    keys.into_values().try_for_each(|acts| check_key(&acts))
+    keys.into_values()
+        .try_for_each(|operations| check_key(&operations))
 }
 
 const fn version_of(done: &Done) -> Option<u64> {
@@ -45,17 +46,17 @@ const fn version_of(done: &Done) -> Option<u64> {
     }
 }
 
-fn check_key(acts: &[Act]) -> Result<(), String> {
-    // Every write that anybody saw the version of, were it only in a refusal.
-    let all: BTreeSet<u64> = acts
+fn check_key(operations: &[Operation]) -> Result<(), String> {
+    // Every version that any client saw, even if only in a refusal.
+    let all: BTreeSet<u64> = operations
         .iter()
-        .filter_map(|act| version_of(&act.done))
+        .filter_map(|operation| version_of(&operation.done))
         .collect();
-    // Which version each value got, as far as anybody saw it.
+    // The version of each value, as far as any client saw it.
     let mut versions: BTreeMap<u64, u64> = BTreeMap::new();
     let mut values: BTreeMap<u64, u64> = BTreeMap::new();
-    for act in acts {
-        let (value, version) = match act.done {
+    for operation in operations {
+        let (value, version) = match operation.done {
             Done::Wrote { value, version, .. } => (value, version),
             Done::Saw {
                 value: Some(value),
@@ -67,58 +68,58 @@ fn check_key(acts: &[Act]) -> Result<(), String> {
             && *values.entry(version).or_insert(value) == value;
         if !same {
             return Err(format!(
-                "two versions of a value, or values of a version: {act:?}"
+                "two versions of a value, or values of a version: {operation:?}"
             ));
         }
     }
-    // Everything that took effect, with its version and whether it wrote it.
+    // Every operation that took effect, with its version and whether it was a write.
     let mut effects: Vec<Effect> = Vec::new();
-    for act in acts {
-        match act.done {
-            Done::Wrote { version, over, .. } => effects.push((version, true, over, *act)),
-            Done::Saw { version, .. } => effects.push((version, false, None, *act)),
+    for operation in operations {
+        match operation.done {
+            Done::Wrote { version, over, .. } => effects.push((version, true, over, *operation)),
+            Done::Saw { version, .. } => effects.push((version, false, None, *operation)),
             Done::InDoubt { value, over } => {
                 if let Some(version) = versions.get(&value) {
-                    let act = Act {
+                    let operation = Operation {
                         ended: u64::MAX,
-                        ..*act
+                        ..*operation
                     };
-                    effects.push((*version, true, over, act));
+                    effects.push((*version, true, over, operation));
                 }
             }
         }
     }
-    for (version, is_write, over, act) in &effects {
+    for (version, is_write, over, operation) in &effects {
         if *is_write {
             let before = all.range(..version).next_back().copied().unwrap_or(0);
             if over.is_some_and(|over| over != before) {
-                return Err(format!("{act:?} was not over {before}"));
+                return Err(format!("{operation:?} was not over {before}"));
             }
             let mut writes = effects
                 .iter()
                 .filter(|other| other.1 && other.0 == *version);
             if writes.by_ref().count() > 1 {
-                return Err(format!("{act:?} shares its version"));
+                return Err(format!("{operation:?} shares its version"));
             }
         }
     }
-    in_time(effects)
+    check_real_time_order(effects)
 }
 
-/// What took effect: its version, whether it wrote that, over which, and the act.
-type Effect = (u64, bool, Option<u64>, Act);
+/// An operation that took effect: its version, whether it was a write, the version that it required, and the operation.
+type Effect = (u64, bool, Option<u64>, Operation);
 
-/// What ended before something began is not behind it.
-fn in_time(mut effects: Vec<Effect>) -> Result<(), String> {
-    effects.sort_by_key(|(.., act)| act.began);
+/// Checks real-time order: no operation is ordered before one that ended before it began.
+fn check_real_time_order(mut effects: Vec<Effect>) -> Result<(), String> {
+    effects.sort_by_key(|(.., operation)| operation.began);
     let mut by_end: Vec<(u64, u64)> = effects
         .iter()
-        .map(|(version, .., act)| (act.ended, *version))
+        .map(|(version, .., operation)| (operation.ended, *version))
         .collect();
     by_end.sort_unstable();
     let (mut ended, mut highest) = (by_end.into_iter().peekable(), None::<u64>);
-    for (version, is_write, _, act) in &effects {
-        while let Some((_, seen)) = ended.next_if(|(end, _)| *end < act.began) {
+    for (version, is_write, _, operation) in &effects {
+        while let Some((_, seen)) = ended.next_if(|(end, _)| *end < operation.began) {
             highest = highest.max(Some(seen));
         }
         let is_behind = highest.is_some_and(|highest| {
@@ -129,7 +130,7 @@ fn in_time(mut effects: Vec<Effect>) -> Result<(), String> {
             }
         });
         if is_behind {
-            return Err(format!("{act:?} came after version {highest:?}"));
+            return Err(format!("{operation:?} came after version {highest:?}"));
         }
     }
     Ok(())
@@ -139,18 +140,18 @@ fn in_time(mut effects: Vec<Effect>) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn acts(list: &[(u64, u64, Done)]) -> Vec<Act> {
-        let act = |(began, ended, done): &(u64, u64, Done)| Act {
+    fn operations(list: &[(u64, u64, Done)]) -> Vec<Operation> {
+        let operation = |(began, ended, done): &(u64, u64, Done)| Operation {
             key: 0,
             began: *began,
             ended: *ended,
             done: *done,
         };
-        list.iter().map(act).collect()
+        list.iter().map(operation).collect()
     }
 
     #[test]
-    fn what_a_register_could_have_done_passes_and_what_none_could_does_not() {
+    fn linearizable_histories_pass_and_others_fail() {
         let wrote = |value, version| Done::Wrote {
             value,
             version,
@@ -181,7 +182,7 @@ mod tests {
                 (2, 9, wrote(2, 6)),
                 (10, 11, saw(2, 6)),
             ],
-            // A write in doubt, seen only by who was refused for it.
+            // A write in doubt, seen only by a client whose condition it made fail.
             &[
                 (1, 2, wrote(1, 5)),
                 (3, 4, doubt(2)),
@@ -197,14 +198,14 @@ mod tests {
             ],
         ];
         for history in good {
-            assert_eq!(check(&acts(history)), Ok(()), "{history:?}");
+            assert_eq!(check(&operations(history)), Ok(()), "{history:?}");
         }
         let bad: [&[(u64, u64, Done)]; 7] = [
             // A lost write.
             &[(1, 2, wrote(1, 5)), (3, 4, saw(0, 0))],
             // A stale read.
             &[(1, 2, wrote(1, 5)), (3, 4, wrote(2, 6)), (5, 6, saw(1, 5))],
-            // Back and forth.
+            // A value that appears and disappears again.
             &[(1, 9, wrote(1, 5)), (2, 3, saw(1, 5)), (4, 5, saw(0, 0))],
             // A version twice.
             &[(1, 2, wrote(1, 5)), (3, 4, wrote(2, 5))],
@@ -214,13 +215,13 @@ mod tests {
                 (1, 4, wrote(2, 6)),
                 (1, 6, over(3, 7, 5)),
             ],
-            // A write that happened before it was asked for.
+            // A write that is ordered before it began.
             &[(1, 2, saw(1, 5)), (3, 4, wrote(2, 4))],
-            // Done twice.
+            // A write that was applied twice.
             &[(1, 2, doubt(1)), (3, 4, saw(1, 4)), (5, 6, saw(1, 6))],
         ];
         for history in bad {
-            assert!(check(&acts(history)).is_err(), "{history:?}");
+            assert!(check(&operations(history)).is_err(), "{history:?}");
         }
     }
 }

@@ -9,24 +9,24 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use ultrakv_actors::clock::{Clock, Deadline};
-use ultrakv_cluster_transport::peer::{Caller, Parcel, ParcelStream, PeerError};
+use ultrakv_cluster_transport::peer::{Caller, MessageStream, PeerError, PeerMessage};
 use ultrakv_wire::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::{EntryHost, EntryRouter};
 
-/// What goes wrong.
+/// The faults to inject.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Faults {
-    /// Of a hundred messages, how many are lost.
+    /// The percentage of messages that are lost.
     pub(super) lost: u64,
-    /// and how many arrive twice.
+    /// The percentage of messages that arrive twice.
     pub(super) repeated: u64,
     pub(super) delay_ms_max: u64,
-    /// From whom to whom nothing passes.
+    /// The links that are cut, as sender and receiver.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
-    /// Answers that are lost: the next so many.
-    pub(super) answers_lost: u64,
+    /// The number of upcoming responses to drop.
+    pub(super) responses_lost: u64,
 }
 
 #[derive(Clone)]
@@ -37,11 +37,11 @@ struct TestNode {
 
 pub(super) struct Net {
     clock: Clock,
-    places: Mutex<BTreeMap<NodeId, TestNode>>,
+    nodes: Mutex<BTreeMap<NodeId, TestNode>>,
     faults: Mutex<Faults>,
-    chance: AtomicU64,
-    /// Questions that reached somebody.
-    pub(super) asked: AtomicU64,
+    rng_counter: AtomicU64,
+    /// The number of requests that reached a node.
+    pub(super) requests: AtomicU64,
 }
 
 /// Whether and when a message arrives.
@@ -54,15 +54,15 @@ impl Net {
     pub(super) fn new(clock: Clock) -> Self {
         Self {
             clock,
-            places: Mutex::default(),
+            nodes: Mutex::default(),
             faults: Mutex::default(),
-            chance: AtomicU64::new(1),
-            asked: AtomicU64::new(0),
+            rng_counter: AtomicU64::new(1),
+            requests: AtomicU64::new(0),
         }
     }
 
     pub(super) fn join(&self, id: NodeId, host: EntryHost, router: EntryRouter) {
-        self.places.lock().insert(id, TestNode { host, router });
+        self.nodes.lock().insert(id, TestNode { host, router });
     }
 
     pub(super) fn change(&self, change: impl FnOnce(&mut Faults)) {
@@ -71,7 +71,7 @@ impl Net {
 
     /// Cuts a node off, both ways.
     pub(super) fn isolate(&self, id: NodeId) {
-        let others: Vec<NodeId> = self.places.lock().keys().copied().collect();
+        let others: Vec<NodeId> = self.nodes.lock().keys().copied().collect();
         self.change(|faults| {
             for other in others {
                 faults.cut.extend([(id, other), (other, id)]);
@@ -80,11 +80,11 @@ impl Net {
     }
 
     pub(super) fn draw(&self, below: u64) -> u64 {
-        let turn = self.chance.fetch_add(1, Ordering::Relaxed);
-        xxh3_64(&turn.to_le_bytes()) % below
+        let counter = self.rng_counter.fetch_add(1, Ordering::Relaxed);
+        xxh3_64(&counter.to_le_bytes()) % below
     }
 
-    fn fate(&self, from: NodeId, to: NodeId) -> Delivery {
+    fn delivery(&self, from: NodeId, to: NodeId) -> Delivery {
         let faults = self.faults.lock().clone();
         if faults.cut.contains(&(from, to)) || self.draw(100) < faults.lost {
             return Delivery::Lost;
@@ -105,7 +105,7 @@ impl TestCaller {
     }
 }
 
-async fn pass(ms: u64) {
+async fn delay(ms: u64) {
     if ms > 0 {
         tokio::time::sleep(Duration::from_millis(ms)).await;
     }
@@ -115,9 +115,9 @@ impl Caller for TestCaller {
     fn call(
         &self,
         peer: NodeId,
-        ask: Parcel,
+        request: PeerMessage,
         deadline: Deadline,
-    ) -> BoxFuture<'_, Result<Parcel, PeerError>> {
+    ) -> BoxFuture<'_, Result<PeerMessage, PeerError>> {
         let (net, me) = (Arc::clone(&self.net), self.me);
         async move {
             let lost = || PeerError::Lost {
@@ -128,56 +128,56 @@ impl Caller for TestCaller {
                 peer,
                 reason: "told to".to_owned(),
             };
-            let Delivery::Arrives(ms) = net.fate(me, peer) else {
-                // A lane notices, before it sends or after.
+            let Delivery::Arrives(ms) = net.delivery(me, peer) else {
+                // A transport detects the loss, either before or after it sends.
                 return Err(if net.draw(2) == 0 {
                     unreachable()
                 } else {
                     lost()
                 });
             };
-            pass(ms).await;
-            let place = net
-                .places
+            delay(ms).await;
+            let node = net
+                .nodes
                 .lock()
                 .get(&peer)
                 .cloned()
                 .ok_or_else(unreachable)?;
-            net.asked.fetch_add(1, Ordering::SeqCst);
+            net.requests.fetch_add(1, Ordering::SeqCst);
             let left = net.clock.remaining(deadline);
-            // Whoever left, the question is worked on.
-            let served = tokio::spawn(async move { place.router.serve_entry(me, ask).await });
-            let answer = tokio::time::timeout(left, served).await;
-            let answer = answer
+            // The request is processed even if its caller has gone.
+            let served = tokio::spawn(async move { node.router.serve_entry(me, request).await });
+            let response = tokio::time::timeout(left, served).await;
+            let response = response
                 .map_err(|_| PeerError::Deadline { peer })?
                 .map_err(|_| lost())?;
             let mut is_lost = false;
             net.change(|faults| {
-                is_lost = faults.answers_lost > 0;
-                faults.answers_lost = faults.answers_lost.saturating_sub(1);
+                is_lost = faults.responses_lost > 0;
+                faults.responses_lost = faults.responses_lost.saturating_sub(1);
             });
-            match net.fate(peer, me) {
-                Delivery::Arrives(ms) if !is_lost => pass(ms).await,
+            match net.delivery(peer, me) {
+                Delivery::Arrives(ms) if !is_lost => delay(ms).await,
                 _ => return Err(lost()),
             }
-            answer.map_err(|refused| PeerError::Refused { peer, refused })
+            response.map_err(|refused| PeerError::Refused { peer, refused })
         }
         .boxed()
     }
 
-    fn post(&self, peer: NodeId, parcel: Parcel) -> bool {
+    fn post(&self, peer: NodeId, message: PeerMessage) -> bool {
         let repeated = self.net.faults.lock().repeated;
         let copies = 1 + u64::from(self.net.draw(100) < repeated);
         for _ in 0..copies {
-            let Delivery::Arrives(ms) = self.net.fate(self.me, peer) else {
+            let Delivery::Arrives(ms) = self.net.delivery(self.me, peer) else {
                 continue;
             };
-            let (net, me, parcel) = (Arc::clone(&self.net), self.me, parcel.clone());
+            let (net, me, message) = (Arc::clone(&self.net), self.me, message.clone());
             tokio::spawn(async move {
-                pass(ms).await;
-                let place = net.places.lock().get(&peer).cloned();
-                if let Some(place) = place {
-                    place.host.take_note(me, &parcel);
+                delay(ms).await;
+                let node = net.nodes.lock().get(&peer).cloned();
+                if let Some(node) = node {
+                    node.host.take_note(me, &message);
                 }
             });
         }
@@ -187,9 +187,9 @@ impl Caller for TestCaller {
     fn open(
         &self,
         peer: NodeId,
-        _: Parcel,
+        _: PeerMessage,
         _: Deadline,
-    ) -> BoxFuture<'_, Result<Box<dyn ParcelStream>, PeerError>> {
+    ) -> BoxFuture<'_, Result<Box<dyn MessageStream>, PeerError>> {
         async move { Err(PeerError::Busy { peer }) }.boxed()
     }
 }

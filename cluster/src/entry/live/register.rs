@@ -9,12 +9,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use ultrakv_cluster_protocol::Epoch;
-use ultrakv_cluster_protocol::replica::{Haste, Ownership, Proposal, Wish};
+use ultrakv_cluster_protocol::replica::{Ownership, Proposal, SlotTarget, Urgency};
 use ultrakv_wire::{Incarnation, NodeId};
 
-use super::super::{EntryHost, Proposer, Roll, SlotWord, Tenured};
+use super::super::{EntryHost, LiveMembers, Proposer, SlotState, TenureCheck};
 
-/// A tenure that a test gives and takes.
+/// A tenure that the test grants and revokes.
 pub(super) struct Cell(AtomicBool);
 
 impl Cell {
@@ -27,7 +27,7 @@ impl Cell {
     }
 }
 
-impl Tenured for Cell {
+impl TenureCheck for Cell {
     fn is_held(&self) -> bool {
         self.0.load(Ordering::SeqCst)
     }
@@ -35,17 +35,17 @@ impl Tenured for Cell {
 
 #[derive(Default)]
 struct State {
-    slots: BTreeMap<u16, SlotWord>,
-    lives: BTreeMap<(NodeId, usize), Incarnation>,
+    slots: BTreeMap<u16, SlotState>,
+    incarnations: BTreeMap<(NodeId, usize), Incarnation>,
     alive: BTreeSet<NodeId>,
-    /// Everybody hears one thing after the other, each at a pace of its own.
-    hosts: BTreeMap<NodeId, mpsc::UnboundedSender<(Roll, Vec<SlotWord>)>>,
+    /// Each host receives the updates in order, with its own delay.
+    hosts: BTreeMap<NodeId, mpsc::UnboundedSender<(LiveMembers, Vec<SlotState>)>>,
 }
 
 pub(super) struct Register {
     state: Mutex<State>,
     changes: watch::Sender<u64>,
-    /// Proposals that could wait, for the sake of clients.
+    /// The number of proposals that were allowed to wait because of client load.
     pub(super) waited: AtomicU64,
 }
 
@@ -59,18 +59,18 @@ impl fmt::Debug for Register {
 
 impl Register {
     pub(super) fn new(slots: &BTreeSet<u16>, targets: &[NodeId]) -> Self {
-        let word = |slot: &u16| SlotWord {
+        let slot_state = |slot: &u16| SlotState {
             slot: *slot,
             ownership: Ownership {
                 epoch: Epoch(0),
                 founded: Epoch(0),
                 in_sync: Vec::new(),
             },
-            wish: Wish::new(&targets.into(), |_| true),
+            wish: SlotTarget::new(&targets.into(), |_| true),
         };
         Self {
             state: Mutex::new(State {
-                slots: slots.iter().map(|slot| (*slot, word(slot))).collect(),
+                slots: slots.iter().map(|slot| (*slot, slot_state(slot))).collect(),
                 alive: targets.iter().copied().collect(),
                 ..State::default()
             }),
@@ -79,115 +79,120 @@ impl Register {
         }
     }
 
-    /// Tells a host everything from now on, and hears of its lives: a new one ends the former.
+    /// Sends all updates to a host from now on, and tracks its shards' incarnations. A new incarnation ends the previous one.
     pub(super) fn follow(self: &Arc<Self>, id: NodeId, host: EntryHost) {
-        let (say, mut said) = mpsc::unbounded_channel::<(Roll, Vec<SlotWord>)>();
-        self.state.lock().hosts.insert(id, say);
+        let (sender, mut receiver) = mpsc::unbounded_channel::<(LiveMembers, Vec<SlotState>)>();
+        self.state.lock().hosts.insert(id, sender);
         let listener = host.clone();
         tokio::spawn(async move {
             let mut number = 0;
-            while let Some((roll, words)) = said.recv().await {
+            while let Some((live_members, slot_states)) = receiver.recv().await {
                 number += 1;
                 tokio::time::sleep(Duration::from_millis(number % 3)).await;
-                listener.set_roll(roll);
-                listener.learn(words);
+                listener.set_roll(live_members);
+                listener.learn(slot_states);
             }
         });
         let register = Arc::clone(self);
-        let mut lives = host.lives();
+        let mut incarnations = host.lives();
         tokio::spawn(async move {
             loop {
-                let now: Vec<_> = lives.borrow_and_update().clone();
+                let now: Vec<_> = incarnations.borrow_and_update().clone();
                 for (shard, boot) in (0..).zip(now) {
                     if let Some(boot) = boot {
                         register.shard_start(shard, Incarnation { node: id, boot });
                     }
                 }
-                if lives.changed().await.is_err() {
+                if incarnations.changed().await.is_err() {
                     return;
                 }
             }
         });
     }
 
-    /// Tells a host nothing any more.
+    /// Stops sending updates to a host.
     pub(super) fn forget(&self, id: NodeId) {
         self.state.lock().hosts.remove(&id);
     }
 
-    fn shard_start(&self, shard: usize, life: Incarnation) {
+    fn shard_start(&self, shard: usize, incarnation: Incarnation) {
         let mut state = self.state.lock();
-        let former = state.lives.insert((life.node, shard), life);
-        if former == Some(life) {
+        let former = state
+            .incarnations
+            .insert((incarnation.node, shard), incarnation);
+        if former == Some(incarnation) {
             return;
         }
-        for word in state.slots.values_mut() {
-            let members = &mut word.ownership.in_sync;
+        for slot_state in state.slots.values_mut() {
+            let members = &mut slot_state.ownership.in_sync;
             if former.is_some_and(|former| members.contains(&former)) {
                 members.retain(|member| Some(*member) != former);
-                word.ownership.epoch.0 += 1;
+                slot_state.ownership.epoch.0 += 1;
             }
         }
-        self.tell(state);
+        self.broadcast(state);
     }
 
-    /// A node's tenure is over: it leaves every set, but the last of a slot stays.
+    /// Ends a node's tenure. It leaves every in-sync set, unless it is the set's last member.
     pub(super) fn node_down(&self, node: NodeId) {
         let mut state = self.state.lock();
         state.alive.remove(&node);
-        for word in state.slots.values_mut() {
-            let members = &mut word.ownership.in_sync;
+        for slot_state in state.slots.values_mut() {
+            let members = &mut slot_state.ownership.in_sync;
             if members.len() > 1 && members.iter().any(|member| member.node == node) {
                 members.retain(|member| member.node != node);
-                word.ownership.epoch.0 += 1;
+                slot_state.ownership.epoch.0 += 1;
             }
         }
-        self.tell(state);
+        self.broadcast(state);
     }
 
     pub(super) fn node_up(&self, node: NodeId) {
         let mut state = self.state.lock();
         state.alive.insert(node);
-        self.tell(state);
+        self.broadcast(state);
     }
 
-    /// Another plan.
+    /// Replaces the plan.
     pub(super) fn plan(&self, targets: impl Fn(u16) -> Vec<NodeId>) {
         let mut state = self.state.lock();
-        for (slot, word) in &mut state.slots {
-            word.wish = Wish::new(&targets(*slot).into(), |_| true);
+        for (slot, slot_state) in &mut state.slots {
+            slot_state.wish = SlotTarget::new(&targets(*slot).into(), |_| true);
         }
-        self.tell(state);
+        self.broadcast(state);
     }
 
     fn decide(&self, slot: u16, change: impl FnOnce(&State, &mut Ownership) -> bool) {
         let mut state = self.state.lock();
-        let Some(mut word) = state.slots.get(&slot).cloned() else {
+        let Some(mut slot_state) = state.slots.get(&slot).cloned() else {
             return;
         };
-        if change(&state, &mut word.ownership) {
-            word.ownership.epoch.0 += 1;
-            if word.ownership.founded == Epoch(u64::MAX) {
-                word.ownership.founded = word.ownership.epoch;
+        if change(&state, &mut slot_state.ownership) {
+            slot_state.ownership.epoch.0 += 1;
+            if slot_state.ownership.founded == Epoch(u64::MAX) {
+                slot_state.ownership.founded = slot_state.ownership.epoch;
             }
-            state.slots.insert(slot, word);
+            state.slots.insert(slot, slot_state);
         }
-        self.tell(state);
+        self.broadcast(state);
     }
 
-    /// Tells every host all there is, soon.
-    fn tell(&self, state: parking_lot::MutexGuard<'_, State>) {
-        let words: Vec<SlotWord> = state.slots.values().cloned().collect();
-        for (id, say) in &state.hosts {
-            let lives = state.lives.iter().filter(|((node, _), _)| node == id);
-            let roll = Roll {
-                lives: lives
-                    .map(|((_, shard), life)| (*shard, life.boot))
+    /// Queues the complete state for every host.
+    fn broadcast(&self, state: parking_lot::MutexGuard<'_, State>) {
+        let slot_states: Vec<SlotState> = state.slots.values().cloned().collect();
+        for (id, sender) in &state.hosts {
+            let incarnations = state
+                .incarnations
+                .iter()
+                .filter(|((node, _), _)| node == id);
+            let live_members = LiveMembers {
+                lives: incarnations
+                    .map(|((_, shard), incarnation)| (*shard, incarnation.boot))
                     .collect(),
                 alive: state.alive.clone(),
                 retired: BTreeSet::new(),
             };
-            let _ = say.send((roll, words.clone()));
+            let _ = sender.send((live_members, slot_states.clone()));
         }
         drop(state);
         self.changes.send_modify(|number| *number += 1);
@@ -195,15 +200,19 @@ impl Register {
 
     pub(super) fn is_settled(&self) -> bool {
         let state = self.state.lock();
-        state.slots.values().all(|word| {
-            let members = word.ownership.in_sync.iter().map(|member| member.node);
+        state.slots.values().all(|slot_state| {
+            let members = slot_state
+                .ownership
+                .in_sync
+                .iter()
+                .map(|member| member.node);
             let held: BTreeSet<NodeId> = members.clone().collect();
-            members.clone().next() == word.wish.plan.first().copied()
-                && held == word.wish.plan.iter().copied().collect()
+            members.clone().next() == slot_state.wish.plan.first().copied()
+                && held == slot_state.wish.plan.iter().copied().collect()
         })
     }
 
-    pub(super) fn word(&self, slot: u16) -> SlotWord {
+    pub(super) fn slot_state(&self, slot: u16) -> SlotState {
         self.state.lock().slots[&slot].clone()
     }
 
@@ -211,7 +220,7 @@ impl Register {
         self.state.lock().slots.keys().copied().collect()
     }
 
-    /// Waits until something holds of the register.
+    /// Waits until `holds` returns true for the register.
     pub(super) async fn until(&self, holds: impl Fn(&Self) -> bool) {
         let mut changes = self.changes.subscribe();
         while !holds(self) {
@@ -224,9 +233,9 @@ impl Register {
 pub(super) struct RegisterProposer(pub(super) Arc<Register>);
 
 impl Proposer for RegisterProposer {
-    fn propose_slot(&self, slot: u16, proposal: Proposal, haste: Haste) -> bool {
+    fn propose_slot(&self, slot: u16, proposal: Proposal, haste: Urgency) -> bool {
         let register = Arc::clone(&self.0);
-        let waits = u64::from(haste < Haste::Now);
+        let waits = u64::from(haste < Urgency::Now);
         register.waited.fetch_add(waits, Ordering::SeqCst);
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -234,7 +243,10 @@ impl Proposer for RegisterProposer {
                 let is_known = |member: &Incarnation| {
                     ownership.in_sync.contains(member)
                         || state.alive.contains(&member.node)
-                            && state.lives.values().any(|life| life == member)
+                            && state
+                                .incarnations
+                                .values()
+                                .any(|incarnation| incarnation == member)
                 };
                 let is_valid = ownership.epoch == proposal.epoch
                     && !proposal.in_sync.is_empty()
@@ -253,11 +265,14 @@ impl Proposer for RegisterProposer {
         tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(2)).await;
             register.decide(slot, |state, ownership| {
-                let is_known = state.lives.values().any(|life| *life == member);
+                let is_known = state
+                    .incarnations
+                    .values()
+                    .any(|incarnation| *incarnation == member);
                 let is_valid = ownership.epoch == epoch && ownership.in_sync.is_empty() && is_known;
                 if is_valid {
                     ownership.in_sync = vec![member];
-                    ownership.founded = Epoch(u64::MAX); // Becomes the new epoch.
+                    ownership.founded = Epoch(u64::MAX); // A placeholder that `decide` replaces with the new epoch.
                 }
                 is_valid
             });

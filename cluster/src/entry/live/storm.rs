@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::history::{Act, Done, check};
+use super::history::{Done, Operation, check};
 use super::*;
 
 const NAMES: [&[u8]; 6] = [b"one", b"two", b"three", b"four", b"{five}a", b"{five}b"];
@@ -15,7 +15,7 @@ struct Load {
     time: AtomicU64,
     values: AtomicU64,
     is_over: AtomicBool,
-    acts: Mutex<Vec<Act>>,
+    operations: Mutex<Vec<Operation>>,
     failed: AtomicU64,
 }
 
@@ -24,26 +24,26 @@ impl Load {
         self.time.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// Waits until clients have done so much more.
-    async fn goes_on(&self, acts: usize) {
-        let goal = self.acts.lock().len() + acts;
-        let goes_on = async {
-            while self.acts.lock().len() < goal {
+    /// Waits until the clients have completed this many more operations.
+    async fn wait_for_progress(&self, operations: usize) {
+        let goal = self.operations.lock().len() + operations;
+        let progress = async {
+            while self.operations.lock().len() < goal {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        let went_on = tokio::time::timeout(Duration::from_secs(120), goes_on).await;
-        went_on.expect("the load does not go on");
+        let result = tokio::time::timeout(Duration::from_secs(120), progress).await;
+        result.expect("the load does not go on");
     }
 }
 
-/// One client's doings until the storm is over.
-async fn client(rig: Arc<Rig>, load: Arc<Load>, at: usize) {
+/// Runs one client until the test ends.
+async fn client(fixture: Arc<Fixture>, load: Arc<Load>, at: usize) {
     let mut last = [0_u64; NAMES.len()];
     while !load.is_over.load(Ordering::SeqCst) {
-        let key = usize::try_from(rig.net.draw(6)).unwrap();
+        let key = usize::try_from(fixture.net.draw(6)).unwrap();
         let began = load.tick();
-        let done = act(&rig, &load, at, key, last[key]).await;
+        let done = operation(&fixture, &load, at, key, last[key]).await;
         let Some(done) = done else {
             load.failed.fetch_add(1, Ordering::SeqCst);
             continue;
@@ -52,7 +52,7 @@ async fn client(rig: Arc<Rig>, load: Arc<Load>, at: usize) {
             last[key] = version;
         }
         let ended = load.tick();
-        load.acts.lock().push(Act {
+        load.operations.lock().push(Operation {
             key,
             began,
             ended,
@@ -61,13 +61,19 @@ async fn client(rig: Arc<Rig>, load: Arc<Load>, at: usize) {
     }
 }
 
-/// Does one thing; none when nothing was carried out.
-async fn act(rig: &Rig, load: &Load, at: usize, key: usize, last: u64) -> Option<Done> {
-    let router = &rig.members[at].router;
-    let (name, deadline) = (NAMES[key], rig.deadline(2_000));
-    let choice = rig.net.draw(10);
+/// Runs one random operation; `None` if it was not carried out.
+async fn operation(
+    fixture: &Fixture,
+    load: &Load,
+    at: usize,
+    key: usize,
+    last: u64,
+) -> Option<Done> {
+    let router = &fixture.members[at].router;
+    let (name, deadline) = (NAMES[key], fixture.deadline(2_000));
+    let choice = fixture.net.draw(10);
     if choice < 5 {
-        let found = router.get(&rig.domain, name, deadline).await.ok()?;
+        let found = router.get(&fixture.domain, name, deadline).await.ok()?;
         return Some(match found {
             None => Done::Saw {
                 value: Some(0),
@@ -87,7 +93,7 @@ async fn act(rig: &Rig, load: &Load, at: usize, key: usize, last: u64) -> Option
     };
     let bytes = Bytes::copy_from_slice(&value.to_le_bytes());
     match router
-        .put(&rig.domain, name, bytes, options, deadline)
+        .put(&fixture.domain, name, bytes, options, deadline)
         .await
     {
         Ok(version) => Some(Done::Wrote {
@@ -105,28 +111,28 @@ async fn act(rig: &Rig, load: &Load, at: usize, key: usize, last: u64) -> Option
     }
 }
 
-/// Lets a storm of one kind pass over a cluster under load, and looks at what was done and what is left.
-async fn weather(faults: net::Faults, storm: impl AsyncFn(&Rig, &Load)) {
-    let rig = Arc::new(Rig::start(3, &NAMES, node_plan).await);
+/// Runs a fault scenario on a cluster under load, and checks the history and the final state.
+async fn run_scenario(faults: net::Faults, scenario: impl AsyncFn(&Fixture, &Load)) {
+    let fixture = Arc::new(Fixture::start(3, &NAMES, node_plan).await);
     let load = Arc::new(Load::default());
-    rig.net.change(|now| *now = faults);
-    let clients =
-        (0..6).map(|number| tokio::spawn(client(Arc::clone(&rig), Arc::clone(&load), number % 3)));
+    fixture.net.change(|now| *now = faults);
+    let clients = (0..6)
+        .map(|number| tokio::spawn(client(Arc::clone(&fixture), Arc::clone(&load), number % 3)));
     let clients: Vec<_> = clients.collect();
-    storm(&rig, &load).await;
+    scenario(&fixture, &load).await;
     load.is_over.store(true, Ordering::SeqCst);
     for client in clients {
         client.await.unwrap();
     }
-    rig.net.change(|now| *now = net::Faults::default());
-    rig.until_settled().await;
-    // What is left, read from every node, is part of the story.
+    fixture.net.change(|now| *now = net::Faults::default());
+    fixture.until_settled().await;
+    // Add the final values, read from every node, to the history.
     for at in 0..3 {
         for (key, name) in NAMES.iter().enumerate() {
             let began = load.tick();
-            let found = rig.members[at]
+            let found = fixture.members[at]
                 .router
-                .get(&rig.domain, name, rig.deadline(5_000))
+                .get(&fixture.domain, name, fixture.deadline(5_000))
                 .await;
             let found = found.unwrap();
             let done = found.map_or(
@@ -140,7 +146,7 @@ async fn weather(faults: net::Faults, storm: impl AsyncFn(&Rig, &Load)) {
                 },
             );
             let ended = load.tick();
-            load.acts.lock().push(Act {
+            load.operations.lock().push(Operation {
                 key,
                 began,
                 ended,
@@ -148,21 +154,21 @@ async fn weather(faults: net::Faults, storm: impl AsyncFn(&Rig, &Load)) {
             });
         }
     }
-    let acts = load.acts.lock().clone();
-    let wrote = acts
+    let operations = load.operations.lock().clone();
+    let wrote = operations
         .iter()
-        .filter(|act| matches!(act.done, Done::Wrote { .. }))
+        .filter(|operation| matches!(operation.done, Done::Wrote { .. }))
         .count();
     let failed = load.failed.load(Ordering::SeqCst);
     println!(
         "{} acts, {wrote} acknowledged writes, {failed} failed",
-        acts.len()
+        operations.len()
     );
     assert!(wrote > 30, "only {wrote} writes");
-    check(&acts).unwrap();
+    check(&operations).unwrap();
 }
 
-fn rain() -> net::Faults {
+fn light_faults() -> net::Faults {
     net::Faults {
         lost: 5,
         repeated: 10,
@@ -173,18 +179,18 @@ fn rain() -> net::Faults {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_acknowledged_is_lost_when_shards_die_under_load() {
-    weather(rain(), async |rig, load| {
+    run_scenario(light_faults(), async |fixture, load| {
         for round in 0..6_usize {
-            load.goes_on(100).await;
-            let member = &rig.members[round % 3];
+            load.wait_for_progress(100).await;
+            let member = &fixture.members[round % 3];
             let shard = format!("node/cache/shard-{}", round % 2);
             let was = member.host.lives().borrow().clone();
             assert!(member.node.kill(&shard));
-            let mut lives = member.host.lives();
-            lives.wait_for(|now| *now != was).await.unwrap();
-            // Not before the register has heard of it: only then is it a loss that is being repaired.
+            let mut incarnations = member.host.lives();
+            incarnations.wait_for(|now| *now != was).await.unwrap();
+            // Wait until the register has seen the restart, since only then is the loss being repaired.
             tokio::time::sleep(Duration::from_millis(20)).await;
-            rig.until_settled().await;
+            fixture.until_settled().await;
         }
     })
     .await;
@@ -192,20 +198,20 @@ async fn nothing_acknowledged_is_lost_when_shards_die_under_load() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_member_is_removed_and_comes_back_and_a_silent_owner_is_replaced() {
-    weather(rain(), async |rig, load| {
+    run_scenario(light_faults(), async |fixture, load| {
         for round in 0..3 {
-            load.goes_on(100).await;
-            // The first target owns everything: in the first round it is the one that falls silent.
-            let member = &rig.members[round];
-            rig.net.isolate(member.id);
-            member.tenure.set(false); // Its tenure runs out before anybody says that it is down.
-            rig.register.node_down(member.id);
-            load.goes_on(100).await; // Without it.
+            load.wait_for_progress(100).await;
+            // The first target owns all slots, so the first round isolates the owner.
+            let member = &fixture.members[round];
+            fixture.net.isolate(member.id);
+            member.tenure.set(false); // Its tenure expires before it is declared down.
+            fixture.register.node_down(member.id);
+            load.wait_for_progress(100).await; // The load continues without it.
             tokio::time::sleep(Duration::from_millis(250)).await;
-            rig.net.change(|faults| faults.cut.clear());
-            rig.register.node_up(member.id);
+            fixture.net.change(|faults| faults.cut.clear());
+            fixture.register.node_up(member.id);
             member.tenure.set(true);
-            rig.until_settled().await;
+            fixture.until_settled().await;
         }
     })
     .await;
@@ -213,40 +219,42 @@ async fn a_silent_member_is_removed_and_comes_back_and_a_silent_owner_is_replace
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_falls_silent_alone_holds_writes_up_only_until_it_is_removed() {
-    weather(net::Faults::default(), async |rig, load| {
-        load.goes_on(100).await;
-        let member = &rig.members[2];
-        rig.net.isolate(member.id);
+    run_scenario(net::Faults::default(), async |fixture, load| {
+        load.wait_for_progress(100).await;
+        let member = &fixture.members[2];
+        fixture.net.isolate(member.id);
         let is_gone = |register: &Register| {
             let slots = register.slots().into_iter();
-            let mut words = slots.map(|slot| register.word(slot));
-            words.all(|word| {
-                word.ownership
+            let mut states = slots.map(|slot| register.slot_state(slot));
+            states.all(|state| {
+                state
+                    .ownership
                     .in_sync
                     .iter()
-                    .all(|life| life.node != member.id)
+                    .all(|incarnation| incarnation.node != member.id)
             })
         };
-        let gone = rig.register.until(is_gone);
+        let gone = fixture.register.until(is_gone);
         tokio::time::timeout(Duration::from_secs(60), gone)
             .await
             .unwrap();
-        load.goes_on(100).await;
-        rig.net.change(|faults| faults.cut.clear());
-        rig.until_settled().await;
+        load.wait_for_progress(100).await;
+        fixture.net.change(|faults| faults.cut.clear());
+        fixture.until_settled().await;
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slots_move_from_node_to_node_under_load_as_one_plan_follows_the_other() {
-    weather(rain(), async |rig, load| {
+    run_scenario(light_faults(), async |fixture, load| {
         let plans: [&[usize]; 6] = [&[1, 2], &[2, 0, 1], &[0], &[1, 0], &[2, 1], &[0, 1, 2]];
         for plan in plans {
-            rig.register
+            fixture
+                .register
                 .plan(|_| plan.iter().copied().map(id).collect());
-            rig.until_settled().await;
-            load.goes_on(100).await;
+            fixture.until_settled().await;
+            load.wait_for_progress(100).await;
         }
     })
     .await;

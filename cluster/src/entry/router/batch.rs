@@ -1,6 +1,6 @@
 //! Pipeline windows: many independent calls at once.
 //!
-//! Calls that an idle shard can answer at once run on the caller's thread. Other calls for this node's slots reach each shard in one
+//! Calls that an idle shard can serve at once run on the caller's thread. Other calls for this node's slots reach each shard in one
 //! message and share one timer. Calls for other owners, and those that must be retried, take the path of a single request,
 //! concurrently.
 
@@ -14,7 +14,7 @@ use ultrakv_actors::{Deadline, Domain, RequestError};
 use ultrakv_cache::entry_slot;
 use ultrakv_cluster_protocol::replica::{Key, OnlyIf, Op, Request};
 
-use super::{Concluded, EntryError, EntryFound, EntryOptions, EntryRouter, Outcome, concluded};
+use super::{Disposition, EntryError, EntryFound, EntryOptions, EntryRouter, Outcome, classify};
 use crate::entry::host::Direct;
 
 /// One call of a batch.
@@ -26,7 +26,7 @@ pub enum EntryCall {
     Put {
         /// Its bytes.
         value: Bytes,
-        /// How it is kept.
+        /// Its eviction class, TTL and condition.
         options: EntryOptions,
     },
     /// Deletes it.
@@ -79,7 +79,7 @@ pub enum EntryReply {
 
 /// A call and its index in the batch.
 type Call = (usize, Key, Op);
-type Ended = (usize, Result<Outcome, EntryError>);
+type CallResult = (usize, Result<Outcome, EntryError>);
 
 impl EntryRouter {
     /// Runs calls about distinct names of any slots, in no particular order. Returns one result for each call, in the calls' order.
@@ -106,7 +106,7 @@ impl EntryRouter {
             slot: entry_slot(name),
             name,
             op: call.op(),
-            answer: None,
+            response: None,
         });
         let mut direct: Vec<Direct<'_>> = direct.collect();
         tokio::task::consume_budget().await;
@@ -115,7 +115,7 @@ impl EntryRouter {
             .serve_now(&scope, &mut direct, self.ack, deadline);
         let (mut replies, mut rest) = (Vec::with_capacity(calls.len()), Vec::new());
         for (index, (call, (_, kind))) in direct.into_iter().zip(calls).enumerate() {
-            if let Some(Concluded::Yes(outcome)) = call.answer.map(concluded) {
+            if let Some(Disposition::Final(outcome)) = call.response.map(classify) {
                 replies.push(outcome.map(|outcome| kind.reply(outcome)));
             } else {
                 let key = Key {
@@ -145,19 +145,22 @@ impl EntryRouter {
         replies
     }
 
-    async fn submit(&self, calls: Vec<(u16, Call)>, deadline: Deadline) -> Vec<Ended> {
+    async fn submit(&self, calls: Vec<(u16, Call)>, deadline: Deadline) -> Vec<CallResult> {
         let inner = &*self.inner;
         let (mut local, mut others) = (Vec::with_capacity(calls.len()), Vec::new());
         for (slot, (index, key, op)) in calls {
-            let word = inner.shared.words.get(slot);
-            let word = word.filter(|word| {
-                word.ownership.owner().is_some_and(|it| it.node == inner.me)
+            let state = inner.shared.slot_states.get(slot);
+            let state = state.filter(|state| {
+                state
+                    .ownership
+                    .owner()
+                    .is_some_and(|it| it.node == inner.me)
                     && !inner.lacks_disk(slot, &key, &op, self.ack)
             });
-            if let Some(word) = word {
+            if let Some(state) = state {
                 let request = Request {
                     ticket: 0,
-                    epoch: word.ownership.epoch,
+                    epoch: state.ownership.epoch,
                     key: key.clone(),
                     op: op.clone(),
                 };
@@ -167,45 +170,49 @@ impl EntryRouter {
             }
         }
         let both = join(
-            self.ask_here(local, deadline),
-            self.ask_each(others, deadline),
+            self.submit_local(local, deadline),
+            self.send_each(others, deadline),
         );
         let (mut ended, more) = both.await;
         ended.extend(more);
         ended
     }
 
-    async fn ask_here(&self, calls: Vec<(u16, Request, Call)>, deadline: Deadline) -> Vec<Ended> {
-        let (mut ended, mut again) = (Vec::with_capacity(calls.len()), Vec::new());
-        let sent = self.inner.shared.ask_window(calls, self.ack, deadline);
+    async fn submit_local(
+        &self,
+        calls: Vec<(u16, Request, Call)>,
+        deadline: Deadline,
+    ) -> Vec<CallResult> {
+        let (mut ended, mut retries) = (Vec::with_capacity(calls.len()), Vec::new());
+        let sent = self.inner.shared.submit_window(calls, self.ack, deadline);
         let mut late = pin!(tokio::time::sleep(self.inner.clock.remaining(deadline)));
         for (call, receiver) in sent {
             let Ok(receiver) = receiver else {
-                again.push(call);
+                retries.push(call);
                 continue;
             };
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
-                answer = receiver => answer.map_err(|_| RequestError::Stopped),
+                response = receiver => response.map_err(|_| RequestError::Stopped),
                 () = late.as_mut() => Err(RequestError::Deadline),
             };
-            match answer.map(concluded) {
-                Ok(Concluded::Yes(outcome)) => ended.push((call.0, outcome)),
+            match response.map(classify) {
+                Ok(Disposition::Final(outcome)) => ended.push((call.0, outcome)),
                 Err(error) if call.2 != Op::Get => {
                     ended.push((call.0, Err(EntryError::OutcomeUnknown(error))));
                 }
-                Ok(Concluded::Moved(_) | Concluded::Again(_)) | Err(_) => again.push(call),
+                Ok(Disposition::Moved(_) | Disposition::Retry(_)) | Err(_) => retries.push(call),
             }
         }
-        ended.extend(self.ask_each(again, deadline).await);
+        ended.extend(self.send_each(retries, deadline).await);
         ended
     }
 
-    async fn ask_each(&self, calls: Vec<Call>, deadline: Deadline) -> Vec<Ended> {
-        let mut asked = Vec::with_capacity(calls.len());
+    async fn send_each(&self, calls: Vec<Call>, deadline: Deadline) -> Vec<CallResult> {
+        let mut requests = Vec::with_capacity(calls.len());
         for (index, key, op) in calls {
-            asked.push(async move { (index, self.ask_owner(key, op, deadline).await) });
+            requests.push(async move { (index, self.send_to_owner(key, op, deadline).await) });
         }
-        join_all(asked).await
+        join_all(requests).await
     }
 }

@@ -35,7 +35,7 @@ pub struct EntryStep {
     pub name: Bytes,
     /// The version that the entry must have; `None` if it must be absent.
     pub expected: Option<u64>,
-    /// What happens to it.
+    /// The change to apply to the entry.
     pub change: EntryChange,
 }
 

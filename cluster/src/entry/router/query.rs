@@ -16,7 +16,7 @@ use ultrakv_actors::{Deadline, Domain};
 use ultrakv_cache::SLOT_COUNT;
 use ultrakv_cluster_protocol::replica::Key;
 use ultrakv_cluster_transport::AddressBook as _;
-use ultrakv_cluster_transport::peer::Parcel;
+use ultrakv_cluster_transport::peer::PeerMessage;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
@@ -24,13 +24,13 @@ use super::{EntryError, EntryRouter, WAIT_MS_MAX};
 use crate::entry::host::{EntryCounts, Names, SLOT_SHIFT, Scan, packed};
 use crate::handle::ClusterHandle;
 
-/// How long a node may take to answer a query.
-const QUERY_WITHIN: Duration = Duration::from_secs(1);
+/// How long a node may take to respond to a query.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The slots that one call of a scan looks at.
+/// The limit on slots that one call of a scan covers.
 const SCAN_SLOTS_MAX: u16 = 4_096;
 
-/// A smaller page would cost about as much: every call asks each owner.
+/// The minimum page size. A smaller page would cost about as much, since every call queries each owner.
 const SCAN_COUNT_MIN: usize = 100;
 
 #[derive(Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub enum EntrySlots {
 pub struct SlotOwner {
     /// The first slot of the range.
     pub first: u16,
-    /// The last slot of the range, which belongs to it.
+    /// The last slot of the range, inclusive.
     pub last: u16,
     /// The owner. For slots without one it is this node, which routes their requests.
     pub node: NodeId,
@@ -71,24 +71,24 @@ pub struct SlotOwner {
     pub address: Option<SocketAddr>,
 }
 
-fn pack(kind: Kind, content: &impl Serialize) -> Option<Parcel> {
-    Parcel::new(kind, &Head { query: true }, packed(content).ok()?).ok()
+fn pack(kind: Kind, content: &impl Serialize) -> Option<PeerMessage> {
+    PeerMessage::new(kind, &Head { query: true }, packed(content).ok()?).ok()
 }
 
 impl EntryRouter {
-    /// Answers a peer's query; `None` if the parcel is not one.
-    pub(super) async fn serve_query(&self, parcel: &Parcel) -> Option<Parcel> {
-        parcel.header::<Head>().ok()?;
-        let query: Query = rmp_serde::from_slice(&parcel.payload).ok()?;
+    /// Serves a peer's query; `None` if the message is not a query.
+    pub(super) async fn serve_query(&self, message: &PeerMessage) -> Option<PeerMessage> {
+        message.header::<Head>().ok()?;
+        let query: Query = rmp_serde::from_slice(&message.payload).ok()?;
         let shared = &self.inner.shared;
         match query {
             Query::Scan(scan) => {
-                let deadline = self.inner.clock.deadline(QUERY_WITHIN);
+                let deadline = self.inner.clock.deadline(QUERY_TIMEOUT);
                 let names = shared.scan(&scan, deadline).await;
                 pack(Kind::Answer, &names)
             }
             Query::Count(domains) => {
-                let deadline = self.inner.clock.deadline(QUERY_WITHIN);
+                let deadline = self.inner.clock.deadline(QUERY_TIMEOUT);
                 pack(Kind::Answer, &shared.count(&domains, deadline).await)
             }
             Query::RespAddress => {
@@ -98,16 +98,21 @@ impl EntryRouter {
         }
     }
 
-    /// Asks another node; `None` if it gave no usable response in time.
+    /// Queries another node; `None` if it gave no usable response in time.
     async fn query<T: DeserializeOwned>(
         &self,
         node: NodeId,
         query: Query,
         deadline: Deadline,
     ) -> Option<T> {
-        let deadline = deadline.min(self.inner.clock.deadline(QUERY_WITHIN));
-        let parcel = pack(Kind::Entry, &query)?;
-        let call = self.inner.shared.links.callers.call(node, parcel, deadline);
+        let deadline = deadline.min(self.inner.clock.deadline(QUERY_TIMEOUT));
+        let message = pack(Kind::Entry, &query)?;
+        let call = self
+            .inner
+            .shared
+            .links
+            .callers
+            .call(node, message, deadline);
         let response = call.await.ok()?;
         rmp_serde::from_slice(&response.payload).ok()
     }
@@ -130,10 +135,11 @@ impl EntryRouter {
             let is_own = |slot: &u16| self.owner(*slot) == Some(me);
             expected = (0..SLOT_COUNT).filter(is_own).count();
         } else if counts.slots < expected {
-            let (roll, bytes) = (shared.words.roll(), counts.bytes);
-            let others = roll.alive.iter().filter(|node| **node != me);
-            let asked = others.map(|node| self.query(*node, Query::Count(keys.clone()), deadline));
-            for part in join_all(asked.collect::<Vec<_>>()).await {
+            let (live_members, bytes) = (shared.slot_states.live_members(), counts.bytes);
+            let others = live_members.alive.iter().filter(|node| **node != me);
+            let queries =
+                others.map(|node| self.query(*node, Query::Count(keys.clone()), deadline));
+            for part in join_all(queries.collect::<Vec<_>>()).await {
                 counts.merge(part.unwrap_or_default());
             }
             counts.bytes = bytes;
@@ -143,8 +149,8 @@ impl EntryRouter {
     }
 
     fn owner(&self, slot: u16) -> Option<NodeId> {
-        let word = self.inner.shared.words.get(slot)?;
-        Some(word.ownership.owner()?.node)
+        let state = self.inner.shared.slot_states.get(slot)?;
+        Some(state.ownership.owner()?.node)
     }
 
     /// As [`ClusterHandle::entry_scan`], for these slots.
@@ -159,8 +165,8 @@ impl EntryRouter {
         deadline: Deadline,
     ) -> Result<(u64, Vec<Bytes>), EntryError> {
         let (clock, end) = (&self.inner.clock, u64::from(SLOT_COUNT) << SLOT_SHIFT);
-        let patience = Duration::from_millis(self.inner.shared.plan.unserved_ms_max);
-        let give_up = deadline.min(clock.deadline(patience));
+        let timeout = Duration::from_millis(self.inner.shared.plan.unserved_ms_max);
+        let give_up = deadline.min(clock.deadline(timeout));
         let scan = Scan {
             domain: Key::of(domain, &[]),
             slots: Vec::new(),
@@ -181,7 +187,7 @@ impl EntryRouter {
         }
     }
 
-    /// Asks the owners of the next slots. The page ends before the first slot that could not be read.
+    /// Queries the owners of the next slots. The page ends before the first slot that could not be read.
     async fn scan_owners(&self, scan: &Scan, which: EntrySlots, deadline: Deadline) -> Names {
         let first = u16::try_from(scan.from >> SLOT_SHIFT).unwrap_or(SLOT_COUNT);
         let mut end = first.saturating_add(SCAN_SLOTS_MAX).min(SLOT_COUNT);
@@ -196,14 +202,14 @@ impl EntryRouter {
                 parts.entry(owner).or_default().push(slot);
             }
         }
-        let mut asked = Vec::with_capacity(parts.len());
+        let mut queries = Vec::with_capacity(parts.len());
         for (node, slots) in parts {
             let start = u64::from(slots.first().copied().unwrap_or(0)) << SLOT_SHIFT;
             let part = Scan {
                 slots,
                 ..scan.clone()
             };
-            asked.push(async move {
+            queries.push(async move {
                 if node == self.inner.me {
                     return self.inner.shared.scan(&part, deadline).await;
                 }
@@ -212,7 +218,7 @@ impl EntryRouter {
             });
         }
         let mut names = Names::before(u64::from(end) << SLOT_SHIFT);
-        for page in join_all(asked).await {
+        for page in join_all(queries).await {
             names.merge(page, scan.count);
         }
         names
@@ -243,7 +249,7 @@ impl ClusterHandle {
         *self.inner.entries.inner.shared.resp_address.lock() = Some(address);
     }
 
-    /// The owner of every slot, in order. Each other owner is asked for its RESP address, for a second at most.
+    /// Returns the owner of every slot, in order. Each other owner is queried for its RESP address, for at most a second.
     pub async fn slot_owners(&self, deadline: Deadline) -> Vec<SlotOwner> {
         let me = self.node_id();
         let mut owners: Vec<SlotOwner> = Vec::new();
@@ -262,11 +268,11 @@ impl ClusterHandle {
             }
         }
         nodes.remove(&me);
-        let mut asked = Vec::with_capacity(nodes.len());
+        let mut queries = Vec::with_capacity(nodes.len());
         for node in nodes {
-            asked.push(async move { (node, self.resp_address_of(node, deadline).await) });
+            queries.push(async move { (node, self.resp_address_of(node, deadline).await) });
         }
-        let addresses: BTreeMap<_, _> = join_all(asked).await.into_iter().collect();
+        let addresses: BTreeMap<_, _> = join_all(queries).await.into_iter().collect();
         for owner in &mut owners {
             owner.address = addresses.get(&owner.node).copied().flatten();
         }
@@ -275,10 +281,10 @@ impl ClusterHandle {
 
     async fn resp_address_of(&self, node: NodeId, deadline: Deadline) -> Option<SocketAddr> {
         let entries = &self.inner.entries;
-        let told = entries.query::<Option<String>>(node, Query::RespAddress, deadline);
-        let mut address: SocketAddr = told.await.flatten()?.parse().ok()?;
+        let response = entries.query::<Option<String>>(node, Query::RespAddress, deadline);
+        let mut address: SocketAddr = response.await.flatten()?.parse().ok()?;
         if address.ip().is_unspecified() {
-            let known = self.inner.directed.control.addresses(node);
+            let known = self.inner.reconciler.control.addresses(node);
             // A listener on 0.0.0.0 is not reachable over IPv6.
             let usable = known.iter().find(|it| it.is_ipv4() || address.is_ipv6())?;
             address.set_ip(usable.ip());

@@ -16,19 +16,19 @@ pub enum EntryAck {
     Disk,
 }
 
-/// How an entry is kept.
+/// The options of an entry write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryOptions {
     /// Whether it may be evicted.
     pub class: EntryClass,
     /// Milliseconds to live; none for no limit.
     pub ttl_ms: Option<u64>,
-    /// When to write at all.
+    /// The condition for the write.
     pub only_if: OnlyIf,
 }
 
 impl EntryOptions {
-    /// May be evicted, and lives this long.
+    /// Options for an entry that may be evicted, with this TTL.
     #[must_use]
     pub const fn cached(ttl_ms: Option<u64>) -> Self {
         Self {
@@ -38,7 +38,7 @@ impl EntryOptions {
         }
     }
 
-    /// Is never evicted, and lives this long.
+    /// Options for an entry that is never evicted, with this TTL.
     #[must_use]
     pub const fn kept(ttl_ms: Option<u64>) -> Self {
         Self {
@@ -85,14 +85,14 @@ impl std::fmt::Debug for EntryFound {
     }
 }
 
-/// Why an entry was not stored, for good.
+/// Why a write of an entry was refused. A retry would not help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EntryRefusal {
     /// Name and value are larger than an entry may be.
     #[error("the entry is larger than the limit")]
     TooLarge,
-    /// The quota is full of entries that are never evicted: on the slot's owner, or on another node that has its entries.
+    /// The quota is full of entries that are never evicted, on the slot's owner or on one of its followers.
     #[error("the entry quota is full on a node that must store this entry")]
     Full,
     /// The slot's versions are used up.
@@ -104,7 +104,7 @@ pub enum EntryRefusal {
 }
 
 impl EntryRefusal {
-    /// A stable code for logs and answers.
+    /// Returns a stable code for logs and responses.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -115,7 +115,7 @@ impl EntryRefusal {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -131,34 +131,34 @@ impl EntryRefusal {
     }
 }
 
-/// An entry was not read or written; never to be taken for "absent".
+/// Why an entry was not read or written. This never means that the entry is absent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    /// Nothing was carried out.
+    /// The request was not applied.
     #[error(transparent)]
     Request(#[from] RequestError),
-    /// Nothing was carried out: no node serves this entry now.
+    /// The request was not applied, because no node currently serves this entry.
     #[error("no node serves this entry at the moment")]
     Unavailable,
-    /// The write reached the owner, or may have, but no answer came back.
+    /// The write reached the owner, or may have, but no response arrived.
     #[error("it is not known whether the entry was written: {0}")]
     OutcomeUnknown(RequestError),
-    /// The write was refused; what was stored before still is.
+    /// The write was refused, and the stored entry is unchanged.
     #[error(transparent)]
     Refused(#[from] EntryRefusal),
     /// The condition does not hold; nothing changed.
     #[error("the entry's condition does not hold")]
     Conflict {
-        /// The version that is stored; none when nothing is.
+        /// The stored version; `None` if the entry is absent.
         version: Option<u64>,
     },
-    /// The domain was purged since the caller asked for it.
+    /// The domain was purged after the caller looked it up.
     #[error("the entry's domain was purged")]
     DomainPurged,
 }
 
 impl EntryError {
-    /// A stable name for machines.
+    /// Returns a stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -171,7 +171,7 @@ impl EntryError {
         }
     }
 
-    /// What the caller can do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

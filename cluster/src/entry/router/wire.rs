@@ -6,20 +6,20 @@
 
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::{SLOT_COUNT, entry_slot};
-use ultrakv_cluster_protocol::replica::{Answer, Key, Request};
-use ultrakv_cluster_transport::peer::Parcel;
+use ultrakv_cluster_protocol::replica::{Key, Request, SlotResponse};
+use ultrakv_cluster_transport::peer::PeerMessage;
 use ultrakv_wire::frame::{Kind, WireError};
 
 use crate::entry::EntryAck;
 use crate::entry::host::packed;
 
-/// Nobody waits longer for an answer, whatever he says: a minute.
+/// The limit on how long a request waits for its response, whatever the sender specifies: one minute.
 const WAIT_MS_MAX: u64 = 60_000;
 
 #[derive(Serialize, Deserialize)]
 struct RequestHead {
     slot: u16,
-    /// How long the asker waits, from when it sent the question.
+    /// The sender's timeout, from when it sent the request.
     wait_ms: u64,
     /// `ack=disk`. It is sent only once every member understands it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -35,14 +35,14 @@ fn malformed(kind: Kind, reason: String) -> WireError {
     WireError::Header { kind, reason }
 }
 
-pub(super) fn ask(
+pub(super) fn encode_request(
     slot: u16,
     wait_ms: u64,
     request: &Request,
     ack: EntryAck,
-) -> Result<Parcel, WireError> {
+) -> Result<PeerMessage, WireError> {
     let disk = ack == EntryAck::Disk;
-    Parcel::new(
+    PeerMessage::new(
         Kind::Entry,
         &RequestHead {
             slot,
@@ -53,16 +53,18 @@ pub(super) fn ask(
     )
 }
 
-/// Slot, milliseconds to wait, and the question.
-pub(super) fn read_ask(parcel: &Parcel) -> Result<(u16, u64, (Request, EntryAck)), WireError> {
+/// Decodes a request into its slot, its timeout in milliseconds, and the request with its acknowledgement mode.
+pub(super) fn decode_request(
+    message: &PeerMessage,
+) -> Result<(u16, u64, (Request, EntryAck)), WireError> {
     let RequestHead {
         slot,
         wait_ms,
         disk,
-    } = parcel.header()?;
-    let request: Request = rmp_serde::from_slice(&parcel.payload)
+    } = message.header()?;
+    let request: Request = rmp_serde::from_slice(&message.payload)
         .map_err(|error| malformed(Kind::Entry, error.to_string()))?;
-    // Replicas of different nodes must never disagree about where a key lies.
+    // Replicas on different nodes must never disagree about a key's slot.
     let is_elsewhere = |key: &Key| entry_slot(&key.name) != slot;
     let steps = request.op.steps(&request.key).unwrap_or_default();
     let has_stray_step = steps.iter().any(|step| is_elsewhere(&step.key));
@@ -76,16 +78,19 @@ pub(super) fn read_ask(parcel: &Parcel) -> Result<(u16, u64, (Request, EntryAck)
     Ok((slot, wait_ms.min(WAIT_MS_MAX), (request, ack)))
 }
 
-pub(super) fn answer(slot: u16, answer: &Answer) -> Result<Parcel, WireError> {
-    Parcel::new(Kind::Answer, &ResponseHead { slot }, packed(answer)?)
+pub(super) fn encode_response(
+    slot: u16,
+    response: &SlotResponse,
+) -> Result<PeerMessage, WireError> {
+    PeerMessage::new(Kind::Answer, &ResponseHead { slot }, packed(response)?)
 }
 
-pub(super) fn read_answer(slot: u16, parcel: &Parcel) -> Result<Answer, WireError> {
-    let head: ResponseHead = parcel.header()?;
+pub(super) fn decode_response(slot: u16, message: &PeerMessage) -> Result<SlotResponse, WireError> {
+    let head: ResponseHead = message.header()?;
     if head.slot != slot {
         return Err(malformed(Kind::Answer, format!("about slot {}", head.slot)));
     }
-    rmp_serde::from_slice(&parcel.payload)
+    rmp_serde::from_slice(&message.payload)
         .map_err(|error| malformed(Kind::Answer, error.to_string()))
 }
 
@@ -123,44 +128,47 @@ mod tests {
         crate::golden::check::<RequestHead>("entry.head", rmp_serde::to_vec_named);
         crate::golden::check::<Request>("entry", rmp_serde::to_vec_named);
         crate::golden::check::<ResponseHead>("entry.response.head", rmp_serde::to_vec_named);
-        crate::golden::check::<Answer>("entry.response", rmp_serde::to_vec_named);
+        crate::golden::check::<SlotResponse>("entry.response", rmp_serde::to_vec_named);
         crate::golden::check::<Vec<Step>>("entry.commit", rmp_serde::to_vec);
     }
 
     #[test]
-    fn questions_and_answers_arrive_as_they_were_sent() {
+    fn requests_and_responses_round_trip() {
         let slot = entry_slot(b"key");
-        let sent = ask(slot, 99, &request(b"key"), EntryAck::Disk).unwrap();
+        let sent = encode_request(slot, 99, &request(b"key"), EntryAck::Disk).unwrap();
         assert!(sent.payload.len() < 600, "{} bytes", sent.payload.len());
         assert_eq!(
-            read_ask(&sent),
+            decode_request(&sent),
             Ok((slot, 99, (request(b"key"), EntryAck::Disk)))
         );
-        let forever = ask(slot, u64::MAX, &request(b"key"), EntryAck::All).unwrap();
-        assert_eq!(read_ask(&forever).unwrap().1, WAIT_MS_MAX);
-        let answers = [
-            Answer::Found(None),
-            Answer::Found(Some(Found {
+        let forever = encode_request(slot, u64::MAX, &request(b"key"), EntryAck::All).unwrap();
+        assert_eq!(decode_request(&forever).unwrap().1, WAIT_MS_MAX);
+        let responses = [
+            SlotResponse::Found(None),
+            SlotResponse::Found(Some(Found {
                 value: vec![1, 200].into(),
                 version: Version(1 << 50),
                 class: EntryClass::Kept,
                 ttl_ms: None,
             })),
-            Answer::Refused(Refusal::Purged),
-            Answer::Unknown,
+            SlotResponse::Refused(Refusal::Purged),
+            SlotResponse::Unknown,
         ];
-        for told in answers {
-            let sent = answer(slot, &told).unwrap();
-            assert_eq!(read_answer(slot, &sent), Ok(told));
-            assert!(read_answer(slot + 1, &sent).is_err());
+        for response in responses {
+            let sent = encode_response(slot, &response).unwrap();
+            assert_eq!(decode_response(slot, &sent), Ok(response));
+            assert!(decode_response(slot + 1, &sent).is_err());
         }
     }
 
     #[test]
-    fn a_question_about_a_key_of_another_slot_is_refused() {
+    fn request_for_a_key_of_another_slot_is_refused() {
         let slot = entry_slot(b"key");
         for wrong in [slot ^ 1, SLOT_COUNT, u16::MAX] {
-            assert!(read_ask(&ask(wrong, 1, &request(b"key"), EntryAck::All).unwrap()).is_err());
+            assert!(
+                decode_request(&encode_request(wrong, 1, &request(b"key"), EntryAck::All).unwrap())
+                    .is_err()
+            );
         }
     }
 
@@ -177,17 +185,17 @@ mod tests {
                 op: Op::commit(&steps),
                 ..request(b"key")
             };
-            let sent = ask(entry_slot(b"key"), 1, &commit, EntryAck::All).unwrap();
-            assert_eq!(read_ask(&sent).is_ok(), is_taken);
+            let sent = encode_request(entry_slot(b"key"), 1, &commit, EntryAck::All).unwrap();
+            assert_eq!(decode_request(&sent).is_ok(), is_taken);
         }
     }
 
     proptest! {
         #[test]
-        fn noise_is_no_question(header in prop::collection::vec(any::<u8>(), 0..40), payload in prop::collection::vec(any::<u8>(), 0..60)) {
-            let parcel = Parcel { kind: Kind::Entry, header: Bytes::from(header), payload: Bytes::from(payload) };
-            let _ = read_ask(&parcel);
-            let _ = read_answer(1, &parcel);
+        fn random_bytes_never_panic_the_decoders(header in prop::collection::vec(any::<u8>(), 0..40), payload in prop::collection::vec(any::<u8>(), 0..60)) {
+            let message = PeerMessage { kind: Kind::Entry, header: Bytes::from(header), payload: Bytes::from(payload) };
+            let _ = decode_request(&message);
+            let _ = decode_response(1, &message);
         }
     }
 }

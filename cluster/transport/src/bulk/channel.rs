@@ -9,26 +9,26 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Decoder, Encoded, Envelope, Frame, Limits, WireError};
 
 use super::io::Io;
-use crate::peer::{Parcel, PeerError};
+use crate::peer::{PeerError, PeerMessage};
 
-/// The unit in which room for long requests is counted.
+/// The unit of the budget for long requests.
 pub(super) const KIBIBYTE: usize = 1024;
 /// Requests up to this length are bounded by the number of connections alone.
 const UNCOUNTED_BYTES_MAX: usize = 16 * 1024;
 
-/// The memory that a connection keeps for its next frame: a block of 4 MiB and what is around it.
+/// The buffer memory that a connection keeps for its next frame: a 4 MiB block plus overhead.
 const KEPT_BYTES_MAX: usize = 5 * 1024 * 1024;
 
-/// Why no frame came.
+/// Why a frame could not be read.
 #[derive(Debug)]
-pub(super) enum Fault {
-    /// What came is no frame.
+pub(super) enum ReadError {
+    /// The received bytes are not a valid frame.
     Wire(WireError),
     /// The connection ended.
     Lost(String),
 }
 
-impl Fault {
+impl ReadError {
     pub(super) fn for_peer(self, peer: NodeId) -> PeerError {
         match self {
             Self::Wire(error) => PeerError::Protocol { peer, error },
@@ -37,19 +37,19 @@ impl Fault {
     }
 }
 
-impl From<WireError> for Fault {
+impl From<WireError> for ReadError {
     fn from(error: WireError) -> Self {
         Self::Wire(error)
     }
 }
 
-impl From<io::Error> for Fault {
+impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> Self {
         Self::Lost(error.to_string())
     }
 }
 
-/// A connection and what was read of it ahead.
+/// A connection and its read-ahead buffer.
 pub(super) struct Channel {
     io: Io,
     decoder: Decoder,
@@ -66,34 +66,34 @@ impl Channel {
         }
     }
 
-    /// Waits until something comes; false when the peer ended the connection instead. What came is kept when nobody
-    /// waits any more.
-    pub(super) async fn wakes(&mut self) -> Result<bool, Fault> {
+    /// Waits for incoming bytes, and returns `false` if the peer closed the connection instead. Cancel-safe: received bytes stay
+    /// buffered.
+    pub(super) async fn readable(&mut self) -> Result<bool, ReadError> {
         if self.decoder.pending_bytes() > 0 {
             return Ok(true);
         }
         Ok(self.io.read_buf(self.decoder.room()).await? > 0)
     }
 
-    /// The next frame, with the room that it took if it is long; none when the peer ended the connection.
+    /// Reads the next frame and, for a long one, its permit from the budget. Returns `None` if the peer closed the connection.
     pub(super) async fn read(
         &mut self,
-        room: Option<&Arc<Semaphore>>,
-    ) -> Result<Option<(Frame, Option<OwnedSemaphorePermit>)>, Fault> {
-        let mut held = None;
+        budget: Option<&Arc<Semaphore>>,
+    ) -> Result<Option<(Frame, Option<OwnedSemaphorePermit>)>, ReadError> {
+        let mut permit = None;
         loop {
             let frame = self.decoder.next_frame()?;
             if let Some(frame) = frame {
-                self.let_go();
-                return Ok(Some((frame, held)));
+                self.release_buffer();
+                return Ok(Some((frame, permit)));
             }
             self.frame_bytes = self
                 .decoder
                 .expected_bytes()
                 .unwrap_or(0)
                 .max(self.frame_bytes);
-            if let Some(room) = room.filter(|_| held.is_none()) {
-                held = self.take_room(room).await?;
+            if let Some(budget) = budget.filter(|_| permit.is_none()) {
+                permit = self.acquire_budget(budget).await?;
             }
             if self.io.read_buf(self.decoder.room()).await? == 0 {
                 self.decoder.finish()?;
@@ -102,25 +102,25 @@ impl Channel {
         }
     }
 
-    /// Room for the frame under way, once it is known to be a long one.
-    async fn take_room(
+    /// Acquires budget for the frame being read, once it is known to be long.
+    async fn acquire_budget(
         &self,
-        room: &Arc<Semaphore>,
-    ) -> Result<Option<OwnedSemaphorePermit>, Fault> {
+        budget: &Arc<Semaphore>,
+    ) -> Result<Option<OwnedSemaphorePermit>, ReadError> {
         let expected = self.decoder.expected_bytes();
         let Some(bytes) = expected.filter(|bytes| *bytes > UNCOUNTED_BYTES_MAX) else {
             return Ok(None);
         };
         let kibibytes = u32::try_from(bytes.div_ceil(KIBIBYTE)).unwrap_or(u32::MAX);
-        let taken = Arc::clone(room).acquire_many_owned(kibibytes).await;
+        let taken = Arc::clone(budget).acquire_many_owned(kibibytes).await;
         taken
             .map(Some)
-            .map_err(|_| Fault::Lost("this node is stopping".to_owned()))
+            .map_err(|_| ReadError::Lost("this node is stopping".to_owned()))
     }
 
-    /// The last frame's memory is used again for the next, once the payload is dropped: fresh memory costs as much as
-    /// moving the bytes. A quiet connection must not keep the memory of a very long one, though.
-    fn let_go(&mut self) {
+    /// Frees the buffer after a very long frame, so that an idle connection does not keep it. Smaller buffers are reused once the
+    /// payload is dropped, because fresh memory costs as much as copying the bytes.
+    fn release_buffer(&mut self) {
         let kept = self.decoder.pending_bytes();
         if kept == 0 && self.frame_bytes > KEPT_BYTES_MAX {
             self.decoder = Decoder::new(Limits::BULK);
@@ -133,13 +133,13 @@ impl Channel {
         self.io.flush().await
     }
 
-    /// Tells the peer that nothing more comes, as TLS wants it.
+    /// Shuts down the sending side, as TLS requires.
     pub(super) async fn end(mut self) {
         // The connection is over either way.
         drop(self.io.shutdown().await);
     }
 
-    /// Waits until the peer has given up waiting, and ended the connection; nothing is read.
+    /// Waits until the peer closes the connection, without reading from it.
     pub(super) async fn ended(&mut self) {
         self.io.ended().await;
     }
@@ -153,25 +153,29 @@ impl Channel {
     }
 }
 
-/// A parcel in a node's envelope.
-pub(super) fn encode(me: NodeId, request: u64, parcel: &Parcel) -> Result<Encoded, WireError> {
+/// Encodes a message as a frame, with this node's envelope.
+pub(super) fn encode(
+    me: NodeId,
+    request: u64,
+    message: &PeerMessage,
+) -> Result<Encoded, WireError> {
     let envelope = Envelope {
-        kind: parcel.kind,
+        kind: message.kind,
         node: me,
         request,
     };
-    let payload = parcel.payload.clone();
-    Encoded::of_parts(envelope, &parcel.header, payload, Limits::BULK)
+    let payload = message.payload.clone();
+    Encoded::of_parts(envelope, &message.header, payload, Limits::BULK)
 }
 
-/// What is in a frame's envelope.
-pub(super) fn open(frame: Frame) -> (Envelope, Parcel) {
+/// Splits a frame into its envelope and message.
+pub(super) fn open(frame: Frame) -> (Envelope, PeerMessage) {
     let (envelope, header, payload) = frame.into_parts();
     let kind = envelope.kind;
-    let parcel = Parcel {
+    let message = PeerMessage {
         kind,
         header,
         payload,
     };
-    (envelope, parcel)
+    (envelope, message)
 }

@@ -14,14 +14,14 @@ use ultrakv_wire::NodeId;
 
 use super::{BulkLimits, BulkSecurity};
 
-/// The name that TLS wants and nobody believes; certificates name nodes.
+/// The server name that TLS requires. It is not verified, because certificates name nodes.
 const SERVER_NAME: &str = "ultrakv";
-/// Connections that the kernel may hold ready; they are looked at faster than they come.
+/// The listen backlog. Connections are accepted faster than they arrive.
 const BACKLOG: i32 = 1024;
-/// Probes of a silent machine; the silence that is allowed is cut into as many parts.
+/// Number of TCP keep-alive probes. The silence timeout is divided into as many intervals.
 const PROBES: u32 = 3;
 
-/// How long, and for how many bytes, a peer that was refused is listened to.
+/// Limits on the time and bytes spent draining a refused peer's input.
 const LINGER: std::time::Duration = std::time::Duration::from_millis(500);
 const LINGER_BYTES_MAX: u64 = 64 << 10;
 
@@ -36,7 +36,7 @@ pub(super) fn listen(bind: SocketAddr) -> io::Result<TcpListener> {
     if bind.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // A node that starts again must have its port at once.
+    // A restarted node must be able to bind its port immediately.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&bind.into())?;
@@ -44,22 +44,22 @@ pub(super) fn listen(bind: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Connects, and proves both sides. The node is none without TLS.
+/// Connects and authenticates both sides. The peer's id is `None` without TLS.
 pub(super) async fn connect(
     security: &BulkSecurity,
     address: SocketAddr,
     limits: &BulkLimits,
 ) -> Result<(Io, Option<NodeId>), String> {
-    let words = |error: io::Error| error.to_string();
-    let socket = TcpStream::connect(address).await.map_err(words)?;
-    prepare(&socket, limits).map_err(words)?;
+    let describe = |error: io::Error| error.to_string();
+    let socket = TcpStream::connect(address).await.map_err(describe)?;
+    prepare(&socket, limits).map_err(describe)?;
     let BulkSecurity::Tls(identity) = security else {
         return Ok((Io::Plain(socket), None));
     };
     let name = ServerName::try_from(SERVER_NAME).map_err(|error| error.to_string())?;
     let connector = TlsConnector::from(identity.client_config());
-    let stream = connector.connect(name, socket).await.map_err(words)?;
-    proven(security, TlsStream::Client(stream))
+    let stream = connector.connect(name, socket).await.map_err(describe)?;
+    authenticate(security, TlsStream::Client(stream))
 }
 
 /// The other side of [`connect`].
@@ -74,7 +74,7 @@ pub(super) async fn accept(
     };
     let acceptor = TlsAcceptor::from(identity.server_config());
     match acceptor.accept(socket).into_fallible().await {
-        Ok(stream) => proven(security, TlsStream::Server(stream)),
+        Ok(stream) => authenticate(security, TlsStream::Server(stream)),
         Err((error, socket)) => {
             linger(socket).await;
             Err(error.to_string())
@@ -82,27 +82,29 @@ pub(super) async fn accept(
     }
 }
 
-/// Lets the peer hear why it was refused: a socket that is closed with bytes unread resets the connection, and what was
-/// said last is lost.
+/// Drains the socket so that the peer learns why it was refused. Closing with unread bytes resets the connection, and the last
+/// bytes sent are lost.
 async fn linger(mut socket: TcpStream) {
     let unread = async {
         socket.shutdown().await?;
         let mut unread = (&mut socket).take(LINGER_BYTES_MAX);
         tokio::io::copy(&mut unread, &mut tokio::io::sink()).await
     };
-    // Either way there is nothing left to say.
+    // The connection is closed either way.
     let _ = tokio::time::timeout(LINGER, unread).await;
 }
 
-fn proven(
+fn authenticate(
     security: &BulkSecurity,
     stream: TlsStream<TcpStream>,
 ) -> Result<(Io, Option<NodeId>), String> {
     let BulkSecurity::Tls(identity) = security else {
         return Err("there is no identity".to_owned());
     };
-    let shown = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let node = identity.peer(shown).map_err(|error| error.to_string())?;
+    let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let node = identity
+        .peer(certificates)
+        .map_err(|error| error.to_string())?;
     Ok((Io::Tls(Box::new(stream)), Some(node)))
 }
 
@@ -110,7 +112,7 @@ fn prepare(socket: &TcpStream, limits: &BulkLimits) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let socket = SockRef::from(socket);
     let every = limits.silence / PROBES;
-    // The kernel counts keep-alives in seconds; a bound of its own covers what was sent and is not acknowledged.
+    // The kernel counts keep-alives in whole seconds. A separate user timeout covers unacknowledged data.
     let every = every.max(std::time::Duration::from_secs(1));
     let probes = TcpKeepalive::new()
         .with_time(every)
@@ -139,13 +141,13 @@ impl Io {
         Ok(())
     }
 
-    /// Whether a connection that should be quiet is: nothing to read, and not ended.
+    /// Whether an idle connection is still open and has nothing to read.
     pub(super) fn is_quiet(&self) -> bool {
         let mut byte = [0];
         matches!(self.socket().try_read(&mut byte), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Waits until the peer has ended a connection on which nothing is due of it; for ever once anything is there to be read.
+    /// Waits until the peer closes a connection on which no data is expected. Never completes once data is readable.
     pub(super) async fn ended(&mut self) {
         let mut byte = [0];
         if matches!(self.socket().peek(&mut byte).await, Ok(1..)) {
@@ -154,7 +156,7 @@ impl Io {
     }
 }
 
-/// One way to reach both kinds.
+/// Dispatches a call to the plain or the TLS stream.
 macro_rules! either {
     ($self:ident, $io:ident => $call:expr) => {
         match $self.get_mut() {

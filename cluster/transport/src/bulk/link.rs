@@ -28,11 +28,11 @@ use ultrakv_wire::frame::{Decoder, Encoded, Kind, Limits};
 
 use super::channel::{Channel, encode, open};
 use super::io::Io;
-use super::serve::Answering;
+use super::serve::InFlightGuard;
 use super::{BulkSecurity, Shared, pool};
 use crate::QuicLimits;
 use crate::hello::{refusal, refused, refused_frame};
-use crate::peer::{Parcel, PeerError, Refused};
+use crate::peer::{PeerError, PeerMessage, Refused};
 use crate::permits::{Capacity, CapacityPermit};
 use crate::respond::{respond, stopping};
 use crate::telemetry::count;
@@ -55,7 +55,7 @@ pub(crate) struct LinkRequest {
 
 impl LinkRequest {
     /// Whether `message` asks for a link that this node can provide.
-    pub(super) fn is_accepted(shared: &Shared, message: &Parcel) -> bool {
+    pub(super) fn is_accepted(shared: &Shared, message: &PeerMessage) -> bool {
         message.kind == Kind::Hello
             && matches!(shared.security, BulkSecurity::Tls(_))
             && message.header::<Self>().is_ok_and(|it| it.link == VERSION)
@@ -84,7 +84,7 @@ struct Queues {
     /// Requests and responses.
     others: VecDeque<Queued>,
     /// The callers that wait for a response, by request id.
-    pending: BTreeMap<u64, oneshot::Sender<Parcel>>,
+    pending: BTreeMap<u64, oneshot::Sender<PeerMessage>>,
     is_closed: bool,
 }
 
@@ -92,7 +92,7 @@ struct Queues {
 struct Queued {
     frame: Encoded,
     _permit: Arc<CapacityPermit>,
-    _answering: Option<Answering>,
+    _in_progress: Option<InFlightGuard>,
 }
 
 /// Removes a call from the pending ones when its caller stops waiting.
@@ -126,7 +126,7 @@ pub(super) fn get(
 async fn connect(shared: Arc<Shared>, peer: NodeId, stop: watch::Receiver<bool>) {
     let upgrade = async {
         let mut channel = pool::dial(&shared, peer).await.ok()?;
-        let request = Parcel::new(Kind::Hello, &LinkRequest { link: VERSION }, Bytes::new());
+        let request = PeerMessage::new(Kind::Hello, &LinkRequest { link: VERSION }, Bytes::new());
         let frame = encode(shared.me(), shared.next_request(), &request.ok()?).ok()?;
         channel.write(frame).await.ok()?;
         let (response, _) = channel.read(None).await.ok()??;
@@ -205,7 +205,7 @@ impl Link {
     }
 
     /// Queues a one-way message. Returns false if it was dropped.
-    pub(super) fn post(&self, shared: &Shared, message: &Parcel) -> bool {
+    pub(super) fn post(&self, shared: &Shared, message: &PeerMessage) -> bool {
         let is_queued = self.queue_first(shared, ONE_WAY, message).is_some();
         if !is_queued {
             shared.meters.posts_dropped.increment(1);
@@ -213,11 +213,11 @@ impl Link {
         is_queued
     }
 
-    fn queue_first(&self, shared: &Shared, id: u64, message: &Parcel) -> Option<()> {
+    fn queue_first(&self, shared: &Shared, id: u64, message: &PeerMessage) -> Option<()> {
         let queued = Queued {
             _permit: Arc::new(self.posts.take(message.len_bytes())?),
             frame: encode(shared.me(), id, message).ok()?,
-            _answering: None,
+            _in_progress: None,
         };
         self.queue(|queues| queues.posts.push(queued))
     }
@@ -235,9 +235,9 @@ impl Link {
     pub(super) async fn call(
         &self,
         shared: &Shared,
-        request: Parcel,
+        request: PeerMessage,
         deadline: Deadline,
-    ) -> Result<Parcel, PeerError> {
+    ) -> Result<PeerMessage, PeerError> {
         let (peer, id) = (self.peer, shared.next_request());
         let permit = self.calls.take(request.len_bytes());
         let permit = Arc::new(permit.ok_or(PeerError::Busy { peer })?);
@@ -245,7 +245,7 @@ impl Link {
         let queued = Queued {
             frame: frame.map_err(|error| PeerError::Protocol { peer, error })?,
             _permit: Arc::clone(&permit),
-            _answering: None,
+            _in_progress: None,
         };
         let (sender, response) = oneshot::channel();
         let reason = || "the entry link closed".to_owned();
@@ -336,7 +336,7 @@ impl Link {
         }
     }
 
-    fn dispatch(self: &Arc<Self>, shared: &Arc<Shared>, id: u64, message: Parcel) {
+    fn dispatch(self: &Arc<Self>, shared: &Arc<Shared>, id: u64, message: PeerMessage) {
         match (message.kind, id) {
             (Kind::Answer | Kind::Refusal, _) => {
                 let caller = self.queues.lock().pending.remove(&id);
@@ -347,7 +347,7 @@ impl Link {
             (_, ONE_WAY) => {
                 let take = AssertUnwindSafe(|| shared.responder.take(self.peer, message));
                 if catch_unwind(take).is_err() {
-                    shared.meters.answer_failed("lane_panic");
+                    shared.meters.response_failed("lane_panic");
                 }
             }
             _ => match self.served.take(message.len_bytes()) {
@@ -363,24 +363,24 @@ impl Link {
         }
     }
 
-    async fn serve(&self, shared: &Shared, id: u64, request: Parcel, permit: CapacityPermit) {
-        let answering = Answering::begin(&shared.inbound);
+    async fn serve(&self, shared: &Shared, id: u64, request: PeerMessage, permit: CapacityPermit) {
+        let in_progress = InFlightGuard::begin(&shared.inbound);
         let (responder, limit) = (&*shared.responder, shared.limits.answer_within);
         let response = match shared.is_stopping() {
             true => Err(stopping()),
             false => respond(responder, &shared.meters, limit, self.peer, request).await,
         };
         let kind = Kind::Answer;
-        let response = response.map_or_else(|it| refusal(&it), |it| Parcel { kind, ..it });
+        let response = response.map_or_else(|it| refusal(&it), |it| PeerMessage { kind, ..it });
         let frame = encode(shared.me(), id, &response)
             .or_else(|error| encode(shared.me(), id, &refusal(&refused_frame(&error))));
         if let Ok(frame) = frame {
-            shared.meters.answered.increment(1);
+            shared.meters.requests_in.increment(1);
             self.queue(|queues| {
                 queues.others.push_back(Queued {
                     frame,
                     _permit: Arc::new(permit),
-                    _answering: Some(answering),
+                    _in_progress: Some(in_progress),
                 });
             });
         }
@@ -388,7 +388,7 @@ impl Link {
 
     /// Sends heartbeats, and returns when the peer has been silent for too long.
     async fn exchange_heartbeats(&self, shared: &Shared) {
-        let heartbeat = Parcel {
+        let heartbeat = PeerMessage {
             kind: Kind::Hello,
             header: Bytes::new(),
             payload: Bytes::new(),

@@ -20,34 +20,34 @@ use super::channel::{Channel, encode, open};
 use super::{BulkLimits, BulkPeer, Shared, io};
 use crate::backoff::Backoff;
 use crate::hello::Hello;
-use crate::peer::{Parcel, PeerError, Refused};
+use crate::peer::{PeerError, PeerMessage, Refused};
 use crate::permits::{Capacity, CapacityPermit};
 use crate::telemetry::count;
 
 /// The connections to one peer.
 pub(super) struct Pool {
     node: NodeId,
-    room: Arc<Capacity>,
-    places: Arc<Semaphore>,
+    capacity: Arc<Capacity>,
+    connection_permits: Arc<Semaphore>,
     connections: Arc<AtomicUsize>,
     slot: Mutex<Slot>,
 }
 
 struct Slot {
-    idle: Vec<Kept>,
+    idle: Vec<IdleConnection>,
     backoff: Backoff,
 }
 
-/// A connection that nobody uses now.
-struct Kept {
-    line: PooledConnection,
+/// An idle connection.
+struct IdleConnection {
+    connection: PooledConnection,
     since: Now,
 }
 
-impl Kept {
-    fn is_good(&self, now: Now, idle: Duration) -> bool {
+impl IdleConnection {
+    fn is_reusable(&self, now: Now, idle: Duration) -> bool {
         let idle = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX);
-        now.0.saturating_sub(self.since.0) < idle && self.line.channel.is_quiet()
+        now.0.saturating_sub(self.since.0) < idle && self.connection.channel.is_quiet()
     }
 }
 
@@ -69,8 +69,8 @@ impl Pool {
     pub(super) fn new(node: NodeId, limits: &BulkLimits) -> Self {
         Self {
             node,
-            room: Capacity::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
-            places: Arc::new(Semaphore::new(limits.connections_per_peer_max)),
+            capacity: Capacity::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
+            connection_permits: Arc::new(Semaphore::new(limits.connections_per_peer_max)),
             connections: Arc::default(),
             slot: Mutex::new(Slot {
                 idle: Vec::new(),
@@ -84,38 +84,44 @@ impl Pool {
         BulkPeer {
             node: self.node,
             connections: self.connections.load(Ordering::Relaxed),
-            calls: self.room.count(),
+            calls: self.capacity.count(),
             failures: slot.backoff.failures(),
             last_error: slot.backoff.reason().cloned(),
         }
     }
 
-    /// A kept connection that still stands. Those that were kept too long go, so that the other side's patience never
-    /// ends while a request is on its way.
-    fn kept(&self, shared: &Shared) -> Option<PooledConnection> {
+    /// Takes an idle connection that is still open. Those that were idle too long are dropped, so that the peer's idle timeout
+    /// never fires while a request is on its way.
+    fn take_idle(&self, shared: &Shared) -> Option<PooledConnection> {
         let now = shared.clock.now();
         loop {
-            let kept = self.slot.lock().idle.pop()?;
-            if kept.is_good(now, shared.limits.idle) {
-                return Some(kept.line);
+            let candidate = self.slot.lock().idle.pop()?;
+            if candidate.is_reusable(now, shared.limits.idle) {
+                return Some(candidate.connection);
             }
         }
     }
 
-    /// Ends connections that nobody used for long, or that the peer ended.
+    /// Drops connections that were idle too long or that the peer closed.
     pub(super) fn prune(&self, now: Now, idle: Duration) {
-        self.slot.lock().idle.retain(|kept| kept.is_good(now, idle));
+        self.slot
+            .lock()
+            .idle
+            .retain(|candidate| candidate.is_reusable(now, idle));
     }
 
-    fn keep(&self, shared: &Shared, line: PooledConnection) {
+    fn release(&self, shared: &Shared, connection: PooledConnection) {
         if shared.is_stopping() {
             return;
         }
         let since = shared.clock.now();
-        self.slot.lock().idle.push(Kept { line, since });
+        self.slot
+            .lock()
+            .idle
+            .push(IdleConnection { connection, since });
     }
 
-    async fn line(
+    async fn connection(
         self: &Arc<Self>,
         shared: &Arc<Shared>,
         deadline: Deadline,
@@ -130,10 +136,10 @@ impl Pool {
         if self.node == shared.me() {
             return Err(unreachable("that is this node itself".to_owned()));
         }
-        if let Some(line) = self.kept(shared) {
-            return Ok(line);
+        if let Some(connection) = self.take_idle(shared) {
+            return Ok(connection);
         }
-        let pause = self.slot.lock().backoff.pauses(shared.clock.now());
+        let pause = self.slot.lock().backoff.pause_reason(shared.clock.now());
         if let Some(reason) = pause {
             return Err(unreachable(reason));
         }
@@ -143,7 +149,7 @@ impl Pool {
         };
         match dialled {
             Ok(channel) => {
-                self.slot.lock().backoff.settled();
+                self.slot.lock().backoff.reset();
                 self.connections.fetch_add(1, Ordering::Relaxed);
                 shared.meters.connections_out.increment(1.0);
                 Ok(PooledConnection {
@@ -164,7 +170,7 @@ impl Pool {
     }
 }
 
-/// Looks after connections that nobody uses, until the lane stops.
+/// Prunes idle connections periodically, until the transport stops.
 pub(super) async fn prune(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) {
     let idle = shared.limits.idle;
     loop {
@@ -179,71 +185,75 @@ pub(super) async fn prune(shared: Arc<Shared>, mut stop: watch::Receiver<bool>) 
     }
 }
 
-/// Asks, and waits for the answer until the deadline at most.
+/// Sends a request and waits for the response until the deadline.
 pub(super) async fn call(
     shared: &Arc<Shared>,
     node: NodeId,
-    ask: Parcel,
+    message: PeerMessage,
     deadline: Deadline,
-) -> Result<Parcel, PeerError> {
-    let asked = ask_one(shared, node, ask, deadline).await;
-    match &asked {
-        Ok(_) => shared.meters.asked.increment(1),
+) -> Result<PeerMessage, PeerError> {
+    let result = call_inner(shared, node, message, deadline).await;
+    match &result {
+        Ok(_) => shared.meters.requests_out.increment(1),
         Err(error) => shared.meters.call_failed(error.code()),
     }
-    asked
+    result
 }
 
-async fn ask_one(
+async fn call_inner(
     shared: &Arc<Shared>,
     node: NodeId,
-    ask: Parcel,
+    message: PeerMessage,
     deadline: Deadline,
-) -> Result<Parcel, PeerError> {
+) -> Result<PeerMessage, PeerError> {
     let pool = shared.pool(node);
     let busy = || PeerError::Busy { peer: node };
-    let bytes = ask.len_bytes();
-    let place = pool.room.take(bytes).ok_or_else(busy)?;
+    let bytes = message.len_bytes();
+    let call_permit = pool.capacity.take(bytes).ok_or_else(busy)?;
     let request = shared.next_request();
-    let frame = encode(shared.me(), request, &ask);
+    let frame = encode(shared.me(), request, &message);
     let frame = frame.map_err(|error| PeerError::Protocol { peer: node, error })?;
     let left = shared.clock.remaining(deadline);
-    let turn = timeout(left, Arc::clone(&pool.places).acquire_owned()).await;
-    let turn = turn.ok().and_then(Result::ok).ok_or_else(busy)?;
-    let line = pool.line(shared, deadline).await?;
+    let connection_permit =
+        timeout(left, Arc::clone(&pool.connection_permits).acquire_owned()).await;
+    let connection_permit = connection_permit
+        .ok()
+        .and_then(Result::ok)
+        .ok_or_else(busy)?;
+    let connection = pool.connection(shared, deadline).await?;
     let exchange = Exchange {
         shared: Arc::clone(shared),
         pool,
         request,
-        line,
-        _bounds: (place, turn),
+        connection,
+        _permits: (call_permit, connection_permit),
     };
     shared.meters.bytes_out.increment(count(bytes));
-    let mut finished = Finished {
+    let mut guard = DrainGuard {
         within: shared.limits.drain_within,
         exchange: Some(Box::pin(exchange.run(frame))),
     };
-    let Some(exchange) = finished.exchange.as_mut() else {
+    let Some(exchange) = guard.exchange.as_mut() else {
         return Err(busy());
     };
     let left = shared.clock.remaining(deadline);
-    let Ok(answer) = timeout(left, exchange).await else {
+    let Ok(response) = timeout(left, exchange).await else {
         return Err(PeerError::Deadline { peer: node });
     };
-    finished.exchange = None;
-    answer
+    guard.exchange = None;
+    response
 }
 
-type Running = Pin<Box<dyn Future<Output = Result<Parcel, PeerError>> + Send>>;
+type Running = Pin<Box<dyn Future<Output = Result<PeerMessage, PeerError>> + Send>>;
 
-/// Lets an exchange that nobody waits for any more come to its end, so that its connection can be used again; a new one
-/// costs more than the rest of an answer, unless that takes long.
-struct Finished {
+/// Lets an abandoned exchange finish in the background, so that its connection can be reused. A new connection costs more than the
+/// rest of a response, unless that takes long.
+struct DrainGuard {
     within: Duration,
     exchange: Option<Running>,
 }
 
-impl Drop for Finished {
+impl Drop for DrainGuard {
     fn drop(&mut self) {
         if let Some(exchange) = self.exchange.take()
             && let Ok(runtime) = Handle::try_current()
@@ -258,17 +268,17 @@ struct Exchange {
     shared: Arc<Shared>,
     pool: Arc<Pool>,
     request: u64,
-    line: PooledConnection,
-    /// Given back when the connection is, not when the caller leaves.
-    _bounds: (CapacityPermit, OwnedSemaphorePermit),
+    connection: PooledConnection,
+    /// Released with the connection, not when the caller gives up.
+    _permits: (CapacityPermit, OwnedSemaphorePermit),
 }
 
 impl Exchange {
-    async fn run(mut self, frame: Encoded) -> Result<Parcel, PeerError> {
+    async fn run(mut self, frame: Encoded) -> Result<PeerMessage, PeerError> {
         let peer = self.pool.node;
-        let written = self.line.channel.write(frame).await;
-        // A peer that refuses a request stops reading it: its words come first, then the end.
-        let read = self.line.channel.read(None).await;
+        let written = self.connection.channel.write(frame).await;
+        // A peer that refuses a request stops reading it, but sends its refusal before it closes.
+        let read = self.connection.channel.read(None).await;
         let lost = |reason: String| PeerError::Lost { peer, reason };
         let frame = match (written, read) {
             (_, Ok(Some((frame, _)))) => frame,
@@ -276,21 +286,21 @@ impl Exchange {
             (Ok(()), Ok(None)) => return Err(lost("ended by the peer".to_owned())),
             (Ok(()), Err(fault)) => return Err(fault.for_peer(peer)),
         };
-        let (envelope, answer) = open(frame);
-        let bytes = count(answer.len_bytes());
+        let (envelope, response) = open(frame);
+        let bytes = count(response.len_bytes());
         self.shared.meters.bytes_in.increment(bytes);
-        let due = envelope.node == peer && envelope.request == self.request;
-        match answer.kind {
-            Kind::Answer if due => {
-                self.pool.keep(&self.shared, self.line);
-                Ok(answer)
+        let is_expected = envelope.node == peer && envelope.request == self.request;
+        match response.kind {
+            Kind::Answer if is_expected => {
+                self.pool.release(&self.shared, self.connection);
+                Ok(response)
             }
             Kind::Refusal if envelope.node == peer => {
-                let refused = answer.header::<Refused>();
+                let refused = response.header::<Refused>();
                 let refused = refused.map_err(|error| PeerError::Protocol { peer, error })?;
-                // A refusal of bytes that were no frame is the last word on its connection.
-                if due {
-                    self.pool.keep(&self.shared, self.line);
+                // After a refusal of an invalid frame, the connection cannot be reused.
+                if is_expected {
+                    self.pool.release(&self.shared, self.connection);
                 }
                 Err(PeerError::Refused { peer, refused })
             }
@@ -312,7 +322,7 @@ pub(super) async fn dial(shared: &Arc<Shared>, node: NodeId) -> Result<Channel, 
     let mut reason = "no address is known".to_owned();
     for address in shared.book.addresses(node) {
         let limit = shared.limits.handshake_within;
-        match timeout(limit, reach(shared, address, node)).await {
+        match timeout(limit, handshake(shared, address, node)).await {
             Ok(Ok(channel)) => return Ok(channel),
             Ok(Err(error)) => reason = format!("{address}: {error}"),
             Err(_) => reason = format!("{address}: no answer in time"),
@@ -321,40 +331,43 @@ pub(super) async fn dial(shared: &Arc<Shared>, node: NodeId) -> Result<Channel, 
     Err(reason)
 }
 
-async fn reach(
+async fn handshake(
     shared: &Arc<Shared>,
     address: SocketAddr,
-    meant: NodeId,
+    expected: NodeId,
 ) -> Result<Channel, String> {
-    let (io, shown) = io::connect(&shared.security, address, &shared.limits).await?;
-    let instead = |node: NodeId| format!("node {node} answered instead");
-    if let Some(node) = shown
-        && node != meant
+    let (io, certified) = io::connect(&shared.security, address, &shared.limits).await?;
+    let wrong_node = |node: NodeId| format!("node {node} answered instead");
+    if let Some(node) = certified
+        && node != expected
     {
-        return Err(instead(node));
+        return Err(wrong_node(node));
     }
     let mut channel = Channel::new(io);
     let request = shared.next_request();
-    let ask = shared.hello.parcel(Kind::Hello);
-    let ask = ask.and_then(|ask| encode(shared.me(), request, &ask));
-    let ask = ask.map_err(|error| error.to_string())?;
-    let written = channel.write(ask).await;
+    let message = shared.hello.to_message(Kind::Hello);
+    let message = message.and_then(|message| encode(shared.me(), request, &message));
+    let message = message.map_err(|error| error.to_string())?;
+    let written = channel.write(message).await;
     let read = channel.read(None).await;
     let frame = match read {
         Ok(Some((frame, _))) => frame,
         Ok(None) => return Err("the peer ended the connection".to_owned()),
-        Err(fault) => return Err(fault.for_peer(meant).to_string()),
+        Err(fault) => return Err(fault.for_peer(expected).to_string()),
     };
     written.map_err(|error| error.to_string())?;
-    let (envelope, answer) = open(frame);
-    if envelope.node != meant {
-        return Err(instead(envelope.node));
+    let (envelope, response) = open(frame);
+    if envelope.node != expected {
+        return Err(wrong_node(envelope.node));
     }
-    if answer.kind == Kind::Refusal {
-        let refused = answer.header::<Refused>();
-        return Err(refused.map_or_else(|error| error.to_string(), |words| words.to_string()));
+    if response.kind == Kind::Refusal {
+        let refused = response.header::<Refused>();
+        return Err(refused.map_or_else(
+            |error| error.to_string(),
+            |refused_by_peer| refused_by_peer.to_string(),
+        ));
     }
-    let hello = answer.header::<Hello>();
+    let hello = response.header::<Hello>();
     hello.map_err(|error| error.to_string())?;
     Ok(channel)
 }

@@ -10,26 +10,26 @@ use tokio::time::{sleep, timeout};
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Envelope, Kind, WireError};
 
-use super::channel::{Channel, Fault, encode, open};
+use super::channel::{Channel, ReadError, encode, open};
 use super::link::{self, LinkRequest};
 use super::{BulkLimits, Shared, io};
 use crate::handshakes::{HandshakeLimit, HandshakePermit};
 use crate::hello::{Hello, refusal, refused, refused_frame};
-use crate::peer::{Parcel, Refused};
+use crate::peer::{PeerMessage, Refused};
 use crate::respond::{respond, stopping};
 use crate::telemetry::count;
 
-/// After the system refused a connection, for want of files most likely.
+/// Pause after `accept` fails, most likely for lack of file descriptors.
 const REFUSED_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 
-/// What peers hold of this node.
+/// The incoming connections and their limits.
 pub(super) struct Inbound {
     connections: Arc<Semaphore>,
     handshakes: Arc<HandshakeLimit>,
     per_peer_max: usize,
     held: Mutex<BTreeMap<NodeId, usize>>,
-    /// How many requests are being answered.
-    answering: watch::Sender<usize>,
+    /// The number of requests being served.
+    in_flight: watch::Sender<usize>,
     pub(super) ended: watch::Sender<bool>,
 }
 
@@ -40,16 +40,16 @@ impl Inbound {
             handshakes: HandshakeLimit::new(limits.handshakes_max),
             per_peer_max: limits.inbound_per_peer_max,
             held: Mutex::default(),
-            answering: watch::Sender::new(0),
+            in_flight: watch::Sender::new(0),
             ended: watch::Sender::new(false),
         }
     }
 
-    /// Waits until no request is being answered.
+    /// Waits until no request is being served.
     pub(super) async fn idle(&self) {
         // The sender lives as long as this does.
         drop(
-            self.answering
+            self.in_flight
                 .subscribe()
                 .wait_for(|count| *count == 0)
                 .await,
@@ -64,11 +64,11 @@ impl Inbound {
     fn enter(&self, node: NodeId) -> bool {
         let mut held = self.held.lock();
         let of_peer = held.entry(node).or_default();
-        let has_room = *of_peer < self.per_peer_max;
-        if has_room {
+        let has_capacity = *of_peer < self.per_peer_max;
+        if has_capacity {
             *of_peer += 1;
         }
-        has_room
+        has_capacity
     }
 
     fn leave(&self, node: NodeId) {
@@ -82,23 +82,23 @@ impl Inbound {
     }
 }
 
-/// Counts a request while it is answered.
-pub(super) struct Answering(watch::Sender<usize>);
+/// Counts a request while it is being served.
+pub(super) struct InFlightGuard(watch::Sender<usize>);
 
-impl Answering {
+impl InFlightGuard {
     pub(super) fn begin(inbound: &Inbound) -> Self {
-        inbound.answering.send_modify(|count| *count += 1);
-        Self(inbound.answering.clone())
+        inbound.in_flight.send_modify(|count| *count += 1);
+        Self(inbound.in_flight.clone())
     }
 }
 
-impl Drop for Answering {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
     }
 }
 
-/// Lets peers in until the lane stops.
+/// Accepts connections until the transport stops.
 pub(super) async fn accept(
     shared: Arc<Shared>,
     listener: TcpListener,
@@ -117,31 +117,36 @@ pub(super) async fn accept(
                 continue;
             }
         };
-        // The kernel has shaken hands with this address, so it is no made-up one.
+        // The TCP handshake has completed, so the address is not spoofed.
         match shared.inbound.handshakes.enter(from.ip(), true) {
-            Some(pass) => {
-                tokio::spawn(admit(Arc::clone(&shared), socket, pass, stop.clone()));
+            Some(handshake_permit) => {
+                tokio::spawn(admit(
+                    Arc::clone(&shared),
+                    socket,
+                    handshake_permit,
+                    stop.clone(),
+                ));
             }
             None => shared.meters.handshake_failed("lane_handshakes_full"),
         }
     }
 }
 
-/// Finishes TLS and hello in their time, then serves the connection until it ends.
+/// Completes TLS and the hello within the handshake timeout, then serves the connection until it ends.
 async fn admit(
     shared: Arc<Shared>,
     socket: TcpStream,
-    pass: HandshakePermit,
+    handshake_permit: HandshakePermit,
     stop: watch::Receiver<bool>,
 ) {
     let within = shared.limits.handshake_within;
-    let met = timeout(within, meet(&shared, socket)).await;
+    let greeted = timeout(within, handshake(&shared, socket)).await;
     let GreetedPeer {
         mut channel,
         node,
         request,
-    } = match met {
-        Ok(Ok(met)) => met,
+    } = match greeted {
+        Ok(Ok(greeted)) => greeted,
         Ok(Err((code, reason))) => {
             shared.meters.handshake_failed(code);
             tracing::debug!(code, reason, "an incoming connection failed");
@@ -149,28 +154,33 @@ async fn admit(
         }
         Err(_) => return shared.meters.handshake_failed("lane_handshake_slow"),
     };
-    let place = Arc::clone(&shared.inbound.connections).try_acquire_owned();
-    drop(pass);
+    let connection_permit = Arc::clone(&shared.inbound.connections).try_acquire_owned();
+    drop(handshake_permit);
     let hint = "wait until other connections have ended";
-    let Ok(_place) = place else {
-        let words = refused("lane_connections_full", "too many connections", hint);
-        return dismiss(&shared, channel, request, &words).await;
+    let Ok(_connection_permit) = connection_permit else {
+        let rejection = refused("lane_connections_full", "too many connections", hint);
+        return reject(&shared, channel, request, &rejection).await;
     };
     if !shared.inbound.enter(node) {
         let reason = "this peer has as many connections as it may";
-        let words = refused("lane_connections_full", reason, hint);
-        return dismiss(&shared, channel, request, &words).await;
+        let rejection = refused("lane_connections_full", reason, hint);
+        return reject(&shared, channel, request, &rejection).await;
     }
-    let hello = shared.hello.parcel(Kind::Answer);
+    let hello = shared.hello.to_message(Kind::Answer);
     let hello = hello.map_err(|error| refused_frame(&error));
     if reply(&shared, &mut channel, request, hello).await {
-        attend(&shared, channel, node, stop).await;
+        serve_until_closed(&shared, channel, node, stop).await;
     }
     shared.inbound.leave(node);
 }
 
-/// Serves a connection until it ends, by itself or with the lane.
-async fn attend(shared: &Arc<Shared>, channel: Channel, node: NodeId, stop: watch::Receiver<bool>) {
+/// Serves a connection until it ends or the transport closes.
+async fn serve_until_closed(
+    shared: &Arc<Shared>,
+    channel: Channel,
+    node: NodeId,
+    stop: watch::Receiver<bool>,
+) {
     shared.meters.connections_in.increment(1.0);
     let mut ended = shared.inbound.ended.subscribe();
     tokio::select! {
@@ -180,16 +190,16 @@ async fn attend(shared: &Arc<Shared>, channel: Channel, node: NodeId, stop: watc
     shared.meters.connections_in.decrement(1.0);
 }
 
-/// Says why, and ends the connection.
-async fn dismiss(shared: &Shared, mut channel: Channel, request: u64, words: &Refused) {
+/// Sends a refusal and ends the connection.
+async fn reject(shared: &Shared, mut channel: Channel, request: u64, rejection: &Refused) {
     shared.meters.handshake_failed("lane_connections_full");
-    if let Ok(frame) = encode(shared.me(), request, &refusal(words)) {
-        let said = timeout(shared.limits.handshake_within, async {
+    if let Ok(frame) = encode(shared.me(), request, &refusal(rejection)) {
+        let sent = timeout(shared.limits.handshake_within, async {
             drop(channel.write(frame).await);
             channel.end().await;
         });
-        // A stranger that does not listen misses nothing.
-        drop(said.await);
+        // Best effort: the peer may not be reading.
+        drop(sent.await);
     }
 }
 
@@ -200,26 +210,26 @@ struct GreetedPeer {
     request: u64,
 }
 
-/// Who dialled, and that it speaks this build's frames.
-async fn meet(
+/// Authenticates the dialling peer and reads its hello.
+async fn handshake(
     shared: &Arc<Shared>,
     socket: TcpStream,
 ) -> Result<GreetedPeer, (&'static str, String)> {
-    let met = io::accept(&shared.security, socket, &shared.limits).await;
-    let (io, shown) = met.map_err(|reason| ("lane_handshake", reason))?;
+    let greeted = io::accept(&shared.security, socket, &shared.limits).await;
+    let (io, certified) = greeted.map_err(|reason| ("lane_handshake", reason))?;
     let mut channel = Channel::new(io);
-    let no_room = Arc::new(Semaphore::new(0));
-    let (envelope, hello) = match channel.read(Some(&no_room)).await {
+    let empty_budget = Arc::new(Semaphore::new(0));
+    let (envelope, hello) = match channel.read(Some(&empty_budget)).await {
         Ok(Some((frame, _))) => open(frame),
         Ok(None) => return Err(("lane_hello", "the peer ended the connection".to_owned())),
-        Err(Fault::Lost(reason)) => return Err(("lane_hello", reason)),
-        Err(Fault::Wire(error)) => {
-            say_and_end(shared, channel, &error).await;
+        Err(ReadError::Lost(reason)) => return Err(("lane_hello", reason)),
+        Err(ReadError::Wire(error)) => {
+            refuse_and_close(shared, channel, &error).await;
             return Err((error.code(), error.to_string()));
         }
     };
     let node = envelope.node;
-    let wrong = if shown.is_some_and(|shown| shown != node) {
+    let wrong = if certified.is_some_and(|certified| certified != node) {
         Some("the hello names another node than the certificate")
     } else if node == shared.me() {
         Some("a node cannot connect to itself")
@@ -236,7 +246,7 @@ async fn meet(
         None => hello.header::<Hello>().err(),
     };
     if let Some(error) = error {
-        say_and_end(shared, channel, &error).await;
+        refuse_and_close(shared, channel, &error).await;
         return Err(("lane_hello", error.to_string()));
     }
     Ok(GreetedPeer {
@@ -246,128 +256,128 @@ async fn meet(
     })
 }
 
-/// Tells a peer what was wrong with its bytes; nothing after them can be trusted.
-async fn say_and_end(shared: &Shared, mut channel: Channel, error: &WireError) {
+/// Sends a peer the error in its frame and ends the connection, because later bytes cannot be trusted.
+async fn refuse_and_close(shared: &Shared, mut channel: Channel, error: &WireError) {
     shared.meters.frame_refused(error.code());
-    let words = refusal(&refused_frame(error));
-    if let Ok(frame) = encode(shared.me(), 0, &words) {
+    let rejection = refusal(&refused_frame(error));
+    if let Ok(frame) = encode(shared.me(), 0, &rejection) {
         let within = shared.limits.handshake_within;
-        let said = timeout(within, async {
+        let sent = timeout(within, async {
             drop(channel.write(frame).await);
             channel.end().await;
         });
-        // A stranger that does not listen misses nothing.
-        drop(said.await);
+        // Best effort: the peer may not be reading.
+        drop(sent.await);
     }
 }
 
-/// One request after the other.
+/// Serves a connection's requests in sequence.
 async fn serve(
     shared: &Arc<Shared>,
     mut channel: Channel,
     node: NodeId,
     mut stop: watch::Receiver<bool>,
 ) {
-    let patience = shared.limits.idle.saturating_mul(3);
+    let idle_timeout = shared.limits.idle.saturating_mul(3);
     loop {
         let woken = tokio::select! {
             biased;
-            woken = timeout(patience, channel.wakes()) => woken,
+            woken = timeout(idle_timeout, channel.readable()) => woken,
             _ = stop.changed() => return channel.end().await,
         };
-        // Silence, the end and a broken connection are all the same here: the peer dials again.
+        // An idle timeout, a close and an error are handled alike: the peer dials again.
         let Ok(Ok(true)) = woken else {
             return;
         };
-        let read = channel.read(Some(&shared.request_room));
+        let read = channel.read(Some(&shared.request_budget));
         let (frame, held) = match timeout(shared.limits.transfer_within, read).await {
             Ok(Ok(Some(read))) => read,
-            Ok(Ok(None) | Err(Fault::Lost(_))) => return,
-            Ok(Err(Fault::Wire(error))) => {
-                let goes_on = !error.ends_stream();
+            Ok(Ok(None) | Err(ReadError::Lost(_))) => return,
+            Ok(Err(ReadError::Wire(error))) => {
+                let is_recoverable = !error.ends_stream();
                 tracing::debug!(peer = %node, code = error.code(), %error, "a frame was refused");
                 let WireError::UnknownKind { request, .. } = error else {
-                    return say_and_end(shared, channel, &error).await;
+                    return refuse_and_close(shared, channel, &error).await;
                 };
                 shared.meters.frame_refused(error.code());
-                let words = Err(refused_frame(&error));
-                if goes_on && reply(shared, &mut channel, request, words).await {
+                let rejection = Err(refused_frame(&error));
+                if is_recoverable && reply(shared, &mut channel, request, rejection).await {
                     continue;
                 }
                 return;
             }
             Err(_) => return shared.meters.frame_refused("lane_slow"),
         };
-        let (envelope, ask) = open(frame);
-        if LinkRequest::is_accepted(shared, &ask) {
-            if reply(shared, &mut channel, envelope.request, Ok(ask)).await {
+        let (envelope, message) = open(frame);
+        if LinkRequest::is_accepted(shared, &message) {
+            if reply(shared, &mut channel, envelope.request, Ok(message)).await {
                 let link = link::run(Arc::clone(shared), channel, node, stop);
                 drop(ultrakv_actors::entry_runtime().spawn(link).await);
             }
             return;
         }
-        if !one(shared, &mut channel, node, envelope, ask, held).await {
+        if !serve_request(shared, &mut channel, node, envelope, message, held).await {
             drop(timeout(shared.limits.handshake_within, channel.end()).await);
             return;
         }
     }
 }
 
-/// Answers one request, unless its caller leaves first; false when the connection is over.
-async fn one(
+/// Serves one request, unless its caller disconnects first. Returns `false` if the connection must end.
+async fn serve_request(
     shared: &Arc<Shared>,
     channel: &mut Channel,
     node: NodeId,
     envelope: Envelope,
-    ask: Parcel,
+    message: PeerMessage,
     _held: Option<OwnedSemaphorePermit>,
 ) -> bool {
-    let _answering = Answering::begin(&shared.inbound);
-    shared.meters.bytes_in.increment(count(ask.len_bytes()));
+    let _in_flight = InFlightGuard::begin(&shared.inbound);
+    shared.meters.bytes_in.increment(count(message.len_bytes()));
     if envelope.node != node {
         shared.meters.frame_refused("lane_wrong_node");
         let reason = format!(
             "a frame names node {}, the connection is node {node}'s",
             envelope.node
         );
-        let words = refused("lane_wrong_node", reason, "report it with both logs");
-        reply(shared, channel, 0, Err(words)).await;
+        let rejection = refused("lane_wrong_node", reason, "report it with both logs");
+        reply(shared, channel, 0, Err(rejection)).await;
         return false;
     }
-    let answer = if shared.is_stopping() {
+    let response = if shared.is_stopping() {
         Err(stopping())
     } else {
         let within = shared.limits.answer_within;
-        let answer = respond(&*shared.responder, &shared.meters, within, node, ask);
+        let response = respond(&*shared.responder, &shared.meters, within, node, message);
         tokio::select! {
             biased;
-            answer = answer => answer,
-            // What is worked on for nobody counts among what the peer may ask.
+            response = response => response,
+            // Stop working on an abandoned request, which would still count against the peer's limits.
             () = channel.ended() => {
-                shared.meters.answer_failed("lane_cancelled");
+                shared.meters.response_failed("lane_cancelled");
                 return false;
             }
         }
     };
-    reply(shared, channel, envelope.request, answer).await
+    reply(shared, channel, envelope.request, response).await
 }
 
-/// Brings an answer away in its time; false when the connection is over.
+/// Sends a response within the transfer timeout. Returns `false` if the connection must end.
 async fn reply(
     shared: &Arc<Shared>,
     channel: &mut Channel,
     request: u64,
-    answer: Result<Parcel, Refused>,
+    response: Result<PeerMessage, Refused>,
 ) -> bool {
-    let answer = match answer {
-        Ok(answer) => Parcel {
+    let response = match response {
+        Ok(response) => PeerMessage {
             kind: Kind::Answer,
-            ..answer
+            ..response
         },
-        Err(words) => refusal(&words),
+        Err(rejection) => refusal(&rejection),
     };
-    let frame = encode(shared.me(), request, &answer).or_else(|error| {
-        shared.meters.answer_failed(error.code());
+    let frame = encode(shared.me(), request, &response).or_else(|error| {
+        shared.meters.response_failed(error.code());
         tracing::error!(code = error.code(), %error, "an answer to a peer cannot be sent");
         encode(shared.me(), request, &refusal(&refused_frame(&error)))
     });
@@ -377,8 +387,11 @@ async fn reply(
     let written = timeout(shared.limits.transfer_within, channel.write(frame)).await;
     let written = matches!(written, Ok(Ok(())));
     if written {
-        shared.meters.answered.increment(1);
-        shared.meters.bytes_out.increment(count(answer.len_bytes()));
+        shared.meters.requests_in.increment(1);
+        shared
+            .meters
+            .bytes_out
+            .increment(count(response.len_bytes()));
     }
     written
 }

@@ -18,18 +18,18 @@ use ultrakv_actors::clock::Now;
 use ultrakv_wire::NodeId;
 
 use super::report::{REPORT_BYTES_MAX, ReportActor};
-use super::stream::{SessionIo, carry, labelled, parcel};
+use super::stream::{SessionIo, carry, mesh_message, parse_label};
 use super::{MeshInstance, Shared};
 
-/// How often missing sessions are looked for.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// The time for opening a stream.
+/// Interval between checks for missing sessions.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for opening a stream.
 const OPEN_WITHIN: Duration = Duration::from_secs(3);
 /// A stream that has not become a session by then is ended.
 const READY_MS: u64 = 5_000;
-/// One that ends later than this after it was opened is opened again at once.
+/// A session that ends later than this after it was opened is reopened immediately.
 const SETTLED_MS: u64 = 2_000;
-/// A message of the library: a report and what is around it.
+/// Maximum size of a `ractor_cluster` message: a report plus overhead.
 const FRAME_BYTES_MAX: u64 = 2 * 1024 * 1024;
 const _: () = assert!(
     REPORT_BYTES_MAX < 2 * 1024 * 1024,
@@ -40,10 +40,10 @@ pub(super) struct MeshActor {
     shared: Arc<Shared>,
 }
 
-/// What the actor is told.
+/// The mesh actor's messages.
 pub(super) enum MeshMsg {
-    /// Look for missing sessions.
-    Look,
+    /// Check for missing sessions.
+    CheckSessions,
     /// A peer opened a stream.
     Accepted { peer: NodeId, io: SessionIo },
     /// A stream of ours is open.
@@ -60,7 +60,7 @@ pub(super) struct MeshState {
     server: ActorRef<NodeServerMessage>,
     /// Streams that this node opened or is opening.
     opened: BTreeMap<NodeId, Opened>,
-    _over: SessionsGuard,
+    _sessions: SessionsGuard,
 }
 
 struct Opened {
@@ -80,8 +80,8 @@ impl MeshActor {
         Self { shared }
     }
 
-    /// Ends what should not be, and opens what is missing.
-    fn look(&self, myself: &ActorRef<MeshMsg>, state: &mut MeshState) {
+    /// Closes stale streams and opens missing ones.
+    fn check_sessions(&self, myself: &ActorRef<MeshMsg>, state: &mut MeshState) {
         let now = self.shared.plan.clock.now();
         let peers = Arc::clone(&self.shared.peers.borrow());
         state.opened.retain(|peer, opened| {
@@ -105,12 +105,15 @@ impl MeshActor {
 /// Opens a stream and carries it until it ends.
 async fn open(shared: Arc<Shared>, mesh: ActorRef<MeshMsg>, peer: NodeId) {
     let deadline = shared.plan.clock.deadline(OPEN_WITHIN);
-    let opened = shared.plan.lane.open(peer, parcel(Bytes::new()), deadline);
+    let opened = shared
+        .plan
+        .lane
+        .open(peer, mesh_message(Bytes::new()), deadline);
     match opened.await {
         Ok(stream) => {
-            let (io, carried) = carry(peer, stream);
+            let (io, forwarding) = carry(peer, stream);
             if mesh.cast(MeshMsg::Opened { peer, io }).is_ok() {
-                carried.await;
+                forwarding.await;
             }
         }
         Err(error) => tracing::debug!(%peer, %error, "failed to open a mesh session with a node"),
@@ -128,7 +131,7 @@ impl Actor for MeshActor {
         (): (),
     ) -> Result<Self::State, ActorProcessingErr> {
         let plan = &self.shared.plan;
-        // The same on every node of a cluster and no secret: the lane below has proven the peer.
+        // The same on every node of a cluster, and not a secret: the transport has already authenticated the peer.
         let cookie = format!("ultrakv mesh of {}", plan.cluster);
         let server = NodeServer::new(
             0,
@@ -160,7 +163,7 @@ impl Actor for MeshActor {
         Ok(MeshState {
             server,
             opened: BTreeMap::new(),
-            _over: SessionsGuard {
+            _sessions: SessionsGuard {
                 shared: Arc::clone(&self.shared),
                 actor: myself.get_id(),
             },
@@ -172,11 +175,11 @@ impl Actor for MeshActor {
         myself: ActorRef<Self::Msg>,
         _state: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        self.shared.life.store(Some(Arc::new(MeshInstance {
+        self.shared.instance.store(Some(Arc::new(MeshInstance {
             actor: myself.clone(),
         })));
         // The timer ends with the actor.
-        drop(myself.send_interval(LOOK_EVERY, || MeshMsg::Look));
+        drop(myself.send_interval(CHECK_INTERVAL, || MeshMsg::CheckSessions));
         Ok(())
     }
 
@@ -187,7 +190,7 @@ impl Actor for MeshActor {
         state: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            MeshMsg::Look => self.look(&myself, state),
+            MeshMsg::CheckSessions => self.check_sessions(&myself, state),
             MeshMsg::Accepted { peer, io } => {
                 tracing::debug!(%peer, "accepted a mesh session");
                 state
@@ -211,13 +214,13 @@ impl Actor for MeshActor {
             }
             MeshMsg::Ended { peer, session } => {
                 self.shared.lost(peer, session);
-                // One that never stood, or hardly, waits for the next look: a peer that starts refuses some.
+                // A session that never became ready, or only briefly, waits for the next check, because a starting peer refuses some.
                 let now = self.shared.plan.clock.now();
-                let stood = |opened: &Opened| {
+                let was_stable = |opened: &Opened| {
                     opened.is_ready && now.0.saturating_sub(opened.since.0) > SETTLED_MS
                 };
-                if state.opened.get(&peer).is_some_and(stood) {
-                    self.look(&myself, state);
+                if state.opened.get(&peer).is_some_and(was_stable) {
+                    self.check_sessions(&myself, state);
                 }
             }
         }
@@ -246,19 +249,19 @@ struct SessionsGuard {
 
 impl Drop for SessionsGuard {
     fn drop(&mut self) {
-        let life = self.shared.life.load_full();
-        if life.is_some_and(|life| life.actor.get_id() == self.actor) {
-            self.shared.life.store(None);
+        let instance = self.shared.instance.load_full();
+        if instance.is_some_and(|instance| instance.actor.get_id() == self.actor) {
+            self.shared.instance.store(None);
             self.shared.all_lost();
         }
     }
 }
 
-/// What the library tells of sessions, on its own actor: passed on, never worked on.
+/// Forwards session events to the mesh actor. It runs on the library's own actor, so it does no other work.
 struct Events(ActorRef<MeshMsg>);
 
 impl Events {
-    fn pass(&self, message: MeshMsg) {
+    fn forward(&self, message: MeshMsg) {
         // A mesh that stopped has no sessions.
         drop(self.0.cast(message));
     }
@@ -266,7 +269,7 @@ impl Events {
 
 impl NodeEventSubscription for Events {
     fn node_session_opened(&self, session: NodeServerSessionInformation) {
-        if labelled(&session.peer_addr).is_none() {
+        if parse_label(&session.peer_addr).is_none() {
             tracing::warn!(
                 from = session.peer_addr,
                 "closing a mesh session from an unauthenticated peer"
@@ -278,8 +281,8 @@ impl NodeEventSubscription for Events {
     }
 
     fn node_session_disconnected(&self, session: NodeServerSessionInformation) {
-        if let Some(peer) = labelled(&session.peer_addr) {
-            self.pass(MeshMsg::Ended {
+        if let Some(peer) = parse_label(&session.peer_addr) {
+            self.forward(MeshMsg::Ended {
                 peer,
                 session: session.node_id,
             });
@@ -289,8 +292,8 @@ impl NodeEventSubscription for Events {
     fn node_session_authenticated(&self, _session: NodeServerSessionInformation) {}
 
     fn node_session_ready(&self, session: NodeServerSessionInformation) {
-        if let Some(peer) = labelled(&session.peer_addr) {
-            self.pass(MeshMsg::Ready {
+        if let Some(peer) = parse_label(&session.peer_addr) {
+            self.forward(MeshMsg::Ready {
                 peer,
                 session: session.node_id,
             });

@@ -10,7 +10,7 @@ use super::StatsReporter;
 /// The longest report; a peer ends a session over a message of twice this.
 pub(super) const REPORT_BYTES_MAX: usize = 1024 * 1024;
 
-/// What it is asked.
+/// The report actor's messages.
 #[derive(RactorClusterMessage)]
 pub(super) enum ReportMsg {
     /// Report the node.
@@ -49,11 +49,11 @@ impl Actor for ReportActor {
         }
         let report = (self.reporter)().await;
         if report.len() > REPORT_BYTES_MAX {
-            // Without a reply the asker is told at its deadline; with one the session would end.
+            // Without a reply the requester times out, whereas an oversized reply would end the session.
             tracing::error!(bytes = report.len(), "this node's report is too long");
             return Ok(());
         }
-        // An asker that left needs no report.
+        // The requester may have given up.
         drop(reply.send(report.to_vec()));
         Ok(())
     }

@@ -6,9 +6,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, spl
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::Kind;
 
-use crate::peer::{Parcel, ParcelStream};
+use crate::peer::{MessageStream, PeerMessage};
 
-/// What one side may be ahead of the other, and the longest frame.
+/// Size of the buffer between a session and its stream, and of the longest frame.
 const PIPE_BYTES: usize = 64 * 1024;
 
 /// The session's end of a stream.
@@ -28,36 +28,37 @@ impl ClusterBidiStream for SessionIo {
     }
 }
 
-/// What the library calls a session with a peer that a lane has proven.
+/// The `ractor_cluster` label of a session with a peer that the transport has authenticated.
 fn label(peer: NodeId) -> String {
     format!("ultrakv-node/{peer}")
 }
 
 /// The peer of a session, if it is one of ours.
-pub(super) fn labelled(label: &str) -> Option<NodeId> {
+pub(super) fn parse_label(label: &str) -> Option<NodeId> {
     NodeId::parse(label.strip_prefix("ultrakv-node/")?)
 }
 
-/// The first frame of a stream, and every later one.
-pub(super) const fn parcel(payload: Bytes) -> Parcel {
-    Parcel {
+/// Wraps session bytes in a mesh message. Also used for a stream's first frame.
+pub(super) const fn mesh_message(payload: Bytes) -> PeerMessage {
+    PeerMessage {
         kind: Kind::Mesh,
         header: Bytes::new(),
         payload,
     }
 }
 
-/// The session's end, and the work that carries its bytes until either side ends.
+/// Returns the session's end of a stream, and the future that forwards its bytes until either side ends.
 pub(super) fn carry(
     peer: NodeId,
-    stream: Box<dyn ParcelStream>,
+    stream: Box<dyn MessageStream>,
 ) -> (SessionIo, impl Future<Output = ()> + Send) {
     let (io, ours) = duplex(PIPE_BYTES);
     (SessionIo { peer, io }, pump(peer, stream, ours))
 }
 
-/// While it waits to send it receives nothing; a peer that does the same and never reads is given up by the lane.
-async fn pump(peer: NodeId, mut stream: Box<dyn ParcelStream>, io: DuplexStream) {
+/// Forwards bytes both ways. It receives nothing while it waits to send; if the peer does the same and never reads, the transport
+/// gives up on it.
+async fn pump(peer: NodeId, mut stream: Box<dyn MessageStream>, io: DuplexStream) {
     let (mut from_session, mut to_session) = split(io);
     let mut bytes = BytesMut::new();
     loop {
@@ -66,12 +67,12 @@ async fn pump(peer: NodeId, mut stream: Box<dyn ParcelStream>, io: DuplexStream)
             read = from_session.read_buf(&mut bytes) => match read {
                 Ok(0) | Err(_) => None,
                 Ok(_) => {
-                    let sent = stream.send(parcel(bytes.split().freeze())).await;
+                    let sent = stream.send(mesh_message(bytes.split().freeze())).await;
                     sent.inspect_err(|error| tracing::debug!(%peer, %error, "a mesh session ended")).ok()
                 }
             },
             received = stream.receive() => match received {
-                Ok(Some(parcel)) => to_session.write_all(&parcel.payload).await.ok(),
+                Ok(Some(message)) => to_session.write_all(&message.payload).await.ok(),
                 Ok(None) => None,
                 Err(error) => {
                     tracing::debug!(%peer, %error, "a mesh session ended");
@@ -92,9 +93,9 @@ mod tests {
     #[test]
     fn only_our_own_labels_name_a_peer() {
         let peer = NodeId::from_u128(7);
-        assert_eq!(labelled(&label(peer)), Some(peer));
+        assert_eq!(parse_label(&label(peer)), Some(peer));
         for foreign in ["127.0.0.1:5000", "external", "ultrakv-node/7", ""] {
-            assert_eq!(labelled(foreign), None);
+            assert_eq!(parse_label(foreign), None);
         }
     }
 }

@@ -10,64 +10,64 @@ use ultrakv_wire::frame::{Encoded, Kind, WireError};
 
 use super::link::{Peer, Up, connected};
 use super::stream::{
-    FrameReader, Outgoing, QuicParcels, STREAM_BIT, encode, open_frame, refused_by, write,
+    FrameReader, Outgoing, QuicMessageStream, STREAM_BIT, encode, open_frame, refused_by, write,
     write_reason,
 };
 use super::{Shared, code};
-use crate::peer::{Parcel, ParcelStream, PeerError};
+use crate::peer::{MessageStream, PeerError, PeerMessage};
 use crate::telemetry::count;
 
 /// A connection that ended before anything was sent is dialled again, once.
 const TRIES: usize = 2;
 
-/// Asks, and waits for the answer until the deadline at most. When the future is dropped, the peer is told so.
+/// Sends a request and waits for the response until the deadline. Dropping the future cancels the request at the peer.
 pub(super) async fn call(
     shared: &Arc<Shared>,
     node: NodeId,
-    ask: Parcel,
+    message: PeerMessage,
     deadline: Deadline,
-) -> Result<Parcel, PeerError> {
-    let asked = ask_one(shared, node, ask, deadline).await;
-    match &asked {
-        Ok(_) => shared.meters.asked.increment(1),
+) -> Result<PeerMessage, PeerError> {
+    let result = call_inner(shared, node, message, deadline).await;
+    match &result {
+        Ok(_) => shared.meters.requests_out.increment(1),
         Err(error) => shared.meters.call_failed(error.code()),
     }
-    asked
+    result
 }
 
-async fn ask_one(
+async fn call_inner(
     shared: &Arc<Shared>,
     node: NodeId,
-    ask: Parcel,
+    message: PeerMessage,
     deadline: Deadline,
-) -> Result<Parcel, PeerError> {
+) -> Result<PeerMessage, PeerError> {
     let peer = shared.peer(node);
-    let bytes = ask.len_bytes();
-    let _place = peer
+    let bytes = message.len_bytes();
+    let _permit = peer
         .calls
         .take(bytes)
         .ok_or(PeerError::Busy { peer: node })?;
     let request = shared.next_request();
-    let frame = encode(shared, request, &ask);
+    let frame = encode(shared, request, &message);
     let frame = frame.map_err(|error| PeerError::Protocol { peer: node, error })?;
     let (up, streams) = streams(shared, &peer, deadline).await?;
-    let answered = timeout(shared.clock.remaining(deadline), async {
+    let response = timeout(shared.clock.remaining(deadline), async {
         let Some((send, recv)) = streams else {
             return Err(PeerError::Busy { peer: node });
         };
         let mut send = Outgoing::new(send);
         deliver(node, &mut send, frame).await?;
         shared.meters.bytes_out.increment(count(bytes));
-        take_answer(shared, &up.connection, node, request, recv).await
+        read_response(shared, &up.connection, node, request, recv).await
     });
-    answered
+    response
         .await
         .unwrap_or(Err(PeerError::Deadline { peer: node }))
 }
 
 type Streams = Option<(quinn::SendStream, quinn::RecvStream)>;
 
-/// A new stream of the peer's connection; none when the peer lets us open no more until the deadline.
+/// Opens a new stream on the peer's connection. The stream is `None` if the peer's stream limit allows none before the deadline.
 async fn streams(
     shared: &Arc<Shared>,
     peer: &Arc<Peer>,
@@ -98,7 +98,7 @@ async fn deliver(node: NodeId, send: &mut Outgoing, frame: Encoded) -> Result<()
             send.finish();
             Ok(())
         }
-        // The peer did not wish to read all of it: its answer says why.
+        // The peer stopped reading the request, and its response gives the reason.
         Err(quinn::WriteError::Stopped(_)) => Ok(()),
         Err(error) => Err(PeerError::Lost {
             peer: node,
@@ -107,13 +107,13 @@ async fn deliver(node: NodeId, send: &mut Outgoing, frame: Encoded) -> Result<()
     }
 }
 
-async fn take_answer(
+async fn read_response(
     shared: &Shared,
     connection: &Connection,
     node: NodeId,
     request: u64,
     recv: quinn::RecvStream,
-) -> Result<Parcel, PeerError> {
+) -> Result<PeerMessage, PeerError> {
     let mut reader = FrameReader::new(recv);
     let frame = reader.next().await.map_err(|fault| {
         let error = fault.for_peer(node);
@@ -126,17 +126,17 @@ async fn take_answer(
         peer: node,
         reason: "the peer ended the stream without an answer".to_owned(),
     })?;
-    let (answered, parcel) = open_frame(shared, connection, node, frame)?;
-    // A refusal of what could not be read cannot name the request; the stream does.
-    match parcel.kind {
-        Kind::Refusal => Err(refused_by(node, &parcel)),
-        Kind::Answer if answered == request => Ok(parcel),
+    let (response_id, message) = open_frame(shared, connection, node, frame)?;
+    // A refusal of an unreadable request cannot carry its id, but the stream identifies it.
+    match message.kind {
+        Kind::Refusal => Err(refused_by(node, &message)),
+        Kind::Answer if response_id == request => Ok(message),
         kind => Err(PeerError::Protocol {
             peer: node,
             error: WireError::Header {
                 kind,
                 reason: format!(
-                    "expected the response to request {request}, but got one to request {answered}"
+                    "expected the response to request {request}, but got one to request {response_id}"
                 ),
             },
         }),
@@ -147,15 +147,15 @@ async fn take_answer(
 pub(super) async fn open(
     shared: &Arc<Shared>,
     node: NodeId,
-    first: Parcel,
+    first: PeerMessage,
     deadline: Deadline,
-) -> Result<Box<dyn ParcelStream>, PeerError> {
+) -> Result<Box<dyn MessageStream>, PeerError> {
     let peer = shared.peer(node);
     let (up, streams) = streams(shared, &peer, deadline).await?;
     let (send, recv) = streams.ok_or(PeerError::Busy { peer: node })?;
-    // What waits behind a snapshot is worth more than the snapshot; a stream that is over has no priority to set.
+    // Lower the priority, because other traffic matters more than a snapshot. This fails only on a closed stream.
     drop(send.set_priority(-1));
-    let mut stream = QuicParcels {
+    let mut stream = QuicMessageStream {
         shared: Arc::clone(shared),
         connection: up.connection.clone(),
         peer: node,

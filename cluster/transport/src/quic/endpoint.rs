@@ -11,28 +11,28 @@ use quinn::{
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::QuicLimits;
-use crate::address_book::LaneError;
+use crate::address_book::TransportError;
 use crate::tls::Identity;
 
-/// Long-lived streams of messages that need no answer: one, and the last one's end while a new one begins.
+/// Concurrent streams of one-way messages: the current one, and the end of the previous one while a new one begins.
 const POST_STREAMS_MAX: u32 = 4;
-/// What one stream may send ahead: a snapshot at 10 ms round trip still moves 800 MB/s.
+/// Flow-control window of one stream. A snapshot still moves 800 MB/s at a round trip of 10 ms.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// What a peer may send ahead on one connection, and so what it can make this node hold unread.
+/// Flow-control window of one connection, which bounds the unread bytes that a peer can make this node hold.
 const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
-/// What this node holds unacknowledged for one peer.
+/// Maximum unacknowledged bytes buffered for one peer.
 const SEND_WINDOW_BYTES: u64 = 32 * 1024 * 1024;
-/// Packets of strangers' connections that wait to be looked at: few, short, and bounded together.
+/// Limits on incoming connections that await acceptance: their number, the buffered bytes of each, and of all together.
 const INCOMING_MAX: usize = 256;
 const INCOMING_BYTES: u64 = 32 * 1024;
 const INCOMING_BYTES_TOTAL: u64 = 4 * 1024 * 1024;
 
-/// The endpoint, listening, and how it dials.
+/// Creates the listening endpoint and the configuration for dialling.
 pub(crate) fn make(
     identity: &Identity,
     bind: SocketAddr,
     limits: &QuicLimits,
-) -> Result<(Endpoint, ClientConfig), LaneError> {
+) -> Result<(Endpoint, ClientConfig), TransportError> {
     let transport = Arc::new(transport(limits)?);
     let crypto = QuicServerConfig::try_from(identity.server_config()).map_err(refused)?;
     let mut server = ServerConfig::with_crypto(Arc::new(crypto));
@@ -51,19 +51,20 @@ pub(crate) fn make(
     config
         .max_udp_payload_size(limits.packet_bytes_max)
         .map_err(refused)?;
-    let socket = socket(bind, limits.socket_buffer_bytes).map_err(|source| LaneError::Bind {
-        address: bind,
-        source,
-    })?;
+    let socket =
+        socket(bind, limits.socket_buffer_bytes).map_err(|source| TransportError::Bind {
+            address: bind,
+            source,
+        })?;
     let endpoint = Endpoint::new(config, Some(server), socket, Arc::new(TokioRuntime));
-    let endpoint = endpoint.map_err(|source| LaneError::Bind {
+    let endpoint = endpoint.map_err(|source| TransportError::Bind {
         address: bind,
         source,
     })?;
     Ok((endpoint, client))
 }
 
-fn transport(limits: &QuicLimits) -> Result<TransportConfig, LaneError> {
+fn transport(limits: &QuicLimits) -> Result<TransportConfig, TransportError> {
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(limits.packet_bytes_max);
     let mut transport = TransportConfig::default();
@@ -87,7 +88,7 @@ fn socket(bind: SocketAddr, buffer_bytes: usize) -> std::io::Result<UdpSocket> {
     if bind.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // The system cuts what is too large by itself; a small buffer is slower, not wrong.
+    // The system caps a size that is too large. A small buffer is only slower.
     socket.set_recv_buffer_size(buffer_bytes)?;
     socket.set_send_buffer_size(buffer_bytes)?;
     if socket.recv_buffer_size()? < buffer_bytes {
@@ -101,8 +102,8 @@ fn socket(bind: SocketAddr, buffer_bytes: usize) -> std::io::Result<UdpSocket> {
     Ok(socket.into())
 }
 
-fn refused(error: impl std::fmt::Display) -> LaneError {
-    LaneError::Settings {
+fn refused(error: impl std::fmt::Display) -> TransportError {
+    TransportError::Settings {
         reason: error.to_string(),
     }
 }

@@ -19,19 +19,19 @@ use ultrakv_wire::frame::Kind;
 use super::post::{self, Post};
 use super::stream::{FrameReader, Outgoing, encode, open_frame, refused_by, write, write_reason};
 use super::{QuicLimits, Shared, code};
-use crate::address_book::{Direction, LaneChange, LaneEvent, PeerState};
+use crate::address_book::{ConnectionChange, ConnectionEvent, Direction, PeerState};
 use crate::backoff::Backoff;
 use crate::hello::Hello;
 use crate::peer::PeerError;
 use crate::permits::Capacity;
 use crate::tls::Identity;
 
-/// The name that TLS wants and nobody believes; certificates name nodes.
+/// The server name that TLS requires. It is not verified, because certificates name nodes.
 const SERVER_NAME: &str = "ultrakv";
-/// A connection that ends sooner counts as a dial that failed, so that a peer that throws us out is not hammered.
+/// A connection that ends sooner counts as a failed dial, so that a peer that rejects this node is not hammered.
 const SETTLED_MS: u64 = 2_000;
-/// How exactly it is known when a peer was last heard.
-const HEARD_EVERY: Duration = Duration::from_millis(500);
+/// Interval at which a connection is checked for received packets.
+const ACTIVITY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// One peer, whether there is a connection or not.
 pub(super) struct Peer {
@@ -39,30 +39,30 @@ pub(super) struct Peer {
     pub(super) calls: Arc<Capacity>,
     pub(super) posts: Arc<Capacity>,
     pub(super) inbound: AtomicUsize,
-    heard: AtomicU64,
+    last_received: AtomicU64,
     slot: Mutex<Slot>,
 }
 
 struct Slot {
     link: Link,
     backoff: Backoff,
-    /// Where it was found last, tried first.
-    found: Option<SocketAddr>,
+    /// The address of the last connection, which is tried first.
+    last_address: Option<SocketAddr>,
 }
 
 #[derive(Default)]
 enum Link {
     #[default]
     Idle,
-    /// One task dials; everybody waits for the other end of `over` to go.
+    /// One task dials. Others wait until it drops the sender of `finished`.
     Dialling {
-        over: watch::Receiver<()>,
+        finished: watch::Receiver<()>,
         posts: mpsc::Sender<Post>,
     },
     Up(Arc<Up>),
 }
 
-/// A connection that stands.
+/// An established connection.
 pub(super) struct Up {
     pub(super) connection: Connection,
     posts: mpsc::Sender<Post>,
@@ -77,18 +77,18 @@ impl Peer {
             calls: Capacity::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
             posts: Capacity::new(limits.posts_per_peer_max, limits.post_bytes_per_peer_max),
             inbound: AtomicUsize::new(0),
-            heard: AtomicU64::new(0),
+            last_received: AtomicU64::new(0),
             slot: Mutex::new(Slot {
                 link: Link::Idle,
                 backoff: Backoff::new(limits.backoff_min, limits.backoff_max),
-                found: None,
+                last_address: None,
             }),
         }
     }
 
-    /// Something came from it.
-    pub(super) fn heard(&self, now: Now) {
-        self.heard.fetch_max(now.0, Ordering::Relaxed);
+    /// Records that something was received from the peer.
+    pub(super) fn last_received(&self, now: Now) {
+        self.last_received.fetch_max(now.0, Ordering::Relaxed);
     }
 
     pub(super) fn state(&self, now: Now) -> PeerState {
@@ -98,7 +98,7 @@ impl Peer {
             _ => None,
         };
         let inbound = self.inbound.load(Ordering::Relaxed);
-        let heard = self.heard.load(Ordering::Relaxed);
+        let last_received = self.last_received.load(Ordering::Relaxed);
         PeerState {
             node: self.node,
             connected: up.is_some(),
@@ -106,7 +106,7 @@ impl Peer {
             connected_ms: up.map(|up| now.0.saturating_sub(up.since.0)),
             inbound,
             rtt_us: up.map(|up| u64::try_from(up.connection.rtt().as_micros()).unwrap_or(u64::MAX)),
-            heard_ms_ago: (heard > 0).then(|| now.0.saturating_sub(heard)),
+            heard_ms_ago: (last_received > 0).then(|| now.0.saturating_sub(last_received)),
             version: up.map(|up| up.hello.version.clone()),
             calls: self.calls.count(),
             failures: slot.backoff.failures(),
@@ -114,11 +114,11 @@ impl Peer {
         }
     }
 
-    /// Whether it was spoken with and seems not to be reached now: no connection stands after a dial that failed, or nothing
-    /// came for longer than this. Asks no connection for anything, whose locks the transport may hold.
+    /// Whether the peer seems unreachable: there is no connection after a failed dial, or nothing was received for longer than
+    /// `silence_ms_max`. It does not query the connections, whose locks the transport may hold.
     pub(super) fn is_silent(&self, now: Now, silence_ms_max: u64) -> bool {
-        let heard = self.heard.load(Ordering::Relaxed);
-        if heard > 0 && now.0.saturating_sub(heard) > silence_ms_max {
+        let last_received = self.last_received.load(Ordering::Relaxed);
+        if last_received > 0 && now.0.saturating_sub(last_received) > silence_ms_max {
             return true;
         }
         let slot = self.slot.lock();
@@ -134,8 +134,8 @@ impl Peer {
         }
     }
 
-    /// Ends a connection to an earlier life of the peer, whose silence would be waited for otherwise.
-    pub(super) fn lives_as(&self, hello: &Hello) {
+    /// Closes the connection if it leads to an earlier incarnation of the peer, instead of waiting for its idle timeout.
+    pub(super) fn close_if_restarted(&self, hello: &Hello) {
         if let Link::Up(up) = &self.slot.lock().link
             && up.hello.boot != hello.boot
         {
@@ -144,12 +144,12 @@ impl Peer {
         }
     }
 
-    /// The connection that stands towards this address.
+    /// Whether the established connection leads to this address.
     fn up_at(&self, address: SocketAddr) -> bool {
         matches!(&self.slot.lock().link, Link::Up(up) if up.connection.remote_address() == address)
     }
 
-    /// Where a post may wait for its connection; none during a pause. It dials when there is none.
+    /// Returns the queue for one-way messages, and dials if there is no connection. Returns `None` during a backoff.
     pub(super) fn post_queue(self: &Arc<Self>, shared: &Arc<Shared>) -> Option<mpsc::Sender<Post>> {
         let mut slot = self.slot.lock();
         match &slot.link {
@@ -157,7 +157,7 @@ impl Peer {
             Link::Dialling { posts, .. } => return Some(posts.clone()),
             Link::Idle => {}
         }
-        if slot.backoff.pauses(shared.clock.now()).is_some() {
+        if slot.backoff.pause_reason(shared.clock.now()).is_some() {
             return None;
         }
         let (posts, _) = self.start_dialling(&mut slot, shared);
@@ -170,19 +170,19 @@ impl Peer {
         shared: &Arc<Shared>,
     ) -> (mpsc::Sender<Post>, watch::Receiver<()>) {
         let (posts, queue) = mpsc::channel(shared.limits.posts_per_peer_max);
-        let (done, over) = watch::channel(());
+        let (done, finished) = watch::channel(());
         slot.link = Link::Dialling {
-            over: over.clone(),
+            finished: finished.clone(),
             posts: posts.clone(),
         };
         let (peer, shared, sender) = (Arc::clone(self), Arc::clone(shared), posts.clone());
-        let found = slot.found;
+        let last_address = slot.last_address;
         tokio::spawn(async move {
-            let dialled = dial(&shared, peer.node, found).await;
+            let dialled = dial(&shared, peer.node, last_address).await;
             peer.dialled(&shared, dialled, sender, queue);
             drop(done);
         });
-        (posts, over)
+        (posts, finished)
     }
 
     fn dialled(
@@ -217,7 +217,7 @@ impl Peer {
         queue: mpsc::Receiver<Post>,
     ) {
         let now = shared.clock.now();
-        self.heard(now);
+        self.last_received(now);
         let up = Arc::new(Up {
             connection,
             posts,
@@ -225,7 +225,7 @@ impl Peer {
             hello,
         });
         let mut slot = self.slot.lock();
-        slot.found = Some(up.connection.remote_address());
+        slot.last_address = Some(up.connection.remote_address());
         slot.link = Link::Up(Arc::clone(&up));
         drop(slot);
         tokio::spawn(post::write_all(
@@ -233,29 +233,29 @@ impl Peer {
             up.connection.clone(),
             queue,
         ));
-        tokio::spawn(Arc::clone(self).tend(Arc::clone(shared), up));
+        tokio::spawn(Arc::clone(self).monitor(Arc::clone(shared), up));
     }
 
-    /// Keeps an eye on a connection until it ends.
-    async fn tend(self: Arc<Self>, shared: Arc<Shared>, up: Arc<Up>) {
+    /// Monitors a connection until it ends.
+    async fn monitor(self: Arc<Self>, shared: Arc<Shared>, up: Arc<Up>) {
         shared.meters.connections_out.increment(1.0);
-        shared.tell(LaneEvent {
+        shared.broadcast_event(ConnectionEvent {
             node: self.node,
             direction: Direction::Out,
-            change: LaneChange::Up,
+            change: ConnectionChange::Up,
         });
-        let ended = listen(&shared, &self, &up.connection).await;
+        let ended = track_activity(&shared, &self, &up.connection).await;
         let reason = code::reason(&ended);
         self.ended(&shared, &up, &reason);
         shared.meters.connections_out.decrement(1.0);
-        shared.tell(LaneEvent {
+        shared.broadcast_event(ConnectionEvent {
             node: self.node,
             direction: Direction::Out,
-            change: LaneChange::Down { reason },
+            change: ConnectionChange::Down { reason },
         });
     }
 
-    /// Forgets a connection that is over; whoever sees it first says so.
+    /// Forgets a connection that has ended. Only the first call for it has an effect.
     pub(super) fn ended(&self, shared: &Shared, up: &Arc<Up>, reason: &str) {
         let mut slot = self.slot.lock();
         if !matches!(&slot.link, Link::Up(present) if Arc::ptr_eq(present, up)) {
@@ -270,13 +270,13 @@ impl Peer {
     }
 }
 
-/// Notes what is heard on a connection, until that ends.
-pub(super) async fn listen(
+/// Records when packets are received on a connection, until it ends.
+pub(super) async fn track_activity(
     shared: &Shared,
     peer: &Peer,
     connection: &Connection,
 ) -> ConnectionError {
-    let mut ticks = interval(HEARD_EVERY);
+    let mut ticks = interval(ACTIVITY_POLL_INTERVAL);
     let mut seen = 0;
     loop {
         tokio::select! {
@@ -285,7 +285,7 @@ pub(super) async fn listen(
                 let packets = connection.stats().udp_rx.datagrams;
                 if packets != seen {
                     seen = packets;
-                    peer.heard(shared.clock.now());
+                    peer.last_received(shared.clock.now());
                 }
             }
         }
@@ -306,23 +306,23 @@ pub(super) async fn connected(
         if shared.is_stopping() {
             return Err(unreachable("this node is stopping"));
         }
-        let mut over = {
+        let mut finished = {
             let mut slot = peer.slot.lock();
             match &slot.link {
                 Link::Up(up) => return Ok(Arc::clone(up)),
-                Link::Dialling { over, .. } => over.clone(),
+                Link::Dialling { finished, .. } => finished.clone(),
                 Link::Idle if peer.node == shared.me() => {
                     return Err(unreachable("that is this node itself"));
                 }
-                Link::Idle => match slot.backoff.pauses(shared.clock.now()) {
+                Link::Idle => match slot.backoff.pause_reason(shared.clock.now()) {
                     Some(reason) => return Err(unreachable(&reason)),
                     None => peer.start_dialling(&mut slot, shared).1,
                 },
             }
         };
         let left = shared.clock.remaining(deadline);
-        // The dialler ends by dropping its end, which is the news.
-        if timeout(left, over.changed()).await.is_err() {
+        // The dialling task signals completion by dropping its sender.
+        if timeout(left, finished.changed()).await.is_err() {
             return Err(unreachable("no connection in time"));
         }
     }
@@ -332,16 +332,19 @@ pub(super) async fn connected(
 async fn dial(
     shared: &Arc<Shared>,
     node: NodeId,
-    found: Option<SocketAddr>,
+    last_address: Option<SocketAddr>,
 ) -> Result<(Connection, Hello), String> {
     let mut addresses = shared.book.addresses(node);
-    // Where it was found last comes first, if the book still knows it.
-    if let Some(at) = addresses.iter().position(|address| Some(*address) == found) {
+    // Try the last working address first, if the address book still lists it.
+    if let Some(at) = addresses
+        .iter()
+        .position(|address| Some(*address) == last_address)
+    {
         addresses.swap(0, at);
     }
     let mut reason = "no address is known".to_owned();
     for address in addresses {
-        match reach(shared, address, Some(node)).await {
+        match handshake(shared, address, Some(node)).await {
             Ok((_, connection, hello)) => return Ok((connection, hello)),
             Err(error) => reason = format!("{address}: {error}"),
         }
@@ -349,11 +352,11 @@ async fn dial(
     Err(reason)
 }
 
-/// Connects to an address and exchanges hellos, so that a peer that would refuse us has done so before anything is sent.
-async fn reach(
+/// Connects to an address and exchanges hellos, so that a peer refuses this node before any request is sent.
+async fn handshake(
     shared: &Arc<Shared>,
     address: SocketAddr,
-    meant: Option<NodeId>,
+    expected: Option<NodeId>,
 ) -> Result<(NodeId, Connection, Hello), String> {
     let limit = shared.limits.handshake_within;
     let reached = timeout(limit, async {
@@ -362,14 +365,14 @@ async fn reach(
             .connect_with(shared.client.clone(), address, SERVER_NAME)
             .map_err(|error| error.to_string())?;
         let connection = connecting.await.map_err(|error| code::reason(&error))?;
-        let node = who(&shared.identity, &connection)?;
-        if meant.is_some_and(|meant| meant != node) {
+        let node = peer_node(&shared.identity, &connection)?;
+        if expected.is_some_and(|expected| expected != node) {
             let reason = format!("node {node} answered instead");
-            connection.close(code::NOT_MEANT, b"another node was meant");
+            connection.close(code::UNEXPECTED_NODE, b"another node was meant");
             return Err(reason);
         }
         if node == shared.me() {
-            connection.close(code::NOT_MEANT, b"a node cannot connect to itself");
+            connection.close(code::UNEXPECTED_NODE, b"a node cannot connect to itself");
             return Err("that is this node itself".to_owned());
         }
         let hello = greet(shared, &connection, node).await;
@@ -382,15 +385,18 @@ async fn reach(
 }
 
 /// The node of a connection's certificate.
-pub(super) fn who(identity: &Identity, connection: &Connection) -> Result<NodeId, String> {
-    let shown = connection.peer_identity();
-    let shown = shown.and_then(|shown| {
-        shown
+pub(super) fn peer_node(identity: &Identity, connection: &Connection) -> Result<NodeId, String> {
+    let certificates = connection.peer_identity();
+    let certificates = certificates.and_then(|certificates| {
+        certificates
             .downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>()
             .ok()
     });
-    let shown = shown.ok_or_else(|| "the peer presented no certificate".to_owned())?;
-    identity.peer(&shown).map_err(|error| error.to_string())
+    let certificates =
+        certificates.ok_or_else(|| "the peer presented no certificate".to_owned())?;
+    identity
+        .peer(&certificates)
+        .map_err(|error| error.to_string())
 }
 
 async fn greet(
@@ -399,27 +405,29 @@ async fn greet(
     node: NodeId,
 ) -> Result<Hello, String> {
     let request = shared.next_request();
-    let ask = shared.hello.parcel(Kind::Hello);
-    let ask = ask.and_then(|ask| encode(shared, request, &ask));
-    let ask = ask.map_err(|error| error.to_string())?;
+    let message = shared.hello.to_message(Kind::Hello);
+    let message = message.and_then(|message| encode(shared, request, &message));
+    let message = message.map_err(|error| error.to_string())?;
     let opened = connection.open_bi().await;
     let (send, recv) = opened.map_err(|error| code::reason(&error))?;
     let mut send = Outgoing::new(send);
-    let written = write(&mut send.send, ask).await;
+    let written = write(&mut send.send, message).await;
     written.map_err(|error| write_reason(&error))?;
     send.finish();
     let frame = FrameReader::new(recv).next().await;
     let frame = frame.map_err(|fault| fault.for_peer(node).to_string())?;
     let frame = frame.ok_or_else(|| "the peer sent no hello".to_owned())?;
     let opened = open_frame(shared, connection, node, frame);
-    let (_, answer) = opened.map_err(|error| error.to_string())?;
-    if answer.kind == Kind::Refusal {
-        return Err(refused_by(node, &answer).to_string());
+    let (_, response) = opened.map_err(|error| error.to_string())?;
+    if response.kind == Kind::Refusal {
+        return Err(refused_by(node, &response).to_string());
     }
-    answer.header::<Hello>().map_err(|error| error.to_string())
+    response
+        .header::<Hello>()
+        .map_err(|error| error.to_string())
 }
 
-/// Connects to an address without knowing who is there, and makes it that node's connection unless that has one.
+/// Connects to an address whose node is unknown, and keeps the connection for that node unless it already has one.
 pub(super) async fn introduce(
     shared: &Arc<Shared>,
     address: SocketAddr,
@@ -444,17 +452,17 @@ pub(super) async fn introduce(
     let reached = timeout(shared.clock.remaining(deadline), async {
         // The semaphore is never closed; if it were, one dial more does no harm.
         let _permit = shared.introductions.acquire().await;
-        reach(shared, address, None).await
+        handshake(shared, address, None).await
     });
     let reached = reached.await;
     let reached = reached.unwrap_or_else(|_| Err("no connection in time".to_owned()));
     let (node, connection, hello) = reached.map_err(unreachable)?;
     let peer = shared.peer(node);
-    let has_one = {
+    let has_connection = {
         let slot = peer.slot.lock();
         matches!(slot.link, Link::Up(_) | Link::Dialling { .. })
     };
-    if has_one {
+    if has_connection {
         connection.close(code::SUPERSEDED, b"there is a connection already");
         return Ok(node);
     }

@@ -12,7 +12,7 @@ use ultrakv_wire::frame::WireError;
 
 use super::stream::{encode, open_frame};
 use super::{Shared, code};
-use crate::peer::Parcel;
+use crate::peer::PeerMessage;
 use crate::permits::CapacityPermit;
 use crate::telemetry::count;
 
@@ -21,29 +21,29 @@ const BATCH_MAX: usize = 256;
 /// A batch is cut when it has grown this long.
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 
-/// A frame that waits for its turn, and what it takes of the queue's room.
+/// A queued frame and its share of the queue's capacity.
 pub(super) struct Post {
     frame: Bytes,
     /// Given back when the frame is written or dropped.
-    _place: CapacityPermit,
+    _permit: CapacityPermit,
 }
 
-/// Puts a parcel into its peer's queue, if there is room and a connection or a dial under way.
-pub(super) fn post(shared: &Arc<Shared>, node: NodeId, parcel: Parcel) -> bool {
-    let queued = queue(shared, node, &parcel).is_some();
+/// Queues a message for a peer, if the queue has capacity and a connection exists or is being dialled.
+pub(super) fn post(shared: &Arc<Shared>, node: NodeId, message: PeerMessage) -> bool {
+    let queued = queue(shared, node, &message).is_some();
     if !queued {
         shared.meters.posts_dropped.increment(1);
     }
     queued
 }
 
-fn queue(shared: &Arc<Shared>, node: NodeId, parcel: &Parcel) -> Option<()> {
+fn queue(shared: &Arc<Shared>, node: NodeId, message: &PeerMessage) -> Option<()> {
     if node == shared.me() || shared.is_stopping() {
         return None;
     }
     let peer = shared.peer(node);
-    let place = peer.posts.take(parcel.len_bytes())?;
-    let frame = encode(shared, 0, parcel);
+    let permit = peer.posts.take(message.len_bytes())?;
+    let frame = encode(shared, 0, message);
     let frame = frame.inspect_err(|error| {
         tracing::warn!(code = error.code(), %error, "a message to a peer cannot be sent");
     });
@@ -52,7 +52,7 @@ fn queue(shared: &Arc<Shared>, node: NodeId, parcel: &Parcel) -> Option<()> {
     queue
         .try_send(Post {
             frame,
-            _place: place,
+            _permit: permit,
         })
         .ok()
 }
@@ -74,7 +74,7 @@ pub(super) async fn write_all(
     shared.meters.posts_dropped.increment(lost);
 }
 
-/// Empties a queue that nobody will write, and counts what was in it.
+/// Discards a queue's messages and returns their number.
 pub(super) fn drain(queue: &mut mpsc::Receiver<Post>) -> u64 {
     queue.close();
     let mut lost: u64 = 0;
@@ -84,7 +84,7 @@ pub(super) fn drain(queue: &mut mpsc::Receiver<Post>) -> u64 {
     lost
 }
 
-/// Answers how many frames were taken and not written.
+/// Writes queued frames until the queue or the stream ends. Returns the number of frames taken but not written.
 async fn write_queue(
     shared: &Shared,
     connection: &Connection,
@@ -117,7 +117,7 @@ async fn write_queue(
     }
 }
 
-/// The first frame and those after it that fit into one write, and what is left.
+/// Joins the first frame with as many following ones as fit in one write, and returns the remaining frames.
 fn piece<'a>(first: &Post, after: &'a [Post]) -> (Bytes, &'a [Post]) {
     let mut bytes = first.frame.len();
     let mut fit = 0;
@@ -140,7 +140,7 @@ fn piece<'a>(first: &Post, after: &'a [Post]) -> (Bytes, &'a [Post]) {
     (piece.freeze(), later)
 }
 
-/// Takes what a peer posts on one stream, until that ends; bytes that are no frame end the connection.
+/// Receives a peer's one-way messages on one stream until it ends. An invalid frame closes the connection.
 pub(super) async fn read_all(
     shared: Arc<Shared>,
     connection: Connection,
@@ -151,13 +151,13 @@ pub(super) async fn read_all(
     loop {
         match reader.next().await {
             Ok(Some(frame)) => {
-                let Ok((_, parcel)) = open_frame(&shared, &connection, peer, frame) else {
+                let Ok((_, message)) = open_frame(&shared, &connection, peer, frame) else {
                     return;
                 };
-                take(&shared, peer, parcel);
+                dispatch(&shared, peer, message);
             }
             Ok(None) => return,
-            Err(super::stream::Fault::Wire(error)) => {
+            Err(super::stream::FrameReadError::Wire(error)) => {
                 shared.meters.frame_refused(error.code());
                 // A newer peer may post kinds that this build does not know; they are lost, as posts may be.
                 if matches!(error, WireError::UnknownKind { .. }) {
@@ -172,12 +172,12 @@ pub(super) async fn read_all(
     }
 }
 
-fn take(shared: &Shared, peer: NodeId, parcel: Parcel) {
+fn dispatch(shared: &Shared, peer: NodeId, message: PeerMessage) {
     let taken = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        shared.responder.take(peer, parcel);
+        shared.responder.take(peer, message);
     }));
     if taken.is_err() {
-        shared.meters.answer_failed("lane_panic");
+        shared.meters.response_failed("lane_panic");
         tracing::error!(%peer, "the handler of a peer's one-way message panicked");
     }
 }

@@ -10,18 +10,18 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 use ultrakv_wire::NodeId;
 
-use super::link::{Peer, listen, who};
-use super::{QuicLimits, Shared, answer, code, post};
-use crate::address_book::{Direction, LaneChange, LaneEvent};
+use super::link::{Peer, peer_node, track_activity};
+use super::{QuicLimits, Shared, code, handler, post};
+use crate::address_book::{ConnectionChange, ConnectionEvent, Direction};
 use crate::handshakes::{HandshakeLimit, HandshakePermit};
 
-/// What peers hold of this node.
+/// The incoming connections and their limits.
 pub(super) struct Inbound {
     connections: Arc<Semaphore>,
     handshakes: Arc<HandshakeLimit>,
     per_peer_max: usize,
     held: Mutex<BTreeMap<NodeId, Vec<Connection>>>,
-    under_way: Arc<InFlight>,
+    in_flight: Arc<InFlight>,
 }
 
 /// Counts the requests that are being handled.
@@ -31,10 +31,10 @@ struct InFlight {
     zero: Notify,
 }
 
-/// One request that is being answered.
-pub(super) struct Answering(Arc<InFlight>);
+/// Counts a request while it is being served.
+pub(super) struct InFlightGuard(Arc<InFlight>);
 
-impl Drop for Answering {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         if self.0.count.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.0.zero.notify_waiters();
@@ -49,22 +49,22 @@ impl Inbound {
             handshakes: HandshakeLimit::new(limits.handshakes_max),
             per_peer_max: limits.connections_per_peer_max,
             held: Mutex::default(),
-            under_way: Arc::default(),
+            in_flight: Arc::default(),
         }
     }
 
-    pub(super) fn begin(&self) -> Answering {
-        self.under_way.count.fetch_add(1, Ordering::AcqRel);
-        Answering(Arc::clone(&self.under_way))
+    pub(super) fn begin(&self) -> InFlightGuard {
+        self.in_flight.count.fetch_add(1, Ordering::AcqRel);
+        InFlightGuard(Arc::clone(&self.in_flight))
     }
 
-    /// Waits until no request is being answered.
+    /// Waits until no request is being served.
     pub(super) async fn idle(&self) {
         loop {
-            let mut zero = std::pin::pin!(self.under_way.zero.notified());
-            // Listening begins before the look, so that no end between them is missed.
+            let mut zero = std::pin::pin!(self.in_flight.zero.notified());
+            // Register for the notification before checking the count, so that no wakeup is missed.
             zero.as_mut().enable();
-            if self.under_way.count.load(Ordering::Acquire) == 0 {
+            if self.in_flight.count.load(Ordering::Acquire) == 0 {
                 return;
             }
             zero.await;
@@ -76,14 +76,14 @@ impl Inbound {
         !self.held.lock().is_empty()
     }
 
-    /// Ends what a peer dialled.
+    /// Closes a peer's incoming connections.
     pub(super) fn close(&self, node: NodeId, reason: &str) {
         for connection in self.held.lock().get(&node).into_iter().flatten() {
             connection.close(code::FORGOTTEN, reason.as_bytes());
         }
     }
 
-    /// Takes a connection in; the peer's oldest makes room for it, since a peer that dials again gave it up.
+    /// Registers a connection. At the limit it closes the peer's oldest, since a peer that dials again has given that up.
     fn enter(&self, node: NodeId, connection: &Connection) {
         let mut held = self.held.lock();
         let of_peer = held.entry(node).or_default();
@@ -105,13 +105,13 @@ impl Inbound {
     }
 }
 
-/// Lets peers in until the endpoint is closed.
+/// Accepts connections until the endpoint is closed.
 pub(super) async fn accept(shared: Arc<Shared>) {
     while let Some(incoming) = shared.endpoint.accept().await {
-        let is_proven = incoming.remote_address_validated();
+        let is_verified = incoming.remote_address_validated();
         let from = incoming.remote_address().ip();
-        let Some(permit) = shared.inbound.handshakes.enter(from, is_proven) else {
-            if !is_proven && incoming.may_retry() {
+        let Some(permit) = shared.inbound.handshakes.enter(from, is_verified) else {
+            if !is_verified && incoming.may_retry() {
                 shared.meters.handshake_failed("lane_unproven_address");
                 if let Err(error) = incoming.retry() {
                     error.into_incoming().ignore();
@@ -119,7 +119,7 @@ pub(super) async fn accept(shared: Arc<Shared>) {
                 continue;
             }
             shared.meters.handshake_failed("lane_handshakes_full");
-            // No word costs nothing, and a real peer tries again.
+            // Ignoring costs nothing, and a real peer retries.
             incoming.ignore();
             continue;
         };
@@ -127,7 +127,7 @@ pub(super) async fn accept(shared: Arc<Shared>) {
     }
 }
 
-/// Finishes a handshake in its time, then serves the connection until it ends.
+/// Completes a handshake within its timeout, then serves the connection until it ends.
 async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePermit) {
     let from = incoming.remote_address();
     let refuse = |label: &'static str, reason: &str| {
@@ -143,7 +143,7 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePerm
         Ok(Err(error)) => return refuse("lane_handshake", &code::reason(&error)),
         Err(_) => return refuse("lane_handshake_slow", "the handshake took too long"),
     };
-    let node = match who(&shared.identity, &connection) {
+    let node = match peer_node(&shared.identity, &connection) {
         Ok(node) => node,
         Err(reason) => {
             connection.close(code::WRONG_NODE, reason.as_bytes());
@@ -151,14 +151,14 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePerm
         }
     };
     if node == shared.me() {
-        connection.close(code::NOT_MEANT, b"a node cannot connect to itself");
+        connection.close(code::UNEXPECTED_NODE, b"a node cannot connect to itself");
         return refuse(
             "lane_self",
             "the peer presented this node's own certificate",
         );
     }
-    let places = Arc::clone(&shared.inbound.connections);
-    let Ok(_place) = places.try_acquire_owned() else {
+    let permits = Arc::clone(&shared.inbound.connections);
+    let Ok(_connection_permit) = permits.try_acquire_owned() else {
         connection.close(code::TOO_MANY, b"too many connections");
         return refuse("lane_connections_full", "the connection limit is reached");
     };
@@ -168,64 +168,69 @@ async fn admit(shared: Arc<Shared>, incoming: Incoming, handshake: HandshakePerm
 
 async fn serve(shared: Arc<Shared>, connection: Connection, node: NodeId) {
     let peer = shared.peer(node);
-    peer.heard(shared.clock.now());
+    peer.last_received(shared.clock.now());
     peer.inbound.fetch_add(1, Ordering::Relaxed);
     shared.inbound.enter(node, &connection);
     shared.meters.connections_in.increment(1.0);
-    shared.tell(LaneEvent {
+    shared.broadcast_event(ConnectionEvent {
         node,
         direction: Direction::In,
-        change: LaneChange::Up,
+        change: ConnectionChange::Up,
     });
-    let served = Arc::new(Served {
+    let served = Arc::new(InboundConnection {
         streams: Arc::new(Semaphore::new(shared.limits.streams_per_connection_max)),
         shared: Arc::clone(&shared),
         connection: connection.clone(),
         peer: Arc::clone(&peer),
     });
     let ended = tokio::select! {
-        ended = listen(&shared, &peer, &connection) => ended,
+        ended = track_activity(&shared, &peer, &connection) => ended,
         ended = requests(&served) => ended,
         ended = posts(&served) => ended,
     };
     shared.inbound.leave(node, &connection);
     peer.inbound.fetch_sub(1, Ordering::Relaxed);
     shared.meters.connections_in.decrement(1.0);
-    shared.tell(LaneEvent {
+    shared.broadcast_event(ConnectionEvent {
         node,
         direction: Direction::In,
-        change: LaneChange::Down {
+        change: ConnectionChange::Down {
             reason: code::reason(&ended),
         },
     });
 }
 
 /// A connection that a peer dialled.
-pub(super) struct Served {
+pub(super) struct InboundConnection {
     pub(super) shared: Arc<Shared>,
     pub(super) connection: Connection,
     pub(super) peer: Arc<Peer>,
     pub(super) streams: Arc<Semaphore>,
 }
 
-async fn requests(served: &Arc<Served>) -> quinn::ConnectionError {
+async fn requests(served: &Arc<InboundConnection>) -> quinn::ConnectionError {
     let shared = &served.shared;
-    let places = usize::try_from(shared.limits.requests_per_connection_max).unwrap_or(usize::MAX);
+    let permits = usize::try_from(shared.limits.requests_per_connection_max).unwrap_or(usize::MAX);
     // The transport bounds streams; a peer that opens and resets them must not have more tasks than streams.
-    let places = Arc::new(Semaphore::new(places.min(Semaphore::MAX_PERMITS)));
+    let permits = Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
     loop {
-        // It is never closed; without a place the next request would only be unbounded.
-        let place = Arc::clone(&places).acquire_owned().await.ok();
+        // The semaphore is never closed. Without a permit, the next request would merely be unlimited.
+        let permit = Arc::clone(&permits).acquire_owned().await.ok();
         match served.connection.accept_bi().await {
             Ok((send, recv)) => {
-                tokio::spawn(answer::answer(Arc::clone(served), send, recv, place));
+                tokio::spawn(handler::serve_request(
+                    Arc::clone(served),
+                    send,
+                    recv,
+                    permit,
+                ));
             }
             Err(ended) => return ended,
         }
     }
 }
 
-async fn posts(served: &Arc<Served>) -> quinn::ConnectionError {
+async fn posts(served: &Arc<InboundConnection>) -> quinn::ConnectionError {
     loop {
         match served.connection.accept_uni().await {
             Ok(recv) => {

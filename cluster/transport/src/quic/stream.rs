@@ -13,11 +13,11 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Decoder, Encoded, Envelope, Frame, Kind, Limits, WireError};
 
 use super::{Shared, code};
-use crate::peer::{Parcel, ParcelStream, PeerError, Refused};
+use crate::peer::{MessageStream, PeerError, PeerMessage, Refused};
 
 /// Set in the request id of every frame of a stream of frames.
 pub(super) const STREAM_BIT: u64 = 1 << 63;
-/// The unit in which room for long requests is counted.
+/// The unit of the budget for long requests.
 pub(super) const KIBIBYTE: usize = 1024;
 
 /// Frames up to this length are sent as one piece: a copy is cheaper than three.
@@ -27,18 +27,18 @@ const UNCOUNTED_BYTES_MAX: usize = 16 * 1024;
 /// What is taken from the connection at once.
 const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 
-/// Why no frame came.
+/// Why a frame could not be read.
 #[derive(Debug)]
-pub(super) enum Fault {
-    /// What came is no frame.
+pub(super) enum FrameReadError {
+    /// The received bytes are not a valid frame.
     Wire(WireError),
-    /// The peer gave the stream up.
+    /// The peer reset the stream.
     Reset(u64),
     /// The connection ended.
     Lost(String),
 }
 
-impl Fault {
+impl FrameReadError {
     pub(super) fn for_peer(self, peer: NodeId) -> PeerError {
         match self {
             Self::Wire(error) => PeerError::Protocol { peer, error },
@@ -51,7 +51,7 @@ impl Fault {
     }
 }
 
-impl From<WireError> for Fault {
+impl From<WireError> for FrameReadError {
     fn from(error: WireError) -> Self {
         Self::Wire(error)
     }
@@ -61,7 +61,7 @@ impl From<WireError> for Fault {
 pub(super) struct FrameReader {
     recv: RecvStream,
     decoder: Decoder,
-    room: Option<Arc<Semaphore>>,
+    budget: Option<Arc<Semaphore>>,
     held: Option<OwnedSemaphorePermit>,
 }
 
@@ -70,27 +70,27 @@ impl FrameReader {
         Self {
             recv,
             decoder: Decoder::new(Limits::SMALL),
-            room: None,
+            budget: None,
             held: None,
         }
     }
 
-    /// A reader whose first long frame waits for room, and holds it until the reader is dropped.
-    pub(super) fn with_room(recv: RecvStream, room: Arc<Semaphore>) -> Self {
+    /// Creates a reader whose first long frame waits for a permit from the budget, which it holds until it is dropped.
+    pub(super) fn with_budget(recv: RecvStream, budget: Arc<Semaphore>) -> Self {
         Self {
-            room: Some(room),
+            budget: Some(budget),
             ..Self::new(recv)
         }
     }
 
-    /// The next frame, or none when the peer said everything. What was read is kept when nobody waits any more.
-    pub(super) async fn next(&mut self) -> Result<Option<Frame>, Fault> {
+    /// Reads the next frame, or `None` at the end of the stream. Cancel-safe: received bytes stay buffered.
+    pub(super) async fn next(&mut self) -> Result<Option<Frame>, FrameReadError> {
         loop {
             if let Some(frame) = self.decoder.next_frame()? {
                 return Ok(Some(frame));
             }
             if let Some(bytes) = self.decoder.expected_bytes() {
-                self.make_room(bytes).await?;
+                self.acquire_budget(bytes).await?;
                 self.decoder.room();
             }
             match self.recv.read_chunk(CHUNK_BYTES_MAX, true).await {
@@ -99,34 +99,37 @@ impl FrameReader {
                     self.decoder.finish()?;
                     return Ok(None);
                 }
-                Err(ReadError::Reset(number)) => return Err(Fault::Reset(number.into_inner())),
-                Err(ReadError::ConnectionLost(error)) => {
-                    return Err(Fault::Lost(code::reason(&error)));
+                Err(ReadError::Reset(number)) => {
+                    return Err(FrameReadError::Reset(number.into_inner()));
                 }
-                Err(error) => return Err(Fault::Lost(error.to_string())),
+                Err(ReadError::ConnectionLost(error)) => {
+                    return Err(FrameReadError::Lost(code::reason(&error)));
+                }
+                Err(error) => return Err(FrameReadError::Lost(error.to_string())),
             }
         }
     }
 
-    async fn make_room(&mut self, bytes: usize) -> Result<(), Fault> {
+    async fn acquire_budget(&mut self, bytes: usize) -> Result<(), FrameReadError> {
         if bytes <= UNCOUNTED_BYTES_MAX || self.held.is_some() {
             return Ok(());
         }
-        let Some(room) = &self.room else {
+        let Some(budget) = &self.budget else {
             return Ok(());
         };
         let kibibytes = u32::try_from(bytes.div_ceil(KIBIBYTE)).unwrap_or(u32::MAX);
-        let held = Arc::clone(room).acquire_many_owned(kibibytes).await;
-        self.held = Some(held.map_err(|_| Fault::Lost("this node is stopping".to_owned()))?);
+        let held = Arc::clone(budget).acquire_many_owned(kibibytes).await;
+        self.held =
+            Some(held.map_err(|_| FrameReadError::Lost("this node is stopping".to_owned()))?);
         Ok(())
     }
 
-    /// Whether bytes came that belong to no frame taken so far.
+    /// Whether received bytes remain after the frames read so far.
     pub(super) fn has_more(&self) -> bool {
         self.decoder.pending_bytes() > 0
     }
 
-    /// Tells the peer to send no more.
+    /// Signals the peer to stop sending.
     pub(super) fn stop(&mut self, number: quinn::VarInt) {
         // A stream that ended by itself has nothing to stop.
         drop(self.recv.stop(number));
@@ -141,7 +144,7 @@ pub(super) async fn write(send: &mut SendStream, frame: Encoded) -> Result<(), W
     send.write_all_chunks(&mut frame.into_pieces()).await
 }
 
-/// Why a write failed, in words.
+/// Describes why a write failed.
 pub(super) fn write_reason(error: &WriteError) -> String {
     match error {
         WriteError::ConnectionLost(error) => code::reason(error),
@@ -152,7 +155,7 @@ pub(super) fn write_reason(error: &WriteError) -> String {
     }
 }
 
-/// Resets its stream unless it was finished, so that a sender who goes away leaves no half frame that looks whole.
+/// A send stream that is reset on drop unless it was finished, so that a partial frame never looks complete.
 pub(super) struct Outgoing {
     pub(super) send: SendStream,
     finished: bool,
@@ -182,24 +185,24 @@ impl Drop for Outgoing {
 }
 
 /// A stream of frames over one QUIC stream.
-pub(super) struct QuicParcels {
+pub(super) struct QuicMessageStream {
     pub(super) shared: Arc<Shared>,
     pub(super) connection: Connection,
     pub(super) peer: NodeId,
     pub(super) request: u64,
     pub(super) send: Outgoing,
     pub(super) reader: FrameReader,
-    /// What bounds the number of streams, given back with this one.
+    /// The permit that limits the number of streams, released with this stream.
     pub(super) permit: Option<OwnedSemaphorePermit>,
     /// Whether a frame was begun and not written whole.
     pub(super) torn: bool,
 }
 
-impl QuicParcels {
-    /// Writes one parcel, and gives up a peer that does not read.
-    pub(super) async fn write(&mut self, parcel: Parcel) -> Result<(), PeerError> {
+impl QuicMessageStream {
+    /// Writes one message, and fails if the peer does not read in time.
+    pub(super) async fn write(&mut self, message: PeerMessage) -> Result<(), PeerError> {
         let peer = self.peer;
-        let frame = encode(&self.shared, self.request, &parcel)
+        let frame = encode(&self.shared, self.request, &message)
             .map_err(|error| PeerError::Protocol { peer, error })?;
         let within: Duration = self.shared.limits.stall_within;
         self.torn = true;
@@ -219,23 +222,23 @@ impl QuicParcels {
         }
     }
 
-    async fn read(&mut self) -> Result<Option<Parcel>, PeerError> {
+    async fn read(&mut self) -> Result<Option<PeerMessage>, PeerError> {
         let peer = self.peer;
         let next = self.reader.next().await;
         let Some(frame) = next.map_err(|fault| fault.for_peer(peer))? else {
             return Ok(None);
         };
-        let parcel = open_frame(&self.shared, &self.connection, peer, frame)?.1;
-        if parcel.kind == Kind::Refusal {
-            return Err(refused_by(peer, &parcel));
+        let message = open_frame(&self.shared, &self.connection, peer, frame)?.1;
+        if message.kind == Kind::Refusal {
+            return Err(refused_by(peer, &message));
         }
-        Ok(Some(parcel))
+        Ok(Some(message))
     }
 }
 
-impl Drop for QuicParcels {
+impl Drop for QuicMessageStream {
     fn drop(&mut self) {
-        // A frame that was cut short must not look like the end of what was said.
+        // A partly written frame must not look like a clean end of the stream.
         if !self.torn {
             self.send.finish();
         }
@@ -243,34 +246,38 @@ impl Drop for QuicParcels {
     }
 }
 
-impl ParcelStream for QuicParcels {
-    fn send(&mut self, parcel: Parcel) -> BoxFuture<'_, Result<(), PeerError>> {
-        self.write(parcel).boxed()
+impl MessageStream for QuicMessageStream {
+    fn send(&mut self, message: PeerMessage) -> BoxFuture<'_, Result<(), PeerError>> {
+        self.write(message).boxed()
     }
 
-    fn receive(&mut self) -> BoxFuture<'_, Result<Option<Parcel>, PeerError>> {
+    fn receive(&mut self) -> BoxFuture<'_, Result<Option<PeerMessage>, PeerError>> {
         self.read().boxed()
     }
 }
 
-/// A parcel in this node's envelope.
-pub(super) fn encode(shared: &Shared, request: u64, parcel: &Parcel) -> Result<Encoded, WireError> {
+/// Encodes a message as a frame, with this node's envelope.
+pub(super) fn encode(
+    shared: &Shared,
+    request: u64,
+    message: &PeerMessage,
+) -> Result<Encoded, WireError> {
     let envelope = Envelope {
-        kind: parcel.kind,
+        kind: message.kind,
         node: shared.me(),
         request,
     };
-    let payload = parcel.payload.clone();
-    Encoded::of_parts(envelope, &parcel.header, payload, Limits::SMALL)
+    let payload = message.payload.clone();
+    Encoded::of_parts(envelope, &message.header, payload, Limits::SMALL)
 }
 
-/// Takes a frame out of its envelope, once that names the node of the connection's certificate; else it ends that.
+/// Returns a frame's request id and message. Closes the connection if the envelope names a different node than the certificate.
 pub(super) fn open_frame(
     shared: &Shared,
     connection: &Connection,
     peer: NodeId,
     frame: Frame,
-) -> Result<(u64, Parcel), PeerError> {
+) -> Result<(u64, PeerMessage), PeerError> {
     let (envelope, header, payload) = frame.into_parts();
     if envelope.node != peer {
         shared.meters.frame_refused("lane_wrong_node");
@@ -281,19 +288,19 @@ pub(super) fn open_frame(
         connection.close(code::WRONG_NODE, reason.as_bytes());
         return Err(PeerError::Lost { peer, reason });
     }
-    let parcel = Parcel {
+    let message = PeerMessage {
         kind: envelope.kind,
         header,
         payload,
     };
-    let bytes = crate::telemetry::count(parcel.len_bytes());
+    let bytes = crate::telemetry::count(message.len_bytes());
     shared.meters.bytes_in.increment(bytes);
-    Ok((envelope.request, parcel))
+    Ok((envelope.request, message))
 }
 
-/// A refusal as the error that it stands for.
-pub(super) fn refused_by(peer: NodeId, parcel: &Parcel) -> PeerError {
-    match parcel.header::<Refused>() {
+/// Converts a refusal message into its error.
+pub(super) fn refused_by(peer: NodeId, message: &PeerMessage) -> PeerError {
+    match message.header::<Refused>() {
         Ok(refused) => PeerError::Refused { peer, refused },
         Err(error) => PeerError::Protocol { peer, error },
     }

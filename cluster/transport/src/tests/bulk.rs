@@ -18,17 +18,17 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Cover, Decoder, Encoded, Envelope, Kind, Limits};
 
 use super::fixture::{
-    Ca, Instruction, ScriptedResponder, TestAddresses, WAIT, forged, frame, id, now, parcel,
+    Ca, Instruction, ScriptedResponder, TestAddresses, WAIT, forged, frame, id, now, test_message,
 };
-use super::untrusted::believing;
+use super::untrusted::trusting_any_server;
 use crate::hello::Hello;
-use crate::peer::{Caller as _, Parcel, PeerError, Refused};
-use crate::{BulkLane, BulkLimits, BulkPlan, BulkSecurity};
+use crate::peer::{Caller as _, PeerError, PeerMessage, Refused};
+use crate::{BulkLimits, BulkPlan, BulkSecurity, BulkTransport};
 
 pub(super) struct Node {
     pub(super) id: NodeId,
-    pub(super) lane: BulkLane,
-    pub(super) taken: UnboundedReceiver<(NodeId, Parcel)>,
+    pub(super) transport: BulkTransport,
+    pub(super) taken: UnboundedReceiver<(NodeId, PeerMessage)>,
     book: Arc<TestAddresses>,
     pub(super) responder: Arc<ScriptedResponder>,
     pub(super) clock: Clock,
@@ -45,14 +45,14 @@ impl Node {
             limits,
             clock: clock.clone(),
         };
-        let lane = BulkLane::start(
+        let transport = BulkTransport::start(
             plan,
             Arc::<ScriptedResponder>::clone(&responder),
             Arc::<TestAddresses>::clone(&book),
         );
         Self {
             id: id(node),
-            lane: lane.unwrap(),
+            transport: transport.unwrap(),
             taken,
             book,
             responder,
@@ -60,33 +60,33 @@ impl Node {
         }
     }
 
-    fn knows(&self, other: &Self) {
-        let address = other.lane.local_addr();
+    fn add_peer(&self, other: &Self) {
+        let address = other.transport.local_addr();
         self.book.0.lock().insert(other.id, vec![address]);
     }
 
-    pub(super) fn soon(&self) -> Deadline {
+    pub(super) fn deadline(&self) -> Deadline {
         self.clock.deadline(WAIT)
     }
 
-    async fn say(
+    async fn call(
         &self,
         peer: NodeId,
-        say: Instruction,
+        instruction: Instruction,
         payload: impl Into<Bytes>,
-    ) -> Result<Parcel, PeerError> {
-        self.lane
-            .call(peer, parcel(say, payload), self.soon())
+    ) -> Result<PeerMessage, PeerError> {
+        self.transport
+            .call(peer, test_message(instruction, payload), self.deadline())
             .await
     }
 
     async fn is_served_by(&self, other: &Self) {
-        let answer = self
-            .say(other.id, Instruction::Echo, "still there?")
+        let response = self
+            .call(other.id, Instruction::Echo, "still there?")
             .await
             .unwrap();
-        assert_eq!(answer.payload, "still there?");
-        assert_eq!(answer.header::<NodeId>().unwrap(), self.id);
+        assert_eq!(response.payload, "still there?");
+        assert_eq!(response.header::<NodeId>().unwrap(), self.id);
     }
 }
 
@@ -100,12 +100,12 @@ fn plain(node: u128) -> BulkSecurity {
     BulkSecurity::Plain { node: id(node) }
 }
 
-/// Two nodes; the second is asked.
+/// Two nodes; the first knows the second's address.
 pub(super) fn pair(limits: BulkLimits) -> (Ca, Node, Node) {
     let ca = Ca::new("blue");
     let one = Node::start(tls(&ca, 1), 1, limits, ANY_PORT);
     let two = Node::start(tls(&ca, 2), 2, limits, ANY_PORT);
-    one.knows(&two);
+    one.add_peer(&two);
     (ca, one, two)
 }
 
@@ -126,25 +126,31 @@ async fn payloads_of_every_size_go_there_and_back_with_and_without_tls() {
         let [one, two] = security;
         let one = Node::start(one, 1, BulkLimits::default(), ANY_PORT);
         let two = Node::start(two, 2, BulkLimits::default(), ANY_PORT);
-        one.knows(&two);
+        one.add_peer(&two);
         for size in [0, 1, 16_000, 16_384, 2 << 20, 80 << 20] {
             let payload = Bytes::from(vec![u8::try_from(size % 251).unwrap(); size]);
-            let answer = one
-                .say(two.id, Instruction::Echo, payload.clone())
+            let response = one
+                .call(two.id, Instruction::Echo, payload.clone())
                 .await
                 .unwrap();
-            assert_eq!(answer.payload.len(), size);
-            assert!(answer.payload == payload, "{size} bytes came back changed");
+            assert_eq!(response.payload.len(), size);
+            assert!(
+                response.payload == payload,
+                "{size} bytes came back changed"
+            );
         }
         let large = one
-            .say(two.id, Instruction::Echo, vec![0; (256 << 20) + 1])
+            .call(two.id, Instruction::Echo, vec![0; (256 << 20) + 1])
             .await;
         assert_eq!(large.unwrap_err().code(), "peer_protocol");
-        assert_eq!(one.lane.peers()[0].connections, 1, "one was enough");
-        assert!(!one.lane.post(two.id, parcel(Instruction::Echo, "")));
+        assert_eq!(one.transport.peers()[0].connections, 1, "one was enough");
+        assert!(
+            !one.transport
+                .post(two.id, test_message(Instruction::Echo, ""))
+        );
         let stream = one
-            .lane
-            .open(two.id, parcel(Instruction::Echo, ""), one.soon())
+            .transport
+            .open(two.id, test_message(Instruction::Echo, ""), one.deadline())
             .await;
         assert!(stream.err().unwrap().is_unsent());
     }
@@ -158,23 +164,23 @@ async fn requests_share_a_bounded_pool() {
         ..BulkLimits::default()
     };
     let (_ca, one, two) = pair(limits);
-    let asks = (0..40_u32).map(|number| {
+    let requests = (0..40_u32).map(|number| {
         let one = &one;
         async move {
             let payload = Bytes::from(number.to_le_bytes().repeat(10_000));
-            let answer = one
-                .say(id(2), Instruction::Echo, payload.clone())
+            let response = one
+                .call(id(2), Instruction::Echo, payload.clone())
                 .await
                 .unwrap();
-            assert_eq!(answer.payload, payload);
+            assert_eq!(response.payload, payload);
         }
     });
-    join_all(asks).await;
-    let state = &one.lane.peers()[0];
+    join_all(requests).await;
+    let state = &one.transport.peers()[0];
     assert!((1..=3).contains(&state.connections), "{state:?}");
     assert_eq!(state.calls, 0);
 
-    let many = (0..41).map(|_| one.say(two.id, Instruction::Echo, ""));
+    let many = (0..41).map(|_| one.call(two.id, Instruction::Echo, ""));
     let refused = join_all(many).await;
     let refused: Vec<_> = refused.into_iter().filter_map(Result::err).collect();
     assert_eq!(refused, [PeerError::Busy { peer: two.id }]);
@@ -187,7 +193,7 @@ async fn refusals_panics_and_lateness_end_one_request_each() {
         ..BulkLimits::default()
     };
     let (_ca, one, two) = pair(limits);
-    for (say, expected) in [
+    for (instruction, expected) in [
         (Instruction::Refuse, "told_so"),
         (Instruction::Panic, "lane_panic"),
         (Instruction::PanicLater, "lane_panic"),
@@ -197,19 +203,19 @@ async fn refusals_panics_and_lateness_end_one_request_each() {
             "wire_payload_too_large",
         ),
     ] {
-        let error = one.say(two.id, say, "").await.unwrap_err();
+        let error = one.call(two.id, instruction, "").await.unwrap_err();
         assert_eq!(code(error), expected);
         one.is_served_by(&two).await;
     }
     assert_eq!(
-        one.lane.peers()[0].connections,
+        one.transport.peers()[0].connections,
         1,
         "one connection bore it all"
     );
 }
 
 #[tokio::test]
-async fn an_answer_that_nobody_waits_for_frees_its_connection_when_it_comes_or_takes_too_long() {
+async fn abandoned_request_frees_its_connection_on_response_or_timeout() {
     let limits = BulkLimits {
         connections_per_peer_max: 1,
         drain_within: Duration::from_secs(1),
@@ -217,40 +223,44 @@ async fn an_answer_that_nobody_waits_for_frees_its_connection_when_it_comes_or_t
         ..BulkLimits::default()
     };
     let (_ca, one, two) = pair(limits);
-    // Connected before, so that the question has left when its caller leaves.
+    // Connect first, so that the request has been sent when its caller gives up.
     one.is_served_by(&two).await;
-    for comes in [true, false] {
+    for responds in [true, false] {
         let deadline = one.clock.deadline(Duration::from_secs(1));
-        let late = one.lane.call(
+        let late = one.transport.call(
             two.id,
-            parcel(Instruction::Wait, vec![1; 1 << 20]),
+            test_message(Instruction::Wait, vec![1; 1 << 20]),
             deadline,
         );
         assert_eq!(late.await.unwrap_err().code(), "peer_deadline");
         two.responder.waiting.notified().await;
-        assert_eq!(one.lane.peers()[0].calls, 1, "it still takes its place");
-        if comes {
+        assert_eq!(
+            one.transport.peers()[0].calls,
+            1,
+            "it still takes its place"
+        );
+        if responds {
             two.responder.go.notify_one();
         }
         one.is_served_by(&two).await;
-        assert_eq!(one.lane.peers()[0].connections, 1);
+        assert_eq!(one.transport.peers()[0].connections, 1);
         let dropped = timeout(WAIT, two.responder.dropped.notified()).await;
         assert!(dropped.is_ok(), "it is worked on for nobody");
     }
 }
 
 #[tokio::test]
-async fn a_peer_that_starts_again_is_asked_without_an_error() {
+async fn restarted_peer_is_called_without_an_error() {
     let (ca, one, two) = pair(BulkLimits::default());
     one.is_served_by(&two).await;
-    let address = two.lane.local_addr().to_string();
-    two.lane.close(two.soon()).await;
+    let address = two.transport.local_addr().to_string();
+    two.transport.close(two.deadline()).await;
     drop(two);
-    let down = one.say(id(2), Instruction::Echo, "").await.unwrap_err();
+    let down = one.call(id(2), Instruction::Echo, "").await.unwrap_err();
     assert!(!matches!(down, PeerError::Deadline { .. }), "{down}");
     let two = Node::start(tls(&ca, 2), 2, BulkLimits::default(), &address);
     let again = async {
-        while one.say(id(2), Instruction::Echo, "").await.is_err() {
+        while one.call(id(2), Instruction::Echo, "").await.is_err() {
             tokio::task::yield_now().await;
         }
     };
@@ -259,40 +269,43 @@ async fn a_peer_that_starts_again_is_asked_without_an_error() {
 }
 
 #[tokio::test]
-async fn a_lane_that_closes_answers_what_is_under_way() {
+async fn closing_transport_completes_requests_in_flight() {
     let (_ca, one, two) = pair(BulkLimits::default());
     one.is_served_by(&two).await;
-    let asked = one.say(two.id, Instruction::Wait, "last");
+    let request = one.call(two.id, Instruction::Wait, "last");
     let closes = async {
         two.responder.waiting.notified().await;
-        let closed = two.lane.close(two.soon());
-        let told = async {
-            let own = two.say(one.id, Instruction::Echo, "").await.unwrap_err();
+        let closed = two.transport.close(two.deadline());
+        let release = async {
+            let own = two.call(one.id, Instruction::Echo, "").await.unwrap_err();
             assert!(own.is_unsent(), "{own}");
             two.responder.go.notify_one();
         };
-        tokio::join!(closed, told)
+        tokio::join!(closed, release)
     };
-    let (answer, _) = tokio::join!(asked, closes);
-    assert_eq!(answer.unwrap().payload, "last");
-    assert!(one.say(two.id, Instruction::Echo, "").await.is_err());
+    let (response, _) = tokio::join!(request, closes);
+    assert_eq!(response.unwrap().payload, "last");
+    assert!(one.call(two.id, Instruction::Echo, "").await.is_err());
 }
 
 #[tokio::test]
-async fn only_the_node_that_was_meant_is_asked() {
+async fn request_goes_only_to_the_intended_node() {
     let (_ca, one, two) = pair(BulkLimits::default());
-    one.book.0.lock().insert(id(3), vec![two.lane.local_addr()]);
-    let error = one.say(id(3), Instruction::Echo, "").await.unwrap_err();
+    one.book
+        .0
+        .lock()
+        .insert(id(3), vec![two.transport.local_addr()]);
+    let error = one.call(id(3), Instruction::Echo, "").await.unwrap_err();
     assert!(
         error.is_unsent() && error.to_string().contains("answered instead"),
         "{error}"
     );
     let bare = Node::start(plain(4), 4, BulkLimits::default(), ANY_PORT);
-    bare.knows(&two);
-    one.knows(&bare);
+    bare.add_peer(&two);
+    one.add_peer(&bare);
     for error in [
-        bare.say(two.id, Instruction::Echo, "").await.unwrap_err(),
-        one.say(bare.id, Instruction::Echo, "").await.unwrap_err(),
+        bare.call(two.id, Instruction::Echo, "").await.unwrap_err(),
+        one.call(bare.id, Instruction::Echo, "").await.unwrap_err(),
     ] {
         assert!(
             error.is_unsent(),
@@ -302,21 +315,21 @@ async fn only_the_node_that_was_meant_is_asked() {
     one.is_served_by(&two).await;
 }
 
-trait Both: AsyncRead + AsyncWrite + Send + Unpin {}
+trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Both for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for T {}
 
-/// A connection without a lane, after its hello unless that is refused.
+/// Opens a raw connection without a transport and exchanges hellos. Fails if it is refused.
 async fn raw(
     config: rustls::ClientConfig,
     address: SocketAddr,
     node: u128,
-) -> Result<Box<dyn Both>, String> {
-    let words = |error: std::io::Error| error.to_string();
-    let socket = TcpStream::connect(address).await.map_err(words)?;
+) -> Result<Box<dyn AsyncStream>, String> {
+    let describe = |error: std::io::Error| error.to_string();
+    let socket = TcpStream::connect(address).await.map_err(describe)?;
     let connector = TlsConnector::from(Arc::new(config));
     let name = ServerName::try_from("x").unwrap();
-    let mut stream = connector.connect(name, socket).await.map_err(words)?;
+    let mut stream = connector.connect(name, socket).await.map_err(describe)?;
     let envelope = Envelope {
         kind: Kind::Hello,
         node: id(node),
@@ -324,14 +337,16 @@ async fn raw(
     };
     let hello = Hello::new(BootId::from_u128(9));
     let hello = Encoded::new(envelope, &hello, Bytes::new(), Limits::BULK).unwrap();
-    stream.write_all(&hello.to_vec()).await.map_err(words)?;
-    match answer(&mut stream).await? {
+    stream.write_all(&hello.to_vec()).await.map_err(describe)?;
+    match response(&mut stream).await? {
         (Kind::Answer, _) => Ok(Box::new(stream)),
         (_, refused) => Err(refused.unwrap().code),
     }
 }
 
-async fn answer(stream: &mut (impl AsyncRead + Unpin)) -> Result<(Kind, Option<Refused>), String> {
+async fn response(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> Result<(Kind, Option<Refused>), String> {
     let mut decoder = Decoder::new(Limits::BULK);
     loop {
         if let Some(frame) = decoder.next_frame().unwrap() {
@@ -347,21 +362,21 @@ async fn answer(stream: &mut (impl AsyncRead + Unpin)) -> Result<(Kind, Option<R
 }
 
 #[tokio::test]
-async fn strangers_and_liars_are_refused_while_a_good_peer_goes_on() {
+async fn untrusted_and_impersonating_peers_are_refused_while_a_good_peer_is_served() {
     let limits = BulkLimits {
         inbound_per_peer_max: 1,
         ..BulkLimits::default()
     };
     let (ca, good, served) = pair(limits);
-    let address = served.lane.local_addr();
-    for (what, config) in ca.strangers(2) {
+    let address = served.transport.local_addr();
+    for (what, config) in ca.untrusted_clients(2) {
         let node = if what == "the node's own" { 2 } else { 7 };
         assert!(raw(config, address, node).await.is_err(), "{what} came in");
         good.is_served_by(&served).await;
     }
-    let own = || believing(&ca.identity(7).client_config());
-    let liar = raw(own(), address, 8).await.err().unwrap();
-    assert_eq!(liar, "wire_header", "the hello names another node");
+    let own = || trusting_any_server(&ca.identity(7).client_config());
+    let impersonation = raw(own(), address, 8).await.err().unwrap();
+    assert_eq!(impersonation, "wire_header", "the hello names another node");
     let mut first = raw(own(), address, 7).await.unwrap();
     let second = raw(own(), address, 7).await.err().unwrap();
     assert_eq!(second, "lane_connections_full");
@@ -369,20 +384,20 @@ async fn strangers_and_liars_are_refused_while_a_good_peer_goes_on() {
         .write_all(&frame(Cover::Head, 8, Kind::Entry, b"in another's name"))
         .await
         .unwrap();
-    let (_, refused) = answer(&mut first).await.unwrap();
+    let (_, refused) = response(&mut first).await.unwrap();
     assert_eq!(refused.unwrap().code, "lane_wrong_node");
-    assert_eq!(answer(&mut first).await.unwrap_err(), "the end");
+    assert_eq!(response(&mut first).await.unwrap_err(), "the end");
     good.is_served_by(&served).await;
 }
 
 #[tokio::test]
-async fn bytes_that_are_no_frame_are_refused_by_name_and_end_their_connection() {
+async fn invalid_frames_are_refused_with_a_code_and_end_their_connection() {
     let limits = BulkLimits {
         transfer_within: Duration::from_millis(1_500),
         ..BulkLimits::default()
     };
     let (ca, good, served) = pair(limits);
-    let address = served.lane.local_addr();
+    let address = served.transport.local_addr();
     let whole = frame(Cover::Head, 7, Kind::Entry, b"payload");
     let mut damaged = whole.clone();
     damaged[49] ^= 1;
@@ -401,31 +416,31 @@ async fn bytes_that_are_no_frame_are_refused_by_name_and_end_their_connection() 
         (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "wire_magic"),
         (whole[..20].to_vec(), ""),
     ] {
-        let config = believing(&ca.identity(7).client_config());
+        let config = trusting_any_server(&ca.identity(7).client_config());
         let mut stream = raw(config, address, 7).await.unwrap();
         stream.write_all(&bytes).await.unwrap();
         stream.flush().await.unwrap();
         if !expected.is_empty() {
-            let (kind, refused) = answer(&mut stream).await.unwrap();
+            let (kind, refused) = response(&mut stream).await.unwrap();
             assert_eq!(kind, Kind::Refusal);
             assert_eq!(refused.unwrap().code, expected);
         }
-        // A frame that does not come in its time has no answer but the end.
-        drop(answer(&mut stream).await.unwrap_err());
+        // A frame that does not arrive in time gets no response; the connection just ends.
+        drop(response(&mut stream).await.unwrap_err());
         good.is_served_by(&served).await;
     }
-    let config = believing(&ca.identity(7).client_config());
+    let config = trusting_any_server(&ca.identity(7).client_config());
     let mut stream = raw(config, address, 7).await.unwrap();
     for _ in 0..3 {
         let unknown = forged(Cover::Head, whole.clone(), 6, &999_u16.to_le_bytes());
         stream.write_all(&unknown).await.unwrap();
-        let (_, refused) = answer(&mut stream).await.unwrap();
+        let (_, refused) = response(&mut stream).await.unwrap();
         assert_eq!(refused.unwrap().code, "wire_unknown_kind", "and it goes on");
     }
 }
 
 #[tokio::test]
-async fn noise_and_half_handshakes_take_no_room_from_others() {
+async fn noise_and_half_handshakes_do_not_block_other_peers() {
     let limits = BulkLimits {
         handshakes_max: 8,
         handshake_within: Duration::from_secs(5),
@@ -434,19 +449,19 @@ async fn noise_and_half_handshakes_take_no_room_from_others() {
     };
     let ca = Ca::new("blue");
     let served = Node::start(tls(&ca, 2), 2, limits, "0.0.0.0:0");
-    let port = served.lane.local_addr().port();
+    let port = served.transport.local_addr().port();
     let good = Node::start(tls(&ca, 1), 1, BulkLimits::default(), ANY_PORT);
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     good.book.0.lock().insert(served.id, vec![address]);
     good.is_served_by(&served).await;
-    // Silent, half a hello of TLS, noise: all from one address, which gets a quarter of the places.
+    // Silence, half a TLS hello and noise, all from one address, which gets a quarter of the handshake permits.
     let mut halves = Vec::new();
     for number in 0..60_usize {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
         let mut socket = socket.connect(address).await.unwrap();
-        let said: &[u8] = [&b""[..], b"\x16\x03\x01\x02\x00\x01\x00", &[0xa5; 4096]][number % 3];
-        drop(socket.write_all(said).await);
+        let sent: &[u8] = [&b""[..], b"\x16\x03\x01\x02\x00\x01\x00", &[0xa5; 4096]][number % 3];
+        drop(socket.write_all(sent).await);
         halves.push(socket);
     }
     let new = Node::start(tls(&ca, 3), 3, BulkLimits::default(), ANY_PORT);
@@ -455,18 +470,18 @@ async fn noise_and_half_handshakes_take_no_room_from_others() {
         .await
         .unwrap();
     good.is_served_by(&served).await;
-    // Both places are taken now.
+    // Both connection permits are taken now.
     let third = Node::start(tls(&ca, 4), 4, BulkLimits::default(), ANY_PORT);
     third.book.0.lock().insert(served.id, vec![address]);
     let error = third
-        .say(served.id, Instruction::Echo, "")
+        .call(served.id, Instruction::Echo, "")
         .await
         .unwrap_err();
     assert!(
         error.to_string().contains("too many connections"),
         "{error}"
     );
-    // Those that fell silent are thrown out in their time.
+    // The stalled handshakes are closed after their timeout.
     for mut socket in halves {
         let mut bytes = Vec::new();
         drop(timeout(WAIT, socket.read_to_end(&mut bytes)).await.unwrap());
@@ -480,8 +495,8 @@ async fn a_reloaded_certificate_serves_both_sides_of_new_connections() {
     let limits = BulkLimits::default();
     let one = Node::start(BulkSecurity::Tls(expired.clone()), 1, limits, ANY_PORT);
     let two = Node::start(tls(&ca, 2), 2, limits, ANY_PORT);
-    one.knows(&two);
-    two.knows(&one);
+    one.add_peer(&two);
+    two.add_peer(&one);
     assert!(expired.reload(ca.folder(1).path(), now()).unwrap());
     one.is_served_by(&two).await;
     two.is_served_by(&one).await;

@@ -17,15 +17,15 @@ use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Cover, Encoded, Envelope, Kind, Limits};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::peer::{Caller as _, Parcel, ParcelStream, PeerError, Refused, Responder};
+use crate::peer::{Caller as _, MessageStream, PeerError, PeerMessage, Refused, Responder};
 use crate::tls::{Authority, ClusterName, Credentials, Identity, Subject};
-use crate::{AddressBook, QuicLane, QuicLimits, QuicPlan};
+use crate::{AddressBook, QuicLimits, QuicPlan, QuicTransport};
 
 /// Longer than the busiest machine takes for anything here.
 pub(super) const WAIT: Duration = Duration::from_secs(120);
 const DAY_MS: u64 = 86_400_000;
 
-/// An authority in a folder of its own.
+/// A test certificate authority.
 pub(super) struct Ca {
     pub(super) authority: Authority,
     pem: String,
@@ -94,20 +94,20 @@ impl AddressBook for TestAddresses {
     }
 }
 
-/// What a test request tells the responder to do.
+/// The behaviour that a test request selects in the responder.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub(super) enum Instruction {
-    /// The payload comes back.
+    /// Echo the payload.
     Echo,
-    /// The answer comes when the test says so; `dropped` is told when nobody waits any more.
+    /// Respond when the test signals `go`. `dropped` is notified when the handler ends or is cancelled.
     Wait,
-    /// It panics before it gives its future.
+    /// Panic before returning the future.
     Panic,
-    /// It panics while it is waited for.
+    /// Panic while the future is polled.
     PanicLater,
-    /// It refuses.
+    /// Refuse the request.
     Refuse,
-    /// It answers with so many bytes.
+    /// Respond with this many bytes.
     Bytes(usize),
 }
 
@@ -116,7 +116,7 @@ pub(super) struct ScriptedResponder {
     pub(super) go: Arc<Notify>,
     pub(super) waiting: Arc<Notify>,
     pub(super) dropped: Arc<Notify>,
-    taken: mpsc::UnboundedSender<(NodeId, Parcel)>,
+    taken: mpsc::UnboundedSender<(NodeId, PeerMessage)>,
 }
 
 struct NotifyOnDrop(Arc<Notify>);
@@ -128,7 +128,7 @@ impl Drop for NotifyOnDrop {
 }
 
 impl ScriptedResponder {
-    pub(super) fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<(NodeId, Parcel)>) {
+    pub(super) fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<(NodeId, PeerMessage)>) {
         let (taken, posts) = mpsc::unbounded_channel();
         let new = Self {
             go: Arc::default(),
@@ -141,18 +141,22 @@ impl ScriptedResponder {
 }
 
 impl Responder for ScriptedResponder {
-    fn answer(&self, peer: NodeId, ask: Parcel) -> BoxFuture<'_, Result<Parcel, Refused>> {
-        let say: Instruction = ask.header().unwrap();
-        assert!(!matches!(say, Instruction::Panic), "as it was told");
+    fn answer(
+        &self,
+        peer: NodeId,
+        request: PeerMessage,
+    ) -> BoxFuture<'_, Result<PeerMessage, Refused>> {
+        let instruction: Instruction = request.header().unwrap();
+        assert!(!matches!(instruction, Instruction::Panic), "as it was told");
         async move {
-            let answer = |payload| Ok(Parcel::new(Kind::Answer, &peer, payload).unwrap());
-            match say {
-                Instruction::Echo => answer(ask.payload),
+            let reply = |payload| Ok(PeerMessage::new(Kind::Answer, &peer, payload).unwrap());
+            match instruction {
+                Instruction::Echo => reply(request.payload),
                 Instruction::Wait => {
-                    let _tells = NotifyOnDrop(Arc::clone(&self.dropped));
+                    let _on_drop = NotifyOnDrop(Arc::clone(&self.dropped));
                     self.waiting.notify_one();
                     self.go.notified().await;
-                    answer(ask.payload)
+                    reply(request.payload)
                 }
                 Instruction::Panic | Instruction::PanicLater => {
                     tokio::task::yield_now().await;
@@ -163,27 +167,27 @@ impl Responder for ScriptedResponder {
                     message: "it was told to refuse".to_owned(),
                     hint: "say something else".to_owned(),
                 }),
-                Instruction::Bytes(bytes) => answer(Bytes::from(vec![7; bytes])),
+                Instruction::Bytes(bytes) => reply(Bytes::from(vec![7; bytes])),
             }
         }
         .boxed()
     }
 
-    fn take(&self, peer: NodeId, parcel: Parcel) {
-        assert!(parcel.payload != "panic", "as it was told");
-        self.taken.send((peer, parcel)).unwrap();
+    fn take(&self, peer: NodeId, message: PeerMessage) {
+        assert!(message.payload != "panic", "as it was told");
+        self.taken.send((peer, message)).unwrap();
     }
 
     fn stream(
         &self,
         _peer: NodeId,
-        first: Parcel,
-        mut stream: Box<dyn ParcelStream>,
+        first: PeerMessage,
+        mut stream: Box<dyn MessageStream>,
     ) -> BoxFuture<'_, ()> {
         async move {
             stream.send(first).await.unwrap();
-            while let Ok(Some(parcel)) = stream.receive().await {
-                if stream.send(parcel).await.is_err() {
+            while let Ok(Some(message)) = stream.receive().await {
+                if stream.send(message).await.is_err() {
                     return;
                 }
             }
@@ -192,13 +196,13 @@ impl Responder for ScriptedResponder {
     }
 }
 
-/// A node with a QUIC lane.
+/// A node with a QUIC transport.
 pub(super) struct Node {
     pub(super) id: NodeId,
-    pub(super) lane: QuicLane,
+    pub(super) transport: QuicTransport,
     pub(super) book: Arc<TestAddresses>,
     pub(super) responder: Arc<ScriptedResponder>,
-    pub(super) posts: mpsc::UnboundedReceiver<(NodeId, Parcel)>,
+    pub(super) posts: mpsc::UnboundedReceiver<(NodeId, PeerMessage)>,
     pub(super) clock: Clock,
 }
 
@@ -223,14 +227,14 @@ impl Node {
             limits,
             clock: clock.clone(),
         };
-        let lane = QuicLane::start(
+        let transport = QuicTransport::start(
             plan,
             Arc::<ScriptedResponder>::clone(&responder),
             Arc::<TestAddresses>::clone(&book),
         );
         Self {
             id,
-            lane: lane.unwrap(),
+            transport: transport.unwrap(),
             book,
             responder,
             posts,
@@ -239,52 +243,52 @@ impl Node {
     }
 
     pub(super) fn address(&self) -> SocketAddr {
-        self.lane.local_addr().unwrap()
+        self.transport.local_addr().unwrap()
     }
 
-    pub(super) fn knows(&self, other: &Self) {
+    pub(super) fn add_peer(&self, other: &Self) {
         self.book.0.lock().insert(other.id, vec![other.address()]);
     }
 
-    pub(super) fn soon(&self) -> Deadline {
+    pub(super) fn deadline(&self) -> Deadline {
         self.clock.deadline(WAIT)
     }
 
-    pub(super) async fn say(
+    pub(super) async fn call(
         &self,
         peer: NodeId,
-        say: Instruction,
+        instruction: Instruction,
         payload: impl Into<Bytes>,
-    ) -> Result<Parcel, PeerError> {
-        let ask = parcel(say, payload);
-        self.lane.call(peer, ask, self.soon()).await
+    ) -> Result<PeerMessage, PeerError> {
+        let request = test_message(instruction, payload);
+        self.transport.call(peer, request, self.deadline()).await
     }
 
-    /// A peer that does nothing wrong is served.
+    /// Asserts that this well-behaved node is served by `other`.
     pub(super) async fn is_served_by(&self, other: &Self) {
-        let answer = self
-            .say(other.id, Instruction::Echo, "still there?")
+        let response = self
+            .call(other.id, Instruction::Echo, "still there?")
             .await
             .unwrap();
-        assert_eq!(answer.payload, "still there?");
-        assert_eq!(answer.header::<NodeId>().unwrap(), self.id);
+        assert_eq!(response.payload, "still there?");
+        assert_eq!(response.header::<NodeId>().unwrap(), self.id);
     }
 }
 
-pub(super) fn parcel(say: Instruction, payload: impl Into<Bytes>) -> Parcel {
-    Parcel::new(Kind::Entry, &say, payload.into()).unwrap()
+pub(super) fn test_message(instruction: Instruction, payload: impl Into<Bytes>) -> PeerMessage {
+    PeerMessage::new(Kind::Entry, &instruction, payload.into()).unwrap()
 }
 
 /// Two nodes that know each other.
 pub(super) fn pair(limits: QuicLimits) -> (Node, Node) {
     let ca = Ca::new("blue");
     let (one, two) = (Node::start(&ca, 1, limits), Node::start(&ca, 2, limits));
-    one.knows(&two);
-    two.knows(&one);
+    one.add_peer(&two);
+    two.add_peer(&one);
     (one, two)
 }
 
-/// A frame as a node would send it over a lane like this.
+/// Encodes a frame as a node would send it, with the given checksum coverage.
 pub(super) fn frame(cover: Cover, node: u128, kind: Kind, payload: &[u8]) -> Vec<u8> {
     let envelope = Envelope {
         kind,
@@ -301,7 +305,7 @@ pub(super) fn frame(cover: Cover, node: u128, kind: Kind, payload: &[u8]) -> Vec
         .to_vec()
 }
 
-/// A frame with these bytes put somewhere into its beginning, and its checks made anew.
+/// Overwrites bytes of a frame's head at `at`, and recomputes its checksums.
 pub(super) fn forged(cover: Cover, mut frame: Vec<u8>, at: usize, bytes: &[u8]) -> Vec<u8> {
     let header_bytes = u32::from_le_bytes(frame[8..12].try_into().unwrap());
     frame[at..at + bytes.len()].copy_from_slice(bytes);

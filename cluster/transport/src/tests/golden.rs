@@ -7,7 +7,7 @@ use ultrakv_wire::frame::{Encoded, Envelope, Kind, Limits};
 
 use crate::golden::{check, check_bytes};
 use crate::hello::Hello;
-use crate::peer::{Parcel, Refused};
+use crate::peer::{PeerMessage, Refused};
 use crate::trace::{self, Origin};
 
 #[test]
@@ -44,12 +44,12 @@ async fn the_trace_context_keeps_its_golden_bytes() {
         flags: 3,
         request: "id".into(),
     };
-    let parcel = Parcel {
+    let message = PeerMessage {
         kind: Kind::Entry,
         header: Bytes::from_static(b"\x80"),
         payload: Bytes::new(),
     };
-    let marked = trace::within(origin.clone(), async { trace::marked(parcel) }).await;
+    let marked = trace::within(origin.clone(), async { trace::inject(message) }).await;
     check_bytes("trace", &marked.header);
-    assert_eq!(trace::mark(&marked), Some(origin));
+    assert_eq!(trace::extract(&marked), Some(origin));
 }

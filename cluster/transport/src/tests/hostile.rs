@@ -14,38 +14,38 @@ use tokio::time::timeout;
 use ultrakv_actors::BootId;
 use ultrakv_wire::frame::{Cover, Decoder, Encoded, Envelope, Kind, Limits};
 
-use super::fixture::{Ca, Instruction, Node, WAIT, forged, frame, id, parcel};
-use super::untrusted::believing;
+use super::fixture::{Ca, Instruction, Node, WAIT, forged, frame, id, test_message};
+use super::untrusted::trusting_any_server;
 use crate::QuicLimits;
 use crate::hello::Hello;
 use crate::peer::{Caller as _, Refused};
 use crate::quic::endpoint;
 
-/// A node that serves, a good peer of it, and what strangers need.
-struct Scene {
+/// A serving node, a well-behaved peer of it, and their certificate authority.
+struct Fixture {
     ca: Ca,
     served: Node,
     good: Node,
 }
 
-async fn scene(limits: QuicLimits) -> Scene {
+async fn fixture(limits: QuicLimits) -> Fixture {
     let ca = Ca::new("blue");
     let (served, good) = (
         Node::start(&ca, 1, limits),
         Node::start(&ca, 2, QuicLimits::default()),
     );
-    good.knows(&served);
+    good.add_peer(&served);
     good.is_served_by(&served).await;
-    Scene { ca, served, good }
+    Fixture { ca, served, good }
 }
 
-impl Scene {
-    async fn goes_on(&self) {
+impl Fixture {
+    async fn assert_still_serving(&self) {
         self.good.is_served_by(&self.served).await;
-        assert_eq!(self.good.lane.peers()[0].failures, 0);
+        assert_eq!(self.good.transport.peers()[0].failures, 0);
     }
 
-    /// A connection of a node with a certificate of its own, and no lane.
+    /// Opens a raw QUIC connection, without a transport, as a node with a valid certificate.
     async fn raw(&self, node: u128) -> (Endpoint, Connection) {
         let config = self.ca.identity(node).client_config();
         dial(&self.ca, config, self.served.address()).await.unwrap()
@@ -71,7 +71,7 @@ async fn dial(
     };
     let connecting = endpoint.connect_with(client, address, "x").unwrap();
     let connection = connecting.await.map_err(|error| error.to_string())?;
-    // In TLS 1.3 the dialler is done before the other side has judged its certificate.
+    // In TLS 1.3 the client finishes its handshake before the server has verified the client certificate.
     let (mut send, mut recv) = connection.open_bi().await.map_err(|e| e.to_string())?;
     drop(send.write_all(b"?").await);
     drop(send.finish());
@@ -81,8 +81,8 @@ async fn dial(
     Ok((endpoint, connection))
 }
 
-/// What the node answers to these bytes on a new stream.
-async fn answer(connection: &Connection, bytes: &[u8], finish: bool) -> Result<Refused, String> {
+/// Sends bytes on a new stream and returns the node's refusal.
+async fn send_raw(connection: &Connection, bytes: &[u8], finish: bool) -> Result<Refused, String> {
     let (mut send, mut recv) = connection.open_bi().await.map_err(|e| e.to_string())?;
     send.write_all(bytes).await.map_err(|e| e.to_string())?;
     if finish {
@@ -98,35 +98,35 @@ async fn answer(connection: &Connection, bytes: &[u8], finish: bool) -> Result<R
 
 #[tokio::test]
 async fn only_nodes_of_this_cluster_with_valid_certificates_come_in() {
-    let scene = scene(QuicLimits::default()).await;
-    let address = scene.served.address();
-    for (what, config) in scene.ca.strangers(1) {
-        let refused = dial(&scene.ca, Arc::new(config), address).await;
+    let fixture = fixture(QuicLimits::default()).await;
+    let address = fixture.served.address();
+    for (what, config) in fixture.ca.untrusted_clients(1) {
+        let refused = dial(&fixture.ca, Arc::new(config), address).await;
         assert!(refused.is_err(), "{what} came in");
-        scene.goes_on().await;
+        fixture.assert_still_serving().await;
     }
-    let trusted = believing(&scene.ca.identity(7).client_config());
-    let let_in = dial(&scene.ca, Arc::new(trusted), address).await;
-    assert!(let_in.is_ok(), "the dialler itself works: {let_in:?}");
+    let trusted = trusting_any_server(&fixture.ca.identity(7).client_config());
+    let admitted = dial(&fixture.ca, Arc::new(trusted), address).await;
+    assert!(admitted.is_ok(), "the dialler itself works: {admitted:?}");
     assert!(
-        scene
+        fixture
             .served
-            .lane
+            .transport
             .peers()
             .iter()
-            .all(|peer| { peer.node == scene.good.id || peer.node == id(7) })
+            .all(|peer| { peer.node == fixture.good.id || peer.node == id(7) })
     );
 }
 
 #[tokio::test]
-async fn a_node_does_not_speak_with_strangers_that_it_dials() {
+async fn node_rejects_an_untrusted_peer_that_it_dials() {
     let ca = Ca::new("blue");
     let limits = QuicLimits::default();
     let one = Node::start(&ca, 1, limits);
-    let stranger = Node::start(&Ca::new("blue"), 2, limits);
-    one.knows(&stranger);
+    let untrusted = Node::start(&Ca::new("blue"), 2, limits);
+    one.add_peer(&untrusted);
     let error = one
-        .say(stranger.id, Instruction::Echo, "")
+        .call(untrusted.id, Instruction::Echo, "")
         .await
         .unwrap_err();
     assert!(error.is_unsent(), "{error}");
@@ -134,13 +134,13 @@ async fn a_node_does_not_speak_with_strangers_that_it_dials() {
 }
 
 #[tokio::test]
-async fn bytes_that_are_no_frame_are_refused_by_name_and_the_connection_goes_on() {
+async fn invalid_frames_are_refused_with_a_code_and_the_connection_survives() {
     let limits = QuicLimits {
         read_within: Duration::from_millis(1_500),
         ..QuicLimits::default()
     };
-    let scene = scene(limits).await;
-    let (_endpoint, connection) = scene.raw(7).await;
+    let fixture = fixture(limits).await;
+    let (_endpoint, connection) = fixture.raw(7).await;
     let whole = frame(Cover::Whole, 7, Kind::Entry, b"payload");
     let mut damaged = whole.clone();
     damaged[55] ^= 1;
@@ -172,49 +172,49 @@ async fn bytes_that_are_no_frame_are_refused_by_name_and_the_connection_goes_on(
         (b"GET / HTTP/1.1\r\n\r\n".to_vec(), false, "wire_magic"),
         (twice, true, "wire_header"),
     ] {
-        let refused = answer(&connection, &bytes, finish).await.unwrap();
+        let refused = send_raw(&connection, &bytes, finish).await.unwrap();
         assert_eq!(refused.code, code, "{refused}");
         assert!(!refused.hint.is_empty());
-        scene.goes_on().await;
+        fixture.assert_still_serving().await;
     }
     assert!(connection.close_reason().is_none());
 }
 
 #[tokio::test]
 async fn a_frame_in_another_nodes_name_ends_the_connection() {
-    let scene = scene(QuicLimits::default()).await;
+    let fixture = fixture(QuicLimits::default()).await;
     for bidirectional in [true, false] {
-        let (_endpoint, connection) = scene.raw(7).await;
-        let lie = frame(Cover::Whole, 2, Kind::Entry, b"");
+        let (_endpoint, connection) = fixture.raw(7).await;
+        let bad_frame = frame(Cover::Whole, 2, Kind::Entry, b"");
         if bidirectional {
-            drop(answer(&connection, &lie, true).await.unwrap_err());
+            drop(send_raw(&connection, &bad_frame, true).await.unwrap_err());
         } else {
             let mut posts = connection.open_uni().await.unwrap();
-            posts.write_all(&lie).await.unwrap();
+            posts.write_all(&bad_frame).await.unwrap();
         }
         let ended = timeout(WAIT, connection.closed())
             .await
             .unwrap()
             .to_string();
         assert!(ended.contains("the certificate node"), "{ended}");
-        scene.goes_on().await;
+        fixture.assert_still_serving().await;
     }
 }
 
 #[tokio::test]
 async fn posts_that_are_no_frames_end_the_connection_and_unknown_ones_are_lost() {
-    let mut scene = scene(QuicLimits::default()).await;
-    let (_endpoint, connection) = scene.raw(7).await;
+    let mut fixture = fixture(QuicLimits::default()).await;
+    let (_endpoint, connection) = fixture.raw(7).await;
     let mut posts = connection.open_uni().await.unwrap();
     let whole = frame(Cover::Whole, 7, Kind::EntryNote, b"whole");
     let unknown = forged(Cover::Whole, whole.clone(), 6, &999_u16.to_le_bytes());
     posts.write_all(&unknown).await.unwrap();
     posts.write_all(&whole).await.unwrap();
-    let (peer, note) = timeout(WAIT, scene.served.posts.recv())
+    let (peer, message) = timeout(WAIT, fixture.served.posts.recv())
         .await
         .unwrap()
         .unwrap();
-    assert_eq!((peer, &note.payload[..]), (id(7), &b"whole"[..]));
+    assert_eq!((peer, &message.payload[..]), (id(7), &b"whole"[..]));
     posts
         .write_all(b"garbage that is long enough")
         .await
@@ -224,15 +224,15 @@ async fn posts_that_are_no_frames_end_the_connection_and_unknown_ones_are_lost()
         .unwrap()
         .to_string();
     assert!(ended.contains("do not begin a frame"), "{ended}");
-    scene.goes_on().await;
+    fixture.assert_still_serving().await;
 }
 
 #[tokio::test]
-async fn an_answer_that_is_none_is_an_error_of_the_call() {
-    // The peer's certificate is good, but it answers with a frame of another node, a torn one, or another request's.
+async fn invalid_response_fails_the_call() {
+    // The peer's certificate is valid, but it responds with another node's frame, a truncated one, or another request's.
     let ca = Ca::new("blue");
     let one = Node::start(&ca, 1, QuicLimits::default());
-    let (liar, _) = endpoint::make(
+    let (bad_peer, _) = endpoint::make(
         &ca.identity(9),
         "127.0.0.1:0".parse().unwrap(),
         &QuicLimits::default(),
@@ -241,8 +241,8 @@ async fn an_answer_that_is_none_is_an_error_of_the_call() {
     one.book
         .0
         .lock()
-        .insert(id(9), vec![liar.local_addr().unwrap()]);
-    let lies = vec![
+        .insert(id(9), vec![bad_peer.local_addr().unwrap()]);
+    let bad_frames = vec![
         (
             frame(Cover::Whole, 9, Kind::Answer, b"another request's"),
             "peer_protocol",
@@ -262,40 +262,40 @@ async fn an_answer_that_is_none_is_an_error_of_the_call() {
             "peer_lost",
         ),
     ];
-    let expected: Vec<_> = lies.iter().map(|(_, code)| *code).collect();
-    let lying = tokio::spawn(async move {
-        let connection = liar.accept().await.unwrap().await.unwrap();
-        let said = [Vec::new()]
+    let expected: Vec<_> = bad_frames.iter().map(|(_, code)| *code).collect();
+    let responding = tokio::spawn(async move {
+        let connection = bad_peer.accept().await.unwrap().await.unwrap();
+        let responses = [Vec::new()]
             .into_iter()
-            .chain(lies.into_iter().map(|(lie, _)| lie));
-        for (number, lie) in said.enumerate() {
+            .chain(bad_frames.into_iter().map(|(bad_frame, _)| bad_frame));
+        for (number, bad_frame) in responses.enumerate() {
             let (mut send, mut recv) = connection.accept_bi().await.unwrap();
             let mut decoder = Decoder::new(Limits::SMALL);
             decoder.push(&recv.read_to_end(1 << 20).await.unwrap());
-            let ask = decoder.next_frame().unwrap().unwrap();
-            let lie = if number == 0 {
-                hello_of(9, ask.envelope.request)
+            let request = decoder.next_frame().unwrap().unwrap();
+            let bad_frame = if number == 0 {
+                hello_of(9, request.envelope.request)
             } else {
-                lie
+                bad_frame
             };
-            send.write_all(&lie).await.unwrap();
+            send.write_all(&bad_frame).await.unwrap();
             send.finish().unwrap();
         }
         connection.closed().await.to_string()
     });
     for code in expected {
-        let error = one.say(id(9), Instruction::Echo, "").await.unwrap_err();
+        let error = one.call(id(9), Instruction::Echo, "").await.unwrap_err();
         assert_eq!(error.code(), code, "{error}");
     }
-    let ended = timeout(WAIT, lying).await.unwrap().unwrap();
+    let ended = timeout(WAIT, responding).await.unwrap().unwrap();
     assert!(ended.contains("the certificate node"), "{ended}");
 }
 
 #[tokio::test]
-async fn noise_on_the_port_is_nothing() {
-    let scene = scene(QuicLimits::default()).await;
+async fn noise_on_the_port_is_ignored() {
+    let fixture = fixture(QuicLimits::default()).await;
     let noise = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-    let address = scene.served.address();
+    let address = fixture.served.address();
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut next = move || {
         state ^= state << 13;
@@ -306,7 +306,7 @@ async fn noise_on_the_port_is_nothing() {
     for round in 0..20_000_usize {
         let length = 1 + usize::try_from(next() % 1400).unwrap();
         let mut packet: Vec<u8> = (0..length).map(|_| next().to_le_bytes()[0]).collect();
-        // Every other looks like the beginning of a QUIC connection.
+        // Every other packet resembles the beginning of a QUIC connection.
         if round % 2 == 0 {
             packet[0] |= 0xc0;
             if packet.len() > 5 {
@@ -315,30 +315,30 @@ async fn noise_on_the_port_is_nothing() {
         }
         drop(noise.send_to(&packet, address).await);
         if round % 1000 == 0 {
-            scene.goes_on().await;
+            fixture.assert_still_serving().await;
         }
     }
-    scene.goes_on().await;
-    let new = Node::start(&scene.ca, 3, QuicLimits::default());
-    new.knows(&scene.served);
-    new.is_served_by(&scene.served).await;
+    fixture.assert_still_serving().await;
+    let new = Node::start(&fixture.ca, 3, QuicLimits::default());
+    new.add_peer(&fixture.served);
+    new.is_served_by(&fixture.served).await;
 }
 
 #[tokio::test]
-async fn handshakes_that_stop_half_way_leave_room_for_good_peers() {
+async fn stalled_handshakes_do_not_block_good_peers() {
     let limits = QuicLimits {
         handshakes_max: 8,
         handshake_within: Duration::from_secs(20),
         ..QuicLimits::default()
     };
-    let scene = scene(limits).await;
-    let address = scene.served.address();
+    let fixture = fixture(limits).await;
+    let address = fixture.served.address();
     let mut halves = Vec::new();
     for _ in 0..40 {
         // A relay that lets one packet through and then falls silent, towards both.
         let relay = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let (endpoint, client) = endpoint::make(
-            &scene.ca.identity(7),
+            &fixture.ca.identity(7),
             "127.0.0.1:0".parse().unwrap(),
             &QuicLimits::default(),
         )
@@ -350,13 +350,13 @@ async fn handshakes_that_stop_half_way_leave_room_for_good_peers() {
         relay.send_to(&packet[..length], address).await.unwrap();
         halves.push((relay, endpoint, connecting));
     }
-    // Before any of them has run out of time.
-    let new = Node::start(&scene.ca, 3, QuicLimits::default());
-    new.knows(&scene.served);
-    timeout(limits.handshake_within, new.is_served_by(&scene.served))
+    // A new peer is served before any of the stalled handshakes has timed out.
+    let new = Node::start(&fixture.ca, 3, QuicLimits::default());
+    new.add_peer(&fixture.served);
+    timeout(limits.handshake_within, new.is_served_by(&fixture.served))
         .await
         .unwrap();
-    scene.goes_on().await;
+    fixture.assert_still_serving().await;
 }
 
 #[tokio::test]
@@ -366,66 +366,66 @@ async fn connections_are_bounded_in_all_and_for_each_peer() {
         connections_per_peer_max: 2,
         ..QuicLimits::default()
     };
-    let scene = scene(limits).await;
-    let (first_end, first) = scene.raw(7).await;
-    let (_second_end, second) = scene.raw(7).await;
-    // The node's three places are taken: the good peer's and these two.
-    let config = scene.ca.identity(8).client_config();
-    let third = dial(&scene.ca, config, scene.served.address()).await;
+    let fixture = fixture(limits).await;
+    let (first_end, first) = fixture.raw(7).await;
+    let (_second_end, second) = fixture.raw(7).await;
+    // The node's three connection permits are taken by the good peer and these two.
+    let config = fixture.ca.identity(8).client_config();
+    let third = dial(&fixture.ca, config, fixture.served.address()).await;
     assert!(third.is_err(), "one too many came in");
-    scene.goes_on().await;
+    fixture.assert_still_serving().await;
 
     first.close(0_u32.into(), b"");
     first_end.wait_idle().await;
     let again = async {
         loop {
-            let config = scene.ca.identity(7).client_config();
-            if let Ok(let_in) = dial(&scene.ca, config, scene.served.address()).await {
-                return let_in;
+            let config = fixture.ca.identity(7).client_config();
+            if let Ok(admitted) = dial(&fixture.ca, config, fixture.served.address()).await {
+                return admitted;
             }
         }
     };
     let (_third_end, third) = timeout(WAIT, again).await.unwrap();
     assert!(second.close_reason().is_none() && third.close_reason().is_none());
-    scene.goes_on().await;
+    fixture.assert_still_serving().await;
 }
 
 #[tokio::test]
-async fn the_oldest_of_a_peers_connections_makes_room() {
+async fn oldest_connection_of_a_peer_is_replaced() {
     let limits = QuicLimits {
         connections_per_peer_max: 2,
         ..QuicLimits::default()
     };
-    let scene = scene(limits).await;
-    let (_one, first) = scene.raw(7).await;
-    let (_two, second) = scene.raw(7).await;
-    let (_three, third) = scene.raw(7).await;
+    let fixture = fixture(limits).await;
+    let (_one, first) = fixture.raw(7).await;
+    let (_two, second) = fixture.raw(7).await;
+    let (_three, third) = fixture.raw(7).await;
     let ended = timeout(WAIT, first.closed()).await.unwrap().to_string();
     assert!(ended.contains("newer connections"), "{ended}");
     assert!(second.close_reason().is_none() && third.close_reason().is_none());
-    scene.goes_on().await;
+    fixture.assert_still_serving().await;
 }
 
 #[tokio::test]
-async fn long_requests_share_a_bounded_room() {
+async fn long_requests_share_a_bounded_budget() {
     let limits = QuicLimits {
         request_bytes_max: 1 << 20,
         read_within: Duration::from_secs(4),
         ..QuicLimits::default()
     };
-    let scene = scene(limits).await;
-    let (_endpoint, connection) = scene.raw(7).await;
-    // Says that a megabyte comes, takes the room for it, and stays silent.
+    let fixture = fixture(limits).await;
+    let (_endpoint, connection) = fixture.raw(7).await;
+    // Announces a megabyte, which takes the whole budget, and then stalls.
     let long = frame(Cover::Whole, 7, Kind::Entry, &vec![0; (1 << 20) - 200]);
     let (mut send, mut silent) = connection.open_bi().await.unwrap();
     send.write_all(&long[..60_000]).await.unwrap();
-    // Short requests are served meanwhile, a long one only when the silent one has been given up.
-    scene.goes_on().await;
-    let ask = || parcel(Instruction::Echo, vec![1; 900_000]);
-    let late = scene.good.lane.call(
-        scene.served.id,
-        ask(),
-        scene.good.clock.deadline(Duration::from_millis(200)),
+    // Short requests are served meanwhile, and a long one only after the stalled one has timed out.
+    fixture.assert_still_serving().await;
+    let request = || test_message(Instruction::Echo, vec![1; 900_000]);
+    let late = fixture.good.transport.call(
+        fixture.served.id,
+        request(),
+        fixture.good.clock.deadline(Duration::from_millis(200)),
     );
     assert_eq!(
         late.await.unwrap_err().code(),
@@ -440,14 +440,14 @@ async fn long_requests_share_a_bounded_room() {
     decoder.push(&given_up);
     let refused: Refused = decoder.next_frame().unwrap().unwrap().header().unwrap();
     assert_eq!(refused.code, "lane_slow");
-    let served = scene
+    let served = fixture
         .good
-        .lane
-        .call(scene.served.id, ask(), scene.good.soon());
+        .transport
+        .call(fixture.served.id, request(), fixture.good.deadline());
     assert_eq!(served.await.unwrap().payload.len(), 900_000);
 }
 
-/// The answer to a hello.
+/// Encodes the response to a hello.
 fn hello_of(node: u128, request: u64) -> Vec<u8> {
     let envelope = Envelope {
         kind: Kind::Answer,

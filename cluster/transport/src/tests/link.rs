@@ -6,13 +6,13 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::bulk::{Node, code, pair};
-use super::fixture::{Instruction, WAIT, parcel};
+use super::fixture::{Instruction, WAIT, test_message};
 use crate::{BulkLimits, EntryLink};
 
 async fn link<'a>(from: &'a Node, to: &Node) -> EntryLink<'a> {
     let opened = async {
         loop {
-            match from.lane.entry_link(to.id) {
+            match from.transport.entry_link(to.id) {
                 Some(link) => return link,
                 None => tokio::task::yield_now().await,
             }
@@ -25,7 +25,7 @@ async fn link<'a>(from: &'a Node, to: &Node) -> EntryLink<'a> {
 async fn messages_arrive_in_order_and_concurrent_requests_get_their_own_responses() {
     let (_ca, one, mut two) = pair(BulkLimits::default());
     for number in 0..1_000 {
-        let message = parcel(Instruction::Echo, number.to_string());
+        let message = test_message(Instruction::Echo, number.to_string());
         assert!(link(&one, &two).await.post(&message));
     }
     for number in 0..1_000 {
@@ -36,8 +36,8 @@ async fn messages_arrive_in_order_and_concurrent_requests_get_their_own_response
     for (from, to) in [(&one, &two), (&two, &one)] {
         join_all((0..100_u8).map(|number| async move {
             let payload = vec![number; 10_000 * usize::from(number)];
-            let request = parcel(Instruction::Echo, payload.clone());
-            let response = link(from, to).await.call(request, from.soon()).await;
+            let request = test_message(Instruction::Echo, payload.clone());
+            let response = link(from, to).await.call(request, from.deadline()).await;
             assert_eq!(response.unwrap().payload, payload);
         }))
         .await;
@@ -52,14 +52,16 @@ async fn a_failed_request_leaves_the_link_usable() {
         (Instruction::PanicLater, WAIT, "lane_panic"),
         (Instruction::Wait, Duration::from_millis(1), "peer_deadline"),
     ] {
-        let (request, deadline) = (parcel(instruction, ""), one.clock.deadline(within));
+        let (request, deadline) = (test_message(instruction, ""), one.clock.deadline(within));
         let response = link(&one, &two).await.call(request, deadline).await;
         assert_eq!(code(response.unwrap_err()), expected);
     }
     let link = link(&one, &two).await;
-    assert!(!link.post(&parcel(Instruction::Echo, vec![0; 9 << 20])));
-    assert!(link.post(&parcel(Instruction::Echo, "panic")));
-    let response = link.call(parcel(Instruction::Echo, "ok"), one.soon()).await;
+    assert!(!link.post(&test_message(Instruction::Echo, vec![0; 9 << 20])));
+    assert!(link.post(&test_message(Instruction::Echo, "panic")));
+    let response = link
+        .call(test_message(Instruction::Echo, "ok"), one.deadline())
+        .await;
     assert_eq!(response.unwrap().payload, "ok");
 }
 
@@ -67,27 +69,29 @@ async fn a_failed_request_leaves_the_link_usable() {
 async fn a_closed_link_fails_its_requests_as_possibly_applied_and_is_opened_again() {
     let (_ca, one, two) = pair(BulkLimits::default());
     let (first, stale) = (link(&one, &two).await, link(&one, &two).await);
-    let call = first.call(parcel(Instruction::Wait, ""), one.soon());
+    let call = first.call(test_message(Instruction::Wait, ""), one.deadline());
     let (response, ()) = tokio::join!(call, async {
         two.responder.waiting.notified().await;
-        two.lane.forget(one.id);
+        two.transport.forget(one.id);
     });
     assert_eq!(code(response.unwrap_err()), "peer_lost");
-    let unsent = stale.call(parcel(Instruction::Echo, ""), one.soon()).await;
+    let unsent = stale
+        .call(test_message(Instruction::Echo, ""), one.deadline())
+        .await;
     assert!(unsent.unwrap_err().is_unsent());
-    let request = parcel(Instruction::Echo, "again");
-    let response = link(&one, &two).await.call(request, one.soon()).await;
+    let request = test_message(Instruction::Echo, "again");
+    let response = link(&one, &two).await.call(request, one.deadline()).await;
     assert_eq!(response.unwrap().payload, "again");
 }
 
 #[tokio::test]
 async fn a_node_that_stops_first_sends_the_responses_that_it_owes() {
     let (_ca, one, two) = pair(BulkLimits::default());
-    let request = parcel(Instruction::Wait, vec![1; 1 << 20]);
-    let call = link(&one, &two).await.call(request, one.soon());
+    let request = test_message(Instruction::Wait, vec![1; 1 << 20]);
+    let call = link(&one, &two).await.call(request, one.deadline());
     let (response, ()) = tokio::join!(call, async {
         two.responder.waiting.notified().await;
-        tokio::join!(biased; two.lane.close(two.soon()), async { two.responder.go.notify_one() });
+        tokio::join!(biased; two.transport.close(two.deadline()), async { two.responder.go.notify_one() });
     });
     assert_eq!(response.unwrap().payload.len(), 1 << 20);
 }

@@ -19,30 +19,34 @@ use ultrakv_wire::NodeId;
 
 use super::fixture::{Ca, TestAddresses, WAIT, id, now};
 use crate::mesh::{Mesh, MeshPlan, Presence, ReportError};
-use crate::peer::{Parcel, ParcelStream, Refused, Responder};
+use crate::peer::{MessageStream, PeerMessage, Refused, Responder};
 use crate::tls::{Credentials, Identity};
-use crate::{QuicLane, QuicLimits, QuicPlan};
+use crate::{QuicLimits, QuicPlan, QuicTransport};
 
 const FOLDER: &str = "ULTRAKV_TEST_MESH_FOLDER";
 const PARENT: &str = "ULTRAKV_TEST_MESH_PARENT";
 const ME: u128 = 2;
 
-/// Hands streams to the mesh, and has nothing else to say.
+/// A responder that only passes streams to the mesh.
 #[derive(Default)]
 struct ToMesh(OnceLock<Mesh>);
 
 impl Responder for ToMesh {
-    fn answer(&self, _peer: NodeId, _ask: Parcel) -> BoxFuture<'_, Result<Parcel, Refused>> {
+    fn answer(
+        &self,
+        _peer: NodeId,
+        _request: PeerMessage,
+    ) -> BoxFuture<'_, Result<PeerMessage, Refused>> {
         unreachable!("nobody asks")
     }
 
-    fn take(&self, _peer: NodeId, _parcel: Parcel) {}
+    fn take(&self, _peer: NodeId, _message: PeerMessage) {}
 
     fn stream(
         &self,
         peer: NodeId,
-        first: Parcel,
-        stream: Box<dyn ParcelStream>,
+        first: PeerMessage,
+        stream: Box<dyn MessageStream>,
     ) -> BoxFuture<'_, ()> {
         async move {
             if let Some(mesh) = self.0.get() {
@@ -54,7 +58,7 @@ impl Responder for ToMesh {
 }
 
 struct Member {
-    lane: QuicLane,
+    transport: QuicTransport,
     mesh: Mesh,
     book: Arc<TestAddresses>,
     clock: Clock,
@@ -71,7 +75,7 @@ fn member(folder: &Path) -> Member {
         limits: QuicLimits::default(),
         clock: clock.clone(),
     };
-    let lane = QuicLane::start(
+    let transport = QuicTransport::start(
         plan,
         Arc::<ToMesh>::clone(&responder),
         Arc::<TestAddresses>::clone(&book),
@@ -81,13 +85,13 @@ fn member(folder: &Path) -> Member {
     let mesh = Mesh::new(MeshPlan {
         cluster: credentials.cluster.clone(),
         node: credentials.node,
-        lane: Arc::new(lane.clone()),
+        lane: Arc::new(transport.clone()),
         reporter: Arc::new(move || text.clone().into()),
         clock: clock.clone(),
     });
     assert!(responder.0.set(mesh.clone()).is_ok());
     Member {
-        lane,
+        transport,
         mesh,
         book,
         clock,
@@ -108,8 +112,8 @@ async fn child_is_a_member_until_it_is_killed() {
         .insert(id(ME), vec![parent.parse().unwrap()]);
     member.mesh.set_peers([id(ME)]);
     member.mesh.start_alone().await;
-    println!("\nlistens {}", member.lane.local_addr().unwrap());
-    // A child whose parent died must not stay.
+    println!("\nlistens {}", member.transport.local_addr().unwrap());
+    // The child must exit when its parent dies.
     let orphaned = tokio::task::spawn_blocking(|| std::io::stdin().read_to_end(&mut Vec::new()));
     orphaned.await.unwrap().unwrap();
 }
@@ -160,7 +164,7 @@ async fn members_in_other_processes_are_seen_report_are_lost_and_come_back() {
     let ca = Ca::new("blue");
     let folders: BTreeMap<u128, TempDir> = [1, ME, 3].map(|node| (node, ca.folder(node))).into();
     let parent = member(folders[&ME].path());
-    let address = parent.lane.local_addr().unwrap();
+    let address = parent.transport.local_addr().unwrap();
     let mut events = parent.mesh.presence();
     parent.mesh.set_peers([id(1), id(3), id(9)]);
     let actor = parent.mesh.start_alone().await;
@@ -180,9 +184,9 @@ async fn members_in_other_processes_are_seen_report_are_lost_and_come_back() {
         )
     };
     let own = format!("{} of process {}", id(ME), std::process::id());
-    let soon = || parent.clock.deadline(Duration::from_secs(10));
+    let deadline = || parent.clock.deadline(Duration::from_secs(10));
     assert_eq!(
-        parent.mesh.ask_all(soon()).await,
+        parent.mesh.ask_all(deadline()).await,
         [
             report(1, &first),
             (id(ME), Ok(own.into())),
@@ -194,49 +198,49 @@ async fn members_in_other_processes_are_seen_report_are_lost_and_come_back() {
     drop(third);
     until(&mut events, Presence::Lost(id(3))).await;
     assert_eq!(
-        parent.mesh.ask(id(3), soon()).await,
+        parent.mesh.ask(id(3), deadline()).await,
         Err(ReportError::Absent)
     );
     let third = Process::start(folders[&3].path(), address);
     parent.book.0.lock().insert(id(3), vec![third.1]);
     until(&mut events, Presence::Seen(id(3))).await;
     assert_eq!(
-        (id(3), parent.mesh.ask(id(3), soon()).await),
+        (id(3), parent.mesh.ask(id(3), deadline()).await),
         report(3, &third)
     );
 
-    strangers_are_sent_away().await;
+    assert_direct_connections_are_closed().await;
     assert_eq!(parent.mesh.present(), [id(1), id(3)]);
 
-    // A life that ends takes its sessions along, and the next has them again.
+    // Sessions end with the mesh actor, and its next instance reopens them.
     actor.kill();
     until(&mut events, Presence::Lost(id(3))).await;
     parent.mesh.start_alone().await;
     until(&mut events, Presence::Seen(id(3))).await;
     assert_eq!(
-        (id(3), parent.mesh.ask(id(3), soon()).await),
+        (id(3), parent.mesh.ask(id(3), deadline()).await),
         report(3, &third)
     );
     let again = async {
-        while parent.mesh.ask(id(1), soon()).await != report(1, &first).1 {
+        while parent.mesh.ask(id(1), deadline()).await != report(1, &first).1 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     timeout(WAIT, again).await.unwrap();
 }
 
-/// Whoever connects to the library's own port is sent away, without being a member for a moment.
-async fn strangers_are_sent_away() {
+/// Checks that a connection to `ractor_cluster`'s own port is closed without ever becoming a session.
+async fn assert_direct_connections_are_closed() {
     for port in own_loopback_ports() {
-        // Lanes of other tests listen too, and may be gone by now.
-        let Ok(mut stranger) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)) else {
+        // Other tests' transports listen too, and may be gone by now.
+        let Ok(mut intruder) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)) else {
             continue;
         };
-        stranger.set_read_timeout(Some(WAIT)).unwrap();
-        let told = tokio::task::spawn_blocking(move || stranger.read_to_end(&mut Vec::new()));
-        let waited_in_vain = told.await.unwrap().err().map(|error| error.kind());
+        intruder.set_read_timeout(Some(WAIT)).unwrap();
+        let read = tokio::task::spawn_blocking(move || intruder.read_to_end(&mut Vec::new()));
+        let error_kind = read.await.unwrap().err().map(|error| error.kind());
         assert!(
-            waited_in_vain != Some(ErrorKind::WouldBlock),
+            error_kind != Some(ErrorKind::WouldBlock),
             "nobody sent it away"
         );
     }

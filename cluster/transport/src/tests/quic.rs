@@ -7,32 +7,32 @@ use futures::future::join_all;
 use tokio::time::timeout;
 use ultrakv_wire::frame::Kind;
 
-use super::fixture::{Ca, Instruction, Node, WAIT, id, now, pair, parcel};
+use super::fixture::{Ca, Instruction, Node, WAIT, id, now, pair, test_message};
 use crate::peer::{Caller as _, PeerError};
-use crate::{Direction, LaneChange, QuicLimits};
+use crate::{ConnectionChange, Direction, QuicLimits};
 
 #[tokio::test]
 async fn requests_posts_and_streams_go_both_ways() {
     let (mut one, mut two) = pair(QuicLimits::default());
     one.is_served_by(&two).await;
     two.is_served_by(&one).await;
-    let lanes = (one.lane.clone(), two.lane.clone());
-    for (from, to) in [(lanes.0, &mut two), (lanes.1, &mut one)] {
+    let transports = (one.transport.clone(), two.transport.clone());
+    for (from, to) in [(transports.0, &mut two), (transports.1, &mut one)] {
         let sender = from.node();
         for number in 0..1000_u32 {
-            let note = parcel(Instruction::Echo, number.to_le_bytes().to_vec());
-            assert!(from.post(to.id, note), "there is room for {number}");
+            let message = test_message(Instruction::Echo, number.to_le_bytes().to_vec());
+            assert!(from.post(to.id, message), "there is room for {number}");
         }
         for number in 0..1000_u32 {
-            let (peer, note) = timeout(WAIT, to.posts.recv()).await.unwrap().unwrap();
+            let (peer, message) = timeout(WAIT, to.posts.recv()).await.unwrap().unwrap();
             assert_eq!(peer, sender);
-            assert_eq!(note.payload, number.to_le_bytes().to_vec(), "in order");
+            assert_eq!(message.payload, number.to_le_bytes().to_vec(), "in order");
         }
-        let first = parcel(Instruction::Echo, "first");
-        let mut stream = from.open(to.id, first, to.soon()).await.unwrap();
+        let first = test_message(Instruction::Echo, "first");
+        let mut stream = from.open(to.id, first, to.deadline()).await.unwrap();
         assert_eq!(stream.receive().await.unwrap().unwrap().payload, "first");
         for size in [0, 1, 20_000, 3_000_000] {
-            let sent = parcel(Instruction::Echo, vec![3; size]);
+            let sent = test_message(Instruction::Echo, vec![3; size]);
             stream.send(sent.clone()).await.unwrap();
             let back = stream.receive().await.unwrap().unwrap();
             assert_eq!((back.kind, back.header), (sent.kind, sent.header));
@@ -43,63 +43,73 @@ async fn requests_posts_and_streams_go_both_ways() {
 }
 
 #[tokio::test]
-async fn many_first_callers_share_one_dial_and_answers_find_their_callers() {
+async fn concurrent_first_calls_share_one_dial_and_get_their_own_responses() {
     let (one, two) = pair(QuicLimits::default());
     let calls = (0..200_usize).map(|number| {
         let one = &one;
         async move {
             let payload = Bytes::from(number.to_le_bytes().repeat(1 + number * 25));
-            let answer = one
-                .say(id(2), Instruction::Echo, payload.clone())
+            let response = one
+                .call(id(2), Instruction::Echo, payload.clone())
                 .await
                 .unwrap();
-            assert_eq!(answer.payload, payload);
+            assert_eq!(response.payload, payload);
         }
     });
     join_all(calls).await;
-    let seen = two.lane.peers();
+    let seen = two.transport.peers();
     assert_eq!((seen[0].node, seen[0].inbound), (one.id, 1));
-    let state = &one.lane.peers()[0];
+    let state = &one.transport.peers()[0];
     assert!(state.connected && state.rtt_us.is_some() && state.calls == 0);
     assert_eq!(state.version.as_deref(), Some(env!("CARGO_PKG_VERSION")));
     assert!(state.heard_ms_ago.is_some_and(|ago| ago < 5_000));
 }
 
 #[tokio::test]
-async fn a_seed_is_asked_by_its_address_alone() {
+async fn seed_is_called_by_its_address_alone() {
     let ca = Ca::new("blue");
     let limits = QuicLimits::default();
     let (one, two) = (Node::start(&ca, 1, limits), Node::start(&ca, 2, limits));
     for _ in 0..3 {
-        let ask = parcel(Instruction::Echo, "who?");
-        let asked = one.lane.call_address(two.address(), ask, one.soon()).await;
-        let (node, answer) = asked.unwrap();
-        assert_eq!((node, &answer.payload[..]), (two.id, &b"who?"[..]));
+        let request = test_message(Instruction::Echo, "who?");
+        let call = one
+            .transport
+            .call_address(two.address(), request, one.deadline())
+            .await;
+        let (node, response) = call.unwrap();
+        assert_eq!((node, &response.payload[..]), (two.id, &b"who?"[..]));
     }
-    assert_eq!(two.lane.peers()[0].inbound, 1, "the connection was kept");
+    assert_eq!(
+        two.transport.peers()[0].inbound,
+        1,
+        "the connection was kept"
+    );
     one.is_served_by(&two).await;
 
-    let own = parcel(Instruction::Echo, "");
-    let own = one.lane.call_address(one.address(), own, one.soon()).await;
-    assert!(own.unwrap_err().to_string().contains("this node itself"));
-    let nobody = one
-        .lane
-        .call(id(9), parcel(Instruction::Echo, ""), one.soon())
+    let own = test_message(Instruction::Echo, "");
+    let own = one
+        .transport
+        .call_address(one.address(), own, one.deadline())
         .await;
-    assert!(nobody.unwrap_err().to_string().contains("no address"));
+    assert!(own.unwrap_err().to_string().contains("this node itself"));
+    let unknown = one
+        .transport
+        .call(id(9), test_message(Instruction::Echo, ""), one.deadline())
+        .await;
+    assert!(unknown.unwrap_err().to_string().contains("no address"));
 
-    let is_silent = |node: u128| one.lane.is_silent(id(node), 60_000);
+    let is_silent = |node: u128| one.transport.is_silent(id(node), 60_000);
     let peers = [(2, false), (9, true), (8, false)];
     assert_eq!(peers.map(|(node, _)| (node, is_silent(node))), peers);
 }
 
 #[tokio::test]
-async fn another_node_at_the_address_is_not_spoken_with() {
+async fn wrong_node_at_the_address_gets_no_request() {
     let ca = Ca::new("blue");
     let limits = QuicLimits::default();
     let (one, two) = (Node::start(&ca, 1, limits), Node::start(&ca, 2, limits));
     one.book.0.lock().insert(id(3), vec![two.address()]);
-    let error = one.say(id(3), Instruction::Echo, "").await.unwrap_err();
+    let error = one.call(id(3), Instruction::Echo, "").await.unwrap_err();
     assert!(error.is_unsent(), "{error}");
     assert!(
         error
@@ -129,35 +139,47 @@ async fn refusals_panics_and_lateness_end_one_request_each() {
         }
         other => other.code().to_owned(),
     };
-    for (say, expected) in [
+    for (instruction, expected) in [
         (Instruction::Refuse, "told_so"),
         (Instruction::Panic, "lane_panic"),
         (Instruction::PanicLater, "lane_panic"),
         (Instruction::Wait, "lane_late"),
         (Instruction::Bytes(5_000_000), "wire_payload_too_large"),
     ] {
-        let error = one.say(two.id, say, "").await.unwrap_err();
+        let error = one.call(two.id, instruction, "").await.unwrap_err();
         assert_eq!(code(error), expected);
         one.is_served_by(&two).await;
     }
-    let large = one.say(two.id, Instruction::Echo, vec![0; 5_000_000]).await;
+    let large = one
+        .call(two.id, Instruction::Echo, vec![0; 5_000_000])
+        .await;
     assert_eq!(large.unwrap_err().code(), "peer_protocol");
-    // A receiver of posts that panics loses that one.
-    assert!(one.lane.post(two.id, parcel(Instruction::Echo, "panic")));
-    assert!(one.lane.post(two.id, parcel(Instruction::Echo, "after")));
-    let (_, note) = timeout(WAIT, two.posts.recv()).await.unwrap().unwrap();
-    assert_eq!(note.payload, "after");
-    assert_eq!(two.lane.peers()[0].inbound, 1, "one connection bore it all");
+    // A panic in the handler of a one-way message loses only that message.
+    assert!(
+        one.transport
+            .post(two.id, test_message(Instruction::Echo, "panic"))
+    );
+    assert!(
+        one.transport
+            .post(two.id, test_message(Instruction::Echo, "after"))
+    );
+    let (_, message) = timeout(WAIT, two.posts.recv()).await.unwrap().unwrap();
+    assert_eq!(message.payload, "after");
+    assert_eq!(
+        two.transport.peers()[0].inbound,
+        1,
+        "one connection bore it all"
+    );
 }
 
 #[tokio::test]
-async fn a_caller_who_leaves_ends_the_answer_and_a_deadline_is_kept() {
+async fn dropped_or_expired_call_cancels_its_handler() {
     let (one, two) = pair(QuicLimits::default());
     one.is_served_by(&two).await;
     let deadline = one.clock.deadline(Duration::from_secs(1));
     let late = one
-        .lane
-        .call(two.id, parcel(Instruction::Wait, ""), deadline)
+        .transport
+        .call(two.id, test_message(Instruction::Wait, ""), deadline)
         .await;
     assert_eq!(late.unwrap_err().code(), "peer_deadline");
     timeout(WAIT, two.responder.dropped.notified())
@@ -165,14 +187,14 @@ async fn a_caller_who_leaves_ends_the_answer_and_a_deadline_is_kept() {
         .unwrap();
 
     two.responder.waiting.notified().await;
-    let mut asked = one
-        .lane
-        .call(two.id, parcel(Instruction::Wait, ""), one.soon());
+    let mut call = one
+        .transport
+        .call(two.id, test_message(Instruction::Wait, ""), one.deadline());
     tokio::select! {
-        _ = &mut asked => panic!("nobody told it to answer"),
+        _ = &mut call => panic!("nobody told it to answer"),
         () = two.responder.waiting.notified() => {}
     }
-    drop(asked);
+    drop(call);
     timeout(WAIT, two.responder.dropped.notified())
         .await
         .unwrap();
@@ -186,25 +208,25 @@ async fn more_calls_than_may_be_are_refused_before_they_are_sent() {
         ..QuicLimits::default()
     };
     let (one, two) = pair(limits);
-    let waits = [0, 1].map(|_| one.say(two.id, Instruction::Wait, ""));
-    let asks = async {
+    let waits = [0, 1].map(|_| one.call(two.id, Instruction::Wait, ""));
+    let extra_call = async {
         for _ in 0..2 {
             two.responder.waiting.notified().await;
         }
-        let third = one.say(two.id, Instruction::Echo, "").await.unwrap_err();
+        let third = one.call(two.id, Instruction::Echo, "").await.unwrap_err();
         assert_eq!(third, PeerError::Busy { peer: two.id });
         assert!(third.is_unsent());
         two.responder.go.notify_one();
         tokio::task::yield_now().await;
         two.responder.go.notify_one();
     };
-    let (answers, ()) = tokio::join!(join_all(waits), asks);
-    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+    let (responses, ()) = tokio::join!(join_all(waits), extra_call);
+    assert!(responses.iter().all(Result::is_ok), "{responses:?}");
     one.is_served_by(&two).await;
 }
 
 #[tokio::test]
-async fn posts_are_dropped_without_room_or_connection_and_wait_for_a_dial() {
+async fn posts_are_dropped_without_capacity_or_connection_and_wait_for_a_dial() {
     let limits = QuicLimits {
         posts_per_peer_max: 8,
         ..QuicLimits::default()
@@ -212,43 +234,50 @@ async fn posts_are_dropped_without_room_or_connection_and_wait_for_a_dial() {
     let (one, mut two) = pair(limits);
     // Nothing runs between these, so the dial cannot be over.
     let queued = (0..20)
-        .filter(|_| one.lane.post(two.id, parcel(Instruction::Echo, "x")))
+        .filter(|_| {
+            one.transport
+                .post(two.id, test_message(Instruction::Echo, "x"))
+        })
         .count();
     assert_eq!(queued, 8, "what waits for the dial is bounded");
     for _ in 0..8 {
         timeout(WAIT, two.posts.recv()).await.unwrap().unwrap();
     }
-    let nobody = id(9);
-    while one.lane.post(nobody, parcel(Instruction::Echo, "x")) {
+    let unknown = id(9);
+    while one
+        .transport
+        .post(unknown, test_message(Instruction::Echo, "x"))
+    {
         tokio::task::yield_now().await;
     }
     assert!(
-        !one.lane.post(one.id, parcel(Instruction::Echo, "x")),
+        !one.transport
+            .post(one.id, test_message(Instruction::Echo, "x")),
         "not to itself"
     );
 }
 
 #[tokio::test]
-async fn a_peer_that_starts_again_is_found_and_its_former_life_given_up() {
+async fn restarted_peer_is_reconnected() {
     let ca = Ca::new("blue");
     let limits = QuicLimits::default();
     let (one, two) = (Node::start(&ca, 1, limits), Node::start(&ca, 2, limits));
-    one.knows(&two);
+    one.add_peer(&two);
     one.is_served_by(&two).await;
-    let mut events = one.lane.events();
+    let mut events = one.transport.events();
     let address = two.address();
-    two.lane.close(two.soon()).await;
+    two.transport.close(two.deadline()).await;
     let event = timeout(WAIT, events.recv()).await.unwrap().unwrap();
     assert_eq!((event.node, event.direction), (two.id, Direction::Out));
-    let LaneChange::Down { reason } = event.change else {
+    let ConnectionChange::Down { reason } = event.change else {
         panic!("it went up?");
     };
     assert!(reason.contains("the node stops"), "{reason}");
-    let error = one.say(two.id, Instruction::Echo, "").await.unwrap_err();
+    let error = one.call(two.id, Instruction::Echo, "").await.unwrap_err();
     assert!(error.is_unsent(), "{error}");
-    assert!(one.lane.peers()[0].failures > 0);
+    assert!(one.transport.peers()[0].failures > 0);
     drop(two);
-    // The port is free once the last task of the closed lane is gone.
+    // The port is free once the last task of the closed transport has ended.
     let free = async {
         while std::net::UdpSocket::bind(address).is_err() {
             tokio::task::yield_now().await;
@@ -258,16 +287,16 @@ async fn a_peer_that_starts_again_is_found_and_its_former_life_given_up() {
 
     let two = Node::start_at(&ca, 2, limits, address);
     let again = async {
-        while one.say(two.id, Instruction::Echo, "").await.is_err() {
+        while one.call(two.id, Instruction::Echo, "").await.is_err() {
             tokio::time::sleep(limits.backoff_min).await;
         }
     };
     timeout(WAIT, again).await.unwrap();
-    assert!(one.lane.peers()[0].connected);
+    assert!(one.transport.peers()[0].connected);
 }
 
 #[tokio::test]
-async fn a_new_life_that_dials_ends_the_connection_to_the_former_one() {
+async fn dial_from_a_new_incarnation_closes_the_connection_to_the_old_one() {
     let ca = Ca::new("blue");
     // Silence alone would not be noticed in the time of this test.
     let limits = QuicLimits {
@@ -275,18 +304,19 @@ async fn a_new_life_that_dials_ends_the_connection_to_the_former_one() {
         ..QuicLimits::default()
     };
     let (one, two) = (Node::start(&ca, 1, limits), Node::start(&ca, 2, limits));
-    one.knows(&two);
+    one.add_peer(&two);
     one.is_served_by(&two).await;
-    // The former life goes silent: it neither answers nor says goodbye.
-    let mut events = one.lane.events();
+    // The previous incarnation does not close its connection.
+    let mut events = one.transport.events();
     let new = Node::start(&ca, 2, limits);
-    new.knows(&one);
-    one.knows(&new);
+    new.add_peer(&one);
+    one.add_peer(&new);
     new.is_served_by(&one).await;
     let down = async {
         loop {
             let event = events.recv().await.unwrap();
-            if event.direction == Direction::Out && matches!(event.change, LaneChange::Down { .. })
+            if event.direction == Direction::Out
+                && matches!(event.change, ConnectionChange::Down { .. })
             {
                 return;
             }
@@ -294,32 +324,35 @@ async fn a_new_life_that_dials_ends_the_connection_to_the_former_one() {
     };
     timeout(WAIT, down).await.unwrap();
     let again = async {
-        while one.say(new.id, Instruction::Echo, "").await.is_err() {
+        while one.call(new.id, Instruction::Echo, "").await.is_err() {
             tokio::time::sleep(limits.backoff_min).await;
         }
     };
     timeout(WAIT, again).await.unwrap();
-    assert_eq!(one.lane.peers()[0].address, Some(new.address().to_string()));
+    assert_eq!(
+        one.transport.peers()[0].address,
+        Some(new.address().to_string())
+    );
 }
 
 #[tokio::test]
-async fn a_lane_that_closes_answers_what_is_under_way_and_refuses_the_rest() {
+async fn closing_transport_completes_requests_in_flight_and_refuses_new_ones() {
     let (one, two) = pair(QuicLimits::default());
-    let asked = one.say(two.id, Instruction::Wait, "last");
+    let call = one.call(two.id, Instruction::Wait, "last");
     let closes = async {
         two.responder.waiting.notified().await;
-        let closed = two.lane.close(two.soon());
+        let closed = two.transport.close(two.deadline());
         let meanwhile = async {
-            let late = one.say(two.id, Instruction::Echo, "").await.unwrap_err();
+            let late = one.call(two.id, Instruction::Echo, "").await.unwrap_err();
             assert!(late.to_string().contains("lane_stopping"), "{late}");
-            let own = two.say(one.id, Instruction::Echo, "").await.unwrap_err();
+            let own = two.call(one.id, Instruction::Echo, "").await.unwrap_err();
             assert!(own.is_unsent(), "{own}");
             two.responder.go.notify_one();
         };
         tokio::join!(closed, meanwhile)
     };
-    let (answer, _) = tokio::join!(asked, closes);
-    assert_eq!(answer.unwrap().payload, "last");
+    let (response, _) = tokio::join!(call, closes);
+    assert_eq!(response.unwrap().payload, "last");
 }
 
 #[tokio::test]
@@ -327,13 +360,13 @@ async fn a_member_that_left_is_forgotten() {
     let (one, two) = pair(QuicLimits::default());
     one.is_served_by(&two).await;
     two.is_served_by(&one).await;
-    let mut events = one.lane.events();
-    one.lane.forget(two.id);
+    let mut events = one.transport.events();
+    one.transport.forget(two.id);
     for _ in 0..2 {
         let event = timeout(WAIT, events.recv()).await.unwrap().unwrap();
-        assert!(matches!(event.change, LaneChange::Down { .. }));
+        assert!(matches!(event.change, ConnectionChange::Down { .. }));
     }
-    assert!(one.lane.peers().iter().all(|peer| !peer.connected));
+    assert!(one.transport.peers().iter().all(|peer| !peer.connected));
 }
 
 #[tokio::test]
@@ -344,8 +377,12 @@ async fn streams_of_a_connection_are_bounded() {
     };
     let (one, two) = pair(limits);
     let open = || async {
-        let first = parcel(Instruction::Echo, "first");
-        let mut stream = one.lane.open(two.id, first, one.soon()).await.unwrap();
+        let first = test_message(Instruction::Echo, "first");
+        let mut stream = one
+            .transport
+            .open(two.id, first, one.deadline())
+            .await
+            .unwrap();
         (stream.receive().await, stream)
     };
     let (first, stream) = open().await;
@@ -365,8 +402,8 @@ async fn a_reloaded_certificate_serves_both_sides_of_new_connections() {
     let limits = QuicLimits::default();
     let one = Node::start_as(expired.clone(), limits, "127.0.0.1:0".parse().unwrap());
     let two = Node::start(&ca, 2, limits);
-    one.knows(&two);
-    two.knows(&one);
+    one.add_peer(&two);
+    two.add_peer(&one);
     assert!(expired.reload(ca.folder(1).path(), now()).unwrap());
     one.is_served_by(&two).await;
     two.is_served_by(&one).await;

@@ -14,15 +14,15 @@ use super::fixture::{Ca, id, now};
 use crate::tls::{ClusterName, Subject};
 
 impl Ca {
-    /// Diallers that a node of this authority's cluster must refuse. They believe anybody themselves.
-    pub(super) fn strangers(&self, served: u128) -> Vec<(&'static str, ClientConfig)> {
+    /// Client configurations that a node of this authority's cluster must refuse. They accept any server certificate themselves.
+    pub(super) fn untrusted_clients(&self, served: u128) -> Vec<(&'static str, ClientConfig)> {
         let other_ca = Self::new("blue");
         let (_old, expired) = Self::expired("blue", 7);
         let client = Subject::Client(ClusterName::parse("dashboard").unwrap());
         let mut other_protocol = self.identity(7).client_config().as_ref().clone();
         other_protocol.alpn_protocols = vec![b"h3".to_vec()];
-        let mut nameless = self.identity(7).client_config().as_ref().clone();
-        nameless.client_auth_cert_resolver = Arc::new(Nothing);
+        let mut anonymous = self.identity(7).client_config().as_ref().clone();
+        anonymous.client_auth_cert_resolver = Arc::new(NoClientCert);
         let of = |identity: &crate::tls::Identity| identity.client_config().as_ref().clone();
         let all = [
             ("another authority", of(&other_ca.identity(7))),
@@ -31,16 +31,17 @@ impl Ca {
             ("the authority", self.dialler(&Subject::Authority)),
             ("another cluster", self.other_cluster("green", 7)),
             ("another protocol", other_protocol),
-            ("no certificate", nameless),
+            ("no certificate", anonymous),
             ("the node's own", of(&self.identity(served))),
         ];
-        all.map(|(what, config)| (what, believing(&config))).into()
+        all.map(|(what, config)| (what, trusting_any_server(&config)))
+            .into()
     }
 
-    /// The settings of a dialler that shows a certificate of this subject; a node's folder would refuse it.
+    /// A client configuration that presents a certificate for this subject, which a node's folder would refuse to load.
     pub(super) fn dialler(&self, subject: &Subject) -> ClientConfig {
         let issued = self.authority.issue(subject, 1, now()).unwrap();
-        self.showing(&issued.cert_pem, &issued.key_pem)
+        self.presenting(&issued.cert_pem, &issued.key_pem)
     }
 
     /// A dialler whose certificate this authority signed, for a node of another cluster.
@@ -61,10 +62,10 @@ impl Ca {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate().unwrap();
         let cert = params.signed_by(&key, &issuer).unwrap();
-        self.showing(&cert.pem(), &key.serialize_pem())
+        self.presenting(&cert.pem(), &key.serialize_pem())
     }
 
-    fn showing(&self, cert_pem: &str, key_pem: &str) -> ClientConfig {
+    fn presenting(&self, cert_pem: &str, key_pem: &str) -> ClientConfig {
         let cert = CertificateDer::from_pem_slice(cert_pem.as_bytes()).unwrap();
         let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).unwrap();
         let mut config = self.identity(0xfeed).client_config().as_ref().clone();
@@ -76,11 +77,11 @@ impl Ca {
     }
 }
 
-/// Shows no certificate.
+/// A resolver that presents no certificate.
 #[derive(Debug)]
-struct Nothing;
+struct NoClientCert;
 
-impl rustls::client::ResolvesClientCert for Nothing {
+impl rustls::client::ResolvesClientCert for NoClientCert {
     fn resolve(
         &self,
         _root_hint_subjects: &[&[u8]],
@@ -94,16 +95,16 @@ impl rustls::client::ResolvesClientCert for Nothing {
     }
 }
 
-/// The same dialler, believing any certificate.
-pub(super) fn believing(config: &ClientConfig) -> ClientConfig {
+/// The same client configuration, accepting any server certificate.
+pub(super) fn trusting_any_server(config: &ClientConfig) -> ClientConfig {
     use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
     use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
     use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 
     #[derive(Debug)]
-    struct Anybody;
+    struct AcceptAnyServer;
 
-    impl ServerCertVerifier for Anybody {
+    impl ServerCertVerifier for AcceptAnyServer {
         fn verify_server_cert(
             &self,
             _end_entity: &CertificateDer<'_>,
@@ -143,6 +144,6 @@ pub(super) fn believing(config: &ClientConfig) -> ClientConfig {
     let mut config = config.clone();
     config
         .dangerous()
-        .set_certificate_verifier(Arc::new(Anybody));
+        .set_certificate_verifier(Arc::new(AcceptAnyServer));
     config
 }

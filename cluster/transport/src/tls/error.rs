@@ -17,7 +17,7 @@ pub enum CertsError {
     Io {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
     /// A file would be overwritten.
@@ -26,7 +26,7 @@ pub enum CertsError {
         /// The file.
         path: PathBuf,
     },
-    /// Others than the owner may read or write a key.
+    /// A key is accessible to users other than its owner.
     #[error("the key {path} is accessible to users other than its owner (mode {mode:04o})")]
     KeyTooOpen {
         /// The file.
@@ -39,23 +39,23 @@ pub enum CertsError {
     NotPem {
         /// The file.
         path: PathBuf,
-        /// What was looked for.
+        /// The expected content.
         what: &'static str,
     },
-    /// A certificate's time is over.
+    /// A certificate has expired.
     #[error("the certificate {path} expired at {until}")]
     Expired {
         /// The file.
         path: PathBuf,
-        /// When it did.
+        /// The expiry time.
         until: String,
     },
-    /// A certificate's time has not come.
+    /// A certificate is not valid yet.
     #[error("the certificate {path} is valid from {from}")]
     NotYetValid {
         /// The file.
         path: PathBuf,
-        /// When it will be.
+        /// The start of its validity.
         from: String,
     },
     /// Key and certificate are not a pair.
@@ -73,23 +73,23 @@ pub enum CertsError {
         cert: PathBuf,
         /// The authority's certificate.
         authority: PathBuf,
-        /// What the check said.
+        /// The verification error.
         reason: String,
     },
-    /// The certificate speaks of someone else than it should.
+    /// The certificate has the wrong subject.
     #[error("the certificate {path} is not for {wanted} (it says {found})")]
     WrongSubject {
         /// The file.
         path: PathBuf,
-        /// Whom it should speak of.
+        /// The expected subject.
         wanted: &'static str,
-        /// Whom it speaks of.
+        /// The actual subject.
         found: String,
     },
-    /// The libraries below refused.
+    /// An underlying cryptography library failed.
     #[error("cannot make keys or certificates: {reason}")]
     Crypto {
-        /// What they said.
+        /// The library's error message.
         reason: String,
     },
 }

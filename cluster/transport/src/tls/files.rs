@@ -33,11 +33,11 @@ pub const NODE_CERT: &str = "node.pem";
 /// A node's key.
 pub const NODE_KEY: &str = "node.key";
 
-/// A certificate file of some hundred bytes is never this long.
+/// Size limit of a certificate or key file. A real one has a few hundred bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 const OTHERS: u32 = 0o077;
 
-/// What a node shows and whom it believes, checked against each other.
+/// A node's certificate and key and its authority's certificate, verified against each other.
 #[derive(Debug)]
 pub struct Credentials {
     /// The node that the certificate names.
@@ -60,7 +60,7 @@ impl Credentials {
         let (authority, cluster) = load_authority_cert(&authority_path, now)?;
         let cert = read_cert(&path)?;
         let key = read_key(&key_path)?;
-        in_its_time(&path, &cert, now)?;
+        check_validity(&path, &cert, now)?;
         let node = match Subject::of_certificate(&cert) {
             Some((of, Subject::Node(node))) if of == cluster => node,
             found => {
@@ -71,7 +71,7 @@ impl Credentials {
                 ));
             }
         };
-        signed(&path, &cert, &authority_path, &authority, now)?;
+        verify_signature(&path, &cert, &authority_path, &authority, now)?;
         let signing = aws_lc_rs::sign::any_supported_type(&key).map_err(crypto)?;
         CertifiedKey::new(vec![cert.clone()], signing)
             .keys_match()
@@ -120,7 +120,7 @@ impl Authority {
             path: path.to_owned(),
             what: "private key",
         };
-        closed_to_others(&key_path)?;
+        check_key_mode(&key_path)?;
         let key = String::from_utf8(read(&key_path)?).map_err(|_| not_pem(&key_path))?;
         let key = KeyPair::from_pem(&key).map_err(|_| not_pem(&key_path))?;
         let (_, parsed) = X509Certificate::from_der(&cert).map_err(crypto)?;
@@ -152,7 +152,7 @@ fn load_authority_cert(
     now: UnixMs,
 ) -> Result<(CertificateDer<'static>, ClusterName), CertsError> {
     let cert = read_cert(path)?;
-    in_its_time(path, &cert, now)?;
+    check_validity(path, &cert, now)?;
     match Subject::of_certificate(&cert) {
         Some((cluster, Subject::Authority)) => Ok((cert, cluster)),
         found => Err(wrong_subject(path.to_owned(), "an authority", found)),
@@ -174,7 +174,7 @@ pub(super) fn wrong_subject(
     }
 }
 
-fn in_its_time(path: &Path, cert: &[u8], now: UnixMs) -> Result<(), CertsError> {
+fn check_validity(path: &Path, cert: &[u8], now: UnixMs) -> Result<(), CertsError> {
     let (_, parsed) = X509Certificate::from_der(cert).map_err(crypto)?;
     let validity = parsed.validity();
     let now = i64::try_from(now.seconds()).unwrap_or(i64::MAX);
@@ -198,8 +198,8 @@ fn readable(time: ASN1Time) -> String {
         .unwrap_or_else(|_| time.timestamp().to_string())
 }
 
-/// Whether the authority signed the certificate, and for this use.
-pub(super) fn signed(
+/// Verifies that the authority signed the certificate, and for this use.
+pub(super) fn verify_signature(
     path: &Path,
     cert: &CertificateDer<'_>,
     authority_path: &Path,
@@ -228,14 +228,14 @@ pub(super) fn read_cert(path: &Path) -> Result<CertificateDer<'static>, CertsErr
 }
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, CertsError> {
-    closed_to_others(path)?;
+    check_key_mode(path)?;
     PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|_| CertsError::NotPem {
         path: path.to_owned(),
         what: "private key",
     })
 }
 
-fn closed_to_others(path: &Path) -> Result<(), CertsError> {
+fn check_key_mode(path: &Path) -> Result<(), CertsError> {
     let mode = fs::metadata(path)
         .map_err(|error| io_error(path, error))?
         .permissions()
@@ -270,16 +270,17 @@ pub(super) fn write_all(
     fs::create_dir_all(folder).map_err(|error| io_error(folder, error))?;
     for (name, _) in files {
         let path = folder.join(name);
-        let there = fs::symlink_metadata(&path).is_ok();
-        if there && !force {
+        let exists = fs::symlink_metadata(&path).is_ok();
+        if exists && !force {
             return Err(CertsError::Exists { path });
         }
     }
     for (name, text) in files {
         let path = folder.join(name);
-        // Beside it first: the old file stays whole until the new one is, and a looser mode is not inherited.
-        let beside = folder.join(format!(".{name}.new"));
-        let written = write_new(&beside, text).and_then(|()| fs::rename(&beside, &path));
+        // Write a temporary file first, so that the old file stays intact until the new one is complete, and a looser mode is not
+        // inherited.
+        let temp_path = folder.join(format!(".{name}.new"));
+        let written = write_new(&temp_path, text).and_then(|()| fs::rename(&temp_path, &path));
         written.map_err(|error| io_error(&path, error))?;
     }
     let synced = fs::File::open(folder).and_then(|folder| folder.sync_all());

@@ -26,19 +26,19 @@ pub struct Issued {
     pub key_pem: String,
 }
 
-/// The one that signs the certificates of a cluster.
+/// A cluster's certificate authority.
 pub struct Authority {
     cluster: ClusterName,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
-    /// Makes a new authority; its certificate and key come with it.
+    /// Creates a new authority, and returns it with its certificate and key.
     ///
     /// # Errors
-    /// When the library below refuses.
+    /// If the underlying cryptography library fails.
     pub fn create(cluster: ClusterName, now: UnixMs) -> Result<(Self, Issued), CertsError> {
-        let key = KeyPair::generate().map_err(refused)?;
+        let key = KeyPair::generate().map_err(crypto_error)?;
         let key_pem = key.serialize_pem();
         let authority = Self::restore(cluster, key)?;
         let cert_pem = authority.certify(now)?;
@@ -49,8 +49,10 @@ impl Authority {
     /// verifies everything that the authority has signed.
     pub(super) fn certify(&self, now: UnixMs) -> Result<String, CertsError> {
         let mut params = authority_params(&self.cluster)?;
-        valid(&mut params, now, AUTHORITY_DAYS);
-        let cert = params.self_signed(self.issuer.key()).map_err(refused)?;
+        set_validity(&mut params, now, AUTHORITY_DAYS);
+        let cert = params
+            .self_signed(self.issuer.key())
+            .map_err(crypto_error)?;
         Ok(cert.pem())
     }
 
@@ -66,12 +68,12 @@ impl Authority {
         &self.cluster
     }
 
-    /// Makes a key and signs a certificate for it.
+    /// Generates a key and signs a certificate for it.
     ///
     /// # Errors
-    /// When the library below refuses.
+    /// If the underlying cryptography library fails.
     pub fn issue(&self, subject: &Subject, days: u32, now: UnixMs) -> Result<Issued, CertsError> {
-        let key = KeyPair::generate().map_err(refused)?;
+        let key = KeyPair::generate().map_err(crypto_error)?;
         let mut params = params(subject, &self.cluster)?;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -81,8 +83,8 @@ impl Authority {
                 .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         params.use_authority_key_identifier_extension = true;
-        valid(&mut params, now, days);
-        let cert = params.signed_by(&key, &self.issuer).map_err(refused)?;
+        set_validity(&mut params, now, days);
+        let cert = params.signed_by(&key, &self.issuer).map_err(crypto_error)?;
         Ok(Issued {
             cert_pem: cert.pem(),
             key_pem: key.serialize_pem(),
@@ -101,7 +103,7 @@ fn params(subject: &Subject, cluster: &ClusterName) -> Result<CertificateParams,
     let mut params = CertificateParams::default();
     let uri = subject.uri(cluster);
     params.distinguished_name = DistinguishedName::new();
-    // The names of X.509 are for people here; only the URI is ever believed.
+    // The distinguished name is only for display. Only the URI is trusted.
     params
         .distinguished_name
         .push(DnType::OrganizationName, "UltraKV");
@@ -113,11 +115,11 @@ fn params(subject: &Subject, cluster: &ClusterName) -> Result<CertificateParams,
     params
         .distinguished_name
         .push(DnType::CommonName, common_name);
-    params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(refused)?)];
+    params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(crypto_error)?)];
     Ok(params)
 }
 
-fn valid(params: &mut CertificateParams, now: UnixMs, days: u32) {
+fn set_validity(params: &mut CertificateParams, now: UnixMs, days: u32) {
     let epoch = date_time_ymd(1970, 1, 1);
     // A clock beyond the year 9000 is wrong, and the date arithmetic ends there.
     let now_seconds = now.seconds().min(200_000_000_000);
@@ -127,7 +129,7 @@ fn valid(params: &mut CertificateParams, now: UnixMs, days: u32) {
     params.not_after = epoch + Duration::from_secs(now_seconds + days * DAY_SECONDS);
 }
 
-fn refused(error: impl std::fmt::Display) -> CertsError {
+fn crypto_error(error: impl std::fmt::Display) -> CertsError {
     CertsError::Crypto {
         reason: error.to_string(),
     }

@@ -18,7 +18,7 @@ use rustls::sign::CertifiedKey;
 use ultrakv_actors::UnixMs;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-use super::files::{io_error, read_cert, signed, write_all, wrong_subject};
+use super::files::{io_error, read_cert, verify_signature, write_all, wrong_subject};
 use super::issue::DAY_SECONDS;
 use super::{
     AUTHORITY_CERT, AUTHORITY_KEY, Authority, CertsError, Credentials, Identity, NODE_CERT,
@@ -53,11 +53,11 @@ impl Credentials {
             Some((_, subject @ Subject::Node(_))) => subject,
             found => return Err(wrong_subject(path, "a node", found)),
         };
-        signed(&path, &cert, &ca_path, &ca_cert, last_valid(&cert, now))?;
+        verify_signature(&path, &cert, &ca_path, &ca_cert, last_valid(&cert, now))?;
         let needed_until = now.seconds() + u64::from(days.max(NODE_DAYS_DEFAULT)) * DAY_SECONDS;
         if expiry(&ca_cert).is_none_or(|end| end.seconds() < needed_until) {
             ca_pem = authority.certify(now)?;
-            keeping_owner(ca, AUTHORITY_KEY, &[(AUTHORITY_CERT, ca_pem.as_str())])?;
+            write_keeping_owner(ca, AUTHORITY_KEY, &[(AUTHORITY_CERT, ca_pem.as_str())])?;
         }
         let issued = authority.issue(&subject, days, now)?;
         let files = [
@@ -65,14 +65,14 @@ impl Credentials {
             (NODE_CERT, issued.cert_pem.as_str()),
             (NODE_KEY, issued.key_pem.as_str()),
         ];
-        keeping_owner(folder, NODE_KEY, &files)?;
+        write_keeping_owner(folder, NODE_KEY, &files)?;
         Self::load(folder, now)
     }
 }
 
-/// Overwrites files and gives them to the owner of the folder's `key`, so that a node can read what root has renewed. Only the
-/// key tells who runs the node: the certificates may belong to anybody.
-fn keeping_owner(folder: &Path, key: &str, files: &[(&str, &str)]) -> Result<(), CertsError> {
+/// Overwrites files and assigns them to the owner of the folder's `key`, so that a node can read what root has renewed. Only the
+/// key's owner identifies the node's user: the certificates may belong to any user.
+fn write_keeping_owner(folder: &Path, key: &str, files: &[(&str, &str)]) -> Result<(), CertsError> {
     let former = fs::metadata(folder.join(key));
     let owner = former.ok().map(|former| former.uid());
     write_all(folder, files, true)?;
@@ -140,7 +140,7 @@ impl Identity {
             return Err(wrong_subject(path, "this node", found));
         }
         let in_use = Path::new("that this node was started with");
-        signed(&path, &new.cert, in_use, &authority, now)?;
+        verify_signature(&path, &new.cert, in_use, &authority, now)?;
         let key = certified_key(&new).map_err(|reason| CertsError::Crypto { reason })?;
         self.current.key.store(Arc::new(key));
         self.current.authority.store(Arc::new(new.authority));

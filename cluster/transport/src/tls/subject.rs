@@ -38,14 +38,14 @@ impl fmt::Display for ClusterName {
     }
 }
 
-/// Whom a certificate speaks of.
+/// The subject that a certificate identifies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Subject {
     /// The authority itself.
     Authority,
-    /// A node; only these open lanes.
+    /// A node. Only nodes may connect to the transports.
     Node(NodeId),
-    /// A client with a name of its own; it never opens a lane.
+    /// A named client. It may not connect to the transports.
     Client(ClusterName),
 }
 
@@ -60,7 +60,7 @@ impl Subject {
         }
     }
 
-    /// Reads such a URI; anything else, even in another spelling, is none.
+    /// Parses a subject URI. Returns `None` for anything else, including non-canonical spellings.
     #[must_use]
     pub fn parse(uri: &str) -> Option<(ClusterName, Self)> {
         let (cluster, rest) = uri.strip_prefix("ultrakv://")?.split_once('/')?;

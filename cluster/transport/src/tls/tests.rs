@@ -96,7 +96,7 @@ fn nothing_is_overwritten_unless_forced() {
 }
 
 #[test]
-fn each_thing_that_can_be_wrong_has_its_own_error() {
+fn each_fault_has_its_own_error() {
     let (ca, out) = folders(7);
     let (other_ca, other) = folders(8);
     let key = out.path().join(NODE_KEY);

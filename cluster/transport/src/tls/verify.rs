@@ -22,29 +22,29 @@ use ultrakv_wire::NodeId;
 use super::renew::Current;
 use super::{CertsError, ClusterName, Credentials, Subject};
 
-/// What lanes agree to speak; the version stands in every frame.
+/// The ALPN protocol of the transports. The version is carried in every frame instead.
 const PROTOCOL: &[u8] = b"ultrakv-frames";
 
-/// Why a certificate of our own authority does not open a lane.
+/// Why a certificate signed by this node's authority is not accepted from a peer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
-    /// It names nobody.
+    /// The certificate has no valid subject URI.
     #[error("the peer's certificate names no member of a cluster")]
     Nobody,
-    /// It is of another cluster.
+    /// The certificate belongs to another cluster.
     #[error("the peer belongs to cluster {theirs}, but this node belongs to {ours}")]
     OtherCluster {
         /// The peer's cluster.
         theirs: ClusterName,
-        /// Our own.
+        /// This node's cluster.
         ours: ClusterName,
     },
-    /// It is not a node's.
+    /// The certificate is not a node certificate.
     #[error("the peer's certificate is not a node certificate")]
     NotANode,
 }
 
-/// What a node shows to others, and whom it believes: the settings of every lane's TLS.
+/// The TLS configuration of every transport: the certificate that a node presents and the authority that it trusts.
 #[derive(Clone, Debug)]
 pub struct Identity {
     node: NodeId,
@@ -63,7 +63,7 @@ impl Identity {
         build(credentials).map_err(|reason| CertsError::Crypto { reason })
     }
 
-    /// Who this node is.
+    /// This node's id.
     #[must_use]
     pub const fn node(&self) -> NodeId {
         self.node
@@ -75,22 +75,22 @@ impl Identity {
         &self.cluster
     }
 
-    /// For the side that connects.
+    /// The configuration for outgoing connections.
     #[must_use]
     pub fn client_config(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.client)
     }
 
-    /// For the side that is connected to.
+    /// The configuration for incoming connections.
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.server)
     }
 
-    /// Which node showed these certificates, once the handshake has believed them.
+    /// Returns the node that a peer's certificates identify, after the handshake has verified them.
     ///
     /// # Errors
-    /// When they are not those of a node of this cluster.
+    /// If they are not those of a node of this cluster.
     pub fn peer(&self, certificates: &[CertificateDer<'_>]) -> Result<NodeId, IdentityError> {
         let certificate = certificates.first().ok_or(IdentityError::Nobody)?;
         node_of(certificate, &self.cluster)
@@ -141,7 +141,7 @@ fn build(credentials: &Credentials) -> Result<Identity, String> {
     })
 }
 
-/// The node that a certificate speaks of.
+/// The node that a certificate identifies.
 fn node_of(certificate: &[u8], ours: &ClusterName) -> Result<NodeId, IdentityError> {
     match Subject::of_certificate(certificate) {
         None => Err(IdentityError::Nobody),
@@ -154,7 +154,7 @@ fn node_of(certificate: &[u8], ours: &ClusterName) -> Result<NodeId, IdentityErr
     }
 }
 
-/// Both sides ask the same of the other.
+/// Verifies peer certificates, with the same checks for clients and servers.
 #[derive(Debug)]
 struct NodeVerifier {
     roots: Arc<RootCertStore>,

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use crate::{ConfigError, FlagValue, Loaded, Sources, effective, load, to_yaml};
 
-/// Settles `--set` flags.
-fn settled(pairs: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
+/// Loads settings from `--set` flags.
+fn load_flags(pairs: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
     let flags = pairs.iter().map(|(key, value)| FlagValue {
         key: (*key).to_owned(),
         value: (*value).to_owned(),
@@ -20,7 +20,7 @@ fn settled(pairs: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
 const MEMBER: [(&str, &str); 2] = [("cluster.certs", "/c"), ("node.data", "/d")];
 
 fn member(pairs: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
-    settled(&[&MEMBER, pairs].concat())
+    load_flags(&[&MEMBER, pairs].concat())
 }
 
 #[track_caller]
@@ -48,17 +48,17 @@ fn warned(found: Result<Loaded, ConfigError>) -> Vec<(&'static str, String)> {
 #[test]
 fn a_member_needs_certificates_and_a_folder_to_found_or_to_join() {
     refused(
-        settled(&MEMBER[..1]),
+        load_flags(&MEMBER[..1]),
         "cluster.certs",
         "needs node.data, which is not set",
     );
     refused(
-        settled(&[("cluster.found", "yes")]),
+        load_flags(&[("cluster.found", "yes")]),
         "cluster.found",
         "needs cluster.certs",
     );
     refused(
-        settled(&[("cluster.join", "a:1")]),
+        load_flags(&[("cluster.join", "a:1")]),
         "cluster.join",
         "needs cluster.certs",
     );
@@ -81,17 +81,17 @@ fn a_member_needs_certificates_and_a_folder_to_found_or_to_join() {
 #[test]
 fn elections_are_slower_than_heartbeats() {
     refused(
-        settled(&[("cluster.heartbeat_ms", "100")]),
+        load_flags(&[("cluster.heartbeat_ms", "100")]),
         "cluster.heartbeat_ms",
         "below half of cluster.election_ms_min, which is 200",
     );
     refused(
-        settled(&[("cluster.election_ms_min", "110")]),
+        load_flags(&[("cluster.election_ms_min", "110")]),
         "cluster.election_ms_min",
         "cluster.heartbeat_ms, which is 60",
     );
     refused(
-        settled(&[("cluster.election_ms_max", "200")]),
+        load_flags(&[("cluster.election_ms_max", "200")]),
         "cluster.election_ms_max",
         "below cluster.election_ms_max, which is 200",
     );
@@ -104,8 +104,8 @@ fn elections_are_slower_than_heartbeats() {
 }
 
 #[test]
-fn lanes_stand_anywhere_if_others_can_dial_them() {
-    // No token file: both sides show certificates.
+fn transports_may_bind_any_address_that_peers_can_reach() {
+    // No token file is needed: both sides present certificates.
     let apart = [
         ("cluster.bind", "10.0.0.7:7802"),
         ("cluster.bulk_bind", "10.0.0.7:7803"),
@@ -145,7 +145,7 @@ fn plain_bytes_and_settings_without_effect_are_warned_about() {
         warned(member(&[plain, ("cluster.bulk_bind", "10.0.0.7:7803")])),
         [("config.plain_bulk", "cluster.bulk_plain".to_owned())]
     );
-    let alone = settled(&[("node.data", "/d"), ("cluster.zone", "rack-1")]);
+    let alone = load_flags(&[("node.data", "/d"), ("cluster.zone", "rack-1")]);
     assert_eq!(
         warned(alone),
         [
@@ -215,10 +215,10 @@ fn a_list_is_written_in_yaml_in_a_variable_or_in_a_flag() {
         (" {a: 1}", "must be one value or a list, not a mapping"),
         (" [a:1, b]", "lists `b`, which is not a host and a port"),
     ] {
-        let told = of_yaml(&format!("{head}{written}\n"))
+        let message = of_yaml(&format!("{head}{written}\n"))
             .expect_err(written)
             .to_string();
-        assert!(told.contains(reason), "{written}: {told}");
+        assert!(message.contains(reason), "{written}: {message}");
     }
 }
 

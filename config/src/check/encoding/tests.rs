@@ -1,10 +1,10 @@
 //! Tests of compression and quantization settings against the services' error limits.
 
-use crate::settings::{BlockEncoding, Rung, Strategy, StrategyOptions};
+use crate::settings::{BlockEncoding, CodecLevel, Strategy, StrategyOptions};
 use crate::{ConfigError, FlagValue, Loaded, Sources, load, to_yaml};
 
-/// Settles `--set` flags, for bf16.
-fn settled(pairs: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
+/// Loads settings from `--set` flags, for bf16.
+fn load_flags(pairs: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
     let dtype = [("model.kv_dtype", "bfloat16")];
     let flags = dtype.iter().chain(pairs).map(|(key, value)| FlagValue {
         key: (*key).to_owned(),
@@ -18,15 +18,15 @@ fn settled(pairs: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
 }
 
 #[track_caller]
-fn becomes(pairs: &[(&str, &str)], encoding: BlockEncoding) -> Loaded {
-    let loaded = settled(pairs).unwrap_or_else(|error| panic!("{error}"));
+fn assert_encoding(pairs: &[(&str, &str)], encoding: BlockEncoding) -> Loaded {
+    let loaded = load_flags(pairs).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(loaded.settings.storage("default").encoding(), encoding);
     loaded
 }
 
 #[track_caller]
 fn refused(pairs: &[(&str, &str)], key: &str, names: &str) {
-    let error = settled(pairs).expect_err(key);
+    let error = load_flags(pairs).expect_err(key);
     let problem = &error.problems[0];
     assert_eq!(
         (problem.code, problem.key.as_str()),
@@ -39,26 +39,26 @@ fn refused(pairs: &[(&str, &str)], key: &str, names: &str) {
 
 #[track_caller]
 fn warned(pairs: &[(&str, &str)], key: &str) {
-    let loaded = settled(pairs).unwrap_or_else(|error| panic!("{error}"));
-    let is_told = loaded
+    let loaded = load_flags(pairs).unwrap_or_else(|error| panic!("{error}"));
+    let is_warned = loaded
         .warnings
         .iter()
         .any(|warning| (warning.code, warning.key.as_str()) == ("config.no_effect", key));
-    assert!(is_told, "{:?}", loaded.warnings);
+    assert!(is_warned, "{:?}", loaded.warnings);
 }
 
-const fn exact(coarsest: Rung) -> BlockEncoding {
+const fn exact(coarsest: CodecLevel) -> BlockEncoding {
     BlockEncoding::Exact { coarsest }
 }
 
-const fn lossy(error_ppm: u32, coarsest: Rung) -> BlockEncoding {
+const fn lossy(error_ppm: u32, coarsest: CodecLevel) -> BlockEncoding {
     BlockEncoding::Lossy {
         error_ppm,
         coarsest,
     }
 }
 
-const fn late(error_ppm: u32, coarsest: Rung) -> BlockEncoding {
+const fn late(error_ppm: u32, coarsest: CodecLevel) -> BlockEncoding {
     BlockEncoding::Late {
         error_ppm,
         coarsest,
@@ -66,60 +66,63 @@ const fn late(error_ppm: u32, coarsest: Rung) -> BlockEncoding {
 }
 
 #[test]
-fn the_documented_words_do_what_they_say_under_any_strategy() {
-    becomes(&[], late(0, Rung::Planes));
-    becomes(&[("cache.shrink", "false")], BlockEncoding::Raw);
-    becomes(&[("kv_cache.use_compression", "true")], exact(Rung::Planes));
-    becomes(
-        &[("cache.strategy", "lfu"), ("cache.compress", "true")],
-        exact(Rung::Planes),
+fn documented_settings_apply_under_any_strategy() {
+    assert_encoding(&[], late(0, CodecLevel::Planes));
+    assert_encoding(&[("cache.shrink", "false")], BlockEncoding::Raw);
+    assert_encoding(
+        &[("kv_cache.use_compression", "true")],
+        exact(CodecLevel::Planes),
     );
-    becomes(
+    assert_encoding(
+        &[("cache.strategy", "lfu"), ("cache.compress", "true")],
+        exact(CodecLevel::Planes),
+    );
+    assert_encoding(
         &[
             ("kv_cache.use_compression", "true"),
             ("kv_cache.compression_ratio", "0.8"),
         ],
-        exact(Rung::Exponent),
+        exact(CodecLevel::Exponent),
     );
-    becomes(
+    assert_encoding(
         &[
             ("kv_cache.use_quantization", "true"),
             ("kv_cache.quantization_bits", "8"),
         ],
-        lossy(20_000, Rung::Int8),
+        lossy(20_000, CodecLevel::Int8),
     );
-    becomes(
+    assert_encoding(
         &[
             ("kv_cache.cache_strategy", "quantized"),
             ("kv_cache.quantization_bits", "4"),
             ("services.default.error_max", "0.3"),
         ],
-        lossy(300_000, Rung::Int4),
+        lossy(300_000, CodecLevel::Int4),
     );
-    becomes(
+    assert_encoding(
         &[
             ("cache.quantize", "true"),
             ("cache.compression_ratio", "0.3"),
             ("services.default.error_max", "0.35"),
         ],
-        lossy(350_000, Rung::Int4),
+        lossy(350_000, CodecLevel::Int4),
     );
 }
 
 #[test]
 fn a_service_that_accepts_nothing_stays_exact_beside_one_that_does() {
-    let loaded = becomes(
+    let loaded = assert_encoding(
         &[
             ("cache.strategy", "quantized"),
             ("services.default.error_max", "0"),
             ("services.a.b.error_max", "0.05"),
         ],
-        exact(Rung::Planes),
+        exact(CodecLevel::Planes),
     );
     let settings = &loaded.settings;
     assert_eq!(
         settings.storage("a.b").encoding(),
-        lossy(50_000, Rung::Entropy)
+        lossy(50_000, CodecLevel::Entropy)
     );
     let shown = to_yaml(&loaded);
     let folder = tempfile::tempdir().expect("a folder");
@@ -136,7 +139,7 @@ fn a_service_that_accepts_nothing_stays_exact_beside_one_that_does() {
 #[test]
 fn a_ratio_that_no_contract_allows_stops_the_start_and_names_the_best() {
     let ratio = "cache.compression_ratio";
-    // The documented 0.3, without leave to lose anything.
+    // The documented 0.3, without permission for any loss.
     refused(
         &[
             ("kv_cache.use_compression", "true"),
@@ -178,17 +181,17 @@ fn a_ratio_that_no_contract_allows_stops_the_start_and_names_the_best() {
         ratio,
         "with 8 bits per number: the best ratio is 0.53",
     );
-    // Who states nothing is not asked, when somebody states enough.
+    // Services with the default limit are not checked if another has an explicit one.
     let stated = [
         ("cache.strategy", "quantized"),
         (ratio, "0.3"),
         ("services.bul.error_max", "0.3"),
     ];
-    assert!(settled(&stated).is_ok());
+    assert!(load_flags(&stated).is_ok());
 }
 
 #[test]
-fn wishes_that_contradict_each_other_stop_the_start() {
+fn contradictory_targets_prevent_startup() {
     refused(
         &[("cache.strategy", "compressed"), ("cache.compress", "no")],
         "cache.compress",
@@ -212,7 +215,7 @@ fn wishes_that_contradict_each_other_stop_the_start() {
 }
 
 #[test]
-fn what_nothing_heeds_is_told() {
+fn settings_without_effect_cause_warnings() {
     warned(
         &[("cache.quantization_bits", "8")],
         "cache.quantization_bits",
@@ -231,31 +234,34 @@ fn what_nothing_heeds_is_told() {
 }
 
 #[test]
-fn adaptive_loses_what_a_service_states_and_nothing_else_and_only_when_room_is_short() {
+fn adaptive_is_lossy_only_within_an_explicit_limit_and_when_space_is_short() {
     let error = ("services.default.error_max", "0.1");
-    let loaded = becomes(&[error], late(100_000, Rung::Entropy));
+    let loaded = assert_encoding(&[error], late(100_000, CodecLevel::Entropy));
     assert_eq!(loaded.warnings, []);
-    let loaded = becomes(
+    let loaded = assert_encoding(
         &[error, ("cache.quantization_bits", "8")],
-        late(100_000, Rung::Int8),
+        late(100_000, CodecLevel::Int8),
     );
     assert_eq!(loaded.warnings, []);
-    becomes(&[error, ("cache.quantize", "no")], late(0, Rung::Planes));
+    assert_encoding(
+        &[error, ("cache.quantize", "no")],
+        late(0, CodecLevel::Planes),
+    );
 }
 
 #[test]
 fn a_service_of_its_own_strategy_is_held_to_that_and_bound_by_nothing_else() {
-    let loaded = becomes(
+    let loaded = assert_encoding(
         &[
             ("services.bul.strategy", "quantized"),
             ("services.bul.error_max", "0.05"),
         ],
-        late(0, Rung::Planes),
+        late(0, CodecLevel::Planes),
     );
     let settings = &loaded.settings;
     assert_eq!(
         settings.storage("bul").encoding(),
-        lossy(50_000, Rung::Entropy)
+        lossy(50_000, CodecLevel::Entropy)
     );
     assert_eq!(loaded.warnings, []);
     refused(
@@ -275,7 +281,7 @@ fn a_service_of_its_own_strategy_is_held_to_that_and_bound_by_nothing_else() {
         "cache.compression_ratio",
         "0.7 is the best ratio possible for bfloat16",
     );
-    // One that is stored raw under a node that quantizes accepts no error that anybody would have to keep.
+    // The error limit of a service that is stored raw is ignored, even if the node quantizes.
     let raw = [
         ("cache.strategy", "quantized"),
         ("cache.compression_ratio", "0.53"),
@@ -284,7 +290,7 @@ fn a_service_of_its_own_strategy_is_held_to_that_and_bound_by_nothing_else() {
         ("services.bul.error_max", "0.001"),
     ];
     warned(&raw, "services.bul.error_max");
-    let loaded = becomes(&raw, lossy(20_000, Rung::Int8));
+    let loaded = assert_encoding(&raw, lossy(20_000, CodecLevel::Int8));
     assert_eq!(
         loaded.settings.storage("bul").encoding(),
         BlockEncoding::Raw
@@ -293,7 +299,7 @@ fn a_service_of_its_own_strategy_is_held_to_that_and_bound_by_nothing_else() {
 
 #[test]
 fn a_services_own_options_count_before_the_nodes() {
-    let loaded = becomes(
+    let loaded = assert_encoding(
         &[
             ("cache.strategy", "quantized"),
             ("cache.quantization_bits", "8"),
@@ -305,15 +311,15 @@ fn a_services_own_options_count_before_the_nodes() {
             ("services.exact.compression_ratio", "0.76"),
             ("services.raw.quantize", "no"),
         ],
-        lossy(20_000, Rung::Int8),
+        lossy(20_000, CodecLevel::Int8),
     );
     assert_eq!(loaded.warnings, []);
     let of = |service| {
         let storage = loaded.settings.storage(service);
         (storage.encoding(), storage.prefetch_blocks())
     };
-    assert_eq!(of("small"), (lossy(300_000, Rung::Int4), 40));
-    assert_eq!(of("exact"), (exact(Rung::Exponent), 16));
+    assert_eq!(of("small"), (lossy(300_000, CodecLevel::Int4), 40));
+    assert_eq!(of("exact"), (exact(CodecLevel::Exponent), 16));
     assert_eq!(of("raw"), (BlockEncoding::Raw, 16));
 }
 
@@ -324,7 +330,7 @@ fn a_services_own_options_are_checked_as_the_nodes_are() {
         "services.bul.quantization_bits",
         "services.bul.compression_ratio",
     );
-    // That another accepts more is no help to it.
+    // Another service's higher limit does not help.
     let other = [
         ("cache.quantize", "yes"),
         ("services.other.error_max", "0.5"),
@@ -349,36 +355,38 @@ fn a_services_own_options_are_checked_as_the_nodes_are() {
 }
 
 #[test]
-fn a_ban_on_loss_outlasts_a_strategy_that_does_not_ask_for_loss() {
+fn disabled_quantization_persists_unless_the_strategy_requires_it() {
     let banned = [
         ("cache.quantize", "no"),
         ("services.default.strategy", "adaptive"),
         ("services.default.error_max", "0.1"),
     ];
-    becomes(&banned, late(0, Rung::Planes));
+    assert_encoding(&banned, late(0, CodecLevel::Planes));
     let lifted = [
         banned[0],
         ("services.default.strategy", "quantized"),
         banned[2],
     ];
-    let settings = becomes(&lifted, lossy(100_000, Rung::Entropy)).settings;
+    let settings = assert_encoding(&lifted, lossy(100_000, CodecLevel::Entropy)).settings;
     let ordered = settings
         .storage("default")
         .under(Some(Strategy::Adaptive), StrategyOptions::default());
-    assert_eq!(ordered.encoding(), late(0, Rung::Planes));
+    assert_eq!(ordered.encoding(), late(0, CodecLevel::Planes));
 }
 
 #[test]
-fn an_order_is_judged_by_what_it_makes_of_its_own_service() {
+fn command_is_validated_against_its_own_service_only() {
     let node = [
         ("cache.quantize", "yes"),
         ("cache.compression_ratio", "0.3"),
         ("services.a.error_max", "0.3"),
     ];
-    let settings = settled(&node).expect("settings").settings;
-    let is_refused = |strategy, said: &[(&str, &str)]| {
-        let said = said.iter().map(|(word, text)| (*word, (*text).to_owned()));
-        let options = StrategyOptions::parse(said).expect("options");
+    let settings = load_flags(&node).expect("settings").settings;
+    let is_refused = |strategy, pairs: &[(&str, &str)]| {
+        let pairs = pairs
+            .iter()
+            .map(|(setting, text)| (*setting, (*text).to_owned()));
+        let options = StrategyOptions::parse(pairs).expect("options");
         settings.refuses_strategy("a", strategy, options).is_some()
     };
     let (bits, ratio) = (("quantization_bits", "8"), ("compression_ratio", "0.3"));

@@ -11,7 +11,7 @@ fn chapter() -> String {
     .expect("the chapter")
 }
 
-/// A sentence as the book has it: other chapters are links there.
+/// Returns a description as it appears in the book, where references to other chapters are links.
 fn linked(sentence: &str) -> String {
     let chapters = [
         "codecs", "limits", "outbound", "policies", "security", "services",
@@ -44,20 +44,20 @@ fn the_book_names_every_setting_with_its_default() {
 }
 
 #[test]
-fn the_book_says_of_every_key_what_the_table_says() {
+fn book_descriptions_match_the_key_table() {
     let book = chapter();
     let settings = key::settings().map(|key| (key.path.to_owned(), key.doc));
     let targets = TARGET_KEYS.iter();
-    let targets = targets.map(|key| (format!("{TARGETS_PATH}.<name>.{}", key.word), key.doc));
+    let targets = targets.map(|key| (format!("{TARGETS_PATH}.<name>.{}", key.name), key.doc));
     let services = key::service_keys().iter();
-    let services = services.map(|key| (format!("services.<name>.{}", key.word), key.doc));
+    let services = services.map(|key| (format!("services.<name>.{}", key.name), key.doc));
     for (path, sentence) in settings.chain(targets).chain(services) {
-        let named = format!("| `{path}` | ");
-        let said = format!(" | {} |", linked(sentence));
-        let mut rows = book.lines().filter(|row| row.starts_with(&named));
+        let row_start = format!("| `{path}` | ");
+        let row_end = format!(" | {} |", linked(sentence));
+        let mut rows = book.lines().filter(|row| row.starts_with(&row_start));
         assert!(
-            rows.any(|row| row.ends_with(&said)),
-            "the book needs a row `{named}…{said}`"
+            rows.any(|row| row.ends_with(&row_end)),
+            "the book needs a row `{row_start}…{row_end}`"
         );
     }
 }

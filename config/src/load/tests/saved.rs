@@ -28,7 +28,7 @@ fn a_no_break_space_is_named() {
         "cache:\n  strategy:\u{a0}lru\n",
         "cache:\n\u{a0}\u{a0}strategy: lru\n",
     ] {
-        let error = settled(yaml, &[], &[]).expect_err(yaml);
+        let error = load_from(yaml, &[], &[]).expect_err(yaml);
         assert!(
             error.hint().starts_with("line 2 has a no-break space"),
             "{error}"
@@ -43,7 +43,7 @@ fn variables_of_the_tools_are_skipped_and_lower_case_ones_cause_a_warning() {
         ("ULTRAKV_BIN", "ultrakv"),
         ("kv_cache_strategy", "lru"),
     ];
-    let warnings = settled("", &env, &[]).expect("settles").warnings;
+    let warnings = load_from("", &env, &[]).expect("settles").warnings;
     let hints = Vec::from_iter(warnings.iter().map(|warning| warning.hint.as_deref()));
     assert_eq!(hints, [Some("write `KV_CACHE_STRATEGY`")]);
 }

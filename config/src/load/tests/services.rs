@@ -1,12 +1,12 @@
 //! Tests of service settings from files and variables.
 
 use super::*;
-use crate::settings::{BlockEncoding, Rung};
+use crate::settings::{BlockEncoding, CodecLevel};
 
 #[test]
 fn services_are_named_by_files_and_variables() {
     let env = [("ULTRAKV_SERVICES__BUL__SHARE_GROUP", "writers")];
-    let settings = settled(
+    let settings = load_from(
         "services:\n  gamma-app:\n  export.ia: {share_group: writers}\n",
         &env,
         &[],
@@ -29,7 +29,7 @@ fn services_are_named_by_files_and_variables() {
 #[test]
 fn a_service_has_a_strategy_of_its_own_which_is_shown_and_decides_how_its_blocks_are_stored() {
     let env = [("ULTRAKV_SERVICES__BUL__STRATEGY", "compressed")];
-    let loaded = settled("services: {export.ia: {strategy: adaptive}}", &env, &[]);
+    let loaded = load_from("services: {export.ia: {strategy: adaptive}}", &env, &[]);
     let loaded = loaded.expect("settles");
     let strategy = |name: &str| loaded.settings.services[name].strategy;
     assert_eq!(strategy("bul"), Some(Strategy::Compressed));
@@ -38,32 +38,32 @@ fn a_service_has_a_strategy_of_its_own_which_is_shown_and_decides_how_its_blocks
     assert_eq!(loaded.warnings, []);
     let encoding = |name: &str| loaded.settings.storage(name).encoding();
     let exact = BlockEncoding::Exact {
-        coarsest: Rung::Planes,
+        coarsest: CodecLevel::Planes,
     };
     assert_eq!(encoding("bul"), exact);
     let late = BlockEncoding::Late {
         error_ppm: 0,
-        coarsest: Rung::Planes,
+        coarsest: CodecLevel::Planes,
     };
     assert_eq!((encoding("export.ia"), encoding("default")), (late, late));
-    let again = settled(&to_yaml(&loaded), &[], &[]).expect("what is shown loads");
+    let again = load_from(&to_yaml(&loaded), &[], &[]).expect("what is shown loads");
     assert_eq!(again.settings, loaded.settings);
 }
 
 #[test]
-fn only_a_target_that_can_check_signatures_is_told_of_tasks() {
+fn task_webhook_requires_a_target_with_a_signing_secret() {
     let with = |target: &str| {
         format!(
             "outbound: {{targets: {{hooks: {{{target}}}}}}}\nservices: {{bul: {{webhook: hooks}}}}"
         )
     };
-    let settings = meant(&with("url: 'http://a', secret_file: /run/secrets/hooks"));
+    let settings = settings_of(&with("url: 'http://a', secret_file: /run/secrets/hooks"));
     assert_eq!(settings.services["bul"].webhook.as_deref(), Some("hooks"));
-    refused(
+    assert_refused(
         &with("url: 'http://a'"),
         "error[config.contradiction]: services.bul.webhook: names `hooks`, which has no secret_file, so its webhooks could be forged\n  --> kv.yaml:2:27\n  hint: create one with: printf 'whsec_%s\\n' \"$(openssl rand -base64 32)\"",
     );
-    refused(
+    assert_refused(
         "services: {bul: {webhook: hooks}}",
         "error[config.contradiction]: services.bul.webhook: names `hooks`, which is not a configured target\n  --> kv.yaml:1:27\n  hint: add it under `outbound.targets`, with its url",
     );

@@ -15,46 +15,46 @@ use ultrakv_gateway_core::outbound::OutboundError;
 
 use super::stored::CachedResponse;
 
-/// Who asks, and what.
+/// The caller's domain and the digest of the request.
 type Key = (EffectiveDomain, [u8; 32]);
 
 /// The result of a coalesced upstream call.
 #[derive(Debug, Clone)]
 pub(super) enum FlightResult {
-    /// An answer for everybody, and how old it is.
-    Kept(Arc<CachedResponse>, Duration),
-    /// An answer for the caller alone: each has to call for itself.
-    Own,
-    /// Nothing.
+    /// A response that all followers can share, and its age.
+    Shared(Arc<CachedResponse>, Duration),
+    /// A response for the leader only; each follower must make its own call.
+    Private,
+    /// The call failed.
     Failed(OutboundError),
 }
 
 type ResultSender = watch::Sender<Option<FlightResult>>;
 
-/// The calls in the air. Cheap to clone; clones share.
+/// The table of calls in progress. Cheap to clone; clones share state.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flights {
     table: Arc<Mutex<BTreeMap<Key, watch::Receiver<Option<FlightResult>>>>>,
 }
 
-/// What joining gave.
+/// The caller's role after joining.
 #[derive(Debug)]
 pub(super) enum Joined {
-    /// The call is yours to make.
+    /// The caller must make the call.
     Lead(Lead),
-    /// Somebody makes it.
+    /// Another caller is making it.
     Follow(Follower),
 }
 
-/// The right, and the duty, to call.
+/// The handle of the caller that makes the call.
 #[derive(Debug)]
 pub(super) struct Lead {
     flights: Flights,
     key: Key,
-    told: ResultSender,
+    sender: ResultSender,
 }
 
-/// Somebody who waits for another's call.
+/// The handle of a caller that waits for another's call.
 #[derive(Debug)]
 pub(super) struct Follower(watch::Receiver<Option<FlightResult>>);
 
@@ -64,36 +64,36 @@ impl Flights {
         if let Some(flight) = table.get(&key) {
             return Joined::Follow(Follower(flight.clone()));
         }
-        let (told, landed) = watch::channel(None);
-        table.insert(key, landed);
+        let (sender, receiver) = watch::channel(None);
+        table.insert(key, receiver);
         Joined::Lead(Lead {
             flights: self.clone(),
             key,
-            told,
+            sender,
         })
     }
 }
 
 impl Lead {
-    /// Tells everybody who waits. Whoever asks from now on starts a new call.
-    pub(super) fn land(&self, landed: FlightResult) {
+    /// Sends the result to all followers. Later requests start a new call.
+    pub(super) fn finish(&self, result: FlightResult) {
         self.flights.table.lock().remove(&self.key);
-        self.told.send_replace(Some(landed));
+        self.sender.send_replace(Some(result));
     }
 }
 
 impl Drop for Lead {
     fn drop(&mut self) {
-        if self.told.borrow().is_none() {
+        if self.sender.borrow().is_none() {
             self.flights.table.lock().remove(&self.key);
         }
     }
 }
 
 impl Follower {
-    /// What the call brought; `None` when its caller went away before.
-    pub(super) async fn landed(mut self) -> Option<FlightResult> {
-        let landed = self.0.wait_for(Option::is_some).await.ok()?;
-        landed.clone()
+    /// Waits for the call's result; `None` if its leader was dropped first.
+    pub(super) async fn result(mut self) -> Option<FlightResult> {
+        let result = self.0.wait_for(Option::is_some).await.ok()?;
+        result.clone()
     }
 }

@@ -38,45 +38,45 @@ use ultrakv_gateway_inference::process::CacheControl;
 use self::flights::{FlightResult, Flights, Joined, Lead};
 pub(crate) use self::rules::{Defaults, is_hop};
 use self::rules::{allowance, end_to_end};
-use self::stored::{CachedResponse, answer, ms};
+use self::stored::{CachedResponse, build_response, ms};
 
-/// What keeps our entries apart from others of the same domain: it is not UTF-8, so no client's name begins with it.
+/// The key prefix that separates these entries from others of the domain. It is not UTF-8, so no client's key begins with it.
 const PREFIX: &[u8] = b"\xffultrakv:forward:";
 /// The longest body that is kept: an entry holds a mebibyte, headers and name included.
 const BODY_BYTES_MAX: usize = 1_000_000;
-/// How long looking an answer up, or keeping one, may take before it is given up, and the service asked.
-const KEEP_WITHIN: Duration = Duration::from_secs(2);
-/// How long fetching aside may take.
-const ASIDE_WITHIN: Duration = Duration::from_secs(60);
+/// The timeout for reading or writing a cached response. A read that times out counts as a miss.
+const CACHE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a background refresh.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A cache in front of other services. Cheap to clone; clones share the calls in the air.
+/// A cache in front of other services. Cheap to clone; clones share the calls in progress.
 #[derive(Clone)]
 pub struct Forwarder {
     cluster: ClusterHandle,
     flights: Flights,
-    keep_within: Duration,
+    cache_timeout: Duration,
 }
 
-/// One request on its way through.
+/// A request to forward.
 #[derive(Clone)]
 pub(crate) struct Fetch {
-    /// On whose behalf.
+    /// The caller's domain.
     pub(crate) domain: Domain,
-    /// To whom.
+    /// The upstream service.
     pub(crate) target: Target,
-    /// How.
+    /// The HTTP method.
     pub(crate) method: Method,
     /// The path below the target, with its query.
     pub(crate) path: String,
-    /// Headers that the answer may depend on. They are part of what an answer is kept under, so `Vary` holds by itself.
+    /// The headers that the response may depend on. They are part of the cache key, so `Vary` is always satisfied.
     pub(crate) headers: HeaderMap,
     /// The body.
     pub(crate) body: Bytes,
-    /// What holds where the service says nothing.
+    /// The freshness that applies if the upstream response specifies none.
     pub(crate) defaults: Defaults,
-    /// How far the caller lets caches be used.
+    /// The caller's `Cache-Control`.
     pub(crate) cache: CacheControl,
-    /// When the answer must be there.
+    /// The deadline for the response.
     pub(crate) deadline: Deadline,
 }
 
@@ -123,19 +123,19 @@ fn digest<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 32] {
 }
 
 impl Forwarder {
-    /// A cache whose answers lie in the cluster's entries.
+    /// Creates a cache that stores responses as entries in the cluster.
     pub fn new(cluster: ClusterHandle) -> Self {
         Self {
             cluster,
             flights: Flights::default(),
-            keep_within: KEEP_WITHIN,
+            cache_timeout: CACHE_TIMEOUT,
         }
     }
 
-    /// Answers a request, from what is kept or from the service.
+    /// Serves a request from the cache or from the upstream service.
     ///
     /// # Errors
-    /// [`OutboundError`] when the service does not answer and nothing that is kept may stand in.
+    /// [`OutboundError`] if the service does not respond and no cached response may be served instead.
     pub(crate) async fn forward(&self, fetch: Fetch) -> Result<Response, OutboundError> {
         if fetch.method != Method::GET {
             return self.write(fetch).await;
@@ -146,31 +146,36 @@ impl Forwarder {
         };
         let Some(key) = version.map(|version| fetch.key(version)) else {
             let reply = fetch.target.call(&fetch.call()).await?;
-            return Ok(passed(reply, "ultrakv; fwd=request"));
+            return Ok(pass_through(reply, "ultrakv; fwd=request"));
         };
         let found = self.found(&fetch, &key).await;
-        if let Some((kept, age)) = &found
+        if let Some((cached, age)) = &found
             && fetch.cache == CacheControl::Normal
         {
-            let allowed = kept.allowance;
+            let allowed = cached.allowance;
             if *age < allowed.fresh {
-                return Ok(kept.response(*age, "ultrakv; hit"));
+                return Ok(cached.response(*age, "ultrakv; hit"));
             }
             if *age < allowed.fresh.saturating_add(allowed.stale_while) {
-                self.fetch_aside(fetch, key);
-                return Ok(kept.response(*age, "ultrakv; hit; detail=stale-while-revalidate"));
+                self.refresh_in_background(fetch, key);
+                return Ok(cached.response(*age, "ultrakv; hit; detail=stale-while-revalidate"));
             }
         }
-        let fetched = self.ask(&fetch, key).await;
-        let away = match &fetched {
+        let fetched = self.fetch_coalesced(&fetch, key).await;
+        let is_unavailable = match &fetched {
             Ok(response) => response.status().is_server_error(),
             Err(_) => true,
         };
         match found {
-            Some((kept, age))
-                if away && age < kept.allowance.fresh.saturating_add(kept.allowance.stale_if) =>
+            Some((cached, age))
+                if is_unavailable
+                    && age
+                        < cached
+                            .allowance
+                            .fresh
+                            .saturating_add(cached.allowance.stale_if) =>
             {
-                Ok(kept.response(age, "ultrakv; hit; detail=stale-if-error"))
+                Ok(cached.response(age, "ultrakv; hit; detail=stale-if-error"))
             }
             _ => fetched,
         }
@@ -179,7 +184,7 @@ impl Forwarder {
     /// Forwards a request that may change the resource. It runs as a task, so that a client that leaves skips no invalidation.
     async fn write(&self, fetch: Fetch) -> Result<Response, OutboundError> {
         let (forwarder, target) = (self.clone(), fetch.target.name().to_owned());
-        let write = tokio::spawn(trace::carried(async move {
+        let write = tokio::spawn(trace::propagate(async move {
             let reply = fetch.target.call(&fetch.call()).await;
             // Without a response, or after a 5xx, the write may have been applied. So may an earlier try of an idempotent one.
             let is_refused = reply
@@ -193,15 +198,15 @@ impl Forwarder {
         let reply = write
             .await
             .unwrap_or(Err(OutboundError::Broken { target }))?;
-        Ok(passed(reply, "ultrakv; fwd=method"))
+        Ok(pass_through(reply, "ultrakv; fwd=method"))
     }
 
-    /// The version of the path's marker, which is created if there is none. `None` in doubt.
+    /// The version of the path's marker, which is created if there is none. Returns `None` if the cache is unavailable.
     async fn marker_version(&self, fetch: &Fetch) -> Option<u64> {
         let deadline = self
             .cluster
             .clock()
-            .deadline(self.keep_within)
+            .deadline(self.cache_timeout)
             .min(fetch.deadline);
         let (domain, name) = (&fetch.domain, name(&fetch.marker_key()));
         let read = async || {
@@ -230,8 +235,12 @@ impl Forwarder {
         }
     }
 
-    /// The answer of the service, with everybody who asks the same.
-    async fn ask(&self, fetch: &Fetch, key: [u8; 32]) -> Result<Response, OutboundError> {
+    /// Fetches the response from the upstream service, coalesced with identical requests.
+    async fn fetch_coalesced(
+        &self,
+        fetch: &Fetch,
+        key: [u8; 32],
+    ) -> Result<Response, OutboundError> {
         loop {
             let flight = fetch.domain.effective;
             match self.flights.join((flight, key)) {
@@ -243,17 +252,17 @@ impl Forwarder {
                 }
                 Joined::Follow(follower) => {
                     let left = self.cluster.clock().remaining(fetch.deadline);
-                    let landed = tokio::time::timeout(left, follower.landed()).await;
-                    match landed {
-                        Ok(Some(FlightResult::Kept(kept, age))) => {
-                            return Ok(kept.response(age, "ultrakv; fwd=uri-miss; collapsed"));
+                    let result = tokio::time::timeout(left, follower.result()).await;
+                    match result {
+                        Ok(Some(FlightResult::Shared(cached, age))) => {
+                            return Ok(cached.response(age, "ultrakv; fwd=uri-miss; collapsed"));
                         }
                         Ok(Some(FlightResult::Failed(error))) => return Err(error),
-                        Ok(Some(FlightResult::Own)) => {
+                        Ok(Some(FlightResult::Private)) => {
                             let reply = fetch.target.call(&fetch.call()).await?;
-                            return Ok(passed(reply, "ultrakv; fwd=uri-miss"));
+                            return Ok(pass_through(reply, "ultrakv; fwd=uri-miss"));
                         }
-                        // Whoever called went away; somebody else has to.
+                        // The leader was dropped; retry, so that another request leads.
                         Ok(None) => {}
                         Err(_elapsed) => {
                             let target = fetch.target.name().to_owned();
@@ -265,7 +274,8 @@ impl Forwarder {
         }
     }
 
-    /// Between the first look and the start of this flight an equal one may have landed. Lands with its answer, if so.
+    /// Rechecks the cache, because an identical flight may have finished since the first lookup. On a fresh hit, finishes this
+    /// flight with it.
     async fn found_meanwhile(
         &self,
         fetch: &Fetch,
@@ -275,16 +285,16 @@ impl Forwarder {
         if fetch.cache != CacheControl::Normal {
             return None;
         }
-        let (kept, age) = self.found(fetch, key).await?;
-        if age >= kept.allowance.fresh {
+        let (cached, age) = self.found(fetch, key).await?;
+        if age >= cached.allowance.fresh {
             return None;
         }
-        let response = kept.response(age, "ultrakv; hit");
-        lead.land(FlightResult::Kept(Arc::new(kept), age));
+        let response = cached.response(age, "ultrakv; hit");
+        lead.finish(FlightResult::Shared(Arc::new(cached), age));
         Some(response)
     }
 
-    /// Calls the service on behalf of everybody who waits.
+    /// Calls the upstream service as the flight's leader, and caches the response if allowed.
     async fn lead(
         &self,
         fetch: &Fetch,
@@ -304,8 +314,8 @@ impl Forwarder {
             if !is_outage {
                 self.withdraw(fetch, key).await;
             }
-            lead.land(FlightResult::Own);
-            return Ok(passed(reply, "ultrakv; fwd=uri-miss"));
+            lead.finish(FlightResult::Private);
+            return Ok(pass_through(reply, "ultrakv; fwd=uri-miss"));
         };
         let mut body = BytesMut::new();
         loop {
@@ -315,65 +325,69 @@ impl Forwarder {
             body.extend_from_slice(&piece);
             if body.len() > BODY_BYTES_MAX {
                 self.withdraw(fetch, key).await;
-                lead.land(FlightResult::Own);
-                return Ok(passed_after(body.freeze(), reply, "ultrakv; fwd=uri-miss"));
+                lead.finish(FlightResult::Private);
+                return Ok(pass_through_after(
+                    body.freeze(),
+                    reply,
+                    "ultrakv; fwd=uri-miss",
+                ));
             }
         }
-        let kept = Arc::new(CachedResponse {
+        let cached = Arc::new(CachedResponse {
             status: reply.status,
             headers: end_to_end(&reply.headers),
             body: body.freeze(),
             allowance,
         });
-        self.keep(fetch, key, &kept).await;
-        lead.land(FlightResult::Kept(Arc::clone(&kept), Duration::ZERO));
-        Ok(kept.response(Duration::ZERO, "ultrakv; fwd=uri-miss; stored"))
+        self.store(fetch, key, &cached).await;
+        lead.finish(FlightResult::Shared(Arc::clone(&cached), Duration::ZERO));
+        Ok(cached.response(Duration::ZERO, "ultrakv; fwd=uri-miss; stored"))
     }
 
-    /// Tells those who wait why nothing comes. Where only the time of whoever called is over, they are told nothing, and one of them calls.
+    /// Passes the error to the followers, unless the leader's own deadline has passed. In that case one of them retries.
     fn fail(&self, fetch: &Fetch, lead: &Lead, error: &OutboundError) {
         if !self.cluster.clock().remaining(fetch.deadline).is_zero() {
-            lead.land(FlightResult::Failed(error.clone()));
+            lead.finish(FlightResult::Failed(error.clone()));
         }
     }
 
-    /// Fetches a new answer for those who come later, unless somebody does already.
-    fn fetch_aside(&self, mut fetch: Fetch, key: [u8; 32]) {
+    /// Refreshes the cached response in the background, unless an identical call is in progress.
+    fn refresh_in_background(&self, mut fetch: Fetch, key: [u8; 32]) {
         let Joined::Lead(lead) = self.flights.join((fetch.domain.effective, key)) else {
             return;
         };
-        fetch.deadline = self.cluster.clock().deadline(ASIDE_WITHIN);
+        fetch.deadline = self.cluster.clock().deadline(REFRESH_TIMEOUT);
         let forwarder = self.clone();
-        tokio::spawn(trace::carried(async move {
-            // A failure is the circuit's business; the old answer stays as long as it may.
+        tokio::spawn(trace::propagate(async move {
+            // The circuit breaker records a failure; the stale response is served for as long as allowed.
             let _fetched = forwarder.lead(&fetch, &key, lead).await;
         }));
     }
 
-    /// What is kept, and how old it is. Doubt is a miss.
+    /// Returns the cached response and its age. A failed lookup is a miss.
     async fn found(&self, fetch: &Fetch, key: &[u8; 32]) -> Option<(CachedResponse, Duration)> {
         let deadline = self
             .cluster
             .clock()
-            .deadline(self.keep_within)
+            .deadline(self.cache_timeout)
             .min(fetch.deadline);
         let found = self
             .cluster
             .entry_get(&fetch.domain, &name(key), deadline)
             .await;
         let found = found.ok()??;
-        let kept = CachedResponse::decode(&found.value)?;
+        let cached = CachedResponse::decode(&found.value)?;
         let left = Duration::from_millis(found.ttl_ms?);
-        let age = kept.allowance.whole().saturating_sub(left);
-        Some((kept, age))
+        let age = cached.allowance.total().saturating_sub(left);
+        Some((cached, age))
     }
 
-    async fn keep(&self, fetch: &Fetch, key: &[u8; 32], kept: &CachedResponse) {
-        let Some(value) = kept.encode() else {
+    async fn store(&self, fetch: &Fetch, key: &[u8; 32], cached: &CachedResponse) {
+        let Some(value) = cached.encode() else {
             return self.withdraw(fetch, key).await;
         };
-        let options = EntryOptions::cached(Some(ms(kept.allowance.whole())));
-        let deadline = self.cluster.clock().deadline(self.keep_within);
+        let options = EntryOptions::cached(Some(ms(cached.allowance.total())));
+        let deadline = self.cluster.clock().deadline(self.cache_timeout);
         let name = name(key);
         let put = self
             .cluster
@@ -386,7 +400,7 @@ impl Forwarder {
 
     /// Drops the cached response, if any, because the origin has a newer one that is not cached.
     async fn withdraw(&self, fetch: &Fetch, key: &[u8; 32]) {
-        let deadline = self.cluster.clock().deadline(self.keep_within);
+        let deadline = self.cluster.clock().deadline(self.cache_timeout);
         if !matches!(
             self.cluster
                 .entry_get(&fetch.domain, &name(key), deadline)
@@ -398,7 +412,7 @@ impl Forwarder {
     }
 
     async fn forget(&self, fetch: &Fetch, key: &[u8; 32]) {
-        let deadline = self.cluster.clock().deadline(self.keep_within);
+        let deadline = self.cluster.clock().deadline(self.cache_timeout);
         let name = name(key);
         let forgotten = self
             .cluster
@@ -423,13 +437,13 @@ fn name(key: &[u8; 32]) -> Vec<u8> {
     [PREFIX, key].concat()
 }
 
-/// An answer that goes through as it comes.
-fn passed(reply: Reply, how: &'static str) -> Response {
-    passed_after(Bytes::new(), reply, how)
+/// Streams an upstream response through without caching it.
+fn pass_through(reply: Reply, cache_status: &'static str) -> Response {
+    pass_through_after(Bytes::new(), reply, cache_status)
 }
 
-/// The same, some of whose body has been read.
-fn passed_after(read: Bytes, reply: Reply, how: &'static str) -> Response {
+/// Like `pass_through`, for a response of which `read` has already been consumed.
+fn pass_through_after(read: Bytes, reply: Reply, cache_status: &'static str) -> Response {
     let (status, headers) = (reply.status, end_to_end(&reply.headers));
     let first = (!read.is_empty()).then_some(Ok(read));
     let rest = stream::unfold(reply, async |mut reply| {
@@ -437,5 +451,5 @@ fn passed_after(read: Bytes, reply: Reply, how: &'static str) -> Response {
         Some((piece, reply))
     });
     let body = Body::from_stream(stream::StreamExt::chain(stream::iter(first), rest));
-    answer(status, headers, body, how)
+    build_response(status, headers, body, cache_status)
 }

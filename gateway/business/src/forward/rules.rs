@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 
-/// Headers that belong to one connection, besides those that `Connection` names.
+/// The hop-by-hop headers, besides those that `Connection` names.
 const HOP: [&str; 9] = [
     "connection",
     "keep-alive",
@@ -21,34 +21,34 @@ const HOP: [&str; 9] = [
     "upgrade",
 ];
 
-/// Whether a header belongs to one connection, whatever `Connection` says.
+/// Whether a header is always hop-by-hop, regardless of `Connection`.
 pub(crate) fn is_hop(name: &HeaderName) -> bool {
     HOP.contains(&name.as_str())
 }
 
-/// What a profile says where the service says nothing.
+/// A profile's freshness defaults, for responses that specify none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Defaults {
-    /// How long an answer is fresh.
+    /// How long a response is fresh.
     pub(crate) fresh: Duration,
-    /// How long after that it is still good while a new one is fetched, or while the service is away.
+    /// How long after that it may be served while it is revalidated or the service is down.
     pub(crate) stale: Duration,
 }
 
 /// How long a cached response may be served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Freshness {
-    /// As it is.
+    /// How long it is fresh.
     pub(super) fresh: Duration,
-    /// After that, while a new one is fetched.
+    /// How long after that it may be served while it is revalidated.
     pub(super) stale_while: Duration,
-    /// After that, while the service is away.
+    /// How long after that it may be served while the service is down.
     pub(super) stale_if: Duration,
 }
 
 impl Freshness {
-    /// How long it is worth keeping.
-    pub(super) fn whole(self) -> Duration {
+    /// Returns how long the response is useful, fresh or stale.
+    pub(super) fn total(self) -> Duration {
         self.fresh
             .saturating_add(self.stale_while.max(self.stale_if))
     }
@@ -81,23 +81,24 @@ impl<'a> Directives<'a> {
         self.find(name).is_some()
     }
 
-    /// A span of time; nothing that cannot be read is longer than none.
+    /// Returns a directive's duration; an unreadable value counts as zero.
     fn time(&self, name: &str) -> Option<Duration> {
         let seconds = self.find(name)?.unwrap_or_default();
         Some(Duration::from_secs(seconds.parse().unwrap_or(0)))
     }
 }
 
-/// For how long an answer may be given to others, or `None` when it may not. `authorized`: the request showed who it was from.
+/// Returns how long a response may be served from a shared cache, or `None` if it may not be cached. `authorized` is whether the
+/// request carried credentials.
 pub(super) fn allowance(
     status: StatusCode,
     headers: &HeaderMap,
     authorized: bool,
     defaults: Defaults,
 ) -> Option<Freshness> {
-    let says = Directives::of(headers);
+    let directives = Directives::of(headers);
     let own = ["no-store", "private", "no-cache"];
-    if own.iter().any(|directive| says.has(directive))
+    if own.iter().any(|directive| directives.has(directive))
         || headers.contains_key(header::SET_COOKIE)
         || headers.contains_key(header::CONTENT_RANGE)
         || varies_by_anything(headers)
@@ -105,22 +106,24 @@ pub(super) fn allowance(
         return None;
     }
     let for_all = ["public", "s-maxage", "must-revalidate"];
-    if authorized && !for_all.iter().any(|directive| says.has(directive)) {
+    if authorized && !for_all.iter().any(|directive| directives.has(directive)) {
         return None;
     }
-    let told = says.time("s-maxage").or_else(|| says.time("max-age"));
-    let told = told.or_else(|| expires(headers));
-    let fresh = match (told, status.as_u16()) {
+    let explicit = directives
+        .time("s-maxage")
+        .or_else(|| directives.time("max-age"));
+    let explicit = explicit.or_else(|| expires(headers));
+    let fresh = match (explicit, status.as_u16()) {
         (Some(fresh), 200 | 203 | 204 | 300 | 301 | 308 | 404 | 410) => fresh,
         (None, 200 | 203 | 204) => defaults.fresh,
         _ => return None,
     };
     // RFC 9111, section 4.2.4: these forbid stale responses, whatever else is allowed.
     let strict = ["must-revalidate", "proxy-revalidate", "s-maxage"];
-    let is_strict = strict.iter().any(|directive| says.has(directive));
+    let is_strict = strict.iter().any(|directive| directives.has(directive));
     let stale_for = age(headers).saturating_sub(fresh);
     let stale = |directive| {
-        let allowed = says.time(directive).unwrap_or(defaults.stale);
+        let allowed = directives.time(directive).unwrap_or(defaults.stale);
         if is_strict {
             Duration::ZERO
         } else {
@@ -132,10 +135,10 @@ pub(super) fn allowance(
         stale_while: stale("stale-while-revalidate"),
         stale_if: stale("stale-if-error"),
     };
-    (!allowance.whole().is_zero()).then_some(allowance)
+    (!allowance.total().is_zero()).then_some(allowance)
 }
 
-/// The headers of a message that are for its reader, not for the next connection.
+/// Returns a message's end-to-end headers, without the hop-by-hop ones.
 pub(super) fn end_to_end(headers: &HeaderMap) -> HeaderMap {
     let named = headers.get_all(header::CONNECTION).iter();
     let named = named.filter_map(|line| line.to_str().ok());
@@ -143,11 +146,11 @@ pub(super) fn end_to_end(headers: &HeaderMap) -> HeaderMap {
         .flat_map(|line| line.split(','))
         .map(str::trim)
         .collect();
-    let stays = |name: &HeaderName| {
+    let is_hop_by_hop = |name: &HeaderName| {
         let mut named = named.iter();
         is_hop(name) || named.any(|named| named.eq_ignore_ascii_case(name.as_str()))
     };
-    let kept = headers.iter().filter(|(name, _)| !stays(name));
+    let kept = headers.iter().filter(|(name, _)| !is_hop_by_hop(name));
     let mut copy = HeaderMap::new();
     for (name, value) in kept {
         copy.append(name.clone(), value.clone());
@@ -175,7 +178,7 @@ fn expires(headers: &HeaderMap) -> Option<Duration> {
     Some(left.unwrap_or_default())
 }
 
-/// How old an answer was already when it came.
+/// Returns the age that a response already had on arrival.
 pub(super) fn age(headers: &HeaderMap) -> Duration {
     let age = headers.get(header::AGE);
     let seconds = age.and_then(|age| age.to_str().ok()?.trim().parse().ok());
@@ -200,14 +203,14 @@ mod tests {
         stale: Duration::from_secs(7),
     };
 
-    /// Seconds fresh, stale while a new one is fetched, and stale while the service is away.
+    /// Returns the seconds of freshness, of `stale-while-revalidate` and of `stale-if-error`.
     fn allowed(lines: &[(&str, &str)], authorized: bool) -> Option<[u64; 3]> {
         let found = allowance(StatusCode::OK, &headers(lines), authorized, DEFAULTS)?;
         Some([found.fresh, found.stale_while, found.stale_if].map(|time| time.as_secs()))
     }
 
     #[test]
-    fn an_answer_is_kept_as_long_as_its_service_says() {
+    fn freshness_follows_cache_control() {
         let control = |value| allowed(&[("cache-control", value)], false);
         assert_eq!(allowed(&[], false), Some([5, 7, 7]));
         assert_eq!(control("max-age=60"), Some([60, 7, 7]));
@@ -229,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_count_where_no_span_is_told() {
+    fn expires_applies_without_max_age() {
         let (date, later) = (
             "Sun, 06 Nov 1994 08:49:37 GMT",
             "Sun, 06 Nov 1994 08:50:07 GMT",
@@ -245,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_one_caller_is_not_given_to_another() {
+    fn private_responses_are_not_shared() {
         assert_eq!(allowed(&[("set-cookie", "a=b")], false), None);
         assert_eq!(allowed(&[("vary", "accept, *")], false), None);
         assert_eq!(allowed(&[("cache-control", "max-age=60")], true), None);
@@ -254,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_never_kept_and_absence_only_when_asked_to() {
+    fn errors_are_never_cached_and_not_found_only_with_explicit_freshness() {
         let kept = |status, lines: &[(&str, &str)]| {
             let status = StatusCode::from_u16(status).unwrap();
             allowance(status, &headers(lines), false, DEFAULTS).is_some()
@@ -265,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_one_connection_stay_on_it() {
+    fn hop_by_hop_headers_are_removed() {
         let all = headers(&[
             ("connection", "close, X-Own"),
             ("x-own", "1"),

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::rules::{Freshness, age};
 
-/// Changes when the stored form does; another form is a miss.
-const FORM: u32 = 1;
+/// The version of the stored format; an entry of another version is a miss.
+const FORMAT_VERSION: u32 = 1;
 /// RFC 9211: what a cache did with a request.
 const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 
@@ -21,24 +21,24 @@ const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CachedResponse {
     pub(super) status: StatusCode,
-    /// Without those of one connection.
+    /// The end-to-end headers.
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
     pub(super) allowance: Freshness,
 }
 
-/// What stands before the body.
+/// The metadata stored before the body.
 #[derive(Debug, Serialize, Deserialize)]
 struct Head {
     form: u32,
     status: u16,
     headers: Vec<(String, String)>,
-    /// Milliseconds: fresh, stale while a new one is fetched, stale while the service is away.
+    /// The milliseconds of freshness, of `stale-while-revalidate` and of `stale-if-error`.
     allowed_ms: [u64; 3],
 }
 
 impl CachedResponse {
-    /// Its bytes, or `None` when a header is no text.
+    /// Encodes the response; `None` if a header value is not text.
     pub(super) fn encode(&self) -> Option<Bytes> {
         let headers = self.headers.iter();
         let headers = headers.map(|(name, value)| {
@@ -51,7 +51,7 @@ impl CachedResponse {
             stale_if,
         } = self.allowance;
         let head = Head {
-            form: FORM,
+            form: FORMAT_VERSION,
             status: self.status.as_u16(),
             headers: headers.collect::<Option<_>>()?,
             allowed_ms: [fresh, stale_while, stale_if].map(ms),
@@ -61,12 +61,12 @@ impl CachedResponse {
         Some([&length[..], &head, &self.body].concat().into())
     }
 
-    /// What such bytes say; anything else is a miss.
+    /// Decodes a stored response; `None` if it is malformed or of another version.
     pub(super) fn decode(bytes: &Bytes) -> Option<Self> {
         let (length, rest) = bytes.split_first_chunk::<4>()?;
         let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
         let head: Head = serde_json::from_slice(rest.get(..length)?).ok()?;
-        if head.form != FORM {
+        if head.form != FORMAT_VERSION {
             return None;
         }
         let mut headers = HeaderMap::new();
@@ -87,13 +87,13 @@ impl CachedResponse {
         })
     }
 
-    /// The answer again, kept for so long by now. `how` is what RFC 9211 calls it.
-    pub(super) fn response(&self, kept_for: Duration, how: &'static str) -> Response {
-        let mut response = answer(
+    /// Rebuilds the response after `kept_for` in the cache. `cache_status` is the `Cache-Status` value (RFC 9211).
+    pub(super) fn response(&self, kept_for: Duration, cache_status: &'static str) -> Response {
+        let mut response = build_response(
             self.status,
             self.headers.clone(),
             self.body.clone().into(),
-            how,
+            cache_status,
         );
         // Another cache may have had it before us.
         let age = age(&self.headers).saturating_add(kept_for);
@@ -103,18 +103,18 @@ impl CachedResponse {
     }
 }
 
-/// An answer with a word about what the cache did.
-pub(super) fn answer(
+/// Builds a response with a `Cache-Status` header.
+pub(super) fn build_response(
     status: StatusCode,
     headers: HeaderMap,
     body: Body,
-    how: &'static str,
+    cache_status: &'static str,
 ) -> Response {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     *response.headers_mut() = headers;
-    let how = HeaderValue::from_static(how);
-    response.headers_mut().insert(CACHE_STATUS, how);
+    let cache_status = HeaderValue::from_static(cache_status);
+    response.headers_mut().insert(CACHE_STATUS, cache_status);
     response
 }
 
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_as_old_as_all_caches_have_made_it() {
+    fn age_includes_the_time_in_earlier_caches() {
         let mut kept = kept(Vec::new());
         let age = |kept: &CachedResponse| {
             let response = kept.response(Duration::from_millis(5_900), "ultrakv; hit");
@@ -159,7 +159,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_answer_survives_being_kept(body in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn stored_response_round_trips(body in proptest::collection::vec(any::<u8>(), 0..64)) {
             let kept = kept(body);
             prop_assert_eq!(CachedResponse::decode(&kept.encode().unwrap()), Some(kept));
         }

@@ -17,17 +17,17 @@ use super::*;
 /// Longer than the busiest machine takes.
 const WITHIN: Duration = Duration::from_secs(300);
 
-/// Answers how often it was asked, under the rules that the path names.
+/// An upstream service that responds with its call count, and with caching headers chosen by the path.
 #[derive(Clone, Default)]
 struct Service {
-    asked: Arc<AtomicUsize>,
-    away: Arc<AtomicBool>,
+    calls: Arc<AtomicUsize>,
+    is_down: Arc<AtomicBool>,
     is_withdrawn: Arc<AtomicBool>,
     release: Arc<tokio::sync::Notify>,
 }
 
 async fn serve(State(service): State<Service>, request: Request) -> Response {
-    let number = service.asked.fetch_add(1, Ordering::SeqCst) + 1;
+    let number = service.calls.fetch_add(1, Ordering::SeqCst) + 1;
     if request.uri().path() == "/stuck" && number == 1 {
         std::future::pending::<()>().await;
     }
@@ -37,7 +37,7 @@ async fn serve(State(service): State<Service>, request: Request) -> Response {
     if service.is_withdrawn.load(Ordering::SeqCst) {
         return StatusCode::NOT_FOUND.into_response();
     }
-    if service.away.load(Ordering::SeqCst) {
+    if service.is_down.load(Ordering::SeqCst) {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     }
     let control = match request.uri().path() {
@@ -75,9 +75,9 @@ async fn rig() -> Rig {
     let cluster = ClusterHandle::start(plan, &node).await.expect("a cluster");
 
     let service = Service::default();
-    // A look-up that is given up is a miss, and here every call counts.
+    // A lookup that times out is a miss, and these tests count every upstream call.
     let forwarder = Forwarder {
-        keep_within: WITHIN,
+        cache_timeout: WITHIN,
         ..Forwarder::new(cluster.clone())
     };
     Rig {
@@ -89,7 +89,7 @@ async fn rig() -> Rig {
     }
 }
 
-/// A server, always as the target of the same name.
+/// Starts a server and returns its target, which always has the same name.
 async fn target(service: &Service) -> Target {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -123,43 +123,49 @@ impl Rig {
         }
     }
 
-    /// The body, and what the cache says that it did.
-    async fn told(&self, fetch: Fetch) -> (String, String) {
+    /// Forwards a request, and returns the body and the `Cache-Status` header.
+    async fn send(&self, fetch: Fetch) -> (String, String) {
         let response = self.forwarder.forward(fetch).await.expect("an answer");
         assert_eq!(response.status(), StatusCode::OK);
         assert_eq!(response.headers().get("x-own"), None);
-        let how = response.headers()["cache-status"]
+        let cache_status = response.headers()["cache-status"]
             .to_str()
             .unwrap()
             .to_owned();
         let body = axum::body::to_bytes(response.into_body(), 1 << 20).await;
-        (String::from_utf8(body.unwrap().to_vec()).unwrap(), how)
+        (
+            String::from_utf8(body.unwrap().to_vec()).unwrap(),
+            cache_status,
+        )
     }
 
     async fn body(&self, path: &str) -> String {
-        self.told(self.get(path)).await.0
+        self.send(self.get(path)).await.0
     }
 
-    fn asked(&self) -> usize {
-        self.service.asked.load(Ordering::SeqCst)
+    fn calls(&self) -> usize {
+        self.service.calls.load(Ordering::SeqCst)
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_is_asked_once_for_what_it_lets_be_kept() {
+async fn cacheable_response_is_fetched_once() {
     let rig = rig().await;
     assert_eq!(rig.body("/kept").await, "1");
-    let (again, how) = rig.told(rig.get("/kept")).await;
-    assert_eq!((again.as_str(), how.as_str()), ("1", "ultrakv; hit"));
+    let (again, cache_status) = rig.send(rig.get("/kept")).await;
+    assert_eq!(
+        (again.as_str(), cache_status.as_str()),
+        ("1", "ultrakv; hit")
+    );
     assert_eq!(rig.body("/kept?page=2").await, "2");
 
     let mut spanish = rig.get("/kept");
     let language = (header::ACCEPT_LANGUAGE, "es".parse().unwrap());
     spanish.headers = HeaderMap::from_iter([language]);
-    assert_eq!(rig.told(spanish).await.0, "3");
+    assert_eq!(rig.send(spanish).await.0, "3");
     let mut fresh = rig.get("/kept");
     fresh.cache = CacheControl::NoCache;
-    assert_eq!(rig.told(fresh).await.0, "4");
+    assert_eq!(rig.send(fresh).await.0, "4");
     assert_eq!(
         rig.body("/kept").await,
         "4",
@@ -171,24 +177,24 @@ async fn a_service_is_asked_once_for_what_it_lets_be_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn services_never_read_what_another_was_told() {
+async fn services_do_not_share_cached_responses() {
     let rig = rig().await;
     assert_eq!(rig.body("/kept").await, "1");
     let mut other = rig.get("/kept");
     other.domain = rig.cluster.domain("other", None).unwrap();
-    assert_eq!(rig.told(other).await.0, "2");
+    assert_eq!(rig.send(other).await.0, "2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_server_of_the_same_name_is_asked_itself() {
+async fn targets_with_the_same_name_and_different_urls_share_nothing() {
     let rig = rig().await;
     assert_eq!(rig.body("/kept").await, "1");
     let another = Service::default();
-    another.asked.store(6, Ordering::SeqCst);
+    another.calls.store(6, Ordering::SeqCst);
     let mut moved = rig.get("/kept");
     moved.target = target(&another).await;
     assert_eq!(moved.target.name(), rig.target.name());
-    assert_eq!(rig.told(moved).await.0, "7");
+    assert_eq!(rig.send(moved).await.0, "7");
     assert_eq!(
         rig.body("/kept").await,
         "1",
@@ -199,20 +205,20 @@ async fn another_server_of_the_same_name_is_asked_itself() {
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_requests_at_the_same_time_are_one_call() {
     let rig = rig().await;
-    let asked = (0..20).map(|_| rig.body("/kept"));
-    let bodies = futures::future::join_all(asked).await;
+    let calls = (0..20).map(|_| rig.body("/kept"));
+    let bodies = futures::future::join_all(calls).await;
     assert_eq!(bodies, ["1"; 20]);
-    assert_eq!(rig.asked(), 1);
+    assert_eq!(rig.calls(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_without_time_fails_nobody_who_waits_with_him() {
+async fn leader_timeout_does_not_fail_its_followers() {
     let rig = rig().await;
     let mut hasty = rig.get("/stuck");
-    // Enough for the service to be asked, however busy the machine is: the other one waits for that.
+    // Long enough for the call to reach the service on a busy machine; the other caller waits for that.
     hasty.deadline = rig.cluster.clock().deadline(Duration::from_secs(5));
     let patient = async {
-        while rig.asked() == 0 {
+        while rig.calls() == 0 {
             tokio::task::yield_now().await;
         }
         rig.body("/stuck").await
@@ -223,12 +229,15 @@ async fn a_caller_without_time_fails_nobody_who_waits_with_him() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stale_answer_is_given_while_a_new_one_is_fetched() {
+async fn stale_response_is_served_while_revalidating() {
     let rig = rig().await;
     assert_eq!(rig.body("/swift").await, "1");
-    let (stale, how) = rig.told(rig.get("/swift")).await;
+    let (stale, cache_status) = rig.send(rig.get("/swift")).await;
     assert_eq!(stale, "1");
-    assert!(how.ends_with("stale-while-revalidate"), "{how}");
+    assert!(
+        cache_status.ends_with("stale-while-revalidate"),
+        "{cache_status}"
+    );
     let renewed = async { while rig.body("/swift").await == "1" {} };
     tokio::time::timeout(WITHIN, renewed)
         .await
@@ -236,19 +245,19 @@ async fn a_stale_answer_is_given_while_a_new_one_is_fetched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stale_answer_is_given_while_the_service_is_away_and_its_circuit_open() {
+async fn stale_response_is_served_while_the_service_is_down_and_its_circuit_open() {
     let rig = rig().await;
     assert_eq!(rig.body("/sturdy").await, "1");
     assert_eq!(rig.body("/sturdy").await, "2");
-    rig.service.away.store(true, Ordering::SeqCst);
+    rig.service.is_down.store(true, Ordering::SeqCst);
     while rig.target.is_available() {
         assert_eq!(rig.body("/sturdy").await, "2");
     }
-    let asked = rig.asked();
-    let (stale, how) = rig.told(rig.get("/sturdy")).await;
+    let calls = rig.calls();
+    let (stale, cache_status) = rig.send(rig.get("/sturdy")).await;
     assert_eq!(stale, "2");
-    assert!(how.ends_with("stale-if-error"), "{how}");
-    assert_eq!(rig.asked(), asked, "the circuit is open");
+    assert!(cache_status.ends_with("stale-if-error"), "{cache_status}");
+    assert_eq!(rig.calls(), calls, "the circuit is open");
     let refused = rig.forwarder.forward(rig.get("/other")).await;
     assert_eq!(
         refused.expect_err("nothing is kept").code(),
@@ -257,14 +266,14 @@ async fn a_stale_answer_is_given_while_the_service_is_away_and_its_circuit_open(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_drops_what_was_kept() {
+async fn write_invalidates_the_cached_response() {
     let rig = rig().await;
     assert_eq!(rig.body("/kept").await, "1");
     let mut change = rig.get("/kept");
     change.method = Method::PUT;
     let json = (header::CONTENT_TYPE, "application/json".parse().unwrap());
     change.headers = HeaderMap::from_iter([json]);
-    assert_eq!(rig.told(change).await.0, "2");
+    assert_eq!(rig.send(change).await.0, "2");
     assert_eq!(rig.body("/kept").await, "3");
 }
 
@@ -276,12 +285,12 @@ async fn a_write_at_another_node_invalidates_every_variant_and_a_fetch_under_way
         ..rig.get("/slow?page=2")
     };
     let write = async {
-        while rig.asked() == 0 {
+        while rig.calls() == 0 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(rig.told(spanish()).await.0, "2");
+        assert_eq!(rig.send(spanish()).await.0, "2");
         let other = Forwarder {
-            keep_within: WITHIN,
+            cache_timeout: WITHIN,
             ..Forwarder::new(rig.cluster.clone())
         };
         other
@@ -300,7 +309,7 @@ async fn a_write_at_another_node_invalidates_every_variant_and_a_fetch_under_way
     };
     assert_eq!(tokio::join!(rig.body("/slow"), write).0, "1");
     assert_eq!(rig.body("/slow").await, "4");
-    assert_eq!(rig.told(spanish()).await.0, "5");
+    assert_eq!(rig.send(spanish()).await.0, "5");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -317,7 +326,7 @@ async fn a_withdrawn_response_is_not_served_stale() {
     tokio::time::timeout(WITHIN, refreshed)
         .await
         .expect("the refresh drops it");
-    rig.service.away.store(true, Ordering::SeqCst);
+    rig.service.is_down.store(true, Ordering::SeqCst);
     rig.service.is_withdrawn.store(false, Ordering::SeqCst);
     assert_eq!(status("/sturdy").await, StatusCode::INTERNAL_SERVER_ERROR);
 }

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use serde_json::{Map, Number, Value};
 use ultrakv_config::{Field, FieldKind, Fields, Route};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_services::analysis::Tongue;
+use ultrakv_services::analysis::OutputLanguage;
 
 /// Most characters of a parameter in a path.
 pub(super) const PARAMETER_CHARS_MAX: usize = 255;
@@ -17,7 +17,7 @@ pub(super) const PARAMETER_CHARS_MAX: usize = 255;
 pub(super) struct RawRequest {
     /// The parameters of its path.
     pub(super) path: Vec<(String, String)>,
-    /// What stood behind the `?`.
+    /// The parameters of its query string.
     pub(super) query: Vec<(String, String)>,
     /// Its body; `null` for none.
     pub(super) body: Value,
@@ -25,7 +25,7 @@ pub(super) struct RawRequest {
 
 /// Checks requests for one caller.
 pub(super) struct Checker {
-    pub(super) tongue: Tongue,
+    pub(super) language: OutputLanguage,
 }
 
 impl Checker {
@@ -35,57 +35,58 @@ impl Checker {
     /// 400 naming the first field that is missing, wrong or unknown.
     pub(super) fn check(&self, route: &Route, sent: RawRequest) -> Result<Value, Problem> {
         let mut request = Map::new();
-        let mut asked: Map<String, Value> = Map::new();
+        let mut given: Map<String, Value> = Map::new();
         for (name, text) in sent.query {
             let Some(field) = route.query.get(&name) else {
                 return Err(self.unknown(&name, &route.query));
             };
             let value = parsed(field, &text);
             if field.kind == FieldKind::Array {
-                let list = asked
+                let list = given
                     .entry(name)
                     .or_insert_with(|| Value::Array(Vec::new()));
                 if let Value::Array(items) = list {
                     items.push(value);
                 }
-            } else if asked.insert(name.clone(), value).is_some() {
-                let said = self.say("was given twice", "se dio dos veces");
-                return Err(self.wrong(&name, said));
+            } else if given.insert(name.clone(), value).is_some() {
+                let message = self.localize("was given twice", "se dio dos veces");
+                return Err(self.invalid(&name, message));
             }
         }
         for (name, text) in &sent.path {
             match route.query.get(name) {
                 Some(field) => {
-                    asked.insert(name.clone(), parsed(field, text));
+                    given.insert(name.clone(), parsed(field, text));
                 }
                 None if (1..=PARAMETER_CHARS_MAX).contains(&text.chars().count()) => {
                     request.insert(name.clone(), Value::String(text.clone()));
                 }
                 None => {
-                    let said = self.say(
+                    let message = self.localize(
                         &format!("must have 1 to {PARAMETER_CHARS_MAX} characters"),
                         &format!("debe tener de 1 a {PARAMETER_CHARS_MAX} caracteres"),
                     );
-                    return Err(self.wrong(name, said));
+                    return Err(self.invalid(name, message));
                 }
             }
         }
-        request.append(&mut self.object("", &route.query, asked)?);
+        request.append(&mut self.object("", &route.query, given)?);
         let mut body = match (sent.body, &route.body) {
             (Value::Null, _) => Map::new(),
             (Value::Object(body), Some(_)) => body,
             (Value::Object(body), None) if body.is_empty() => body,
             (_, None) => {
-                let said = self.say("this route takes no body", "esta ruta no recibe cuerpo");
-                let hint = self.say("send the request without a body", "no envíe ninguno");
-                return Err(Problem::bad_request("body_unexpected", said).hint(hint));
+                let message =
+                    self.localize("this route takes no body", "esta ruta no recibe cuerpo");
+                let hint = self.localize("send the request without a body", "no envíe ninguno");
+                return Err(Problem::bad_request("body_unexpected", message).hint(hint));
             }
             (_, Some(_)) => {
-                let said = self.say(
+                let message = self.localize(
                     "the body must be a JSON object",
                     "el cuerpo debe ser un objeto JSON",
                 );
-                return Err(Problem::bad_request("field_invalid", said));
+                return Err(Problem::bad_request("field_invalid", message));
             }
         };
         if let Some(fields) = &route.body {
@@ -95,7 +96,7 @@ impl Checker {
         Ok(Value::Object(request))
     }
 
-    /// Takes out of a body what the path says already: clients that were written for a route without parameters send both.
+    /// Removes the body fields that repeat a path parameter: clients written for a route without parameters send both.
     fn take_repeated(
         &self,
         path: &[(String, String)],
@@ -111,17 +112,17 @@ impl Checker {
                 }
             };
             if !is_same {
-                let said = self.say(
+                let message = self.localize(
                     "does not match the value in the path",
                     "no es lo que dice la ruta de la petición",
                 );
-                return Err(self.wrong(name, said));
+                return Err(self.invalid(name, message));
             }
         }
         Ok(())
     }
 
-    /// The fields of one object, each as it must be.
+    /// Validates the fields of one object, and fills in defaults.
     fn object(
         &self,
         path: &str,
@@ -130,12 +131,12 @@ impl Checker {
     ) -> Result<Map<String, Value>, Problem> {
         let mut checked = Map::new();
         for (name, field) in fields {
-            let place = format!("{path}{name}");
+            let location = format!("{path}{name}");
             let value = given.remove(name).filter(|value| !value.is_null());
             let value = match (value, &field.default) {
-                (Some(value), _) => self.value(&place, field, value)?,
+                (Some(value), _) => self.value(&location, field, value)?,
                 (None, Some(default)) => default.clone(),
-                (None, None) if field.required => return Err(self.missing(&place)),
+                (None, None) if field.required => return Err(self.missing(&location)),
                 (None, None) => Value::Null,
             };
             checked.insert(name.clone(), value);
@@ -146,22 +147,22 @@ impl Checker {
         }
     }
 
-    fn value(&self, place: &str, field: &Field, value: Value) -> Result<Value, Problem> {
+    fn value(&self, location: &str, field: &Field, value: Value) -> Result<Value, Problem> {
         match (field.kind, value) {
             (FieldKind::Any, value) => Ok(value),
             (FieldKind::String, Value::String(text)) => {
-                self.text(place, field, &text)?;
+                self.text(location, field, &text)?;
                 Ok(Value::String(text))
             }
             (FieldKind::Boolean, Value::Bool(flag)) => Ok(Value::Bool(flag)),
             (FieldKind::Integer, Value::Number(number)) if is_whole(&number) => {
-                self.number(place, field, number)
+                self.number(location, field, number)
             }
-            (FieldKind::Number, Value::Number(number)) => self.number(place, field, number),
-            (FieldKind::Array, Value::Array(items)) => self.list(place, field, items),
+            (FieldKind::Number, Value::Number(number)) => self.number(location, field, number),
+            (FieldKind::Array, Value::Array(items)) => self.list(location, field, items),
             (FieldKind::Object, Value::Object(given)) => match &field.properties {
                 Some(fields) => {
-                    let checked = self.object(&format!("{place}."), fields, given)?;
+                    let checked = self.object(&format!("{location}."), fields, given)?;
                     Ok(Value::Object(checked))
                 }
                 None => Ok(Value::Object(given)),
@@ -175,149 +176,149 @@ impl Checker {
                     FieldKind::Array => ("a list", "una lista"),
                     FieldKind::Object => ("an object", "un objeto"),
                 };
-                let said = self.say(
+                let message = self.localize(
                     &format!("must be {english}"),
                     &format!("debe ser {spanish}"),
                 );
-                Err(self.wrong(place, said))
+                Err(self.invalid(location, message))
             }
         }
     }
 
-    fn text(&self, place: &str, field: &Field, text: &str) -> Result<(), Problem> {
+    fn text(&self, location: &str, field: &Field, text: &str) -> Result<(), Problem> {
         if !field.choices.is_empty() && !field.choices.iter().any(|choice| choice == text) {
             let choices = field.choices.join(", ");
-            let said = self.say(
+            let message = self.localize(
                 &format!("must be one of: {choices}"),
                 &format!("debe ser uno de: {choices}"),
             );
-            return Err(self.wrong(place, said));
+            return Err(self.invalid(location, message));
         }
         if field.not_built.iter().any(|choice| choice == text) {
-            let said = self.say("is not implemented yet", "todavía no existe");
-            let hint = self.say("choose another value", "elija otro");
-            let detail = format!("`{place}`: `{text}` {said}");
+            let message = self.localize("is not implemented yet", "todavía no existe");
+            let hint = self.localize("choose another value", "elija otro");
+            let detail = format!("`{location}`: `{text}` {message}");
             return Err(
                 Problem::new(StatusCode::NOT_IMPLEMENTED, "not_built", detail)
                     .hint(hint)
-                    .param(place),
+                    .param(location),
             );
         }
         let characters = u32::try_from(text.chars().count()).unwrap_or(u32::MAX);
         let units = ("characters", "caracteres");
         self.size(
-            place,
+            location,
             characters,
             (field.min_length, field.max_length),
             units,
         )
     }
 
-    fn list(&self, place: &str, field: &Field, items: Vec<Value>) -> Result<Value, Problem> {
+    fn list(&self, location: &str, field: &Field, items: Vec<Value>) -> Result<Value, Problem> {
         let count = u32::try_from(items.len()).unwrap_or(u32::MAX);
         let units = ("items", "elementos");
-        self.size(place, count, (field.min_items, field.max_items), units)?;
+        self.size(location, count, (field.min_items, field.max_items), units)?;
         let Some(item) = &field.items else {
             return Ok(Value::Array(items));
         };
         let items = items.into_iter().enumerate();
         let checked =
-            items.map(|(index, value)| self.value(&format!("{place}[{index}]"), item, value));
+            items.map(|(index, value)| self.value(&format!("{location}[{index}]"), item, value));
         checked.collect::<Result<_, _>>().map(Value::Array)
     }
 
-    fn number(&self, place: &str, field: &Field, number: Number) -> Result<Value, Problem> {
+    fn number(&self, location: &str, field: &Field, number: Number) -> Result<Value, Problem> {
         let value = number.as_f64().unwrap_or(f64::NAN);
         let low = field.minimum.filter(|minimum| value < *minimum);
         let high = field.maximum.filter(|maximum| value > *maximum);
-        let said = match (low, high) {
-            (Some(minimum), _) => self.say(
+        let message = match (low, high) {
+            (Some(minimum), _) => self.localize(
                 &format!("must be at least {minimum}"),
                 &format!("debe ser al menos {minimum}"),
             ),
-            (None, Some(maximum)) => self.say(
+            (None, Some(maximum)) => self.localize(
                 &format!("must be at most {maximum}"),
                 &format!("debe ser como máximo {maximum}"),
             ),
             (None, None) => return Ok(Value::Number(number)),
         };
-        Err(self.wrong(place, said))
+        Err(self.invalid(location, message))
     }
 
-    /// Holds a number of characters or items to its bounds.
+    /// Checks a number of characters or items against its bounds.
     fn size(
         &self,
-        place: &str,
+        location: &str,
         size: u32,
         (min, max): (Option<u32>, Option<u32>),
         (english, spanish): (&str, &str),
     ) -> Result<(), Problem> {
-        let said = match (min.filter(|min| size < *min), max.filter(|max| size > *max)) {
-            (Some(min), _) => self.say(
+        let message = match (min.filter(|min| size < *min), max.filter(|max| size > *max)) {
+            (Some(min), _) => self.localize(
                 &format!("must have at least {min} {english}, not {size}"),
                 &format!("debe tener al menos {min} {spanish}, no {size}"),
             ),
-            (None, Some(max)) => self.say(
+            (None, Some(max)) => self.localize(
                 &format!("must have at most {max} {english}, not {size}"),
                 &format!("debe tener como máximo {max} {spanish}, no {size}"),
             ),
             (None, None) => return Ok(()),
         };
-        Err(self.wrong(place, said))
+        Err(self.invalid(location, message))
     }
 
-    fn say(&self, english: &str, spanish: &str) -> String {
-        match self.tongue {
-            Tongue::Spanish => spanish,
-            Tongue::English => english,
+    fn localize(&self, english: &str, spanish: &str) -> String {
+        match self.language {
+            OutputLanguage::Spanish => spanish,
+            OutputLanguage::English => english,
         }
         .to_owned()
     }
 
-    fn wrong(&self, place: &str, said: String) -> Problem {
-        let hint = self.say(
+    fn invalid(&self, location: &str, message: String) -> Problem {
+        let hint = self.localize(
             "see /docs for the fields of this route",
             "/docs muestra lo que recibe esta ruta",
         );
-        Problem::bad_request("field_invalid", format!("`{place}` {said}"))
+        Problem::bad_request("field_invalid", format!("`{location}` {message}"))
             .hint(hint)
-            .param(place)
+            .param(location)
     }
 
-    fn missing(&self, place: &str) -> Problem {
-        let said = self.say("is required", "es obligatorio");
-        let hint = self.say("add the field", "añada el campo");
-        Problem::bad_request("field_missing", format!("`{place}` {said}"))
+    fn missing(&self, location: &str) -> Problem {
+        let message = self.localize("is required", "es obligatorio");
+        let hint = self.localize("add the field", "añada el campo");
+        Problem::bad_request("field_missing", format!("`{location}` {message}"))
             .hint(hint)
-            .param(place)
+            .param(location)
     }
 
-    fn unknown(&self, place: &str, fields: &Fields) -> Problem {
-        let said = self.say(
+    fn unknown(&self, location: &str, fields: &Fields) -> Problem {
+        let message = self.localize(
             "is not a field of this route",
             "no es un campo de esta ruta",
         );
-        let shown: String = place.chars().take(64).collect();
-        let name = place.rsplit('.').next().unwrap_or(place);
+        let shown: String = location.chars().take(64).collect();
+        let name = location.rsplit('.').next().unwrap_or(location);
         let near = ultrakv_config::closest(name, fields.keys().map(String::as_str));
         let all = || fields.keys().cloned().collect::<Vec<_>>().join(", ");
         let hint = match near {
-            Some(near) => self.say(
+            Some(near) => self.localize(
                 &format!("did you mean `{near}`?"),
                 &format!("¿quiso decir `{near}`?"),
             ),
-            None => self.say(
+            None => self.localize(
                 &format!("the fields are: {}", all()),
                 &format!("los campos son: {}", all()),
             ),
         };
-        Problem::bad_request("field_unknown", format!("`{shown}` {said}"))
+        Problem::bad_request("field_unknown", format!("`{shown}` {message}"))
             .hint(hint)
             .param(shown)
     }
 }
 
-/// A parameter of a path or query as the kind of value that its field has; as text where it is none, for the check to refuse.
+/// Parses a path or query parameter as its field's type. An unparsable value stays a string, which validation then refuses.
 fn parsed(field: &Field, text: &str) -> Value {
     let kind = match (field.kind, &field.items) {
         (FieldKind::Array, Some(item)) => item.kind,

@@ -1,20 +1,20 @@
 //! The OpenAPI 3.1 document of a service, generated from the routes that are served and the fields that are validated.
 
 use serde_json::{Map, Value, json};
-use ultrakv_config::{Field, FieldKind, Fields, Route, Words};
-use ultrakv_gateway_core::openapi::WAITS;
+use ultrakv_config::{Field, FieldKind, Fields, LocalizedText, Route};
+use ultrakv_gateway_core::openapi::TIMEOUT_PARAMETER;
 use ultrakv_gateway_core::problem::PROBLEM_JSON;
 use ultrakv_gateway_inference::api::request_head::EVENT_STREAM;
-use ultrakv_services::analysis::{TEXT_CHARACTERS_MIN, Tongue};
+use ultrakv_services::analysis::{OutputLanguage, TEXT_CHARACTERS_MIN};
 use ultrakv_services::export::Format;
 
 use super::action::ReplyKind;
 use super::check::PARAMETER_CHARS_MAX;
-use super::language::said;
+use super::language::localized;
 use super::prepare::HEALTH;
 use super::{Endpoint, Service};
 
-/// Failures that any route may answer with, and when.
+/// The error statuses that any route may return, with descriptions in English and Spanish.
 const FAILURES: [(&str, &str, &str); 14] = [
     (
         "400",
@@ -88,7 +88,7 @@ const FAILURES: [(&str, &str, &str); 14] = [
     ),
 ];
 
-/// What is documented and not built, in English and Spanish.
+/// The description of an unimplemented feature, in English and Spanish.
 const UNBUILT: (&str, &str) = (
     "The feature is not implemented yet; `hint` gives the alternatives.",
     "Lo que se pide todavía no existe; `hint` dice qué hay.",
@@ -100,13 +100,13 @@ const UNLABELLED: (&str, &str) = (
     "El servidor de modelos no respondió con una de las etiquetas (`label_not_recognized`). El motor integrado siempre lo hace.",
 );
 
-/// What tells whether the service can work, in English and Spanish.
+/// The summary of the health routes, in English and Spanish.
 const HEALTHY: (&str, &str) = (
     "Reports the service's health.",
     "Si el servicio puede trabajar.",
 );
 
-/// What else every such door has, in English and Spanish.
+/// The other routes of every service listener, with summaries in English and Spanish.
 const STANDARD: [(&str, &str, &str); 2] = [
     (
         "/",
@@ -120,16 +120,17 @@ const STANDARD: [(&str, &str, &str); 2] = [
     ),
 ];
 
-/// What an answer in events has, in English and Spanish.
+/// The description of a streamed response, in English and Spanish.
 const PIECES: (&str, &str) = (
     "`token` events with more `text`, then `done` with the complete response, or `error` with a problem.",
     "Eventos `token` con más `text`; al final `done` con la respuesta entera, o `error` con un problema.",
 );
 
-/// The description of a service's door. `beside` describes what it has beside its profile's routes, and what all refer to.
-pub(super) fn of(service: &Service, beside: &Value, tongue: Tongue) -> Value {
-    let mut paths = beside["paths"].as_object().cloned().unwrap_or_default();
-    let webhooks = shorter(&paths);
+/// Builds the OpenAPI document of a service's listener. `base` is the document of its non-profile routes, and has the shared
+/// components.
+pub(super) fn of(service: &Service, base: &Value, language: OutputLanguage) -> Value {
+    let mut paths = base["paths"].as_object().cloned().unwrap_or_default();
+    let webhooks = short_webhook_paths(&paths);
     paths.extend(webhooks);
     for served in service.served() {
         let item = paths
@@ -137,19 +138,19 @@ pub(super) fn of(service: &Service, beside: &Value, tongue: Tongue) -> Value {
             .or_insert_with(|| json!({}));
         if let Some(item) = item.as_object_mut() {
             let method = served.method().name().to_ascii_lowercase();
-            item.insert(method, operation(served, tongue));
+            item.insert(method, operation(served, language));
         }
     }
     let health = HEALTH.map(|path| (path, HEALTHY.0, HEALTHY.1));
     for (path, english, spanish) in health.into_iter().chain(STANDARD) {
-        let told = pick(tongue, english, spanish);
-        let answer = json!({"description": told, "content": {"application/json": {}}});
-        let mut responses = Map::from_iter([("200".to_owned(), answer.clone())]);
+        let description = pick(language, english, spanish);
+        let response = json!({"description": description, "content": {"application/json": {}}});
+        let mut responses = Map::from_iter([("200".to_owned(), response.clone())]);
         if HEALTH.contains(&path) {
-            responses.insert("503".to_owned(), answer);
+            responses.insert("503".to_owned(), response);
         }
         let operation = json!({
-            "summary": told, "tags": [service.name], "security": [], "responses": responses,
+            "summary": description, "tags": [service.name], "security": [], "responses": responses,
         });
         paths.insert(path.to_owned(), json!({"get": operation}));
     }
@@ -157,23 +158,23 @@ pub(super) fn of(service: &Service, beside: &Value, tongue: Tongue) -> Value {
     json!({
         "openapi": "3.1.0",
         "info": {
-            "title": said(&profile.title, tongue),
-            "description": said(&profile.summary, tongue),
+            "title": localized(&profile.title, language),
+            "description": localized(&profile.summary, language),
             "version": env!("CARGO_PKG_VERSION"),
             "license": {"name": "Apache-2.0 OR MIT", "identifier": "Apache-2.0 OR MIT"},
         },
         "paths": paths,
-        "components": beside["components"],
+        "components": base["components"],
     })
 }
 
-/// Webhooks once more, at the shorter paths that the original documents too.
-fn shorter(paths: &Map<String, Value>) -> Vec<(String, Value)> {
+/// Repeats the webhook routes at the shorter paths that the original system also documents.
+fn short_webhook_paths(paths: &Map<String, Value>) -> Vec<(String, Value)> {
     let webhooks = paths.iter().filter_map(|(path, item)| {
         let path = path.strip_prefix("/api/v1")?;
         let mut item = path.starts_with("/webhooks").then(|| item.clone())?;
         for operation in item.as_object_mut()?.values_mut() {
-            // It names one operation of a document.
+            // An operation id must be unique within a document.
             operation.as_object_mut()?.remove("operationId");
         }
         Some((path.to_owned(), item))
@@ -181,19 +182,19 @@ fn shorter(paths: &Map<String, Value>) -> Vec<(String, Value)> {
     webhooks.collect()
 }
 
-fn operation(served: &Endpoint, tongue: Tongue) -> Value {
+fn operation(served: &Endpoint, language: OutputLanguage) -> Value {
     let route = &served.route.route;
     let mut operation = json!({
-        "summary": said(&route.summary, tongue),
+        "summary": localized(&route.summary, language),
         "tags": [served.service.name],
-        "parameters": parameters(&served.path, route, tongue),
-        "responses": responses(served, tongue),
-        // A door without tokens is on this machine only; there the empty requirement holds.
+        "parameters": parameters(&served.path, route, language),
+        "responses": responses(served, language),
+        // The empty requirement is for a listener without tokens, which is on loopback only.
         "security": [{"bearer": []}, {"api_key": []}, {}],
     });
     if let (Some(fields), Some(operation)) = (&route.body, operation.as_object_mut()) {
         let required = fields.values().any(|field| field.required);
-        let mut schema = object(fields, tongue);
+        let mut schema = object(fields, language);
         add_analysis_minimum(&mut schema, route);
         let content = json!({"application/json": {"schema": schema}});
         let body = json!({"required": required, "content": content});
@@ -223,59 +224,59 @@ fn add_analysis_minimum(schema: &mut Value, route: &Route) {
     }
 }
 
-/// Everything that a route may answer with, by status.
-fn responses(served: &Endpoint, tongue: Tongue) -> Map<String, Value> {
+/// Returns all responses of a route, by status.
+fn responses(served: &Endpoint, language: OutputLanguage) -> Map<String, Value> {
     let route = &served.route.route;
-    let form = served.route.action.form(&route.with);
-    let failure = |told: &str| {
+    let form = served.route.action.reply_kind(&route.with);
+    let failure = |description: &str| {
         let content = json!({PROBLEM_JSON: {"schema": {"$ref": "#/components/schemas/Problem"}}});
-        json!({"description": told, "content": content})
+        json!({"description": description, "content": content})
     };
     let failures = FAILURES.into_iter().map(|(status, english, spanish)| {
-        let told = pick(tongue, english, spanish);
-        (status.to_owned(), failure(told))
+        let description = pick(language, english, spanish);
+        (status.to_owned(), failure(description))
     });
     let mut responses: Map<String, Value> = failures.collect();
     let body = route.body.iter().flat_map(Fields::values);
-    if form == ReplyKind::Unbuilt || route.query.values().chain(body).any(is_unbuilt) {
-        let told = pick(tongue, UNBUILT.0, UNBUILT.1);
-        responses.insert("501".to_owned(), failure(told));
+    if form == ReplyKind::NotImplemented || route.query.values().chain(body).any(is_unbuilt) {
+        let description = pick(language, UNBUILT.0, UNBUILT.1);
+        responses.insert("501".to_owned(), failure(description));
     }
     if route.with.get("labels").is_some() {
-        let reason = pick(tongue, UNLABELLED.0, UNLABELLED.1);
+        let reason = pick(language, UNLABELLED.0, UNLABELLED.1);
         responses.insert("501".to_owned(), failure(reason));
     }
-    let good = match form {
-        ReplyKind::Unbuilt => return responses,
-        ReplyKind::Foreign => "default".to_owned(),
+    let success_status = match form {
+        ReplyKind::NotImplemented => return responses,
+        ReplyKind::Upstream => "default".to_owned(),
         ReplyKind::Data | ReplyKind::File => route.status.to_string(),
     };
-    let told = said(&route.summary, tongue);
-    let answer = json!({"description": told, "content": content(served, form, tongue)});
-    responses.insert(good, answer);
+    let description = localized(&route.summary, language);
+    let response = json!({"description": description, "content": content(served, form, language)});
+    responses.insert(success_status, response);
     responses
 }
 
-/// What a good answer is, by its media type.
-fn content(served: &Endpoint, form: ReplyKind, tongue: Tongue) -> Value {
+/// Returns the content of a successful response, by media type.
+fn content(served: &Endpoint, form: ReplyKind, language: OutputLanguage) -> Value {
     let mut content = Map::new();
     match form {
         ReplyKind::Data => {
-            let schema = answer(&served.route.route.answer);
+            let schema = response_schema(&served.route.route.answer);
             content.insert("application/json".to_owned(), json!({"schema": schema}));
         }
         ReplyKind::File => content.extend(Format::ALL.map(|format| {
             let media_type = format.media_type().split(';').next();
             (media_type.unwrap_or_default().to_owned(), json!({}))
         })),
-        ReplyKind::Foreign | ReplyKind::Unbuilt => {
+        ReplyKind::Upstream | ReplyKind::NotImplemented => {
             content.insert("*/*".to_owned(), json!({}));
         }
     }
-    if served.route.action.tells_pieces() {
+    if served.route.action.can_stream() {
         let text = json!({"type": "string"});
         let event = json!({
-            "type": "object", "description": pick(tongue, PIECES.0, PIECES.1),
+            "type": "object", "description": pick(language, PIECES.0, PIECES.1),
             "properties": {"event": text, "data": text}, "required": ["event", "data"],
         });
         content.insert(EVENT_STREAM.to_owned(), json!({"schema": event}));
@@ -283,15 +284,15 @@ fn content(served: &Endpoint, form: ReplyKind, tongue: Tongue) -> Value {
     content.into()
 }
 
-/// Whether something of a field is documented and not built.
+/// Whether a field or any of its parts has a documented value that is not implemented.
 fn is_unbuilt(field: &Field) -> bool {
     let parts = field.properties.iter().flat_map(Fields::values);
     let mut parts = parts.chain(field.items.as_deref());
     !field.not_built.is_empty() || parts.any(is_unbuilt)
 }
 
-/// What stands in the path and behind the `?`, and how long the caller waits.
-fn parameters(path: &str, route: &Route, tongue: Tongue) -> Vec<Value> {
+/// Returns a route's path and query parameters, and the timeout header.
+fn parameters(path: &str, route: &Route, language: OutputLanguage) -> Vec<Value> {
     let in_path: Vec<&str> = Route::parameters(path).collect();
     let text = Field {
         min_length: Some(1),
@@ -300,21 +301,21 @@ fn parameters(path: &str, route: &Route, tongue: Tongue) -> Vec<Value> {
     };
     let path = in_path.iter().map(|name| {
         let field = route.query.get(*name).unwrap_or(&text);
-        json!({"name": name, "in": "path", "required": true, "schema": schema(field, tongue)})
+        json!({"name": name, "in": "path", "required": true, "schema": schema(field, language)})
     });
     let query = route.query.iter();
     let query = query.filter(|(name, _)| !in_path.contains(&name.as_str()));
     let query = query.map(|(name, field)| {
-        json!({"name": name, "in": "query", "required": field.required, "schema": schema(field, tongue)})
+        json!({"name": name, "in": "query", "required": field.required, "schema": schema(field, language)})
     });
-    let waits = json!({"$ref": WAITS});
-    path.chain(query).chain([waits]).collect()
+    let timeout = json!({"$ref": TIMEOUT_PARAMETER});
+    path.chain(query).chain([timeout]).collect()
 }
 
-fn object(fields: &Fields, tongue: Tongue) -> Value {
+fn object(fields: &Fields, language: OutputLanguage) -> Value {
     let properties: Map<String, Value> = fields
         .iter()
-        .map(|(name, field)| (name.clone(), schema(field, tongue)))
+        .map(|(name, field)| (name.clone(), schema(field, language)))
         .collect();
     let required: Vec<&String> = fields
         .iter()
@@ -326,16 +327,16 @@ fn object(fields: &Fields, tongue: Tongue) -> Value {
     })
 }
 
-/// A field in JSON Schema's words.
-fn schema(field: &Field, tongue: Tongue) -> Value {
+/// Returns the JSON Schema of a field.
+fn schema(field: &Field, language: OutputLanguage) -> Value {
     let mut schema = match (field.kind, &field.properties) {
         (FieldKind::Any, _) => json!({}),
-        (FieldKind::Object, Some(fields)) => object(fields, tongue),
+        (FieldKind::Object, Some(fields)) => object(fields, language),
         (kind, _) => json!({"type": type_name(kind)}),
     };
-    let told = |words: &Words| Value::from(said(words, tongue));
-    let words = [
-        ("description", field.description.as_ref().map(told)),
+    let localize = |keywords: &LocalizedText| Value::from(localized(keywords, language));
+    let keywords = [
+        ("description", field.description.as_ref().map(localize)),
         ("default", field.default.clone()),
         (
             "enum",
@@ -349,7 +350,10 @@ fn schema(field: &Field, tongue: Tongue) -> Value {
         ("maxItems", field.max_items.map(Value::from)),
         (
             "items",
-            field.items.as_ref().map(|item| self::schema(item, tongue)),
+            field
+                .items
+                .as_ref()
+                .map(|item| self::schema(item, language)),
         ),
         (
             "examples",
@@ -357,8 +361,8 @@ fn schema(field: &Field, tongue: Tongue) -> Value {
         ),
     ];
     if let Some(schema) = schema.as_object_mut() {
-        let given = words.into_iter();
-        schema.extend(given.filter_map(|(word, value)| Some((word.to_owned(), value?))));
+        let given = keywords.into_iter();
+        schema.extend(given.filter_map(|(keyword, value)| Some((keyword.to_owned(), value?))));
     }
     schema
 }
@@ -374,13 +378,13 @@ const fn type_name(kind: FieldKind) -> &'static str {
     }
 }
 
-/// What an answer has for certain: the names that the profile gives it.
-fn answer(written: &Value) -> Value {
+/// Returns the schema of a response: the fields that the profile defines are required.
+fn response_schema(written: &Value) -> Value {
     match written {
         Value::Object(fields) => {
             let properties: Map<String, Value> = fields
                 .iter()
-                .map(|(name, field)| (name.clone(), answer(field)))
+                .map(|(name, field)| (name.clone(), response_schema(field)))
                 .collect();
             let required: Vec<&String> = fields.keys().collect();
             json!({"type": "object", "properties": properties, "required": required})
@@ -389,9 +393,13 @@ fn answer(written: &Value) -> Value {
     }
 }
 
-const fn pick(tongue: Tongue, english: &'static str, spanish: &'static str) -> &'static str {
-    match tongue {
-        Tongue::Spanish => spanish,
-        Tongue::English => english,
+const fn pick(
+    language: OutputLanguage,
+    english: &'static str,
+    spanish: &'static str,
+) -> &'static str {
+    match language {
+        OutputLanguage::Spanish => spanish,
+        OutputLanguage::English => english,
     }
 }

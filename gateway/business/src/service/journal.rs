@@ -5,29 +5,29 @@ use std::collections::{BTreeMap, VecDeque};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-/// Requests remembered; older ones are still found by their id while their answers are kept.
-const PASSAGES_MAX: usize = 1_000;
-/// Characters of an error that are remembered: a system that lives elsewhere may say as much as it likes.
+/// The number of requests that the journal keeps. Older ones can still be found by id while their responses are stored.
+const ENTRIES_MAX: usize = 1_000;
+/// The characters of an error that are kept, since an external system's message may have any length.
 const ERROR_CHARS_MAX: usize = 300;
 
 /// One request from a service to another.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct JournalEntry {
-    /// Its name.
+    /// The request's id.
     pub(crate) id: String,
-    /// Who asked.
+    /// The calling system.
     pub(crate) source_system: String,
-    /// Who was asked.
+    /// The called system.
     pub(crate) target_system: &'static str,
-    /// For what: an operation, or a method and a path.
+    /// The operation's name, or a method and a path.
     pub(crate) operation: String,
     /// `completed` or `failed`.
     pub(crate) status: &'static str,
     /// Why it failed.
     pub(crate) error: Option<String>,
-    /// When it was asked.
+    /// When the request arrived.
     pub(crate) created_at: String,
-    /// How long it took.
+    /// How long it took, in seconds.
     pub(crate) processing_time: f64,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct JournalTotals {
     pub(crate) failed_requests: u64,
     /// Seconds that they took together.
     pub(crate) seconds: f64,
-    /// Requests by whom they were for.
+    /// Requests by target system.
     pub(crate) requests_by_system: BTreeMap<&'static str, u64>,
 }
 
@@ -53,42 +53,42 @@ pub(crate) struct Journal {
 #[derive(Debug, Default)]
 struct Inner {
     last: VecDeque<JournalEntry>,
-    sums: JournalTotals,
+    totals: JournalTotals,
 }
 
 impl Journal {
-    /// Notes a request.
-    pub(crate) fn note(&self, mut passage: JournalEntry) {
-        passage.error = passage
+    /// Records a request.
+    pub(crate) fn record(&self, mut entry: JournalEntry) {
+        entry.error = entry
             .error
             .map(|error| error.chars().take(ERROR_CHARS_MAX).collect());
         let mut inner = self.inner.lock();
-        let sums = &mut inner.sums;
-        sums.total_requests += 1;
-        sums.failed_requests += u64::from(passage.status == "failed");
-        sums.seconds += passage.processing_time;
-        *sums
+        let totals = &mut inner.totals;
+        totals.total_requests += 1;
+        totals.failed_requests += u64::from(entry.status == "failed");
+        totals.seconds += entry.processing_time;
+        *totals
             .requests_by_system
-            .entry(passage.target_system)
+            .entry(entry.target_system)
             .or_default() += 1;
-        inner.last.truncate(PASSAGES_MAX - 1);
-        inner.last.push_front(passage);
+        inner.last.truncate(ENTRIES_MAX - 1);
+        inner.last.push_front(entry);
     }
 
-    /// The last requests that are wanted, latest first.
+    /// Returns the recent requests that match `wanted`, latest first.
     pub(crate) fn last(&self, wanted: impl Fn(&JournalEntry) -> bool) -> Vec<JournalEntry> {
         let inner = self.inner.lock();
         inner
             .last
             .iter()
-            .filter(|passage| wanted(passage))
+            .filter(|entry| wanted(entry))
             .cloned()
             .collect()
     }
 
-    /// The sums.
-    pub(crate) fn sums(&self) -> JournalTotals {
-        self.inner.lock().sums.clone()
+    /// Returns the totals.
+    pub(crate) fn totals(&self) -> JournalTotals {
+        self.inner.lock().totals.clone()
     }
 }
 
@@ -99,8 +99,8 @@ mod tests {
     #[test]
     fn the_last_are_remembered_and_all_are_counted() {
         let journal = Journal::default();
-        for number in 0..PASSAGES_MAX + 5 {
-            journal.note(JournalEntry {
+        for number in 0..ENTRIES_MAX + 5 {
+            journal.record(JournalEntry {
                 id: number.to_string(),
                 source_system: "a".to_owned(),
                 target_system: "b",
@@ -116,12 +116,12 @@ mod tests {
             });
         }
         let all = journal.last(|_| true);
-        assert_eq!((all.len(), all[0].id.as_str()), (PASSAGES_MAX, "1004"));
+        assert_eq!((all.len(), all[0].id.as_str()), (ENTRIES_MAX, "1004"));
         assert_eq!(journal.last(|it| it.status == "failed").len(), 500);
         let error = all[0].error.as_ref().expect("why");
         assert_eq!(error.chars().count(), ERROR_CHARS_MAX);
-        let sums = journal.sums();
-        assert_eq!((sums.total_requests, sums.failed_requests), (1005, 502));
-        assert_eq!(sums.requests_by_system["b"], 1005);
+        let totals = journal.totals();
+        assert_eq!((totals.total_requests, totals.failed_requests), (1005, 502));
+        assert_eq!(totals.requests_by_system["b"], 1005);
     }
 }

@@ -1,38 +1,38 @@
 //! Chooses the response language from `Accept-Language`.
 
 use axum::http::HeaderMap;
-use ultrakv_config::Words;
+use ultrakv_config::LocalizedText;
 use ultrakv_gateway_core::language::{self, Language};
-use ultrakv_services::analysis::Tongue;
+use ultrakv_services::analysis::OutputLanguage;
 
 /// The language that a request prefers.
-pub(crate) fn tongue(headers: &HeaderMap) -> Tongue {
+pub(crate) fn preferred_language(headers: &HeaderMap) -> OutputLanguage {
     match language::preferred(headers) {
-        Language::Spanish => Tongue::Spanish,
-        Language::English => Tongue::English,
+        Language::Spanish => OutputLanguage::Spanish,
+        Language::English => OutputLanguage::English,
     }
 }
 
-/// The same language for errors.
-pub(crate) const fn language(tongue: Tongue) -> Language {
-    match tongue {
-        Tongue::Spanish => Language::Spanish,
-        Tongue::English => Language::English,
+/// Converts a text language into the language type of errors.
+pub(crate) const fn language(text_language: OutputLanguage) -> Language {
+    match text_language {
+        OutputLanguage::Spanish => Language::Spanish,
+        OutputLanguage::English => Language::English,
     }
 }
 
 /// The tag of a language.
-pub(crate) const fn tag(tongue: Tongue) -> &'static str {
-    match tongue {
-        Tongue::Spanish => "es",
-        Tongue::English => "en",
+pub(crate) const fn tag(text_language: OutputLanguage) -> &'static str {
+    match text_language {
+        OutputLanguage::Spanish => "es",
+        OutputLanguage::English => "en",
     }
 }
 
-/// A text in a language.
-pub(crate) fn said(words: &Words, tongue: Tongue) -> &str {
-    match tongue {
-        Tongue::Spanish => &words.es,
-        Tongue::English => &words.en,
+/// Selects the version of a text in a language.
+pub(crate) fn localized(text: &LocalizedText, text_language: OutputLanguage) -> &str {
+    match text_language {
+        OutputLanguage::Spanish => &text.es,
+        OutputLanguage::English => &text.en,
     }
 }

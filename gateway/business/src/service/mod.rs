@@ -33,7 +33,7 @@ use ultrakv_gateway_core::auth::Verb;
 use self::action::Action;
 use self::journal::Journal;
 pub use self::prepare::ProfileError;
-pub(crate) use self::request::nothing;
+pub(crate) use self::request::not_found;
 use self::shape::Shape;
 
 /// The header that carries one warning about a file, percent-encoded.
@@ -46,13 +46,13 @@ pub struct Catalogue {
     journal: Arc<Journal>,
 }
 
-/// A service that is ready to be asked.
+/// A service with a validated profile, ready to serve requests.
 pub struct Service {
     /// Its name, which lives as long as the process.
     pub name: &'static str,
-    /// What it was made from.
+    /// The service's profile.
     pub profile: Arc<Profile>,
-    /// Every path that it answers at, with what it answers there.
+    /// All of its endpoints.
     served: Vec<Endpoint>,
     /// Where in `served` each path is, for requests that come from other services.
     paths: matchit::Router<Vec<usize>>,
@@ -69,15 +69,15 @@ pub(crate) struct RouteMatch<'a> {
 pub(crate) struct Endpoint {
     /// The whole path, with its parameters in braces.
     pub(crate) path: String,
-    /// Whose route it is: another service's where that is mounted here.
+    /// The service that owns the route, which is another one if its routes are mounted here.
     pub(crate) service: Arc<Profile>,
-    /// What is done there.
+    /// The route that handles it.
     pub(crate) route: Arc<Prepared>,
 }
 
-/// A route that was understood.
+/// A validated route with compiled templates.
 pub(crate) struct Prepared {
-    /// As its profile has it.
+    /// The route as the profile defines it.
     pub(crate) route: ultrakv_config::Route,
     /// Its method and the first of its paths.
     pub(crate) name: &'static str,
@@ -85,7 +85,7 @@ pub(crate) struct Prepared {
     find: Option<Shape>,
     keep: Option<KeepRule>,
     with: Shape,
-    answer: Option<Shape>,
+    response: Option<Shape>,
 }
 
 /// The name under which a route stores a value, and the value if it is not the response itself.
@@ -95,10 +95,10 @@ struct KeepRule {
 }
 
 impl Catalogue {
-    /// The services that the settings describe.
+    /// Builds the services that the settings describe.
     ///
     /// # Errors
-    /// The first thing in a profile that cannot be.
+    /// The first error in a profile.
     pub fn new(settings: &Settings) -> Result<Self, ProfileError> {
         prepare::all(settings).map(|services| Self {
             services: Arc::new(services),
@@ -111,7 +111,7 @@ impl Catalogue {
         self.services.values()
     }
 
-    /// What they have asked each other.
+    /// Returns the journal of requests between services.
     pub(crate) fn journal(&self) -> &Journal {
         &self.journal
     }
@@ -129,7 +129,7 @@ impl std::fmt::Debug for Catalogue {
 }
 
 impl Service {
-    /// Every path that it answers at.
+    /// Returns all of the service's endpoints.
     pub(crate) fn served(&self) -> &[Endpoint] {
         &self.served
     }
@@ -145,14 +145,14 @@ impl Service {
         })
     }
 
-    /// The route that answers this method at this path.
-    pub(crate) fn way(&self, method: Method, path: &str) -> Option<RouteMatch<'_>> {
+    /// Finds the route for this method and path.
+    pub(crate) fn match_route(&self, method: Method, path: &str) -> Option<RouteMatch<'_>> {
         let matched = self.paths.at(path).ok()?;
-        let mut there = matched
+        let mut candidates = matched
             .value
             .iter()
             .filter_map(|index| self.served.get(*index));
-        let served = there.find(|served| served.method() == method)?;
+        let served = candidates.find(|served| served.method() == method)?;
         let parameters = matched.params.iter();
         Some(RouteMatch {
             served,
@@ -167,24 +167,24 @@ impl Service {
 }
 
 impl RouteMatch<'_> {
-    /// The path as its profile writes it: one of few, unlike what callers send.
+    /// Returns the path template from the profile, which has low cardinality, unlike the paths that callers send.
     pub(crate) fn path(&self) -> &str {
         &self.served.path
     }
 
-    /// The service that answers there.
+    /// Returns the name of the service that owns the route.
     pub(crate) fn service(&self) -> &'static str {
-        lasting(&self.served.service.name)
+        intern(&self.served.service.name)
     }
 }
 
 impl Endpoint {
-    /// How it is asked.
+    /// Returns the HTTP method.
     pub(crate) fn method(&self) -> Method {
         self.route.route.method
     }
 
-    /// What it does to its service, as scopes have it.
+    /// Returns the permission that the route needs: read for GET, otherwise write.
     fn verb(&self) -> Verb {
         if self.method() == Method::Get {
             Verb::Read
@@ -194,9 +194,8 @@ impl Endpoint {
     }
 }
 
-/// A service's name as a door carries it through logs and metrics, which want names that live as long as the process. Each is kept
-/// once, and there are as many as there are profiles.
-fn lasting(name: &str) -> &'static str {
+/// Interns a name, because logs and metrics need `'static` names. Each is leaked once, and their number is bounded by the profiles.
+fn intern(name: &str) -> &'static str {
     static NAMES: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut names = NAMES.lock();
     if let Some(known) = names.get(name) {

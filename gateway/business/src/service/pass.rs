@@ -20,65 +20,71 @@ const FILE_BYTES_MAX: usize = 8 << 20;
 
 /// A request from one service to a route of another.
 pub(super) struct InternalRequest<'a> {
-    pub(super) way: RouteMatch<'a>,
+    pub(super) matched: RouteMatch<'a>,
     pub(super) query: Vec<(String, String)>,
     pub(super) data: Map<String, Value>,
 }
 
-/// Asks a service; answers its status and its JSON. A refusal is an answer too: its problem.
-pub(super) async fn pass(call: &Call, passed: InternalRequest<'_>) -> (StatusCode, Value) {
-    match asked(call, passed).await {
-        Ok(answer) => answer,
-        Err(problem) => told(call, problem),
+/// Calls a service, and returns the status and JSON body of its response. An error is returned as its problem body.
+pub(super) async fn call_internal(
+    call: &Call,
+    internal: InternalRequest<'_>,
+) -> (StatusCode, Value) {
+    match dispatch(call, internal).await {
+        Ok(response) => response,
+        Err(problem) => problem_response(call, problem),
     }
 }
 
-/// A refusal as an answer, in the caller's language.
-pub(super) fn told(call: &Call, problem: Problem) -> (StatusCode, Value) {
-    let problem = problem.said_in(super::language::language(call.tongue));
+/// Converts a problem into a status and a JSON body, in the caller's language.
+pub(super) fn problem_response(call: &Call, problem: Problem) -> (StatusCode, Value) {
+    let problem = problem.said_in(super::language::language(call.language));
     let body = problem.body(Some(&call.request_id));
-    let told = serde_json::to_value(body).unwrap_or_default();
-    (problem.status(), told)
+    let json = serde_json::to_value(body).unwrap_or_default();
+    (problem.status(), json)
 }
 
-async fn asked(call: &Call, passed: InternalRequest<'_>) -> Result<(StatusCode, Value), Problem> {
+async fn dispatch(
+    call: &Call,
+    internal: InternalRequest<'_>,
+) -> Result<(StatusCode, Value), Problem> {
     let InternalRequest {
-        way,
+        matched,
         mut query,
         data,
-    } = passed;
-    let body = if way.served.route.route.body.is_some() {
+    } = internal;
+    let body = if matched.served.route.route.body.is_some() {
         Value::Object(data)
     } else {
         query.extend(data.into_iter().map(|(name, value)| (name, plain(&value))));
         Value::Null
     };
-    let ask = ServiceRequest {
+    let request = ServiceRequest {
         caller: call.caller.clone(),
         sent: RawRequest {
-            path: way.parameters,
+            path: matched.parameters,
             query,
             body,
         },
         deadline: call.deadline,
-        tongue: call.tongue,
+        language: call.language,
         request_id: call.request_id.clone(),
         cache: call.cache,
-        // Whoever passes the request on reads one answer.
+        // The calling service reads a single response, not a stream.
         events: Events::Never,
         headers: call.headers.clone(),
     };
-    match way.served.answer(&call.state, ask).await? {
+    match matched.served.handle(&call.state, request).await? {
         ServiceResponse::Json(status, value) => Ok((status, value)),
         ServiceResponse::Whole(response) => json_of(response).await,
     }
 }
 
 impl Service {
-    /// What an endpoint, as another service names it, asks: a path, and maybe a query.
+    /// Builds the request for an endpoint that another service names: a path with an optional query.
     ///
     /// # Errors
-    /// 404 when the service has no such route.
+    /// 404 if the service has no such route.
     pub(super) fn endpoint(
         &self,
         method: Method,
@@ -87,21 +93,21 @@ impl Service {
     ) -> Result<InternalRequest<'_>, Problem> {
         let (path, query) = endpoint.split_once('?').unwrap_or((endpoint, ""));
         let path = format!("/{}", path.trim_start_matches('/'));
-        let way = self.way(method, &path).ok_or_else(|| {
+        let matched = self.match_route(method, &path).ok_or_else(|| {
             let detail = format!("{} has no {} {path}", self.name, method.name());
             Problem::not_found("route_unknown", detail)
                 .hint("list the system's operations to see its routes")
                 .param("endpoint")
         })?;
         Ok(InternalRequest {
-            way,
+            matched,
             query: parsed(query)?,
             data,
         })
     }
 }
 
-/// The parameters behind a `?`.
+/// Parses a query string.
 fn parsed(query: &str) -> Result<Vec<(String, String)>, Problem> {
     let uri = format!("/?{query}").parse::<axum::http::Uri>();
     let uri = uri.map_err(|_| {

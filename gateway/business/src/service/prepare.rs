@@ -8,12 +8,12 @@ use ultrakv_config::{Method, Profile, Route, Settings};
 
 use super::action::{self, ActionSignature};
 use super::shape::Shape;
-use super::{Endpoint, KeepRule, Prepared, Service, lasting};
+use super::{Endpoint, KeepRule, Prepared, Service, intern};
 
-/// Where every door of a service tells whether it can work: the original documents all of them.
+/// The health paths of every service listener; the original system documents all of them.
 pub(super) const HEALTH: [&str; 3] = ["/health", "/health/test", "/api/v1/health"];
 
-/// Further paths that every door of a service has, whatever its profile says.
+/// Further paths that every service listener has, regardless of its profile.
 const RESERVED: [&str; 8] = [
     ultrakv_gateway_core::auth::login::PATH,
     "/",
@@ -25,7 +25,7 @@ const RESERVED: [&str; 8] = [
     "/api/v1/kv-cache/{*rest}",
 ];
 
-/// Those of doors where webhooks are registered.
+/// The paths of listeners that accept webhook registrations.
 const WEBHOOKS: [&str; 4] = [
     "/webhooks",
     "/webhooks/{webhook_id}",
@@ -36,7 +36,7 @@ const WEBHOOKS: [&str; 4] = [
 /// What an expression may name beside the request and the result.
 const NAMES: [&str; 4] = ["id", "now", "language", "service"];
 
-/// Something in a profile that cannot be.
+/// An error in a profile.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{file}:{line}: {reason}")]
 pub struct ProfileError {
@@ -53,7 +53,7 @@ type PreparedProfile = (Arc<Profile>, Vec<Arc<Prepared>>);
 
 /// Every service with a profile, by name.
 pub(super) fn all(settings: &Settings) -> Result<BTreeMap<String, Arc<Service>>, ProfileError> {
-    let mut understood: BTreeMap<&str, PreparedProfile> = BTreeMap::new();
+    let mut prepared_profiles: BTreeMap<&str, PreparedProfile> = BTreeMap::new();
     for (name, service) in &settings.services {
         let Some(profile) = &service.profile else {
             continue;
@@ -63,23 +63,23 @@ pub(super) fn all(settings: &Settings) -> Result<BTreeMap<String, Arc<Service>>,
             Ok(Arc::new(prepared))
         });
         let routes = routes.collect::<Result<_, _>>()?;
-        understood.insert(name, (Arc::clone(profile), routes));
+        prepared_profiles.insert(name, (Arc::clone(profile), routes));
     }
     let mut services = BTreeMap::new();
-    for (name, (profile, routes)) in &understood {
+    for (name, (profile, routes)) in &prepared_profiles {
         let mut served = Vec::new();
         for prefix in &profile.prefixes {
             serve(prefix, profile, routes, &mut served);
         }
         for mount in &profile.mounts {
-            let Some((mounted, routes)) = understood.get(mount.service.as_str()) else {
+            let Some((mounted, routes)) = prepared_profiles.get(mount.service.as_str()) else {
                 let reason = format!("mounts `{}`, which has no profile", mount.service);
                 return Err(refusal(profile, 1, reason));
             };
             serve(&mount.prefix, mounted, routes, &mut served);
         }
         let service = Service {
-            name: lasting(name),
+            name: intern(name),
             profile: Arc::clone(profile),
             paths: paths(profile, &served)?,
             served,
@@ -115,7 +115,7 @@ fn serve(
     }
 }
 
-/// Where each path leads. Refuses two routes that one request could mean: the doors' router would stop the process over them.
+/// Builds the path router. Refuses two routes that could match one request, because the listener's router would panic on them.
 fn paths(
     profile: &Profile,
     served: &[Endpoint],
@@ -151,7 +151,7 @@ fn paths(
     Ok(paths)
 }
 
-/// Understands one route, or says what is wrong with it.
+/// Validates one route and compiles its templates, or returns the reason why it is invalid.
 fn prepare(route: &Route) -> Result<Prepared, String> {
     let Some(action) = action::find(&route.action) else {
         let known: Vec<&str> = action::names().collect();
@@ -163,37 +163,43 @@ fn prepare(route: &Route) -> Result<Prepared, String> {
         return Err(format!("there is no action `{}`; {hint}", route.action));
     };
     let fields = fields(route)?;
-    let terms = action.terms();
-    understands(&terms, &route.with)?;
+    let signature = action.signature();
+    check_parameters(&signature, &route.with)?;
     let checked = action.check(&route.with);
     checked.map_err(|reason| format!("with: {reason}"))?;
-    let asked = |name: &str| {
+    let in_request_scope = |name: &str| {
         let (first, rest) = name.split_once('.').unwrap_or((name, ""));
         let field = rest.split('.').next().unwrap_or_default();
         NAMES.contains(&first)
             || (first == "found" && route.find.is_some())
             || (first == "request" && (field.is_empty() || fields.contains(field)))
     };
-    let answered = |name: &str| {
+    let in_response_scope = |name: &str| {
         let (first, rest) = name.split_once('.').unwrap_or((name, ""));
         let field = rest.split('.').next().unwrap_or_default();
-        let told = field.is_empty() || terms.tells.is_empty() || terms.tells.contains(&field);
-        asked(name) || (first == "result" && told)
+        let is_result_field = field.is_empty()
+            || signature.result_fields.is_empty()
+            || signature.result_fields.contains(&field);
+        in_request_scope(name) || (first == "result" && is_result_field)
     };
-    let answer = match &route.answer {
+    let response = match &route.answer {
         Value::Null => None,
-        answer => {
-            Some(Shape::new(answer, &answered).map_err(|reason| format!("answer: {reason}"))?)
-        }
+        response => Some(
+            Shape::new(response, &in_response_scope)
+                .map_err(|reason| format!("answer: {reason}"))?,
+        ),
     };
-    let text = |text: &str, knows: &dyn Fn(&str) -> bool| Shape::new(&text.into(), knows);
-    let find = route.find.as_ref().map(|name| text(name, &asked));
+    let text = |text: &str, is_known: &dyn Fn(&str) -> bool| Shape::new(&text.into(), is_known);
+    let find = route
+        .find
+        .as_ref()
+        .map(|name| text(name, &in_request_scope));
     let keep = route.keep.as_ref().map(|keep| {
         let value = match &keep.value {
             Value::Null => None,
-            value => Some(Shape::new(value, &answered)?),
+            value => Some(Shape::new(value, &in_response_scope)?),
         };
-        let name = text(&keep.name, &answered)?;
+        let name = text(&keep.name, &in_response_scope)?;
         Ok::<KeepRule, String>(KeepRule { name, value })
     });
     let first = route.paths.first().map_or("", String::as_str);
@@ -204,10 +210,11 @@ fn prepare(route: &Route) -> Result<Prepared, String> {
         keep: keep
             .transpose()
             .map_err(|reason| format!("keep: {reason}"))?,
-        with: Shape::new(&route.with, &asked).map_err(|reason| format!("with: {reason}"))?,
-        answer,
+        with: Shape::new(&route.with, &in_request_scope)
+            .map_err(|reason| format!("with: {reason}"))?,
+        response,
         action,
-        name: lasting(&format!("{} {first}", route.method.name())),
+        name: intern(&format!("{} {first}", route.method.name())),
         route: route.clone(),
     })
 }
@@ -228,15 +235,15 @@ fn fields(route: &Route) -> Result<BTreeSet<&str>, String> {
     Ok(fields)
 }
 
-/// Holds `with` to the words that the action knows.
-fn understands(terms: &ActionSignature, with: &Value) -> Result<(), String> {
+/// Checks the keys of `with` against the action's signature.
+fn check_parameters(signature: &ActionSignature, with: &Value) -> Result<(), String> {
     let given: Vec<&str> = match with {
         Value::Null => Vec::new(),
         Value::Object(with) => with.keys().map(String::as_str).collect(),
         _ => return Err("`with` must be a mapping".to_owned()),
     };
-    let known = || terms.needs.iter().chain(terms.takes).copied();
-    if let Some(missing) = terms.needs.iter().find(|name| !given.contains(name)) {
+    let known = || signature.required.iter().chain(signature.optional).copied();
+    if let Some(missing) = signature.required.iter().find(|name| !given.contains(name)) {
         return Err(format!("with: the action needs `{missing}`"));
     }
     let Some(unknown) = given

@@ -7,24 +7,24 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use serde_json::{Value, json};
 use ultrakv_actors::clock::Deadline;
-use ultrakv_gateway_core::auth::{Caller, Door};
+use ultrakv_gateway_core::auth::{Caller, ListenerKind};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::process::CacheControl;
-use ultrakv_gateway_inference::service_actor::Visit;
-use ultrakv_services::analysis::Tongue;
+use ultrakv_gateway_inference::service_actor::RouteOutcome;
+use ultrakv_services::analysis::OutputLanguage;
 
 use super::Endpoint;
 use super::action::{Call, Events, Reply};
 use super::check::{Checker, RawRequest};
-use super::language::{said, tag};
+use super::language::{localized, tag};
 use super::response::{Finisher, StreamingResponse, put};
 use super::shape::{Shape, scope};
 use super::store::ServiceStore;
 use crate::BusinessState;
 use crate::task::TaskId;
 
-/// How often a route that changes what it found begins again because somebody else changed it meanwhile.
-const CHANGES_MAX: usize = 8;
+/// The maximum number of attempts of a route that updates a stored value, if other requests keep modifying it.
+const ATTEMPTS_MAX: usize = 8;
 
 /// A request to a service, and its caller.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ pub(super) struct ServiceRequest {
     pub(super) caller: Caller,
     pub(super) sent: RawRequest,
     pub(super) deadline: Deadline,
-    pub(super) tongue: Tongue,
+    pub(super) language: OutputLanguage,
     pub(super) request_id: String,
     pub(super) cache: CacheControl,
     pub(super) events: Events,
@@ -43,7 +43,7 @@ pub(super) struct ServiceRequest {
 pub(super) enum ServiceResponse {
     /// JSON, with its status.
     Json(StatusCode, Value),
-    /// A response as it stands.
+    /// A finished HTTP response.
     Whole(Response),
 }
 
@@ -58,32 +58,34 @@ impl ServiceResponse {
 }
 
 impl Endpoint {
-    /// Answers a request, in one of the service's places.
+    /// Handles a request while holding one of the service's permits.
     ///
     /// # Errors
-    /// Whatever the check or the action refuses, 403 where its callers may not be or what their proof does not allow here, and 429 when the
-    /// service has no place free or its rate is used up.
-    pub(super) async fn answer(
+    /// Any error of validation or of the action; 403 if the caller's address or credential is not allowed; 429 if the service has
+    /// no free permit or its rate limit is used up.
+    pub(super) async fn handle(
         &self,
         state: &BusinessState,
-        ask: ServiceRequest,
+        service_request: ServiceRequest,
     ) -> Result<ServiceResponse, Problem> {
         let (services, service) = (state.processor.services(), &self.service.name);
-        // Its own door has looked; other services that pass requests on, or have its routes among theirs, have not.
-        if let Some(address) = ask.caller.address {
+        // The service's own listener has checked this already, but services that forward requests or mount its routes have not.
+        if let Some(address) = service_request.caller.address {
             state.access.check_place(service, address)?;
         }
-        if ask.caller.service != *service {
-            ask.caller.check_service(service, self.verb())?;
-            let rates = state.rates.at(Door::Service(super::lasting(service)));
-            rates.count_passed(&ask.caller).await?;
+        if service_request.caller.service != *service {
+            service_request.caller.check_service(service, self.verb())?;
+            let rates = state
+                .rates
+                .at(ListenerKind::Service(super::intern(service)));
+            rates.count_passed(&service_request.caller).await?;
         }
         let stopwatch = state.clock.stopwatch();
-        let answered = match services.enter(service) {
-            Ok(place) => match self.work(state, ask).await {
-                Ok(Outcome::Answered(answered)) => Ok(answered),
-                Ok(Outcome::Telling(telling)) => {
-                    telling.response(place).await.map(ServiceResponse::Whole)
+        let response = match services.enter(service) {
+            Ok(permit) => match self.work(state, service_request).await {
+                Ok(Outcome::Complete(response)) => Ok(response),
+                Ok(Outcome::Streaming(streaming)) => {
+                    streaming.response(permit).await.map(ServiceResponse::Whole)
                 }
                 Err(problem) => Err(problem),
             },
@@ -91,42 +93,46 @@ impl Endpoint {
                 "the service is at its limit of {max} concurrent requests"
             ))),
         };
-        let status = match &answered {
-            Ok(answered) => answered.status(),
+        let status = match &response {
+            Ok(response) => response.status(),
             Err(problem) => problem.status(),
         };
         let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
         let status = status.as_u16();
         services.visited(
             service,
-            Visit {
+            RouteOutcome {
                 route: self.route.name,
                 status,
                 elapsed_us,
             },
         );
-        answered
+        response
     }
 
-    async fn work(&self, state: &BusinessState, ask: ServiceRequest) -> Result<Outcome, Problem> {
+    async fn work(
+        &self,
+        state: &BusinessState,
+        service_request: ServiceRequest,
+    ) -> Result<Outcome, Problem> {
         let ServiceRequest {
             mut caller,
             sent,
             deadline,
-            tongue,
+            language,
             request_id,
             cache,
             events,
             headers,
-        } = ask;
-        // Wherever it is asked, a service works in its own domain.
+        } = service_request;
+        // A service always works in its own domain, whichever listener received the request.
         caller.service.clone_from(&self.service.name);
-        let request = Checker { tongue }.check(&self.route.route, sent);
+        let request = Checker { language }.check(&self.route.route, sent);
         let request = request.map_err(Problem::spoken)?;
         let unix = Duration::from_millis(state.clock.unix().0);
         let now = humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + unix);
         let call = Call {
-            // What is told as a task of this name is listed with others in the order of their names.
+            // A task id, so that a result reported as a task is listed in order with the other tasks.
             id: TaskId::draw().to_string(),
             now: now.to_string(),
             state: state.clone(),
@@ -136,7 +142,7 @@ impl Endpoint {
             request,
             with: Value::Null,
             deadline,
-            tongue,
+            language,
             request_id,
             cache,
             events,
@@ -146,10 +152,10 @@ impl Endpoint {
             "request": call.request,
             "id": call.id,
             "now": call.now,
-            "language": tag(tongue),
-            "service": {"name": self.service.name, "title": said(&self.service.title, tongue)},
+            "language": tag(language),
+            "service": {"name": self.service.name, "title": localized(&self.service.title, language)},
         });
-        for _ in 0..CHANGES_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             match self.attempt(&call, values.clone()).await {
                 Err(AttemptError::Changed) => {}
                 Err(AttemptError::Refused(problem)) => return Err(problem),
@@ -159,24 +165,24 @@ impl Endpoint {
         Err(AttemptError::Changed.into())
     }
 
-    /// Finds, does, answers and keeps, once.
+    /// Makes one attempt: loads the stored value, runs the action, builds the response and stores the result.
     async fn attempt(&self, call: &Call, mut values: Value) -> Result<Outcome, AttemptError> {
         let route = &self.route;
         let mut found = None;
         if let Some(name) = &route.find {
             let name = self.name(name, &values)?;
-            let shelf = ServiceStore::of(&call.state.cluster, &call.caller.service, call.deadline)?;
-            let there = shelf.find(&name).await.map_err(Problem::from)?;
-            let there = there.ok_or_else(nothing)?;
-            put(&mut values, "found", there.value);
-            found = Some((name, there.version));
+            let store = ServiceStore::of(&call.state.cluster, &call.caller.service, call.deadline)?;
+            let stored = store.find(&name).await.map_err(Problem::from)?;
+            let stored = stored.ok_or_else(not_found)?;
+            put(&mut values, "found", stored.value);
+            found = Some((name, stored.version));
         }
         let with = self.fill("with", &route.with, &values)?;
         let with = match with {
             Value::Null => json!({}),
             with => with,
         };
-        let ending = Finisher {
+        let finisher = Finisher {
             served: self.clone(),
             cluster: call.state.cluster.clone(),
             webhooks: call.state.webhooks.clone(),
@@ -195,12 +201,12 @@ impl Endpoint {
         match reply {
             Reply::Whole(response) => Ok(ServiceResponse::Whole(response).into()),
             Reply::Data(result) => {
-                let (status, answer) = ending.answer(result).await?;
-                Ok(ServiceResponse::Json(status, answer).into())
+                let (status, body) = finisher.finish(result).await?;
+                Ok(ServiceResponse::Json(status, body).into())
             }
-            Reply::Pieces(pieces) => Ok(Outcome::Telling(Box::new(StreamingResponse {
+            Reply::Pieces(pieces) => Ok(Outcome::Streaming(Box::new(StreamingResponse {
                 pieces,
-                ending: Some(ending),
+                finisher: Some(finisher),
                 request_id,
             }))),
         }
@@ -228,31 +234,31 @@ impl Endpoint {
     }
 }
 
-/// What an attempt came to.
+/// The result of an attempt.
 enum Outcome {
-    /// The answer.
-    Answered(ServiceResponse),
-    /// An answer that is told while it is made.
-    Telling(Box<StreamingResponse>),
+    /// A complete response.
+    Complete(ServiceResponse),
+    /// A response that is streamed while it is generated.
+    Streaming(Box<StreamingResponse>),
 }
 
 impl From<ServiceResponse> for Outcome {
-    fn from(answered: ServiceResponse) -> Self {
-        Self::Answered(answered)
+    fn from(response: ServiceResponse) -> Self {
+        Self::Complete(response)
     }
 }
 
 /// Why an attempt produced no response.
 pub(super) enum AttemptError {
-    /// What it found has been changed since.
+    /// The stored value that it read has been modified since.
     Changed,
-    /// It will not do better.
+    /// A failure that a retry would not fix.
     Refused(Problem),
 }
 
 impl From<AttemptError> for Problem {
-    fn from(halt: AttemptError) -> Self {
-        match halt {
+    fn from(error: AttemptError) -> Self {
+        match error {
             AttemptError::Changed => {
                 Self::busy("concurrent requests keep modifying the same resource")
             }
@@ -267,7 +273,7 @@ impl From<Problem> for AttemptError {
     }
 }
 
-pub(crate) fn nothing() -> Problem {
+pub(crate) fn not_found() -> Problem {
     Problem::not_found("not_there", "there is no resource with that id")
         .hint("check the id; the resource may have expired")
 }

@@ -1,4 +1,4 @@
-//! Builds a service's response from the action's result, and stores it if the profile asks for that.
+//! Builds a service's response from the action's result, and stores it if the profile specifies that.
 //!
 //! A streamed response consists of `token` events, followed by `done` with that same response or `error` with a problem. The
 //! events have the same format as those of `process`, so one client can read both.
@@ -27,19 +27,19 @@ use super::{Endpoint, KeepRule};
 use crate::task::TaskId;
 use crate::webhook::Webhooks;
 
-/// Builds the response from the action's result, and stores what the profile asks for.
+/// Builds the response from the action's result, and stores the value that the profile specifies.
 pub(super) struct Finisher {
     pub(super) served: Endpoint,
     pub(super) cluster: ClusterHandle,
-    /// Who is told of what is kept, if anybody is.
+    /// The webhooks to notify of the stored value, if any are configured.
     pub(super) webhooks: Option<Webhooks>,
-    /// Whose domain things are kept in.
+    /// The service in whose domain the value is stored.
     pub(super) service: String,
-    /// What expressions see but for the result.
+    /// The variables of expressions, except the result.
     pub(super) values: Value,
     /// The name and version of what the route found.
     pub(super) found: Option<(String, u64)>,
-    /// How long answers are good for where the profile does not say.
+    /// The TTL of the stored value if the profile sets none.
     pub(super) ttl: Duration,
     pub(super) deadline: Deadline,
 }
@@ -47,20 +47,20 @@ pub(super) struct Finisher {
 /// A response that is streamed while it is generated.
 pub(super) struct StreamingResponse {
     pub(super) pieces: BoxStream<'static, Result<Piece, Problem>>,
-    /// Taken when nothing more will come.
-    pub(super) ending: Option<Finisher>,
+    /// The finisher; `None` once the stream has ended.
+    pub(super) finisher: Option<Finisher>,
     pub(super) request_id: String,
 }
 
 impl Finisher {
-    /// The answer, once it is kept.
-    pub(super) async fn answer(
+    /// Builds the response, and returns it once the profile's value is stored.
+    pub(super) async fn finish(
         mut self,
         result: Value,
     ) -> Result<(StatusCode, Value), AttemptError> {
         let route = &self.served.route;
         put(&mut self.values, "result", result.clone());
-        let answer = match &route.answer {
+        let body = match &route.response {
             Some(shape) => with_warnings(self.served.fill("answer", shape, &self.values)?, &result),
             None => result,
         };
@@ -70,7 +70,7 @@ impl Finisher {
                 .as_ref()
                 .map(|value| self.served.fill("keep", value, &self.values));
             let value = value.transpose()?;
-            let keeping = PutOptions {
+            let options = PutOptions {
                 class: if keep.firmly {
                     EntryClass::Kept
                 } else {
@@ -79,27 +79,27 @@ impl Finisher {
                 ttl: keep.ttl.unwrap_or(self.ttl),
                 only_if: replaces(&name, self.found.as_ref()),
             };
-            let shelf = ServiceStore::of(&self.cluster, &self.service, self.deadline)?;
-            let put = shelf.put(&name, value.as_ref().unwrap_or(&answer), keeping);
+            let store = ServiceStore::of(&self.cluster, &self.service, self.deadline)?;
+            let put = store.put(&name, value.as_ref().unwrap_or(&body), options);
             match put.await {
-                Ok(()) => self.tell_of(keep).await,
+                Ok(()) => self.notify_webhooks(keep).await,
                 Err(EntryError::Conflict { .. }) => return Err(AttemptError::Changed),
                 Err(error) => return Err(Problem::from(error).into()),
             }
         }
         let status = StatusCode::from_u16(route.route.status).unwrap_or(StatusCode::OK);
-        Ok((status, answer))
+        Ok((status, body))
     }
 
-    /// Has webhooks told of what is kept, where the profile wants it. The answer is good without them.
-    async fn tell_of(&self, keep: &Keep) {
+    /// Notifies webhooks of the stored value, if the profile specifies that. A failure is only logged.
+    async fn notify_webhooks(&self, keep: &Keep) {
         let id = self.values.get("id").and_then(Value::as_str);
         let id = id.and_then(TaskId::parse);
         let (Some(webhooks), Some(kind), Some(id)) = (&self.webhooks, &keep.told_as, id) else {
             return;
         };
-        let told = webhooks.done(&self.service, (id, kind), self.deadline);
-        if let Err(error) = told.await {
+        let queued = webhooks.done(&self.service, (id, kind), self.deadline);
+        if let Err(error) = queued.await {
             tracing::warn!(
                 code = error.code(),
                 "could not queue the webhook messages for a stored result"
@@ -109,45 +109,45 @@ impl Finisher {
 }
 
 impl StreamingResponse {
-    /// The response, whose body holds the request's place until it ends.
+    /// Returns the streamed response, whose body holds the request's permit until it ends.
     ///
     /// # Errors
-    /// What went wrong before anything was said, as an answer with a status of its own.
+    /// Any failure before the first event, as an ordinary error response with its own status.
     pub(super) async fn response(
         mut self,
-        place: Option<OwnedSemaphorePermit>,
+        permit: Option<OwnedSemaphorePermit>,
     ) -> Result<Response, Problem> {
         let first = self.next().await;
         let first = first.unwrap_or_else(|| Err(Problem::internal("answer_untold")))?;
-        let rest = futures::stream::unfold((self, place), |(mut telling, place)| async move {
-            let event = telling.next().await?;
+        let rest = futures::stream::unfold((self, permit), |(mut streaming, permit)| async move {
+            let event = streaming.next().await?;
             let event = event.unwrap_or_else(|problem| {
-                let body = problem.body(Some(&telling.request_id));
+                let body = problem.body(Some(&streaming.request_id));
                 json_event(Event::default().event("error"), &body)
             });
-            Some((event, (telling, place)))
+            Some((event, (streaming, permit)))
         });
         let events = futures::stream::iter([first]).chain(rest);
         Ok(response(events.map(Ok::<_, Infallible>)))
     }
 
-    /// The next event; nothing after the answer or a failure.
+    /// Returns the next event; `None` after the result or a failure.
     async fn next(&mut self) -> Option<Result<Event, Problem>> {
-        self.ending.as_ref()?;
+        self.finisher.as_ref()?;
         match self.pieces.next().await {
             Some(Ok(Piece::Text(text))) => {
                 let event = Event::default().event("token");
                 Some(Ok(json_event(event, &json!({ "text": text }))))
             }
             Some(Ok(Piece::Result(result))) => {
-                let answered = self.ending.take()?.answer(result).await;
-                let done = |(_status, answer): (StatusCode, Value)| {
-                    json_event(Event::default().event("done"), &answer)
+                let finished = self.finisher.take()?.finish(result).await;
+                let done = |(_status, body): (StatusCode, Value)| {
+                    json_event(Event::default().event("done"), &body)
                 };
-                Some(answered.map(done).map_err(Problem::from))
+                Some(finished.map(done).map_err(Problem::from))
             }
             Some(Err(problem)) => {
-                self.ending = None;
+                self.finisher = None;
                 Some(Err(problem))
             }
             None => None,
@@ -156,27 +156,27 @@ impl StreamingResponse {
 }
 
 /// Adds the result's warnings to a response whose profile does not mention them, so that no service hides any.
-fn with_warnings(mut answer: Value, result: &Value) -> Value {
+fn with_warnings(mut body: Value, result: &Value) -> Value {
     let warnings = result.get("warnings").and_then(Value::as_array);
-    if let (Some(fields), Some(warnings)) = (answer.as_object_mut(), warnings)
+    if let (Some(fields), Some(warnings)) = (body.as_object_mut(), warnings)
         && !warnings.is_empty()
     {
         fields.entry("warnings").or_insert_with(|| json!(warnings));
     }
-    answer
+    body
 }
 
-/// Writes a name into what expressions see.
+/// Sets a variable for expressions.
 pub(super) fn put(values: &mut Value, name: &str, value: Value) {
     if let Some(values) = values.as_object_mut() {
         values.insert(name.to_owned(), value);
     }
 }
 
-/// Whoever keeps under the name of what was found replaces just that.
+/// Returns the write condition: a route that stores under the name that it read replaces only the version that it read.
 fn replaces(name: &str, found: Option<&(String, u64)>) -> OnlyIf {
     match found {
-        Some((there, version)) if there == name => OnlyIf::Version(*version),
+        Some((found_name, version)) if found_name == name => OnlyIf::Version(*version),
         _ => OnlyIf::Always,
     }
 }

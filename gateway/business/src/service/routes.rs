@@ -13,36 +13,36 @@ use ultrakv_config::Method;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::edge::RequestId;
 use ultrakv_gateway_core::extract::{Document, JsonOrDefault, Params};
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::openapi;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::api::request_head::cache_control;
-use ultrakv_gateway_inference::stats::Figures;
+use ultrakv_gateway_inference::stats::StatsSnapshot;
 
 use super::action::Events;
 use super::check::RawRequest;
-use super::language::{said, tag, tongue};
+use super::language::{localized, preferred_language, tag};
 use super::prepare::HEALTH;
 use super::request::{ServiceRequest, ServiceResponse};
 use super::{Endpoint, Service, document};
 use crate::BusinessState;
 use crate::webhook::routes;
 
-/// How long a probe of health waits for the number of tasks.
+/// How long a health check waits for the number of tasks.
 const COUNT_WITHIN: Duration = Duration::from_millis(250);
 
-/// The routes of a service's door, and the paths that an unknown one is compared with.
+/// Returns the router of a service's listener, and the known paths, from which one is suggested for an unknown path.
 ///
-/// `router` holds the routes that the listener has beside its profile's, and `beside` describes them.
+/// `router` holds the listener's non-profile routes, and `base` describes them.
 ///
-/// This is the one place where a route is served without `utoipa`: its description is made from the same list, see `document`.
+/// Only these routes are served without `utoipa`: their description is built from the same list, see `document`.
 pub fn routes(
     service: &Arc<Service>,
     mut router: Router<BusinessState>,
-    beside: &utoipa::openapi::OpenApi,
+    base: &utoipa::openapi::OpenApi,
 ) -> (Router<BusinessState>, Vec<String>) {
-    let beside = Arc::new(serde_json::to_value(beside).unwrap_or_default());
-    let in_cache = beside.get("paths").and_then(Value::as_object);
+    let base = Arc::new(serde_json::to_value(base).unwrap_or_default());
+    let in_cache = base.get("paths").and_then(Value::as_object);
     let in_cache = in_cache.into_iter().flatten();
     let mut paths: Vec<String> = in_cache.map(|(path, _)| path.clone()).collect();
     for served in service.served() {
@@ -54,16 +54,16 @@ pub fn routes(
             Method::Delete => MethodFilter::DELETE,
         };
         let own = Arc::new(served.clone());
-        let answer =
+        let handler =
             move |State(state): State<BusinessState>,
                   caller: Caller,
-                  AnswerBy(deadline): AnswerBy,
+                  ResponseDeadline(deadline): ResponseDeadline,
                   (request_id, path): (RequestId, RawPathParams),
                   Params(query): Params<Vec<(String, String)>>,
                   headers: HeaderMap,
                   JsonOrDefault(Document(body)): JsonOrDefault<Document>| async move {
                 let path = path.iter();
-                let ask = ServiceRequest {
+                let request = ServiceRequest {
                     caller,
                     sent: RawRequest {
                         path: path
@@ -73,26 +73,26 @@ pub fn routes(
                         body,
                     },
                     deadline,
-                    tongue: tongue(&headers),
+                    language: preferred_language(&headers),
                     request_id: request_id.as_str().to_owned(),
                     cache: cache_control(&headers),
                     events: Events::of(&headers),
                     headers,
                 };
-                respond(&own, &state, ask).await
+                respond(&own, &state, request).await
             };
-        router = router.route(&served.path, on(filter, answer));
+        router = router.route(&served.path, on(filter, handler));
     }
     paths.extend(service.served().iter().map(|served| served.path.clone()));
     paths.extend(["/", "/health", "/openapi.json", "/docs"].map(str::to_owned));
-    (standard(service, router, beside), paths)
+    (standard(service, router, base), paths)
 }
 
-/// Adds what every such door has. `beside` describes what it has beside its profile's routes.
+/// Adds the routes that every service listener has. `base` describes the listener's non-profile routes.
 fn standard(
     service: &Arc<Service>,
     mut router: Router<BusinessState>,
-    beside: Arc<Value>,
+    base: Arc<Value>,
 ) -> Router<BusinessState> {
     let (root, documented) = (Arc::clone(service), Arc::clone(service));
     for path in HEALTH {
@@ -112,7 +112,7 @@ fn standard(
         )
         .route(
             "/openapi.json",
-            get(async move |headers: HeaderMap| described(&documented, &beside, &headers)),
+            get(async move |headers: HeaderMap| openapi_document(&documented, &base, &headers)),
         )
         .route("/redoc", get(openapi::redoc))
         .merge(openapi::page())
@@ -121,29 +121,29 @@ fn standard(
 async fn respond(
     served: &Endpoint,
     state: &BusinessState,
-    ask: ServiceRequest,
+    request: ServiceRequest,
 ) -> Result<Response, Problem> {
-    let language = HeaderValue::from_static(tag(ask.tongue));
-    let mut response = match served.answer(state, ask).await? {
+    let language = HeaderValue::from_static(tag(request.language));
+    let mut response = match served.handle(state, request).await? {
         ServiceResponse::Whole(response) => response,
         ServiceResponse::Json(status, value) => (status, Json(value)).into_response(),
     };
     let headers = response.headers_mut();
     headers.entry(header::CONTENT_LANGUAGE).or_insert(language);
-    // Answers belong to their caller: no cache between us may keep one.
+    // Responses are private to the caller, so no intermediate cache may store them.
     let no_store = HeaderValue::from_static("no-store");
     headers.entry(header::CACHE_CONTROL).or_insert(no_store);
     Ok(response)
 }
 
-/// What stands behind the door, for whoever opens it in a browser.
+/// Describes the service at `/`, for a visitor with a browser.
 fn about(service: &Service, headers: &HeaderMap) -> Json<Value> {
-    let tongue = tongue(headers);
+    let language = preferred_language(headers);
     let profile = &service.profile;
     Json(json!({
         "service": profile.name,
-        "name": said(&profile.title, tongue),
-        "description": said(&profile.summary, tongue),
+        "name": localized(&profile.title, language),
+        "description": localized(&profile.summary, language),
         "version": env!("CARGO_PKG_VERSION"),
         "status": "running",
         "docs": "/docs",
@@ -152,18 +152,18 @@ fn about(service: &Service, headers: &HeaderMap) -> Json<Value> {
     }))
 }
 
-/// Whether the service can work: whether its node can.
+/// Reports the service's health, which is its node's readiness.
 pub(super) async fn healthy(
     service: Arc<Service>,
     State(state): State<BusinessState>,
 ) -> (StatusCode, Json<Value>) {
-    let ready = Figures::gather(&state.stats).await.ready();
-    let (status, word) = if ready {
+    let ready = StatsSnapshot::gather(&state.stats).await.ready();
+    let (status, health) = if ready {
         (StatusCode::OK, "healthy")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "unhealthy")
     };
-    // This answers without a token, so it has a figure only where nothing asks for one.
+    // This route needs no token, so it reveals the task count only if the node has no authentication.
     let active_tasks = if ready && state.access.is_open() {
         let totals = state
             .tasks
@@ -174,11 +174,11 @@ pub(super) async fn healthy(
     };
     (
         status,
-        Json(json!({"status": word, "service": service.name, "active_tasks": active_tasks})),
+        Json(json!({"status": health, "service": service.name, "active_tasks": active_tasks})),
     )
 }
 
-/// The door's description, in the reader's language.
-fn described(service: &Service, beside: &Value, headers: &HeaderMap) -> Json<Value> {
-    Json(document::of(service, beside, tongue(headers)))
+/// Returns the listener's OpenAPI document, in the reader's language.
+fn openapi_document(service: &Service, base: &Value, headers: &HeaderMap) -> Json<Value> {
+    Json(document::of(service, base, preferred_language(headers)))
 }

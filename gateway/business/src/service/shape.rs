@@ -12,7 +12,7 @@ use std::sync::LazyLock;
 use minijinja::value::{Serde, Value as Jinja};
 use minijinja::{Environment, Expression, UndefinedBehavior};
 use serde_json::{Map, Value};
-use ultrakv_services::analysis::{Options, Text, Tongue, quality};
+use ultrakv_services::analysis::{Options, OutputLanguage, Text, quality};
 
 /// The functions of expressions.
 static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(environment);
@@ -26,7 +26,7 @@ fn environment<'source>() -> Environment<'source> {
 
 /// A value to be filled in.
 pub(super) enum Shape {
-    /// Stands as it is.
+    /// A literal value.
     Fixed(Value),
     /// Becomes the value of an expression.
     Expression(Expression<'static, 'static>),
@@ -39,30 +39,30 @@ pub(super) enum Shape {
 }
 
 impl Shape {
-    /// Reads a written value. `knows` says whether a name that an expression uses, such as `request.topic`, will be there.
+    /// Reads a written value. `is_defined` returns whether a name that an expression uses, such as `request.topic`, will be defined.
     ///
     /// # Errors
     /// What is wrong, as a sentence without its full stop.
-    pub(super) fn new(written: &Value, knows: &dyn Fn(&str) -> bool) -> Result<Self, String> {
+    pub(super) fn new(written: &Value, is_defined: &dyn Fn(&str) -> bool) -> Result<Self, String> {
         match written {
             Value::String(text) if text.contains("{{") || text.contains("{%") => {
-                Self::text(text, knows)
+                Self::text(text, is_defined)
             }
             Value::Array(items) => {
-                let items = items.iter().map(|item| Self::new(item, knows));
+                let items = items.iter().map(|item| Self::new(item, is_defined));
                 items.collect::<Result<_, _>>().map(Self::List)
             }
             Value::Object(fields) => {
                 let fields = fields
                     .iter()
-                    .map(|(name, field)| Ok((name.clone(), Self::new(field, knows)?)));
+                    .map(|(name, field)| Ok((name.clone(), Self::new(field, is_defined)?)));
                 fields.collect::<Result<_, String>>().map(Self::Fields)
             }
             fixed => Ok(Self::Fixed(fixed.clone())),
         }
     }
 
-    fn text(text: &str, knows: &dyn Fn(&str) -> bool) -> Result<Self, String> {
+    fn text(text: &str, is_defined: &dyn Fn(&str) -> bool) -> Result<Self, String> {
         let refuse = |error: minijinja::Error| format!("`{}`: {error}", cut(text));
         let (shape, names) = match only_expression(text) {
             Some(expression) => {
@@ -80,7 +80,7 @@ impl Shape {
         };
         let mut unknown: Vec<String> = names
             .into_iter()
-            .filter(|name| !is_function(name) && !knows(name))
+            .filter(|name| !is_function(name) && !is_defined(name))
             .collect();
         unknown.sort();
         match unknown.first() {
@@ -119,7 +119,7 @@ impl Shape {
     }
 }
 
-/// What expressions see.
+/// Converts the variables of expressions to a template context.
 pub(super) fn scope(values: &Value) -> Jinja {
     Jinja::from(Serde(values))
 }
@@ -144,7 +144,7 @@ fn is_function(name: &str) -> bool {
     ENVIRONMENT.globals().any(|(known, _)| known == name)
 }
 
-/// A text as an error repeats it.
+/// Truncates a text for an error message.
 fn cut(text: &str) -> String {
     const CHARS_MAX: usize = 60;
     let line = text.trim().lines().next().unwrap_or_default();
@@ -155,11 +155,11 @@ fn cut(text: &str) -> String {
     cut
 }
 
-/// `quality(text, language)`: how well a text reads, and what would better it. Nothing for a text too short to say.
+/// `quality(text, language)`: a text's readability scores and suggestions. Returns none for a text that is too short to analyze.
 fn quality_of(text: String, language: String) -> Jinja {
-    let tongue = match language.as_str() {
-        "es" => Tongue::Spanish,
-        _ => Tongue::English,
+    let text_language = match language.as_str() {
+        "es" => OutputLanguage::Spanish,
+        _ => OutputLanguage::English,
     };
     let report = Text::new(&text).and_then(|text| quality(&text, &Options::default()));
     let Ok(report) = report else {
@@ -167,13 +167,13 @@ fn quality_of(text: String, language: String) -> Jinja {
     };
     let suggestions = report.suggestions.iter();
     let suggestions: Vec<&str> = suggestions
-        .map(|suggestion| suggestion.message(tongue))
+        .map(|suggestion| suggestion.message(text_language))
         .collect();
-    let mut told = serde_json::to_value(&report).unwrap_or_default();
-    if let Some(told) = told.as_object_mut() {
-        told.insert("suggestions".to_owned(), suggestions.into());
+    let mut result = serde_json::to_value(&report).unwrap_or_default();
+    if let Some(result) = result.as_object_mut() {
+        result.insert("suggestions".to_owned(), suggestions.into());
     }
-    Jinja::from(Serde(told))
+    Jinja::from(Serde(result))
 }
 
 #[cfg(test)]
@@ -203,19 +203,19 @@ mod tests {
     }
 
     #[test]
-    fn what_callers_send_is_never_a_template() {
+    fn caller_input_is_never_a_template() {
         let values = json!({"said": "{{ secret }} {% for x in y %}"});
         let filled = filled(json!("they said: {{ said }}"), values);
         assert_eq!(filled, json!("they said: {{ secret }} {% for x in y %}"));
     }
 
     #[test]
-    fn names_that_will_not_be_there_are_found_at_once() {
-        let knows = |name: &str| name == "request.topic" || name == "now";
-        let check = |text: &str| Shape::new(&json!(text), &knows).err();
+    fn undefined_names_are_rejected_at_compile_time() {
+        let is_defined = |name: &str| name == "request.topic" || name == "now";
+        let check = |text: &str| Shape::new(&json!(text), &is_defined).err();
         assert_eq!(check("{{ request.topic }} {{ now }}"), None);
-        let told = check("{{ request.tpoic }}").expect("unknown");
-        assert!(told.contains("request.tpoic"), "{told}");
-        assert!(check("{{ request.topic").is_some_and(|told| told.contains("syntax")));
+        let error = check("{{ request.tpoic }}").expect("unknown");
+        assert!(error.contains("request.tpoic"), "{error}");
+        assert!(check("{{ request.topic").is_some_and(|error| error.contains("syntax")));
     }
 }

@@ -12,7 +12,7 @@ use ultrakv_cache::EntryClass;
 use ultrakv_cluster::{ClusterHandle, EntryError, EntryOptions, OnlyIf};
 use ultrakv_gateway_core::problem::Problem;
 
-/// What keeps a service's own names apart from its clients': it is not UTF-8, and theirs are.
+/// The key prefix that separates a service's own keys from its clients': it is not UTF-8, and theirs are.
 const PREFIX: &[u8] = b"\xffultrakv:service:";
 
 /// One service's stored values, accessed for one request.
@@ -22,27 +22,27 @@ pub(crate) struct ServiceStore<'a> {
     deadline: Deadline,
 }
 
-/// Something found.
+/// A stored value with its version.
 pub(crate) struct Found {
-    /// What it is.
+    /// The value.
     pub(crate) value: Value,
-    /// The version, for whoever wants to replace just this.
+    /// The version, for a conditional replace.
     pub(crate) version: u64,
 }
 
 /// How a value is stored.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PutOptions {
-    /// Whether it may go when room is needed.
+    /// Whether it may be evicted when space is needed.
     pub(crate) class: EntryClass,
-    /// When it goes in any case.
+    /// The time after which it expires.
     pub(crate) ttl: Duration,
-    /// What must be there now.
+    /// The condition on the current entry.
     pub(crate) only_if: OnlyIf,
 }
 
 impl<'a> ServiceStore<'a> {
-    /// The shelf of a service.
+    /// Returns the store of a service.
     ///
     /// # Errors
     /// When the cluster does not know the service.
@@ -58,16 +58,16 @@ impl<'a> ServiceStore<'a> {
         })
     }
 
-    /// What stands under a name.
+    /// Reads the value under a name.
     ///
     /// # Errors
-    /// When no answer came, which is never to be taken for "nothing".
+    /// If the cluster did not respond, which must not be treated as absence.
     pub(crate) async fn find(&self, name: &str) -> Result<Option<Found>, EntryError> {
         let found = self
             .cluster
             .entry_get(&self.domain, &key(name), self.deadline)
             .await?;
-        // What cannot be read was not written by us, or by a version of us that wrote it differently.
+        // An unreadable value was written by other code or in another format, and counts as absent.
         Ok(found.and_then(|entry| {
             let value = serde_json::from_slice(&entry.value).ok()?;
             Some(Found {
@@ -77,7 +77,7 @@ impl<'a> ServiceStore<'a> {
         }))
     }
 
-    /// Puts something under a name.
+    /// Stores a value under a name.
     ///
     /// # Errors
     /// When it was refused, or when it is not known whether it is there.
@@ -85,12 +85,12 @@ impl<'a> ServiceStore<'a> {
         &self,
         name: &str,
         value: &Value,
-        keeping: PutOptions,
+        put_options: PutOptions,
     ) -> Result<(), EntryError> {
         let options = EntryOptions {
-            class: keeping.class,
-            ttl_ms: Some(u64::try_from(keeping.ttl.as_millis()).unwrap_or(u64::MAX)),
-            only_if: keeping.only_if,
+            class: put_options.class,
+            ttl_ms: Some(u64::try_from(put_options.ttl.as_millis()).unwrap_or(u64::MAX)),
+            only_if: put_options.only_if,
         };
         let value = Bytes::from(value.to_string());
         let key = key(name);

@@ -1,7 +1,7 @@
-//! The task runner: polls the boards, claims as many tasks as it has capacity for, starts them, and stops those that it no longer
-//! owns.
+//! The task runner: polls the task indexes, claims as many tasks as it has capacity for, starts them, and stops those that it no
+//! longer owns.
 //!
-//! The boards are authoritative. The next poll corrects the actor's state for anything that it lost or that another node changed.
+//! The indexes are authoritative. The next poll corrects the actor's state for anything that it lost or that another node changed.
 //! If the actor dies, its tasks stop with it, and its next incarnation claims them again.
 
 use std::collections::BTreeMap;
@@ -17,34 +17,34 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_cluster::Incarnation;
 
 use super::attempt::Attempt;
-use super::board::{Board, Row};
-use super::card::{Card, Status};
 use super::error::TaskError;
 use super::id::TaskId;
+use super::index::{Row, TaskIndex};
 use super::records::Decision;
+use super::task_record::{Status, TaskRecord};
 use super::watch::Watch;
-use super::{RUNNING_SERVICE_MAX, Tasks, board};
+use super::{RUNNING_SERVICE_MAX, Tasks, index};
 
-/// How long one look at one board may take. The boards are looked at side by side, so that one that does not answer holds up no other's
-/// beats.
-const LOOK_WITHIN: Duration = Duration::from_secs(2);
+/// The timeout for polling one task index. Indexes are polled concurrently, so that an unresponsive one does not delay the
+/// heartbeats on others.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the actor is told.
+/// A message to the task runner.
 #[derive(Debug)]
 pub(super) enum TaskMessage {
-    /// A period went by.
+    /// A poll interval has passed.
     Tick,
-    /// Boards have changed here.
+    /// This node has changed some task indexes.
     Changed,
     /// An attempt is over.
     Ended(TaskId, u64),
-    /// The node is about to stop: give everything up until then, and say when it is done.
+    /// The node is about to stop: release all tasks by the deadline, and reply when done.
     Leave(Deadline, oneshot::Sender<()>),
 }
 
 impl ractor::Message for TaskMessage {}
 
-/// The actor.
+/// The task runner actor.
 #[derive(Debug)]
 pub(super) struct TaskActor;
 
@@ -54,12 +54,12 @@ pub(super) struct RunnerState {
     me: Incarnation,
     watches: BTreeMap<String, Watch>,
     running: BTreeMap<TaskId, Running>,
-    /// Tells the attempts of this life apart.
+    /// Numbers the attempts of this incarnation.
     attempts: u64,
     has_left: bool,
 }
 
-/// An attempt that goes on; it stops when this is dropped.
+/// An attempt in progress; it stops when this is dropped.
 struct Running {
     service: String,
     attempt: u64,
@@ -72,7 +72,7 @@ struct AttemptGuard(ActorRef<TaskMessage>, TaskId, u64);
 
 impl Drop for AttemptGuard {
     fn drop(&mut self) {
-        // A dead actor has no memory of it either.
+        // A dead actor no longer tracks the attempt, so the error is ignored.
         let _dead = self.0.cast(TaskMessage::Ended(self.1, self.2));
     }
 }
@@ -88,7 +88,7 @@ impl Actor for TaskActor {
         (tasks, me): Self::Arguments,
     ) -> Result<RunnerState, ActorProcessingErr> {
         tasks.inner.actor.store(Some(Arc::new(myself.clone())));
-        myself.send_after(tasks.inner.look_every, || TaskMessage::Tick);
+        myself.send_after(tasks.inner.poll_interval, || TaskMessage::Tick);
         Ok(RunnerState {
             tasks,
             me,
@@ -108,13 +108,13 @@ impl Actor for TaskActor {
         match message {
             TaskMessage::Tick => {
                 let services = state.tasks.inner.records.services();
-                state.look(&myself, services, true).await;
-                myself.send_after(state.tasks.inner.look_every, || TaskMessage::Tick);
+                state.poll(&myself, services, true).await;
+                myself.send_after(state.tasks.inner.poll_interval, || TaskMessage::Tick);
             }
             TaskMessage::Changed => {
                 let changed = std::mem::take(&mut *state.tasks.inner.changed.lock());
                 state
-                    .look(&myself, changed.into_iter().collect(), false)
+                    .poll(&myself, changed.into_iter().collect(), false)
                     .await;
             }
             TaskMessage::Ended(id, attempt) => {
@@ -122,13 +122,13 @@ impl Actor for TaskActor {
                 if state.running.get(&id).is_some_and(is_it)
                     && let Some(running) = state.running.remove(&id)
                 {
-                    // There is room for the next.
+                    // There is capacity for another task.
                     state.tasks.changed(&running.service);
                 }
             }
             TaskMessage::Leave(deadline, reply) => {
                 state.leave(deadline).await;
-                let _nobody_waits = reply.send(());
+                let _receiver_gone = reply.send(());
             }
         }
         Ok(())
@@ -136,19 +136,25 @@ impl Actor for TaskActor {
 }
 
 impl RunnerState {
-    /// Looks at boards, and follows them.
-    async fn look(&mut self, myself: &ActorRef<TaskMessage>, services: Vec<String>, beats: bool) {
+    /// Polls the services' task indexes, and starts or stops attempts to match them.
+    async fn poll(
+        &mut self,
+        myself: &ActorRef<TaskMessage>,
+        services: Vec<String>,
+        is_heartbeat_due: bool,
+    ) {
         if self.has_left {
             return;
         }
-        let period_ms = u64::try_from(self.tasks.inner.look_every.as_millis()).unwrap_or(u64::MAX);
-        if beats {
-            // Services that are gone have no board to look at.
+        let period_ms =
+            u64::try_from(self.tasks.inner.poll_interval.as_millis()).unwrap_or(u64::MAX);
+        if is_heartbeat_due {
+            // Forget the services that no longer exist.
             self.watches.retain(|service, _| services.contains(service));
         }
-        let room = self.tasks.inner.running_max;
-        let room = AtomicUsize::new(room.saturating_sub(self.running.len()));
-        let mut looks = Vec::with_capacity(services.len());
+        let capacity = self.tasks.inner.running_max;
+        let capacity = AtomicUsize::new(capacity.saturating_sub(self.running.len()));
+        let mut polls = Vec::with_capacity(services.len());
         for service in services {
             let watch = self.watches.remove(&service);
             let watch = watch.unwrap_or_else(|| Watch::new(period_ms));
@@ -156,19 +162,19 @@ impl RunnerState {
                 .running
                 .values()
                 .filter(|running| running.service == service);
-            let look = BoardPoll {
+            let poll = IndexPoll {
                 tasks: &self.tasks,
                 me: self.me,
-                most: RUNNING_SERVICE_MAX.saturating_sub(busy.count()),
-                room: &room,
-                beats,
+                service_capacity: RUNNING_SERVICE_MAX.saturating_sub(busy.count()),
+                capacity: &capacity,
+                is_heartbeat_due,
             };
-            looks.push(look.at(service, watch));
+            polls.push(poll.run(service, watch));
         }
-        for (service, watch, board) in join_all(looks).await {
-            match board {
-                Ok(board) => self.follow(myself, &service, &board),
-                // What runs goes on: whoever takes it over meanwhile is told by the card.
+        for (service, watch, index) in join_all(polls).await {
+            match index {
+                Ok(index) => self.follow(myself, &service, &index),
+                // Running attempts continue; if another node takes one over, the task record shows that.
                 Err(error) => {
                     tracing::debug!(service, code = error.code(), "could not read a task board");
                 }
@@ -177,13 +183,13 @@ impl RunnerState {
         }
     }
 
-    /// Runs what is claimed on a board, and nothing else of that service.
-    fn follow(&mut self, myself: &ActorRef<TaskMessage>, service: &str, board: &Board) {
+    /// Runs the tasks that this runner has claimed in an index, and stops the service's other tasks.
+    fn follow(&mut self, myself: &ActorRef<TaskMessage>, service: &str, index: &TaskIndex) {
         let me = self.me;
-        let mine = |id: TaskId| board.row(id).filter(|row| row.claim == Some(me));
+        let mine = |id: TaskId| index.row(id).filter(|row| row.claim == Some(me));
         self.running
             .retain(|id, running| running.service != service || mine(*id).is_some());
-        for row in board.rows().iter().filter(|row| row.claim == Some(me)) {
+        for row in index.rows().iter().filter(|row| row.claim == Some(me)) {
             match self.running.get(&row.id) {
                 Some(running) => {
                     running.paused.send_if_modified(|paused| {
@@ -197,7 +203,7 @@ impl RunnerState {
 
     fn begin(&mut self, myself: &ActorRef<TaskMessage>, service: &str, row: &Row) {
         self.attempts += 1;
-        let tell = AttemptGuard(myself.clone(), row.id, self.attempts);
+        let guard = AttemptGuard(myself.clone(), row.id, self.attempts);
         let (paused, is_paused) = watch::channel(row.is_paused);
         let attempt = Attempt {
             tasks: self.tasks.clone(),
@@ -207,8 +213,8 @@ impl RunnerState {
             paused: is_paused,
         };
         let task = tokio::spawn(async move {
-            let _tell = tell;
-            attempt.make().await;
+            let _guard = guard;
+            attempt.run().await;
         });
         let running = Running {
             service: service.to_owned(),
@@ -230,22 +236,23 @@ impl RunnerState {
                 .push(id);
         }
         let (tasks, me) = (&self.tasks, self.me);
-        let given_up = services.iter().map(|(service, ids)| async move {
+        let released = services.iter().map(|(service, ids)| async move {
             for id in ids {
-                let given_up = tasks.change_card(service, *id, deadline, |card: &mut Card| {
-                    // One that must not begin again fails where it is taken up.
-                    let is_ours = card.runner == Some(me) && card.status == Status::Running;
-                    let waits = is_ours && !card.is_once;
-                    if waits {
-                        card.status = Status::Queued;
-                    }
-                    Ok(waits)
-                });
-                given_up.await?;
+                let released =
+                    tasks.change_record(service, *id, deadline, |record: &mut TaskRecord| {
+                        // A task that must not restart stays running here, and fails on the node that claims it.
+                        let is_ours = record.runner == Some(me) && record.status == Status::Running;
+                        let waits = is_ours && !record.is_once;
+                        if waits {
+                            record.status = Status::Queued;
+                        }
+                        Ok(waits)
+                    });
+                released.await?;
             }
             tasks.release(service, (me, None), deadline).await
         });
-        for outcome in join_all(given_up).await {
+        for outcome in join_all(released).await {
             if let Err(error) = outcome {
                 tracing::warn!(
                     code = error.code(),
@@ -256,52 +263,52 @@ impl RunnerState {
     }
 }
 
-/// One poll of one board.
-struct BoardPoll<'a> {
+/// One poll of one task index.
+struct IndexPoll<'a> {
     tasks: &'a Tasks,
     me: Incarnation,
-    /// Tasks of this service that there is room for.
-    most: usize,
-    /// Tasks of any service that there is room for, shared with the looks at other boards.
-    room: &'a AtomicUsize,
-    /// Whether it is time to say that we are there.
-    beats: bool,
+    /// The number of tasks of this service that can still start.
+    service_capacity: usize,
+    /// The number of tasks of any service that can still start, shared with the concurrent polls.
+    capacity: &'a AtomicUsize,
+    /// Whether a heartbeat is due.
+    is_heartbeat_due: bool,
 }
 
-impl BoardPoll<'_> {
-    async fn at(
+impl IndexPoll<'_> {
+    async fn run(
         self,
         service: String,
         mut watch: Watch,
-    ) -> (String, Watch, Result<Board, TaskError>) {
+    ) -> (String, Watch, Result<TaskIndex, TaskError>) {
         let clock = &self.tasks.inner.clock;
-        let (now, deadline) = (clock.now(), clock.deadline(LOOK_WITHIN));
-        // What this look has taken of the room, until it is known to be written.
+        let (now, deadline) = (clock.now(), clock.deadline(POLL_TIMEOUT));
+        // The capacity that this poll has taken. It is returned if the update is retried.
         let mut taken = 0;
         let records = &self.tasks.inner.records;
-        let seen = records.change(board(&service), deadline, |found: Option<Board>| {
+        let seen = records.change(index(&service), deadline, |found: Option<TaskIndex>| {
             let Some(before) = found else {
-                return Decision::Leave(Board::default());
+                return Decision::Leave(TaskIndex::default());
             };
-            watch.look(now, before.beats());
-            watch.note(now, before.rows());
+            watch.observe_heartbeats(now, before.beats());
+            watch.observe_waiting(now, before.rows());
             let mut after = before.clone();
-            if self.beats {
+            if self.is_heartbeat_due {
                 after.beat(self.me);
             }
-            let room = self.room.fetch_add(taken, Ordering::Relaxed) + taken;
-            let claims = |board: &Board| {
-                let rows = board.rows().iter();
+            let capacity = self.capacity.fetch_add(taken, Ordering::Relaxed) + taken;
+            let claims = |index: &TaskIndex| {
+                let rows = index.rows().iter();
                 rows.filter(|row| row.claim == Some(self.me)).count()
             };
             after.claim(
                 self.me,
-                room.min(self.most),
-                |life| watch.is_gone(life),
-                |row| watch.turn(now, row),
+                capacity.min(self.service_capacity),
+                |incarnation| watch.is_gone(incarnation),
+                |row| watch.ready_at(now, row),
             );
             taken = claims(&after).saturating_sub(claims(&before));
-            self.room.fetch_sub(taken, Ordering::Relaxed);
+            self.capacity.fetch_sub(taken, Ordering::Relaxed);
             if after == before {
                 Decision::Leave(before)
             } else {

@@ -9,36 +9,37 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_cluster::Incarnation;
 
 use super::Tasks;
-use super::board::Row;
-use super::card::{Card, Fault, Status};
 use super::commit::insist;
 use super::error::TaskError;
-use super::work::{Done, Job, Progress, Stop};
+use super::index::Row;
+use super::task_record::{Fault, Status, TaskRecord};
+use super::work::{Job, Progress, Stop, TaskOutput};
 
-/// How often the progress of a running task is written, if it moved.
+/// The interval at which a running task's progress is written, if it has changed.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
-/// The pause before a task is begun again that its store refuses to change.
+/// The pause before a task is retried after the store refused an update.
 const REFUSED_PAUSE: Duration = Duration::from_secs(2);
-/// How often what follows from an end is tried, a look apart, before the task goes off the board without it. A store that does not answer
-/// has a minute each time, so that only one that refuses for good loses an end, and then the place is another task's.
-pub(super) const SETTLE_TRIES_MAX: u32 = 5;
-/// So many nodes may die over a task before it is given up: it may be what kills them.
+/// How many times finalizing an ended task is tried, one poll interval apart, before the task is removed from the index without its
+/// notification. Each try waits up to a minute for an unresponsive store, so only a store that keeps refusing loses a notification,
+/// which frees the row for another task.
+pub(super) const FINALIZE_TRIES_MAX: u32 = 5;
+/// A task fails after this many nodes have died while running it, because it may be the cause.
 const DEATHS_MAX: u32 = 3;
 
-/// Counter: tasks that went off the board though their end could not be told. Labels: `service`.
-const UNTOLD: &str = "ultrakv_tasks_untold_total";
+/// Counter: tasks removed from the index although their end could not be reported. Labels: `service`.
+const UNREPORTED: &str = "ultrakv_tasks_untold_total";
 
 /// The outcome of starting an attempt.
 enum StartOutcome {
     /// The work can begin.
-    Yes(Box<Card>),
-    /// The task is over, and is to be settled.
-    Over(Box<Card>),
-    /// Somebody else has it by now.
+    Started(Box<TaskRecord>),
+    /// The task has ended and must be finalized.
+    Ended(Box<TaskRecord>),
+    /// A newer attempt owns the task.
     Lost,
 }
 
-/// An attempt at a task that this life has claimed.
+/// An attempt at a task that this incarnation has claimed.
 pub(super) struct Attempt {
     pub(super) tasks: Tasks,
     pub(super) me: Incarnation,
@@ -48,83 +49,83 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    /// Makes the attempt. When this returns early for want of a store, the claim stands and the next look begins again.
-    pub(super) async fn make(self) {
-        if let Err(error) = self.try_make().await {
+    /// Runs the attempt. If it returns early because the store is unavailable, the claim remains and the next poll restarts it.
+    pub(super) async fn run(self) {
+        if let Err(error) = self.try_run().await {
             tracing::warn!(task = %self.row.id, code = error.code(), "a task is waiting for the task store");
-            // The next look begins it again, and that is as soon as this returns.
+            // Pause, because the next poll, which restarts the task, follows as soon as this returns.
             tokio::time::sleep(REFUSED_PAUSE).await;
         }
     }
 
-    async fn try_make(&self) -> Result<(), TaskError> {
-        let card = match insist!(self.tasks, deadline => self.begin(deadline)) {
-            Ok(StartOutcome::Yes(card)) => *card,
-            Ok(StartOutcome::Over(card)) => return self.settle(&card).await,
+    async fn try_run(&self) -> Result<(), TaskError> {
+        let record = match insist!(self.tasks, deadline => self.begin(deadline)) {
+            Ok(StartOutcome::Started(record)) => *record,
+            Ok(StartOutcome::Ended(record)) => return self.finalize(&record).await,
             Ok(StartOutcome::Lost) => return Ok(()),
             Err(TaskError::Missing) => {
                 let id = self.row.id;
-                return insist!(self.tasks, deadline => self.tasks.take_off(&self.service, id, deadline));
+                return insist!(self.tasks, deadline => self.tasks.remove_from_index(&self.service, id, deadline));
             }
             Err(error) => return Err(error),
         };
         let progress = Progress::default();
-        progress.raise(card.progress);
+        progress.raise(record.progress);
         let outcome = tokio::select! {
-            outcome = card.ordered_by.resume(self.work(&card, progress.clone()).boxed()) => outcome,
-            () = self.tell(&card, &progress) => Err(Stop::Lost),
+            outcome = record.ordered_by.resume(self.work(&record, progress.clone()).boxed()) => outcome,
+            () = self.report_progress(&record, &progress) => Err(Stop::Lost),
         };
-        self.end(&card, outcome).await
+        self.end(&record, outcome).await
     }
 
-    /// Puts this attempt into the card, unless a newer one is there.
+    /// Writes this attempt into the task record, unless a newer attempt is there.
     async fn begin(&self, deadline: Deadline) -> Result<StartOutcome, TaskError> {
         let (row, me, now_ms) = (&self.row, self.me, self.tasks.now_ms());
         let mut is_newer = false;
-        let card = self
+        let record = self
             .tasks
-            .change_card(&self.service, row.id, deadline, |card| {
-                is_newer = card.attempt > row.attempt;
-                if card.status.has_ended() || is_newer {
+            .change_record(&self.service, row.id, deadline, |record| {
+                is_newer = record.attempt > row.attempt;
+                if record.status.has_ended() || is_newer {
                     return Ok(false);
                 }
-                // Who stops in good order does not leave a task running.
-                let died = card.status == Status::Running && card.runner != Some(me);
-                card.deaths += u32::from(died);
-                card.attempt = row.attempt;
-                card.runner = Some(me);
-                card.status = Status::Running;
-                let fault = if card.is_once && died {
+                // A runner that stops cleanly does not leave a task marked as running.
+                let died = record.status == Status::Running && record.runner != Some(me);
+                record.deaths += u32::from(died);
+                record.attempt = row.attempt;
+                record.runner = Some(me);
+                record.status = Status::Running;
+                let fault = if record.is_once && died {
                     Some(interrupted())
                 } else {
-                    (card.deaths >= DEATHS_MAX).then(gave_up)
+                    (record.deaths >= DEATHS_MAX).then(gave_up)
                 };
                 if fault.is_some() {
-                    card.status = Status::Failed;
-                    card.ended_ms = Some(now_ms);
-                    card.error = fault;
+                    record.status = Status::Failed;
+                    record.ended_ms = Some(now_ms);
+                    record.error = fault;
                 } else {
-                    card.began_ms = card.began_ms.or(Some(now_ms));
+                    record.began_ms = record.began_ms.or(Some(now_ms));
                 }
                 Ok(true)
             });
-        let card = Box::new(card.await?);
-        Ok(match card.status {
-            status if status.has_ended() => StartOutcome::Over(card),
+        let record = Box::new(record.await?);
+        Ok(match record.status {
+            status if status.has_ended() => StartOutcome::Ended(record),
             _ if is_newer => StartOutcome::Lost,
-            _ => StartOutcome::Yes(card),
+            _ => StartOutcome::Started(record),
         })
     }
 
-    async fn work(&self, card: &Card, progress: Progress) -> Result<Done, Stop> {
-        let Some(work) = self.tasks.work(&card.kind) else {
-            let detail = format!("this node does not support tasks of kind `{}`", card.kind);
+    async fn work(&self, record: &TaskRecord, progress: Progress) -> Result<TaskOutput, Stop> {
+        let Some(work) = self.tasks.work(&record.kind) else {
+            let detail = format!("this node does not support tasks of kind `{}`", record.kind);
             let hint = "run the same version on all nodes";
             return Err(Fault::new("task_kind_unknown", detail, hint).into());
         };
         let read = insist!(self.tasks, deadline => async {
-            let input = self.tasks.input(&self.service, card, deadline).await?;
-            let saved = self.tasks.saved(&self.service, card, deadline).await?;
+            let input = self.tasks.input(&self.service, record, deadline).await?;
+            let saved = self.tasks.saved(&self.service, record, deadline).await?;
             Ok((input, saved))
         });
         let (input, saved) = match read {
@@ -136,7 +137,7 @@ impl Attempt {
         };
         let job = Job {
             service: self.service.clone(),
-            card: card.clone(),
+            card: record.clone(),
             input,
             saved,
             paused: self.paused.clone(),
@@ -151,112 +152,118 @@ impl Attempt {
         })
     }
 
-    /// Writes progress now and then; returns when the task is no longer ours.
-    async fn tell(&self, card: &Card, progress: &Progress) {
-        let mut told = card.progress;
+    /// Writes the progress periodically. Returns when this attempt no longer owns the task.
+    async fn report_progress(&self, record: &TaskRecord, progress: &Progress) {
+        let mut reported = record.progress;
         loop {
             tokio::time::sleep(PROGRESS_EVERY).await;
             let now = progress.get();
-            if now <= told {
+            if now <= reported {
                 continue;
             }
             let deadline = self.tasks.inner.clock.deadline(PROGRESS_EVERY);
-            let raise = |card: &mut Card| card.progress = card.progress.max(now);
-            let change = self.tasks.change_mine(&self.service, card, deadline, raise);
+            let raise = |record: &mut TaskRecord| record.progress = record.progress.max(now);
+            let change = self
+                .tasks
+                .change_owned(&self.service, record, deadline, raise);
             match change.await {
-                Ok(Some(())) => told = now,
+                Ok(Some(())) => reported = now,
                 Ok(None) => return,
-                // It is told the next time.
+                // The next round retries the write.
                 Err(_) => {}
             }
         }
     }
 
-    /// Writes down how the attempt ended.
-    async fn end(&self, card: &Card, outcome: Result<Done, Stop>) -> Result<(), TaskError> {
+    /// Records how the attempt ended.
+    async fn end(
+        &self,
+        record: &TaskRecord,
+        outcome: Result<TaskOutput, Stop>,
+    ) -> Result<(), TaskError> {
         let (done, fault) = match outcome {
             Ok(done) => (done, None),
-            Err(Stop::Failed(fault)) => (Done::default(), Some(fault)),
-            Err(Stop::Rests) => return self.rest(card).await,
-            Err(Stop::Later(pause)) => return self.put_off(card, pause).await,
+            Err(Stop::Failed(fault)) => (TaskOutput::default(), Some(fault)),
+            Err(Stop::Rests) => return self.pause_task(record).await,
+            Err(Stop::Later(pause)) => return self.defer(record, pause).await,
             Err(Stop::Lost) => return Ok(()),
         };
         let packed = insist!(self.tasks, deadline => self.tasks.pack_files(
             &self.service,
-            card,
+            record,
             done.files.clone(),
             deadline,
         ));
         let (files, fault) = match packed {
             Ok(files) => (files, fault),
-            // Too large, or no room for entries: it will not fit the next time either.
+            // The files are too large or entry storage is full, so a retry would fail too.
             Err(error) => {
                 let fault = Fault::new(error.code(), error.to_string(), error.hint());
                 (Vec::new(), Some(fault))
             }
         };
         let now_ms = self.tasks.now_ms();
-        let end = |card: &mut Card| {
-            card.ended_ms = Some(now_ms);
-            card.error.clone_from(&fault);
-            card.status = Status::Failed;
+        let end = |record: &mut TaskRecord| {
+            record.ended_ms = Some(now_ms);
+            record.error.clone_from(&fault);
+            record.status = Status::Failed;
             if fault.is_none() {
-                card.status = Status::Completed;
-                card.progress = 1.0;
-                card.result.clone_from(&done.result);
-                card.files.clone_from(&files);
+                record.status = Status::Completed;
+                record.progress = 1.0;
+                record.result.clone_from(&done.result);
+                record.files.clone_from(&files);
             }
-            card.clone()
+            record.clone()
         };
-        let ended = insist!(self.tasks, deadline => self.tasks.change_mine(&self.service, card, deadline, end));
+        let ended = insist!(self.tasks, deadline => self.tasks.change_owned(&self.service, record, deadline, end));
         match ended? {
-            Some(card) => self.settle(&card).await,
+            Some(record) => self.finalize(&record).await,
             None => Ok(()),
         }
     }
 
-    /// Does what follows from the task's end, now or a few looks later.
-    async fn settle(&self, card: &Card) -> Result<(), TaskError> {
+    /// Finalizes the ended task, or defers that to a later poll if it fails.
+    async fn finalize(&self, record: &TaskRecord) -> Result<(), TaskError> {
         let service = &self.service;
-        let settled = insist!(self.tasks, deadline => card.ordered_by.resume(self.tasks.settle(service, card, deadline).boxed()));
-        let Err(error) = settled else {
+        let finalized = insist!(self.tasks, deadline => record.ordered_by.resume(self.tasks.finalize(service, record, deadline).boxed()));
+        let Err(error) = finalized else {
             return Ok(());
         };
-        // Each claim since the end was a try.
-        let tries = self.row.attempt.saturating_sub(card.attempt) + 1;
+        // Each claim since the task ended was one try.
+        let tries = self.row.attempt.saturating_sub(record.attempt) + 1;
         let (task, code) = (self.row.id, error.code());
-        if tries < SETTLE_TRIES_MAX {
+        if tries < FINALIZE_TRIES_MAX {
             tracing::warn!(service, %task, code, tries, "could not queue a task's notification; will retry");
             let claim = (self.me, task);
-            let pause = self.tasks.inner.look_every;
-            return insist!(self.tasks, deadline => self.tasks.put_off(service, claim, pause, deadline));
+            let pause = self.tasks.inner.poll_interval;
+            return insist!(self.tasks, deadline => self.tasks.defer(service, claim, pause, deadline));
         }
         tracing::error!(service, %task, code, tries, "dropped a task's notification: it could not be stored");
-        metrics::counter!(UNTOLD, "service" => service.clone()).increment(1);
-        insist!(self.tasks, deadline => self.tasks.take_off(service, task, deadline))
+        metrics::counter!(UNREPORTED, "service" => service.clone()).increment(1);
+        insist!(self.tasks, deadline => self.tasks.remove_from_index(service, task, deadline))
     }
 
-    /// The task rests: it is nobody's until it goes on.
-    async fn rest(&self, card: &Card) -> Result<(), TaskError> {
-        let rest = |card: &mut Card| card.status = Status::Paused;
+    /// Marks the task as paused, and releases the claim until it is resumed.
+    async fn pause_task(&self, record: &TaskRecord) -> Result<(), TaskError> {
+        let set_paused = |record: &mut TaskRecord| record.status = Status::Paused;
         let (service, claim) = (&self.service, (self.me, Some(self.row.id)));
         insist!(self.tasks, deadline => async {
-            self.tasks.change_mine(service, card, deadline, rest).await?;
+            self.tasks.change_owned(service, record, deadline, set_paused).await?;
             self.tasks.release(service, claim, deadline).await
         })
     }
 
-    /// The task waits for somebody else: it takes no place until its time has come.
-    async fn put_off(&self, card: &Card, pause: Duration) -> Result<(), TaskError> {
-        let wait = |card: &mut Card| {
-            if card.status == Status::Running {
-                card.status = Status::Queued;
+    /// Defers the task: it is queued again and uses no runner capacity until the pause is over.
+    async fn defer(&self, record: &TaskRecord, pause: Duration) -> Result<(), TaskError> {
+        let wait = |record: &mut TaskRecord| {
+            if record.status == Status::Running {
+                record.status = Status::Queued;
             }
         };
         let (service, claim) = (&self.service, (self.me, self.row.id));
         insist!(self.tasks, deadline => async {
-            self.tasks.change_mine(service, card, deadline, wait).await?;
-            self.tasks.put_off(service, claim, pause, deadline).await
+            self.tasks.change_owned(service, record, deadline, wait).await?;
+            self.tasks.defer(service, claim, pause, deadline).await
         })
     }
 }

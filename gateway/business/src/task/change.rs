@@ -4,23 +4,23 @@ use bytes::Bytes;
 use serde_json::Value;
 use ultrakv_actors::clock::Deadline;
 
-use super::board::{Board, Row};
-use super::card::{Card, FileCard, Status};
-use super::commit::card_name;
+use super::commit::record_name;
 use super::error::TaskError;
 use super::id::TaskId;
+use super::index::{Row, TaskIndex};
 use super::records::{Decision, RecordRef};
-use super::work::Done;
-use super::{Tasks, board};
+use super::task_record::{FileRecord, Status, TaskRecord};
+use super::work::TaskOutput;
+use super::{Tasks, index};
 
 /// A task to be made.
 #[derive(Clone, Debug)]
 pub struct NewTask {
     /// The kind of work.
     pub kind: &'static str,
-    /// What is to be done, for whoever does it.
+    /// The input for the task's work.
     pub input: Bytes,
-    /// What lists show of it.
+    /// The metadata that listings show.
     pub about: Value,
     /// The area of business it is for; may be empty.
     pub area: String,
@@ -31,26 +31,26 @@ pub struct NewTask {
 }
 
 impl Tasks {
-    /// Makes a task; some node begins it as soon as it has room.
+    /// Creates a task, which a node starts as soon as it has capacity.
     ///
     /// # Errors
-    /// [`TaskError::Full`], [`TaskError::TooLarge`], or when the cluster does not answer for its entries.
+    /// [`TaskError::Full`], [`TaskError::TooLarge`], or if the entry store is unavailable.
     pub async fn create(
         &self,
         service: &str,
         new: NewTask,
         deadline: Deadline,
-    ) -> Result<Card, TaskError> {
-        let mut card = self.draft(&new);
-        card.input = self.pack(service, &card, new.input, deadline).await?;
-        let opened = self.open(service, &card, deadline).await;
+    ) -> Result<TaskRecord, TaskError> {
+        let mut task = self.draft(&new);
+        task.input = self.pack(service, &task, new.input, deadline).await?;
+        let opened = self.open(service, &task, deadline).await;
         if opened.is_err() {
-            self.erase(service, &card, deadline).await;
+            self.erase(service, &task, deadline).await;
         }
-        opened.map(|()| card)
+        opened.map(|()| task)
     }
 
-    /// The same under a name that its maker knows: made twice, there is one, also when it has ended meanwhile.
+    /// Creates a task with a given id. A repeated call creates no second task, even if the first has ended.
     ///
     /// # Errors
     /// As [`Tasks::create`].
@@ -60,37 +60,42 @@ impl Tasks {
         id: TaskId,
         new: NewTask,
         deadline: Deadline,
-    ) -> Result<Card, TaskError> {
-        let mut card = self.draft(&new);
-        card.id = id;
-        card.input = self.pack(service, &card, new.input, deadline).await?;
-        let opened = self.open(service, &card, deadline).await;
-        // After any other error somebody may be at work on what was there under this name.
+    ) -> Result<TaskRecord, TaskError> {
+        let mut task = self.draft(&new);
+        task.id = id;
+        task.input = self.pack(service, &task, new.input, deadline).await?;
+        let opened = self.open(service, &task, deadline).await;
+        // After any other error, a runner may be working on the task that already had this id.
         if matches!(opened, Err(TaskError::Full)) {
-            self.erase(service, &card, deadline).await;
+            self.erase(service, &task, deadline).await;
         }
-        opened.map(|()| card)
+        opened.map(|()| task)
     }
 
-    /// Keeps a card, and puts it on the board.
-    async fn open(&self, service: &str, card: &Card, deadline: Deadline) -> Result<(), TaskError> {
-        self.put_new(service, card, deadline).await?;
+    /// Stores a task record, and adds it to the index.
+    async fn open(
+        &self,
+        service: &str,
+        task: &TaskRecord,
+        deadline: Deadline,
+    ) -> Result<(), TaskError> {
+        self.put_new(service, task, deadline).await?;
         let row = Row {
-            id: card.id,
-            kind: card.kind.clone(),
-            area: card.area.clone(),
-            priority: card.priority,
+            id: task.id,
+            kind: task.kind.clone(),
+            area: task.area.clone(),
+            priority: task.priority,
             is_paused: false,
             claim: None,
             attempt: 0,
             pause_ms: 0,
         };
-        let further_max = self.inner.further_max;
+        let overflow_max = self.inner.overflow_max;
         let records = &self.inner.records;
-        let added = records.change(board(service), deadline, |found: Option<Board>| {
-            let mut board = found.unwrap_or_default();
-            match board.add(row.clone(), further_max) {
-                Ok(()) => Decision::Write(board, true),
+        let added = records.change(index(service), deadline, |found: Option<TaskIndex>| {
+            let mut index = found.unwrap_or_default();
+            match index.add(row.clone(), overflow_max) {
+                Ok(()) => Decision::Write(index, true),
                 Err(_full) => Decision::Leave(false),
             }
         });
@@ -101,7 +106,7 @@ impl Tasks {
         Ok(())
     }
 
-    /// Keeps what was done within a request as a task that has ended, so that it is found with the others.
+    /// Records work that was done within a request as a completed task, so that it is listed with the others.
     ///
     /// # Errors
     /// As [`Tasks::create`].
@@ -109,34 +114,34 @@ impl Tasks {
         &self,
         service: &str,
         new: NewTask,
-        (done, began_ms): (Done, u64),
+        (done, began_ms): (TaskOutput, u64),
         deadline: Deadline,
-    ) -> Result<Card, TaskError> {
-        let mut card = self.draft(&new);
-        card.files = self
-            .pack_files(service, &card, done.files, deadline)
+    ) -> Result<TaskRecord, TaskError> {
+        let mut task = self.draft(&new);
+        task.files = self
+            .pack_files(service, &task, done.files, deadline)
             .await?;
-        card.result = done.result;
-        card.status = Status::Completed;
-        card.progress = 1.0;
-        (card.created_ms, card.began_ms) = (began_ms, Some(began_ms));
-        card.ended_ms = Some(self.now_ms());
-        self.put_new(service, &card, deadline).await?;
-        self.list_ended(service, &card, deadline).await?;
-        Ok(card)
+        task.result = done.result;
+        task.status = Status::Completed;
+        task.progress = 1.0;
+        (task.created_ms, task.began_ms) = (began_ms, Some(began_ms));
+        task.ended_ms = Some(self.now_ms());
+        self.put_new(service, &task, deadline).await?;
+        self.list_ended(service, &task, deadline).await?;
+        Ok(task)
     }
 
-    /// A task.
+    /// Reads a task's record.
     ///
     /// # Errors
-    /// [`TaskError::Missing`], or when the cluster does not answer for its entries.
+    /// [`TaskError::Missing`], or if the entry store is unavailable.
     pub async fn card(
         &self,
         service: &str,
         id: TaskId,
         deadline: Deadline,
-    ) -> Result<Card, TaskError> {
-        let name = card_name(id);
+    ) -> Result<TaskRecord, TaskError> {
+        let name = record_name(id);
         let found = self
             .inner
             .records
@@ -144,14 +149,14 @@ impl Tasks {
         found.await?.ok_or(TaskError::Missing)
     }
 
-    /// The bytes of a file that a task made.
+    /// Reads a file that a task produced.
     ///
     /// # Errors
-    /// When the cluster does not answer for its entries.
+    /// If the entry store is unavailable.
     pub async fn file(
         &self,
         service: &str,
-        file: &FileCard,
+        file: &FileRecord,
         deadline: Deadline,
     ) -> Result<Bytes, TaskError> {
         self.inner
@@ -160,133 +165,133 @@ impl Tasks {
             .await
     }
 
-    /// What is to be done, as its maker wrote it.
+    /// Reads a task's input.
     pub(super) async fn input(
         &self,
         service: &str,
-        card: &Card,
+        task: &TaskRecord,
         deadline: Deadline,
     ) -> Result<Bytes, TaskError> {
         self.inner
             .records
-            .unpack(service, &card.input, deadline)
+            .unpack(service, &task.input, deadline)
             .await
     }
 
-    /// What the last attempt at a task saved, if it did.
+    /// Reads the checkpoint of the task's last attempt, if any.
     ///
     /// # Errors
-    /// When the cluster does not answer for its entries.
+    /// If the entry store is unavailable.
     pub async fn saved(
         &self,
         service: &str,
-        card: &Card,
+        task: &TaskRecord,
         deadline: Deadline,
     ) -> Result<Option<Bytes>, TaskError> {
-        match &card.saved {
+        match &task.saved {
             None => Ok(None),
-            Some(parcel) => {
-                let saved = self.inner.records.unpack(service, parcel, deadline);
+            Some(payload) => {
+                let saved = self.inner.records.unpack(service, payload, deadline);
                 saved.await.map(Some)
             }
         }
     }
 
-    /// Ends a task before its time. Whoever runs it stops within a look.
+    /// Cancels a task. Its runner stops within one poll interval.
     ///
     /// # Errors
-    /// [`TaskError::Missing`], [`TaskError::Over`], or when the cluster does not answer for its entries.
+    /// [`TaskError::Missing`], [`TaskError::Over`], or if the entry store is unavailable.
     pub async fn cancel(
         &self,
         service: &str,
         id: TaskId,
         deadline: Deadline,
-    ) -> Result<Card, TaskError> {
+    ) -> Result<TaskRecord, TaskError> {
         let now_ms = self.now_ms();
         let mut has_tried = false;
-        let cancelled = self.change_card(service, id, deadline, |card| {
-            // Asked again: nobody heard whether this very call had changed it.
-            if has_tried && card.status == Status::Cancelled && card.ended_ms == Some(now_ms) {
+        let cancelled = self.change_record(service, id, deadline, |task| {
+            // On a retry after an unknown outcome, this call's own write may already be there.
+            if has_tried && task.status == Status::Cancelled && task.ended_ms == Some(now_ms) {
                 return Ok(false);
             }
             has_tried = true;
-            if card.status.has_ended() {
+            if task.status.has_ended() {
                 return Err(TaskError::Over);
             }
-            card.status = Status::Cancelled;
-            card.ended_ms = Some(now_ms);
+            task.status = Status::Cancelled;
+            task.ended_ms = Some(now_ms);
             Ok(true)
         });
-        let card = cancelled.await?;
-        self.settle(service, &card, deadline).await?;
+        let task = cancelled.await?;
+        self.finalize(service, &task, deadline).await?;
         self.changed(service);
-        Ok(card)
+        Ok(task)
     }
 
     /// Deletes a task that has ended, and its files.
     ///
     /// # Errors
-    /// [`TaskError::Missing`], or when the cluster does not answer for its entries.
+    /// [`TaskError::Missing`], or if the entry store is unavailable.
     pub async fn delete(
         &self,
         service: &str,
         id: TaskId,
         deadline: Deadline,
-    ) -> Result<Card, TaskError> {
-        let card = self.card(service, id, deadline).await?;
+    ) -> Result<TaskRecord, TaskError> {
+        let task = self.card(service, id, deadline).await?;
         self.forget(service, &[id], deadline).await?;
-        self.erase(service, &card, deadline).await;
-        Ok(card)
+        self.erase(service, &task, deadline).await;
+        Ok(task)
     }
 
-    /// Has a task rest as soon as it can, until [`Tasks::resume`].
+    /// Pauses a task as soon as possible, until [`Tasks::resume`].
     ///
     /// # Errors
-    /// [`TaskError::Missing`], [`TaskError::Over`], [`TaskError::Unpausable`], or when the cluster does not answer for its entries.
+    /// [`TaskError::Missing`], [`TaskError::Over`], [`TaskError::Unpausable`], or if the entry store is unavailable.
     pub async fn pause(
         &self,
         service: &str,
         id: TaskId,
         deadline: Deadline,
-    ) -> Result<Card, TaskError> {
-        let card = self.card(service, id, deadline).await?;
-        if !self.work(&card.kind).is_some_and(|work| work.can_rest()) {
+    ) -> Result<TaskRecord, TaskError> {
+        let task = self.card(service, id, deadline).await?;
+        if !self.work(&task.kind).is_some_and(|work| work.can_rest()) {
             return Err(TaskError::Unpausable);
         }
         self.set_paused(service, id, true, deadline).await?;
-        let paused = self.change_card(service, id, deadline, |card| {
-            let is_open = !card.status.has_ended();
+        let paused = self.change_record(service, id, deadline, |task| {
+            let is_open = !task.status.has_ended();
             if is_open {
-                card.status = Status::Paused;
+                task.status = Status::Paused;
             }
             Ok(is_open)
         });
-        let card = paused.await?;
+        let task = paused.await?;
         self.changed(service);
-        Ok(card)
+        Ok(task)
     }
 
-    /// Has a paused task go on, on whichever node has room.
+    /// Resumes a paused task, on any node that has capacity.
     ///
     /// # Errors
-    /// [`TaskError::Missing`], [`TaskError::Over`], [`TaskError::NotPaused`], or when the cluster does not answer for its entries.
+    /// [`TaskError::Missing`], [`TaskError::Over`], [`TaskError::NotPaused`], or if the entry store is unavailable.
     pub async fn resume(
         &self,
         service: &str,
         id: TaskId,
         deadline: Deadline,
-    ) -> Result<Card, TaskError> {
-        let card = self.card(service, id, deadline).await?;
-        match card.status {
+    ) -> Result<TaskRecord, TaskError> {
+        let task = self.card(service, id, deadline).await?;
+        match task.status {
             Status::Paused => {}
             status if status.has_ended() => return Err(TaskError::Over),
             _ => return Err(TaskError::NotPaused),
         }
         let has_claim = self.set_paused(service, id, false, deadline).await?;
-        let resumed = self.change_card(service, id, deadline, |card| {
-            let is_paused = card.status == Status::Paused;
+        let resumed = self.change_record(service, id, deadline, |task| {
+            let is_paused = task.status == Status::Paused;
             if is_paused {
-                card.status = if has_claim {
+                task.status = if has_claim {
                     Status::Running
                 } else {
                     Status::Queued
@@ -294,15 +299,15 @@ impl Tasks {
             }
             Ok(is_paused)
         });
-        let card = resumed.await?;
+        let task = resumed.await?;
         self.changed(service);
-        Ok(card)
+        Ok(task)
     }
 
-    /// Says whether further tasks of a service may begin; those that run go on.
+    /// Suspends or resumes the starting of a service's tasks; running tasks continue.
     ///
     /// # Errors
-    /// When the cluster does not answer for its entries.
+    /// If the entry store is unavailable.
     pub async fn set_halted(
         &self,
         service: &str,
@@ -310,10 +315,10 @@ impl Tasks {
         deadline: Deadline,
     ) -> Result<(), TaskError> {
         let records = &self.inner.records;
-        let set = records.change(board(service), deadline, |found: Option<Board>| {
-            let mut board = found.unwrap_or_default();
-            board.set_halted(is_halted);
-            Decision::Write(board, ())
+        let set = records.change(index(service), deadline, |found: Option<TaskIndex>| {
+            let mut index = found.unwrap_or_default();
+            index.set_halted(is_halted);
+            Decision::Write(index, ())
         });
         set.await?;
         self.changed(service);
@@ -323,13 +328,16 @@ impl Tasks {
     /// Whether no further task of a service may begin.
     ///
     /// # Errors
-    /// When the cluster does not answer for its entries.
+    /// If the entry store is unavailable.
     pub async fn is_halted(&self, service: &str, deadline: Deadline) -> Result<bool, TaskError> {
-        let found = self.inner.records.read::<Board>(board(service), deadline);
-        Ok(found.await?.is_some_and(|board| board.is_halted()))
+        let found = self
+            .inner
+            .records
+            .read::<TaskIndex>(index(service), deadline);
+        Ok(found.await?.is_some_and(|index| index.is_halted()))
     }
 
-    /// Marks a task on the board; whether somebody has a claim on it.
+    /// Sets a task's paused flag in the index, and returns whether a runner has claimed it.
     async fn set_paused(
         &self,
         service: &str,
@@ -338,11 +346,11 @@ impl Tasks {
         deadline: Deadline,
     ) -> Result<bool, TaskError> {
         let records = &self.inner.records;
-        let marked = records.change(board(service), deadline, |found: Option<Board>| {
-            let mut board = found.unwrap_or_default();
-            let has_claim = board.row(id).map(|row| row.claim.is_some());
-            if board.set_paused(id, is_paused) {
-                Decision::Write(board, has_claim)
+        let marked = records.change(index(service), deadline, |found: Option<TaskIndex>| {
+            let mut index = found.unwrap_or_default();
+            let has_claim = index.row(id).map(|row| row.claim.is_some());
+            if index.set_paused(id, is_paused) {
+                Decision::Write(index, has_claim)
             } else {
                 Decision::Leave(None)
             }
@@ -350,13 +358,13 @@ impl Tasks {
         marked.await?.ok_or(TaskError::Over)
     }
 
-    fn draft(&self, new: &NewTask) -> Card {
-        let mut card = Card::new(new.kind, String::new());
-        card.about = new.about.clone();
-        card.area.clone_from(&new.area);
-        card.priority = new.priority.clamp(1, 5);
-        card.is_once = new.is_once;
-        card.created_ms = self.now_ms();
-        card
+    fn draft(&self, new: &NewTask) -> TaskRecord {
+        let mut task = TaskRecord::new(new.kind, String::new());
+        task.about = new.about.clone();
+        task.area.clone_from(&new.area);
+        task.priority = new.priority.clamp(1, 5);
+        task.is_once = new.is_once;
+        task.created_ms = self.now_ms();
+        task
     }
 }

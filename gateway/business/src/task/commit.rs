@@ -7,21 +7,21 @@ use ultrakv_actors::RequestError;
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_cluster::{EntryError, Incarnation};
 
-use super::board::Board;
-use super::card::{Card, FileCard, Payload};
 use super::ended::Ended;
 use super::error::TaskError;
 use super::id::TaskId;
+use super::index::TaskIndex;
 use super::records::{Decision, RecordRef};
-use super::work::Made;
-use super::{Tasks, board, ended};
+use super::task_record::{FileRecord, Payload, TaskRecord};
+use super::work::OutputFile;
+use super::{Tasks, ended, index};
 
-/// How long the end of an attempt, or its state, is offered to a store that does not answer.
-const INSIST_FOR: Duration = Duration::from_secs(60);
-/// How long one of these offers may take.
-const OFFER_WITHIN: Duration = Duration::from_secs(5);
-/// Between two of them.
-const OFFER_EVERY: Duration = Duration::from_millis(500);
+/// How long the write of an attempt's outcome or state is retried while the store is unavailable.
+const RETRY_FOR: Duration = Duration::from_secs(60);
+/// The timeout of each try.
+const TRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between tries.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Counter: tasks that ended. Labels: `kind`, `status`.
 const ENDED: &str = "ultrakv_tasks_ended_total";
@@ -30,82 +30,82 @@ impl Tasks {
     pub(super) async fn put_new(
         &self,
         service: &str,
-        card: &Card,
+        record: &TaskRecord,
         deadline: Deadline,
     ) -> Result<(), TaskError> {
-        let name = card_name(card.id);
-        let place = RecordRef::of(service, &name);
-        let put = self
-            .inner
-            .records
-            .change(place, deadline, |found: Option<Card>| match found {
-                None => Decision::Write(card.clone(), ()),
-                Some(_) => Decision::Leave(()),
-            });
+        let name = record_name(record.id);
+        let key = RecordRef::of(service, &name);
+        let put =
+            self.inner
+                .records
+                .change(key, deadline, |found: Option<TaskRecord>| match found {
+                    None => Decision::Write(record.clone(), ()),
+                    Some(_) => Decision::Leave(()),
+                });
         put.await
     }
 
-    /// Changes a card; `turn` says whether there is anything to write.
-    pub(super) async fn change_card(
+    /// Updates a task record. `update` returns whether there is anything to write.
+    pub(super) async fn change_record(
         &self,
         service: &str,
         id: TaskId,
         deadline: Deadline,
-        mut turn: impl FnMut(&mut Card) -> Result<bool, TaskError>,
-    ) -> Result<Card, TaskError> {
-        let name = card_name(id);
-        let place = RecordRef::of(service, &name);
+        mut update: impl FnMut(&mut TaskRecord) -> Result<bool, TaskError>,
+    ) -> Result<TaskRecord, TaskError> {
+        let name = record_name(id);
+        let key = RecordRef::of(service, &name);
         let changed = self
             .inner
             .records
-            .change(place, deadline, |found: Option<Card>| {
-                let Some(mut card) = found else {
+            .change(key, deadline, |found: Option<TaskRecord>| {
+                let Some(mut record) = found else {
                     return Decision::Leave(Err(TaskError::Missing));
                 };
-                match turn(&mut card) {
-                    Ok(true) => Decision::Write(card.clone(), Ok(card)),
-                    Ok(false) => Decision::Leave(Ok(card)),
+                match update(&mut record) {
+                    Ok(true) => Decision::Write(record.clone(), Ok(record)),
+                    Ok(false) => Decision::Leave(Ok(record)),
                     Err(error) => Decision::Leave(Err(error)),
                 }
             });
         changed.await?
     }
 
-    /// Does what follows from a task's end: lists it, has it told, takes it off the board, deletes what only its work needed. Harmless
-    /// when done before.
-    pub(super) async fn settle(
+    /// Finalizes an ended task: deletes its input, adds it to the ended list, notifies the listener, and removes it from the index.
+    /// Idempotent.
+    pub(super) async fn finalize(
         &self,
         service: &str,
-        card: &Card,
+        record: &TaskRecord,
         deadline: Deadline,
     ) -> Result<(), TaskError> {
-        let name = card_name(card.id);
-        let place = RecordRef::of(service, &name);
+        let name = record_name(record.id);
+        let key = RecordRef::of(service, &name);
         let trimmed = self
             .inner
             .records
-            .change(place, deadline, |found: Option<Card>| {
-                let Some(mut card) = found else {
+            .change(key, deadline, |found: Option<TaskRecord>| {
+                let Some(mut record) = found else {
                     return Decision::Leave(None);
                 };
-                let input = std::mem::replace(&mut card.input, Payload::Text(String::new()));
-                Decision::Write(card, Some(input))
+                let input = std::mem::replace(&mut record.input, Payload::Text(String::new()));
+                Decision::Write(record, Some(input))
             });
         if let Some(input) = trimmed.await? {
             self.inner.records.discard(service, &input, deadline).await;
         }
-        self.list_ended(service, card, deadline).await?;
+        self.list_ended(service, record, deadline).await?;
         if let Some(listener) = &self.inner.listener {
-            listener.ended(service, card, deadline).await?;
+            listener.ended(service, record, deadline).await?;
         }
-        self.take_off(service, card.id, deadline).await
+        self.remove_from_index(service, record.id, deadline).await
     }
 
-    /// Puts an ended task on its list, and deletes those that give way for it.
+    /// Adds an ended task to the ended list, and deletes the tasks that this evicts.
     pub(super) async fn list_ended(
         &self,
         service: &str,
-        card: &Card,
+        record: &TaskRecord,
         deadline: Deadline,
     ) -> Result<(), TaskError> {
         let bytes_max = self.inner.ended_bytes_max;
@@ -113,44 +113,44 @@ impl Tasks {
         let mut added = None;
         let listed = records.change(ended(service), deadline, |found: Option<Ended>| {
             let mut ended = found.unwrap_or_default();
-            match ended.add(card, bytes_max) {
-                Some(gone) => {
-                    added = Some(gone);
+            match ended.add(record, bytes_max) {
+                Some(evicted) => {
+                    added = Some(evicted);
                     Decision::Write(ended, ())
                 }
                 None => Decision::Leave(()),
             }
         });
         listed.await?;
-        let Some(gone) = added else {
+        let Some(evicted) = added else {
             // It was listed before, and counted then.
             return Ok(());
         };
         let labels = [
-            ("kind", card.kind.clone()),
-            ("status", card.status.name().to_owned()),
+            ("kind", record.kind.clone()),
+            ("status", record.status.name().to_owned()),
         ];
         metrics::counter!(ENDED, &labels).increment(1);
-        for id in gone {
-            if let Ok(card) = self.card(service, id, deadline).await {
-                self.erase(service, &card, deadline).await;
+        for id in evicted {
+            if let Ok(record) = self.card(service, id, deadline).await {
+                self.erase(service, &record, deadline).await;
             }
         }
         Ok(())
     }
 
-    /// Takes a task off the board.
-    pub(super) async fn take_off(
+    /// Removes a task from the index.
+    pub(super) async fn remove_from_index(
         &self,
         service: &str,
         id: TaskId,
         deadline: Deadline,
     ) -> Result<(), TaskError> {
         let records = &self.inner.records;
-        let removed = records.change(board(service), deadline, |found: Option<Board>| {
-            let mut board = found.unwrap_or_default();
-            if board.remove(id) {
-                Decision::Write(board, ())
+        let removed = records.change(index(service), deadline, |found: Option<TaskIndex>| {
+            let mut index = found.unwrap_or_default();
+            if index.remove(id) {
+                Decision::Write(index, ())
             } else {
                 Decision::Leave(())
             }
@@ -177,13 +177,13 @@ impl Tasks {
         forgotten.await
     }
 
-    /// Deletes a card and all beside it; what cannot be deleted now ends by its time.
-    pub(super) async fn erase(&self, service: &str, card: &Card, deadline: Deadline) {
+    /// Deletes a task record and its payloads. Anything that cannot be deleted now expires by its TTL.
+    pub(super) async fn erase(&self, service: &str, record: &TaskRecord, deadline: Deadline) {
         let records = &self.inner.records;
-        for parcel in card.parcels() {
-            records.discard(service, parcel, deadline).await;
+        for payload in record.payloads() {
+            records.discard(service, payload, deadline).await;
         }
-        let name = card_name(card.id);
+        let name = record_name(record.id);
         if let Err(error) = records
             .delete(RecordRef::of(service, &name), deadline)
             .await
@@ -195,82 +195,82 @@ impl Tasks {
         }
     }
 
-    /// Keeps bytes beside a card, under a stem that is used once.
+    /// Stores bytes as a payload of a task, under a unique key prefix.
     pub(super) async fn pack(
         &self,
         service: &str,
-        card: &Card,
+        record: &TaskRecord,
         bytes: Bytes,
         deadline: Deadline,
     ) -> Result<Payload, TaskError> {
-        let stem = format!("{}/{}", card.id, TaskId::draw());
-        let place = RecordRef::of(service, &stem);
-        self.inner.records.pack(place, bytes, deadline).await
+        let stem = format!("{}/{}", record.id, TaskId::draw());
+        let key = RecordRef::of(service, &stem);
+        self.inner.records.pack(key, bytes, deadline).await
     }
 
     pub(super) async fn pack_files(
         &self,
         service: &str,
-        card: &Card,
-        files: Vec<Made>,
+        record: &TaskRecord,
+        files: Vec<OutputFile>,
         deadline: Deadline,
-    ) -> Result<Vec<FileCard>, TaskError> {
+    ) -> Result<Vec<FileRecord>, TaskError> {
         let mut packed = Vec::with_capacity(files.len());
         for file in files {
-            let parcel = self.pack(service, card, file.bytes, deadline).await?;
-            packed.push(FileCard {
+            let payload = self.pack(service, record, file.bytes, deadline).await?;
+            packed.push(FileRecord {
                 name: file.name,
                 media_type: file.media_type,
-                parcel,
+                parcel: payload,
             });
         }
         Ok(packed)
     }
 
-    /// Keeps what another attempt would need; whether the task is still this attempt's.
+    /// Saves a checkpoint, and returns whether this attempt still owns the task.
     pub(super) async fn save(
         &self,
         service: &str,
-        mine: &Card,
+        owned: &TaskRecord,
         (state, progress): (Bytes, f64),
         deadline: Deadline,
     ) -> Result<bool, TaskError> {
-        let parcel = self.pack(service, mine, state, deadline).await?;
-        let saved = self.change_mine(service, mine, deadline, |card| {
-            card.progress = card.progress.max(progress);
-            card.saved.replace(parcel.clone())
+        let payload = self.pack(service, owned, state, deadline).await?;
+        let saved = self.change_owned(service, owned, deadline, |record| {
+            record.progress = record.progress.max(progress);
+            record.saved.replace(payload.clone())
         });
         let former = saved.await?;
         if let Some(Some(former)) = &former
-            && *former != parcel
+            && *former != payload
         {
             self.inner.records.discard(service, former, deadline).await;
         }
         Ok(former.is_some())
     }
 
-    /// Changes a card that this attempt holds; `None` when it does not hold it any more.
-    pub(super) async fn change_mine<R>(
+    /// Updates a task record that this attempt owns; `None` if it no longer does.
+    pub(super) async fn change_owned<R>(
         &self,
         service: &str,
-        mine: &Card,
+        owned: &TaskRecord,
         deadline: Deadline,
-        mut turn: impl FnMut(&mut Card) -> R,
+        mut update: impl FnMut(&mut TaskRecord) -> R,
     ) -> Result<Option<R>, TaskError> {
-        let mut answer = None;
-        let changed = self.change_card(service, mine.id, deadline, |card| {
-            let is_mine = (card.attempt, card.runner) == (mine.attempt, mine.runner);
-            answer = (is_mine && !card.status.has_ended()).then(|| turn(card));
-            Ok(answer.is_some())
+        let mut result = None;
+        let changed = self.change_record(service, owned.id, deadline, |record| {
+            let is_owned = (record.attempt, record.runner) == (owned.attempt, owned.runner);
+            result = (is_owned && !record.status.has_ended()).then(|| update(record));
+            Ok(result.is_some())
         });
         match changed.await {
-            Ok(_) => Ok(answer),
+            Ok(_) => Ok(result),
             Err(TaskError::Missing) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Gives up claims of a life: one, or all.
+    /// Releases one claim of an incarnation, or all.
     pub(super) async fn release(
         &self,
         service: &str,
@@ -278,18 +278,18 @@ impl Tasks {
         deadline: Deadline,
     ) -> Result<(), TaskError> {
         let records = &self.inner.records;
-        let released = records.change(board(service), deadline, |found: Option<Board>| {
-            let Some(mut board) = found else {
+        let released = records.change(index(service), deadline, |found: Option<TaskIndex>| {
+            let Some(mut index) = found else {
                 return Decision::Leave(());
             };
-            board.release(me, only);
-            Decision::Write(board, ())
+            index.release(me, only);
+            Decision::Write(index, ())
         });
         released.await
     }
 
-    /// Gives up the claim on a task, and has it rest for so long.
-    pub(super) async fn put_off(
+    /// Releases the claim on a task, and defers it by `pause`.
+    pub(super) async fn defer(
         &self,
         service: &str,
         (me, id): (Incarnation, TaskId),
@@ -298,22 +298,22 @@ impl Tasks {
     ) -> Result<(), TaskError> {
         let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
         let records = &self.inner.records;
-        let put_off = records.change(board(service), deadline, |found: Option<Board>| {
-            let Some(mut board) = found else {
+        let defer = records.change(index(service), deadline, |found: Option<TaskIndex>| {
+            let Some(mut index) = found else {
                 return Decision::Leave(());
             };
-            board.put_off(me, id, pause_ms);
-            Decision::Write(board, ())
+            index.defer(me, id, pause_ms);
+            Decision::Write(index, ())
         });
-        put_off.await
+        defer.await
     }
 
-    /// The patience of work that nobody waits for.
-    pub(super) fn patience(&self) -> RetryBudget<'_> {
+    /// Returns a new retry budget for a background write.
+    pub(super) fn retry_budget(&self) -> RetryBudget<'_> {
         let clock = &self.inner.clock;
         RetryBudget {
             clock,
-            give_up: clock.deadline(INSIST_FOR),
+            give_up: clock.deadline(RETRY_FOR),
         }
     }
 }
@@ -325,31 +325,31 @@ pub(super) struct RetryBudget<'a> {
 }
 
 impl RetryBudget<'_> {
-    /// How long the next offer may take.
+    /// Returns the deadline of the next try.
     pub(super) fn deadline(&self) -> Deadline {
-        self.clock.deadline(OFFER_WITHIN)
+        self.clock.deadline(TRY_TIMEOUT)
     }
 
-    /// Gives an outcome back that stands; after one that may pass it waits a little instead.
-    pub(super) async fn settled<T: Send>(
+    /// Returns the outcome if it is final. After a transient error within the budget, pauses and returns `None`.
+    pub(super) async fn final_outcome<T: Send>(
         &self,
         outcome: Result<T, TaskError>,
     ) -> Option<Result<T, TaskError>> {
-        if outcome.as_ref().is_err_and(passes) && !self.give_up.passed(self.clock.now()) {
-            tokio::time::sleep(OFFER_EVERY).await;
+        if outcome.as_ref().is_err_and(is_transient) && !self.give_up.passed(self.clock.now()) {
+            tokio::time::sleep(RETRY_PAUSE).await;
             return None;
         }
         Some(outcome)
     }
 }
 
-/// Does something again while the store does not answer, for a minute at most.
+/// Retries an operation while the store is unavailable, for a minute at most.
 macro_rules! insist {
     ($tasks:expr, $deadline:ident => $offer:expr) => {{
-        let patience = $tasks.patience();
+        let retry_budget = $tasks.retry_budget();
         loop {
-            let $deadline = patience.deadline();
-            if let Some(outcome) = patience.settled($offer.await).await {
+            let $deadline = retry_budget.deadline();
+            if let Some(outcome) = retry_budget.final_outcome($offer.await).await {
                 break outcome;
             }
         }
@@ -357,8 +357,8 @@ macro_rules! insist {
 }
 pub(super) use insist;
 
-/// Whether the same may succeed a little later.
-const fn passes(error: &TaskError) -> bool {
+/// Whether an error is transient.
+const fn is_transient(error: &TaskError) -> bool {
     matches!(
         error,
         TaskError::Contended
@@ -371,6 +371,6 @@ const fn passes(error: &TaskError) -> bool {
     )
 }
 
-pub(super) fn card_name(id: TaskId) -> String {
+pub(super) fn record_name(id: TaskId) -> String {
     format!("card/{id}")
 }

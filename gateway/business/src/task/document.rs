@@ -15,45 +15,45 @@ use ultrakv_config::Settings;
 use ultrakv_gateway_core::auth::{Caller, Payer};
 use ultrakv_gateway_inference::backend::{ChatMessage, ChatRole};
 use ultrakv_gateway_inference::process::{
-    CacheControl, CacheUse, Door, KeepHints, Priority, ProcessError, ProcessEvent, ProcessOutcome,
-    ProcessRequest, Processor, Sampling,
+    CacheControl, CacheUse, InferenceApi, KeepHints, Priority, ProcessError, ProcessEvent,
+    ProcessOutcome, ProcessRequest, Processor, Sampling,
 };
-use ultrakv_services::analysis::Tongue;
+use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::export::{
     Document, DocumentType, ExportError, Format, SectionSource, Source, file_name, render, warnings,
 };
 
-use super::card::Fault;
-use super::work::{Done, Job, Made, Stop, Work};
+use super::task_record::Fault;
+use super::work::{Job, OutputFile, Stop, TaskOutput, Work};
 use crate::placeholder;
 
 /// The kind of these tasks.
 pub const DOCUMENT: &str = "document";
 /// How long one document may take, waiting for a slot included.
-const WRITTEN_WITHIN: Duration = Duration::from_secs(30 * 60);
-/// The first wait when every slot and every place in the queue is taken; each further one is twice as long.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// The first backoff when the generation queue is full; each further one is twice as long.
 const BUSY_WAIT: Duration = Duration::from_millis(500);
 /// The longest of these waits.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(15);
-/// Characters of a document that its card tells.
+/// The characters of a document that its task record keeps as an excerpt.
 const EXCERPT_CHARACTERS: usize = 200;
-/// The part of a document's progress that is writing; the rest is its file.
+/// The share of a document's progress that is generation; the rest is rendering its file.
 const WRITING_PART: f64 = 0.95;
 
-/// What shall be written.
+/// The request for a document.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
-    /// What every prompt of the service begins with.
+    /// The system text that every prompt of the service begins with.
     #[serde(default)]
     pub system: Option<String>,
     /// What this document is about.
     pub prompt: String,
     /// Its title.
     pub title: String,
-    /// What it is written as.
+    /// The output format.
     #[serde(default = "markdown")]
     pub format: Format,
-    /// What it is.
+    /// The document type.
     #[serde(default)]
     pub document_type: Option<DocumentType>,
     /// Its language as a tag.
@@ -68,7 +68,7 @@ pub struct Order {
     /// 1 goes first, 5 last.
     #[serde(default)]
     pub priority: Option<u8>,
-    /// Whose quotas what is computed for it is taken out of.
+    /// The caller whose quotas are charged for the computed tokens.
     #[serde(default)]
     pub payer: Option<Payer>,
 }
@@ -82,10 +82,10 @@ const fn markdown() -> Format {
 pub struct Written {
     /// The model's text.
     pub text: String,
-    /// What is known of it.
+    /// The document's metadata and token usage, as JSON.
     pub facts: Value,
-    /// Its files: the text, and the format asked for where that is another.
-    pub files: Vec<Made>,
+    /// Its files: the Markdown text, and the requested format if that is another.
+    pub files: Vec<OutputFile>,
 }
 
 /// Writes documents.
@@ -93,23 +93,23 @@ pub struct Written {
 pub struct Writer {
     processor: Processor,
     clock: Clock,
-    /// Whether somebody waits at a door for what it writes.
-    is_awaited: bool,
-    /// Whether it is for its caller to wait until a quota has something again.
-    is_put_off: bool,
+    /// Whether an interactive client is waiting for the result.
+    is_interactive: bool,
+    /// Whether a used-up quota is returned as an error, so that the caller can defer the task, instead of waited out.
+    defers_on_quota: bool,
     /// The warning that its model's text is a placeholder, if it is.
     placeholder: Option<&'static str>,
 }
 
 impl Writer {
-    /// One that asks the model through this path, for tasks: it takes its turn however long that lasts.
+    /// Creates a writer for background tasks, whose requests wait for a generation slot until their deadline.
     #[must_use]
     pub const fn new(processor: Processor, clock: Clock) -> Self {
         Self {
             processor,
             clock,
-            is_awaited: false,
-            is_put_off: false,
+            is_interactive: false,
+            defers_on_quota: false,
             placeholder: None,
         }
     }
@@ -117,21 +117,22 @@ impl Writer {
     /// Marks each document as a placeholder in its `warnings` if these settings name no real model.
     #[must_use]
     pub fn with_settings(mut self, settings: &Settings) -> Self {
-        self.placeholder = placeholder::warning(settings, Tongue::English);
+        self.placeholder = placeholder::warning(settings, OutputLanguage::English);
         self
     }
 
-    /// The same for somebody who waits at a door, and is told at once when that would be for too long.
+    /// Makes this a writer for interactive requests, which fail at once if the wait would be too long.
     #[must_use]
     pub fn awaited(mut self) -> Self {
-        self.is_awaited = true;
+        self.is_interactive = true;
         self
     }
 
-    /// Writes a document for a service. `progressed` is told how far it is, 0..1.
+    /// Writes a document for a service. `progressed` receives the progress, 0..1.
     ///
     /// # Errors
-    /// When the model or the format cannot take it, or time is up. A full queue is waited for, unless somebody waits at a door.
+    /// If the model or the format rejects the input, or the deadline passes. A full queue is an error only for interactive
+    /// requests; others wait.
     pub async fn write(
         &self,
         service: &str,
@@ -144,18 +145,22 @@ impl Writer {
         let mut wait = BUSY_WAIT;
         let outcome = loop {
             match self
-                .ask(&caller, request.clone(), deadline, &progressed)
+                .generate(&caller, request.clone(), deadline, &progressed)
                 .await
             {
                 Ok(outcome) => break outcome,
-                Err(error) if self.is_awaited && error.is_sent_away() => return Err(fault(&error)),
-                Err(error @ ProcessError::QuotaUsedUp { .. }) if self.is_put_off => {
+                Err(error) if self.is_interactive && error.is_sent_away() => {
+                    return Err(fault(&error));
+                }
+                Err(error @ ProcessError::QuotaUsedUp { .. }) if self.defers_on_quota => {
                     return Err(fault(&error));
                 }
                 Err(error) if error.retry_after_s().is_some() => {
                     let pause = match &error {
-                        // Until then nothing comes of asking.
-                        ProcessError::QuotaUsedUp { room_in } => wait.max(*room_in),
+                        // A retry before then would fail too.
+                        ProcessError::QuotaUsedUp {
+                            room_in: retry_after,
+                        } => wait.max(*retry_after),
                         _ => wait,
                     };
                     if self.clock.remaining(deadline) <= pause {
@@ -168,22 +173,26 @@ impl Writer {
             }
         };
         let text = outcome.answer.text.clone();
-        let mut facts = self.facts(order, &outcome);
+        let mut metadata = self.metadata(order, &outcome);
         let (files, losses) = files(order, &text, self.clock.unix().seconds()).await?;
-        if let (Some(facts), Some(file)) = (facts.as_object_mut(), files.last()) {
-            facts.insert("file_name".to_owned(), json!(file.name));
-            facts.insert("size_bytes".to_owned(), json!(file.bytes.len()));
+        if let (Some(metadata), Some(file)) = (metadata.as_object_mut(), files.last()) {
+            metadata.insert("file_name".to_owned(), json!(file.name));
+            metadata.insert("size_bytes".to_owned(), json!(file.bytes.len()));
             let warnings = self
                 .placeholder
                 .map(str::to_owned)
                 .into_iter()
                 .chain(losses);
-            facts.insert("warnings".to_owned(), warnings.collect());
+            metadata.insert("warnings".to_owned(), warnings.collect());
         }
-        Ok(Written { text, facts, files })
+        Ok(Written {
+            text,
+            facts: metadata,
+            files,
+        })
     }
 
-    async fn ask(
+    async fn generate(
         &self,
         caller: &Caller,
         request: ProcessRequest,
@@ -191,7 +200,7 @@ impl Writer {
         progressed: &(impl Fn(f64) + Send + Sync),
     ) -> Result<ProcessOutcome, ProcessError> {
         let most = request.sampling.tokens_max.unwrap_or(u32::MAX).max(1);
-        let mut stream = if self.is_awaited {
+        let mut stream = if self.is_interactive {
             self.processor.open(caller, request, deadline).await?
         } else {
             let processor = &self.processor;
@@ -209,8 +218,8 @@ impl Writer {
         }
     }
 
-    /// What becomes of a task that was not written. One whose orderer has used up a quota rests until there is something again, if that is
-    /// soon: it takes no place from those that can be paid for.
+    /// Decides how a failed task stops. If its caller's quota is used up and refills in time, the task is deferred, so that it does
+    /// not block tasks that have quota.
     fn stop(&self, job: &Job, fault: Fault) -> Stop {
         let pause = match fault.retry_after_s {
             Some(seconds) if fault.code == "quota_used_up" => Duration::from_secs(seconds.into()),
@@ -218,8 +227,8 @@ impl Writer {
         };
         let now_ms = self.clock.unix().0;
         let began_ms = job.card.began_ms.unwrap_or(now_ms);
-        let rested = Duration::from_millis(now_ms.saturating_sub(began_ms));
-        if rested.saturating_add(pause) < WRITTEN_WITHIN {
+        let deferred_for = Duration::from_millis(now_ms.saturating_sub(began_ms));
+        if deferred_for.saturating_add(pause) < WRITE_TIMEOUT {
             Stop::Later(pause)
         } else {
             fault.into()
@@ -241,7 +250,7 @@ impl Writer {
         let most = order.max_length.unwrap_or(limits.max_length_default);
         let priority = order.priority.map(u64::from);
         Ok(ProcessRequest {
-            door: Door::Process,
+            door: InferenceApi::Process,
             prompt: self.processor.conversation(messages)?,
             sampling: Sampling {
                 tokens_max: Some(most.clamp(1, limits.max_length_max)),
@@ -258,22 +267,22 @@ impl Writer {
         })
     }
 
-    fn facts(&self, order: &Order, outcome: &ProcessOutcome) -> Value {
-        let answer = &outcome.answer;
+    fn metadata(&self, order: &Order, outcome: &ProcessOutcome) -> Value {
+        let output = &outcome.answer;
         json!({
             "title": order.title,
             "format": order.format,
             "document_type": order.document_type,
             "language": order.language,
-            "word_count": answer.text.split_whitespace().count(),
-            "excerpt": answer.text.chars().take(EXCERPT_CHARACTERS).collect::<String>(),
+            "word_count": output.text.split_whitespace().count(),
+            "excerpt": output.text.chars().take(EXCERPT_CHARACTERS).collect::<String>(),
             "model": self.processor.model().name,
             "cache_hit": outcome.cache == CacheUse::Response,
             "cache": outcome.cache.name(),
-            "prompt_tokens": answer.prompt_tokens,
-            "completion_tokens": answer.completion_tokens,
+            "prompt_tokens": output.prompt_tokens,
+            "completion_tokens": output.completion_tokens,
             "reused_tokens": outcome.reused_tokens,
-            "finish_reason": answer.finish.name(),
+            "finish_reason": output.finish.name(),
         })
     }
 }
@@ -283,18 +292,18 @@ impl Work for Writer {
         DOCUMENT
     }
 
-    fn run(&self, job: Job) -> BoxFuture<'static, Result<Done, Stop>> {
+    fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>> {
         let writer = Self {
-            is_put_off: true,
+            defers_on_quota: true,
             ..self.clone()
         };
         async move {
             let order: Order = job.order()?;
-            let deadline = writer.clock.deadline(WRITTEN_WITHIN);
+            let deadline = writer.clock.deadline(WRITE_TIMEOUT);
             let progressed = |part| job.progressed(part);
             let written = writer.write(&job.service, &order, deadline, progressed);
             let written = written.await.map_err(|fault| writer.stop(&job, fault))?;
-            Ok(Done {
+            Ok(TaskOutput {
                 result: written.facts,
                 files: written.files,
             })
@@ -303,14 +312,14 @@ impl Work for Writer {
     }
 }
 
-/// The text as a file, and the format asked for where that is another, with the warnings of its export.
+/// Returns the Markdown file and, if another format was requested, that file too, with the warnings of its export.
 async fn files(
     order: &Order,
     text: &str,
     created_s: u64,
-) -> Result<(Vec<Made>, Vec<String>), Fault> {
+) -> Result<(Vec<OutputFile>, Vec<String>), Fault> {
     let mut losses = Vec::new();
-    let mut files = vec![Made {
+    let mut files = vec![OutputFile {
         name: file_name(&order.title, Format::Markdown),
         media_type: Format::Markdown.media_type().to_owned(),
         bytes: Bytes::copy_from_slice(text.as_bytes()),
@@ -332,11 +341,11 @@ async fn files(
             let document = Document::read(&source)?;
             Ok((
                 render(&document, format)?,
-                warnings(&document, format, Tongue::English),
+                warnings(&document, format, OutputLanguage::English),
             ))
         };
         let (file, warnings) = off_thread(export).await?;
-        files.push(Made {
+        files.push(OutputFile {
             name: file.name,
             media_type: file.media_type.to_owned(),
             bytes: file.bytes.into(),

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use super::card::{Card, Status};
 use super::id::TaskId;
+use super::task_record::{Status, TaskRecord};
 
 /// Most ended tasks of a service that can be found. The list is one entry of some 60 KiB then.
 pub const ENDED_MAX: usize = 400;
@@ -24,14 +24,14 @@ pub(crate) struct EndedRow {
     pub(crate) kind: String,
     pub(crate) area: String,
     pub(crate) status: Status,
-    /// What it takes in the store.
+    /// Its size in the store, in bytes.
     pub(crate) bytes: u64,
 }
 
-/// What the ended tasks of a service came to, those that gave way included.
+/// Totals over a service's ended tasks, including those evicted from the list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// Tasks that ended well.
+    /// Tasks that succeeded.
     pub completed: u64,
     /// Tasks that failed.
     pub failed: u64,
@@ -61,37 +61,37 @@ impl Ended {
         &self.rows
     }
 
-    /// What all came to.
+    /// Returns the totals.
     pub(crate) const fn totals(&self) -> &Totals {
         &self.totals
     }
 
-    /// Adds a task that has ended; gives those that had to give way for it, or nothing when it was there.
-    pub(crate) fn add(&mut self, card: &Card, bytes_max: u64) -> Option<Vec<TaskId>> {
-        if self.rows.iter().any(|row| row.id == card.id) {
+    /// Adds an ended task. Returns the tasks evicted for it, or `None` if it was already listed.
+    pub(crate) fn add(&mut self, record: &TaskRecord, bytes_max: u64) -> Option<Vec<TaskId>> {
+        if self.rows.iter().any(|row| row.id == record.id) {
             return None;
         }
-        self.totals.add(card);
+        self.totals.add(record);
         self.rows.push_back(EndedRow {
-            id: card.id,
-            kind: card.kind.clone(),
-            area: card.area.clone(),
-            status: card.status,
-            bytes: card.bytes(),
+            id: record.id,
+            kind: record.kind.clone(),
+            area: record.area.clone(),
+            status: record.status,
+            bytes: record.bytes(),
         });
         let mut bytes: u64 = self.rows.iter().map(|row| row.bytes).sum();
-        let mut gone = Vec::new();
-        // The newest stays in any case: somebody waits for it.
+        let mut evicted = Vec::new();
+        // The newest task always stays, because its caller is waiting for it.
         while self.rows.len() > 1 && (self.rows.len() > ENDED_MAX || bytes > bytes_max) {
             if let Some(row) = self.rows.pop_front() {
                 bytes -= row.bytes;
-                gone.push(row.id);
+                evicted.push(row.id);
             }
         }
-        Some(gone)
+        Some(evicted)
     }
 
-    /// Takes tasks off the list; they stay counted. Whether there was one.
+    /// Removes tasks from the list but not from the totals. Returns whether any was listed.
     pub(crate) fn forget(&mut self, ids: &[TaskId]) -> bool {
         let before = self.rows.len();
         self.rows.retain(|row| !ids.contains(&row.id));
@@ -100,20 +100,20 @@ impl Ended {
 }
 
 impl Totals {
-    fn add(&mut self, card: &Card) {
-        match card.status {
+    fn add(&mut self, record: &TaskRecord) {
+        match record.status {
             Status::Completed => {
                 self.completed += 1;
-                self.busy_ms += card.busy_ms().unwrap_or(0);
+                self.busy_ms += record.busy_ms().unwrap_or(0);
             }
             Status::Cancelled => self.cancelled += 1,
             _ => self.failed += 1,
         }
-        let tokens = |name: &str| card.result.get(name).and_then(serde_json::Value::as_u64);
+        let tokens = |name: &str| record.result.get(name).and_then(serde_json::Value::as_u64);
         self.prompt_tokens += tokens("prompt_tokens").unwrap_or(0);
         self.reused_tokens += tokens("reused_tokens").unwrap_or(0);
-        let is_known = self.areas.contains_key(&card.area) || self.areas.len() < AREAS_MAX;
-        let area = match card.area.as_str() {
+        let is_known = self.areas.contains_key(&record.area) || self.areas.len() < AREAS_MAX;
+        let area = match record.area.as_str() {
             "" => return,
             area if is_known => area,
             _ => "other",
@@ -126,26 +126,30 @@ impl Totals {
 mod tests {
     use super::*;
 
-    fn card(bytes: usize) -> Card {
-        let mut card = Card::new("document", "x".repeat(bytes));
-        card.status = Status::Completed;
-        card
+    fn record(bytes: usize) -> TaskRecord {
+        let mut record = TaskRecord::new("document", "x".repeat(bytes));
+        record.status = Status::Completed;
+        record
     }
 
     #[test]
-    fn the_oldest_give_way_by_number_and_by_bytes() {
+    fn oldest_tasks_are_evicted_by_count_and_by_bytes() {
         let mut ended = Ended::default();
-        let first = card(0);
+        let first = record(0);
         assert_eq!(ended.add(&first, u64::MAX), Some(Vec::new()));
         for _ in 1..ENDED_MAX {
-            assert_eq!(ended.add(&card(0), u64::MAX), Some(Vec::new()));
+            assert_eq!(ended.add(&record(0), u64::MAX), Some(Vec::new()));
         }
-        assert_eq!(ended.add(&card(0), u64::MAX), Some(vec![first.id]));
+        assert_eq!(ended.add(&record(0), u64::MAX), Some(vec![first.id]));
         let bytes: u64 = ended.rows().iter().map(|row| row.bytes).sum();
-        let gone = ended.add(&card(10_000), bytes).expect("it is new");
-        assert!(gone.len() >= 10 && ended.rows().len() > 1, "{}", gone.len());
-        // Larger than all that may be: it stays alone.
-        let large = card(100_000);
+        let evicted = ended.add(&record(10_000), bytes).expect("it is new");
+        assert!(
+            evicted.len() >= 10 && ended.rows().len() > 1,
+            "{}",
+            evicted.len()
+        );
+        // A task that alone exceeds the byte limit evicts all others and stays.
+        let large = record(100_000);
         ended.add(&large, 50_000);
         assert_eq!(
             ended.rows().iter().map(|row| row.id).collect::<Vec<_>>(),
@@ -158,14 +162,14 @@ mod tests {
     }
 
     #[test]
-    fn an_end_that_is_told_twice_counts_once() {
-        let (mut ended, mut card) = (Ended::default(), card(1));
-        card.area = "legal".to_owned();
-        card.result = serde_json::json!({"prompt_tokens": 10, "reused_tokens": 4});
-        (card.began_ms, card.ended_ms) = (Some(5), Some(12));
-        assert!(ended.add(&card, u64::MAX).is_some());
+    fn end_reported_twice_counts_once() {
+        let (mut ended, mut record) = (Ended::default(), record(1));
+        record.area = "legal".to_owned();
+        record.result = serde_json::json!({"prompt_tokens": 10, "reused_tokens": 4});
+        (record.began_ms, record.ended_ms) = (Some(5), Some(12));
+        assert!(ended.add(&record, u64::MAX).is_some());
         for _ in 0..2 {
-            assert_eq!(ended.add(&card, u64::MAX), None);
+            assert_eq!(ended.add(&record, u64::MAX), None);
         }
         let totals = ended.totals().clone();
         assert_eq!(
@@ -173,7 +177,7 @@ mod tests {
             (1, 7, 4)
         );
         assert_eq!(totals.areas["legal"], 1);
-        assert!(ended.forget(&[card.id]) && !ended.forget(&[card.id]));
+        assert!(ended.forget(&[record.id]) && !ended.forget(&[record.id]));
         assert_eq!(ended.totals(), &totals);
     }
 
@@ -181,9 +185,9 @@ mod tests {
     fn areas_that_callers_invent_are_bounded() {
         let mut ended = Ended::default();
         for area in 0..100 {
-            let mut card = card(0);
-            card.area = format!("area-{area}");
-            ended.add(&card, u64::MAX);
+            let mut record = record(0);
+            record.area = format!("area-{area}");
+            ended.add(&record, u64::MAX);
         }
         assert_eq!(ended.totals().areas.len(), AREAS_MAX + 1);
         assert_eq!(ended.totals().areas["other"], 68);

@@ -6,12 +6,12 @@ use axum::http::StatusCode;
 use ultrakv_cluster::{EntryError, UnknownService};
 use ultrakv_gateway_core::problem::Problem;
 
-use super::board::OPEN_MAX;
-use super::card::Fault;
-use super::records::PARCEL_BYTES_MAX;
+use super::index::OPEN_MAX;
+use super::records::PAYLOAD_BYTES_MAX;
+use super::task_record::Fault;
 use crate::workflow::WORKFLOWS_MAX;
 
-/// Why something about a task was not done.
+/// Why an operation on a task or workflow failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TaskError {
     /// The service has as many open tasks as it may.
@@ -20,13 +20,13 @@ pub enum TaskError {
     /// There is no such task.
     #[error("there is no such task")]
     Missing,
-    /// There is such a task, but not this of it.
+    /// The task exists, but has no such file.
     #[error("the task has no such file")]
     FileMissing,
     /// It has ended.
     #[error("the task has ended")]
     Over,
-    /// Tasks of this kind cannot rest.
+    /// Tasks of this kind cannot be paused.
     #[error("a task of this kind cannot be paused")]
     Unpausable,
     /// It is not paused.
@@ -39,9 +39,9 @@ pub enum TaskError {
     #[error("the service is at its limit of {WORKFLOWS_MAX} workflows")]
     ShelfFull,
     /// Something is larger than a task may hold.
-    #[error("a task's input, state or file is limited to {PARCEL_BYTES_MAX} bytes")]
+    #[error("a task's input, state or file is limited to {PAYLOAD_BYTES_MAX} bytes")]
     TooLarge,
-    /// Too many change the same at once.
+    /// Too many concurrent updates of the same record.
     #[error("too many tasks are being updated at the same time")]
     Contended,
     /// What is stored is not what was written, or is of another version of this program.
@@ -50,7 +50,7 @@ pub enum TaskError {
     /// The cluster does not know the service.
     #[error(transparent)]
     Service(#[from] UnknownService),
-    /// The cluster did not answer for its entries.
+    /// The cluster's entry store failed.
     #[error(transparent)]
     Entry(#[from] EntryError),
 }
@@ -130,7 +130,7 @@ impl From<TaskError> for Problem {
 }
 
 impl From<Fault> for Problem {
-    /// A fault as whoever waits for the work is told it.
+    /// Converts a fault into the error response for a caller that waits for the work.
     fn from(fault: Fault) -> Self {
         let status = match &*fault.code {
             "busy" | "queue_too_long" | "quota_used_up" => StatusCode::TOO_MANY_REQUESTS,
@@ -139,12 +139,12 @@ impl From<Fault> for Problem {
             "computation_lost" | "generation_failed" | "export_failed" | "task_broke_off" => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
-            // Whatever else is refused is refused for what was asked.
+            // All other faults are caused by the request.
             _ => StatusCode::BAD_REQUEST,
         };
         let code = match fault.code {
             Cow::Borrowed(code) => code,
-            // Read from a card: only its own text has the name.
+            // A code read from a task record is not `'static`, so a generic one is used.
             Cow::Owned(_) => "task_failed",
         };
         let problem = Self::new(status, code, fault.detail).hint(fault.hint);
@@ -165,17 +165,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_waits_at_a_door_is_told_when_to_come_back() {
-        let check = |code: &'static str, retry_after_s, status: u16, told: Option<&str>| {
+    fn throttled_fault_sets_retry_after() {
+        let check = |code: &'static str, retry_after_s, status: u16, expected: Option<&str>| {
             let fault = Fault {
                 retry_after_s,
                 ..Fault::new(code, "what happened", "what to do")
             };
             let problem = Problem::from(fault);
             assert_eq!((problem.status().as_u16(), problem.code()), (status, code));
-            let answer = problem.into_response();
-            let after = answer.headers().get(header::RETRY_AFTER);
-            assert_eq!(after.and_then(|after| after.to_str().ok()), told, "{code}");
+            let response = problem.into_response();
+            let after = response.headers().get(header::RETRY_AFTER);
+            assert_eq!(
+                after.and_then(|after| after.to_str().ok()),
+                expected,
+                "{code}"
+            );
         };
         check("queue_too_long", Some(7), 429, Some("7"));
         check("deadline_unreachable", Some(2), 503, Some("2"));

@@ -6,16 +6,16 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use ultrakv_services::agents::Tongue;
+use ultrakv_services::agents::OutputLanguage;
 use ultrakv_services::export::{Document, Format, Scores, Source, render, validate, warnings};
 
 use super::document::off_thread;
-use super::work::{Done, Job, Made, Stop, Work};
+use super::work::{Job, OutputFile, Stop, TaskOutput, Work};
 
 /// The kind of these tasks.
 pub const EXPORT: &str = "export";
 
-/// How good a document shall be at least; below it the file is made all the same, and what is missing is told as warnings.
+/// The minimum quality of a document. Below it the file is still produced, and the shortcomings are reported as warnings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Quality {
@@ -46,17 +46,17 @@ impl Quality {
     }
 }
 
-/// What shall be exported.
+/// The request for an export.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
     /// The document.
     pub source: Source,
-    /// What it is written as.
+    /// The output format.
     pub format: Format,
-    /// How good it shall be.
+    /// The minimum quality.
     #[serde(default)]
     pub quality_level: Quality,
-    /// Whether warnings are told in Spanish.
+    /// Whether warnings are in Spanish.
     #[serde(default)]
     pub in_spanish: bool,
 }
@@ -69,23 +69,23 @@ impl Work for Exporter {
         EXPORT
     }
 
-    fn run(&self, job: Job) -> BoxFuture<'static, Result<Done, Stop>> {
+    fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>> {
         async move {
             let order: Arc<Order> = Arc::new(job.order()?);
             let read = Arc::clone(&order);
             let (document, scores) = off_thread(move || {
                 let document = Document::read(&read.source)?;
-                let scores = validate(&document, tongue(read.in_spanish));
+                let scores = validate(&document, language(read.in_spanish));
                 Ok((document, scores))
             })
             .await?;
             job.progressed(0.3);
             let format = order.format;
-            let tongue = tongue(order.in_spanish);
+            let language = language(order.in_spanish);
             let export = move || {
                 Ok((
                     render(&document, format)?,
-                    warnings(&document, format, tongue),
+                    warnings(&document, format, language),
                 ))
             };
             let (file, mut warnings) = off_thread(export).await?;
@@ -98,12 +98,12 @@ impl Work for Exporter {
                 "file_size": file.bytes.len(),
                 "warnings": warnings,
             });
-            let file = Made {
+            let file = OutputFile {
                 name: file.name,
                 media_type: file.media_type.to_owned(),
                 bytes: file.bytes.into(),
             };
-            Ok(Done {
+            Ok(TaskOutput {
                 result,
                 files: vec![file],
             })
@@ -112,21 +112,21 @@ impl Work for Exporter {
     }
 }
 
-const fn tongue(in_spanish: bool) -> Tongue {
+const fn language(in_spanish: bool) -> OutputLanguage {
     if in_spanish {
-        Tongue::Spanish
+        OutputLanguage::Spanish
     } else {
-        Tongue::English
+        OutputLanguage::English
     }
 }
 
-/// What is missing for the quality asked for; nothing where it is reached.
+/// Returns warnings about a score below the requested quality; none if it is reached.
 fn shortcomings(order: &Order, scores: &Scores) -> Vec<String> {
     let wanted = order.quality_level.score_min();
     if scores.overall >= wanted {
         return Vec::new();
     }
-    let told = if order.in_spanish {
+    let message = if order.in_spanish {
         format!(
             "el documento puntúa {:.2} y el nivel pedido exige {wanted:.2}",
             scores.overall
@@ -137,7 +137,7 @@ fn shortcomings(order: &Order, scores: &Scores) -> Vec<String> {
             scores.overall
         )
     };
-    std::iter::once(told)
+    std::iter::once(message)
         .chain(scores.suggestions.iter().cloned())
         .collect()
 }

@@ -6,18 +6,18 @@ use std::fmt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use uuid::{Builder, Uuid};
 
-/// The name of a task.
+/// The id of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TaskId(Uuid);
 
 impl TaskId {
-    /// A new one, after all that were drawn before on this machine.
+    /// Generates a new id, ordered after all earlier ones from this machine.
     #[must_use]
     pub fn draw() -> Self {
         Self(Uuid::now_v7())
     }
 
-    /// The name that two others give together, among those of this time: always the same.
+    /// Derives an id deterministically from two others, with the timestamp `unix_ms`.
     #[must_use]
     pub(crate) fn joined(unix_ms: u64, [first, second]: [Self; 2]) -> Self {
         let mut hash = blake3::Hasher::new();
@@ -27,7 +27,7 @@ impl TaskId {
         Self(Builder::from_unix_timestamp_millis(unix_ms, &rest).into_uuid())
     }
 
-    /// Reads a name as it is printed, and in no other form.
+    /// Parses an id in its canonical form only.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let id = Self(Uuid::try_parse(text).ok()?);
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_names_together_always_give_the_same_and_in_another_order_another() {
+    fn joined_id_is_deterministic_and_depends_on_order() {
         let (one, other) = (TaskId::draw(), TaskId::draw());
         let joined = TaskId::joined(1_766_102_400_000, [one, other]);
         assert_eq!(joined, TaskId::joined(1_766_102_400_000, [one, other]));
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_printed_form_is_a_name() {
+    fn only_the_canonical_form_parses() {
         let id = TaskId::draw();
         let text = id.to_string();
         assert_eq!(TaskId::parse(&text), Some(id));

@@ -3,36 +3,36 @@
 use futures::future::join_all;
 use ultrakv_actors::clock::Deadline;
 
-use super::board::Board;
-use super::card::{Card, Status};
 use super::ended::{Ended, Totals};
 use super::error::TaskError;
 use super::id::TaskId;
-use super::{Tasks, board, ended};
+use super::index::TaskIndex;
+use super::task_record::{Status, TaskRecord};
+use super::{Tasks, ended, index};
 
 /// Most tasks of one page.
 const PAGE_MAX: usize = 100;
 
-/// Which tasks are wanted.
+/// The filter and pagination of a task listing.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct TaskFilter {
     /// Of this kind only.
     pub kind: Option<&'static str>,
     /// For this area of business only.
     pub area: Option<String>,
-    /// Only those that ended well.
+    /// Only tasks that succeeded.
     pub is_completed: bool,
-    /// So many of the newest are left out.
+    /// The number of newest tasks to skip.
     pub skip: usize,
-    /// So many at most; never more than 100.
+    /// The page size; capped at 100.
     pub limit: usize,
 }
 
-/// What was found.
+/// A page of a task listing.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct TaskPage {
     /// The tasks of the page, the newest first.
-    pub cards: Vec<Card>,
+    pub cards: Vec<TaskRecord>,
     /// How many there are on all pages.
     pub total: usize,
 }
@@ -45,8 +45,8 @@ struct ListItem<'a> {
     status: Option<Status>,
 }
 
-impl Wanted {
-    fn wants(&self, line: &ListItem<'_>) -> bool {
+impl TaskFilter {
+    fn matches(&self, line: &ListItem<'_>) -> bool {
         self.kind.is_none_or(|kind| kind == line.kind)
             && self.area.as_deref().is_none_or(|area| area == line.area)
             && (!self.is_completed || line.status == Some(Status::Completed))
@@ -54,16 +54,16 @@ impl Wanted {
 }
 
 impl Tasks {
-    /// Tasks of a service.
+    /// Lists a page of a service's tasks.
     ///
     /// # Errors
-    /// When the cluster does not answer for its entries.
+    /// If the entry store is unavailable.
     pub async fn list(
         &self,
         service: &str,
-        wanted: &Wanted,
+        filter: &TaskFilter,
         deadline: Deadline,
-    ) -> Result<Found, TaskError> {
+    ) -> Result<TaskPage, TaskError> {
         let (open, over) = self.lists(service, deadline).await?;
         let open = open.open().map(|row| ListItem {
             id: row.id,
@@ -77,56 +77,62 @@ impl Tasks {
             area: &row.area,
             status: Some(row.status),
         });
-        let wanted_lines = over.chain(open).filter(|line| wanted.wants(line));
+        let wanted_lines = over.chain(open).filter(|line| filter.matches(line));
         let mut ids: Vec<TaskId> = wanted_lines.map(|line| line.id).collect();
-        // Names are in the order of making; one that ends just now may be on both lists.
+        // Ids sort by creation time. A task that is just ending may be on both lists.
         ids.sort_unstable();
         ids.dedup();
         let total = ids.len();
-        let page = ids.iter().rev().skip(wanted.skip);
-        let page: Vec<TaskId> = page.take(wanted.limit.min(PAGE_MAX)).copied().collect();
+        let page = ids.iter().rev().skip(filter.skip);
+        let page: Vec<TaskId> = page.take(filter.limit.min(PAGE_MAX)).copied().collect();
         let read = page.iter().map(|id| self.card(service, *id, deadline));
-        let (mut cards, mut lost) = (Vec::with_capacity(page.len()), Vec::new());
-        for (id, card) in page.iter().zip(join_all(read).await) {
-            match card {
-                Ok(card) => cards.push(card),
+        let (mut tasks, mut lost) = (Vec::with_capacity(page.len()), Vec::new());
+        for (id, task) in page.iter().zip(join_all(read).await) {
+            match task {
+                Ok(task) => tasks.push(task),
                 Err(TaskError::Missing) => lost.push(*id),
                 Err(error) => return Err(error),
             }
         }
         if !lost.is_empty() {
-            // Their time was over.
+            // Their records have expired.
             self.forget(service, &lost, deadline).await?;
         }
-        Ok(Found { cards, total })
+        Ok(TaskPage {
+            cards: tasks,
+            total,
+        })
     }
 
     /// The tasks of a service and a kind that have not ended.
     ///
     /// # Errors
-    /// When the cluster does not answer for its entries.
+    /// If the entry store is unavailable.
     pub async fn unfinished(
         &self,
         service: &str,
         kind: &str,
         deadline: Deadline,
-    ) -> Result<Vec<Card>, TaskError> {
-        let open = self.inner.records.read::<Board>(board(service), deadline);
+    ) -> Result<Vec<TaskRecord>, TaskError> {
+        let open = self
+            .inner
+            .records
+            .read::<TaskIndex>(index(service), deadline);
         let open = open.await?.unwrap_or_default();
         let rows = open.open().filter(|row| row.kind == kind);
         let read: Vec<_> = rows
             .map(|row| self.card(service, row.id, deadline))
             .collect();
-        let cards = join_all(read).await.into_iter();
+        let tasks = join_all(read).await.into_iter();
         // One may have been deleted at this moment.
-        let cards = cards.filter(|card| !matches!(card, Err(TaskError::Missing)));
-        cards.collect()
+        let tasks = tasks.filter(|task| !matches!(task, Err(TaskError::Missing)));
+        tasks.collect()
     }
 
-    /// How many tasks of a service are open, and what the ended ones came to.
+    /// Returns the number of a service's open tasks, and the totals of its ended ones.
     ///
     /// # Errors
-    /// When the cluster does not answer for its entries.
+    /// If the entry store is unavailable.
     pub async fn totals(
         &self,
         service: &str,
@@ -136,9 +142,13 @@ impl Tasks {
         Ok((open.open().count(), over.totals().clone()))
     }
 
-    async fn lists(&self, service: &str, deadline: Deadline) -> Result<(Board, Ended), TaskError> {
+    async fn lists(
+        &self,
+        service: &str,
+        deadline: Deadline,
+    ) -> Result<(TaskIndex, Ended), TaskError> {
         let records = &self.inner.records;
-        let open = records.read::<Board>(board(service), deadline);
+        let open = records.read::<TaskIndex>(index(service), deadline);
         let over = records.read::<Ended>(ended(service), deadline);
         let (open, over) = futures::try_join!(open, over)?;
         Ok((open.unwrap_or_default(), over.unwrap_or_default()))

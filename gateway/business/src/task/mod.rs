@@ -1,28 +1,28 @@
 //! Tasks: background work that outlives its request and survives the loss of the node that runs it.
 //!
 //! ```text
-//!  route ── create ──▶ card + row on the board ──▶ first node to poll claims it ──▶ work ──▶ result in the card
+//!  route ── create ──▶ record + row in index ────▶ first node to poll claims it ──▶ work ──▶ result in the record
 //!                         (kept entries)                │  dies                       ▲
 //!                                                       ▼                             │
 //!                                       its heartbeat stalls: another node claims it ─┘  from the saved state
 //! ```
 //!
-//! All task state is in `kept` cluster entries, which are linearizable and replicated. A **card** is the record of one task. A
-//! service's **board** lists its queued and running tasks and their claims, and its **ended** list holds the finished ones. On
-//! each node, one actor polls the boards every [`LOOK_EVERY`], and immediately after a local change.
+//! All task state is in `kept` cluster entries, which are linearizable and replicated. Each task has a **record**. A
+//! service's **index** lists its queued and running tasks and their claims, and its **ended** list holds the finished ones. On
+//! each node, one actor polls the indexes every [`POLL_INTERVAL`], and immediately after a local change.
 //!
 //! # Invariants
-//! 1. Only the attempt named in a card writes to it; an older attempt detects this and stops.
-//! 2. A card is written before its row is added, and is marked as ended before its row is removed. So every row has a card, and
+//! 1. Only the attempt named in a record writes to it; an older attempt detects this and stops.
+//! 2. A record is written before its row is added, and is marked as ended before its row is removed. So every row has a record, and
 //!    any node that finds the row of an ended task removes it. Listeners are notified between those last two steps.
 //! 3. Everything is bounded: open tasks by [`OPEN_MAX`] and [`TasksPlan::further_max`], ended tasks by [`ENDED_MAX`] and a byte
 //!    limit, running tasks by [`RUNNING_SERVICE_MAX`] and [`TasksPlan::running_max`], and retention by [`KEPT_FOR`].
-//! 4. Only running tasks use runner capacity. A deferred task waits on its board, and the first node to poll after its pause
+//! 4. Only running tasks use runner capacity. A deferred task waits in its index, and the first node to poll after its pause
 //!    resumes it.
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `board`, `watch`, `ended`, `card` | task state and its rules, without I/O or clocks |
+//! | `index`, `watch`, `ended`, `task_record` | task state and its rules, without I/O or clocks |
 //! | `records` | storage in `kept` entries, with compare-and-set |
 //! | `actor`, `attempt` | claiming and running tasks |
 //! | `work` | the interface that each kind of task implements |
@@ -30,8 +30,6 @@
 
 mod actor;
 mod attempt;
-mod board;
-mod card;
 mod change;
 mod commit;
 pub mod document;
@@ -39,8 +37,10 @@ mod ended;
 mod error;
 pub mod export;
 mod id;
+mod index;
 mod list;
 mod records;
+mod task_record;
 mod watch;
 mod work;
 
@@ -57,26 +57,33 @@ use ultrakv_actors::{ChildSpec, Node, StartError};
 use ultrakv_cluster::{ClusterHandle, Incarnation, NodeId};
 
 use self::actor::{TaskActor, TaskMessage};
-pub use self::board::OPEN_MAX;
-pub use self::card::{Card, Fault, FileCard, Status};
 pub use self::change::NewTask;
 pub use self::ended::{ENDED_MAX, Totals};
 pub use self::error::TaskError;
 pub use self::id::TaskId;
-pub use self::list::{Found, Wanted};
-pub use self::records::PARCEL_BYTES_MAX;
+pub use self::index::OPEN_MAX;
+pub use self::list::{TaskFilter, TaskPage};
+pub use self::records::PAYLOAD_BYTES_MAX;
 pub(crate) use self::records::{Decision, RecordRef, Records};
-pub use self::work::{Done, Job, Listener, Made, Stop, Work};
+pub use self::task_record::{Fault, FileRecord, Status, TaskRecord};
+pub use self::work::{Job, Listener, OutputFile, Stop, TaskOutput, Work};
 
-/// How often a node looks at the boards when nothing tells it to: the price of an idle node is one small read a service.
-pub const LOOK_EVERY: Duration = Duration::from_secs(2);
+// Earlier names, which released programs use.
+pub use self::{
+    FileRecord as FileCard, OutputFile as Made, PAYLOAD_BYTES_MAX as PARCEL_BYTES_MAX,
+    POLL_INTERVAL as LOOK_EVERY, TaskFilter as Wanted, TaskOutput as Done, TaskPage as Found,
+    TaskRecord as Card,
+};
+
+/// The interval at which a node polls the task indexes. An idle node costs one small read per service and poll.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Tasks of one service that one node runs at the same time.
 pub const RUNNING_SERVICE_MAX: usize = 4;
-/// Tasks that one node runs at the same time. Their generations wait for the same slots as everybody's.
+/// Tasks that one node runs at the same time. Their generations use the same slots as all other requests.
 pub const RUNNING_NODE_MAX: usize = 16;
-/// How long a task is kept after its last change, whether it has ended or rests.
+/// How long a task is kept after its last change, whether it has ended or is paused.
 pub const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The part of a node's room for entries that the ended tasks of one service may take, as a divisor.
+/// The ended tasks of one service may use a node's entry capacity divided by this.
 const ENDED_PART: u64 = 8;
 
 /// The task store and its workers on this node. Cheap to clone; clones share.
@@ -93,33 +100,33 @@ struct Inner {
     /// Bytes that the ended tasks of a service may take.
     ended_bytes_max: u64,
     running_max: usize,
-    further_max: usize,
-    look_every: Duration,
-    /// Services whose board has changed here since the actor last looked.
+    overflow_max: usize,
+    poll_interval: Duration,
+    /// The services whose index this node has changed since the actor's last poll.
     changed: Mutex<BTreeSet<String>>,
-    /// The actor's present life.
+    /// The current incarnation of the actor.
     actor: ArcSwapOption<ActorRef<TaskMessage>>,
 }
 
-/// What the store is started with.
+/// The configuration of a task store.
 pub struct TasksPlan {
     /// The cluster that keeps the tasks.
     pub cluster: ClusterHandle,
-    /// What its records are kept under: nodes with the same word share their tasks, and two stores never do.
+    /// The store's name, which namespaces its records: nodes that use the same name share their tasks, and different stores never do.
     pub store: &'static str,
-    /// What can be done.
+    /// The supported kinds of work.
     pub works: Vec<Arc<dyn Work>>,
-    /// Who is told when a task ends.
+    /// The listener that is notified when a task ends.
     pub listener: Option<Arc<dyn Listener>>,
-    /// A node's room for entries.
+    /// A node's capacity for entries, in bytes.
     pub entry_bytes_max: u64,
     /// Tasks that this node runs at the same time, over all services; [`RUNNING_NODE_MAX`] where they compute.
     pub running_max: usize,
-    /// Tasks of a service that may wait past [`OPEN_MAX`]; 0 where their maker can be refused.
+    /// The length of a service's overflow queue beyond [`OPEN_MAX`]; 0 if the creator of a task can be refused instead.
     pub further_max: usize,
-    /// How often boards are looked at; [`LOOK_EVERY`] but in tests.
+    /// The interval between polls of the indexes; [`POLL_INTERVAL`] except in tests.
     pub look_every: Duration,
-    /// Whose claims these are.
+    /// The node that makes the claims.
     pub node_id: NodeId,
 }
 
@@ -138,8 +145,8 @@ impl Tasks {
                 listener: plan.listener,
                 ended_bytes_max: plan.entry_bytes_max / ENDED_PART,
                 running_max: plan.running_max,
-                further_max: plan.further_max,
-                look_every: plan.look_every,
+                overflow_max: plan.further_max,
+                poll_interval: plan.look_every,
                 changed: Mutex::default(),
                 actor: ArcSwapOption::empty(),
             }),
@@ -156,10 +163,10 @@ impl Tasks {
         Ok(tasks)
     }
 
-    /// Gives up what this node runs, so that others go on with it at once, and takes nothing more. For a node that is about to stop.
+    /// Releases this node's tasks, so that other nodes continue them at once, and stops claiming. For a node that is about to stop.
     pub async fn leave(&self, deadline: Deadline) {
         let (reply, left) = oneshot::channel();
-        if self.tell(TaskMessage::Leave(deadline, reply)) {
+        if self.send_to_actor(TaskMessage::Leave(deadline, reply)) {
             let within = self.inner.clock.remaining(deadline);
             if tokio::time::timeout(within, left).await.is_err() {
                 tracing::warn!(
@@ -169,7 +176,7 @@ impl Tasks {
         }
     }
 
-    /// Has the actor look at a service's board now.
+    /// Makes the actor poll a service's index now.
     fn changed(&self, service: &str) {
         let is_first = {
             let mut changed = self.inner.changed.lock();
@@ -178,12 +185,12 @@ impl Tasks {
             is_first
         };
         if is_first {
-            // Without an actor its next life looks at everything.
-            self.tell(TaskMessage::Changed);
+            // If there is no actor, its next incarnation polls all indexes.
+            self.send_to_actor(TaskMessage::Changed);
         }
     }
 
-    fn tell(&self, message: TaskMessage) -> bool {
+    fn send_to_actor(&self, message: TaskMessage) -> bool {
         let actor = self.inner.actor.load();
         actor
             .as_ref()
@@ -194,7 +201,7 @@ impl Tasks {
         self.inner.works.iter().find(|work| work.kind() == kind)
     }
 
-    /// Where everything about tasks is kept.
+    /// Returns the storage layer of tasks.
     pub(crate) fn records(&self) -> &Records {
         &self.inner.records
     }
@@ -205,7 +212,7 @@ impl Tasks {
     }
 }
 
-const fn board(service: &str) -> RecordRef<'_> {
+const fn index(service: &str) -> RecordRef<'_> {
     RecordRef {
         service,
         name: "board",

@@ -16,27 +16,27 @@ use ultrakv_cluster::{ClusterHandle, EntryAck, EntryError, EntryOptions, OnlyIf}
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::KEPT_FOR;
-use super::card::Payload;
 use super::error::TaskError;
+use super::task_record::Payload;
 
-/// Most bytes of one parcel: the longest document of 1 MiB as any format, with room.
-pub const PARCEL_BYTES_MAX: usize = 8 << 20;
+/// The maximum size of one payload: the longest document of 1 MiB in any format, with a margin.
+pub const PAYLOAD_BYTES_MAX: usize = 8 << 20;
 /// Bytes of one piece: two of them fit one message between replicas.
 const PIECE_BYTES_MAX: usize = 512 << 10;
-/// Text up to this size stays within its card.
+/// Text up to this size is stored inline in the task record.
 const TEXT_BYTES_MAX: usize = 16 << 10;
-/// How often a change is tried anew because somebody else was faster.
+/// The maximum number of tries of an update that conflicts with others.
 const CONFLICTS_MAX: u32 = 64;
 /// The longest wait between two of these tries.
 const CONFLICT_WAIT_MS_MAX: u64 = 32;
-/// Changes of one record that this node makes one after the other instead of against each other; records share these locks.
+/// The number of striped locks, which serialize this node's updates of a record so that they do not conflict.
 const LOCKS: usize = 32;
 
 /// What an update decides after reading the current value.
 pub(crate) enum Decision<T, R> {
-    /// Write this, and answer that once it is written.
+    /// Write the value, and then return the result.
     Write(T, R),
-    /// Leave it as it is.
+    /// Leave the value unchanged, and return the result.
     Leave(R),
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct RecordRef<'a> {
 }
 
 impl<'a> RecordRef<'a> {
-    /// Where something of one task lies, kept for as long as tasks are.
+    /// Refers to a record of one task, with the retention period of tasks.
     pub(crate) fn of(service: &'a str, name: &'a str) -> Self {
         Self {
             service,
@@ -63,7 +63,7 @@ impl<'a> RecordRef<'a> {
 /// The records of all services.
 pub(crate) struct Records {
     cluster: ClusterHandle,
-    /// Tells the records of one store from those of another.
+    /// The store's name, which separates its records from those of other stores.
     store: &'static str,
     clock: Clock,
     locks: Vec<Mutex<()>>,
@@ -96,49 +96,49 @@ impl Records {
         Ok(self.cluster.domain(service, Some(&salt))?)
     }
 
-    /// A record.
+    /// Reads a record.
     pub(crate) async fn read<T: DeserializeOwned>(
         &self,
-        place: RecordRef<'_>,
+        record: RecordRef<'_>,
         deadline: Deadline,
     ) -> Result<Option<T>, TaskError> {
-        let domain = self.domain(place.service)?;
+        let domain = self.domain(record.service)?;
         let found = self
             .cluster
-            .entry_get(&domain, place.name.as_bytes(), deadline);
+            .entry_get(&domain, record.name.as_bytes(), deadline);
         found.await?.map(|found| parse(&found.value)).transpose()
     }
 
-    /// Changes a record. `turn` sees what is there and may be asked again when somebody else was faster, or when nobody knows whether
-    /// its change was written: it must come to the same when it finds its own work done.
+    /// Updates a record by compare-and-set. `decide` receives the current value. It is called again after a conflict or a write of
+    /// unknown outcome, so it must give the same result when it finds its own write.
     pub(crate) async fn change<T: DeserializeOwned + Serialize, R>(
         &self,
-        place: RecordRef<'_>,
+        record: RecordRef<'_>,
         deadline: Deadline,
-        mut turn: impl FnMut(Option<T>) -> Decision<T, R>,
+        mut decide: impl FnMut(Option<T>) -> Decision<T, R>,
     ) -> Result<R, TaskError> {
-        let _alone = match self.lock(place) {
+        let _guard = match self.lock(record) {
             Some(lock) => {
                 let left = self.clock.remaining(deadline);
-                let turn = tokio::time::timeout(left, lock.lock()).await;
-                Some(turn.map_err(|_| EntryError::Request(RequestError::Deadline))?)
+                let decide = tokio::time::timeout(left, lock.lock()).await;
+                Some(decide.map_err(|_| EntryError::Request(RequestError::Deadline))?)
             }
             None => None,
         };
         let ack = self.cluster.strongest_entry_ack();
         let (entries, mut is_in_doubt) = (self.cluster.entries(ack), false);
         for conflict in 0..CONFLICTS_MAX {
-            let domain = self.domain(place.service)?;
-            let name = place.name.as_bytes();
+            let domain = self.domain(record.service)?;
+            let name = record.name.as_bytes();
             let found = self.cluster.entry_get(&domain, name, deadline).await?;
             let (before, only_if) = match &found {
                 Some(found) => (Some(parse(&found.value)?), OnlyIf::Version(found.version)),
                 None => (None, OnlyIf::Absent),
             };
-            let (after, answer) = match turn(before) {
-                Decision::Write(after, answer) => (after, answer),
-                Decision::Leave(answer) => {
-                    // The change that was in doubt may be what was found, and not be on disk yet.
+            let (after, result) = match decide(before) {
+                Decision::Write(after, result) => (after, result),
+                Decision::Leave(result) => {
+                    // The value found may be our write of unknown outcome, which may not be on disk yet.
                     if let Some(found) = found.filter(|_| is_in_doubt && ack == EntryAck::Disk) {
                         let touch = entries.touch(&domain, name, found.ttl_ms, only_if, deadline);
                         match touch.await {
@@ -146,25 +146,25 @@ impl Records {
                             touched => touched?,
                         };
                     }
-                    return Ok(answer);
+                    return Ok(result);
                 }
             };
             let value = serde_json::to_vec(&after).map_err(|_| TaskError::Unreadable)?;
             let options = EntryOptions {
                 only_if,
-                ..EntryOptions::kept(place.ttl_ms)
+                ..EntryOptions::kept(record.ttl_ms)
             };
             let put = entries.put(&domain, name, value.into(), options, deadline);
             let put = put.await;
             is_in_doubt |= matches!(put, Err(EntryError::OutcomeUnknown(_)));
             match put {
-                Ok(_version) => return Ok(answer),
-                // Somebody was faster, or it may be written: what is there now tells.
+                Ok(_version) => return Ok(result),
+                // The write conflicted or may have been applied; read the record again to find out.
                 Err(
                     EntryError::Conflict { .. }
                     | EntryError::OutcomeUnknown(_)
                     | EntryError::DomainPurged,
-                ) => self.step_back(place, conflict).await,
+                ) => self.back_off(record, conflict).await,
                 Err(error) => return Err(error.into()),
             }
         }
@@ -174,11 +174,11 @@ impl Records {
     /// Deletes a record, whatever is there.
     pub(crate) async fn delete(
         &self,
-        place: RecordRef<'_>,
+        record: RecordRef<'_>,
         deadline: Deadline,
     ) -> Result<(), TaskError> {
-        let domain = self.domain(place.service)?;
-        let name = place.name.as_bytes();
+        let domain = self.domain(record.service)?;
+        let name = record.name.as_bytes();
         let delete = self
             .cluster
             .entry_delete(&domain, name, OnlyIf::Always, deadline);
@@ -186,14 +186,14 @@ impl Records {
         Ok(())
     }
 
-    /// Keeps bytes under a stem that nobody used before.
+    /// Stores bytes as a payload, under a key prefix that has not been used before.
     pub(crate) async fn pack(
         &self,
-        place: RecordRef<'_>,
+        record: RecordRef<'_>,
         bytes: Bytes,
         deadline: Deadline,
     ) -> Result<Payload, TaskError> {
-        if bytes.len() > PARCEL_BYTES_MAX {
+        if bytes.len() > PAYLOAD_BYTES_MAX {
             return Err(TaskError::TooLarge);
         }
         if bytes.len() <= TEXT_BYTES_MAX
@@ -201,44 +201,44 @@ impl Records {
         {
             return Ok(Payload::Text(text.to_owned()));
         }
-        let domain = self.domain(place.service)?;
+        let domain = self.domain(record.service)?;
         let pieces = (0..bytes.len()).step_by(PIECE_BYTES_MAX);
         let pieces: Vec<Bytes> = pieces
             .map(|from| bytes.slice(from..bytes.len().min(from + PIECE_BYTES_MAX)))
             .collect();
         let entries = self.cluster.entries(self.cluster.strongest_entry_ack());
         for (index, piece) in pieces.iter().enumerate() {
-            let name = piece_name(place.name, index);
-            let options = EntryOptions::kept(place.ttl_ms);
+            let name = piece_name(record.name, index);
+            let options = EntryOptions::kept(record.ttl_ms);
             loop {
                 let put = entries.put(&domain, name.as_bytes(), piece.clone(), options, deadline);
                 match put.await {
                     Ok(_version) => break,
-                    // Nobody else writes under this name, and the same bytes may be written twice.
+                    // Nothing else writes under this name, so writing the same bytes again is safe.
                     Err(EntryError::OutcomeUnknown(_))
                         if !self.clock.remaining(deadline).is_zero() =>
                     {
-                        self.step_back(place, 0).await;
+                        self.back_off(record, 0).await;
                     }
                     Err(error) => return Err(error.into()),
                 }
             }
         }
         Ok(Payload::Pieces {
-            stem: place.name.to_owned(),
+            stem: record.name.to_owned(),
             count: u32::try_from(pieces.len()).unwrap_or(u32::MAX),
             bytes: u64::try_from(bytes.len()).unwrap_or(u64::MAX),
         })
     }
 
-    /// The bytes of a parcel.
+    /// Reads the bytes of a payload.
     pub(crate) async fn unpack(
         &self,
         service: &str,
-        parcel: &Payload,
+        payload: &Payload,
         deadline: Deadline,
     ) -> Result<Bytes, TaskError> {
-        let (stem, count, bytes) = match parcel {
+        let (stem, count, bytes) = match payload {
             Payload::Text(text) => return Ok(Bytes::copy_from_slice(text.as_bytes())),
             Payload::Pieces { stem, count, bytes } => (stem, *count, *bytes),
         };
@@ -261,9 +261,9 @@ impl Records {
         Ok(whole.freeze())
     }
 
-    /// Deletes the pieces of a parcel; what cannot be deleted now ends by its time.
-    pub(crate) async fn discard(&self, service: &str, parcel: &Payload, deadline: Deadline) {
-        let Payload::Pieces { stem, count, .. } = parcel else {
+    /// Deletes the chunks of a payload. Any that cannot be deleted now expire by their TTL.
+    pub(crate) async fn discard(&self, service: &str, payload: &Payload, deadline: Deadline) {
+        let Payload::Pieces { stem, count, .. } = payload else {
             return;
         };
         for index in 0..usize::try_from(*count).unwrap_or(0) {
@@ -278,18 +278,18 @@ impl Records {
         }
     }
 
-    fn lock(&self, place: RecordRef<'_>) -> Option<&Mutex<()>> {
-        let hash = xxh3_64(place.name.as_bytes()) ^ xxh3_64(place.service.as_bytes());
+    fn lock(&self, record: RecordRef<'_>) -> Option<&Mutex<()>> {
+        let hash = xxh3_64(record.name.as_bytes()) ^ xxh3_64(record.service.as_bytes());
         let locks = u64::try_from(self.locks.len()).ok()?;
         self.locks.get(usize::try_from(hash % locks).ok()?)
     }
 
-    /// Waits a little, each node for another time, so that the same ones do not meet again.
-    async fn step_back(&self, place: RecordRef<'_>, conflict: u32) {
+    /// Sleeps for a short random backoff, so that conflicting nodes do not collide again.
+    async fn back_off(&self, record: RecordRef<'_>, conflict: u32) {
         let most = (1_u64 << conflict.min(5)).min(CONFLICT_WAIT_MS_MAX);
         let instant = self.clock.boot_us().to_le_bytes();
-        let chance = xxh3_64(&instant) ^ xxh3_64(place.name.as_bytes());
-        tokio::time::sleep(Duration::from_millis(chance % (most + 1))).await;
+        let jitter = xxh3_64(&instant) ^ xxh3_64(record.name.as_bytes());
+        tokio::time::sleep(Duration::from_millis(jitter % (most + 1))).await;
     }
 }
 

@@ -14,7 +14,7 @@ use ultrakv_actors::NodePlan;
 use ultrakv_cluster::ClusterPlan;
 use ultrakv_config::{Devices, Settings};
 
-use super::attempt::SETTLE_TRIES_MAX;
+use super::attempt::FINALIZE_TRIES_MAX;
 use super::*;
 
 /// Longer than anything here takes; a test that reaches it has failed.
@@ -36,8 +36,8 @@ impl Work for Arc<ControlledWork> {
         true
     }
 
-    fn run(&self, mut job: Job) -> BoxFuture<'static, Result<Done, Stop>> {
-        let steered = Self::clone(self);
+    fn run(&self, mut job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>> {
+        let controlled = Self::clone(self);
         async move {
             let order = String::from_utf8_lossy(&job.input).into_owned();
             match order.as_str() {
@@ -51,20 +51,20 @@ impl Work for Arc<ControlledWork> {
             }
             let steps = job.saved.as_ref().map_or(0, Bytes::len) + 1;
             job.save(Bytes::from("s".repeat(steps))).await?;
-            steered.began.fetch_add(1, Ordering::SeqCst);
+            controlled.began.fetch_add(1, Ordering::SeqCst);
             tokio::select! {
-                permit = steered.may_end.acquire() => permit.expect("never closed").forget(),
-                rests = job.paused.wait_for(|paused| *paused) => {
-                    rests.expect("its sender outlives it");
+                permit = controlled.may_end.acquire() => permit.expect("never closed").forget(),
+                signal = job.paused.wait_for(|paused| *paused) => {
+                    signal.expect("its sender outlives it");
                     return Err(Stop::Rests);
                 }
             }
-            let file = Made {
+            let file = OutputFile {
                 name: "made.bin".to_owned(),
                 media_type: "application/octet-stream".to_owned(),
                 bytes: Bytes::from(vec![7; 1_200_000]),
             };
-            Ok(Done {
+            Ok(TaskOutput {
                 result: json!({ "steps": steps }),
                 files: vec![file],
             })
@@ -80,7 +80,7 @@ impl Listener for FailingListener {
     fn ended<'a>(
         &'a self,
         _service: &'a str,
-        _card: &'a Card,
+        _record: &'a TaskRecord,
         _deadline: Deadline,
     ) -> BoxFuture<'a, Result<(), TaskError>> {
         self.0.fetch_add(1, Ordering::SeqCst);
@@ -93,7 +93,7 @@ struct Fixture {
     node: Node,
     left: Tasks,
     right: Tasks,
-    steered: Arc<ControlledWork>,
+    controlled: Arc<ControlledWork>,
 }
 
 async fn fixture() -> Fixture {
@@ -109,12 +109,12 @@ async fn fixture_with(listener: Option<Arc<dyn Listener>>) -> Fixture {
     let node = Node::start(plan).await.expect("a node");
     let plan = ClusterPlan::from_settings(&settings, "test");
     let cluster = ClusterHandle::start(plan, &node).await.expect("a cluster");
-    let steered = Arc::new(ControlledWork {
+    let controlled = Arc::new(ControlledWork {
         began: AtomicU32::new(0),
         may_end: Semaphore::new(0),
     });
     let start = async |name: &str, id: u128| {
-        let work: Arc<dyn Work> = Arc::new(Arc::clone(&steered));
+        let work: Arc<dyn Work> = Arc::new(Arc::clone(&controlled));
         let plan = TasksPlan {
             cluster: cluster.clone(),
             store: "tasks",
@@ -123,7 +123,7 @@ async fn fixture_with(listener: Option<Arc<dyn Listener>>) -> Fixture {
             entry_bytes_max: settings.cache.entry_bytes_max,
             running_max: RUNNING_NODE_MAX,
             further_max: 0,
-            // Long enough that a loaded machine takes nobody for dead.
+            // Long enough that no runner is considered dead on a loaded machine.
             look_every: Duration::from_millis(500),
             node_id: NodeId::from_u128(id),
         };
@@ -134,7 +134,7 @@ async fn fixture_with(listener: Option<Arc<dyn Listener>>) -> Fixture {
         node,
         left,
         right,
-        steered,
+        controlled,
     }
 }
 
@@ -152,46 +152,46 @@ impl Fixture {
             priority: 3,
             is_once,
         };
-        let card = self.left.create(SERVICE, new, self.deadline()).await;
-        card.expect("there is room").id
+        let record = self.left.create(SERVICE, new, self.deadline()).await;
+        record.expect("there is room").id
     }
 
-    async fn card(&self, id: TaskId) -> Card {
-        let card = self.right.card(SERVICE, id, self.deadline()).await;
-        card.expect("it is there")
+    async fn record(&self, id: TaskId) -> TaskRecord {
+        let record = self.right.card(SERVICE, id, self.deadline()).await;
+        record.expect("it is there")
     }
 
-    /// Waits until a task looks like this.
-    async fn until(&self, id: TaskId, looks: impl Fn(&Card) -> bool) -> Card {
+    /// Waits until a task's record satisfies the predicate.
+    async fn until(&self, id: TaskId, predicate: impl Fn(&TaskRecord) -> bool) -> TaskRecord {
         let wait = async {
             loop {
-                let card = self.card(id).await;
-                if looks(&card) {
-                    return card;
+                let record = self.record(id).await;
+                if predicate(&record) {
+                    return record;
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
         let found = tokio::time::timeout(WITHIN, wait).await;
         match found {
-            Ok(card) => card,
-            Err(_) => panic!("{:?}", self.card(id).await),
+            Ok(record) => record,
+            Err(_) => panic!("{:?}", self.record(id).await),
         }
     }
 
     async fn until_began(&self, times: u32) {
         let wait = async {
-            while self.steered.began.load(Ordering::SeqCst) < times {
+            while self.controlled.began.load(Ordering::SeqCst) < times {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
         tokio::time::timeout(WITHIN, wait).await.expect("it begins");
     }
 
-    /// The one that runs a task, by the name of its actor.
+    /// Returns the actor name of the task's runner.
     async fn runner(&self, id: TaskId) -> &'static str {
-        let card = self.until(id, |card| card.runner.is_some()).await;
-        match card.runner.map(|life| life.node.to_u128()) {
+        let record = self.until(id, |record| record.runner.is_some()).await;
+        match record.runner.map(|runner| runner.node.to_u128()) {
             Some(1) => "left",
             _ => "right",
         }
@@ -203,18 +203,18 @@ async fn a_task_is_done_once_and_its_file_is_whole() {
     let fixture = fixture().await;
     let id = fixture.create("work", false).await;
     fixture.until_began(1).await;
-    fixture.steered.may_end.add_permits(1);
-    let card = fixture.until(id, |card| card.status.has_ended()).await;
-    assert_eq!((card.status, card.progress), (Status::Completed, 1.0));
-    assert_eq!(card.result, json!({ "steps": 1 }));
+    fixture.controlled.may_end.add_permits(1);
+    let record = fixture.until(id, |record| record.status.has_ended()).await;
+    assert_eq!((record.status, record.progress), (Status::Completed, 1.0));
+    assert_eq!(record.result, json!({ "steps": 1 }));
     let file = fixture
         .right
-        .file(SERVICE, &card.files[0], fixture.deadline())
+        .file(SERVICE, &record.files[0], fixture.deadline())
         .await;
     assert_eq!(file.expect("it is there"), vec![7; 1_200_000]);
-    let wanted = Wanted {
+    let wanted = TaskFilter {
         limit: 10,
-        ..Wanted::default()
+        ..TaskFilter::default()
     };
     let found = fixture
         .right
@@ -229,11 +229,11 @@ async fn a_task_is_done_once_and_its_file_is_whole() {
         .expect("deleted");
     let gone = fixture.left.card(SERVICE, id, fixture.deadline()).await;
     assert_eq!(gone.expect_err("it is gone"), TaskError::Missing);
-    assert_eq!(fixture.steered.began.load(Ordering::SeqCst), 1);
+    assert_eq!(fixture.controlled.began.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
-async fn another_goes_on_from_what_was_saved_when_the_first_has_left() {
+async fn other_runner_continues_from_the_checkpoint_after_the_first_leaves() {
     let fixture = fixture().await;
     let id = fixture.create("work", false).await;
     fixture.until_began(1).await;
@@ -246,14 +246,14 @@ async fn another_goes_on_from_what_was_saved_when_the_first_has_left() {
     leaver.leave(fixture.deadline()).await;
     fixture.until_began(2).await;
     assert_ne!(fixture.runner(id).await, first);
-    fixture.steered.may_end.add_permits(1);
-    let card = fixture.until(id, |card| card.status.has_ended()).await;
-    assert_eq!(card.result, json!({ "steps": 2 }));
-    assert_eq!(card.deaths, 0, "who leaves in good order is not dead");
+    fixture.controlled.may_end.add_permits(1);
+    let record = fixture.until(id, |record| record.status.has_ended()).await;
+    assert_eq!(record.result, json!({ "steps": 2 }));
+    assert_eq!(record.deaths, 0, "who leaves in good order is not dead");
 }
 
 #[tokio::test]
-async fn a_killed_runner_loses_its_tasks_and_what_may_not_repeat_fails_honestly() {
+async fn killed_runner_loses_its_tasks_and_unrepeatable_ones_fail() {
     let fixture = fixture().await;
     let (again, once) = (
         fixture.create("work", false).await,
@@ -267,23 +267,27 @@ async fn a_killed_runner_loses_its_tasks_and_what_may_not_repeat_fails_honestly(
         assert!(fixture.node.kill(&path.expect("it has an actor")));
     }
     fixture.until_began(3).await;
-    fixture.steered.may_end.add_permits(1);
-    let card = fixture.until(again, |card| card.status.has_ended()).await;
-    assert_eq!(card.status, Status::Completed);
-    assert!(card.deaths >= 1, "{card:?}");
-    let card = fixture.until(once, |card| card.status.has_ended()).await;
-    assert_eq!(card.status, Status::Failed);
-    assert_eq!(card.error.expect("it says why").code, "task_interrupted");
+    fixture.controlled.may_end.add_permits(1);
+    let record = fixture
+        .until(again, |record| record.status.has_ended())
+        .await;
+    assert_eq!(record.status, Status::Completed);
+    assert!(record.deaths >= 1, "{record:?}");
+    let record = fixture
+        .until(once, |record| record.status.has_ended())
+        .await;
+    assert_eq!(record.status, Status::Failed);
+    assert_eq!(record.error.expect("it says why").code, "task_interrupted");
 }
 
 #[tokio::test]
-async fn a_task_rests_goes_on_and_can_be_cancelled() {
+async fn task_can_be_paused_resumed_and_cancelled() {
     let fixture = fixture().await;
     let id = fixture.create("work", false).await;
     fixture.until_began(1).await;
     let paused = fixture.right.pause(SERVICE, id, fixture.deadline()).await;
     assert_eq!(paused.expect("it can rest").status, Status::Paused);
-    // Resumed or not yet at rest: either way it goes on from what it saved.
+    // Whether or not the task had already paused, it continues from its checkpoint.
     let resumed = fixture.left.resume(SERVICE, id, fixture.deadline()).await;
     assert!(!resumed.expect("it was paused").status.has_ended());
     let cancelled = fixture.left.cancel(SERVICE, id, fixture.deadline()).await;
@@ -299,54 +303,57 @@ async fn a_task_rests_goes_on_and_can_be_cancelled() {
 }
 
 #[tokio::test]
-async fn faults_and_panics_are_told_and_take_nothing_with_them() {
+async fn faults_and_panics_are_reported_and_affect_no_other_task() {
     let fixture = fixture().await;
     for (input, code) in [("fail", "told_to_fail"), ("panic", "task_broke_off")] {
         let id = fixture.create(input, false).await;
-        let card = fixture.until(id, |card| card.status.has_ended()).await;
-        let error = card.error.expect("it says why");
-        assert_eq!((card.status, &*error.code), (Status::Failed, code));
+        let record = fixture.until(id, |record| record.status.has_ended()).await;
+        let error = record.error.expect("it says why");
+        assert_eq!((record.status, &*error.code), (Status::Failed, code));
         assert!(!error.hint.is_empty());
     }
     let id = fixture.create("work", false).await;
-    fixture.steered.may_end.add_permits(1);
+    fixture.controlled.may_end.add_permits(1);
     fixture
-        .until(id, |card| card.status == Status::Completed)
+        .until(id, |record| record.status == Status::Completed)
         .await;
 }
 
 #[tokio::test]
-async fn what_waits_for_somebody_else_takes_no_place_from_work() {
+async fn deferred_tasks_use_no_runner_capacity() {
     let fixture = fixture().await;
     let mut waiting = Vec::new();
-    // More than both have places for.
+    // More tasks than both runners have capacity for.
     for _ in 0..3 * RUNNING_SERVICE_MAX {
         waiting.push(fixture.create("later", false).await);
     }
-    let rests = |card: &Card| (card.attempt, card.status) == (1, Status::Queued);
+    let is_deferred = |record: &TaskRecord| (record.attempt, record.status) == (1, Status::Queued);
     for id in &waiting {
-        fixture.until(*id, rests).await;
+        fixture.until(*id, is_deferred).await;
     }
     let id = fixture.create("twice", false).await;
-    fixture.steered.may_end.add_permits(1);
-    let card = fixture.until(id, |card| card.status.has_ended()).await;
+    fixture.controlled.may_end.add_permits(1);
+    let record = fixture.until(id, |record| record.status.has_ended()).await;
     assert_eq!(
-        (card.status, card.attempt, card.deaths),
+        (record.status, record.attempt, record.deaths),
         (Status::Completed, 2, 0)
     );
     for id in waiting {
-        assert!(rests(&fixture.card(id).await), "its time has not come");
+        assert!(
+            is_deferred(&fixture.record(id).await),
+            "its time has not come"
+        );
     }
 }
 
 #[tokio::test]
-async fn an_end_that_nobody_takes_note_of_is_counted_once_and_keeps_no_place() {
+async fn unacknowledged_end_is_counted_once_and_leaves_the_index() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let counted = recorder.handle();
     // Everything here runs on this thread.
     let _recorded = metrics::set_default_local_recorder(&recorder);
-    let deaf = Arc::new(FailingListener(AtomicU32::new(0)));
-    let listener: Arc<dyn Listener> = Arc::<FailingListener>::clone(&deaf);
+    let failing = Arc::new(FailingListener(AtomicU32::new(0)));
+    let listener: Arc<dyn Listener> = Arc::<FailingListener>::clone(&failing);
     let fixture = fixture_with(Some(listener)).await;
     fixture.create("fail", false).await;
     let gone = async {
@@ -361,7 +368,7 @@ async fn an_end_that_nobody_takes_note_of_is_counted_once_and_keeps_no_place() {
     };
     let totals = tokio::time::timeout(WITHIN, gone).await;
     assert_eq!(totals.expect("it goes off the board").failed, 1);
-    assert_eq!(deaf.0.load(Ordering::SeqCst), SETTLE_TRIES_MAX);
+    assert_eq!(failing.0.load(Ordering::SeqCst), FINALIZE_TRIES_MAX);
     let counted = counted.render();
     for line in [
         "ultrakv_tasks_ended_total{kind=\"steered\",status=\"failed\"} 1\n",
@@ -372,7 +379,7 @@ async fn an_end_that_nobody_takes_note_of_is_counted_once_and_keeps_no_place() {
 }
 
 #[tokio::test]
-async fn a_full_board_refuses_and_a_cleared_cache_ends_what_runs() {
+async fn full_index_refuses_tasks_and_a_purge_ends_running_ones() {
     let fixture = fixture().await;
     for _ in 0..OPEN_MAX {
         fixture.create("work", false).await;
@@ -400,6 +407,6 @@ async fn a_full_board_refuses_and_a_cleared_cache_ends_what_runs() {
     assert_eq!(open, 0);
     let id = fixture.create("fail", false).await;
     fixture
-        .until(id, |card| card.status == Status::Failed)
+        .until(id, |record| record.status == Status::Failed)
         .await;
 }

@@ -1,8 +1,8 @@
 //! Failure detector for task runners, and timer for deferred tasks. It uses only the local clock, which is passed in as an
 //! argument.
 //!
-//! An incarnation is considered dead when its heartbeat is unchanged for [`LOOKS_MAX`] polls, each at least one period after the
-//! last. Only polls that could read the board count: while it is unreadable, no runner can update its heartbeat either.
+//! An incarnation is considered dead when its heartbeat is unchanged for [`MISSED_POLLS_MAX`] polls, each at least one period after the
+//! last. Only polls that could read the task index count: while it is unreadable, no runner can update its heartbeat either.
 //!
 //! Each node times a task's pause from when it first sees the task deferred. A node that has just started therefore waits the
 //! full pause again. This is harmless, because the other nodes, including the one that deferred the task, keep counting.
@@ -12,20 +12,20 @@ use std::collections::BTreeMap;
 use ultrakv_actors::clock::Now;
 use ultrakv_cluster::Incarnation;
 
-use super::board::{Heartbeat, Row};
 use super::id::TaskId;
+use super::index::{Heartbeat, Row};
 
-/// So many looks without a sign, and a life is taken for gone. With a look every two seconds a task is taken up 10 to 14 seconds after
-/// its node died; a node that only stumbled for less keeps it.
-pub(crate) const LOOKS_MAX: u32 = 5;
+/// The number of polls without a heartbeat after which an incarnation is considered dead. With a poll every two seconds, a task is
+/// taken over 10 to 14 seconds after its node died; a node that stalls for less keeps it.
+pub(crate) const MISSED_POLLS_MAX: u32 = 5;
 
 /// The last observation of an incarnation's heartbeat.
 #[derive(Clone, Copy, Debug)]
 struct Observation {
     beat: Heartbeat,
-    /// When it was last looked for.
+    /// When it was last checked.
     at: Now,
-    /// Looks since it last beat.
+    /// Polls since the heartbeat last changed.
     silent: u32,
 }
 
@@ -34,12 +34,12 @@ struct Observation {
 pub(crate) struct Watch {
     period_ms: u64,
     seen: Vec<Observation>,
-    /// Since when tasks wait, by their names and the attempts that gave them up.
+    /// When each waiting task was first seen, by task id and the attempt that released it.
     waits: BTreeMap<(TaskId, u32), Now>,
 }
 
 impl Watch {
-    /// A view that has seen nobody; looks closer together than a period count as one.
+    /// Creates a detector without observations. Polls less than a period apart count as one.
     pub(crate) const fn new(period_ms: u64) -> Self {
         Self {
             period_ms,
@@ -48,8 +48,8 @@ impl Watch {
         }
     }
 
-    /// Notes the beats as they stand now. Lives without a beat are forgotten.
-    pub(crate) fn look(&mut self, now: Now, beats: &[Heartbeat]) {
+    /// Records the current heartbeats, and forgets incarnations that have none.
+    pub(crate) fn observe_heartbeats(&mut self, now: Now, beats: &[Heartbeat]) {
         let before = std::mem::take(&mut self.seen);
         self.seen = beats
             .iter()
@@ -72,8 +72,8 @@ impl Watch {
             .collect();
     }
 
-    /// Notes which tasks wait; those that somebody runs, or that are over, are forgotten.
-    pub(crate) fn note(&mut self, now: Now, rows: &[Row]) {
+    /// Records which tasks are waiting, and forgets those that are claimed or have ended.
+    pub(crate) fn observe_waiting(&mut self, now: Now, rows: &[Row]) {
         let before = std::mem::take(&mut self.waits);
         let waiting = rows.iter().filter(|row| row.claim.is_none());
         let waiting = waiting.map(|row| {
@@ -83,16 +83,16 @@ impl Watch {
         self.waits = waiting.collect();
     }
 
-    /// When a task's turn came; nothing while it rests. One whose runner is gone has waited long enough.
-    pub(crate) fn turn(&self, now: Now, row: &Row) -> Option<Now> {
+    /// Returns when a task became ready, or `None` while it is deferred. A task whose runner is gone is ready at once.
+    pub(crate) fn ready_at(&self, now: Now, row: &Row) -> Option<Now> {
         let since = self.waits.get(&(row.id, row.attempt));
-        let turn = since.map_or(Now(0), |since| since.add_ms(row.pause_ms));
-        (turn <= now).then_some(turn)
+        let ready_at = since.map_or(Now(0), |since| since.add_ms(row.pause_ms));
+        (ready_at <= now).then_some(ready_at)
     }
 
-    /// Whether a life is taken for gone.
-    pub(crate) fn is_gone(&self, life: Incarnation) -> bool {
-        let seen = self.seen.iter().find(|seen| seen.beat.life == life);
-        seen.is_some_and(|seen| seen.silent >= LOOKS_MAX)
+    /// Whether an incarnation is considered dead.
+    pub(crate) fn is_gone(&self, incarnation: Incarnation) -> bool {
+        let seen = self.seen.iter().find(|seen| seen.beat.life == incarnation);
+        seen.is_some_and(|seen| seen.silent >= MISSED_POLLS_MAX)
     }
 }

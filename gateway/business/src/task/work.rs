@@ -15,48 +15,48 @@ use tokio::sync::watch;
 use ultrakv_actors::clock::Deadline;
 
 use super::Tasks;
-use super::card::{Card, Fault};
 use super::commit::insist;
 use super::error::TaskError;
+use super::task_record::{Fault, TaskRecord};
 
 /// A kind of work.
 pub trait Work: Send + Sync + 'static {
-    /// Its name in cards.
+    /// Returns its name in task records.
     fn kind(&self) -> &'static str;
 
-    /// Whether it watches [`Job::paused`] and then rests.
+    /// Whether it watches [`Job::paused`] and can pause.
     fn can_rest(&self) -> bool {
         false
     }
 
-    /// Does it. The future may be dropped at any await, and the whole may be done again from what was last saved.
-    fn run(&self, job: Job) -> BoxFuture<'static, Result<Done, Stop>>;
+    /// Does the work. The future may be dropped at any await, and the work may be repeated from the last checkpoint.
+    fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>>;
 }
 
-/// Whoever is told that tasks end.
+/// A receiver of notifications that tasks have ended.
 pub trait Listener: Send + Sync + 'static {
-    /// A task of a service has ended, and this is how. One end may be told several times, also by another node, and only once it was
-    /// taken note of is the task off the board.
+    /// Called when a task of a service has ended. One end may be reported several times, also by another node; the task stays in
+    /// the index until this succeeds.
     fn ended<'a>(
         &'a self,
         service: &'a str,
-        card: &'a Card,
+        record: &'a TaskRecord,
         deadline: Deadline,
     ) -> BoxFuture<'a, Result<(), TaskError>>;
 }
 
-/// What came of a task.
+/// The output of a successful task.
 #[derive(Clone, Debug, Default)]
-pub struct Done {
-    /// What its card tells of it: small, an object.
+pub struct TaskOutput {
+    /// The result for the task record: a small JSON object.
     pub result: Value,
     /// The files that it made.
-    pub files: Vec<Made>,
+    pub files: Vec<OutputFile>,
 }
 
-/// A file as it was made.
+/// A file that a task produced.
 #[derive(Clone, Debug)]
-pub struct Made {
+pub struct OutputFile {
     /// A safe name.
     pub name: String,
     /// Its media type.
@@ -68,11 +68,11 @@ pub struct Made {
 /// Why a task's work ended without a result.
 #[derive(Clone, Debug)]
 pub enum Stop {
-    /// For good.
+    /// It failed permanently.
     Failed(Fault),
-    /// It rests, as it was told, and saved what it needs to go on.
+    /// It paused on request, after saving a checkpoint.
     Rests,
-    /// It has to wait for somebody else, and saved what it needs to go on: some node begins it again after this time.
+    /// It must wait for something external and has saved a checkpoint. A node restarts it after this time.
     Later(Duration),
     /// The task is no longer this attempt's.
     Lost,
@@ -84,17 +84,17 @@ impl From<Fault> for Stop {
     }
 }
 
-/// One attempt at a task, as whoever does the work sees it.
+/// One attempt at a task, as passed to the work.
 pub struct Job {
     /// The service whose task it is.
     pub service: String,
-    /// The task as it stood when the attempt began.
-    pub card: Card,
-    /// What is to be done.
+    /// The task's record when the attempt began.
+    pub card: TaskRecord,
+    /// The task's input.
     pub input: Bytes,
-    /// What the last attempt saved.
+    /// The checkpoint that the last attempt saved.
     pub saved: Option<Bytes>,
-    /// Whether the task shall rest.
+    /// Whether the task should pause.
     pub paused: watch::Receiver<bool>,
     /// The store itself, for work that makes tasks.
     pub tasks: Tasks,
@@ -102,10 +102,10 @@ pub struct Job {
 }
 
 impl Job {
-    /// What is to be done, read.
+    /// Deserializes the task's input.
     ///
     /// # Errors
-    /// A fault when it cannot be: it was written by another version.
+    /// A fault if it is unreadable, because another version wrote it.
     pub fn order<T: DeserializeOwned>(&self) -> Result<T, Fault> {
         serde_json::from_slice(&self.input).map_err(|error| {
             let hint = "run the same version on all nodes, then create the task again";
@@ -113,16 +113,16 @@ impl Job {
         })
     }
 
-    /// Says how far the work is, 0..1. Costs nothing: it is written now and then, and never falls.
+    /// Reports the progress, 0..1. This is cheap: progress is written periodically, and never decreases.
     pub fn progressed(&self, part: f64) {
         self.progress.raise(part);
     }
 
-    /// Keeps what another attempt would need to go on from here.
+    /// Saves a checkpoint from which another attempt can continue.
     ///
     /// # Errors
-    /// [`Stop::Lost`] when the task is no longer this attempt's; a fault when it is too large. While the store does not answer this
-    /// waits, up to a minute.
+    /// [`Stop::Lost`] if this attempt no longer owns the task; a fault if the state is too large. While the store is unavailable,
+    /// this retries for up to a minute.
     pub async fn save(&self, state: Bytes) -> Result<(), Stop> {
         let (tasks, service) = (&self.tasks, &self.service);
         let saved = insist!(tasks, deadline => tasks.save(
@@ -151,7 +151,7 @@ impl Job {
 pub(super) struct Progress(Arc<AtomicU32>);
 
 impl Progress {
-    /// Raises it, never to the whole: that is the end's.
+    /// Raises the progress, but keeps it below 1, which is reserved for completion.
     #[expect(clippy::as_conversions, reason = "the number is from 0 to 999")]
     pub(super) fn raise(&self, part: f64) {
         let thousandths = (part * 1000.0).clamp(0.0, 999.0) as u32;

@@ -1,4 +1,4 @@
-//! The delivery worker: sends one message to its target, with retries. Between attempts, the message waits on its board and uses
+//! The delivery worker: sends one message to its target, with retries. Between attempts, the message waits in its task index and uses
 //! no runner capacity.
 
 use std::time::Duration;
@@ -15,21 +15,21 @@ use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError, Secrets, Tar
 use ultrakv_gateway_core::problem::Problem;
 
 use super::registry::Registry;
-use crate::task::{Done, Fault, Job, Stop, TaskError, TaskId, Work};
+use crate::task::{Fault, Job, Stop, TaskError, TaskId, TaskOutput, Work};
 
 /// The kind of these tasks.
 pub(super) const DELIVERY: &str = "delivery";
 
-/// How often a message is sent before it is given up. With the pauses between, that is after an hour.
+/// The maximum number of attempts to send a message. With the pauses, that takes about an hour.
 const ATTEMPTS_MAX: u32 = 20;
 /// The first pause; each further one is twice as long.
 const PAUSE_MS_MIN: u64 = 1_000;
-/// The longest: how late a receiver that came back may hear of what it missed.
+/// The longest pause, which bounds how late a recovered receiver gets a missed message.
 const PAUSE_MS_MAX: u64 = 300_000;
-/// How long a receiver may take: it has only to take note of the message.
-const TAKEN_WITHIN: Duration = Duration::from_secs(30);
+/// The timeout for a receiver, which only has to acknowledge the message.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whom a message is for.
+/// The recipient of a message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Recipient {
@@ -51,11 +51,11 @@ pub(super) struct DeliveryOrder {
 /// The failed attempts at a delivery so far, saved for the next attempt and for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct RetryState {
-    /// How often it was sent in vain.
+    /// The number of failed attempts.
     pub(super) attempts: u32,
     /// When it is sent again, in Unix milliseconds: for reports.
     pub(super) next_ms: Option<u64>,
-    /// Why it was not taken the last time.
+    /// Why the last attempt failed.
     pub(super) last_error: Option<String>,
 }
 
@@ -63,7 +63,7 @@ pub(super) struct RetryState {
 struct DeliveryFailure {
     fault: Fault,
     may_retry: bool,
-    /// How long the receiver asks to be left alone.
+    /// The pause that the receiver requested with `Retry-After`.
     pause: Duration,
 }
 
@@ -78,7 +78,7 @@ pub(super) struct DeliveryWorker {
 }
 
 impl RetryState {
-    /// As it was saved; nothing where another version wrote it.
+    /// Decodes the saved state; the default if there is none or another version wrote it.
     pub(super) fn read(saved: Option<&[u8]>) -> Self {
         let saved = saved.and_then(|saved| serde_json::from_slice(saved).ok());
         saved.unwrap_or_default()
@@ -100,13 +100,13 @@ impl DeliveryWorker {
         }
     }
 
-    async fn bring(&self, job: &Job) -> Result<Done, Stop> {
+    async fn deliver(&self, job: &Job) -> Result<TaskOutput, Stop> {
         let order: DeliveryOrder = job.order()?;
         let refused = match self.send(&order, job).await {
             Ok(status) => {
                 let result = json!({ "status": status.as_u16() });
                 let files = Vec::new();
-                return Ok(Done { result, files });
+                return Ok(TaskOutput { result, files });
             }
             Err(refused) => refused,
         };
@@ -149,21 +149,25 @@ impl DeliveryWorker {
         let hint = "see the receiver's log; it must respond with 2xx";
         Err(DeliveryFailure {
             fault: Fault::new("webhook_refused", detail, hint),
-            may_retry: is_passing(status),
+            may_retry: is_retryable(status),
             pause: reply.retry_after().unwrap_or_default(),
         })
     }
 
-    /// The server of a registered webhook, and a call of its URL. Both are looked up for each attempt, so that nothing more is told to a webhook
-    /// that was removed, or whose maker's proof is good no longer, nor to a server that is no longer configured. It has a circuit of its own, so
-    /// that no caller's URL can close the server to the operator's messages.
+    /// Returns the target of a registered webhook, and a call of its URL. Both are looked up for each attempt, so that nothing is
+    /// sent once the webhook is removed, its creator's credential is invalid, or its server is no longer configured. The target has
+    /// its own circuit breaker, so that a caller's URL cannot block the operator's messages to that server.
     async fn registered(
         &self,
         service: &str,
         id: TaskId,
     ) -> Result<(Target, Call), DeliveryFailure> {
-        let by = self.clock.deadline(TAKEN_WITHIN);
-        let all = self.registry.of(service, by).await.map_err(unread)?;
+        let by = self.clock.deadline(DELIVERY_TIMEOUT);
+        let all = self
+            .registry
+            .of(service, by)
+            .await
+            .map_err(registry_unavailable)?;
         let found = all.into_iter().find(|registered| registered.id == id);
         let secrets = found
             .as_ref()
@@ -176,26 +180,26 @@ impl DeliveryWorker {
                 pause: Duration::ZERO,
             });
         };
-        let may = self.access.check_again(&found.proof, service, Verb::Write);
-        may.map_err(|problem| disowned(&problem))?;
-        let (target, place) = self.outbound.locate(&found.url).map_err(unsent)?;
+        let authorized = self.access.check_again(&found.proof, service, Verb::Write);
+        authorized.map_err(|problem| credential_rejected(&problem))?;
+        let (target, path) = self.outbound.locate(&found.url).map_err(unsent)?;
         let target = target.apart(&id.to_string());
-        Ok((target, self.post(&place).signed_with(secrets)))
+        Ok((target, self.post(&path).signed_with(secrets)))
     }
 
     fn post(&self, path: &str) -> Call {
-        Call::new(Method::POST, path, self.clock.deadline(TAKEN_WITHIN))
+        Call::new(Method::POST, path, self.clock.deadline(DELIVERY_TIMEOUT))
     }
 }
 
-/// The pause after so many attempts: half of it grows, half of it is chance.
+/// Returns the backoff after this many attempts: exponential, with a random second half.
 fn pause(attempts: u32, entropy: &Entropy) -> Duration {
     let doubled = 1_u64
         .checked_shl(attempts.saturating_sub(1))
         .unwrap_or(u64::MAX);
     let whole = PAUSE_MS_MIN.saturating_mul(doubled).min(PAUSE_MS_MAX);
-    let chance = entropy.draw().map_or(0, u64::from_le_bytes);
-    Duration::from_millis(whole / 2 + chance % (whole / 2 + 1))
+    let jitter = entropy.draw().map_or(0, u64::from_le_bytes);
+    Duration::from_millis(whole / 2 + jitter % (whole / 2 + 1))
 }
 
 impl Work for DeliveryWorker {
@@ -203,14 +207,15 @@ impl Work for DeliveryWorker {
         DELIVERY
     }
 
-    fn run(&self, job: Job) -> BoxFuture<'static, Result<Done, Stop>> {
+    fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>> {
         let worker = self.clone();
-        async move { worker.bring(&job).await }.boxed()
+        async move { worker.deliver(&job).await }.boxed()
     }
 }
 
-/// What is wrong with the message stays wrong; a server that is away, busy, moving or locked may be mended.
-fn is_passing(status: StatusCode) -> bool {
+/// Whether a status is worth a retry. An invalid message stays invalid, but a server that is down, busy, moving or denying access
+/// may be fixed.
+fn is_retryable(status: StatusCode) -> bool {
     status.is_server_error() || matches!(status.as_u16(), 401 | 403 | 404 | 408 | 409 | 425 | 429)
 }
 
@@ -228,8 +233,8 @@ fn unsent(error: OutboundError) -> DeliveryFailure {
     }
 }
 
-/// Whoever registered the webhook could not do so now.
-fn disowned(problem: &Problem) -> DeliveryFailure {
+/// The failure for a webhook whose creator's credential is now rejected.
+fn credential_rejected(problem: &Problem) -> DeliveryFailure {
     let detail = format!(
         "the credential that registered the webhook is rejected: {}",
         problem.detail()
@@ -237,14 +242,14 @@ fn disowned(problem: &Problem) -> DeliveryFailure {
     let hint = "remove the webhook, or register it again with a valid credential";
     DeliveryFailure {
         fault: Fault::new(problem.code(), detail, hint),
-        // Nobody can say whether the proof is good.
+        // After a server error, the credential's validity is unknown.
         may_retry: problem.status().is_server_error(),
         pause: Duration::ZERO,
     }
 }
 
-/// The cluster does not say now who is to be told.
-fn unread(error: TaskError) -> DeliveryFailure {
+/// The failure for a webhook registry that cannot be read at the moment.
+fn registry_unavailable(error: TaskError) -> DeliveryFailure {
     DeliveryFailure {
         fault: Fault::new(error.code(), error.to_string(), error.hint()),
         may_retry: true,
@@ -290,10 +295,10 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_be_mended_is_sent_again() {
+    fn only_retryable_statuses_are_retried() {
         let check = |status: u16, again: bool| {
             let status = StatusCode::from_u16(status).expect("a status");
-            assert_eq!(is_passing(status), again, "{status}");
+            assert_eq!(is_retryable(status), again, "{status}");
         };
         for status in [401, 404, 429, 500, 503] {
             check(status, true);
@@ -304,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_version_saved_is_no_reason_to_fail() {
+    fn unreadable_retry_state_is_ignored() {
         assert_eq!(RetryState::read(None), RetryState::default());
         assert_eq!(
             RetryState::read(Some(b"{\"sent\": 3}")),

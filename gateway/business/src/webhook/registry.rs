@@ -8,13 +8,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_cluster::ClusterHandle;
-use ultrakv_gateway_core::auth::Proof;
+use ultrakv_gateway_core::auth::CredentialRef;
 use utoipa::ToSchema;
 
 use super::STORE;
 use crate::task::{Decision, RecordRef, Records, Status, TaskError, TaskId};
 
-/// Most webhooks that one service's tasks are told to: each end costs a few writes for each.
+/// The maximum number of webhooks per service. Each costs a few writes whenever a task ends.
 pub(super) const REGISTERED_MAX: usize = 8;
 
 /// How a task ended.
@@ -31,16 +31,16 @@ pub(crate) enum TaskEvent {
     Cancelled,
 }
 
-/// A webhook as it is kept. It cannot be printed: nothing shows its secret.
+/// A stored webhook. It does not implement `Debug`, so that its secret cannot be printed.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Registered {
     pub(super) id: TaskId,
-    /// The service whose caller asked for it.
+    /// The service of the caller that registered it.
     pub(super) owner: String,
     /// That caller.
     pub(super) by: String,
-    /// What it proved itself by: the webhook is good as long as that is.
-    pub(super) proof: Proof,
+    /// That caller's credential; the webhook is valid only as long as the credential is.
+    pub(super) proof: CredentialRef,
     pub(super) url: String,
     pub(super) events: BTreeSet<TaskEvent>,
     pub(super) secret: String,
@@ -54,7 +54,7 @@ pub(super) struct Registry {
 }
 
 impl TaskEvent {
-    /// What the end of a task in this state is.
+    /// Returns the event for a task that ended with this status.
     pub(super) const fn of(status: Status) -> Self {
         match status {
             Status::Completed => Self::Completed,
@@ -72,17 +72,17 @@ impl Registry {
         }
     }
 
-    /// Those that are told of a service's tasks.
+    /// Returns the webhooks registered for a service's tasks.
     pub(super) async fn of(
         &self,
         service: &str,
         deadline: Deadline,
     ) -> Result<Vec<Registered>, TaskError> {
-        let found = self.records.read(place(service), deadline).await?;
+        let found = self.records.read(record_ref(service), deadline).await?;
         Ok(found.unwrap_or_default())
     }
 
-    /// Adds one; whether there was room for it.
+    /// Adds a webhook. Returns false if the service is at its limit.
     pub(super) async fn add(
         &self,
         service: &str,
@@ -100,10 +100,12 @@ impl Registry {
             all.push(new.clone());
             Decision::Write(all, true)
         };
-        self.records.change(place(service), deadline, add).await
+        self.records
+            .change(record_ref(service), deadline, add)
+            .await
     }
 
-    /// Takes one out, where an owner is named only if it is that service's; whether it was there.
+    /// Removes a webhook; if `owner` is given, only if that service owns it. Returns whether it was removed.
     pub(super) async fn remove(
         &self,
         service: &str,
@@ -119,14 +121,16 @@ impl Registry {
                 was_there = true;
                 return Decision::Write(all, true);
             }
-            // Asked again: nobody heard whether this very call had taken it out.
+            // On a retry after an unknown outcome, this call may already have removed it.
             Decision::Leave(was_there)
         };
-        self.records.change(place(service), deadline, remove).await
+        self.records
+            .change(record_ref(service), deadline, remove)
+            .await
     }
 }
 
-const fn place(service: &str) -> RecordRef<'_> {
+const fn record_ref(service: &str) -> RecordRef<'_> {
     RecordRef {
         service,
         name: "registered",

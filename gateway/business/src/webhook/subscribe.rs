@@ -16,7 +16,7 @@ use utoipa::ToSchema;
 use super::instant;
 use super::registry::{REGISTERED_MAX, Registered, TaskEvent};
 use crate::BusinessState;
-use crate::service::nothing;
+use crate::service::not_found;
 use crate::task::TaskId;
 
 /// The longest URL that is kept.
@@ -39,7 +39,8 @@ pub(crate) struct WebhookBody {
 
 /// A webhook, without its secret.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct WebhookAnswer {
+#[schema(as = WebhookAnswer)]
+pub(crate) struct WebhookResponse {
     /// The webhook's id.
     #[schema(example = "0198f7a0-0000-7000-8000-0000000000ab")]
     webhook_id: String,
@@ -54,7 +55,7 @@ pub(crate) struct WebhookAnswer {
     created_at: String,
 }
 
-impl WebhookAnswer {
+impl WebhookResponse {
     fn new(registered: &Registered, services: Vec<String>) -> Self {
         Self {
             webhook_id: registered.id.to_string(),
@@ -66,19 +67,19 @@ impl WebhookAnswer {
     }
 }
 
-/// Has a URL told of tasks from now on.
+/// Registers a URL to be notified of tasks that end from now on.
 ///
 /// # Errors
-/// 400 for a URL that no configured server of callers has, or a secret that is none; 403 where the caller may do nothing to any of the
-/// services; 409 where one of them has as many webhooks as it may.
+/// 400 for a URL that is not under a target that callers may use, or for an invalid secret; 403 if the caller may write to none of
+/// the services; 409 if one of them is at its webhook limit.
 pub(crate) async fn register(
     state: &BusinessState,
     caller: &Caller,
     body: WebhookBody,
     deadline: Deadline,
-) -> Result<WebhookAnswer, Problem> {
+) -> Result<WebhookResponse, Problem> {
     let located = state.outbound.locate(&body.url).map(drop);
-    // A server that callers may name is enough for there to be somebody who sends messages.
+    // If any target is open to callers, webhook delivery has been started.
     let webhooks = located.and(state.webhooks.as_ref().ok_or(OutboundError::NotConfigured));
     let webhooks = webhooks.map_err(|error| Problem::from(error).param("url"))?;
     let wrong = [
@@ -94,9 +95,9 @@ pub(crate) async fn register(
             Secrets::of_caller(&body.secret).is_none(),
         ),
     ];
-    if let Some((field, told, _)) = wrong.into_iter().find(|(_, _, is_wrong)| *is_wrong) {
+    if let Some((field, detail, _)) = wrong.into_iter().find(|(_, _, is_wrong)| *is_wrong) {
         return Err(
-            Problem::bad_request("field_invalid", format!("`{field}` {told}"))
+            Problem::bad_request("field_invalid", format!("`{field}` {detail}"))
                 .hint("see /openapi.json for the fields of this route")
                 .param(field),
         );
@@ -118,10 +119,11 @@ pub(crate) async fn register(
             Ok(false) => full(service),
             Err(error) => error.into(),
         };
-        // Half of it would tell half of what was asked for. What cannot be taken back now is listed, and can be removed.
+        // Roll back, because a partial registration would report only some of the services. Whatever cannot be rolled back now
+        // stays listed and can be removed.
         let id = new.id.to_string();
-        let whose = Some(caller.service.as_str());
-        if let Err(problem) = remove(state, (caller, whose), &id, deadline).await {
+        let owner = Some(caller.service.as_str());
+        if let Err(problem) = remove(state, (caller, owner), &id, deadline).await {
             tracing::warn!(
                 code = problem.code(),
                 "could not roll back a partly registered webhook"
@@ -130,19 +132,19 @@ pub(crate) async fn register(
         return Err(refusal);
     }
     tracing::info!(service = caller.service, webhook = %new.id, by = %caller.identity, "a webhook was registered");
-    Ok(WebhookAnswer::new(&new, services))
+    Ok(WebhookResponse::new(&new, services))
 }
 
 /// The webhooks that were registered in the name of the caller's service, the oldest first.
 ///
 /// # Errors
-/// When the cluster does not answer for its entries.
+/// If the entry store is unavailable.
 pub(crate) async fn list(
     state: &BusinessState,
     caller: &Caller,
     deadline: Deadline,
-) -> Result<Vec<WebhookAnswer>, Problem> {
-    let mut found: BTreeMap<TaskId, WebhookAnswer> = BTreeMap::new();
+) -> Result<Vec<WebhookResponse>, Problem> {
+    let mut found: BTreeMap<TaskId, WebhookResponse> = BTreeMap::new();
     let Some(webhooks) = &state.webhooks else {
         return Ok(Vec::new());
     };
@@ -150,19 +152,18 @@ pub(crate) async fn list(
         let registered = webhooks.registry.of(service.name, deadline).await?;
         let own = registered.iter().filter(|it| it.owner == caller.service);
         for registered in own {
-            let told = found.entry(registered.id);
-            let told = told.or_insert_with(|| WebhookAnswer::new(registered, Vec::new()));
-            told.services.push(service.name.to_owned());
+            let entry = found.entry(registered.id);
+            let entry = entry.or_insert_with(|| WebhookResponse::new(registered, Vec::new()));
+            entry.services.push(service.name.to_owned());
         }
     }
     Ok(found.into_values().collect())
 }
 
-/// Has a webhook told of nothing any more, not even of what has happened. Callers name the service in whose name it was registered; operators
-/// need not.
+/// Removes a webhook, and drops its queued messages. Callers must name the service that owns it; operators need not.
 ///
 /// # Errors
-/// 404 where there is none of that name, or it is another service's, or when the cluster does not answer for its entries.
+/// 404 if there is no such webhook or another service owns it; also fails if the entry store is unavailable.
 pub(crate) async fn remove(
     state: &BusinessState,
     (caller, owner): (&Caller, Option<&str>),
@@ -170,7 +171,7 @@ pub(crate) async fn remove(
     deadline: Deadline,
 ) -> Result<(), Problem> {
     let (Some(webhooks), Some(id)) = (&state.webhooks, TaskId::parse(id)) else {
-        return Err(nothing());
+        return Err(not_found());
     };
     let mut was_there = false;
     for service in state.catalogue.iter() {
@@ -180,13 +181,13 @@ pub(crate) async fn remove(
         was_there |= removed.await?;
     }
     if !was_there {
-        return Err(nothing());
+        return Err(not_found());
     }
     tracing::info!(webhook = %id, by = %caller.identity, "a webhook was removed");
     Ok(())
 }
 
-/// The services whose tasks the caller may have told, by name.
+/// Returns the sorted names of the services whose tasks the caller may subscribe to.
 fn services(state: &BusinessState, caller: &Caller) -> Result<Vec<String>, Problem> {
     let named: Vec<&str> = match state.catalogue.find(&caller.service) {
         Some(service) => {
@@ -196,7 +197,7 @@ fn services(state: &BusinessState, caller: &Caller) -> Result<Vec<String>, Probl
         }
         None => state.catalogue.iter().map(|service| service.name).collect(),
     };
-    let may = |service: &str| -> Result<(), Problem> {
+    let check_access = |service: &str| -> Result<(), Problem> {
         if let Some(address) = caller.address {
             state.access.check_place(service, address)?;
         }
@@ -205,7 +206,7 @@ fn services(state: &BusinessState, caller: &Caller) -> Result<Vec<String>, Probl
     let mut refusal = None;
     let mut services = Vec::new();
     for service in named {
-        match may(service) {
+        match check_access(service) {
             Ok(()) => services.push(service.to_owned()),
             Err(problem) => refusal = Some(problem),
         }
@@ -218,14 +219,14 @@ fn services(state: &BusinessState, caller: &Caller) -> Result<Vec<String>, Probl
 }
 
 fn full(service: &str) -> Problem {
-    let told =
+    let detail =
         format!("the limit of {REGISTERED_MAX} webhooks for the tasks of {service} is reached");
-    Problem::new(StatusCode::CONFLICT, "webhooks_full", told)
+    Problem::new(StatusCode::CONFLICT, "webhooks_full", detail)
         .hint("remove one that is no longer used; GET on the same path lists them")
 }
 
 fn no_tasks() -> Problem {
-    let told = "no service on this node has tasks to report";
-    Problem::new(StatusCode::CONFLICT, "no_tasks", told)
+    let detail = "no service on this node has tasks to report";
+    Problem::new(StatusCode::CONFLICT, "no_tasks", detail)
         .hint("start the node with its services: `ultrakv start --services`")
 }

@@ -3,24 +3,27 @@
 use serde_json::{Map, Value};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Payer;
-use ultrakv_services::agents::{AGENTS, Agent, Capability, Tongue, agent, prompt};
+use ultrakv_services::agents::{AGENTS, Agent, Capability, OutputLanguage, agent, prompt};
 use ultrakv_services::export::Format;
 
 use crate::task::Fault;
 use crate::task::document::{Order, Writer, Written};
 
-/// Who does what with what.
+// Earlier names, which released programs use.
+pub use self::{AgentRequest as Errand, run_capability as ask};
+
+/// A request to run one capability of an agent.
 #[derive(Clone, Debug)]
-pub struct Errand<'a> {
-    /// What shall be done, and by whom.
+pub struct AgentRequest<'a> {
+    /// The capability to run, which also identifies the agent.
     pub capability: &'static Capability,
-    /// What it is done with.
+    /// The capability's inputs.
     pub inputs: &'a Map<String, Value>,
-    /// The language of the answer.
-    pub tongue: Tongue,
+    /// The language of the response.
+    pub tongue: OutputLanguage,
     /// Tokens to generate at most.
     pub max_length: Option<u32>,
-    /// Whose quotas what is computed for it is taken out of.
+    /// The caller whose quotas are charged for the computed tokens.
     pub payer: Option<Payer>,
 }
 
@@ -34,7 +37,7 @@ pub fn find(name: &str) -> Option<&'static Agent> {
 /// The capability of that name, or why there is none.
 ///
 /// # Errors
-/// A fault that names what there is.
+/// A fault that lists the valid agents or capabilities.
 pub fn capability(agent_name: &str, name: &str) -> Result<&'static Capability, Fault> {
     let Some(agent) = find(agent_name) else {
         let known: Vec<&str> = AGENTS.iter().map(|agent| agent.id).collect();
@@ -56,36 +59,36 @@ pub fn capability(agent_name: &str, name: &str) -> Result<&'static Capability, F
     })
 }
 
-/// Has an agent do something, and gives what it wrote.
+/// Runs an agent's capability, and returns the generated text.
 ///
 /// # Errors
 /// When inputs are missing or unknown, or as [`Writer::write`].
-pub async fn ask(
+pub async fn run_capability(
     writer: &Writer,
     service: &str,
-    errand: Errand<'_>,
+    request: AgentRequest<'_>,
     deadline: Deadline,
 ) -> Result<Written, Fault> {
-    let asked = prompt(errand.capability, errand.inputs, errand.tongue)
+    let rendered = prompt(request.capability, request.inputs, request.tongue)
         .map_err(|error| Fault::new(error.code(), error.to_string(), error.hint()))?;
-    // What is equal for all requests of the capability comes first, as the model's rules.
-    let (system, about) = asked.text.split_at(asked.capability_prefix_bytes);
+    // The part that all requests of the capability share comes first, as the system text.
+    let (system, about) = rendered.text.split_at(rendered.capability_prefix_bytes);
     let order = Order {
         system: Some(system.trim_end().to_owned()),
         prompt: about.trim_end().to_owned(),
-        title: errand.capability.name.to_owned(),
+        title: request.capability.name.to_owned(),
         format: Format::Markdown,
         document_type: None,
         language: None,
-        max_length: errand.max_length,
+        max_length: request.max_length,
         temperature: None,
         priority: None,
-        payer: errand.payer,
+        payer: request.payer,
     };
     writer.write(service, &order, deadline, |_| {}).await
 }
 
-/// A name as it may be repeated to the caller, however long it was.
+/// Truncates a name for an error message.
 fn cut(name: &str) -> String {
     name.chars().take(64).collect()
 }

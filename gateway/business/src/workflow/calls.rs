@@ -8,13 +8,13 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::outbound::{Call, Outbound, OutboundError};
 
-use super::outside::{Errand, Outside, Refused};
+use super::outbound::{OutboundStep, StepClient, StepFailure};
 use crate::task::Fault;
 
-/// By which a receiver tells a repetition: equal for every attempt at one step.
+/// The header by which a receiver detects a repeated call; equal for every attempt at one step.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// How steps may call. An answer to TRACE repeats the request, with the token that the node shows there.
+/// The methods that steps may use. TRACE is excluded because its response echoes the request, including the node's token.
 const METHODS: [Method; 6] = [
     Method::GET,
     Method::HEAD,
@@ -24,7 +24,7 @@ const METHODS: [Method; 6] = [
     Method::DELETE,
 ];
 
-/// What an `api_call` says.
+/// The parameters of an `api_call` step.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CallParameters {
@@ -37,7 +37,7 @@ struct CallParameters {
     repeatable: Option<bool>,
 }
 
-/// What a `notification` says.
+/// The parameters of a `notification` step.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct MessageParameters {
@@ -50,11 +50,11 @@ struct MessageParameters {
     repeatable: Option<bool>,
 }
 
-impl Outside for Outbound {
-    fn call(&self, errand: Errand) -> BoxFuture<'static, Result<Value, Refused>> {
+impl StepClient for Outbound {
+    fn call(&self, step: OutboundStep) -> BoxFuture<'static, Result<Value, StepFailure>> {
         let outbound = self.clone();
         async move {
-            let parameters: CallParameters = read(&errand)?;
+            let parameters: CallParameters = read(&step)?;
             let method = parameters.method.as_deref().unwrap_or("GET");
             let known = METHODS
                 .into_iter()
@@ -63,39 +63,40 @@ impl Outside for Outbound {
                 let names = METHODS.map(|known| known.to_string()).join(", ");
                 invalid(format!("`method` must be one of {names}"))
             })?;
-            let mut call = Call::new(method, parameters.path, errand.deadline);
+            let mut call = Call::new(method, parameters.path, step.deadline);
             if let Some(repeatable) = parameters.repeatable {
                 call = call.repeatable(repeatable);
             }
             if !parameters.body.is_null() {
                 call = call.json(&parameters.body);
             }
-            send(&outbound, &parameters.target, keyed(call, &errand)).await
+            send(&outbound, &parameters.target, keyed(call, &step)).await
         }
         .boxed()
     }
 
-    fn notify(&self, errand: Errand) -> BoxFuture<'static, Result<Value, Refused>> {
+    fn notify(&self, step: OutboundStep) -> BoxFuture<'static, Result<Value, StepFailure>> {
         let outbound = self.clone();
         async move {
-            let parameters: MessageParameters = read(&errand)?;
-            // A step's name may have letters that headers have not, and full stops, which part what is signed.
-            let name = blake3::hash(errand.key.as_bytes()).to_hex();
-            let call = Call::new(Method::POST, parameters.path, errand.deadline)
+            let parameters: MessageParameters = read(&step)?;
+            // The key is hashed because a step's name may contain characters that headers cannot, and full stops, which delimit the
+            // signed content.
+            let name = blake3::hash(step.key.as_bytes()).to_hex();
+            let call = Call::new(Method::POST, parameters.path, step.deadline)
                 .message(format!("msg_{name}"))
                 .repeatable(parameters.repeatable.unwrap_or(false))
                 .json(&json!({
-                    "service": errand.service,
+                    "service": step.service,
                     "message": parameters.message,
                     "data": parameters.data,
                 }));
-            send(&outbound, &parameters.target, keyed(call, &errand)).await
+            send(&outbound, &parameters.target, keyed(call, &step)).await
         }
         .boxed()
     }
 }
 
-async fn send(outbound: &Outbound, target: &str, call: Call) -> Result<Value, Refused> {
+async fn send(outbound: &Outbound, target: &str, call: Call) -> Result<Value, StepFailure> {
     let target = outbound.system(target).map_err(|error| refused(&error))?;
     let reply = target.call(&call).await.map_err(|error| refused(&error))?;
     let status = reply.status;
@@ -108,35 +109,35 @@ async fn send(outbound: &Outbound, target: &str, call: Call) -> Result<Value, Re
     let may_retry = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
     let detail = format!("`{}` responded with {status}", target.name());
     let hint = "correct the step, or see the log of the server that was called";
-    Err(Refused {
+    Err(StepFailure {
         fault: Fault::new("call_refused", detail, hint),
         may_retry,
     })
 }
 
-fn keyed(call: Call, errand: &Errand) -> Call {
-    match HeaderValue::from_str(&errand.key) {
+fn keyed(call: Call, step: &OutboundStep) -> Call {
+    match HeaderValue::from_str(&step.key) {
         Ok(key) => call.header(IDEMPOTENCY_KEY, key),
-        // A step's name may have letters that headers have not.
+        // A step's name may contain characters that headers cannot.
         Err(_) => call,
     }
 }
 
-fn read<T: DeserializeOwned>(errand: &Errand) -> Result<T, Refused> {
-    let parameters = Value::Object(errand.parameters.clone());
+fn read<T: DeserializeOwned>(step: &OutboundStep) -> Result<T, StepFailure> {
+    let parameters = Value::Object(step.parameters.clone());
     serde_json::from_value(parameters).map_err(|error| invalid(error.to_string()))
 }
 
-fn invalid(detail: String) -> Refused {
+fn invalid(detail: String) -> StepFailure {
     let hint = "correct the step's parameters; docs/services.md lists them";
-    Refused {
+    StepFailure {
         fault: Fault::new("step_parameters_invalid", detail, hint),
         may_retry: false,
     }
 }
 
-fn refused(error: &OutboundError) -> Refused {
-    Refused {
+fn refused(error: &OutboundError) -> StepFailure {
+    StepFailure {
         fault: Fault::new(error.code(), error.to_string(), error.hint()),
         may_retry: error.is_passing(),
     }
@@ -154,7 +155,7 @@ mod tests {
 
     #[tokio::test]
     async fn steps_reach_only_targets_that_callers_may_name() {
-        // Nobody listens at port 1: whoever is called there cannot be reached.
+        // Nothing listens on port 1, so every call there fails to connect.
         let target = TargetSettings {
             url: Some("http://127.0.0.1:1".parse().expect("a URL")),
             retries: 0,
@@ -171,20 +172,20 @@ mod tests {
         let outbound = Outbound::new(&settings, &clock, &Entropy::seeded(1)).expect("two targets");
         for (name, code) in [("vault", "target_unknown"), ("shop", "target_unreachable")] {
             let parameters = json!({ "target": name, "message": "Let me in." });
-            let errand = Errand {
+            let step = OutboundStep {
                 service: "business_agents".to_owned(),
                 parameters: parameters.as_object().expect("an object").clone(),
                 key: "task/step/1".to_owned(),
                 deadline: clock.deadline(Duration::from_secs(30)),
             };
-            let refused = outbound.notify(errand.clone()).await;
+            let refused = outbound.notify(step.clone()).await;
             assert_eq!(refused.expect_err(name).fault.code, code);
             let parameters = json!({ "target": name }).as_object().cloned();
-            let errand = Errand {
+            let step = OutboundStep {
                 parameters: parameters.expect("an object"),
-                ..errand
+                ..step
             };
-            let refused = outbound.call(errand).await;
+            let refused = outbound.call(step).await;
             assert_eq!(refused.expect_err(name).fault.code, code);
         }
     }
@@ -193,13 +194,13 @@ mod tests {
     async fn no_step_has_a_server_repeat_our_token() {
         for method in ["TRACE", "connect", "GE T"] {
             let parameters = json!({ "target": "shop", "method": method });
-            let errand = Errand {
+            let step = OutboundStep {
                 service: "business_agents".to_owned(),
                 parameters: parameters.as_object().expect("an object").clone(),
                 key: "task/step/1".to_owned(),
                 deadline: Clock::machine().deadline(Duration::from_secs(30)),
             };
-            let refused = Outbound::default().call(errand).await;
+            let refused = Outbound::default().call(step).await;
             let refused = refused.expect_err(method);
             assert_eq!(refused.fault.code, "step_parameters_invalid");
         }

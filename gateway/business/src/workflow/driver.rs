@@ -18,30 +18,30 @@ use ultrakv_actors::clock::{Clock, Now};
 use ultrakv_gateway_core::auth::Payer;
 use ultrakv_services::workflow::{Effect, Event, Run, Start, Status, Workflow};
 
-use super::outside::Refused;
+use super::outbound::StepFailure;
 use super::step::{StepContext, Steps, may_repeat};
-use crate::task::{Done, Fault, Job, Stop, TaskError, Work};
+use crate::task::{Fault, Job, Stop, TaskError, TaskOutput, Work};
 
 /// The kind of these tasks.
 pub const WORKFLOW: &str = "workflow";
-/// The longest sleep between two turns; waking earlier than needed changes nothing.
+/// The longest sleep between two rounds; waking earlier than needed changes nothing.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
-/// What shall run.
+/// The request for a workflow run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
     /// The workflow, checked.
     pub workflow: Workflow,
-    /// What stands over its variables.
+    /// Values that override the workflow's variables.
     #[serde(default)]
     pub inputs: Map<String, Value>,
     /// What every document's prompt begins with.
     #[serde(default)]
     pub system: Option<String>,
-    /// Whether agents answer in Spanish.
+    /// Whether agents respond in Spanish.
     #[serde(default)]
     pub in_spanish: bool,
-    /// Whose quotas what is computed for it is taken out of.
+    /// The caller whose quotas are charged for the computed tokens.
     #[serde(default)]
     pub payer: Option<Payer>,
 }
@@ -51,12 +51,13 @@ pub struct Order {
 pub struct Workflows {
     steps: Steps,
     clock: Clock,
-    /// Callers write the expressions, and a turn may take seconds: all runs together get one thread, beside those that answer requests.
+    /// The permit for the one blocking thread that all runs share. Callers write the expressions, so a round may take seconds and
+    /// must not run on the threads that serve requests.
     thread: Arc<Semaphore>,
 }
 
 impl Workflows {
-    /// One whose steps are done in this way.
+    /// Creates a workflow runner that executes steps with `steps`.
     #[must_use]
     pub fn new(steps: Steps, clock: Clock) -> Self {
         Self {
@@ -76,7 +77,7 @@ impl Work for Workflows {
         true
     }
 
-    fn run(&self, job: Job) -> BoxFuture<'static, Result<Done, Stop>> {
+    fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>> {
         let workflows = self.clone();
         async move { Driver::new(job, workflows)?.drive().await }.boxed()
     }
@@ -94,16 +95,16 @@ pub fn run_of(saved: &[u8]) -> Result<Run, TaskError> {
 }
 
 /// A step's attempt and how it ended.
-type Finished = (u64, Result<Value, Refused>);
+type Finished = (u64, Result<Value, StepFailure>);
 
 struct Driver {
     job: Job,
     steps: Steps,
-    around: StepContext,
+    context: StepContext,
     run: Run,
-    /// What begins it, or has it go on.
+    /// The events that start or resume the run.
     first: Vec<Event>,
-    at_work: JoinSet<Finished>,
+    running: JoinSet<Finished>,
     attempts: BTreeMap<u64, AbortHandle>,
     clock: Clock,
     thread: Arc<Semaphore>,
@@ -134,7 +135,7 @@ impl Driver {
             }
         };
         Ok(Self {
-            around: StepContext {
+            context: StepContext {
                 service: job.service.clone(),
                 task: job.card.id,
                 runs: 0,
@@ -149,7 +150,7 @@ impl Driver {
             steps,
             run,
             first,
-            at_work: JoinSet::new(),
+            running: JoinSet::new(),
             attempts: BTreeMap::new(),
             clock,
             thread,
@@ -162,14 +163,14 @@ impl Driver {
         unix_ms.saturating_add(self.clock.now().since_ms(now))
     }
 
-    async fn drive(mut self) -> Result<Done, Stop> {
+    async fn drive(mut self) -> Result<TaskOutput, Stop> {
         let first = std::mem::take(&mut self.first);
-        self.turn(first).await?;
+        self.advance(first).await?;
         loop {
             match self.run.status() {
                 Status::Completed => {
                     let steps = self.run.records().len();
-                    return Ok(Done {
+                    return Ok(TaskOutput {
                         result: json!({ "steps": steps }),
                         files: Vec::new(),
                     });
@@ -179,12 +180,12 @@ impl Driver {
                 _ => {}
             }
             let event = self.next().await;
-            self.turn(vec![event]).await?;
+            self.advance(vec![event]).await?;
         }
     }
 
-    /// Takes events, saves the run, and begins what follows.
-    async fn turn(&mut self, events: Vec<Event>) -> Result<(), Stop> {
+    /// Applies events, saves the run, and starts the resulting steps.
+    async fn advance(&mut self, events: Vec<Event>) -> Result<(), Stop> {
         let effects = self.handle(events).await?;
         self.job.progressed(self.run.progress());
         let state = serde_json::to_vec(&self.run).map_err(|error| {
@@ -209,7 +210,7 @@ impl Driver {
         Ok(())
     }
 
-    /// What follows from events.
+    /// Applies events to the run on a blocking thread, and returns the effects.
     async fn handle(&mut self, events: Vec<Event>) -> Result<Vec<Effect>, Stop> {
         let thread = Arc::clone(&self.thread).acquire_owned().await;
         let (mut run, now_ms) = (self.run.clone(), self.now_ms());
@@ -231,22 +232,22 @@ impl Driver {
 
     fn begin(&mut self, start: Start) {
         let runs = self.run.records().get(&start.step);
-        let around = StepContext {
+        let context = StepContext {
             runs: runs.map_or(0, |record| record.runs),
-            ..self.around.clone()
+            ..self.context.clone()
         };
         let steps = self.steps.clone();
         let left_ms = start.deadline_ms.saturating_sub(self.now_ms());
         let deadline = self.clock.deadline(Duration::from_millis(left_ms));
         let ticket = start.ticket;
         let attempt = self
-            .at_work
-            .spawn(ultrakv_cluster::trace::carried(async move {
+            .running
+            .spawn(ultrakv_cluster::trace::propagate(async move {
                 let done =
-                    AssertUnwindSafe(steps.perform(&around, &start, deadline)).catch_unwind();
+                    AssertUnwindSafe(steps.perform(&context, &start, deadline)).catch_unwind();
                 let done = done.await.unwrap_or_else(|_panic| {
                     let hint = "report this with the workflow; the node's log has the cause";
-                    Err(Refused {
+                    Err(StepFailure {
                         fault: Fault::new(
                             "step_broke_off",
                             "the step failed with an internal error",
@@ -269,8 +270,8 @@ impl Driver {
         });
         loop {
             tokio::select! {
-                Some(ended) = self.at_work.join_next() => {
-                    // One that was stopped has nothing to tell.
+                Some(ended) = self.running.join_next() => {
+                    // The outcome of a stopped attempt is ignored.
                     if let Ok((ticket, outcome)) = ended && self.attempts.remove(&ticket).is_some() {
                         return event(ticket, outcome);
                     }
@@ -297,22 +298,23 @@ impl Driver {
                 retry_after_s: None,
             }
         });
-        let unsaid = || {
+        let fallback = || {
             Fault::new(
                 "workflow_failed",
                 "the run ended without a result",
                 "check the status of its steps",
             )
         };
-        fault.unwrap_or_else(unsaid).into()
+        fault.unwrap_or_else(fallback).into()
     }
 }
 
-/// How a run goes on that somebody else began, or that rested: steps at work there are lost, and those that may not be done twice failed.
+/// Returns the events that continue a paused run, or one that another node began. Its steps in progress are lost, and those that
+/// must not be repeated fail.
 fn adoption(run: &Run) -> Vec<Event> {
     let steps = &run.workflow().definition().steps;
-    let at_work = run.at_work();
-    let lost = at_work.iter().filter(|(_, name)| {
+    let running = run.at_work();
+    let lost = running.iter().filter(|(_, name)| {
         let step = steps.iter().find(|step| step.name == *name);
         !step.is_some_and(may_repeat)
     });
@@ -326,10 +328,10 @@ fn adoption(run: &Run) -> Vec<Event> {
     failed.chain([Event::Adopt, Event::Resume]).collect()
 }
 
-fn event(ticket: u64, outcome: Result<Value, Refused>) -> Event {
+fn event(ticket: u64, outcome: Result<Value, StepFailure>) -> Event {
     match outcome {
         Ok(output) => Event::Finished { ticket, output },
-        Err(Refused { fault, may_retry }) => Event::Failed {
+        Err(StepFailure { fault, may_retry }) => Event::Failed {
             ticket,
             reason: format!("{}: {}; {}", fault.code, fault.detail, fault.hint),
             may_retry,

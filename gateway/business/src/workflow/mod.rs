@@ -21,10 +21,13 @@
 pub mod agent;
 mod calls;
 mod driver;
-pub mod outside;
+pub mod outbound;
 mod step;
 mod store;
 
 pub use self::driver::{Order, WORKFLOW, Workflows, run_of};
 pub use self::step::{Steps, check};
-pub use self::store::{Kept, Shelf, WORKFLOWS_MAX};
+pub use self::store::{StoredWorkflow, WORKFLOWS_MAX, WorkflowStore};
+
+// Earlier names, which released programs use.
+pub use self::{StoredWorkflow as Kept, WorkflowStore as Shelf, outbound as outside};

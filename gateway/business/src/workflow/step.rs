@@ -7,23 +7,23 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use ultrakv_actors::clock::{Clock, Deadline};
 use ultrakv_gateway_core::auth::Payer;
-use ultrakv_services::agents::Tongue;
+use ultrakv_services::agents::OutputLanguage;
 use ultrakv_services::export::{DocumentType, Format};
 use ultrakv_services::workflow::{Definition, Start, StepSource, StepType};
 
 use super::agent;
-use super::outside::{Errand, Outside, Refused};
+use super::outbound::{OutboundStep, StepClient, StepFailure};
 use crate::task::document::{DOCUMENT, Order, Writer};
-use crate::task::{Done, Fault, NewTask, TaskId, Tasks};
+use crate::task::{Fault, NewTask, TaskId, TaskOutput, Tasks};
 
-/// Characters of a text that a step's output tells whole; of a longer one it tells the beginning, and the document has the rest.
+/// The maximum characters of text in a step's output. Longer text is truncated there; the document has all of it.
 const OUTPUT_CHARACTERS_MAX: usize = 12_000;
 
-/// Does steps.
+/// Runs workflow steps.
 #[derive(Clone)]
 pub struct Steps {
     writer: Writer,
-    outside: Arc<dyn Outside>,
+    client: Arc<dyn StepClient>,
     clock: Clock,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct StepContext {
     pub(super) tasks: Tasks,
 }
 
-/// What a `task` says.
+/// The parameters of a `task` step.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TaskParameters {
@@ -51,7 +51,7 @@ struct TaskParameters {
     max_length: Option<u32>,
 }
 
-/// What a `document_generation` says.
+/// The parameters of a `document_generation` step.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct DocumentParameters {
@@ -67,12 +67,12 @@ struct DocumentParameters {
 }
 
 impl Steps {
-    /// Steps that write through `writer` and reach others through `outside`.
+    /// Creates a step runner that generates text with `writer` and makes outbound calls with `client`.
     #[must_use]
-    pub fn new(writer: Writer, outside: Arc<dyn Outside>, clock: Clock) -> Self {
+    pub fn new(writer: Writer, client: Arc<dyn StepClient>, clock: Clock) -> Self {
         Self {
             writer,
-            outside,
+            client,
             clock,
         }
     }
@@ -80,16 +80,24 @@ impl Steps {
     /// Makes one attempt at a step.
     pub(super) async fn perform(
         &self,
-        around: &StepContext,
+        context: &StepContext,
         start: &Start,
         deadline: Deadline,
-    ) -> Result<Value, Refused> {
+    ) -> Result<Value, StepFailure> {
         match start.step_type {
-            StepType::Task => self.task(around, start, deadline).await,
-            StepType::DocumentGeneration => self.document(around, start, deadline).await,
-            StepType::ApiCall => self.outside.call(errand(around, start, deadline)).await,
-            StepType::Notification => self.outside.notify(errand(around, start, deadline)).await,
-            // The run leads through these by itself.
+            StepType::Task => self.task(context, start, deadline).await,
+            StepType::DocumentGeneration => self.document(context, start, deadline).await,
+            StepType::ApiCall => {
+                self.client
+                    .call(outbound_step(context, start, deadline))
+                    .await
+            }
+            StepType::Notification => {
+                self.client
+                    .notify(outbound_step(context, start, deadline))
+                    .await
+            }
+            // The state machine handles these control steps itself.
             StepType::Condition | StepType::Parallel | StepType::Sequence | StepType::Loop => {
                 Ok(Value::Null)
             }
@@ -98,25 +106,26 @@ impl Steps {
 
     async fn task(
         &self,
-        around: &StepContext,
+        context: &StepContext,
         start: &Start,
         deadline: Deadline,
-    ) -> Result<Value, Refused> {
+    ) -> Result<Value, StepFailure> {
         let parameters: TaskParameters = read(&start.parameters)?;
         let agent_name = start.agent_type.as_deref().unwrap_or_default();
-        let capability = agent::capability(agent_name, &parameters.capability).map_err(for_good)?;
-        let errand = agent::Errand {
+        let capability =
+            agent::capability(agent_name, &parameters.capability).map_err(permanent)?;
+        let request = agent::AgentRequest {
             capability,
             inputs: &parameters.inputs,
-            tongue: if around.in_spanish {
-                Tongue::Spanish
+            tongue: if context.in_spanish {
+                OutputLanguage::Spanish
             } else {
-                Tongue::English
+                OutputLanguage::English
             },
             max_length: parameters.max_length,
-            payer: around.payer.clone(),
+            payer: context.payer.clone(),
         };
-        let written = agent::ask(&self.writer, &around.service, errand, deadline);
+        let written = agent::run_capability(&self.writer, &context.service, request, deadline);
         let written = written.await.map_err(refused)?;
         Ok(json!({
             "agent": capability.agent,
@@ -129,14 +138,14 @@ impl Steps {
 
     async fn document(
         &self,
-        around: &StepContext,
+        context: &StepContext,
         start: &Start,
         deadline: Deadline,
-    ) -> Result<Value, Refused> {
+    ) -> Result<Value, StepFailure> {
         let parameters: DocumentParameters = read(&start.parameters)?;
         let began_ms = self.clock.unix().0;
         let order = Order {
-            system: around.system.clone(),
+            system: context.system.clone(),
             prompt: prompt(&parameters),
             title: parameters.title.clone(),
             format: parameters.format.unwrap_or(Format::Markdown),
@@ -145,33 +154,35 @@ impl Steps {
             max_length: parameters.max_length,
             temperature: None,
             priority: None,
-            payer: around.payer.clone(),
+            payer: context.payer.clone(),
         };
-        let written = self.writer.write(&around.service, &order, deadline, |_| {});
+        let written = self
+            .writer
+            .write(&context.service, &order, deadline, |_| {});
         let written = written.await.map_err(refused)?;
         let new = NewTask {
             kind: DOCUMENT,
             input: bytes::Bytes::new(),
             about: json!({
-                "title": parameters.title, "description": parameters.description, "workflow_run": around.task,
+                "title": parameters.title, "description": parameters.description, "workflow_run": context.task,
             }),
-            area: around.area.clone(),
+            area: context.area.clone(),
             priority: 3,
             is_once: false,
         };
-        let done = Done {
+        let done = TaskOutput {
             result: written.facts.clone(),
             files: written.files,
         };
-        let recorded = around
+        let recorded = context
             .tasks
-            .record(&around.service, new, (done, began_ms), deadline);
-        let card = recorded.await.map_err(|error| Refused {
+            .record(&context.service, new, (done, began_ms), deadline);
+        let record = recorded.await.map_err(|error| StepFailure {
             fault: Fault::new(error.code(), error.to_string(), error.hint()),
             may_retry: true,
         })?;
         Ok(json!({
-            "document_id": card.id,
+            "document_id": record.id,
             "title": parameters.title,
             "format": order.format,
             "word_count": written.facts.get("word_count"),
@@ -181,8 +192,7 @@ impl Steps {
     }
 }
 
-/// What is wrong with the steps of a workflow beyond its shape: agents and capabilities that there are not. Names with expressions are
-/// looked at when their step begins.
+/// Checks that the agents and capabilities of a workflow's steps exist. Names with expressions are checked when their step begins.
 ///
 /// # Errors
 /// The first step that could never succeed.
@@ -203,34 +213,33 @@ pub fn check(definition: &Definition) -> Result<(), (String, Fault)> {
     Ok(())
 }
 
-/// Whether a step may be done a second time when nobody knows whether it was done: what only computes may, and a call that says so or
-/// whose method means it (RFC 9110, section 9.2.2).
+/// Whether a step of unknown outcome may be repeated: steps that only compute may, and so may calls that are marked `repeatable` or
+/// have an idempotent method (RFC 9110, section 9.2.2).
 pub(super) fn may_repeat(step: &StepSource) -> bool {
-    let said = step.parameters.get("repeatable").and_then(Value::as_bool);
+    let repeatable = step.parameters.get("repeatable").and_then(Value::as_bool);
     let method = step.parameters.get("method").and_then(Value::as_str);
     let method = method.unwrap_or("GET").to_ascii_uppercase();
     match step.step_type.as_str() {
-        "notification" => said.unwrap_or(false),
-        "api_call" => {
-            said.unwrap_or_else(|| ["GET", "HEAD", "PUT", "DELETE"].contains(&method.as_str()))
-        }
+        "notification" => repeatable.unwrap_or(false),
+        "api_call" => repeatable
+            .unwrap_or_else(|| ["GET", "HEAD", "PUT", "DELETE"].contains(&method.as_str())),
         _ => true,
     }
 }
 
-fn errand(around: &StepContext, start: &Start, deadline: Deadline) -> Errand {
-    Errand {
-        service: around.service.clone(),
+fn outbound_step(context: &StepContext, start: &Start, deadline: Deadline) -> OutboundStep {
+    OutboundStep {
+        service: context.service.clone(),
         parameters: start.parameters.clone(),
-        key: format!("{}/{}/{}", around.task, start.step, around.runs),
+        key: format!("{}/{}/{}", context.task, start.step, context.runs),
         deadline,
     }
 }
 
-fn read<T: DeserializeOwned>(parameters: &Map<String, Value>) -> Result<T, Refused> {
+fn read<T: DeserializeOwned>(parameters: &Map<String, Value>) -> Result<T, StepFailure> {
     serde_json::from_value(Value::Object(parameters.clone())).map_err(|error| {
         let hint = "correct the step's parameters; docs/services.md lists them";
-        for_good(Fault::new(
+        permanent(Fault::new(
             "step_parameters_invalid",
             error.to_string(),
             hint,
@@ -238,7 +247,7 @@ fn read<T: DeserializeOwned>(parameters: &Map<String, Value>) -> Result<T, Refus
     })
 }
 
-/// What the document's prompt says after the service's own words.
+/// Builds the document's prompt, which follows the service's system text.
 fn prompt(parameters: &DocumentParameters) -> String {
     let mut lines = vec![format!("Write this document: {}", parameters.title)];
     if let Some(kind) = parameters.document_type {
@@ -259,16 +268,17 @@ fn prompt(parameters: &DocumentParameters) -> String {
     lines.join("\n")
 }
 
-const fn for_good(fault: Fault) -> Refused {
-    Refused {
+const fn permanent(fault: Fault) -> StepFailure {
+    StepFailure {
         fault,
         may_retry: false,
     }
 }
 
-/// What the model or a format refuses stays refused; what was busy or broke off may do better.
-fn refused(fault: Fault) -> Refused {
-    const PASSING: [&str; 8] = [
+/// Converts a fault into a step failure. Input that the model or a format rejects is permanent; overload and interruptions may be
+/// retried.
+fn refused(fault: Fault) -> StepFailure {
+    const TRANSIENT: [&str; 8] = [
         "busy",
         "quota_used_up",
         "deadline",
@@ -278,8 +288,8 @@ fn refused(fault: Fault) -> Refused {
         "generation_failed",
         "export_failed",
     ];
-    let may_retry = PASSING.contains(&&*fault.code);
-    Refused { fault, may_retry }
+    let may_retry = TRANSIENT.contains(&&*fault.code);
+    StepFailure { fault, may_retry }
 }
 
 fn shortened(text: &str) -> String {

@@ -10,12 +10,12 @@ use crate::task::{Decision, RecordRef, TaskError, TaskId, Tasks};
 /// Most workflows that a service keeps.
 pub const WORKFLOWS_MAX: usize = 200;
 
-/// A workflow that is kept.
+/// A stored workflow.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Kept {
-    /// Its name in routes.
+pub struct StoredWorkflow {
+    /// Its id.
     pub id: TaskId,
-    /// What it does.
+    /// Its definition.
     pub definition: Definition,
     /// When it was made, in Unix milliseconds.
     pub created_ms: u64,
@@ -27,90 +27,97 @@ pub struct Kept {
 
 /// The workflows of all services.
 #[derive(Clone)]
-pub struct Shelf {
+pub struct WorkflowStore {
     tasks: Tasks,
 }
 
-impl Shelf {
-    /// The shelf beside a task store.
+impl WorkflowStore {
+    /// Creates a workflow store that uses a task store's records.
     #[must_use]
     pub const fn new(tasks: Tasks) -> Self {
         Self { tasks }
     }
 
-    /// Keeps a workflow.
+    /// Stores a workflow.
     ///
     /// # Errors
-    /// [`TaskError::ShelfFull`], or when the cluster does not answer for its entries.
+    /// [`TaskError::ShelfFull`], or if the entry store is unavailable.
     pub async fn add(
         &self,
         service: &str,
         definition: Definition,
         deadline: Deadline,
-    ) -> Result<Kept, TaskError> {
-        let kept = Kept {
+    ) -> Result<StoredWorkflow, TaskError> {
+        let stored = StoredWorkflow {
             id: TaskId::draw(),
             definition,
             created_ms: self.tasks.now_ms(),
             runs: 0,
             last_run: None,
         };
-        let name = name(kept.id);
+        let name = name(stored.id);
         let records = self.tasks.records();
         let put = records.change(
-            place(service, &name),
+            record_ref(service, &name),
             deadline,
-            |found: Option<Kept>| match found {
-                None => Decision::Write(kept.clone(), ()),
+            |found: Option<StoredWorkflow>| match found {
+                None => Decision::Write(stored.clone(), ()),
                 Some(_) => Decision::Leave(()),
             },
         );
         put.await?;
         let listed = records.change(index(service), deadline, |found: Option<Vec<TaskId>>| {
             let mut ids = found.unwrap_or_default();
-            if ids.contains(&kept.id) {
+            if ids.contains(&stored.id) {
                 return Decision::Leave(true);
             }
             if ids.len() >= WORKFLOWS_MAX {
                 return Decision::Leave(false);
             }
-            ids.push(kept.id);
+            ids.push(stored.id);
             Decision::Write(ids, true)
         });
         if listed.await? {
-            return Ok(kept);
+            return Ok(stored);
         }
-        records.delete(place(service, &name), deadline).await?;
+        records.delete(record_ref(service, &name), deadline).await?;
         Err(TaskError::ShelfFull)
     }
 
-    /// A workflow.
+    /// Reads a workflow.
     ///
     /// # Errors
-    /// [`TaskError::WorkflowMissing`], or when the cluster does not answer for its entries.
+    /// [`TaskError::WorkflowMissing`], or if the entry store is unavailable.
     pub async fn get(
         &self,
         service: &str,
         id: TaskId,
         deadline: Deadline,
-    ) -> Result<Kept, TaskError> {
+    ) -> Result<StoredWorkflow, TaskError> {
         let name = name(id);
-        let found = self.tasks.records().read(place(service, &name), deadline);
+        let found = self
+            .tasks
+            .records()
+            .read(record_ref(service, &name), deadline);
         found.await?.ok_or(TaskError::WorkflowMissing)
     }
 
     /// All workflows of a service, the newest first.
     ///
     /// # Errors
-    /// When the cluster does not answer for its entries.
-    pub async fn list(&self, service: &str, deadline: Deadline) -> Result<Vec<Kept>, TaskError> {
+    /// If the entry store is unavailable.
+    pub async fn list(
+        &self,
+        service: &str,
+        deadline: Deadline,
+    ) -> Result<Vec<StoredWorkflow>, TaskError> {
         let ids: Option<Vec<TaskId>> = self.tasks.records().read(index(service), deadline).await?;
         let ids = ids.unwrap_or_default();
         let read = ids.iter().rev().map(|id| self.get(service, *id, deadline));
         let mut all = Vec::with_capacity(ids.len());
-        for kept in join_all(read).await {
-            match kept {
-                Ok(kept) => all.push(kept),
+        for stored in join_all(read).await {
+            match stored {
+                Ok(stored) => all.push(stored),
                 // Deleted at this moment.
                 Err(TaskError::WorkflowMissing) => {}
                 Err(error) => return Err(error),
@@ -119,10 +126,10 @@ impl Shelf {
         Ok(all)
     }
 
-    /// Notes that a workflow runs.
+    /// Records a new run of a workflow.
     ///
     /// # Errors
-    /// [`TaskError::WorkflowMissing`], or when the cluster does not answer for its entries.
+    /// [`TaskError::WorkflowMissing`], or if the entry store is unavailable.
     pub async fn note_run(
         &self,
         service: &str,
@@ -131,38 +138,37 @@ impl Shelf {
     ) -> Result<(), TaskError> {
         let name = name(id);
         let records = self.tasks.records();
-        let noted =
-            records.change(
-                place(service, &name),
-                deadline,
-                |found: Option<Kept>| match found {
-                    Some(kept) if kept.last_run == Some(run) => Decision::Leave(true),
-                    Some(mut kept) => {
-                        kept.runs += 1;
-                        kept.last_run = Some(run);
-                        Decision::Write(kept, true)
-                    }
-                    None => Decision::Leave(false),
-                },
-            );
-        if noted.await? {
+        let recorded = records.change(
+            record_ref(service, &name),
+            deadline,
+            |found: Option<StoredWorkflow>| match found {
+                Some(stored) if stored.last_run == Some(run) => Decision::Leave(true),
+                Some(mut stored) => {
+                    stored.runs += 1;
+                    stored.last_run = Some(run);
+                    Decision::Write(stored, true)
+                }
+                None => Decision::Leave(false),
+            },
+        );
+        if recorded.await? {
             Ok(())
         } else {
             Err(TaskError::WorkflowMissing)
         }
     }
 
-    /// Deletes a workflow; its runs stay until their time is over.
+    /// Deletes a workflow; its runs stay until they expire.
     ///
     /// # Errors
-    /// [`TaskError::WorkflowMissing`], or when the cluster does not answer for its entries.
+    /// [`TaskError::WorkflowMissing`], or if the entry store is unavailable.
     pub async fn delete(
         &self,
         service: &str,
         id: TaskId,
         deadline: Deadline,
-    ) -> Result<Kept, TaskError> {
-        let kept = self.get(service, id, deadline).await?;
+    ) -> Result<StoredWorkflow, TaskError> {
+        let stored = self.get(service, id, deadline).await?;
         let records = self.tasks.records();
         let taken = records.change(index(service), deadline, |found: Option<Vec<TaskId>>| {
             let mut ids = found.unwrap_or_default();
@@ -170,8 +176,10 @@ impl Shelf {
             Decision::Write(ids, ())
         });
         taken.await?;
-        records.delete(place(service, &name(id)), deadline).await?;
-        Ok(kept)
+        records
+            .delete(record_ref(service, &name(id)), deadline)
+            .await?;
+        Ok(stored)
     }
 }
 
@@ -179,7 +187,7 @@ fn name(id: TaskId) -> String {
     format!("workflow/{id}")
 }
 
-const fn place<'a>(service: &'a str, name: &'a str) -> RecordRef<'a> {
+const fn record_ref<'a>(service: &'a str, name: &'a str) -> RecordRef<'a> {
     RecordRef {
         service,
         name,
@@ -188,5 +196,5 @@ const fn place<'a>(service: &'a str, name: &'a str) -> RecordRef<'a> {
 }
 
 const fn index(service: &str) -> RecordRef<'_> {
-    place(service, "workflows")
+    record_ref(service, "workflows")
 }

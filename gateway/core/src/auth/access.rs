@@ -10,21 +10,23 @@ use std::sync::{Arc, LazyLock};
 
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use tokio_util::sync::CancellationToken;
-use ultrakv_cluster::{TokenDigest, TokenStanding};
+use ultrakv_cluster::{TokenDigest, TokenStatus};
 use ultrakv_config::{ADMIN_SERVICE, DEFAULT_SERVICE};
 
+use super::attempts::{Attempt, AttemptLimiter};
 use super::credential::{single, token, unauthorized};
+use super::credential_ref::CredentialRef;
 use super::jwt::{self, Jwt};
-use super::proof::Proof;
 use super::registry::Registry;
 use super::signature::{self, SignatureFields, Signers};
 use super::tokens::{self, Tokens};
-use super::tries::{Attempt, Tries};
 use super::users::Users;
-use super::{Caller, Door, Identity, Places, SERVICE, Scopes, ServiceNetworks, Verb, session};
+use super::{
+    Caller, Identity, ListenerKind, NetworkPolicy, SERVICE, Scopes, ServiceNetworks, Verb, session,
+};
 use crate::audit::Audit;
-use crate::followed::Followed;
 use crate::problem::Problem;
+use crate::reloadable::Reloadable;
 
 /// The scopes of every caller where no credential is required.
 static EVERYTHING: LazyLock<Arc<Scopes>> = LazyLock::new(|| Arc::new(Scopes::everything()));
@@ -33,75 +35,75 @@ static EVERYTHING: LazyLock<Arc<Scopes>> = LazyLock::new(|| Arc::new(Scopes::eve
 #[derive(Debug, Default)]
 pub(crate) struct CredentialSources {
     /// The node's own token file.
-    pub(crate) tokens: Option<Arc<Followed<Tokens>>>,
-    /// Who may sign in.
-    pub(crate) users: Option<Arc<Followed<Users>>>,
-    /// Another house's tokens.
+    pub(crate) tokens: Option<Arc<Reloadable<Tokens>>>,
+    /// The users who may log in.
+    pub(crate) users: Option<Arc<Reloadable<Users>>>,
+    /// The verifier of an external issuer's JWTs.
     pub(crate) jwt: Option<Jwt>,
-    /// Who may sign requests.
-    pub(crate) signers: Option<Arc<Followed<Signers>>>,
+    /// The keys that may sign requests.
+    pub(crate) signers: Option<Arc<Reloadable<Signers>>>,
 }
 
-/// How callers prove who they are.
+/// The access check of a node: its credential sources, network policies and attempt limits.
 #[derive(Clone)]
 pub struct Access {
     services: Arc<BTreeSet<String>>,
-    /// None: nothing is configured that could prove anything, and every door is on loopback.
-    proofs: Option<Arc<CredentialSources>>,
-    /// None before the cluster is up, when no door is open yet.
+    /// `None` if no credential source is configured, in which case every listener is on loopback.
+    sources: Option<Arc<CredentialSources>>,
+    /// `None` until the cluster is up; no listener is open before that.
     registry: Option<Arc<dyn Registry>>,
-    /// Where requests come from, at doors for callers and at the operators'.
-    places: [Arc<Places>; 2],
-    /// Where callers of each service may be, whatever the door says.
+    /// The network policies of the client listeners and of the admin listener.
+    network_policies: [Arc<NetworkPolicy>; 2],
+    /// The allow and deny lists of each service, which apply on every listener.
     networks: Arc<ServiceNetworks>,
-    /// None before the doors open.
-    tries: Option<Arc<Tries>>,
+    /// The limit on failed attempts. `None` until the listeners open.
+    attempts: Option<Arc<AttemptLimiter>>,
     audit: Audit,
 }
 
-/// What a proof is worth.
+/// The identity and scopes of a verified credential.
 pub(super) struct Grant {
     identity: Identity,
     pub(super) scopes: Arc<Scopes>,
-    proof: Proof,
+    credential_ref: CredentialRef,
 }
 
-/// What is asked of a door.
+/// The parts of a request that the access check uses.
 #[derive(Debug, Clone, Copy)]
-pub struct Asked<'r> {
-    /// What the request does.
+pub struct AccessRequest<'r> {
+    /// Whether the request reads or writes.
     pub verb: Verb,
-    /// Its headers.
+    /// The request's headers.
     pub headers: &'r HeaderMap,
-    /// Where it comes from.
+    /// The client's address.
     pub address: IpAddr,
 }
 
 impl Access {
-    /// Access by these proofs, or without any.
-    pub(crate) fn new(services: BTreeSet<String>, proofs: Option<CredentialSources>) -> Self {
+    /// Creates an access check with these credential sources, or an open one without any.
+    pub(crate) fn new(services: BTreeSet<String>, sources: Option<CredentialSources>) -> Self {
         Self {
             services: Arc::new(services),
-            proofs: proofs.map(Arc::new),
+            sources: sources.map(Arc::new),
             registry: None,
-            places: Default::default(),
+            network_policies: Default::default(),
             networks: Arc::default(),
-            tries: None,
+            attempts: None,
             audit: Audit::default(),
         }
     }
 
-    /// Access by the tokens of a file, or without any.
+    /// Creates an access check with a fixed token file, or an open one without it.
     #[cfg(test)]
     pub(crate) fn by_tokens(services: BTreeSet<String>, tokens: Option<Tokens>) -> Self {
-        let proofs = tokens.map(|tokens| CredentialSources {
-            tokens: Some(Followed::fixed(tokens)),
+        let sources = tokens.map(|tokens| CredentialSources {
+            tokens: Some(Reloadable::fixed(tokens)),
             ..CredentialSources::default()
         });
-        Self::new(services, proofs)
+        Self::new(services, sources)
     }
 
-    /// The same, and by what the cluster knows.
+    /// Adds the cluster's registry of tokens, keys and nonces.
     #[must_use]
     pub fn with(self, registry: Arc<dyn Registry>) -> Self {
         Self {
@@ -110,83 +112,88 @@ impl Access {
         }
     }
 
-    /// Keeps every proof as its files, or whoever issues it, have it, until it is told to stop.
+    /// Keeps every credential source up to date with its file or issuer, until `stop` is cancelled.
     pub fn follow(&self, stop: &CancellationToken) {
-        let Some(proofs) = self.proofs() else { return };
-        if let Some(tokens) = &proofs.tokens {
+        let Some(sources) = self.sources() else {
+            return;
+        };
+        if let Some(tokens) = &sources.tokens {
             tokens.follow(stop.clone());
         }
-        if let Some(users) = &proofs.users {
+        if let Some(users) = &sources.users {
             users.follow(stop.clone());
         }
-        if let Some(jwt) = &proofs.jwt {
+        if let Some(jwt) = &sources.jwt {
             jwt.follow(stop.clone());
         }
-        if let Some(signers) = &proofs.signers {
+        if let Some(signers) = &sources.signers {
             signers.follow(stop.clone());
         }
     }
 
-    /// The same, from these places only: those of doors for callers, and those of the operators' door.
+    /// Sets the network policies of the client listeners and of the admin listener.
     #[must_use]
-    pub fn reached_from(self, callers: Places, operators: Places) -> Self {
-        let places = [callers, operators].map(Arc::new);
-        Self { places, ..self }
+    pub fn reached_from(self, callers: NetworkPolicy, operators: NetworkPolicy) -> Self {
+        let network_policies = [callers, operators].map(Arc::new);
+        Self {
+            network_policies,
+            ..self
+        }
     }
 
-    /// The same, with callers of services only where these may have them.
+    /// Sets the allow and deny lists of the services.
     #[must_use]
     pub fn within(self, networks: ServiceNetworks) -> Self {
         let networks = Arc::new(networks);
         Self { networks, ..self }
     }
 
-    /// The same, where nobody may guess without end.
+    /// Sets the limit on failed authentication attempts.
     #[must_use]
-    pub fn bounded(self, tries: Tries) -> Self {
+    pub fn bounded(self, attempts: AttemptLimiter) -> Self {
         Self {
-            tries: Some(Arc::new(tries)),
+            attempts: Some(Arc::new(attempts)),
             ..self
         }
     }
 
-    /// The same, with what happens written there.
+    /// Sets the audit log.
     #[must_use]
     pub fn told(self, audit: Audit) -> Self {
         Self { audit, ..self }
     }
 
-    /// The places that a door knows.
-    pub(crate) fn places(&self, door: Door) -> &Places {
-        let [callers, operators] = &self.places;
-        match door {
-            Door::Admin => operators,
-            Door::Http | Door::Service(_) => callers,
+    /// Returns a listener's network policy.
+    pub(crate) fn network_policies(&self, listener: ListenerKind) -> &NetworkPolicy {
+        let [callers, operators] = &self.network_policies;
+        match listener {
+            ListenerKind::Admin => operators,
+            ListenerKind::Http | ListenerKind::Service(_) => callers,
         }
     }
 
-    /// Whether callers of a service may be at this address.
+    /// Checks an address against a service's allow and deny lists.
     ///
     /// # Errors
-    /// 403 where they may not.
+    /// 403 if it is not allowed.
     pub fn check_place(&self, service: &str, address: IpAddr) -> Result<(), Problem> {
         self.networks.check(service, address)
     }
 
-    /// Where to write what happens.
+    /// The audit log.
     pub(crate) const fn audit(&self) -> &Audit {
         &self.audit
     }
 
-    /// Whether callers need no proof.
+    /// Whether callers need no credential.
     #[must_use]
     pub const fn is_open(&self) -> bool {
-        self.proofs.is_none()
+        self.sources.is_none()
     }
 
-    /// What callers may prove themselves by; none where they need not.
-    pub(crate) fn proofs(&self) -> Option<&CredentialSources> {
-        self.proofs.as_deref()
+    /// The credential sources; `None` if authentication is off.
+    pub(crate) fn sources(&self) -> Option<&CredentialSources> {
+        self.sources.as_deref()
     }
 
     /// A secret key for one purpose, the same on every node.
@@ -194,7 +201,7 @@ impl Access {
         self.registry.as_ref()?.key(purpose)
     }
 
-    /// The services that callers may be let in for.
+    /// The configured services.
     #[must_use]
     pub fn services(&self) -> &BTreeSet<String> {
         &self.services
@@ -202,124 +209,133 @@ impl Access {
 
     /// Waits briefly for the issuer's keys, if the token is a JWT whose key this node has not fetched yet.
     pub(crate) async fn await_key(&self, token: Option<&str>) {
-        let verifier = self.proofs().and_then(|proofs| proofs.jwt.as_ref());
+        let verifier = self.sources().and_then(|sources| sources.jwt.as_ref());
         if let (Some(verifier), Some(token)) = (verifier, token)
-            && jwt::is_one(token)
-            && !session::is_one(token)
+            && jwt::is_jwt(token)
+            && !session::is_session_token(token)
         {
             Box::pin(verifier.await_key(token)).await;
         }
     }
 
-    /// The caller that a request proves.
+    /// Authenticates and authorizes a request.
     ///
     /// # Errors
-    /// 401 without a token that we know; 403 when the token does not allow this here; 503 when nobody can say whether it still
-    /// does; 400 when the headers contradict themselves or name no configured service; 429 when too many wrong tokens came from there.
-    pub fn caller(&self, door: Door, asked: Asked<'_>) -> Result<Caller, Problem> {
-        let named = single(asked.headers, &SERVICE)?;
+    /// 401 without a known token; 403 if the token does not allow the request; 503 if its validity cannot be determined;
+    /// 400 if the headers conflict or name no configured service; 429 after too many invalid tokens from the address.
+    pub fn caller(
+        &self,
+        listener: ListenerKind,
+        request: AccessRequest<'_>,
+    ) -> Result<Caller, Problem> {
+        let named = single(request.headers, &SERVICE)?;
         let token = if self.is_open() {
             None
         } else {
-            token(asked.headers)?
+            token(request.headers)?
         };
-        self.authenticate(door, token, named, asked.verb, asked.address)
+        self.authenticate(listener, token, named, request.verb, request.address)
     }
 
     /// As [`Self::caller`], for a token and a service name that came by any protocol.
     pub(crate) fn authenticate(
         &self,
-        door: Door,
+        listener: ListenerKind,
         token: Option<&str>,
         named: Option<&str>,
         verb: Verb,
         address: IpAddr,
     ) -> Result<Caller, Problem> {
-        let grant = match self.proofs() {
-            Some(proofs) => self.grant(proofs, token, address)?,
+        let grant = match self.sources() {
+            Some(sources) => self.grant(sources, token, address)?,
             None => Grant {
                 identity: Identity::address(address),
                 scopes: Arc::clone(&EVERYTHING),
-                proof: Proof::Unending,
+                credential_ref: CredentialRef::Unending,
             },
         };
-        self.admit(door, named, &grant, verb, address)
+        self.admit(listener, named, &grant, verb, address)
     }
 
-    /// The caller who signed a request, and the digest that its body must have.
+    /// Verifies a signed request. Returns the caller, and the digest that the body must have.
     ///
     /// # Errors
-    /// As [`Self::caller`]; 401 for a signature that is wrong, late or was heard before.
+    /// As [`Self::caller`]; 401 for a signature that is wrong, late or replayed.
     pub(crate) async fn signer(
         &self,
-        door: Door,
-        asked: Asked<'_>,
+        listener: ListenerKind,
+        request: AccessRequest<'_>,
         (method, uri): (&Method, &Uri),
     ) -> Result<(Caller, [u8; 32]), Problem> {
-        let shown = SignatureFields::read(asked.headers)?;
-        let attempt = Attempt::signature(asked.address, shown.name);
+        let fields = SignatureFields::read(request.headers)?;
+        let attempt = Attempt::signature(request.address, fields.name);
         self.check(&attempt)?;
-        let signer = self.signed_by(door, asked, (method, uri), &shown).await;
-        self.judged(&attempt, signer.as_ref().err());
-        signer.map(|caller| (caller, shown.body))
+        let signer = self
+            .verify_signature(listener, request, (method, uri), &fields)
+            .await;
+        self.record_attempt(&attempt, signer.as_ref().err());
+        signer.map(|caller| (caller, fields.body))
     }
 
-    async fn signed_by(
+    async fn verify_signature(
         &self,
-        door: Door,
-        asked: Asked<'_>,
+        listener: ListenerKind,
+        request: AccessRequest<'_>,
         (method, uri): (&Method, &Uri),
-        shown: &SignatureFields<'_>,
+        fields: &SignatureFields<'_>,
     ) -> Result<Caller, Problem> {
-        let signers = self.proofs().and_then(|proofs| proofs.signers.as_ref());
+        let signers = self.sources().and_then(|sources| sources.signers.as_ref());
         let (Some(signers), Some(registry)) = (signers, &self.registry) else {
             return Err(signature::refused());
         };
         let grant = {
             let signers = signers.now();
-            let signer = signers.find(shown.name);
-            let signer = signer.filter(|signer| signer.signed(method, uri, shown));
+            let signer = signers.find(fields.name);
+            let signer = signer.filter(|signer| signer.signed(method, uri, fields));
             let signer = signer.ok_or_else(signature::refused)?;
             Grant {
-                identity: Identity::signer(shown.name),
+                identity: Identity::signer(fields.name),
                 scopes: Arc::new(signer.scopes.clone()),
-                proof: Proof::Signer(shown.name.to_owned(), signer.print.clone()),
+                credential_ref: CredentialRef::Signer(
+                    fields.name.to_owned(),
+                    signer.fingerprint.clone(),
+                ),
             }
         };
         let now_seconds = registry.now_seconds();
-        if shown.is_late(now_seconds) {
-            let told = format!("the request was not signed within a minute of {now_seconds}");
-            return Err(unauthorized("signature_late", &told)
+        if fields.is_late(now_seconds) {
+            let detail = format!("the request was not signed within a minute of {now_seconds}");
+            return Err(unauthorized("signature_late", &detail)
                 .hint("sign just before sending, and check the clock: x-ultrakv-time is in seconds since 1970"));
         }
-        let named = single(asked.headers, &SERVICE)?;
-        let caller = self.admit(door, named, &grant, asked.verb, asked.address)?;
-        let name = format!("{}/{}", shown.name, shown.nonce);
+        let named = single(request.headers, &SERVICE)?;
+        let caller = self.admit(listener, named, &grant, request.verb, request.address)?;
+        let name = format!("{}/{}", fields.name, fields.nonce);
         if registry.is_first(&name, signature::NONCE_SECONDS).await? {
             return Ok(caller);
         }
-        let told = "a request with this nonce was already received";
-        Err(unauthorized("signature_replayed", told)
+        let detail = "a request with this nonce was already received";
+        Err(unauthorized("signature_replayed", detail)
             .hint("sign every request with a new nonce, including retries"))
     }
 
     fn admit(
         &self,
-        door: Door,
+        listener: ListenerKind,
         named: Option<&str>,
         grant: &Grant,
         verb: Verb,
         address: IpAddr,
     ) -> Result<Caller, Problem> {
-        let service = chosen(door, named, &grant.scopes, verb)?;
-        if self.services.contains(service) || door.service() == Some(service) {
+        let service = select_service(listener, named, &grant.scopes, verb)?;
+        if self.services.contains(service) || listener.service() == Some(service) {
             self.check_place(service, address)?;
             return Ok(Caller {
                 service: service.to_owned(),
                 identity: grant.identity.clone(),
                 address: Some(address),
                 scopes: Arc::clone(&grant.scopes),
-                proof: grant.proof.clone(),
+                proof: grant.credential_ref.clone(),
             });
         }
         Err(
@@ -331,7 +347,7 @@ impl Access {
 
     fn grant(
         &self,
-        proofs: &CredentialSources,
+        sources: &CredentialSources,
         token: Option<&str>,
         address: IpAddr,
     ) -> Result<Grant, Problem> {
@@ -343,70 +359,65 @@ impl Access {
         };
         let attempt = Attempt::token(address, token);
         self.check(&attempt)?;
-        let grant = self.worth(proofs, token);
-        self.judged(&attempt, grant.as_ref().err());
+        let grant = self.verify_token(sources, token);
+        self.record_attempt(&attempt, grant.as_ref().err());
         grant
     }
 
-    /// Whether a proof may be looked at.
+    /// Fails if the attempt is blocked by earlier failures.
     fn check(&self, attempt: &Attempt) -> Result<(), Problem> {
-        let tries = self.tries.as_ref();
-        tries.map_or(Ok(()), |tries| tries.check(attempt))
+        let attempts = self.attempts.as_ref();
+        attempts.map_or(Ok(()), |attempts| attempts.check(attempt))
     }
 
-    fn judged(&self, attempt: &Attempt, refusal: Option<&Problem>) {
-        if let Some(tries) = &self.tries {
-            tries.judged(attempt, refusal);
+    fn record_attempt(&self, attempt: &Attempt, refusal: Option<&Problem>) {
+        if let Some(attempts) = &self.attempts {
+            attempts.record(attempt, refusal);
         }
     }
 
-    /// What a token is worth.
-    fn worth(&self, proofs: &CredentialSources, token: &str) -> Result<Grant, Problem> {
+    /// Verifies a token of any kind.
+    fn verify_token(&self, sources: &CredentialSources, token: &str) -> Result<Grant, Problem> {
         let digest = tokens::digest(token);
-        match in_file(proofs, &digest) {
+        match in_file(sources, &digest) {
             Some(grant) => Ok(grant),
-            None if jwt::is_one(token) => self.signed(proofs, token),
+            None if jwt::is_jwt(token) => self.verify_jwt(sources, token),
             None => self.in_cluster(digest),
         }
     }
 
-    /// What the token of that digest is worth now, of the token file or of the cluster.
+    /// Looks up a token's digest in the token file, and then in the cluster.
     pub(super) fn listed(
         &self,
-        proofs: &CredentialSources,
+        sources: &CredentialSources,
         digest: [u8; 32],
     ) -> Result<Grant, Problem> {
-        in_file(proofs, &digest).map_or_else(|| self.in_cluster(digest), Ok)
+        in_file(sources, &digest).map_or_else(|| self.in_cluster(digest), Ok)
     }
 
     fn in_cluster(&self, digest: [u8; 32]) -> Result<Grant, Problem> {
-        let standing = self
-            .registry
-            .as_ref()
-            .map_or(TokenStanding::Unknown, |all| {
-                // An ordered look-up takes longer the more of a digest is right. That helps nobody: who could choose a token by its
-                // digest would have broken the digest.
-                all.standing(&TokenDigest(digest))
-            });
-        match standing {
-            TokenStanding::Valid(record) => {
+        let status = self.registry.as_ref().map_or(TokenStatus::Unknown, |all| {
+            // The time of an ordered lookup depends on how much of a digest matches. That is harmless, since exploiting it
+            // would require a preimage attack on the digest.
+            all.standing(&TokenDigest(digest))
+        });
+        match status {
+            TokenStatus::Valid(record) => {
                 let scopes = Scopes::among(record.scopes.iter().map(String::as_str));
                 let scopes = scopes.map_err(|_| {
-                    let told =
+                    let detail =
                         "this node cannot parse the token's quotas, which another version wrote";
-                    unauthorized("token_unknown", told)
+                    unauthorized("token_unknown", detail)
                 })?;
                 Ok(Grant {
                     identity: Identity::token(&record.name),
                     scopes: Arc::new(scopes),
-                    proof: Proof::Token(digest),
+                    credential_ref: CredentialRef::Token(digest),
                 })
             }
-            TokenStanding::Expired(_) => {
-                Err(unauthorized("token_expired", "the token has expired"))
-            }
-            TokenStanding::Unknown => Err(unauthorized("token_unknown", "the token is unknown")),
-            TokenStanding::Unsure => Err(Problem::unavailable(
+            TokenStatus::Expired(_) => Err(unauthorized("token_expired", "the token has expired")),
+            TokenStatus::Unknown => Err(unauthorized("token_unknown", "the token is unknown")),
+            TokenStatus::Unsure => Err(Problem::unavailable(
                 "token_unsure",
                 "this node cannot verify the token: it has had no recent contact with a majority of the cluster",
             )),
@@ -415,11 +426,11 @@ impl Access {
 }
 
 impl Access {
-    /// What a signed token is worth: one of ours, from signing in, or another house's.
-    fn signed(&self, proofs: &CredentialSources, token: &str) -> Result<Grant, Problem> {
-        if session::is_one(token) {
+    /// Verifies a JWT: a session token of this cluster, or a token of the external issuer.
+    fn verify_jwt(&self, sources: &CredentialSources, token: &str) -> Result<Grant, Problem> {
+        if session::is_session_token(token) {
             let key = self.key(session::KEY);
-            let users = proofs.users.as_ref().map(|users| users.now());
+            let users = sources.users.as_ref().map(|users| users.now());
             let (Some(key), Some(users)) = (key, users) else {
                 return Err(unauthorized(
                     "token_unknown",
@@ -430,18 +441,18 @@ impl Access {
             return Ok(Grant {
                 identity: Identity::user(&user.name),
                 scopes: Arc::new(user.scopes),
-                proof: Proof::User(user.name, user.print),
+                credential_ref: CredentialRef::User(user.name, user.fingerprint),
             });
         }
-        let Some(jwt) = &proofs.jwt else {
-            let told = "this listener does not accept JWTs";
-            return Err(unauthorized("token_unknown", told));
+        let Some(jwt) = &sources.jwt else {
+            let detail = "this listener does not accept JWTs";
+            return Err(unauthorized("token_unknown", detail));
         };
         let subject = jwt.read(token)?;
         Ok(Grant {
             identity: Identity::subject(&subject.name),
             scopes: Arc::new(subject.scopes),
-            proof: Proof::Unending,
+            credential_ref: CredentialRef::Unending,
         })
     }
 }
@@ -451,25 +462,25 @@ impl fmt::Debug for Access {
         formatter
             .debug_struct("Access")
             .field("services", &self.services)
-            .field("proofs", &self.proofs)
+            .field("proofs", &self.sources)
             .finish_non_exhaustive()
     }
 }
 
-/// What a token of the token file is worth; nothing where the file has none of that digest.
-fn in_file(proofs: &CredentialSources, digest: &[u8; 32]) -> Option<Grant> {
-    let file = proofs.tokens.as_ref()?.now();
+/// Looks up a token's digest in the token file.
+fn in_file(sources: &CredentialSources, digest: &[u8; 32]) -> Option<Grant> {
+    let file = sources.tokens.as_ref()?.now();
     let (name, scopes) = file.find(digest)?;
     Some(Grant {
         identity: Identity::token(name),
         scopes: Arc::new(scopes.clone()),
-        proof: Proof::Token(*digest),
+        credential_ref: CredentialRef::Token(*digest),
     })
 }
 
-/// The service that a request is for, when its scopes allow what it does there.
-fn chosen<'r>(
-    door: Door,
+/// Selects a request's service, and checks that the scopes allow the verb on it.
+fn select_service<'r>(
+    listener: ListenerKind,
     named: Option<&'r str>,
     scopes: &'r Scopes,
     verb: Verb,
@@ -479,11 +490,11 @@ fn chosen<'r>(
             .hint("give it a scope, such as bul:read"));
     }
     let admin_only = scopes.iter().all(|scope| scope.service() == ADMIN_SERVICE);
-    if door != Door::Admin && admin_only {
-        let told = "the token is valid only on the admin listener";
-        return Err(forbidden("admin_only", told).hint("use a token with a service scope"));
+    if listener != ListenerKind::Admin && admin_only {
+        let detail = "the token is valid only on the admin listener";
+        return Err(forbidden("admin_only", detail).hint("use a token with a service scope"));
     }
-    let service = match (door.service(), named) {
+    let service = match (listener.service(), named) {
         (Some(own), Some(named)) if own != named => {
             return Err(forbidden(
                 "service_mismatch",
@@ -494,8 +505,8 @@ fn chosen<'r>(
         (Some(own), _) => own,
         (None, Some(named)) => named,
         (None, None) => scopes.implied(DEFAULT_SERVICE).ok_or_else(|| {
-            let told = "the token is valid for several services, and the request names none";
-            Problem::bad_request("service_unnamed", told)
+            let detail = "the token is valid for several services, and the request names none";
+            Problem::bad_request("service_unnamed", detail)
                 .hint("name the service in the header x-ultrakv-service")
                 .param(SERVICE.as_str())
         })?,
@@ -503,7 +514,7 @@ fn chosen<'r>(
     allowed(scopes, service, verb).map(|()| service)
 }
 
-/// Whether scopes allow this on a service.
+/// Checks that the scopes allow a verb on a service.
 pub(super) fn allowed(scopes: &Scopes, service: &str, verb: Verb) -> Result<(), Problem> {
     match scopes.on(service) {
         Some(allowed) if allowed >= verb => Ok(()),
@@ -513,8 +524,8 @@ pub(super) fn allowed(scopes: &Scopes, service: &str, verb: Verb) -> Result<(), 
         )
         .hint(format!("use a token with the scope {service}:write"))),
         None if service == ADMIN_SERVICE => {
-            let told = "the token is not valid on the admin listener";
-            Err(forbidden("not_admin", told)
+            let detail = "the token is not valid on the admin listener";
+            Err(forbidden("not_admin", detail)
                 .hint("use a token with the scope admin:read or admin:write"))
         }
         None => Err(

@@ -15,11 +15,11 @@ use axum::http::{HeaderMap, StatusCode, header};
 
 use crate::problem::Problem;
 
-/// Refuses requests that a web page from elsewhere made, but for pages of the `welcome` origins.
+/// Refuses requests from pages of other sites, except those of the `allowed` origins.
 ///
 /// # Errors
 /// 400 without a host, 421 for a host that is not this machine, 403 for a page of another site.
-pub fn check(request: &Parts, welcome: &[String]) -> Result<(), Problem> {
+pub fn check(request: &Parts, allowed: &[String]) -> Result<(), Problem> {
     let Some(host) = host(request) else {
         return Err(
             Problem::bad_request("host_missing", "the request has no valid host header")
@@ -34,7 +34,7 @@ pub fn check(request: &Parts, welcome: &[String]) -> Result<(), Problem> {
         )
         .hint("use localhost, 127.0.0.1 or [::1], or configure auth.token_file"));
     }
-    if is_cross_site(&request.headers, &host) && !is_welcome(&request.headers, welcome) {
+    if is_cross_site(&request.headers, &host) && !is_allowed_origin(&request.headers, allowed) {
         return Err(Problem::new(
             StatusCode::FORBIDDEN,
             "cross_site",
@@ -45,20 +45,22 @@ pub fn check(request: &Parts, welcome: &[String]) -> Result<(), Problem> {
     Ok(())
 }
 
-/// The host a request is for: HTTP/2 says it in the target, HTTP/1.1 in a header.
+/// Returns a request's host, which is in the target in HTTP/2 and in a header in HTTP/1.1.
 fn host(request: &Parts) -> Option<Authority> {
     if let Some(authority) = request.uri.authority() {
         return Some(authority.clone());
     }
     let mut values = request.headers.get_all(header::HOST).iter();
     match (values.next(), values.next()) {
-        (Some(value), None) => Authority::try_from(value.as_bytes()).ok().filter(is_whole),
+        (Some(value), None) => Authority::try_from(value.as_bytes())
+            .ok()
+            .filter(has_valid_port),
         _ => None,
     }
 }
 
-/// Whether nothing but digits follows the host's colon; what is parsed as an authority would let a name through there.
-fn is_whole(authority: &Authority) -> bool {
+/// Whether the authority's port, if any, is numeric. The parser would also accept a name there.
+fn has_valid_port(authority: &Authority) -> bool {
     let port = authority
         .as_str()
         .rsplit_once(']')
@@ -78,12 +80,12 @@ fn is_this_machine(host: &str) -> bool {
             .is_ok_and(|address| address.is_loopback())
 }
 
-fn is_welcome(headers: &HeaderMap, welcome: &[String]) -> bool {
+fn is_allowed_origin(headers: &HeaderMap, allowed: &[String]) -> bool {
     let origin = headers.get(header::ORIGIN);
-    origin.is_some_and(|origin| welcome.iter().any(|welcome| origin == welcome.as_str()))
+    origin.is_some_and(|origin| allowed.iter().any(|allowed| origin == allowed.as_str()))
 }
 
-/// Whether a browser says that another site's page is behind the request.
+/// Whether the browser's headers show that a page of another site made the request.
 fn is_cross_site(headers: &HeaderMap, host: &Authority) -> bool {
     if let Some(origin) = headers.get(header::ORIGIN) {
         let origin = origin.to_str().unwrap_or_default();
@@ -92,9 +94,9 @@ fn is_cross_site(headers: &HeaderMap, host: &Authority) -> bool {
             .or_else(|| origin.strip_prefix("https://"));
         return authority.is_none_or(|authority| !authority.eq_ignore_ascii_case(host.as_str()));
     }
-    let says = |name: &str, value: &str| headers.get(name).is_some_and(|sent| sent == value);
-    // Following a link to the API's page is harmless: nothing of the answer reaches the page the link is on.
-    says("sec-fetch-site", "cross-site") && !says("sec-fetch-mode", "navigate")
+    let has_header = |name: &str, value: &str| headers.get(name).is_some_and(|sent| sent == value);
+    // Following a link to the API's page is harmless, since the linking page cannot read the response.
+    has_header("sec-fetch-site", "cross-site") && !has_header("sec-fetch-mode", "navigate")
 }
 
 #[cfg(test)]
@@ -103,7 +105,7 @@ mod tests {
 
     use super::*;
 
-    const WELCOME: &str = "https://tools.example";
+    const ALLOWED_ORIGIN: &str = "https://tools.example";
 
     fn check_row(sent: &[(&str, &str)], expected: Result<(), &str>) {
         let mut request = Request::builder().uri("/v1/models");
@@ -112,14 +114,15 @@ mod tests {
         }
         let request = request.body(()).expect("a test's request is valid");
         assert_eq!(
-            check(&request.into_parts().0, &[WELCOME.to_owned()]).map_err(|problem| problem.code()),
+            check(&request.into_parts().0, &[ALLOWED_ORIGIN.to_owned()])
+                .map_err(|problem| problem.code()),
             expected,
             "{sent:?}"
         );
     }
 
     #[test]
-    fn only_names_of_this_machine_are_answered() {
+    fn only_loopback_host_names_are_accepted() {
         check_row(&[("host", "localhost")], Ok(()));
         check_row(&[("host", "LOCALHOST:7800")], Ok(()));
         check_row(&[("host", "127.0.0.1:7800")], Ok(()));
@@ -143,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_other_sites_are_not_answered() {
+    fn cross_site_requests_are_refused() {
         let host = ("host", "localhost:7800");
         check_row(&[host, ("origin", "http://localhost:7800")], Ok(()));
         check_row(
@@ -154,7 +157,7 @@ mod tests {
             &[host, ("origin", "https://evil.example")],
             Err("cross_site"),
         );
-        check_row(&[host, ("origin", WELCOME)], Ok(()));
+        check_row(&[host, ("origin", ALLOWED_ORIGIN)], Ok(()));
         check_row(
             &[host, ("origin", "http://tools.example")],
             Err("cross_site"),

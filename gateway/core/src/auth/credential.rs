@@ -4,10 +4,10 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
 use crate::problem::Problem;
 
-/// The header that carries a token where `authorization` is taken.
+/// An alternative header for the token, for when `authorization` is in use for something else.
 pub const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
-/// Whether a header proves to this node who sends it, or is a word for this node alone, such as a salt or a signature.
+/// Whether a header carries a credential or is otherwise meant only for this node, such as a salt or a signature.
 pub fn is_for_us(name: &HeaderName) -> bool {
     [header::AUTHORIZATION, header::COOKIE, API_KEY].contains(name)
         || name.as_str().starts_with("x-ultrakv-")
@@ -42,10 +42,10 @@ pub(super) fn token(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     Ok(bearer.or(api_key))
 }
 
-/// The value of a header that may be sent once, as text.
+/// Returns the text of a header that may be sent only once.
 ///
 /// # Errors
-/// 400 when it was sent twice or is no text.
+/// 400 if it is repeated or is not visible ASCII.
 pub(super) fn single<'h>(
     headers: &'h HeaderMap,
     name: &HeaderName,
@@ -67,7 +67,7 @@ pub(super) fn single<'h>(
     })
 }
 
-/// 401, with the scheme to use.
+/// Builds a 401 problem with a `WWW-Authenticate` header.
 pub(super) fn unauthorized(code: &'static str, detail: &str) -> Problem {
     let scheme = HeaderValue::from_static("Bearer realm=\"ultrakv\"");
     Problem::new(StatusCode::UNAUTHORIZED, code, detail)

@@ -6,15 +6,15 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
-/// Whoever is behind a request: `address 10.0.0.7`, `token ci`, `user ana`. Cheap to clone and to compare.
+/// A caller's identity, such as `address 10.0.0.7`, `token ci` or `user ana`. Cheap to clone and to compare.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identity(Arc<str>);
 
-/// The part of an IPv6 address that names a network and not a machine: whoever has one has all of it.
+/// The length of an IPv6 network prefix. A client with one address usually controls the whole network.
 const NETWORK_BITS: u32 = 64;
 
 impl Identity {
-    /// Whoever is at this address, where nothing else is known of them. All addresses of one IPv6 network are one caller.
+    /// An anonymous caller at this address. All addresses of one IPv6 network are one caller.
     #[must_use]
     pub fn address(address: IpAddr) -> Self {
         match address.to_canonical() {
@@ -33,40 +33,40 @@ impl Identity {
         Self::named("token", &name)
     }
 
-    /// Somebody who signed in.
+    /// A user who has logged in.
     #[must_use]
     pub fn user(name: &str) -> Self {
         Self::named("user", &name)
     }
 
-    /// Whoever signs requests by that name.
+    /// The holder of the signing key with this name.
     #[must_use]
     pub fn signer(name: &str) -> Self {
         Self::named("signer", &name)
     }
 
-    /// Somebody whom another house vouches for.
+    /// The subject of an external issuer's JWT.
     #[must_use]
     pub fn subject(name: &str) -> Self {
         Self::named("subject", &name)
     }
 
-    /// A service itself, for work that goes on after the request that asked for it.
+    /// A service itself, for work that continues after its request.
     #[must_use]
     pub fn service(name: &str) -> Self {
         Self::named("service", &name)
     }
 
-    /// Whoever was called by this word before.
-    pub(super) fn known(word: &str) -> Self {
-        Self(word.into())
+    /// Restores an identity from its stored string.
+    pub(super) fn from_stored(text: &str) -> Self {
+        Self(text.into())
     }
 
     fn named(kind: &str, name: &dyn fmt::Display) -> Self {
         Self(format!("{kind} {name}").into())
     }
 
-    /// The word.
+    /// The identity as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -85,9 +85,9 @@ mod tests {
 
     #[test]
     fn one_network_is_one_caller_and_one_ipv4_address_is_one_too() {
-        let check = |text: &str, word: &str| {
+        let check = |text: &str, expected: &str| {
             let address = text.parse().expect("an address");
-            assert_eq!(Identity::address(address).as_str(), word);
+            assert_eq!(Identity::address(address).as_str(), expected);
         };
         check("10.0.0.7", "address 10.0.0.7");
         check("::ffff:10.0.0.7", "address 10.0.0.7");

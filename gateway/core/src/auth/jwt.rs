@@ -18,23 +18,23 @@ use tokio_util::sync::CancellationToken;
 use ultrakv_config::AuthSettings;
 
 use super::credential::unauthorized;
-use super::scope::{Scopes, Word};
+use super::scope::{ScopeItem, Scopes};
 use crate::problem::Problem;
 
 pub use self::keys::KeysError;
 use self::keys::{Key, KeySet};
 use self::source::Source;
 
-/// How far the clocks of two houses may differ, in seconds.
-const LEEWAY_SECONDS: u64 = 30;
+/// The tolerated clock skew between the issuer and this node, in seconds.
+const CLOCK_SKEW_SECONDS: u64 = 30;
 /// The longest name of a subject, as OpenID Connect bounds it.
 const SUBJECT_BYTES_MAX: usize = 255;
-/// Keys that a token without a key id is tried with.
+/// The maximum number of keys tried for a token without a key id.
 const TRIED_MAX: usize = 8;
 /// The claim that lists scopes where the settings name no other.
 const CLAIM: &str = "scope";
 
-/// What is asked of another house's tokens.
+/// A verifier of an external issuer's JWTs.
 #[derive(Debug)]
 pub(crate) struct Jwt {
     source: Source,
@@ -42,32 +42,32 @@ pub(crate) struct Jwt {
     audience: String,
     /// The name or dotted path of the claim that lists the scopes.
     claim: String,
-    /// What words of the other house mean here.
-    meanings: BTreeMap<String, Vec<Word>>,
+    /// Maps values of the issuer's claim to local scopes.
+    scope_map: BTreeMap<String, Vec<ScopeItem>>,
 }
 
-/// Whom a token speaks of.
+/// The subject of a verified token, with its scopes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Subject {
     pub(super) name: String,
     pub(super) scopes: Scopes,
 }
 
-/// Whether a token is signed and not random: three parts between two dots, which no token of ours has.
-pub(super) fn is_one(token: &str) -> bool {
+/// Whether a token has the form of a JWT: three parts separated by dots. Random tokens of this cluster never do.
+pub(super) fn is_jwt(token: &str) -> bool {
     token.bytes().filter(|byte| *byte == b'.').count() == 2
 }
 
-/// The header of a signed token; none when it is damaged or names an algorithm that there is not, such as `none`.
+/// Decodes a JWT's header; `None` if it is malformed or names an unsupported algorithm, such as `none`.
 pub(super) fn header(token: &str) -> Option<Header> {
     jsonwebtoken::decode_header(token).ok()
 }
 
 impl Jwt {
-    /// What the settings ask for; none when they do not.
+    /// Builds the verifier from the settings; `None` if they configure no issuer.
     ///
     /// # Errors
-    /// [`KeysError`] for a file that holds no keys, or for words that mean nothing.
+    /// [`KeysError`] for a file without keys, or an invalid scope mapping.
     pub(crate) fn new(settings: &AuthSettings) -> Result<Option<Self>, KeysError> {
         let (Some(keys), Some(issuer), Some(audience)) = (
             &settings.jwt_keys,
@@ -82,11 +82,11 @@ impl Jwt {
             issuer: issuer.clone(),
             audience: audience.clone(),
             claim: claim.to_owned(),
-            meanings: meanings(settings.jwt_scopes.as_deref().unwrap_or_default())?,
+            scope_map: scope_map(settings.jwt_scopes.as_deref().unwrap_or_default())?,
         }))
     }
 
-    /// Keeps the keys as they are where they come from.
+    /// Keeps the keys up to date with their source.
     pub(crate) fn follow(&self, stop: CancellationToken) {
         self.source.follow(stop);
     }
@@ -99,29 +99,29 @@ impl Jwt {
         }
     }
 
-    /// Whom a token speaks of.
+    /// Verifies a token and returns its subject.
     ///
     /// # Errors
-    /// 401 when it was not signed by a key of the issuer, is for somebody else, or its time is over; 503 while there are no keys.
+    /// 401 if it is not signed by a key of the issuer, is for another audience, or has expired; 503 while there are no keys.
     pub(super) fn read(&self, token: &str) -> Result<Subject, Problem> {
         let refused = |why: &str| {
-            let told = format!("the JWT was rejected: {why}");
-            unauthorized("jwt_refused", &told)
+            let detail = format!("the JWT was rejected: {why}");
+            unauthorized("jwt_refused", &detail)
         };
         let Some(header) = header(token) else {
             return Err(refused("its header names no supported signing algorithm"));
         };
         let keys = self.source.now();
         if keys.is_empty() {
-            self.source.ask();
-            let told = "the JWT issuer's keys have not been fetched yet";
-            return Err(Problem::unavailable("jwt_keys_missing", told));
+            self.source.request_refresh();
+            let detail = "the JWT issuer's keys have not been fetched yet";
+            return Err(Problem::unavailable("jwt_keys_missing", detail));
         }
         let mut why = "it is not signed by any of the issuer's keys";
         let mut fitting = keys.fitting(&header).take(TRIED_MAX).peekable();
         if fitting.peek().is_none() {
             // Perhaps the issuer has a new key.
-            self.source.ask();
+            self.source.request_refresh();
         }
         for key in fitting {
             match self.decode(token, key) {
@@ -144,7 +144,7 @@ impl Jwt {
 
     fn decode(&self, token: &str, key: &Key) -> Result<Value, ErrorKind> {
         let mut validation = Validation::new(key.algorithm);
-        validation.leeway = LEEWAY_SECONDS;
+        validation.leeway = CLOCK_SKEW_SECONDS;
         validation.validate_nbf = true;
         validation.set_required_spec_claims(&["exp", "iss", "aud"]);
         validation.set_issuer(&[&self.issuer]);
@@ -161,23 +161,23 @@ impl Jwt {
             (1..=SUBJECT_BYTES_MAX).contains(&name.len()) && !name.chars().any(char::is_control)
         });
         let name = name.ok_or("it has no subject (`sub`)")?;
-        let words: Vec<&str> = match find_claim(claims, &self.claim) {
+        let values: Vec<&str> = match find_claim(claims, &self.claim) {
             Some(Value::String(text)) => text.split_whitespace().collect(),
             Some(Value::Array(items)) => items.iter().filter_map(Value::as_str).collect(),
             _ => Vec::new(),
         };
-        let mut meant = Vec::new();
-        for word in words {
-            if let Some(scopes) = self.meanings.get(word) {
-                meant.extend_from_slice(scopes);
+        let mut granted = Vec::new();
+        for value in values {
+            if let Some(scopes) = self.scope_map.get(value) {
+                granted.extend_from_slice(scopes);
                 continue;
             }
-            let word = Word::among_others(word);
-            meant.extend(word.map_err(|_| "it contains an invalid rate")?);
+            let value = ScopeItem::among_others(value);
+            granted.extend(value.map_err(|_| "it contains an invalid rate")?);
         }
         Ok(Subject {
             name: name.to_owned(),
-            scopes: meant.into_iter().collect(),
+            scopes: granted.into_iter().collect(),
         })
     }
 }
@@ -192,15 +192,15 @@ fn find_claim<'c>(claims: &'c Value, path: &str) -> Option<&'c Value> {
     nested.or_else(|| claims.get(path))
 }
 
-/// `editors=bul:write,gamma:read ops=admin:write` as a table.
-fn meanings(text: &str) -> Result<BTreeMap<String, Vec<Word>>, KeysError> {
-    let meaning = |word: &str| {
-        let (word, scopes) = word.split_once('=')?;
+/// Parses a scope mapping such as `editors=bul:write,gamma:read ops=admin:write`.
+fn scope_map(text: &str) -> Result<BTreeMap<String, Vec<ScopeItem>>, KeysError> {
+    let parse_mapping = |value: &str| {
+        let (value, scopes) = value.split_once('=')?;
         let scopes = scopes.split(',').map(str::parse);
-        Some((word.to_owned(), scopes.collect::<Result<_, _>>().ok()?))
+        Some((value.to_owned(), scopes.collect::<Result<_, _>>().ok()?))
     };
     text.split_whitespace()
-        .map(|word| meaning(word).ok_or_else(|| KeysError::Meaning(word.to_owned())))
+        .map(|value| parse_mapping(value).ok_or_else(|| KeysError::Meaning(value.to_owned())))
         .collect()
 }
 

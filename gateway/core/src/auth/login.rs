@@ -17,29 +17,32 @@ use super::users::Users;
 use super::{Access, Identity, session};
 use crate::problem::Problem;
 
+// Earlier names, which released programs use.
+pub use self::LoginHandler as Desk;
+
 /// The route, which needs no token.
 pub const PATH: &str = "/api/v1/auth/login";
 
-/// Passwords that are tried at the same time.
+/// The limit on concurrent password checks.
 const TRIED_MAX: usize = 2;
-/// Requests that wait for their turn: at tens of milliseconds each, the last one waits a second.
+/// The limit on requests waiting for a check. At tens of milliseconds each, the last one waits about a second.
 const WAITING_MAX: usize = 32;
-/// Wrong passwords from one place before it has to pause.
-const WRONG_MAX: u32 = 10;
-/// For how long, and for how long wrong ones are remembered.
+/// The number of failed logins after which an address is blocked.
+const FAILURES_MAX: u32 = 10;
+/// How long an address is blocked, and how long failures are remembered.
 const PAUSE: Duration = Duration::from_secs(300);
-/// Places that are remembered.
-const PLACES_MAX: usize = 4_096;
+/// The limit on remembered addresses.
+const ADDRESSES_MAX: usize = 4_096;
 /// The longest name or password that is read.
 const TEXT_BYTES_MAX: usize = 1_024;
 
-/// Where people sign in.
+/// The login handler, with its concurrency limits and its failure counts.
 #[derive(Debug, Clone)]
-pub struct Desk {
+pub struct LoginHandler {
     clock: Clock,
-    turns: Arc<Semaphore>,
-    places: Arc<Semaphore>,
-    wrong: Arc<Mutex<BTreeMap<Identity, FailedLogins>>>,
+    check_permits: Arc<Semaphore>,
+    queue_permits: Arc<Semaphore>,
+    failures: Arc<Mutex<BTreeMap<Identity, FailedLogins>>>,
 }
 
 /// Failed logins from one address.
@@ -49,21 +52,22 @@ struct FailedLogins {
     until: Deadline,
 }
 
-impl Desk {
-    /// No sign-in was attempted yet.
+impl LoginHandler {
+    /// Creates a handler with no recorded failures.
     pub fn new(clock: Clock) -> Self {
         Self {
             clock,
-            turns: Arc::new(Semaphore::new(TRIED_MAX)),
-            places: Arc::new(Semaphore::new(TRIED_MAX + WAITING_MAX)),
-            wrong: Arc::default(),
+            check_permits: Arc::new(Semaphore::new(TRIED_MAX)),
+            queue_permits: Arc::new(Semaphore::new(TRIED_MAX + WAITING_MAX)),
+            failures: Arc::default(),
         }
     }
 
-    /// A token for whoever knows the password.
+    /// Verifies a password and returns a session token.
     ///
     /// # Errors
-    /// 401 for a wrong name or password; 429 when too many were tried, from here or at all; 404 where nobody signs in.
+    /// 401 for a wrong name or password; 429 after too many attempts, from this address or in total; 404 if login is not
+    /// enabled.
     pub async fn sign_in(
         &self,
         access: &Access,
@@ -71,7 +75,7 @@ impl Desk {
         name: String,
         password: String,
     ) -> Result<String, Problem> {
-        let users = access.proofs().and_then(|proofs| proofs.users.as_ref());
+        let users = access.sources().and_then(|sources| sources.users.as_ref());
         let (Some(users), Some(key)) = (users, access.key(session::KEY)) else {
             return Err(
                 Problem::not_found("login_off", "password login is not enabled")
@@ -79,25 +83,24 @@ impl Desk {
             );
         };
         if name.len() > TEXT_BYTES_MAX || password.len() > TEXT_BYTES_MAX {
-            let told = format!("names and passwords are limited to {TEXT_BYTES_MAX} bytes");
-            return Err(
-                Problem::bad_request("login_too_long", told).hint("use a shorter name or password")
-            );
+            let detail = format!("names and passwords are limited to {TEXT_BYTES_MAX} bytes");
+            return Err(Problem::bad_request("login_too_long", detail)
+                .hint("use a shorter name or password"));
         }
         self.check_pause(from)?;
-        let Ok(place) = Arc::clone(&self.places).try_acquire_owned() else {
+        let Ok(queue_permit) = Arc::clone(&self.queue_permits).try_acquire_owned() else {
             return Err(Problem::busy("too many logins are in progress"));
         };
-        let turn = Arc::clone(&self.turns).acquire_owned().await;
+        let check_permit = Arc::clone(&self.check_permits).acquire_owned().await;
         let users = users.now();
         let tried = tokio::task::spawn_blocking(move || {
             let user = Users::sign_in(&users, &name, &password).cloned();
-            // Held until here even when the request was dropped: it is the work that is bounded.
-            drop((turn, place));
+            // Hold the permits until here even if the request was dropped, since they limit the hashing work.
+            drop((check_permit, queue_permit));
             user
         });
         let Some(user) = tried.await.map_err(|_| Problem::internal("login_failed"))? else {
-            self.count_wrong(from);
+            self.record_failure(from);
             return Err(
                 unauthorized("login_wrong", "the name or the password is wrong")
                     .hint("check both; after 10 failures, an address must wait 5 minutes"),
@@ -107,40 +110,42 @@ impl Desk {
     }
 
     fn check_pause(&self, from: &Identity) -> Result<(), Problem> {
-        let wrong = self.wrong.lock().get(from).copied();
-        let left = wrong
-            .filter(|wrong| wrong.count >= WRONG_MAX)
-            .map(|wrong| self.clock.remaining(wrong.until))
+        let failures = self.failures.lock().get(from).copied();
+        let left = failures
+            .filter(|failures| failures.count >= FAILURES_MAX)
+            .map(|failures| self.clock.remaining(failures.until))
             .filter(|left| !left.is_zero());
         let Some(left) = left else {
             return Ok(());
         };
         let seconds = u32::try_from(left.as_secs()).unwrap_or(u32::MAX);
-        let told = "too many failed logins from your address";
+        let detail = "too many failed logins from your address";
         Err(
-            Problem::new(StatusCode::TOO_MANY_REQUESTS, "login_paused", told)
+            Problem::new(StatusCode::TOO_MANY_REQUESTS, "login_paused", detail)
                 .hint("wait for the time in Retry-After")
                 .retry_after(seconds.saturating_add(1)),
         )
     }
 
-    fn count_wrong(&self, from: &Identity) {
-        let mut wrong = self.wrong.lock();
-        if wrong.len() >= PLACES_MAX && !wrong.contains_key(from) {
-            wrong.retain(|_, wrong| !self.clock.remaining(wrong.until).is_zero());
-            // A flood from thousands of places is held back by turns; the place that pauses longest already makes room.
-            if wrong.len() >= PLACES_MAX {
-                let oldest = wrong.iter().min_by_key(|(_, wrong)| wrong.until.at);
-                if let Some(oldest) = oldest.map(|(place, _)| place.clone()) {
-                    wrong.remove(&oldest);
+    fn record_failure(&self, from: &Identity) {
+        let mut failures = self.failures.lock();
+        if failures.len() >= ADDRESSES_MAX && !failures.contains_key(from) {
+            failures.retain(|_, failures| !self.clock.remaining(failures.until).is_zero());
+            // The concurrency limit slows a flood from thousands of addresses. Evict the address whose block ends first.
+            if failures.len() >= ADDRESSES_MAX {
+                let oldest = failures
+                    .iter()
+                    .min_by_key(|(_, failures)| failures.until.at);
+                if let Some(oldest) = oldest.map(|(address, _)| address.clone()) {
+                    failures.remove(&oldest);
                 }
             }
         }
         let until = self.clock.deadline(PAUSE);
-        let known = wrong.get(from).copied();
+        let known = failures.get(from).copied();
         let known = known.filter(|known| !self.clock.remaining(known.until).is_zero());
         let count = known.map_or(0, |known| known.count).saturating_add(1);
-        wrong.insert(from.clone(), FailedLogins { count, until });
+        failures.insert(from.clone(), FailedLogins { count, until });
     }
 }
 
@@ -150,37 +155,37 @@ mod tests {
 
     use super::*;
 
-    fn place(number: u32) -> Identity {
+    fn address(number: u32) -> Identity {
         Identity::address(IpAddr::V4(Ipv4Addr::from_bits(number)))
     }
 
     #[test]
-    fn a_place_with_many_wrong_passwords_pauses_and_no_other_does() {
+    fn only_the_address_with_many_wrong_passwords_is_blocked() {
         let clock = Clock::manual();
-        let desk = Desk::new(clock.clone());
-        for _ in 0..WRONG_MAX {
-            assert!(desk.check_pause(&place(1)).is_ok());
-            desk.count_wrong(&place(1));
+        let handler = LoginHandler::new(clock.clone());
+        for _ in 0..FAILURES_MAX {
+            assert!(handler.check_pause(&address(1)).is_ok());
+            handler.record_failure(&address(1));
         }
-        let paused = desk.check_pause(&place(1)).expect_err("too many");
+        let paused = handler.check_pause(&address(1)).expect_err("too many");
         assert_eq!(paused.code(), "login_paused");
-        assert!(desk.check_pause(&place(2)).is_ok());
+        assert!(handler.check_pause(&address(2)).is_ok());
         clock.advance(PAUSE);
-        assert!(desk.check_pause(&place(1)).is_ok());
-        desk.count_wrong(&place(1));
-        assert!(desk.check_pause(&place(1)).is_ok(), "it counts anew");
+        assert!(handler.check_pause(&address(1)).is_ok());
+        handler.record_failure(&address(1));
+        assert!(handler.check_pause(&address(1)).is_ok(), "it counts anew");
     }
 
     #[test]
-    fn places_beyond_the_bound_push_the_oldest_out() {
+    fn addresses_beyond_the_limit_evict_the_oldest() {
         let clock = Clock::manual();
-        let desk = Desk::new(clock.clone());
-        for number in 0..u32::try_from(PLACES_MAX).expect("small") + 100 {
+        let handler = LoginHandler::new(clock.clone());
+        for number in 0..u32::try_from(ADDRESSES_MAX).expect("small") + 100 {
             clock.advance(Duration::from_millis(1));
-            desk.count_wrong(&place(number));
+            handler.record_failure(&address(number));
         }
-        let wrong = desk.wrong.lock();
-        assert_eq!(wrong.len(), PLACES_MAX);
-        assert!(!wrong.contains_key(&place(0)) && wrong.contains_key(&place(200)));
+        let failures = handler.failures.lock();
+        assert_eq!(failures.len(), ADDRESSES_MAX);
+        assert!(!failures.contains_key(&address(0)) && failures.contains_key(&address(200)));
     }
 }

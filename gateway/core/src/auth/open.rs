@@ -13,9 +13,9 @@ use super::signature::{SignerFileError, Signers};
 use super::tokens::{self, TokenFileError, Tokens};
 use super::users::{UserFileError, Users};
 use super::{Access, CredentialSources};
-use crate::followed::Followed;
+use crate::reloadable::Reloadable;
 
-/// Why nobody can tell who may come in.
+/// An error loading a credential source.
 #[derive(Debug, Error)]
 pub enum AuthError {
     /// The token file was refused.
@@ -27,7 +27,7 @@ pub enum AuthError {
     /// The file of signers was refused.
     #[error(transparent)]
     Signers(#[from] SignerFileError),
-    /// The keys of another house's tokens were refused.
+    /// The external JWT issuer's keys were refused.
     #[error(transparent)]
     Keys(#[from] KeysError),
 }
@@ -44,7 +44,7 @@ impl AuthError {
         }
     }
 
-    /// What the operator can do.
+    /// A suggested fix for the operator.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -57,17 +57,17 @@ impl AuthError {
 }
 
 impl Access {
-    /// Access as the settings say. Warnings are of files that others on the machine may read.
+    /// Builds the access check from the settings, and adds a warning for each credential file that other users can read.
     ///
     /// # Errors
-    /// [`AuthError`], for the operator to mend: a node must not start with half of its proofs.
+    /// [`AuthError`], for the operator to fix: a node must not start with only some of its credential sources.
     pub fn of(settings: &Settings, warnings: &mut Vec<Warning>) -> Result<Self, AuthError> {
         let services: BTreeSet<String> = settings.services.keys().cloned().collect();
         let auth = &settings.auth;
         if !auth.asks_proof() {
             return Ok(Self::new(services, None));
         }
-        let proofs = CredentialSources {
+        let sources = CredentialSources {
             tokens: follow("auth.token_file", auth.token_file.as_ref(), {
                 let services = services.clone();
                 move |path| Tokens::read(path, &services)
@@ -88,19 +88,19 @@ impl Access {
                 warnings.push(warning);
             }
         }
-        Ok(Self::new(services, Some(proofs)))
+        Ok(Self::new(services, Some(sources)))
     }
 }
 
-/// What a file holds, for as long as the node runs.
+/// Reads a credential file, if one is configured, in a form that is reloaded when it changes.
 fn follow<T: Send + Sync + 'static, E: std::fmt::Display>(
     key: &'static str,
     path: Option<&PathBuf>,
     read: impl Fn(&Path) -> Result<T, E> + Send + Sync + 'static,
-) -> Result<Option<Arc<Followed<T>>>, E> {
+) -> Result<Option<Arc<Reloadable<T>>>, E> {
     let Some(path) = path.cloned() else {
         return Ok(None);
     };
     let files = vec![path.clone()];
-    Followed::new(key, files, move || read(&path)).map(Some)
+    Reloadable::new(key, files, move || read(&path)).map(Some)
 }

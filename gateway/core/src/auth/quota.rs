@@ -6,20 +6,20 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use ultrakv_config::{Rate, RateError};
 
-use super::{Caller, Identity, Scopes, Word};
+use super::{Caller, Identity, ScopeItem, Scopes};
 
-/// What is measured.
+/// The quantity that a quota limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Measure {
-    /// Requests, when they come.
+    /// Requests, counted on arrival.
     Requests,
-    /// Tokens that are computed: those of prompts that are not cached, and those of answers.
+    /// Computed tokens: uncached prompt tokens and generated tokens.
     Tokens,
-    /// Kibibytes of requests and answers.
+    /// Kibibytes of requests and responses.
     Kibibytes,
 }
 
-/// Units as they are written, what they measure, and how much one of them is; the largest of each measure first.
+/// Each unit's suffix, measure and size. Within a measure, the largest unit is first.
 const UNITS: [(&str, Measure, u32); 6] = [
     ("", Measure::Requests, 1),
     ("tokens", Measure::Tokens, 1),
@@ -29,12 +29,12 @@ const UNITS: [(&str, Measure, u32); 6] = [
     ("KiB", Measure::Kibibytes, 1),
 ];
 
-/// So much in so much time.
+/// A limit on a quantity per time window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
-    /// What is measured.
+    /// The limited quantity.
     pub measure: Measure,
-    /// How much of it, and in how long.
+    /// The amount and the window.
     pub rate: Rate,
 }
 
@@ -69,7 +69,7 @@ impl FromStr for Quota {
 }
 
 impl fmt::Display for Quota {
-    /// Without spaces: files part their words by them.
+    /// Formats without spaces, which separate fields in credential files.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let requests = self.rate.requests;
         let whole = |(_, measure, size): &(&str, Measure, u32)| {
@@ -86,7 +86,7 @@ impl fmt::Display for Quota {
     }
 }
 
-/// Who ordered work that goes on after its request, kept with the order: what it computes is taken out of their quotas.
+/// The caller that ordered background work. It is stored with the work, whose computed tokens are charged to the caller's quotas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Payer {
     identity: String,
@@ -94,7 +94,7 @@ pub struct Payer {
 }
 
 impl Caller {
-    /// Who pays for work that goes on after this request; none where no quota holds for it.
+    /// The payer for work that continues after this request; `None` if the caller has no token quota.
     #[must_use]
     pub fn payer(&self) -> Option<Payer> {
         let quotas = self.scopes.quotas().iter();
@@ -106,7 +106,7 @@ impl Caller {
         })
     }
 
-    /// The service itself, at somebody's cost.
+    /// The service itself as a caller, charged to the payer's quotas if there is one.
     #[must_use]
     pub fn paid_by(service: &str, payer: Option<&Payer>) -> Self {
         let itself = Self::itself(service);
@@ -114,10 +114,10 @@ impl Caller {
             return itself;
         };
         let quotas = payer.quotas.iter().filter_map(|quota| quota.parse().ok());
-        let scopes = itself.scopes.iter().cloned().map(Word::Scope);
-        let scopes: Scopes = scopes.chain(quotas.map(Word::Quota)).collect();
+        let scopes = itself.scopes.iter().cloned().map(ScopeItem::Scope);
+        let scopes: Scopes = scopes.chain(quotas.map(ScopeItem::Quota)).collect();
         Self {
-            identity: Identity::known(&payer.identity),
+            identity: Identity::from_stored(&payer.identity),
             scopes: scopes.into(),
             ..itself
         }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_on_after_a_request_is_paid_by_who_ordered_it() {
+    fn background_work_is_charged_to_the_ordering_caller() {
         let scopes = ["bul:write", "rate:9/minute", "rate:500tokens/day"];
         let scopes = Scopes::among(scopes).expect("scopes");
         let ci = Caller {

@@ -15,23 +15,23 @@ use ultrakv_config::ADMIN_SERVICE;
 
 use super::quota::Quota;
 
-/// Every service but the operators'.
+/// The wildcard for every service except `admin`.
 const EVERY_SERVICE: &str = "*";
 
-/// How a quota among scopes begins.
+/// The prefix of a quota in a scope list.
 const RATE: &str = "rate:";
 
 /// What a request does to a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verb {
-    /// It changes nothing and computes nothing.
+    /// A request that changes nothing and computes nothing.
     Read,
-    /// Anything else; whoever may do it may read as well.
+    /// Any other request. It includes `Read`.
     Write,
 }
 
 impl Verb {
-    /// The word for it.
+    /// The verb's name in scopes.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -48,11 +48,11 @@ pub struct Scope {
     verb: Verb,
 }
 
-/// A text that is no scope.
+/// A text that is not a valid scope or quota.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{given:?} is not SERVICE:read, SERVICE:write or rate:AMOUNT/TIME")]
 pub struct ScopeError {
-    /// What was given.
+    /// The given text, truncated to 80 characters.
     pub given: String,
 }
 
@@ -64,12 +64,12 @@ impl ScopeError {
 
     /// The stable name of this kind of error.
     pub const CODE: &'static str = "scope_invalid";
-    /// What to write instead.
+    /// A hint on the valid syntax.
     pub const HINT: &'static str = "use scopes such as bul:read, bul:write, *:read for every service, admin:write for the admin listener, rate:100/minute, rate:200000tokens/day or rate:1GiB/day";
 }
 
 impl Scope {
-    /// Whether it names a service that `known` holds, or none in particular.
+    /// Whether the scope's service is in `known`, or is `*` or `admin`.
     #[must_use]
     pub fn is_known(&self, known: &BTreeSet<String>) -> bool {
         let service = &self.service;
@@ -112,16 +112,16 @@ impl fmt::Display for Scope {
     }
 }
 
-/// One word of what somebody may do.
+/// One item of a scope list: a scope or a quota.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Word {
+pub enum ScopeItem {
     /// A verb on a service.
     Scope(Scope),
-    /// How much, over all services and doors together.
+    /// A quota, which applies across all services and listeners.
     Quota(Quota),
 }
 
-impl FromStr for Word {
+impl FromStr for ScopeItem {
     type Err = ScopeError;
 
     fn from_str(text: &str) -> Result<Self, ScopeError> {
@@ -136,21 +136,22 @@ impl FromStr for Word {
     }
 }
 
-impl Word {
-    /// A word among those of others: one that is none of ours means nothing here, for it may be another system's or a later version's.
+impl ScopeItem {
+    /// Parses an item of a list that may contain foreign ones. Returns `None` for an unknown item, which may belong to another
+    /// system or a later version.
     ///
     /// # Errors
-    /// [`ScopeError`] for a quota that cannot be read. Were it taken for a foreign word, its holder could use more than was meant.
+    /// [`ScopeError`] for a malformed quota. Ignoring it would let its holder use more than was intended.
     pub fn among_others(text: &str) -> Result<Option<Self>, ScopeError> {
         match text.parse() {
-            Ok(word) => Ok(Some(word)),
+            Ok(item) => Ok(Some(item)),
             Err(error) if holds_rate(text) => Err(error),
             Err(_foreign) => Ok(None),
         }
     }
 }
 
-/// Whether a text means to say how often, however it is written.
+/// Whether a text looks like a quota, in any letter case.
 fn holds_rate(text: &str) -> bool {
     let mut parts = text.split(|c: char| c.is_whitespace() || c == ',');
     parts.any(|part| {
@@ -159,7 +160,7 @@ fn holds_rate(text: &str) -> bool {
     })
 }
 
-impl fmt::Display for Word {
+impl fmt::Display for ScopeItem {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Scope(scope) => scope.fmt(formatter),
@@ -168,7 +169,7 @@ impl fmt::Display for Word {
     }
 }
 
-/// Everything one caller may do, and how much of it.
+/// The scopes and quotas of one caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Scopes {
     on: BTreeSet<Scope>,
@@ -176,19 +177,21 @@ pub struct Scopes {
 }
 
 impl Scopes {
-    /// Everything on one service.
+    /// Full access to one service.
     #[must_use]
     pub fn whole(service: &str) -> Self {
         let service = service.to_owned();
         let verb = Verb::Write;
-        [Word::Scope(Scope { service, verb })].into_iter().collect()
+        [ScopeItem::Scope(Scope { service, verb })]
+            .into_iter()
+            .collect()
     }
 
-    /// Everything at every door: what a door without tokens allows.
+    /// Full access to all services and to the admin listener, as on a listener without authentication.
     #[must_use]
     pub fn everything() -> Self {
         let whole = [EVERY_SERVICE, ADMIN_SERVICE].map(|service| {
-            Word::Scope(Scope {
+            ScopeItem::Scope(Scope {
                 service: service.to_owned(),
                 verb: Verb::Write,
             })
@@ -196,13 +199,13 @@ impl Scopes {
         whole.into_iter().collect()
     }
 
-    /// The scopes among these words. Words that are none allow nothing.
+    /// Parses a scope list, ignoring unknown items.
     ///
     /// # Errors
-    /// [`ScopeError`] for a quota that cannot be read: nobody may do anything by such words.
-    pub fn among<'w>(words: impl IntoIterator<Item = &'w str>) -> Result<Self, ScopeError> {
-        let words = words.into_iter().map(Word::among_others);
-        words.filter_map(Result::transpose).collect()
+    /// [`ScopeError`] for a malformed quota, which invalidates the whole list.
+    pub fn among<'w>(items: impl IntoIterator<Item = &'w str>) -> Result<Self, ScopeError> {
+        let items = items.into_iter().map(ScopeItem::among_others);
+        items.filter_map(Result::transpose).collect()
     }
 
     /// Whether nothing is allowed.
@@ -211,25 +214,25 @@ impl Scopes {
         self.on.is_empty()
     }
 
-    /// Each of them.
+    /// Iterates over the scopes.
     pub fn iter(&self) -> impl Iterator<Item = &Scope> {
         self.on.iter()
     }
 
-    /// How much, where that is said: each of them holds.
+    /// The quotas, all of which apply.
     #[must_use]
     pub fn quotas(&self) -> &[Quota] {
         &self.quotas
     }
 
-    /// The most that may be done to a service.
+    /// The strongest verb allowed on a service.
     #[must_use]
     pub fn on(&self, service: &str) -> Option<Verb> {
         let covering = self.on.iter().filter(|scope| scope.covers(service));
         covering.map(|scope| scope.verb).max()
     }
 
-    /// The service that is meant where none is named: the only one, or `default` where it is among them.
+    /// The service of a request that names none: the only one in the scopes, or else `default` if it is covered.
     #[must_use]
     pub fn implied<'s>(&'s self, default: &'s str) -> Option<&'s str> {
         let mut named = self.on.iter().map(Scope::service);
@@ -242,16 +245,16 @@ impl Scopes {
     }
 }
 
-impl FromIterator<Word> for Scopes {
-    fn from_iter<I: IntoIterator<Item = Word>>(words: I) -> Self {
+impl FromIterator<ScopeItem> for Scopes {
+    fn from_iter<I: IntoIterator<Item = ScopeItem>>(items: I) -> Self {
         let mut scopes = Self::default();
-        for word in words {
-            match word {
-                Word::Scope(scope) => {
+        for item in items {
+            match item {
+                ScopeItem::Scope(scope) => {
                     scopes.on.insert(scope);
                 }
-                Word::Quota(quota) if scopes.quotas.contains(&quota) => {}
-                Word::Quota(quota) => scopes.quotas.push(quota),
+                ScopeItem::Quota(quota) if scopes.quotas.contains(&quota) => {}
+                ScopeItem::Quota(quota) => scopes.quotas.push(quota),
             }
         }
         scopes
@@ -289,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn write_includes_read_and_no_star_opens_the_admin_door() {
+    fn write_includes_read_and_wildcard_excludes_admin() {
         let check = |text: &str, service: &str, most: Option<Verb>| {
             assert_eq!(scopes(text).on(service), most, "{text} on {service}");
         };
@@ -330,17 +333,17 @@ mod tests {
             ("rate:7/90s", "rate:7/1m30s"),
             ("rate:1024MiB/day", "rate:1GiB/1day"),
         ] {
-            let word: Word = text.parse().expect("a rate");
-            assert_eq!(word.to_string(), written);
-            assert_eq!(written.parse(), Ok(word));
+            let item: ScopeItem = text.parse().expect("a rate");
+            assert_eq!(item.to_string(), written);
+            assert_eq!(written.parse(), Ok(item));
         }
         for wrong in ["rate:0/minute", "rate:5/week", "rate:/", "rate:5"] {
-            assert!(wrong.parse::<Word>().is_err(), "{wrong}");
+            assert!(wrong.parse::<ScopeItem>().is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn foreign_words_allow_nothing() {
+    fn foreign_items_allow_nothing() {
         let among = Scopes::among(["openid", "bul:read", "bul:own", "profile"]);
         assert_eq!(among, Ok(scopes("bul:read")));
         let urn = Scopes::among(["urn:corporate:read", "separate:1/x"]);
@@ -348,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_that_cannot_be_read_leaves_no_scope_worth_anything() {
+    fn malformed_rate_invalidates_all_scopes() {
         for wrong in [
             "rate:5",
             "rate:",

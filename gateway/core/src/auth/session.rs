@@ -10,13 +10,14 @@ use super::jwt::header;
 use super::users::{User, Users};
 use crate::problem::Problem;
 
-/// What the cluster's key for sessions is derived for.
+/// The derivation context of the cluster's session signing key.
 pub const KEY: &str = "ultrakv 2026-12 key that signs the tokens of those who signed in";
 
-/// How long a token is good for, as the original system's login documented it.
+/// The lifetime of a session token, as documented for the original system's login.
 pub const SECONDS: u64 = 3_600;
 
-/// The key id that tells our tokens from another house's: one is checked with the cluster's key and no other, the others never are.
+/// The key id that distinguishes session tokens from an external issuer's. Session tokens are verified only with the cluster's key,
+/// and other tokens never are.
 const KEY_ID: &str = "ultrakv-session";
 
 #[derive(Serialize, Deserialize)]
@@ -25,21 +26,21 @@ struct Claims {
     sub: String,
     /// When it was signed.
     iat: u64,
-    /// From when on it is refused.
+    /// When the token expires.
     exp: u64,
-    /// The line of the user file that it was signed for.
+    /// The fingerprint of the user's line in the user file.
     line: String,
 }
 
-/// Whether a signed token says that it is one of ours.
-pub(super) fn is_one(token: &str) -> bool {
+/// Whether a JWT's header marks it as a session token.
+pub(super) fn is_session_token(token: &str) -> bool {
     header(token).is_some_and(|header| header.kid.as_deref() == Some(KEY_ID))
 }
 
-/// A token for a user who has just proved who they are.
+/// Issues a session token for a user who has just logged in.
 ///
 /// # Errors
-/// 500 when the library below refuses.
+/// 500 if signing fails.
 pub(crate) fn sign(key: &[u8; 32], user: &User, now_seconds: u64) -> Result<String, Problem> {
     let mut header = Header::new(Algorithm::HS256);
     header.kid = Some(KEY_ID.to_owned());
@@ -47,7 +48,7 @@ pub(crate) fn sign(key: &[u8; 32], user: &User, now_seconds: u64) -> Result<Stri
         sub: user.name.clone(),
         iat: now_seconds,
         exp: now_seconds.saturating_add(SECONDS),
-        line: user.print.clone(),
+        line: user.fingerprint.clone(),
     };
     let signed =
         EncodingKey::from_secret(key).and_then(|key| jsonwebtoken::encode(&header, &claims, &key));
@@ -57,10 +58,10 @@ pub(crate) fn sign(key: &[u8; 32], user: &User, now_seconds: u64) -> Result<Stri
     })
 }
 
-/// The user whom a token was signed for.
+/// Verifies a session token and returns its user.
 ///
 /// # Errors
-/// 401 when it was not signed here, its time is over, or the user's line changed since.
+/// 401 if it was not signed by this cluster, has expired, or the user's line has changed since.
 pub(super) fn read(key: &[u8; 32], token: &str, users: &Users) -> Result<User, Problem> {
     let unknown = || unauthorized("token_unknown", "the token was not signed by this cluster");
     let mut validation = Validation::new(Algorithm::HS256);
@@ -77,7 +78,7 @@ pub(super) fn read(key: &[u8; 32], token: &str, users: &Users) -> Result<User, P
         })?
         .claims;
     let user = users.find(&claims.sub);
-    user.filter(|user| user.print == claims.line)
+    user.filter(|user| user.fingerprint == claims.line)
         .cloned()
         .ok_or_else(|| {
             unauthorized(
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_good_until_its_time_its_key_or_its_line_is_another() {
+    fn session_ends_on_expiry_or_when_its_key_or_user_line_changes() {
         let now = Clock::machine().unix().seconds();
         let ana = users("bul:read");
         let sign = |at| sign(&[7; 32], ana.find("ana").expect("ana"), at).expect("signed");
@@ -110,7 +111,7 @@ mod tests {
             read.map(|user| user.name).map_err(|problem| problem.code())
         };
         let token = sign(now);
-        assert!(is_one(&token));
+        assert!(is_session_token(&token));
         assert_eq!(code(7, &token, &ana), Ok("ana".to_owned()));
         assert_eq!(code(8, &token, &ana), Err("token_unknown"));
         assert_eq!(code(7, &token, &users("bul:write")), Err("session_ended"));

@@ -18,7 +18,7 @@ use thiserror::Error;
 use ultrakv_config::text;
 
 use super::credential::{single, unauthorized};
-use super::scope::{Scopes, Word};
+use super::scope::{ScopeItem, Scopes};
 use super::{API_KEY, SERVICE};
 use crate::problem::Problem;
 
@@ -26,14 +26,14 @@ use crate::problem::Problem;
 pub(crate) const KEY: HeaderName = HeaderName::from_static("x-ultrakv-key");
 /// When it was signed: seconds since 1970.
 pub(crate) const TIME: HeaderName = HeaderName::from_static("x-ultrakv-time");
-/// What no other request of this key has.
+/// A nonce that is unique among the requests of this key.
 pub(crate) const NONCE: HeaderName = HeaderName::from_static("x-ultrakv-nonce");
 /// SHA-256 of the body, in lower-case hexadecimal digits.
 pub(crate) const BODY: HeaderName = HeaderName::from_static("x-ultrakv-body-sha256");
-/// HMAC-SHA-256 of the lines above it, in lower-case hexadecimal digits.
+/// HMAC-SHA-256 of the string to sign, in lower-case hexadecimal digits.
 pub(crate) const SIGNATURE: HeaderName = HeaderName::from_static("x-ultrakv-signature");
 
-/// How far a request's time may be from ours, either way, in seconds.
+/// The tolerated difference between a request's time and this node's, in seconds.
 pub(super) const SKEW_SECONDS: u64 = 60;
 /// How long a nonce is remembered: until no clock would accept its request any more.
 pub(super) const NONCE_SECONDS: u64 = 2 * SKEW_SECONDS + 1;
@@ -42,13 +42,13 @@ const SECRET_CHARS_MIN: usize = 32;
 /// The largest file of secrets that is read.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Who may sign requests.
+/// The keys that may sign requests, by name.
 pub(crate) struct Signers(BTreeMap<String, Signer>);
 
 pub(super) struct Signer {
     pub(super) scopes: Scopes,
-    /// The digest of its line: another secret is another proof.
-    pub(super) print: String,
+    /// The digest of the signer's line, so that a new secret counts as a new credential.
+    pub(super) fingerprint: String,
     key: hmac::Key,
 }
 
@@ -63,7 +63,7 @@ pub enum SignerFileError {
     Malformed {
         /// The line, from 1.
         line: usize,
-        /// What is wrong with it.
+        /// The reason.
         reason: &'static str,
     },
 }
@@ -78,7 +78,7 @@ impl SignerFileError {
         }
     }
 
-    /// What the operator can do.
+    /// A suggested fix for the operator.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -128,13 +128,13 @@ impl Signers {
 
 impl Signer {
     fn parse(line: &str) -> Result<(String, Self), &'static str> {
-        let words = text::fields(line, 3);
-        let [name, scopes, secret] = words.as_slice() else {
+        let fields = text::fields(line, 3);
+        let [name, scopes, secret] = fields.as_slice() else {
             return Err("it does not have exactly three fields");
         };
         // Quotes are part of the key, as they are for the signer.
         let secret = line.split_whitespace().nth(2).unwrap_or(secret);
-        let scopes = scopes.split(',').map(str::parse::<Word>);
+        let scopes = scopes.split(',').map(str::parse::<ScopeItem>);
         let scopes = scopes
             .collect::<Result<_, _>>()
             .map_err(|_| "the second field is not a list of scopes")?;
@@ -142,14 +142,31 @@ impl Signer {
             return Err("the secret has fewer than 32 characters");
         }
         let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
-        let print = blake3::hash(line.as_bytes()).to_hex().to_string();
-        Ok(((*name).to_owned(), Self { scopes, print, key }))
+        let fingerprint = blake3::hash(line.as_bytes()).to_hex().to_string();
+        Ok((
+            (*name).to_owned(),
+            Self {
+                scopes,
+                fingerprint,
+                key,
+            },
+        ))
     }
 
-    /// Whether the secret signed exactly this request. Takes the same time wherever a wrong signature differs.
-    pub(super) fn signed(&self, method: &Method, uri: &Uri, shown: &SignatureFields<'_>) -> bool {
-        let said = shown.said(method, uri);
-        hmac::verify(&self.key, said.as_bytes(), &shown.signature).is_ok()
+    /// Whether this signer's secret signed exactly this request. The comparison takes constant time.
+    pub(super) fn signed(
+        &self,
+        method: &Method,
+        uri: &Uri,
+        signature_fields: &SignatureFields<'_>,
+    ) -> bool {
+        let string_to_sign = signature_fields.string_to_sign(method, uri);
+        hmac::verify(
+            &self.key,
+            string_to_sign.as_bytes(),
+            &signature_fields.signature,
+        )
+        .is_ok()
     }
 }
 
@@ -170,8 +187,8 @@ pub(super) struct SignatureFields<'h> {
     signature: [u8; 32],
 }
 
-/// Whether a request says that it is signed.
-pub(crate) fn is_one(headers: &HeaderMap) -> bool {
+/// Whether a request has a signature header.
+pub(crate) fn is_signed(headers: &HeaderMap) -> bool {
     headers.contains_key(SIGNATURE)
 }
 
@@ -179,12 +196,12 @@ impl<'h> SignatureFields<'h> {
     /// Reads the headers of a signed request.
     ///
     /// # Errors
-    /// 400 for one that is missing or has no such form, and for a token beside the signature.
+    /// 400 if a header is missing or malformed, or the request also has a token.
     pub(super) fn read(headers: &'h HeaderMap) -> Result<Self, Problem> {
         if headers.contains_key(axum::http::header::AUTHORIZATION) || headers.contains_key(API_KEY)
         {
-            let told = "the request has both a token and a signature";
-            return Err(Problem::bad_request("proof_twice", told).hint("send only one of them"));
+            let detail = "the request has both a token and a signature";
+            return Err(Problem::bad_request("proof_twice", detail).hint("send only one of them"));
         }
         let wrong = |name: &HeaderName, form: &str| {
             Problem::bad_request("signature_header", format!("{name} is not {form}"))
@@ -221,8 +238,8 @@ impl<'h> SignatureFields<'h> {
         })
     }
 
-    /// The text that is signed: seven lines, the last without an end. None of them can hold the end of a line.
-    fn said(&self, method: &Method, uri: &Uri) -> String {
+    /// The string to sign: seven lines, without a trailing newline. No field can contain a newline.
+    fn string_to_sign(&self, method: &Method, uri: &Uri) -> String {
         let target = uri.path_and_query().map_or("/", |target| target.as_str());
         let Self {
             name,
@@ -235,7 +252,7 @@ impl<'h> SignatureFields<'h> {
         format!("{method}\n{target}\n{service}\n{name}\n{time_seconds}\n{nonce}\n{body_text}")
     }
 
-    /// Whether it was signed too long ago, or is of the future.
+    /// Whether the request's time is too far in the past or the future.
     pub(super) const fn is_late(&self, now_seconds: u64) -> bool {
         self.time_seconds.abs_diff(now_seconds) > SKEW_SECONDS
     }
@@ -249,7 +266,7 @@ fn from_hex(text: &str) -> Option<[u8; 32]> {
     Some(*blake3::Hash::from_hex(text).ok()?.as_bytes())
 }
 
-/// 401 for a signature that proves nothing; whether the name or the secret is wrong stays unsaid.
+/// The 401 problem for an invalid signature. It does not reveal whether the name or the secret is wrong.
 pub(super) fn refused() -> Problem {
     unauthorized(
         "signature_wrong",
@@ -313,7 +330,7 @@ impl HttpBody for SignedBody {
         {
             self.read.update(data);
         }
-        // With the last piece and not after it: whoever knows that it is the last does not ask again.
+        // Check at the last frame, not after it, since a reader that sees the end of the stream does not poll again.
         let is_over = matches!(polled, Poll::Ready(None)) || self.body.is_end_stream();
         if polled.is_ready() && is_over && !self.is_checked && !self.is_right() {
             return Poll::Ready(Some(Err(axum::Error::new(DigestMismatch))));

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
-use ultrakv_cluster::{TokenDigest, TokenRecord, TokenStanding};
+use ultrakv_cluster::{TokenDigest, TokenRecord, TokenStatus};
 
 use super::tokens::Tokens;
 use super::*;
@@ -16,7 +16,7 @@ const HERE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 struct Cluster;
 
 impl Registry for Cluster {
-    fn standing(&self, digest: &TokenDigest) -> TokenStanding {
+    fn standing(&self, digest: &TokenDigest) -> TokenStatus {
         let record = |name: &str, scopes: &[&str]| {
             Arc::new(TokenRecord {
                 name: name.to_owned(),
@@ -28,34 +28,31 @@ impl Registry for Cluster {
         let known = [
             (
                 "reader",
-                TokenStanding::Valid(record("reader", &["alpha:read"])),
+                TokenStatus::Valid(record("reader", &["alpha:read"])),
             ),
             (
                 "both",
-                TokenStanding::Valid(record("both", &["alpha:write", "default:read"])),
+                TokenStatus::Valid(record("both", &["alpha:write", "default:read"])),
             ),
-            ("all", TokenStanding::Valid(record("all", &["*:write"]))),
+            ("all", TokenStatus::Valid(record("all", &["*:write"]))),
             (
                 "odd",
-                TokenStanding::Valid(record("odd", &["*:write", "rate:5/fortnight"])),
+                TokenStatus::Valid(record("odd", &["*:write", "rate:5/fortnight"])),
             ),
             (
                 "others",
-                TokenStanding::Valid(record("others", &["alpha:read", "beta:read"])),
+                TokenStatus::Valid(record("others", &["alpha:read", "beta:read"])),
             ),
             (
                 "watcher",
-                TokenStanding::Valid(record("watcher", &["admin:read"])),
+                TokenStatus::Valid(record("watcher", &["admin:read"])),
             ),
-            (
-                "old",
-                TokenStanding::Expired(record("old", &["alpha:write"])),
-            ),
-            ("unsure", TokenStanding::Unsure),
+            ("old", TokenStatus::Expired(record("old", &["alpha:write"]))),
+            ("unsure", TokenStatus::Unsure),
         ];
         let mut known = known.into_iter();
         let found = known.find(|(token, _)| tokens::digest(token) == digest.0);
-        found.map_or(TokenStanding::Unknown, |(_, standing)| standing)
+        found.map_or(TokenStatus::Unknown, |(_, status)| status)
     }
 
     fn key(&self, _purpose: &'static str) -> Option<[u8; 32]> {
@@ -95,21 +92,26 @@ fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
         .collect()
 }
 
-fn check(with_tokens: bool, door: Door, sent: &[(&str, &str)], expected: Result<&str, &str>) {
-    check_verb(with_tokens, door, Verb::Write, sent, expected);
+fn check(
+    with_tokens: bool,
+    listener: ListenerKind,
+    sent: &[(&str, &str)],
+    expected: Result<&str, &str>,
+) {
+    check_verb(with_tokens, listener, Verb::Write, sent, expected);
 }
 
 fn check_verb(
     with_tokens: bool,
-    door: Door,
+    listener: ListenerKind,
     verb: Verb,
     sent: &[(&str, &str)],
     expected: Result<&str, &str>,
 ) {
     let headers = &headers(sent);
     let outcome = access(with_tokens).caller(
-        door,
-        Asked {
+        listener,
+        AccessRequest {
             verb,
             headers,
             address: HERE,
@@ -124,28 +126,28 @@ fn check_verb(
 
 #[test]
 fn without_tokens_the_header_names_a_configured_service() {
-    check(false, Door::Http, &[], Ok("default"));
+    check(false, ListenerKind::Http, &[], Ok("default"));
     check(
         false,
-        Door::Http,
+        ListenerKind::Http,
         &[("x-ultrakv-service", "alpha")],
         Ok("alpha"),
     );
     check(
         false,
-        Door::Http,
+        ListenerKind::Http,
         &[("x-ultrakv-service", "gamma")],
         Err("service_unknown"),
     );
     check(
         false,
-        Door::Http,
+        ListenerKind::Http,
         &[("x-ultrakv-service", "admin")],
         Err("service_unknown"),
     );
     check(
         false,
-        Door::Http,
+        ListenerKind::Http,
         &[
             ("x-ultrakv-service", "alpha"),
             ("x-ultrakv-service", "default"),
@@ -157,58 +159,91 @@ fn without_tokens_the_header_names_a_configured_service() {
 #[test]
 fn with_tokens_only_a_known_token_names_its_service() {
     let bearer = format!("Bearer {ALPHA}");
-    check(true, Door::Http, &[], Err("token_missing"));
+    check(true, ListenerKind::Http, &[], Err("token_missing"));
     check(
         true,
-        Door::Http,
+        ListenerKind::Http,
         &[("x-ultrakv-service", "alpha")],
         Err("token_missing"),
     );
-    check(true, Door::Http, &[("authorization", &bearer)], Ok("alpha"));
-    check(true, Door::Http, &[("x-api-key", ALPHA)], Ok("alpha"));
     check(
         true,
-        Door::Http,
+        ListenerKind::Http,
+        &[("authorization", &bearer)],
+        Ok("alpha"),
+    );
+    check(
+        true,
+        ListenerKind::Http,
+        &[("x-api-key", ALPHA)],
+        Ok("alpha"),
+    );
+    check(
+        true,
+        ListenerKind::Http,
         &[("authorization", &bearer), ("x-api-key", ALPHA)],
         Ok("alpha"),
     );
     check(
         true,
-        Door::Http,
+        ListenerKind::Http,
         &[("authorization", &bearer), ("x-api-key", ADMIN)],
         Err("token_twice"),
     );
     check(
         true,
-        Door::Http,
+        ListenerKind::Http,
         &[("x-api-key", "alpha-token-012345678")],
         Err("token_unknown"),
     );
-    check(true, Door::Http, &[("x-api-key", "")], Err("token_unknown"));
     check(
         true,
-        Door::Http,
+        ListenerKind::Http,
+        &[("x-api-key", "")],
+        Err("token_unknown"),
+    );
+    check(
+        true,
+        ListenerKind::Http,
         &[("authorization", ALPHA)],
         Err("scheme_unknown"),
     );
     check(
         true,
-        Door::Http,
+        ListenerKind::Http,
         &[("x-api-key", ALPHA), ("x-ultrakv-service", "default")],
         Err("service_mismatch"),
     );
 }
 
 #[test]
-fn the_admin_token_opens_the_admin_door_and_no_other() {
-    check(true, Door::Admin, &[("x-api-key", ADMIN)], Ok("admin"));
-    check(true, Door::Admin, &[("x-api-key", ALPHA)], Err("not_admin"));
-    check(true, Door::Http, &[("x-api-key", ADMIN)], Err("admin_only"));
+fn admin_token_is_valid_only_on_the_admin_listener() {
+    check(
+        true,
+        ListenerKind::Admin,
+        &[("x-api-key", ADMIN)],
+        Ok("admin"),
+    );
+    check(
+        true,
+        ListenerKind::Admin,
+        &[("x-api-key", ALPHA)],
+        Err("not_admin"),
+    );
+    check(
+        true,
+        ListenerKind::Http,
+        &[("x-api-key", ADMIN)],
+        Err("admin_only"),
+    );
 }
 
 #[test]
-fn a_services_own_door_lets_that_service_in_and_no_other() {
-    let (alpha, other) = (Door::Service("alpha"), Door::Service("default"));
+fn service_listener_admits_only_its_service() {
+    let (alpha, other) = (
+        ListenerKind::Service("alpha"),
+        ListenerKind::Service("default"),
+    );
     check(false, alpha, &[], Ok("alpha"));
     check(false, alpha, &[("x-ultrakv-service", "alpha")], Ok("alpha"));
     let named = [("x-ultrakv-service", "default")];
@@ -227,21 +262,21 @@ fn a_services_own_door_lets_that_service_in_and_no_other() {
 }
 
 #[test]
-fn a_token_whose_rate_cannot_be_read_opens_no_door() {
+fn token_with_a_malformed_rate_is_refused() {
     check(
         true,
-        Door::Http,
+        ListenerKind::Http,
         &[("x-api-key", "odd")],
         Err("token_unknown"),
     );
 }
 
 #[test]
-fn a_token_of_the_cluster_allows_what_its_scopes_say() {
+fn cluster_token_grants_its_scopes() {
     let row = |verb, token, named: Option<&str>, expected| {
         let mut sent = vec![("x-api-key", token)];
         sent.extend(named.map(|named| ("x-ultrakv-service", named)));
-        check_verb(true, Door::Http, verb, &sent, expected);
+        check_verb(true, ListenerKind::Http, verb, &sent, expected);
     };
     row(Verb::Read, "reader", None, Ok("alpha"));
     row(Verb::Write, "reader", None, Err("read_only"));
@@ -263,7 +298,13 @@ fn a_token_of_the_cluster_allows_what_its_scopes_say() {
     row(Verb::Read, "revoked", None, Err("token_unknown"));
     row(Verb::Read, "unsure", None, Err("token_unsure"));
     let admin = |verb, token, expected| {
-        check_verb(true, Door::Admin, verb, &[("x-api-key", token)], expected);
+        check_verb(
+            true,
+            ListenerKind::Admin,
+            verb,
+            &[("x-api-key", token)],
+            expected,
+        );
     };
     admin(Verb::Read, "watcher", Ok("admin"));
     admin(Verb::Write, "watcher", Err("read_only"));
@@ -272,50 +313,85 @@ fn a_token_of_the_cluster_allows_what_its_scopes_say() {
 
 #[test]
 fn a_request_that_changes_nothing_reads() {
-    let check = |door: Door, method: Method, path: &str, verb: Verb| {
-        assert_eq!(door.verb(&method, path), verb, "{method} {path}");
+    let check = |listener: ListenerKind, method: Method, path: &str, verb: Verb| {
+        assert_eq!(listener.verb(&method, path), verb, "{method} {path}");
     };
-    check(Door::Http, Method::GET, "/v1/models", Verb::Read);
-    check(Door::Http, Method::POST, "/v1/kv/get", Verb::Read);
-    check(Door::Http, Method::DELETE, "/v1/kv/leases/7", Verb::Read);
-    check(Door::Http, Method::PUT, "/v1/kv/blocks/a", Verb::Write);
+    check(ListenerKind::Http, Method::GET, "/v1/models", Verb::Read);
+    check(ListenerKind::Http, Method::POST, "/v1/kv/get", Verb::Read);
     check(
-        Door::Http,
+        ListenerKind::Http,
+        Method::DELETE,
+        "/v1/kv/leases/7",
+        Verb::Read,
+    );
+    check(
+        ListenerKind::Http,
+        Method::PUT,
+        "/v1/kv/blocks/a",
+        Verb::Write,
+    );
+    check(
+        ListenerKind::Http,
         Method::POST,
         "/v1/chat/completions",
         Verb::Write,
     );
-    check(Door::Admin, Method::GET, "/metrics", Verb::Read);
-    check(Door::Admin, Method::POST, "/v1/kv/get", Verb::Write);
+    check(ListenerKind::Admin, Method::GET, "/metrics", Verb::Read);
+    check(ListenerKind::Admin, Method::POST, "/v1/kv/get", Verb::Write);
 }
 
 #[test]
-fn what_changes_something_for_others_is_written_down() {
-    let check = |door: Door, method: Method, path: &str, is_audited: bool| {
-        let found = door.is_audited(&method, path);
+fn logins_and_shared_changes_are_audited() {
+    let check = |listener: ListenerKind, method: Method, path: &str, is_audited: bool| {
+        let found = listener.is_audited(&method, path);
         assert_eq!(found, is_audited, "{method} {path}");
     };
-    check(Door::Admin, Method::DELETE, "/v1/tokens/ci", true);
-    check(Door::Admin, Method::GET, "/v1/tokens", false);
-    check(Door::Http, Method::POST, login::PATH, true);
-    check(Door::Http, Method::POST, "/v1/chat/completions", false);
-    check(Door::Http, Method::POST, "/api/v1/webhooks", true);
-    check(Door::Http, Method::DELETE, "/api/v1/webhooks/7", true);
-    check(Door::Service("bul"), Method::POST, "/webhooks", true);
-    check(Door::Service("bul"), Method::GET, "/webhooks", false);
-    check(Door::Service("bul"), Method::POST, "/webhooksy", false);
+    check(ListenerKind::Admin, Method::DELETE, "/v1/tokens/ci", true);
+    check(ListenerKind::Admin, Method::GET, "/v1/tokens", false);
+    check(ListenerKind::Http, Method::POST, login::PATH, true);
+    check(
+        ListenerKind::Http,
+        Method::POST,
+        "/v1/chat/completions",
+        false,
+    );
+    check(ListenerKind::Http, Method::POST, "/api/v1/webhooks", true);
+    check(
+        ListenerKind::Http,
+        Method::DELETE,
+        "/api/v1/webhooks/7",
+        true,
+    );
+    check(
+        ListenerKind::Service("bul"),
+        Method::POST,
+        "/webhooks",
+        true,
+    );
+    check(
+        ListenerKind::Service("bul"),
+        Method::GET,
+        "/webhooks",
+        false,
+    );
+    check(
+        ListenerKind::Service("bul"),
+        Method::POST,
+        "/webhooksy",
+        false,
+    );
 }
 
 #[test]
-fn callers_are_told_apart_by_their_tokens_and_else_by_where_they_are() {
+fn callers_are_identified_by_token_or_else_by_address() {
     let identity = |with_tokens: bool, token: &'static str| {
         let headers = headers(&[("x-api-key", token)]);
-        let asked = Asked {
+        let request = AccessRequest {
             verb: Verb::Read,
             headers: &headers,
             address: HERE,
         };
-        let caller = access(with_tokens).caller(Door::Http, asked);
+        let caller = access(with_tokens).caller(ListenerKind::Http, request);
         caller.expect("let in").identity.to_string()
     };
     assert_eq!(identity(true, "reader"), "token reader");
@@ -324,12 +400,12 @@ fn callers_are_told_apart_by_their_tokens_and_else_by_where_they_are() {
 }
 
 #[test]
-fn what_goes_on_after_a_request_is_held_to_what_its_proof_allows_then() {
-    let token = |token: &str| Proof::Token(tokens::digest(token));
-    let check = |proof: &Proof, service: &str, expected: Result<(), &str>| {
-        let found = access(true).check_again(proof, service, Verb::Write);
+fn background_work_is_checked_against_the_current_credential() {
+    let token = |token: &str| CredentialRef::Token(tokens::digest(token));
+    let check = |credential_ref: &CredentialRef, service: &str, expected: Result<(), &str>| {
+        let found = access(true).check_again(credential_ref, service, Verb::Write);
         let found = found.map_err(|problem| problem.code());
-        assert_eq!(found, expected, "{proof:?} {service}");
+        assert_eq!(found, expected, "{credential_ref:?} {service}");
     };
     check(&token(ALPHA), "alpha", Ok(()));
     check(&token("both"), "alpha", Ok(()));
@@ -337,37 +413,41 @@ fn what_goes_on_after_a_request_is_held_to_what_its_proof_allows_then() {
     check(&token("old"), "alpha", Err("token_expired"));
     check(&token("revoked"), "alpha", Err("token_unknown"));
     check(&token("unsure"), "alpha", Err("token_unsure"));
-    let gone = Err("token_unknown");
-    check(&Proof::User("ana".to_owned(), String::new()), "alpha", gone);
+    let revoked = Err("token_unknown");
     check(
-        &Proof::Signer("robot".to_owned(), String::new()),
+        &CredentialRef::User("ana".to_owned(), String::new()),
         "alpha",
-        gone,
+        revoked,
     );
-    check(&Proof::Unending, "alpha", Ok(()));
+    check(
+        &CredentialRef::Signer("robot".to_owned(), String::new()),
+        "alpha",
+        revoked,
+    );
+    check(&CredentialRef::Unending, "alpha", Ok(()));
     let open = access(false).check_again(&token("revoked"), "alpha", Verb::Write);
     assert!(open.is_ok(), "nobody has to prove anything");
 
     let headers = headers(&[("x-api-key", "reader")]);
-    let asked = Asked {
+    let request = AccessRequest {
         verb: Verb::Read,
         headers: &headers,
         address: HERE,
     };
-    let caller = access(true).caller(Door::Http, asked);
+    let caller = access(true).caller(ListenerKind::Http, request);
     assert_eq!(caller.expect("let in").proof, token("reader"));
 }
 
 #[test]
-fn a_refusal_for_want_of_a_token_says_which_scheme_to_use() {
+fn missing_token_error_names_the_scheme() {
     let headers = HeaderMap::new();
-    let asked = Asked {
+    let request = AccessRequest {
         verb: Verb::Read,
         headers: &headers,
         address: HERE,
     };
     let problem = access(true)
-        .caller(Door::Http, asked)
+        .caller(ListenerKind::Http, request)
         .expect_err("no token");
     let response = problem.into_response();
     assert_eq!(response.status(), StatusCode::UNAUTHORIZED);

@@ -15,9 +15,9 @@ use subtle::{Choice, ConditionallySelectable, ConstantTimeEq};
 use thiserror::Error;
 use ultrakv_config::{Origin, Warning, text};
 
-use super::scope::{ScopeError, Scopes, Word};
+use super::scope::{ScopeError, ScopeItem, Scopes};
 
-/// The shortest token that is taken: 16 characters of base64 are 96 bits.
+/// The minimum length of a token: 16 characters of base64 are 96 bits.
 pub const TOKEN_CHARS_MIN: usize = 16;
 
 /// The stable name of the warning about a file that others may read.
@@ -33,7 +33,7 @@ pub struct Tokens {
 
 struct Entry {
     digest: [u8; 32],
-    /// What it is called in counts and logs.
+    /// The token's name in counters and logs.
     name: String,
     scopes: Scopes,
 }
@@ -46,7 +46,7 @@ pub enum TokenFileError {
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
     /// The file is larger than any token file is.
@@ -72,7 +72,7 @@ pub enum TokenFileError {
         /// The service.
         service: String,
     },
-    /// Two lines have the same token, so it would not say who calls.
+    /// Two lines have the same token, so it would not identify its caller.
     #[error("line {line} of the token file repeats the token of line {first}")]
     Repeated {
         /// The line, from 1.
@@ -80,7 +80,7 @@ pub enum TokenFileError {
         /// The line that had it first.
         first: usize,
     },
-    /// There is no token in the file, so nobody could come in.
+    /// The file has no token, so no caller could authenticate.
     #[error("the token file contains no token")]
     Empty,
 }
@@ -100,7 +100,7 @@ impl TokenFileError {
         }
     }
 
-    /// What the operator can do.
+    /// A suggested fix for the operator.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -119,7 +119,7 @@ impl Tokens {
     /// Reads a token file.
     ///
     /// # Errors
-    /// [`TokenFileError`], for the operator to mend; a node must not start with half of its tokens.
+    /// [`TokenFileError`], for the operator to fix; a node must not start with half of its tokens.
     pub fn read(path: &Path, services: &BTreeSet<String>) -> Result<Self, TokenFileError> {
         let text = text::read(path, FILE_BYTES_MAX).map_err(|source| match source.kind() {
             io::ErrorKind::FileTooLarge => TokenFileError::TooLarge,
@@ -198,12 +198,12 @@ impl Tokens {
     }
 }
 
-/// The scopes of a line: a service's name is everything on it.
-fn scopes(word: &str) -> Result<Scopes, ScopeError> {
-    if word.contains(':') {
-        word.split(',').map(str::parse::<Word>).collect()
+/// Parses the first field of a line: a scope list, or a service name, which grants full access to that service.
+fn scopes(field: &str) -> Result<Scopes, ScopeError> {
+    if field.contains(':') {
+        field.split(',').map(str::parse::<ScopeItem>).collect()
     } else {
-        Ok(Scopes::whole(&word.to_ascii_lowercase()))
+        Ok(Scopes::whole(&field.to_ascii_lowercase()))
     }
 }
 
@@ -233,7 +233,7 @@ pub(super) fn exposed(key: &str, path: &Path) -> Option<Warning> {
     })
 }
 
-/// What is kept of a token.
+/// The digest under which a token is stored.
 #[must_use]
 pub fn digest(token: &str) -> [u8; 32] {
     blake3::derive_key("ultrakv 2026-11 door token digest", token.as_bytes())
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_may_say_what_its_token_allows() {
+    fn line_can_list_the_scopes_of_its_token() {
         let text = "alpha:read,default:write,rate:5/minute 0123456789abcdef\nadmin:read fedcba9876543210\n";
         let tokens = Tokens::parse(text, &services()).expect("the file is well formed");
         let (name, scopes) = tokens
@@ -297,10 +297,10 @@ mod tests {
 
     #[test]
     fn a_wrong_file_is_refused_with_its_line() {
-        let check = |text: &str, code: &str, says: &str| {
+        let check = |text: &str, code: &str, expected: &str| {
             let error = Tokens::parse(text, &services()).expect_err("the file is wrong");
             assert_eq!(error.code(), code);
-            assert!(error.to_string().contains(says), "{error}");
+            assert!(error.to_string().contains(expected), "{error}");
             assert!(!error.to_string().contains("0123456789abcdef"), "{error}");
         };
         check("", "token_file_empty", "no token");

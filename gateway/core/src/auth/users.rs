@@ -15,34 +15,34 @@ use argon2::{Argon2, Params, PasswordHasher as _, PasswordVerifier as _};
 use thiserror::Error;
 use ultrakv_config::text;
 
-use super::scope::{ScopeError, Scopes, Word};
+use super::scope::{ScopeError, ScopeItem, Scopes};
 
-/// The shortest password that a line is made for.
+/// The minimum length of a new password.
 pub const PASSWORD_CHARS_MIN: usize = 12;
 
 /// The largest user file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Memory that one digest may ask for: sixteen times the default, so that no line can take a node down.
+/// The limit on a digest's memory cost: sixteen times the default, so that no line can exhaust a node's memory.
 const MEMORY_KIB_MAX: u32 = 16 * Params::DEFAULT_M_COST;
-/// Passes that one digest may ask for.
+/// The limit on a digest's number of passes.
 const PASSES_MAX: u32 = 16;
 
-/// No password has this digest, and finding that out takes as long as for any other.
-const NOBODY: &str = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+/// A dummy digest for unknown users. No password matches it, and verifying it takes as long as any other.
+const DUMMY_DIGEST: &str = "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
 
-/// Who may sign in.
+/// The users who may log in, by name.
 #[derive(Default)]
 pub struct Users(BTreeMap<String, User>);
 
-/// One of them.
+/// A user from the user file.
 #[derive(Clone)]
 pub struct User {
     pub(crate) name: String,
     pub(crate) scopes: Scopes,
     digest: String,
-    /// Changes with every change of the line, so that sessions end with the line that they began by.
-    pub(crate) print: String,
+    /// A digest of the user's line, so that any change of the line ends the user's sessions.
+    pub(crate) fingerprint: String,
 }
 
 /// Why a user file was refused.
@@ -56,7 +56,7 @@ pub enum UserFileError {
     Malformed {
         /// The line, from 1.
         line: usize,
-        /// What is wrong with it.
+        /// The reason.
         reason: String,
     },
 }
@@ -71,7 +71,7 @@ impl UserFileError {
         }
     }
 
-    /// What the operator can do.
+    /// A suggested fix for the operator.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -83,16 +83,16 @@ impl UserFileError {
     }
 }
 
-/// Why a line could not be made.
+/// An error creating a line for the user file.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum UserError {
-    /// The name would not survive in a line.
+    /// The name is not valid in the user file.
     #[error("a user name must be 1 to 63 letters, digits, `.`, `-`, `_` or `@`")]
     Name,
-    /// The password can be guessed.
+    /// The password is too short.
     #[error("the password has fewer than {PASSWORD_CHARS_MIN} characters")]
     Short,
-    /// No scope, or one that is none.
+    /// A scope is missing or invalid.
     #[error(transparent)]
     Scope(#[from] ScopeError),
     /// The digest could not be made.
@@ -100,7 +100,7 @@ pub enum UserError {
     Digest(String),
 }
 
-/// The line of a user.
+/// Creates a user's line for the user file.
 ///
 /// # Errors
 /// [`UserError`].
@@ -113,7 +113,7 @@ pub fn line(name: &str, scopes: &[String], password: &str) -> Result<String, Use
     }
     let scopes: Vec<String> = scopes
         .iter()
-        .map(|scope| Ok(scope.parse::<Word>()?.to_string()))
+        .map(|scope| Ok(scope.parse::<ScopeItem>()?.to_string()))
         .collect::<Result<_, ScopeError>>()?;
     let digest = Argon2::default().hash_password(password.as_bytes());
     let digest = digest.map_err(|error| UserError::Digest(error.to_string()))?;
@@ -164,11 +164,10 @@ impl Users {
         self.0.get(name)
     }
 
-    /// The user whose name and password these are. Takes as long for a name that nobody has, and tens of milliseconds of a core
-    /// for any.
+    /// Returns the user with this name and password. It takes tens of milliseconds of CPU time, even for an unknown name.
     pub(crate) fn sign_in(&self, name: &str, password: &str) -> Option<&User> {
         let user = self.find(name);
-        let digest = user.map_or(NOBODY, |user| &user.digest);
+        let digest = user.map_or(DUMMY_DIGEST, |user| &user.digest);
         let digest = PasswordHash::new(digest).ok()?;
         let right = Argon2::default().verify_password(password.as_bytes(), &digest);
         user.filter(|_| right.is_ok())
@@ -177,14 +176,14 @@ impl Users {
 
 impl User {
     fn parse(line: &str) -> Result<Self, &'static str> {
-        let words = text::fields(line, 3);
-        let [name, scopes, digest] = words.as_slice() else {
+        let fields = text::fields(line, 3);
+        let [name, scopes, digest] = fields.as_slice() else {
             return Err("it does not have exactly three fields");
         };
         if !is_name(name) {
             return Err("the first field is not a valid user name");
         }
-        let scopes = scopes.split(',').map(str::parse::<Word>);
+        let scopes = scopes.split(',').map(str::parse::<ScopeItem>);
         let scopes: Scopes = scopes
             .collect::<Result<_, _>>()
             .map_err(|_| "the second field is not a list of scopes")?;
@@ -199,7 +198,7 @@ impl User {
             name: (*name).to_owned(),
             scopes,
             digest: (*digest).to_owned(),
-            print: blake3::hash(line.as_bytes())
+            fingerprint: blake3::hash(line.as_bytes())
                 .to_hex()
                 .chars()
                 .take(16)
@@ -233,8 +232,8 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_of_nobody_is_well_formed_and_costs_what_others_do() {
-        let nobody = PasswordHash::new(NOBODY).expect("well formed");
+    fn dummy_digest_is_well_formed_and_has_the_default_cost() {
+        let nobody = PasswordHash::new(DUMMY_DIGEST).expect("well formed");
         let cost = Params::try_from(&nobody).expect("Argon2");
         assert_eq!(cost.m_cost(), Params::DEFAULT_M_COST);
         assert_eq!(cost.t_cost(), Params::DEFAULT_T_COST);
@@ -242,8 +241,8 @@ mod tests {
 
     #[test]
     fn a_wrong_line_is_refused_with_its_number() {
-        let digest = NOBODY;
-        for (text, says) in [
+        let digest = DUMMY_DIGEST;
+        for (text, expected) in [
             (format!("ana {digest}"), "three fields"),
             (format!("a/b bul:read {digest}"), "not a valid user name"),
             (format!("ana bul {digest}"), "not a list of scopes"),
@@ -259,13 +258,13 @@ mod tests {
         ] {
             let error = Users::parse(&format!("# one\n{text}\n")).expect_err(&text);
             assert_eq!(error.code(), "user_file_malformed");
-            assert!(error.to_string().contains(says), "{error}");
+            assert!(error.to_string().contains(expected), "{error}");
             assert!(!error.to_string().contains("secret"), "{error}");
         }
     }
 
     #[test]
-    fn a_line_is_made_only_of_what_can_be_read_back() {
+    fn only_parseable_lines_are_created() {
         let scopes = ["bul:read".to_owned()];
         assert_eq!(
             line("a b", &scopes, "a long enough one"),

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use metrics::{Counter, Histogram};
 use parking_lot::Mutex;
 
-use crate::auth::Door;
+use crate::auth::ListenerKind;
 
 /// The metrics of each route that has had a request.
 #[derive(Default)]
@@ -21,7 +21,7 @@ struct RouteMeters {
 impl Meters {
     pub(super) fn record(
         &self,
-        (door, route, method): (Door, &str, &'static str),
+        (listener, route, method): (ListenerKind, &str, &'static str),
         status: StatusCode,
         elapsed: Duration,
     ) {
@@ -30,7 +30,7 @@ impl Meters {
             Some(meters) => meters,
             None => routes.entry(route.to_owned()).or_insert(RouteMeters {
                 seconds: metrics::histogram!(
-                    "ultrakv_http_request_duration_seconds", "door" => door.name(), "route" => route.to_owned(),
+                    "ultrakv_http_request_duration_seconds", "door" => listener.name(), "route" => route.to_owned(),
                 ),
                 requests: BTreeMap::new(),
             }),
@@ -38,7 +38,7 @@ impl Meters {
         meters.seconds.record(elapsed);
         let requests = meters.requests.entry((status, method)).or_insert_with(|| {
             metrics::counter!(
-                "ultrakv_http_requests_total", "door" => door.name(), "route" => route.to_owned(),
+                "ultrakv_http_requests_total", "door" => listener.name(), "route" => route.to_owned(),
                 "method" => method, "status" => status.as_u16().to_string(),
             )
         });

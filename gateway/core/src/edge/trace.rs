@@ -17,7 +17,7 @@ use super::{REQUEST_ID, RequestId};
 /// The header that names a trace.
 pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// A trace, and the step in it that is ours.
+/// A trace id, and this node's span in the trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Trace {
     trace: u128,
@@ -26,20 +26,22 @@ pub(super) struct Trace {
 }
 
 impl Trace {
-    /// Our step in the client's trace, or in one that begins here.
+    /// Starts a span in the client's trace, or in a new trace.
     pub(super) fn of(headers: &HeaderMap) -> Self {
         let sent = headers
             .get(TRACEPARENT)
             .and_then(|value| value.to_str().ok());
-        let (trace, is_sampled) = sent.and_then(parse).unwrap_or_else(|| (begin(), false));
+        let (trace, is_sampled) = sent
+            .and_then(parse)
+            .unwrap_or_else(|| (new_trace_id(), false));
         Self {
             trace,
-            span: step(),
+            span: new_span_id(),
             is_sampled,
         }
     }
 
-    /// The trace's id, as logs name it.
+    /// The trace id as it appears in logs.
     pub(super) fn id(&self) -> String {
         let mut text = uuid::Uuid::encode_buffer();
         uuid::Uuid::from_u128(self.trace)
@@ -49,7 +51,7 @@ impl Trace {
     }
 }
 
-/// As a header names a trace and the step that sends it.
+/// Formats a `traceparent` header value.
 fn parent(origin: &Origin) -> String {
     let Origin {
         trace, span, flags, ..
@@ -57,7 +59,7 @@ fn parent(origin: &Origin) -> String {
     format!("00-{trace:032x}-{span:016x}-{flags:02x}")
 }
 
-/// Runs the work of a request, so that what it calls, other nodes included, can be told of its trace.
+/// Runs a request's work in its trace context, so that its calls, including those to other nodes, can propagate the trace.
 pub(super) fn within<F: Future>(
     trace: Trace,
     id: &RequestId,
@@ -72,7 +74,7 @@ pub(super) fn within<F: Future>(
     trace::within(origin, work)
 }
 
-/// The request that ordered work, kept with it for whichever node does it later.
+/// The trace context of the request that ordered background work. It is stored with the work, for the node that runs it later.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedBy {
     traceparent: String,
@@ -80,7 +82,7 @@ pub struct OrderedBy {
 }
 
 impl OrderedBy {
-    /// The request that this task works on; nobody where there is none.
+    /// The trace context of the current request; empty outside a request.
     pub fn current() -> Self {
         trace::current().map_or_else(Self::default, |origin| Self {
             traceparent: parent(&origin),
@@ -88,14 +90,14 @@ impl OrderedBy {
         })
     }
 
-    /// Runs work as a further step of that request.
+    /// Runs work in a new span of the stored trace.
     pub async fn resume<F: Future>(&self, work: F) -> F::Output {
         let Some((trace, is_sampled)) = parse(&self.traceparent) else {
             return work.await;
         };
         let origin = Origin {
             trace,
-            span: step(),
+            span: new_span_id(),
             flags: u8::from(is_sampled),
             request: self.request_id.as_str().into(),
         };
@@ -103,7 +105,7 @@ impl OrderedBy {
     }
 }
 
-/// What a call says that is made for the request that this task works on: its trace and its id; nothing where there is none.
+/// The `traceparent` and request id headers for an outbound call of the current request; empty outside a request.
 #[must_use]
 pub fn onward() -> HeaderMap {
     let mut headers = HeaderMap::new();
@@ -119,7 +121,7 @@ pub fn onward() -> HeaderMap {
     headers
 }
 
-/// The trace and whether it is sampled. Later versions may say more behind a further dash.
+/// Parses the trace id and the sampled flag. Later versions of the format may append further fields.
 fn parse(text: &str) -> Option<(u128, bool)> {
     let mut parts = text.split('-');
     let mut hex = |digits: usize| {
@@ -133,15 +135,15 @@ fn parse(text: &str) -> Option<(u128, bool)> {
     let parent = u64::from_str_radix(hex(16)?, 16).ok()?;
     let flags = u8::from_str_radix(hex(2)?, 16).ok()?;
     let has_more = parts.next().is_some();
-    let is_sound = version != "ff" && !(version == "00" && has_more) && trace != 0 && parent != 0;
-    is_sound.then_some((trace, flags & 1 == 1))
+    let is_valid = version != "ff" && !(version == "00" && has_more) && trace != 0 && parent != 0;
+    is_valid.then_some((trace, flags & 1 == 1))
 }
 
-fn begin() -> u128 {
+fn new_trace_id() -> u128 {
     rand::random::<u128>().max(1)
 }
 
-fn step() -> u64 {
+fn new_span_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
@@ -152,7 +154,7 @@ mod tests {
     const SENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn a_sound_parent_is_taken_up_and_an_odd_one_replaced() {
+    fn valid_parent_is_continued_and_an_invalid_one_replaced() {
         let check = |sent: &str, expected: Option<bool>| {
             assert_eq!(parse(sent).map(|(_, sampled)| sampled), expected, "{sent}");
         };
@@ -174,14 +176,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_called_for_a_request_is_told_of_it_and_nothing_else_is() {
+    async fn trace_headers_are_propagated_only_within_a_request() {
         let mut headers = HeaderMap::new();
         headers.insert(TRACEPARENT, HeaderValue::from_static(SENT));
         let id = RequestId(HeaderValue::from_static("mine"));
         let trace = Trace::of(&headers);
-        let told = within(trace, &id, async { onward() }).await;
-        assert_eq!(told.get(REQUEST_ID).unwrap(), "mine");
-        let parent = told.get(TRACEPARENT).unwrap().to_str().unwrap();
+        let outbound = within(trace, &id, async { onward() }).await;
+        assert_eq!(outbound.get(REQUEST_ID).unwrap(), "mine");
+        let parent = outbound.get(TRACEPARENT).unwrap().to_str().unwrap();
         assert!(parent.starts_with("00-4bf92f3577b34da6a3ce929d0e0e4736-"));
         assert!(parent.ends_with("-01") && !parent.contains("00f067aa0ba902b7"));
         assert!(onward().is_empty());

@@ -11,7 +11,7 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
-/// Any JSON without repeated names.
+/// Any JSON value without duplicate keys.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Document(pub Value);
 
@@ -21,7 +21,7 @@ impl<'de> Deserialize<'de> for Document {
     }
 }
 
-/// Reads whatever comes.
+/// A visitor that accepts any JSON value.
 struct Any;
 
 impl<'de> Visitor<'de> for Any {
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_stands_twice_is_refused_at_any_depth() {
+    fn duplicate_key_is_refused_at_any_depth() {
         for text in ["{\"a\":1,\"a\":1}", "[{\"b\":{\"a\":1,\"\\u0061\":null}}]"] {
             let error = serde_json::from_str::<Document>(text).expect_err("ambiguous");
             assert!(error.to_string().contains("duplicate field `a`"), "{error}");

@@ -24,7 +24,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    /// Takes the next bytes of the body.
+    /// Scans the next bytes of the body.
     pub(super) fn read(&mut self, mut bytes: &[u8]) -> Result<(), Problem> {
         self.bytes += bytes.len();
         loop {

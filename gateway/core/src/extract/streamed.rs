@@ -29,7 +29,7 @@ impl Streamed {
     /// As [`Body`].
     pub async fn open(request: Request, whole_bytes_max: u64) -> Result<Self, Problem> {
         let headers = request.headers();
-        let is_plain = !is_encoded(headers) && !signature::is_one(headers);
+        let is_plain = !is_encoded(headers) && !signature::is_signed(headers);
         let gate = request.extensions().get::<BodyGate>().cloned();
         let length = request.body().size_hint().exact();
         if let (Some(gate), Some(length)) = (gate, length)

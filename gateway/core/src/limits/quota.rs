@@ -26,10 +26,10 @@ use crate::problem::Problem;
 /// Bytes in the unit that quotas are counted in.
 const KIB: u64 = 1_024;
 
-/// Where something that a client uses is counted, and how much there is of it.
+/// A token bucket's key and rate.
 pub type Bucket = (ClientKey, Rate);
 
-/// Where a caller's own quotas of something are counted: the same buckets whatever its proof is used for.
+/// The buckets of a caller's own quotas of one measure. They are the same for every use of its credential.
 pub fn buckets(caller: &Caller, measure: Measure) -> Vec<Bucket> {
     let quotas = caller.scopes.quotas().iter();
     let quotas = quotas.filter(|quota| quota.measure == measure);
@@ -40,30 +40,34 @@ pub fn buckets(caller: &Caller, measure: Measure) -> Vec<Bucket> {
     bucket.collect()
 }
 
-/// Has a request answered, and takes what both weigh out of its caller's quotas. Who has nothing left is refused.
-pub(crate) async fn weigh(counting: &Arc<dyn Counting>, request: Request, next: Next) -> Response {
-    let tab = match request.extensions().get::<Caller>() {
+/// Runs a request and charges the bytes of request and response to the caller's quotas. Refuses a caller whose quota is used up.
+pub(crate) async fn meter_bytes(
+    counting: &Arc<dyn Counting>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let meter = match request.extensions().get::<Caller>() {
         Some(caller) => ByteMeter::open(counting, caller).await,
         None => Ok(None),
     };
-    let tab = match tab {
-        Ok(Some(tab)) => Arc::new(tab),
+    let meter = match meter {
+        Ok(Some(meter)) => Arc::new(meter),
         Ok(None) => return next.run(request).await,
         Err(problem) => {
             super::discard(request.into_body());
             return problem.into_response();
         }
     };
-    let weighed = |body, tab| Body::new(MeteredBody { body, tab });
-    let request = request.map(|body| weighed(body, Arc::clone(&tab)));
-    next.run(request).await.map(|body| weighed(body, tab))
+    let metered = |body, meter| Body::new(MeteredBody { body, meter });
+    let request = request.map(|body| metered(body, Arc::clone(&meter)));
+    next.run(request).await.map(|body| metered(body, meter))
 }
 
-/// 429, with the time after which something is there again.
+/// The 429 problem, with the time until the quota has refilled enough.
 fn used_up(wait: Duration) -> Problem {
     let seconds = wait.as_millis().div_ceil(1_000);
-    let told = "this credential's quota of request and response bytes is used up";
-    Problem::new(StatusCode::TOO_MANY_REQUESTS, "quota_used_up", told)
+    let detail = "this credential's quota of request and response bytes is used up";
+    Problem::new(StatusCode::TOO_MANY_REQUESTS, "quota_used_up", detail)
         .hint("retry after the time in Retry-After, or ask the operator for a larger quota")
         .retry_after(u32::try_from(seconds).unwrap_or(u32::MAX).max(1))
 }
@@ -83,9 +87,9 @@ impl ByteMeter {
     ) -> Result<Option<Self>, Problem> {
         let buckets = buckets(caller, Measure::Kibibytes);
         for (client, rate) in &buckets {
-            let standing = counting.charge(client, *rate, 0).await;
-            if !standing.is_granted {
-                return Err(used_up(Duration::from_millis(standing.wait_ms)));
+            let allowance = counting.charge(client, *rate, 0).await;
+            if !allowance.is_granted {
+                return Err(used_up(Duration::from_millis(allowance.wait_ms)));
             }
         }
         Ok((!buckets.is_empty()).then(|| Self {
@@ -104,7 +108,7 @@ impl Drop for ByteMeter {
     fn drop(&mut self) {
         let used = self.bytes.load(Ordering::Relaxed).div_ceil(KIB);
         let used = u32::try_from(used).unwrap_or(u32::MAX);
-        // A node whose runtime is gone counts nothing any more.
+        // Nothing is charged once the runtime has shut down.
         let Ok(runtime) = Handle::try_current() else {
             return;
         };
@@ -126,7 +130,7 @@ impl Drop for ByteMeter {
 /// A body whose bytes are counted as they pass.
 struct MeteredBody {
     body: Body,
-    tab: Arc<ByteMeter>,
+    meter: Arc<ByteMeter>,
 }
 
 impl HttpBody for MeteredBody {
@@ -142,7 +146,7 @@ impl HttpBody for MeteredBody {
             && let Some(data) = frame.data_ref()
         {
             let bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
-            self.tab.add(bytes);
+            self.meter.add(bytes);
         }
         polled
     }

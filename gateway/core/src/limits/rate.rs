@@ -18,8 +18,8 @@ use futures::future::BoxFuture;
 use ultrakv_cluster::{Allowance, ClientKey, ClusterHandle};
 use ultrakv_config::{Rate, Settings};
 
-use super::quota::{Bucket, ByteMeter, buckets, weigh};
-use crate::auth::{Caller, Door, Measure};
+use super::quota::{Bucket, ByteMeter, buckets, meter_bytes};
+use crate::auth::{Caller, ListenerKind, Measure};
 use crate::problem::Problem;
 
 const LIMIT: HeaderName = HeaderName::from_static("ratelimit-limit");
@@ -33,12 +33,12 @@ const BLOCK_ROUTES: &str = "/v1/kv/";
 /// Counter: requests beyond their client's rate. Labels: `door`, `service`.
 const LIMITED: &str = "ultrakv_rate_limited_total";
 
-/// Who counts requests.
+/// The counter behind rate limits and quotas.
 pub trait Counting: Send + Sync {
-    /// One more request of a client.
+    /// Counts one request of a client.
     fn count<'a>(&'a self, client: &'a ClientKey, rate: Rate) -> BoxFuture<'a, Allowance>;
 
-    /// What a client has used already, which is owed where it was not there; and how the client stands then.
+    /// Charges usage that has already happened, overdrawing the bucket if necessary, and returns the remaining allowance.
     fn charge<'a>(
         &'a self,
         client: &'a ClientKey,
@@ -46,7 +46,7 @@ pub trait Counting: Send + Sync {
         used: u32,
     ) -> BoxFuture<'a, Allowance>;
 
-    /// What all clients of a service may ask together, when there is such a limit.
+    /// The rate limit on all clients of a service together, if there is one.
     fn rate_of_all(&self, _service: &str) -> Option<Rate> {
         None
     }
@@ -74,23 +74,23 @@ impl Counting for ClusterHandle {
     }
 }
 
-/// The rates of one door.
+/// The rate limiter of one listener.
 #[derive(Clone)]
 pub struct RateGate {
-    door: Door,
+    listener: ListenerKind,
     rates: Option<Arc<Rates>>,
     counting: Arc<dyn Counting>,
 }
 
-/// One request, as it is counted.
+/// The buckets that a request counts against.
 pub(crate) struct Claim {
     service: String,
     first: Bucket,
-    /// More that have to have room for it.
+    /// Further buckets, all of which must also admit the request.
     more: Vec<Bucket>,
 }
 
-/// The rates that the settings name.
+/// The configured rates.
 struct Rates {
     service: Rate,
     engine: Rate,
@@ -101,13 +101,13 @@ struct Rates {
 
 impl std::fmt::Debug for RateGate {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "RateGate({})", self.door.name())
+        write!(f, "RateGate({})", self.listener.name())
     }
 }
 
 impl RateGate {
-    /// The rates of `door` as the settings ask for them.
-    pub fn new(door: Door, settings: &Settings, counting: Arc<dyn Counting>) -> Self {
+    /// Builds a listener's rate limiter from the settings.
+    pub fn new(listener: ListenerKind, settings: &Settings, counting: Arc<dyn Counting>) -> Self {
         let limits = &settings.limits;
         let own = settings.services.iter();
         let own = own.filter_map(|(name, service)| Some((name.clone(), service.rate?)));
@@ -119,18 +119,18 @@ impl RateGate {
             services: own.collect(),
         };
         Self {
-            door,
+            listener,
             rates: limits.rates.then(|| Arc::new(rates)),
             counting,
         }
     }
 
-    /// Whose request it is and which rate is its; none when nothing counts it.
+    /// Returns the buckets of a caller's request; `None` if rate limiting is off.
     fn claim(&self, caller: &Caller, path: &str) -> Option<Claim> {
         let rates = self.rates.as_ref()?;
         let mut own = buckets(caller, Measure::Requests).into_iter();
         let first = own.next().unwrap_or_else(|| {
-            let (class, rate) = rates.of(self.door, path, &caller.service);
+            let (class, rate) = rates.of(self.listener, path, &caller.service);
             let client = client(class, &caller.service, caller.identity.as_str());
             (client, rate)
         });
@@ -142,7 +142,7 @@ impl RateGate {
     }
 
     /// Counts an HTTP request, and passes it on if it is within its rates.
-    pub(crate) async fn hold(&self, request: Request, next: Next) -> Response {
+    pub(crate) async fn handle(&self, request: Request, next: Next) -> Response {
         let caller = request.extensions().get::<Caller>();
         let Some(claim) = caller.and_then(|caller| self.claim(caller, request.uri().path())) else {
             return next.run(request).await;
@@ -150,35 +150,35 @@ impl RateGate {
         let (rate, allowance) = self.count(&claim).await;
         if !allowance.is_granted {
             super::discard(request.into_body());
-            return beyond(rate, allowance).into_response();
+            return rate_limited(rate, allowance).into_response();
         }
-        let mut response = weigh(&self.counting, request, next).await;
-        // Whom the rate of a service further in has refused is told of that one.
+        let mut response = meter_bytes(&self.counting, request, next).await;
+        // If a service further in refused the request for its rate, keep that service's headers.
         let is_ours = response.extensions().get::<Problem>().is_some();
         if !(is_ours && response.headers().contains_key(LIMIT)) {
-            add_standing(response.headers_mut(), rate, allowance);
+            add_rate_headers(response.headers_mut(), rate, allowance);
         }
         response
     }
 
-    /// Counts a request that came in at another service's door against the service of this one.
+    /// Counts a request that another service's listener forwarded against this listener's service.
     ///
     /// # Errors
-    /// 429 beyond the rate of its clients, or of all of them together.
+    /// 429 beyond the service's rate per client, or for all clients together.
     pub async fn count_passed(&self, caller: &Caller) -> Result<(), Problem> {
-        let (Some(rates), Door::Service(service)) = (&self.rates, self.door) else {
+        let (Some(rates), ListenerKind::Service(service)) = (&self.rates, self.listener) else {
             return Ok(());
         };
-        let (class, rate) = rates.of(self.door, "", service);
-        // Rates of the caller's own hold in place of the service's, and were counted at the door.
+        let (class, rate) = rates.of(self.listener, "", service);
+        // The caller's own rates replace the service's, and were counted at the first listener.
         let of_client = buckets(caller, Measure::Requests)
             .is_empty()
             .then(|| (client(class, service, caller.identity.as_str()), rate));
         for (client, rate) in of_client.into_iter().chain(self.of_all(service)) {
             let allowance = self.counting.count(&client, rate).await;
             if !allowance.is_granted {
-                self.note_limited(service.to_owned());
-                return Err(beyond(rate, allowance));
+                self.count_limited(service.to_owned());
+                return Err(rate_limited(rate, allowance));
             }
         }
         Ok(())
@@ -196,7 +196,7 @@ impl RateGate {
             return Ok(());
         }
         let wait = Duration::from_millis(allowance.wait_ms.max(1));
-        Err((beyond(rate, allowance), wait))
+        Err((rate_limited(rate, allowance), wait))
     }
 
     /// Starts counting the bytes of such a request, if the caller has a quota of them.
@@ -212,10 +212,10 @@ impl RateGate {
         }
     }
 
-    /// The same rates at another door.
-    pub fn at(&self, door: Door) -> Self {
+    /// The same rate limiter for another listener.
+    pub fn at(&self, listener: ListenerKind) -> Self {
         Self {
-            door,
+            listener,
             ..self.clone()
         }
     }
@@ -225,13 +225,16 @@ impl RateGate {
         Some((client("all", service, ""), rate))
     }
 
-    fn note_limited(&self, service: String) {
-        let labels = [("door", self.door.name().to_owned()), ("service", service)];
+    fn count_limited(&self, service: String) {
+        let labels = [
+            ("door", self.listener.name().to_owned()),
+            ("service", service),
+        ];
         metrics::counter!(LIMITED, &labels).increment(1);
     }
 
-    /// Counts a request against its client's rates, then against its service's; answers the one that decided, or else the one that has
-    /// least left.
+    /// Counts a request against its client's rates, then against its service's. Returns the rate that refused it, or else the
+    /// client's rate with the least remaining.
     async fn count(&self, claim: &Claim) -> (Rate, Allowance) {
         let (service, (client, rate)) = (&claim.service, &claim.first);
         let mut counted = (*rate, self.counting.count(client, *rate).await);
@@ -253,7 +256,7 @@ impl RateGate {
             }
         }
         if !counted.1.is_granted {
-            self.note_limited(service.clone());
+            self.count_limited(service.clone());
         }
         counted
     }
@@ -261,33 +264,33 @@ impl RateGate {
 
 impl Rates {
     /// The rate of a request, and the name of the bucket that it is counted in.
-    fn of(&self, door: Door, path: &str, service: &str) -> (&'static str, Rate) {
-        let (class, rate) = match door {
-            Door::Http if path.starts_with(BLOCK_ROUTES) => ("blocks", self.blocks),
-            Door::Http => ("engine", self.engine),
-            Door::Service(_) => ("service", self.service),
-            Door::Admin => return ("admin", self.admin),
+    fn of(&self, listener: ListenerKind, path: &str, service: &str) -> (&'static str, Rate) {
+        let (class, rate) = match listener {
+            ListenerKind::Http if path.starts_with(BLOCK_ROUTES) => ("blocks", self.blocks),
+            ListenerKind::Http => ("engine", self.engine),
+            ListenerKind::Service(_) => ("service", self.service),
+            ListenerKind::Admin => return ("admin", self.admin),
         };
         (class, self.services.get(service).copied().unwrap_or(rate))
     }
 }
 
 /// 429, with the time after which one more request is within the rate.
-fn beyond(rate: Rate, allowance: Allowance) -> Problem {
-    let told = format!("the rate limit of {rate} is exceeded");
+fn rate_limited(rate: Rate, allowance: Allowance) -> Problem {
+    let detail = format!("the rate limit of {rate} is exceeded");
     let wait = u32::try_from(seconds(allowance.wait_ms)).unwrap_or(u32::MAX);
-    let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "rate_limited", told)
+    let problem = Problem::new(StatusCode::TOO_MANY_REQUESTS, "rate_limited", detail)
         .hint("retry after the time in Retry-After; RateLimit-Remaining in every response shows how many requests are left")
         .retry_after(wait.max(1));
     let mut headers = HeaderMap::new();
-    add_standing(&mut headers, rate, allowance);
+    add_rate_headers(&mut headers, rate, allowance);
     headers.iter().fold(problem, |problem, (name, value)| {
         problem.header(name.clone(), value.clone())
     })
 }
 
-/// What tells a client how it stands, whatever its request came to.
-fn add_standing(headers: &mut HeaderMap, rate: Rate, allowance: Allowance) {
+/// Adds the `RateLimit` headers to a response.
+fn add_rate_headers(headers: &mut HeaderMap, rate: Rate, allowance: Allowance) {
     let [mut requests, mut window] = [itoa::Buffer::new(); 2];
     let policy = [
         requests.format(rate.requests),
@@ -307,7 +310,7 @@ const fn seconds(ms: u64) -> u64 {
     ms.div_ceil(1_000)
 }
 
-/// What tells one client from another: whoever it proves to be, or else its address.
+/// Derives a bucket key from the request class, the service and the client's identity.
 pub fn client(class: &str, service: &str, identity: &str) -> ClientKey {
     let mut hasher = blake3::Hasher::new_derive_key("ultrakv client of a rate v1");
     for part in [class, service, identity] {
@@ -322,10 +325,10 @@ pub fn client(class: &str, service: &str, identity: &str) -> ClientKey {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::Word;
+    use crate::auth::ScopeItem;
 
     #[test]
-    fn whoever_asks_counts_apart_for_each_service_and_kind_of_request() {
+    fn clients_are_counted_separately_per_service_and_request_class() {
         let one = client("engine", "bul", "token ci");
         assert_eq!(one, client("engine", "bul", "token ci"));
         assert_ne!(one, client("engine", "bul", "address 10.0.0.1"));
@@ -335,9 +338,9 @@ mod tests {
     }
 
     #[test]
-    fn what_a_proof_allows_is_one_bucket_for_all_that_it_is_used_for() {
+    fn credential_quota_is_one_bucket_for_all_its_uses() {
         let (minute, day) = (Rate::per_minute(7), Rate::per_minute(9));
-        let of_requests = |rate: Rate| Word::Quota(rate.into());
+        let of_requests = |rate: Rate| ScopeItem::Quota(rate.into());
         let caller = |service: &str, name: &str| Caller {
             identity: crate::auth::Identity::token(name),
             scopes: Arc::new([minute, day].map(of_requests).into_iter().collect()),
@@ -362,21 +365,28 @@ mod tests {
             admin: Rate::per_minute(3),
             services,
         };
-        let check = |door: Door, path: &str, service: &str, class: &str, requests: u32| {
-            let expected = (class, Rate::per_minute(requests));
-            assert_eq!(rates.of(door, path, service), expected, "{path}");
-        };
-        check(Door::Http, "/v1/chat/completions", "default", "engine", 1);
-        check(Door::Http, "/v1/kv/exists", "default", "blocks", 2);
-        check(Door::Http, "/v1/kv/exists", "bul", "blocks", 7);
-        check(Door::Admin, "/status", "bul", "admin", 3);
+        let check =
+            |listener: ListenerKind, path: &str, service: &str, class: &str, requests: u32| {
+                let expected = (class, Rate::per_minute(requests));
+                assert_eq!(rates.of(listener, path, service), expected, "{path}");
+            };
         check(
-            Door::Service("export"),
+            ListenerKind::Http,
+            "/v1/chat/completions",
+            "default",
+            "engine",
+            1,
+        );
+        check(ListenerKind::Http, "/v1/kv/exists", "default", "blocks", 2);
+        check(ListenerKind::Http, "/v1/kv/exists", "bul", "blocks", 7);
+        check(ListenerKind::Admin, "/status", "bul", "admin", 3);
+        check(
+            ListenerKind::Service("export"),
             "/v1/kv/exists",
             "export",
             "service",
             4,
         );
-        check(Door::Service("bul"), "/query", "bul", "service", 7);
+        check(ListenerKind::Service("bul"), "/query", "bul", "service", 7);
     }
 }

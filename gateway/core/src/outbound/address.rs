@@ -18,8 +18,8 @@ const fn v6(first: u16, second: u16, bits: u8) -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::new(first, second, 0, 0, 0, 0, 0, 0), bits)
 }
 
-/// Not public. Clouds answer questions about their machines at 169.254.169.254, 100.100.100.200 and 192.0.0.192, which lie in
-/// these, and at the last one.
+/// Non-public IPv4 ranges. They include the cloud metadata addresses 169.254.169.254, 100.100.100.200 and 192.0.0.192; the last
+/// entry is one more.
 const CLOSED_V4: [Ipv4Net; 16] = [
     v4(0, 0, 0, 0, 8),
     v4(10, 0, 0, 0, 8),
@@ -39,11 +39,11 @@ const CLOSED_V4: [Ipv4Net; 16] = [
     v4(168, 63, 129, 16, 32),
 ];
 
-/// All that is handed out for hosts anywhere.
+/// The global unicast range.
 const GLOBAL_V6: Ipv6Net = v6(0x2000, 0, 3);
-/// Of these, protocols of their own (tunnels among them) and examples.
+/// The parts of the global range that are reserved for protocols, including tunnels, and for documentation.
 const CLOSED_V6: [Ipv6Net; 3] = [v6(0x2001, 0, 23), v6(0x2001, 0x0db8, 32), v6(0x3fff, 0, 20)];
-/// IPv4 addresses in IPv6's clothes: behind the second group, and in the last two groups.
+/// Prefixes that embed an IPv4 address: 6to4 in the second and third groups, and NAT64 in the last two.
 const SIX_TO_FOUR: Ipv6Net = v6(0x2002, 0, 16);
 const TRANSLATED: Ipv6Net = v6(0x0064, 0xff9b, 96);
 
@@ -71,7 +71,7 @@ impl AllowedNetworks {
         Self { listed }
     }
 
-    /// Whether the target may be called there.
+    /// Whether the target may be called at this address.
     pub(super) fn allows(&self, address: IpAddr) -> bool {
         is_public(address.to_canonical()) || self.lists(address)
     }
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn only_public_addresses_are_open_to_everybody() {
+    fn only_public_addresses_are_allowed_by_default() {
         let reach = reach("https://example.com", &[]);
         for open in [
             "1.1.1.1",
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_opens_what_it_lists_and_what_its_url_says() {
+    fn target_allows_its_listed_networks_and_its_url_address() {
         let rows: [(&str, &[&str], &str, bool); 8] = [
             ("http://a.example", &["10.0.0.0/8"], "10.9.9.9", true),
             ("http://a.example", &["10.0.0.0/8"], "192.168.0.1", false),

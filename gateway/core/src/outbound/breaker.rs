@@ -17,24 +17,24 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use ultrakv_actors::clock::Now;
 
-/// Failures in a row after which a server is left alone. Fewer, and a restart that a retry would have covered takes it out.
+/// Consecutive failures after which the circuit opens. With fewer, a restart that a retry would have covered would open it.
 const FAILURES_MAX: u32 = 5;
-/// The first pause: about what a process takes to start again.
+/// The first pause, about the time that a process takes to restart.
 const PAUSE_MS_MIN: u64 = 1_000;
-/// The longest: how late a server that came back may be noticed.
+/// The longest pause, which bounds how late a server's recovery is noticed.
 const PAUSE_MS_MAX: u64 = 30_000;
-/// Places of one server that have a breaker of their own: more than callers may register webhooks, in a few hundred KiB.
-const PLACES_MAX: usize = 1_024;
+/// The limit on separate breakers per server. It exceeds the number of webhooks that callers may register, and takes a few hundred KiB.
+const BREAKERS_MAX: usize = 1_024;
 
-/// What a circuit is doing.
+/// The state of a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Circuit {
     /// Calls go through.
     Closed,
-    /// Calls are refused here.
+    /// Calls are refused without being sent.
     Open,
-    /// One call finds out whether the server is back; others are refused.
+    /// One probe call is testing the server; other calls are refused.
     Probing,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct Breaker {
     circuit: Circuit,
     /// Failures since the last success, while the circuit is closed.
     failures: u32,
-    /// When the next call may find out, while the circuit is open.
+    /// When the next probe may be sent, while the circuit is open.
     until: Now,
     /// The last pause; 0 after a success.
     pause_ms: u64,
@@ -85,17 +85,17 @@ impl Breaker {
         }
     }
 
-    /// How long until somebody may ask again; nothing where that is now.
+    /// The time until a call may be sent; zero if one may be sent now.
     pub(super) fn pause(&self, now: Now) -> Duration {
         match self.circuit {
             Circuit::Closed => Duration::ZERO,
             Circuit::Open => Duration::from_millis(self.until.0.saturating_sub(now.0)),
-            // The probe is on its way; nobody knows for how long.
+            // The probe's remaining time is unknown.
             Circuit::Probing => Duration::from_millis(PAUSE_MS_MIN),
         }
     }
 
-    /// Lets a call through, or says for how long none will be. Whoever was let through must say how it ended.
+    /// Admits a call, or returns the time until one may be admitted. The outcome of an admitted call must be reported.
     pub(super) fn admit(&mut self, now: Now) -> Result<(), Duration> {
         if !self.would_admit(now) {
             return Err(self.pause(now));
@@ -106,15 +106,15 @@ impl Breaker {
         Ok(())
     }
 
-    /// The server answered. It lives, whichever call found that out.
+    /// Records a success of any call, which closes the circuit.
     pub(super) const fn succeeded(&mut self) {
         *self = Self::new();
     }
 
-    /// The server failed.
+    /// Records a failure.
     pub(super) fn failed(&mut self, now: Now) {
         match self.circuit {
-            // A call from before the pause: nothing new.
+            // The call started before the circuit opened, so it adds no information.
             Circuit::Open => return,
             Circuit::Closed => {
                 self.failures += 1;
@@ -129,8 +129,8 @@ impl Breaker {
         self.until = Now(now.0.saturating_add(self.pause_ms));
     }
 
-    /// The caller went away before the server said anything: the next one finds out.
-    pub(super) fn given_up(&mut self, now: Now) {
+    /// Records that a call was abandoned without an outcome. If it was the probe, the next call becomes the probe.
+    pub(super) fn abandoned(&mut self, now: Now) {
         if self.circuit == Circuit::Probing {
             self.circuit = Circuit::Open;
             self.until = now;
@@ -138,7 +138,7 @@ impl Breaker {
     }
 }
 
-/// Breakers of places on a server that somebody else chose, by name: what fails there says nothing of the rest.
+/// Separate breakers for caller-chosen paths on a server, by name, so that one path's failures do not affect the others.
 #[derive(Debug, Default)]
 pub(super) struct Breakers(BTreeMap<String, Arc<Mutex<Breaker>>>);
 
@@ -148,12 +148,12 @@ impl Breakers {
         if let Some(known) = self.0.get(name) {
             return Arc::clone(known);
         }
-        if self.0.len() >= PLACES_MAX {
-            // Where nothing has failed lately, a new one is no different.
+        if self.0.len() >= BREAKERS_MAX {
+            // Drop the breakers without recent failures, which equal new ones.
             self.0
                 .retain(|_, breaker| *breaker.lock() != Breaker::new());
         }
-        if self.0.len() >= PLACES_MAX {
+        if self.0.len() >= BREAKERS_MAX {
             self.0.pop_first();
         }
         let new = Arc::new(Mutex::new(Breaker::new()));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn it_opens_after_failures_in_a_row_and_not_after_scattered_ones() {
+    fn circuit_opens_only_after_consecutive_failures() {
         let mut breaker = Breaker::new();
         for _ in 0..3 {
             for _ in 1..FAILURES_MAX {
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn one_call_finds_out_and_its_success_lets_everybody_in() {
+    fn successful_probe_closes_the_circuit() {
         let mut breaker = opened(Now(0));
         let back = Now(PAUSE_MS_MIN);
         assert_eq!(breaker.admit(back), Ok(()));
@@ -220,11 +220,11 @@ mod tests {
     }
 
     #[test]
-    fn a_caller_that_goes_away_leaves_the_question_to_the_next() {
+    fn abandoned_probe_lets_the_next_call_probe() {
         let mut breaker = opened(Now(0));
         let back = Now(PAUSE_MS_MIN);
         assert_eq!(breaker.admit(back), Ok(()));
-        breaker.given_up(back);
+        breaker.abandoned(back);
         assert_eq!(breaker.admit(back), Ok(()));
     }
 
@@ -236,18 +236,18 @@ mod tests {
     }
 
     #[test]
-    fn places_that_fail_are_remembered_before_others_and_never_too_many() {
-        let mut places = Breakers::default();
+    fn failing_breakers_are_kept_first_and_their_number_is_bounded() {
+        let mut breakers = Breakers::default();
         let fail = |breaker: &Mutex<Breaker>| *breaker.lock() = opened(Now(0));
-        fail(&places.of("a"));
-        for other in 0..2 * PLACES_MAX {
-            places.of(&format!("b{other}"));
-            assert!(places.0.len() <= PLACES_MAX);
+        fail(&breakers.of("a"));
+        for other in 0..2 * BREAKERS_MAX {
+            breakers.of(&format!("b{other}"));
+            assert!(breakers.0.len() <= BREAKERS_MAX);
         }
-        assert_eq!(places.of("a").lock().circuit(), Circuit::Open);
-        for other in 0..2 * PLACES_MAX {
-            fail(&places.of(&format!("b{other}")));
-            assert!(places.0.len() <= PLACES_MAX);
+        assert_eq!(breakers.of("a").lock().circuit(), Circuit::Open);
+        for other in 0..2 * BREAKERS_MAX {
+            fail(&breakers.of(&format!("b{other}")));
+            assert!(breakers.0.len() <= BREAKERS_MAX);
         }
     }
 }

@@ -12,7 +12,7 @@ use super::error::OutboundError;
 use super::sign::Secrets;
 use super::target::Target;
 
-/// What is asked of a target.
+/// A request to an outbound target.
 #[derive(Debug, Clone)]
 pub struct Call {
     pub(super) method: Method,
@@ -20,15 +20,15 @@ pub struct Call {
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
     pub(super) repeatable: bool,
-    /// The name of the message that it is, if it is one.
+    /// The message id, if the call is a signed message.
     pub(super) message: Option<String>,
-    /// What the message is signed with in place of the target's secrets.
+    /// Secrets that sign the message instead of the target's.
     pub(super) secrets: Option<Secrets>,
     pub(super) deadline: Deadline,
     pub(super) policy: Policy,
 }
 
-/// How a call's silence and failures are treated.
+/// How a call's timeouts and failures are treated.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Policy {
     pub(super) is_patient: bool,
@@ -36,8 +36,7 @@ pub(super) struct Policy {
 }
 
 impl Call {
-    /// A call of a path, maybe with a query, below the target's URL. It may be sent again when its method promises that this is
-    /// harmless.
+    /// Creates a call to a path below the target's URL, optionally with a query. It may be retried if its method is idempotent.
     #[must_use]
     pub fn new(method: Method, path: impl Into<String>, deadline: Deadline) -> Self {
         Self {
@@ -53,14 +52,14 @@ impl Call {
         }
     }
 
-    /// With these bytes as its body.
+    /// Sets the body.
     #[must_use]
     pub fn body(mut self, body: impl Into<Bytes>) -> Self {
         self.body = body.into();
         self
     }
 
-    /// With this value as its body, as JSON. A value that JSON cannot hold is an empty body, which the target will refuse.
+    /// Sets a JSON body. A value that cannot be serialized gives an empty body, which the target will refuse.
     #[must_use]
     pub fn json(self, value: &impl Serialize) -> Self {
         let body = serde_json::to_vec(value).unwrap_or_default();
@@ -68,42 +67,42 @@ impl Call {
         self.header(header::CONTENT_TYPE, json).body(body)
     }
 
-    /// With this header.
+    /// Sets a header.
     #[must_use]
     pub fn header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.insert(name, value);
         self
     }
 
-    /// With these headers besides.
+    /// Adds headers.
     #[must_use]
     pub fn headers(mut self, headers: HeaderMap) -> Self {
         self.headers.extend(headers);
         self
     }
 
-    /// As a message of this name: signed, each time that it is sent, where the target shares a secret with us.
+    /// Marks the call as a message with this id. Each attempt is signed if the target has a shared secret.
     #[must_use]
     pub fn message(mut self, id: impl Into<String>) -> Self {
         self.message = Some(id.into());
         self
     }
 
-    /// Signed with this, as a message, and not with what the target shares with us.
+    /// Signs the message with these secrets instead of the target's.
     #[must_use]
     pub fn signed_with(mut self, secrets: Secrets) -> Self {
         self.secrets = Some(secrets);
         self
     }
 
-    /// Sent again or not, whatever its method promises.
+    /// Sets whether the call may be retried, regardless of its method.
     #[must_use]
     pub const fn repeatable(mut self, repeatable: bool) -> Self {
         self.repeatable = repeatable;
         self
     }
 
-    /// Whether the target may be silent for longer than its `timeout`. The deadline still applies.
+    /// Sets whether the call may wait longer than the target's `timeout`. The deadline still applies.
     #[must_use]
     pub const fn patient(mut self, is_patient: bool) -> Self {
         self.policy.is_patient = is_patient;
@@ -119,7 +118,7 @@ impl Call {
     }
 }
 
-/// What a target answered: the head at once, the body as it comes. Dropping it ends the call.
+/// A target's response, with a streamed body. Dropping it ends the call.
 #[derive(Debug)]
 pub struct Reply {
     /// The status.
@@ -129,17 +128,17 @@ pub struct Reply {
     pub(super) body: Body,
 }
 
-/// The body on its way.
+/// The state of a streamed response body.
 #[derive(Debug)]
 pub(super) struct Body {
     pub(super) response: reqwest::Response,
     pub(super) target: Target,
     pub(super) deadline: Deadline,
     pub(super) policy: Policy,
-    /// Bytes that may still come.
+    /// The bytes left until the size limit.
     pub(super) left: u64,
-    /// The call's place among those at the same time.
-    pub(super) _place: OwnedSemaphorePermit,
+    /// The call's concurrency permit.
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
 impl Reply {
@@ -184,7 +183,7 @@ impl Reply {
         Ok(whole.freeze())
     }
 
-    /// How long the target asks to be left alone, where it says so in seconds.
+    /// The response's `Retry-After`, if it is given in seconds.
     pub fn retry_after(&self) -> Option<Duration> {
         let seconds = self.headers.get(header::RETRY_AFTER)?.to_str().ok()?;
         seconds.parse().ok().map(Duration::from_secs)

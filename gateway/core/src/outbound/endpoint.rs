@@ -10,8 +10,8 @@ use url::Url;
 use super::address::AllowedNetworks;
 use super::resolver::Resolver;
 
-/// How long a connection may take to come about. A server in reach needs milliseconds, one across an ocean a few hundred.
-const CONNECT_WITHIN: Duration = Duration::from_secs(3);
+/// The connect timeout. A nearby server needs milliseconds, and one across an ocean a few hundred.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Connections kept for the next call.
 const IDLE_MAX: usize = 32;
 
@@ -32,12 +32,12 @@ impl Endpoint {
     pub(super) fn at(
         &self,
         address: SocketAddr,
-        reach: &Arc<AllowedNetworks>,
+        networks: &Arc<AllowedNetworks>,
         timeout: Duration,
     ) -> Option<Self> {
-        let mut url = reach.lists(address.ip()).then(|| self.url.clone())?;
+        let mut url = networks.lists(address.ip()).then(|| self.url.clone())?;
         url.set_port(Some(address.port())).ok()?;
-        let mut client = client(&url, reach, timeout);
+        let mut client = client(&url, networks, timeout);
         match self.url.domain() {
             Some(name) => client = client.resolve(name, address),
             None => url.set_ip_host(address.ip()).ok()?,
@@ -49,16 +49,16 @@ impl Endpoint {
         })
     }
 
-    pub(super) async fn addresses(&self, reach: &AllowedNetworks) -> Vec<SocketAddr> {
+    pub(super) async fn addresses(&self, networks: &AllowedNetworks) -> Vec<SocketAddr> {
         let Some(name) = self.url.domain().zip(self.url.port_or_known_default()) else {
             return Vec::new();
         };
-        let found = tokio::time::timeout(CONNECT_WITHIN, tokio::net::lookup_host(name)).await;
+        let found = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::lookup_host(name)).await;
         let listed = found
             .into_iter()
             .flatten()
             .flatten()
-            .filter(|it| reach.lists(it.ip()));
+            .filter(|it| networks.lists(it.ip()));
         let listed: std::collections::BTreeSet<_> = listed.collect();
         // A server may have an address in each family.
         let (v4, v6): (Vec<_>, Vec<_>) = listed.into_iter().partition(SocketAddr::is_ipv4);
@@ -66,18 +66,22 @@ impl Endpoint {
     }
 }
 
-pub(super) fn client(url: &Url, reach: &Arc<AllowedNetworks>, timeout: Duration) -> ClientBuilder {
-    let reach = Arc::clone(reach);
+pub(super) fn client(
+    url: &Url,
+    networks: &Arc<AllowedNetworks>,
+    timeout: Duration,
+) -> ClientBuilder {
+    let networks = Arc::clone(networks);
     let client = Client::builder()
         .http1_only()
-        .dns_resolver(Resolver { reach })
+        .dns_resolver(Resolver { networks })
         // A proxy from the environment would bypass the address filter.
         .no_proxy()
         .redirect(redirect::Policy::none())
         .referer(false)
         .user_agent(concat!("ultrakv/", env!("CARGO_PKG_VERSION")))
         .pool_max_idle_per_host(IDLE_MAX)
-        .connect_timeout(CONNECT_WITHIN.min(timeout));
+        .connect_timeout(CONNECT_TIMEOUT.min(timeout));
     if url.scheme() == "https" {
         client.https_only(true)
     } else {

@@ -9,68 +9,68 @@ use thiserror::Error;
 
 use crate::problem::Problem;
 
-/// A call without an answer.
+/// An outbound call that produced no complete response.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum OutboundError {
-    /// Settings name no such target.
+    /// No target of this name is configured.
     #[error("`{target}` is not a configured target")]
     UnknownTarget {
-        /// The name asked for.
+        /// The requested name.
         target: String,
     },
-    /// The URL lies in no configured target.
+    /// The URL is not under any configured target.
     #[error("the URL is not under any configured target")]
     NotConfigured,
-    /// The path leads out of the target.
+    /// The path escapes the target's base URL.
     #[error("the path escapes the base URL of `{target}`")]
     Outside {
         /// The target's name.
         target: String,
     },
-    /// The target's name stands for addresses only that it may not lie at.
+    /// The target's host name resolves only to addresses that are not allowed.
     #[error("the address of `{target}` is not allowed")]
     Forbidden {
         /// The target's name.
         target: String,
     },
-    /// It has failed so often that it is left alone for now.
+    /// The target's circuit breaker is open after repeated failures.
     #[error("the circuit breaker for `{target}` is open after repeated failures")]
     Open {
         /// The target's name.
         target: String,
-        /// How long until somebody may ask again.
+        /// The time until a call may be sent again.
         pause: Duration,
     },
-    /// As many calls are in progress as may be.
+    /// The target is at its limit of concurrent calls.
     #[error("`{target}` is at its limit of concurrent calls")]
     Busy {
         /// The target's name.
         target: String,
     },
-    /// No connection came about; nothing was sent.
+    /// No connection could be established, so nothing was sent.
     #[error("`{target}` cannot be reached")]
     Unreachable {
         /// The target's name.
         target: String,
     },
-    /// It said nothing for too long.
+    /// The target did not respond in time.
     #[error("`{target}` did not respond in time")]
     Silent {
         /// The target's name.
         target: String,
     },
-    /// The connection ended in the middle of a request or its answer.
+    /// The connection broke during the request or its response.
     #[error("the connection to `{target}` broke before the response was complete")]
     Broken {
         /// The target's name.
         target: String,
     },
-    /// The answer is longer than is taken from it.
+    /// The response exceeds the target's size limit.
     #[error("the response of `{target}` is larger than {bytes_max} bytes")]
     TooLong {
         /// The target's name.
         target: String,
-        /// The most that is taken.
+        /// The size limit.
         bytes_max: u64,
     },
 }
@@ -93,7 +93,7 @@ impl OutboundError {
         }
     }
 
-    /// What can be done about it.
+    /// A suggested fix.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -128,7 +128,7 @@ impl OutboundError {
         )
     }
 
-    /// The HTTP status that a caller is told of it with.
+    /// The HTTP status with which the error is reported to a caller.
     const fn status(&self) -> StatusCode {
         match self {
             Self::UnknownTarget { .. } => StatusCode::NOT_FOUND,
@@ -166,7 +166,7 @@ impl From<OutboundError> for Problem {
     }
 }
 
-/// Why a node cannot call a target of its settings at all.
+/// An error setting up a configured target.
 #[derive(Debug, Error)]
 pub enum TargetError {
     /// Its token cannot be read.
@@ -190,13 +190,13 @@ pub enum TargetError {
     Setup {
         /// The target's name.
         target: String,
-        /// What the library said.
+        /// The cause.
         reason: String,
     },
 }
 
 impl TargetError {
-    /// What the operator can do.
+    /// A suggested fix for the operator.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

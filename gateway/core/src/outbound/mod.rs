@@ -34,17 +34,17 @@ pub use error::{OutboundError, TargetError};
 pub use sign::Secrets;
 pub use target::{Target, TargetReport};
 
-/// The servers that a node may call. Cheap to clone; clones share circuits and places.
+/// The servers that a node may call. Cheap to clone; clones share circuits and permits.
 #[derive(Clone, Debug, Default)]
 pub struct Outbound {
     targets: Arc<BTreeMap<String, Target>>,
 }
 
 impl Outbound {
-    /// Makes ready to call the configured targets. Nobody is called yet.
+    /// Sets up the configured targets, without calling any.
     ///
     /// # Errors
-    /// [`TargetError`] when a token file cannot be used, or a target's TLS cannot be set up.
+    /// [`TargetError`] if a token file cannot be used, or a target's TLS cannot be set up.
     pub fn new(
         settings: &OutboundSettings,
         clock: &Clock,
@@ -72,11 +72,11 @@ impl Outbound {
             })
     }
 
-    /// The target of that name, if its settings let callers name it. Others are the node's own business: what they take to be ours, because
-    /// it has our token or signature, must not be a caller's.
+    /// Returns the target of that name, if callers may use it. Other targets are reserved for the node, since they trust its token
+    /// or signature and callers must not act with those.
     ///
     /// # Errors
-    /// [`OutboundError::UnknownTarget`], also where there is one that callers may not name.
+    /// [`OutboundError::UnknownTarget`], also for a target that callers may not use.
     pub fn system(&self, name: &str) -> Result<&Target, OutboundError> {
         let target = self.target(name);
         target
@@ -87,24 +87,25 @@ impl Outbound {
             })
     }
 
-    /// The target that a URL of somebody else's lies in, and the URL's place below it. The longest one where several do, and of equals one that callers may name: a part that is the
-    /// node's own business stays so inside a target that callers may name.
+    /// Returns the target that contains a caller's URL, and the path below it. The longest base URL wins, so a reserved target
+    /// stays reserved inside one that callers may use. Among equals, one that callers may use wins.
     ///
     /// # Errors
-    /// [`OutboundError::NotConfigured`] when it lies in none, or in one that callers may not name, or is no URL.
+    /// [`OutboundError::NotConfigured`] if the URL is invalid, is in no target, or is in a reserved one.
     pub fn locate(&self, url: &str) -> Result<(&Target, String), OutboundError> {
         let parsed = Url::parse(url).ok();
         let below = parsed.and_then(|url| {
-            let places = self.targets.values();
-            let places = places.filter_map(|target| Some((target, target.place_of(&url)?)));
-            places.min_by_key(|(target, place)| (place.len(), !target.is_system()))
+            let candidates = self.targets.values();
+            let candidates =
+                candidates.filter_map(|target| Some((target, target.relative_path(&url)?)));
+            candidates.min_by_key(|(target, path)| (path.len(), !target.is_system()))
         });
         below
             .filter(|(target, _)| target.is_system())
             .ok_or(OutboundError::NotConfigured)
     }
 
-    /// What every target is doing, by name.
+    /// The status of every target, in order of name.
     #[must_use]
     pub fn reports(&self) -> Vec<TargetReport> {
         self.targets.values().map(Target::report).collect()

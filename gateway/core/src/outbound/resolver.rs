@@ -13,10 +13,10 @@ use super::address::AllowedNetworks;
 /// A target's own resolver.
 #[derive(Debug, Clone)]
 pub(super) struct Resolver {
-    pub(super) reach: Arc<AllowedNetworks>,
+    pub(super) networks: Arc<AllowedNetworks>,
 }
 
-/// The name stands for addresses only that the target may not lie at.
+/// The host name resolves only to addresses that are not allowed for the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the host name resolves to no address that is allowed for this target")]
 pub(super) struct Forbidden;
@@ -28,7 +28,7 @@ impl Resolver {
         found: impl Iterator<Item = SocketAddr>,
     ) -> Result<Vec<SocketAddr>, Forbidden> {
         let allowed: Vec<SocketAddr> = found
-            .filter(|address| self.reach.allows(address.ip()))
+            .filter(|address| self.networks.allows(address.ip()))
             .collect();
         if allowed.is_empty() {
             Err(Forbidden)
@@ -58,7 +58,7 @@ mod tests {
     fn of_several_addresses_only_allowed_ones_are_connected_to() {
         let url = "http://rebinding.example".parse().unwrap();
         let resolver = Resolver {
-            reach: Arc::new(AllowedNetworks::new(&url, &[])),
+            networks: Arc::new(AllowedNetworks::new(&url, &[])),
         };
         let address = |text: &str| -> SocketAddr { text.parse().unwrap() };
         let (good, bad) = (address("1.1.1.1:0"), address("127.0.0.1:0"));

@@ -12,29 +12,29 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// The message's name: equal whenever it is sent again, so that a receiver takes it once.
+/// The message id. It is the same on every retry, so that the receiver can deduplicate.
 const ID: HeaderName = HeaderName::from_static("webhook-id");
 /// When it was sent: seconds since 1970.
 const TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
-/// What each secret makes of it.
+/// The signatures, one per secret.
 const SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
 
-/// What every secret begins with.
+/// The prefix of an encoded secret.
 const PREFIX: &str = "whsec_";
-/// Secrets that sign at the same time: one that is used, one that will be, and room for an oversight.
+/// The limit on simultaneous secrets: the current one, the next one, and spares for ones not yet removed.
 const SECRETS_MAX: usize = 4;
 /// The largest file of secrets that is read.
 const FILE_BYTES_MAX: u64 = 4_096;
 
-/// How many characters a secret of a caller's has.
+/// The allowed length of a caller's plain-text secret, in characters.
 const CHARACTERS: RangeInclusive<usize> = 8..=128;
 
-/// The secrets that a target shares with us; none where its messages are not signed.
+/// The secrets shared with a target; empty if its messages are not signed.
 #[derive(Clone, Default)]
 pub struct Secrets(Vec<hmac::Key>);
 
 impl Secrets {
-    /// The secret that a caller sent: of the form that files have, or any text, whose bytes are the key then.
+    /// Parses a caller's secret: either the `whsec_` form used in files, or plain text whose bytes are the key.
     pub fn of_caller(text: &str) -> Option<Self> {
         let key = if text.starts_with(PREFIX) {
             secret(text)?
@@ -45,10 +45,10 @@ impl Secrets {
         Some(Self(vec![key]))
     }
 
-    /// Reads a file of secrets, one a line.
+    /// Reads a file with one secret per line.
     ///
     /// # Errors
-    /// What is wrong with it, without a word of what it holds.
+    /// A description of the problem that does not quote the file.
     pub(super) fn read(path: &Path) -> Result<Self, String> {
         let text = ultrakv_config::text::read(path, FILE_BYTES_MAX);
         Self::parse(&text.map_err(|error| error.to_string())?)
@@ -68,7 +68,7 @@ impl Secrets {
         }
     }
 
-    /// The headers of a message that is sent now; none where nobody shares a secret with us.
+    /// Returns the signature headers of a message that is sent now; empty if there are no secrets.
     pub(super) fn sign(&self, id: &str, now_seconds: u64, body: &[u8]) -> HeaderMap {
         let signatures: Vec<String> = self
             .0
@@ -94,7 +94,7 @@ impl Secrets {
     }
 }
 
-/// A secret as the specification writes it.
+/// Parses a secret in the specification's format.
 fn secret(text: &str) -> Option<hmac::Key> {
     let bytes = STANDARD.decode(text.strip_prefix(PREFIX)?).ok()?;
     let is_long = (24..=64).contains(&bytes.len());
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_secret_is_refused_and_not_repeated() {
+    fn invalid_secret_is_refused_without_being_echoed() {
         let short = format!("whsec_{}", STANDARD.encode([7; 23]));
         let plain = SECRET.replace(PREFIX, "");
         let five = [SECRET; 5].join("\n");

@@ -26,23 +26,23 @@ use super::error::{OutboundError, TargetError};
 use super::resolver::Forbidden;
 use super::sign::Secrets;
 
-/// The part of its own timeout that a server must have had before its silence says something of it, and not of a caller who chose to
-/// wait for less; as a divisor.
-const HEARD_PART: u32 = 2;
-/// The pause before the first repeat; it doubles with each.
-const REPEAT_MS_MIN: u64 = 50;
-/// The longest pause between two repeats; whoever is away for longer is the circuit's business.
-const REPEAT_MS_MAX: u64 = 2_000;
-/// More than any token has.
+/// A timeout counts against the server only if the call waited at least the target's timeout divided by this. A shorter wait was
+/// the caller's choice.
+const TIMEOUT_SHARE_DIVISOR: u32 = 2;
+/// The backoff before the first retry; it doubles with each.
+const BACKOFF_MS_MIN: u64 = 50;
+/// The longest backoff between retries. Longer outages are left to the circuit breaker.
+const BACKOFF_MS_MAX: u64 = 2_000;
+/// The maximum length of a token.
 const TOKEN_BYTES_MAX: usize = 8_192;
 /// The largest token file that is read.
 const TOKEN_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// A server that may be called. Cheap to clone; clones share its connections, its places and its circuit.
+/// A server that may be called. Cheap to clone; clones share its connections, permits and circuit.
 #[derive(Clone, Debug)]
 pub struct Target {
     inner: Arc<Inner>,
-    /// The circuit of a place on it that has one of its own.
+    /// A separate circuit breaker, for one path or address of the server.
     apart: Option<Arc<Mutex<Breaker>>>,
     endpoint: Arc<Endpoint>,
 }
@@ -50,15 +50,15 @@ pub struct Target {
 #[derive(Debug)]
 struct Inner {
     name: String,
-    reach: Arc<AllowedNetworks>,
+    networks: Arc<AllowedNetworks>,
     token: Option<HeaderValue>,
     secrets: Secrets,
     timeout: Duration,
     retries: u32,
     calls_max: u32,
-    answer_bytes_max: u64,
+    response_bytes_max: u64,
     is_system: bool,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     breaker: Mutex<Breaker>,
     breakers_apart: Mutex<Breakers>,
     calls: AtomicU64,
@@ -100,23 +100,23 @@ pub struct TargetReport {
 }
 
 impl Target {
-    /// A target that may lie where its settings say.
+    /// Creates a target that is restricted to the addresses that its settings allow.
     pub(super) fn new(
         name: &str,
         settings: &TargetSettings,
-        around: (Clock, Entropy),
+        runtime: (Clock, Entropy),
     ) -> Result<Self, TargetError> {
         let url = settings.url.clone().ok_or_else(|| TargetError::Setup {
             target: name.to_owned(),
             reason: "it has no url".to_owned(),
         })?;
-        let reach = AllowedNetworks::new(&url, &settings.networks);
-        Self::within_reach(name, (url, reach), settings, around)
+        let networks = AllowedNetworks::new(&url, &settings.networks);
+        Self::with_networks(name, (url, networks), settings, runtime)
     }
 
-    pub(super) fn within_reach(
+    pub(super) fn with_networks(
         name: &str,
-        (url, reach): (Url, AllowedNetworks),
+        (url, networks): (Url, AllowedNetworks),
         settings: &TargetSettings,
         (clock, entropy): (Clock, Entropy),
     ) -> Result<Self, TargetError> {
@@ -124,14 +124,14 @@ impl Target {
             target: name.to_owned(),
             reason,
         };
-        let reach = Arc::new(reach);
-        let client = client(&url, &reach, settings.timeout).build();
+        let networks = Arc::new(networks);
+        let client = client(&url, &networks, settings.timeout).build();
         let client = client.map_err(|error| setup(with_causes(&error)))?;
         let token = settings.token_file.as_deref().map(token).transpose();
         let secrets = settings.secret_file.as_deref().map(Secrets::read);
         let inner = Inner {
             name: name.to_owned(),
-            reach,
+            networks,
             token: token.map_err(|reason| TargetError::Token {
                 target: name.to_owned(),
                 reason,
@@ -146,9 +146,9 @@ impl Target {
             timeout: settings.timeout,
             retries: settings.retries,
             calls_max: settings.calls_max,
-            answer_bytes_max: settings.answer_bytes_max,
+            response_bytes_max: settings.answer_bytes_max,
             is_system: settings.system,
-            places: Arc::new(Semaphore::new(places(settings.calls_max))),
+            permits: Arc::new(Semaphore::new(permits(settings.calls_max))),
             breaker: Mutex::new(Breaker::new()),
             breakers_apart: Mutex::default(),
             calls: AtomicU64::new(0),
@@ -168,11 +168,11 @@ impl Target {
         Ok(target)
     }
 
-    /// The same server by a circuit of its own, for a place on it that somebody else chose: what fails there closes the rest to nobody. Equal
-    /// names have the same.
-    pub fn apart(&self, place: &str) -> Self {
+    /// The same server with a separate circuit for a caller-chosen path, so that failures there do not block other calls. Equal
+    /// names share a circuit.
+    pub fn apart(&self, name: &str) -> Self {
         Self {
-            apart: Some(self.inner.breakers_apart.lock().of(place)),
+            apart: Some(self.inner.breakers_apart.lock().of(name)),
             ..self.clone()
         }
     }
@@ -183,7 +183,7 @@ impl Target {
     pub fn at(&self, address: SocketAddr) -> Option<Self> {
         let endpoint = self
             .endpoint
-            .at(address, &self.inner.reach, self.inner.timeout)?;
+            .at(address, &self.inner.networks, self.inner.timeout)?;
         Some(Self {
             inner: Arc::clone(&self.inner),
             apart: Some(Arc::new(Mutex::new(Breaker::new()))),
@@ -193,7 +193,7 @@ impl Target {
 
     /// What its host name resolves to within its `networks`, in one address family; nothing if the lookup fails.
     pub async fn addresses(&self) -> Vec<SocketAddr> {
-        self.endpoint.addresses(&self.inner.reach).await
+        self.endpoint.addresses(&self.inner.networks).await
     }
 
     /// The body of a GET, of any status, outside the target's limits, counters and circuit. The caller must bound the time.
@@ -205,7 +205,7 @@ impl Target {
         let (mut response, mut body) = (request.send().await.ok()?, Vec::new());
         while let Some(piece) = response.chunk().await.ok()? {
             body.extend_from_slice(&piece);
-            if u64::try_from(body.len()).ok()? > self.inner.answer_bytes_max {
+            if u64::try_from(body.len()).ok()? > self.inner.response_bytes_max {
                 return None;
             }
         }
@@ -234,13 +234,13 @@ impl Target {
         self.endpoint.url.as_str()
     }
 
-    /// Whether callers may name it, where a service lets them name somebody.
+    /// Whether callers may use this target, in services that let them choose one.
     #[must_use]
     pub fn is_system(&self) -> bool {
         self.inner.is_system
     }
 
-    /// Whether the path of its URL ends like this.
+    /// Whether the path of its URL ends with `path`.
     #[must_use]
     pub fn ends_with(&self, path: &str) -> bool {
         self.endpoint
@@ -263,7 +263,7 @@ impl Target {
         self.breaker().lock().circuit()
     }
 
-    /// How long it may be silent.
+    /// The longest wait for a response or for the next piece of its body.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         self.inner.timeout
@@ -284,10 +284,10 @@ impl Target {
     /// Calls in progress.
     #[must_use]
     pub fn in_progress(&self) -> usize {
-        places(self.inner.calls_max).saturating_sub(self.inner.places.available_permits())
+        permits(self.inner.calls_max).saturating_sub(self.inner.permits.available_permits())
     }
 
-    /// How it has been doing.
+    /// Returns the target's status and counters.
     #[must_use]
     pub fn report(&self) -> TargetReport {
         let inner = &self.inner;
@@ -308,17 +308,17 @@ impl Target {
         }
     }
 
-    /// Calls, and calls again where that is harmless: a call that was never sent, or one that may be repeated when the server is
-    /// away or says that it is busy. Pauses between grow, and no two callers keep step.
+    /// Sends a call and retries it where that is safe: if it was never sent, or if it is repeatable and the server is unavailable
+    /// or busy. The backoff is exponential, with jitter.
     ///
     /// # Errors
-    /// [`OutboundError`] of the last attempt. An answer of any status is an answer.
+    /// [`OutboundError`] of the last attempt. A response of any status is not an error.
     pub async fn call(&self, call: &Call) -> Result<Reply, OutboundError> {
         let mut repeats = 0;
         loop {
             let outcome = self.call_once(call).await;
-            let (again, asked) = match &outcome {
-                Ok(reply) if is_passing(reply.status) => (call.repeatable, reply.retry_after()),
+            let (again, retry_after) = match &outcome {
+                Ok(reply) if is_transient(reply.status) => (call.repeatable, reply.retry_after()),
                 Ok(_) => (false, None),
                 Err(error) => (
                     error.is_unsent() || call.repeatable && error.is_passing(),
@@ -328,9 +328,9 @@ impl Target {
             if !again || repeats >= self.inner.retries || !self.is_available() {
                 return outcome;
             }
-            let pause = self.pause(repeats).max(asked.unwrap_or_default());
+            let pause = self.pause(repeats).max(retry_after.unwrap_or_default());
             let left = self.inner.clock.remaining(call.deadline);
-            if pause > Duration::from_millis(REPEAT_MS_MAX) || pause >= left {
+            if pause > Duration::from_millis(BACKOFF_MS_MAX) || pause >= left {
                 return outcome;
             }
             drop(outcome);
@@ -340,10 +340,10 @@ impl Target {
         }
     }
 
-    /// Calls, once.
+    /// Sends a call without retries.
     ///
     /// # Errors
-    /// [`OutboundError`]. An answer of any status is an answer.
+    /// [`OutboundError`]. A response of any status is not an error.
     pub async fn call_once(&self, call: &Call) -> Result<Reply, OutboundError> {
         let inner = &self.inner;
         let url = self.url_of(&call.path)?;
@@ -351,9 +351,9 @@ impl Target {
             inner.refused.fetch_add(1, Ordering::Relaxed);
             error
         };
-        let place = Arc::clone(&inner.places).try_acquire_owned();
+        let permit = Arc::clone(&inner.permits).try_acquire_owned();
         let target = || inner.name.clone();
-        let place = place.map_err(|_| refused(OutboundError::Busy { target: target() }))?;
+        let permit = permit.map_err(|_| refused(OutboundError::Busy { target: target() }))?;
         let admitted = {
             let (mut breaker, now) = (self.breaker().lock(), inner.clock.now());
             if call.policy.is_judged_by_caller && breaker.circuit() != Circuit::Closed {
@@ -378,7 +378,7 @@ impl Target {
         request = request.headers(crate::edge::onward());
         request = request.headers(call.headers.clone());
         if let Some(token) = &inner.token {
-            // In place of a caller's: of two tokens a server may take either.
+            // Replace a caller's token, since a server that gets two may use either.
             let token = (header::AUTHORIZATION, token.clone());
             request = request.headers(HeaderMap::from_iter([token]));
         }
@@ -402,13 +402,13 @@ impl Target {
                 target: self.clone(),
                 deadline: call.deadline,
                 policy: call.policy,
-                left: inner.answer_bytes_max,
-                _place: place,
+                left: inner.response_bytes_max,
+                _permit: permit,
             },
         })
     }
 
-    /// Waits for the client until the deadline, and takes note of what it fails with.
+    /// Awaits a client operation until the timeout or the deadline, and records its failure.
     pub(super) async fn within<T>(
         &self,
         deadline: Deadline,
@@ -423,13 +423,13 @@ impl Target {
         };
         let error = match tokio::time::timeout(left, work).await {
             Ok(Ok(done)) => return Ok(done),
-            // The URL may hold what a caller asked for.
-            Ok(Err(error)) => self.told(&error.without_url()),
+            // The URL may contain a caller's data.
+            Ok(Err(error)) => self.classify_error(&error.without_url()),
             Err(_elapsed) => {
                 let target = self.inner.name.clone();
-                if left < self.inner.timeout / HEARD_PART {
-                    // Or whoever is in a hurry, sends requests slowly or reads answers slowly could take the server from everybody.
-                    self.given_up(policy);
+                if left < self.inner.timeout / TIMEOUT_SHARE_DIVISOR {
+                    // Otherwise a caller with a short deadline, or a slow sender or reader, could open the circuit for all callers.
+                    self.abandoned(policy);
                     return Err(OutboundError::Silent { target });
                 }
                 OutboundError::Silent { target }
@@ -443,12 +443,12 @@ impl Target {
     pub(super) fn too_long(&self) -> OutboundError {
         OutboundError::TooLong {
             target: self.inner.name.clone(),
-            bytes_max: self.inner.answer_bytes_max,
+            bytes_max: self.inner.response_bytes_max,
         }
     }
 
-    /// What the client's error means. Its words, which may hold addresses, go to the log.
-    fn told(&self, error: &reqwest::Error) -> OutboundError {
+    /// Classifies the client's error. Its message, which may contain addresses, goes only to the log.
+    fn classify_error(&self, error: &reqwest::Error) -> OutboundError {
         let target = self.inner.name.clone();
         tracing::warn!(target_name = %target, reason = %with_causes(error), "an outbound call failed");
         let mut cause = error.source();
@@ -477,14 +477,14 @@ impl Target {
         }
     }
 
-    fn given_up(&self, policy: Policy) {
+    fn abandoned(&self, policy: Policy) {
         if !policy.is_judged_by_caller {
             let now = self.inner.clock.now();
-            self.change(|breaker| breaker.given_up(now));
+            self.change(|breaker| breaker.abandoned(now));
         }
     }
 
-    /// Changes the breaker, and tells of it when the circuit changed.
+    /// Updates the breaker, and logs any change of the circuit's state.
     fn change(&self, change: impl FnOnce(&mut Breaker)) {
         let mut breaker = self.breaker().lock();
         let before = breaker.circuit();
@@ -507,7 +507,7 @@ impl Target {
             .set(open);
     }
 
-    /// A path below the target's URL, as a whole URL.
+    /// Resolves a path below the target's URL to a full URL.
     fn url_of(&self, path: &str) -> Result<Url, OutboundError> {
         let base = self.endpoint.url.as_str().trim_end_matches('/');
         let slash = if path.is_empty() || path.starts_with(['/', '?']) {
@@ -517,14 +517,14 @@ impl Target {
         };
         let url = Url::parse(&format!("{base}{slash}{path}")).ok();
         // The parser has resolved every `..` by now.
-        url.filter(|url| self.place_of(url).is_some())
+        url.filter(|url| self.relative_path(url).is_some())
             .ok_or_else(|| OutboundError::Outside {
                 target: self.inner.name.clone(),
             })
     }
 
-    /// What a URL adds to the target's, if it lies below it, however either is written.
-    pub(super) fn place_of(&self, url: &Url) -> Option<String> {
+    /// Returns a URL's path and query relative to the target's, if it is below it after normalization.
+    pub(super) fn relative_path(&self, url: &Url) -> Option<String> {
         let own = &self.endpoint.url;
         let (path, own_path) = (normal(url.path()), normal(own.path()));
         let same = url.scheme() == own.scheme()
@@ -533,7 +533,7 @@ impl Target {
             && url.username().is_empty()
             && url.password().is_none();
         let rest = path.strip_prefix(own_path.trim_end_matches('/'))?;
-        if !same || !(rest.is_empty() || rest.starts_with('/')) || climbs(rest) {
+        if !same || !(rest.is_empty() || rest.starts_with('/')) || has_traversal(rest) {
             return None;
         }
         Some(match url.query() {
@@ -542,17 +542,17 @@ impl Target {
         })
     }
 
-    /// The pause before a repeat: half of it grows, half of it is chance.
+    /// The backoff before a retry: exponential, with half of it random.
     fn pause(&self, repeats: u32) -> Duration {
-        let whole = REPEAT_MS_MIN
+        let whole = BACKOFF_MS_MIN
             .checked_shl(repeats)
-            .map_or(REPEAT_MS_MAX, |pause| pause.min(REPEAT_MS_MAX));
-        let chance = self.inner.entropy.draw().map_or(0, u64::from_le_bytes);
-        Duration::from_millis(whole / 2 + chance % (whole / 2 + 1))
+            .map_or(BACKOFF_MS_MAX, |pause| pause.min(BACKOFF_MS_MAX));
+        let jitter = self.inner.entropy.draw().map_or(0, u64::from_le_bytes);
+        Duration::from_millis(whole / 2 + jitter % (whole / 2 + 1))
     }
 }
 
-/// One call that the breaker let through. However it ends, the breaker is told.
+/// A call that the breaker admitted. Its outcome is reported to the breaker even if it is dropped.
 struct Attempt<'a> {
     target: &'a Target,
     policy: Policy,
@@ -567,7 +567,7 @@ impl Attempt<'_> {
         self.ended = true;
         let response = response?;
         let (status, is_counted) = (response.status(), !self.policy.is_judged_by_caller);
-        // What a server has never learnt to do says nothing of its health.
+        // A 501 for an unimplemented feature is no sign of an unhealthy server.
         if status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED {
             self.target.failed("target_fault", is_counted);
         } else {
@@ -583,7 +583,7 @@ impl Attempt<'_> {
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         if !self.ended {
-            self.target.given_up(self.policy);
+            self.target.abandoned(self.policy);
         }
     }
 }
@@ -596,12 +596,12 @@ fn count_call(target: &str, outcome: &'static str) {
     metrics::counter!("ultrakv_outbound_calls_total", &labels).increment(1);
 }
 
-/// Whether an answer says "not now" rather than "no".
-fn is_passing(status: StatusCode) -> bool {
+/// Whether a status indicates a transient failure.
+fn is_transient(status: StatusCode) -> bool {
     matches!(status.as_u16(), 429 | 502 | 503 | 504)
 }
 
-/// A path in the one form that all its spellings have in common: `%6fwn` is `own`, and `%2f` is `%2F`.
+/// Normalizes a path's percent-encoding: `%6fwn` becomes `own`, and `%2f` becomes `%2F`.
 ///
 /// # Source
 /// RFC 3986, sections 6.2.2.1 and 6.2.2.2.
@@ -631,19 +631,19 @@ fn normal(path: &str) -> String {
     normal
 }
 
-/// Whether a path leads upwards for a server that reads slashes which were written otherwise, or that takes what stands behind a `;` for no
-/// part of a name, as many in Java do. Those that stand as they are have been followed by the parser.
-fn climbs(path: &str) -> bool {
+/// Whether a path traverses upwards on a server that decodes escaped slashes, or that ignores what follows a `;` in a segment, as
+/// many Java servers do. The URL parser has already resolved plain `..` segments.
+fn has_traversal(path: &str) -> bool {
     let read: Vec<u8> = percent_decode_str(path).collect();
     let mut parts = read.split(|byte| b"/\\".contains(byte));
     parts.any(|part| part == b".." || part.starts_with(b"..;"))
 }
 
-fn places(calls_max: u32) -> usize {
+fn permits(calls_max: u32) -> usize {
     usize::try_from(calls_max).unwrap_or(usize::MAX)
 }
 
-/// The header that shows the token of a file.
+/// Reads a token file into an `authorization` header value.
 fn token(path: &Path) -> Result<HeaderValue, String> {
     let text = ultrakv_config::text::read(path, TOKEN_FILE_BYTES_MAX)
         .map_err(|error| error.to_string())?;
@@ -660,13 +660,13 @@ fn token(path: &Path) -> Result<HeaderValue, String> {
     Ok(header)
 }
 
-/// An error and everything behind it, for the log.
+/// Formats an error with its chain of causes, for the log.
 fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut told = error.to_string();
+    let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
-        told = format!("{told}: {inner}");
+        text = format!("{text}: {inner}");
         cause = inner.source();
     }
-    told
+    text
 }

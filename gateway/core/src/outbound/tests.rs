@@ -16,24 +16,24 @@ use super::*;
 /// Longer than anything here takes.
 const WITHIN: std::time::Duration = std::time::Duration::from_secs(30);
 
-/// Answers by the path that is asked for, and counts.
+/// A test server that responds by path and counts requests.
 #[derive(Clone, Default)]
 struct Server {
-    asked: Arc<AtomicUsize>,
-    /// So many requests to `/flaky` fail.
-    away: Arc<AtomicUsize>,
+    requests: Arc<AtomicUsize>,
+    /// The number of requests to `/flaky` that still fail.
+    failures_left: Arc<AtomicUsize>,
 }
 
-async fn answer(State(server): State<Server>, request: Request) -> Response {
-    server.asked.fetch_add(1, Ordering::SeqCst);
+async fn respond(State(server): State<Server>, request: Request) -> Response {
+    server.requests.fetch_add(1, Ordering::SeqCst);
     let shown = |name| {
         let value = request.headers().get(name);
         value.map_or(String::new(), |value| value.to_str().unwrap().to_owned())
     };
     match request.uri().path() {
         "/base/flaky" => {
-            let away = &server.away;
-            let fails = away.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
+            let failures_left = &server.failures_left;
+            let fails = failures_left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
                 left.checked_sub(1)
             });
             match fails {
@@ -54,7 +54,7 @@ async fn answer(State(server): State<Server>, request: Request) -> Response {
 async fn serve(server: Server) -> Url {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let router = Router::new().fallback(answer).with_state(server);
+    let router = Router::new().fallback(respond).with_state(server);
     tokio::spawn(async move { axum::serve(listener, router).await });
     format!("http://{address}/base/").parse().unwrap()
 }
@@ -93,8 +93,8 @@ async fn a_call_goes_below_its_target_and_shows_its_token() {
     let target = target(&with_token, &clock);
     let callers = "Bearer a-caller".parse().unwrap();
     let call = get("/a/b?c=d", &clock).header(header::AUTHORIZATION, callers);
-    let told = text(target.call(&call).await).await;
-    assert_eq!(told, "/base/a/b|Bearer secret-1");
+    let body = text(target.call(&call).await).await;
+    assert_eq!(body, "/base/a/b|Bearer secret-1");
     for outside in [
         "/../x",
         "..",
@@ -116,33 +116,33 @@ async fn a_call_goes_below_its_target_and_shows_its_token() {
 }
 
 #[tokio::test]
-async fn a_redirect_is_told_and_not_followed() {
+async fn redirect_is_returned_and_not_followed() {
     let server = Server::default();
     let url = serve(server.clone()).await;
     let clock = Clock::machine();
     let reply = target(&settings(&url), &clock);
     let reply = reply.call(&get("/elsewhere", &clock)).await.unwrap();
     assert_eq!(reply.status, StatusCode::FOUND);
-    assert_eq!(server.asked.load(Ordering::SeqCst), 1);
+    assert_eq!(server.requests.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]
-async fn a_name_that_stands_for_this_machine_is_refused_unless_it_is_listed() {
+async fn name_that_resolves_to_loopback_is_refused_unless_listed() {
     let server = Server::default();
     let mut url = serve(server.clone()).await;
     url.set_host(Some("localhost")).unwrap();
     let clock = Clock::machine();
-    // As a public name would be whose name server answers 127.0.0.1.
+    // Simulates a public name that resolves to 127.0.0.1.
     let reach = AllowedNetworks::new(&"http://rebinding.example".parse().unwrap(), &[]);
     let around = (clock.clone(), Entropy::seeded(1));
     let elsewhere =
-        Target::within_reach("peer", (url.clone(), reach), &settings(&url), around).unwrap();
+        Target::with_networks("peer", (url.clone(), reach), &settings(&url), around).unwrap();
     let refused = elsewhere
         .call(&get("/", &clock))
         .await
         .expect_err("refused");
     assert_eq!(refused.code(), "target_forbidden");
-    assert_eq!(server.asked.load(Ordering::SeqCst), 0);
+    assert_eq!(server.requests.load(Ordering::SeqCst), 0);
     let listed = target(&settings(&url), &clock);
     assert_eq!(text(listed.call(&get("/", &clock)).await).await, "/base/|");
 }
@@ -153,11 +153,11 @@ async fn only_harmless_calls_are_sent_again() {
     let url = serve(server.clone()).await;
     let clock = Clock::machine();
     let target = target(&settings(&url), &clock);
-    let status = async |call: Call, away| {
-        server.asked.store(0, Ordering::SeqCst);
-        server.away.store(away, Ordering::SeqCst);
+    let status = async |call: Call, failures_left| {
+        server.requests.store(0, Ordering::SeqCst);
+        server.failures_left.store(failures_left, Ordering::SeqCst);
         let status = target.call(&call).await.unwrap().status;
-        (status.as_u16(), server.asked.load(Ordering::SeqCst))
+        (status.as_u16(), server.requests.load(Ordering::SeqCst))
     };
     let post = || Call::new(Method::POST, "/flaky", clock.deadline(WITHIN)).body("x");
     assert_eq!(status(get("/flaky", &clock), 2).await, (200, 3));
@@ -168,7 +168,7 @@ async fn only_harmless_calls_are_sent_again() {
 }
 
 #[tokio::test]
-async fn a_target_that_keeps_failing_is_left_alone_until_it_is_back() {
+async fn failing_target_is_refused_until_it_recovers() {
     let server = Server::default();
     let url = serve(server.clone()).await;
     let clock = Clock::manual();
@@ -177,10 +177,10 @@ async fn a_target_that_keeps_failing_is_left_alone_until_it_is_back() {
         let reply = target.call(&get("/fault", &clock)).await.unwrap();
         assert_eq!(reply.status, StatusCode::INTERNAL_SERVER_ERROR);
     }
-    let asked = server.asked.load(Ordering::SeqCst);
+    let requests = server.requests.load(Ordering::SeqCst);
     let refused = target.call(&get("/fine", &clock)).await.expect_err("open");
     assert_eq!(refused.code(), "target_left_alone");
-    assert_eq!(server.asked.load(Ordering::SeqCst), asked);
+    assert_eq!(server.requests.load(Ordering::SeqCst), requests);
     let report = target.report();
     assert_eq!((report.circuit, report.refused), (Circuit::Open, 1));
     assert_eq!(report.last_error, Some("target_fault"));
@@ -194,7 +194,7 @@ async fn a_target_that_keeps_failing_is_left_alone_until_it_is_back() {
 }
 
 #[tokio::test]
-async fn a_place_that_keeps_failing_closes_its_target_to_nobody_else() {
+async fn failing_path_does_not_open_the_targets_circuit() {
     let url = serve(Server::default()).await;
     let clock = Clock::manual();
     let target = target(&settings(&url), &clock);
@@ -212,7 +212,7 @@ async fn a_place_that_keeps_failing_closes_its_target_to_nobody_else() {
 }
 
 #[tokio::test]
-async fn answers_are_bounded_in_length_and_time() {
+async fn responses_are_bounded_in_length_and_time() {
     let url = serve(Server::default()).await;
     let clock = Clock::machine();
     let short = TargetSettings {
@@ -223,7 +223,7 @@ async fn answers_are_bounded_in_length_and_time() {
     let refused = reply.unwrap().whole().await.expect_err("too long");
     assert_eq!(refused.code(), "target_answer_too_long");
 
-    // Takes connections and says nothing.
+    // Accepts connections and never responds.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = format!("http://{}", listener.local_addr().unwrap());
     let silent = target(&settings(&silent.parse().unwrap()), &clock);
@@ -233,8 +233,8 @@ async fn answers_are_bounded_in_length_and_time() {
 }
 
 #[tokio::test]
-async fn callers_without_time_take_a_server_from_nobody() {
-    // Takes connections and says nothing.
+async fn short_deadlines_do_not_open_the_circuit() {
+    // Accepts connections and never responds.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let clock = Clock::machine();
@@ -249,7 +249,7 @@ async fn callers_without_time_take_a_server_from_nobody() {
 }
 
 #[tokio::test]
-async fn an_answer_that_breaks_off_is_no_answer() {
+async fn truncated_response_is_an_error() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
@@ -288,7 +288,7 @@ async fn no_more_calls_are_in_progress_than_may_be() {
 }
 
 #[test]
-fn a_url_of_somebody_elses_belongs_to_the_target_it_lies_in() {
+fn caller_url_maps_to_the_target_that_contains_it() {
     let mut outbound = OutboundSettings::default();
     for (name, url, system) in [
         ("hooks", "http://hooks.example.com/in", true),
@@ -304,20 +304,20 @@ fn a_url_of_somebody_elses_belongs_to_the_target_it_lies_in() {
     let outbound = Outbound::new(&outbound, &Clock::machine(), &Entropy::seeded(1)).unwrap();
     let located = |url: &str| {
         let found = outbound.locate(url).ok();
-        found.map(|(target, place)| (target.name().to_owned(), place))
+        found.map(|(target, relative)| (target.name().to_owned(), relative))
     };
-    let place = |name: &str, path: &str| Some((name.to_owned(), path.to_owned()));
+    let relative = |name: &str, path: &str| Some((name.to_owned(), path.to_owned()));
     assert_eq!(
         located("http://hooks.example.com/in/a?b=c"),
-        place("hooks", "/a?b=c")
+        relative("hooks", "/a?b=c")
     );
     assert_eq!(
         located("http://hooks.example.com:80/in/deep/a"),
-        place("deep", "/a")
+        relative("deep", "/a")
     );
     assert_eq!(
         located("http://hooks.example.com/%69n/d%65ep/%c3%b1%2fa%"),
-        place("deep", "/%C3%B1%2Fa%")
+        relative("deep", "/%C3%B1%2Fa%")
     );
     for foreign in [
         "https://hooks.example.com/in/a",

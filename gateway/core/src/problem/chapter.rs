@@ -12,7 +12,7 @@ use syn::{Arm, Expr, ExprLit, ExprPath, File, ImplItem, Item, ItemImpl, Lit, Pat
 
 use super::{documented, spanish};
 
-/// Has the chapter written anew instead of compared.
+/// The environment variable that rewrites the chapter instead of comparing it.
 const WRITE: &str = "ULTRAKV_WRITE_CHAPTERS";
 const CHAPTER: &str = "docs/errors.md";
 /// The crates that make problems.
@@ -34,7 +34,7 @@ const BELOW: [&str; 7] = [
     "wire",
 ];
 
-/// What is known of one code.
+/// The statuses, hints and documented codes found for one code.
 #[derive(Debug, Default)]
 struct Kind {
     statuses: BTreeSet<u16>,
@@ -76,7 +76,7 @@ fn text(expression: &Expr) -> Option<String> {
             [syn::Stmt::Expr(only, None)] => text(only),
             _ => None,
         },
-        // The words of a sentence with figures in it.
+        // For `format!`, use the template string.
         Expr::Macro(call) if call.mac.path.is_ident("format") => {
             let sentence: syn::punctuated::Punctuated<Expr, syn::Token![,]> = call
                 .mac
@@ -114,31 +114,31 @@ fn status(expression: &Expr) -> Option<u16> {
     (400..600).find(named)
 }
 
-/// A call that makes a problem, and what its result is told.
-struct Made {
+/// A call that builds a problem, with the hint and documented code chained to it.
+struct ProblemCall {
     function: String,
     arguments: Vec<Expr>,
     hint: Option<String>,
     documented: Option<String>,
 }
 
-/// Follows a chain of methods down to the call that it began with.
-fn made(expression: &Expr) -> Option<Made> {
+/// Follows a method chain back to its initial call.
+fn made(expression: &Expr) -> Option<ProblemCall> {
     let (mut at, mut hint, mut documented) = (expression, None, None);
     loop {
         match at {
             Expr::MethodCall(call) => {
-                // A hint that is put together says more than can stand here.
-                let said = call.args.first();
-                let said = said.map(|said| {
-                    text(said).unwrap_or_else(|| "as given in the response".to_owned())
+                // A hint that is computed at run time cannot be shown here.
+                let argument = call.args.first();
+                let argument = argument.map(|argument| {
+                    text(argument).unwrap_or_else(|| "as given in the response".to_owned())
                 });
                 match call.method.to_string().as_str() {
-                    "hint" => hint = hint.or(said),
-                    "documented_as" => documented = documented.or(said),
+                    "hint" => hint = hint.or(argument),
+                    "documented_as" => documented = documented.or(argument),
                     "param" | "header" | "retry_after" => {}
                     function => {
-                        return Some(Made {
+                        return Some(ProblemCall {
                             function: function.to_owned(),
                             arguments: call.args.iter().cloned().collect(),
                             hint,
@@ -152,7 +152,7 @@ fn made(expression: &Expr) -> Option<Made> {
                 let Expr::Path(function) = &*call.func else {
                     return None;
                 };
-                return Some(Made {
+                return Some(ProblemCall {
                     function: last(&function.path),
                     arguments: call.args.iter().cloned().collect(),
                     hint,
@@ -164,26 +164,26 @@ fn made(expression: &Expr) -> Option<Made> {
     }
 }
 
-/// What a function makes of a code that it is given.
+/// A function that builds a problem: the index of its `code` argument, and its status and hint.
 #[derive(Debug, Clone, Default)]
 struct Maker {
-    place: usize,
+    code_index: usize,
     status: Option<u16>,
     hint: Option<String>,
 }
 
-/// Finds functions that take a code and make a problem of it.
+/// Finds the functions that build a problem from a `code` parameter.
 #[derive(Default)]
 struct Makers(BTreeMap<String, Maker>);
 
 impl Makers {
     fn function(&mut self, signature: &syn::Signature, block: &syn::Block) {
         let takes_self = signature.receiver().is_some();
-        let place = signature.inputs.iter().position(|input| {
+        let code_index = signature.inputs.iter().position(|input| {
             matches!(input, syn::FnArg::Typed(typed)
                 if matches!(&*typed.pat, Pat::Ident(name) if name.ident == "code"))
         });
-        let Some(place) = place else { return };
+        let Some(code_index) = code_index else { return };
         let name = signature.ident.to_string();
         if name == "new" || name == "documented_as" {
             return;
@@ -194,7 +194,7 @@ impl Makers {
             return;
         }
         let maker = Maker {
-            place: place - usize::from(takes_self),
+            code_index: code_index - usize::from(takes_self),
             ..inside.0
         };
         let former = self.0.insert(name.clone(), maker);
@@ -215,7 +215,7 @@ impl<'a> Visit<'a> for Makers {
     }
 }
 
-/// The problem that a function makes of its parameter.
+/// Finds the status and hint of the problem that a function body builds.
 #[derive(Default)]
 struct Inside(Maker);
 
@@ -238,7 +238,7 @@ impl<'a> Visit<'a> for Inside {
     }
 }
 
-/// Finds every call that makes a problem of a code that stands there.
+/// Finds every call that builds a problem with a literal code.
 struct Calls<'m> {
     makers: &'m BTreeMap<String, Maker>,
     kinds: Kinds,
@@ -248,7 +248,7 @@ impl<'a> Visit<'a> for Calls<'_> {
     fn visit_expr(&mut self, expression: &'a Expr) {
         if let Some(made) = made(expression) {
             let new = Maker {
-                place: 1,
+                code_index: 1,
                 status: made.arguments.first().and_then(status),
                 hint: None,
             };
@@ -259,7 +259,7 @@ impl<'a> Visit<'a> for Calls<'_> {
             let maker = maker.filter(|maker| maker.status.is_some());
             let code = maker
                 .as_ref()
-                .and_then(|maker| made.arguments.get(maker.place));
+                .and_then(|maker| made.arguments.get(maker.code_index));
             if let (Some(maker), Some(code)) = (maker, code.and_then(text)) {
                 let kind = self.kinds.entry(code).or_default();
                 kind.statuses.extend(maker.status);
@@ -317,7 +317,7 @@ fn name_of(kind: &Type) -> String {
     }
 }
 
-/// `impl From<X> for Problem` gives `X`.
+/// Returns `X` for `impl From<X> for Problem`.
 fn converted(block: &ItemImpl) -> Option<String> {
     let (_, from, _) = block.trait_.as_ref()?;
     let segment = from
@@ -372,9 +372,9 @@ fn read_impl(block: &ItemImpl, types: &mut BTreeMap<String, Typed>) {
 
 /// Every code that a caller can see.
 fn kinds() -> Kinds {
-    let read = |room: &str| -> Vec<File> {
+    let read = |krate: &str| -> Vec<File> {
         let parse = |text: String| syn::parse_file(&text).expect("a source that compiles");
-        let texts = sources(&root().join(room).join("src"));
+        let texts = sources(&root().join(krate).join("src"));
         texts.into_iter().map(parse).collect()
     };
     let gateway = GATEWAY.into_iter().flat_map(read).collect::<Vec<_>>();
@@ -387,7 +387,7 @@ fn kinds() -> Kinds {
     gateway.iter().for_each(|file| calls.visit_file(file));
     let mut kinds = calls.kinds;
     let mut types = BTreeMap::new();
-    let below = BELOW.iter().flat_map(|room| read(room));
+    let below = BELOW.iter().flat_map(|krate| read(krate));
     for file in gateway.into_iter().chain(below) {
         for item in &file.items {
             if let Item::Impl(block) = item {
@@ -407,7 +407,7 @@ fn kinds() -> Kinds {
     kinds
 }
 
-/// The chapter.
+/// Renders the chapter.
 fn chapter(kinds: &Kinds) -> String {
     let documented = |code: &str, kind: &Kind| -> BTreeSet<String> {
         let statuses = kind.statuses.iter();
@@ -457,7 +457,7 @@ fn chapter(kinds: &Kinds) -> String {
 }
 
 #[test]
-fn the_chapter_on_errors_is_what_the_sources_say() {
+fn the_chapter_on_errors_matches_the_sources() {
     let kinds = kinds();
     let silent = kinds.iter().filter(|(_, kind)| kind.hints.is_empty());
     let silent: Vec<&String> = silent.map(|(code, _)| code).collect();
@@ -477,27 +477,27 @@ fn the_chapter_on_errors_is_what_the_sources_say() {
 }
 
 #[test]
-fn every_code_is_told_in_spanish_too() {
+fn every_code_has_a_spanish_translation() {
     let kinds = kinds();
     let read = |folder: &str| sources(&root().join(folder)).concat();
     let (gateway, services) = (
         GATEWAY.map(|name| read(&format!("{name}/src"))).concat(),
         read("services/src"),
     );
-    // Of faults, those whose code stands where they are made; only operators read why a webhook was not told.
+    // Include task faults with a literal code, except webhook delivery failures, which only operators read.
     let made = gateway.split("Fault::new(").skip(1);
     let faults = made.filter_map(|made| made.trim_start().strip_prefix('"')?.split('"').next());
     let faults = faults.filter(|code| !code.starts_with("webhook_"));
     let all: BTreeSet<&str> = kinds.keys().map(String::as_str).chain(faults).collect();
-    let told: BTreeSet<&str> = spanish::codes().collect();
-    let untold = Vec::from_iter(all.difference(&told));
-    let mut unused = Vec::from_iter(told.difference(&all));
+    let translated: BTreeSet<&str> = spanish::codes().collect();
+    let untranslated = Vec::from_iter(all.difference(&translated));
+    let mut unused = Vec::from_iter(translated.difference(&all));
     unused.retain(|code| {
         let quoted = format!("\"{code}\"");
         !gateway.contains(&quoted) && !services.contains(&quoted)
     });
     assert!(
-        untold.is_empty() && unused.is_empty(),
-        "gateway/core/src/problem/spanish.txt needs a line for {untold:?}, and none for {unused:?}",
+        untranslated.is_empty() && unused.is_empty(),
+        "gateway/core/src/problem/spanish.txt needs a line for {untranslated:?}, and none for {unused:?}",
     );
 }

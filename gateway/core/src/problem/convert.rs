@@ -43,7 +43,7 @@ impl From<PutRefusal> for Problem {
             }
             PutRefusal::Malformed => StatusCode::BAD_REQUEST,
             PutRefusal::Gone => StatusCode::CONFLICT,
-            // A kind that is newer than this door; nothing was stored, and trying again may do.
+            // A variant newer than this code. Nothing was stored, and a retry may succeed.
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, why.code(), why.to_string()).hint(why.hint())
@@ -91,7 +91,7 @@ impl From<EntryRefusal> for Problem {
     fn from(why: EntryRefusal) -> Self {
         let status = match why {
             EntryRefusal::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-            // A kind that is newer than this door is taken for the other reason there can be: no room.
+            // Any other variant, including newer ones, is treated as a lack of capacity.
             _ => StatusCode::INSUFFICIENT_STORAGE,
         };
         Self::new(status, why.code(), why.to_string()).hint(why.hint())
@@ -100,7 +100,7 @@ impl From<EntryRefusal> for Problem {
 
 impl From<UnknownService> for Problem {
     fn from(error: UnknownService) -> Self {
-        // The caller was admitted under this name, so the settings have changed under it.
+        // The caller was admitted under this name, so the settings must have changed since.
         Self::new(StatusCode::FORBIDDEN, error.code(), error.to_string()).hint(error.hint())
     }
 }
@@ -190,23 +190,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operators_are_told_whether_to_ask_again() {
-        let told = |error: OperateError| {
+    fn operator_errors_indicate_whether_to_retry() {
+        let convert = |error: OperateError| {
             let problem = Problem::from(error);
             (problem.status().as_u16(), problem.code())
         };
-        assert_eq!(told(OperateError::NoCluster), (409, "no_cluster"));
-        assert_eq!(told(OperateError::NoQuorum), (503, "no_quorum"));
+        assert_eq!(convert(OperateError::NoCluster), (409, "no_cluster"));
+        assert_eq!(convert(OperateError::NoQuorum), (503, "no_quorum"));
         assert_eq!(
-            told(OperateError::UnknownNode(NodeId::default())),
+            convert(OperateError::UnknownNode(NodeId::default())),
             (404, "unknown_member")
         );
         assert_eq!(
-            told(OperateError::Request(RequestError::Deadline)),
+            convert(OperateError::Request(RequestError::Deadline)),
             (504, "deadline")
         );
         assert_eq!(
-            told(OperateError::Request(RequestError::Busy)),
+            convert(OperateError::Request(RequestError::Busy)),
             (429, "busy")
         );
         let late = Problem::from(OperateError::Request(RequestError::Deadline)).body(None);

@@ -19,8 +19,8 @@ pub(super) const CODES: [(&str, &str); 12] = [
     ("A003", "resource not found"),
 ];
 
-/// The documented code of a problem: by name where the original system had a word for it, by status elsewhere. What its database was
-/// is the cluster's metadata here, and what its Redis was are entries. Kinds that need another one say so with
+/// Returns a problem's documented code: by name if the original system had an equivalent, and otherwise by status. Its database
+/// corresponds to the cluster's metadata, and its Redis to entries. A problem can override this with
 /// [`super::Problem::documented_as`].
 pub(super) fn code(code: &str, status: StatusCode) -> Option<&'static str> {
     Some(match code {

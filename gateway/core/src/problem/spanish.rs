@@ -6,7 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-/// Code, what happened, what to do.
+// Earlier names, which released programs use.
+pub use self::translate as said;
+
+/// One line per code, with the code, the detail and the hint.
 const LINES: &str = include_str!("spanish.txt");
 
 static TEXTS: LazyLock<BTreeMap<&str, [&str; 2]>> = LazyLock::new(|| {
@@ -18,17 +21,17 @@ static TEXTS: LazyLock<BTreeMap<&str, [&str; 2]>> = LazyLock::new(|| {
     texts.collect()
 });
 
-/// Detail and hint of a problem in Spanish; nothing for a code that has no line.
-pub fn said(code: &str, [detail, hint]: [&str; 2]) -> Option<[String; 2]> {
+/// Translates a problem's detail and hint to Spanish; `None` for a code without a translation.
+pub fn translate(code: &str, [detail, hint]: [&str; 2]) -> Option<[String; 2]> {
     let [what, advice] = TEXTS.get(code)?;
     Some([joined(what, detail), joined(advice, hint)])
 }
 
-fn joined(text: &str, words: &str) -> String {
+fn joined(text: &str, english: &str) -> String {
     match text.strip_suffix(':') {
         None => text.to_owned(),
-        Some("") => words.to_owned(),
-        Some(_) => format!("{text} {words}"),
+        Some("") => english.to_owned(),
+        Some(_) => format!("{text} {english}"),
     }
 }
 
@@ -43,10 +46,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_made_for_a_request_stays_in_its_words() {
+    fn request_specific_text_is_kept_in_english() {
         let check = |code: &str, detail: &str, hint: &str| {
-            let told = said(code, ["larger than 9 bytes", "did you mean x?"]);
-            assert_eq!(told, Some([detail.to_owned(), hint.to_owned()]));
+            let translated = translate(code, ["larger than 9 bytes", "did you mean x?"]);
+            assert_eq!(translated, Some([detail.to_owned(), hint.to_owned()]));
         };
         check(
             "body_too_large",
@@ -63,6 +66,6 @@ mod tests {
             "la tarea no está en pausa",
             "páusela primero",
         );
-        assert_eq!(said("of_another_house", ["", ""]), None);
+        assert_eq!(translate("of_another_house", ["", ""]), None);
     }
 }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use ultrakv_actors::clock::{Clock, Deadline};
 
-/// The idle connections of a door, longest idle first.
+/// The idle connections of a listener, longest idle first.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct IdleList {
     shared: Arc<IdleShared>,
@@ -19,30 +19,30 @@ pub(crate) struct IdleList {
 
 #[derive(Debug, Default)]
 struct IdleShared {
-    /// Counts idle spells, so that their order is the order in which they began.
-    spells: AtomicU64,
+    /// Numbers the idle periods in the order in which they began.
+    next_idle_id: AtomicU64,
     waiting: Mutex<BTreeMap<u64, Arc<Notify>>>,
 }
 
 impl IdleList {
-    /// Tells the connection that has been idle longest to close; false when none is idle.
+    /// Signals the connection that has been idle longest to close. Returns false if none is idle.
     pub(crate) fn evict_longest(&self) -> bool {
         let longest = self.shared.waiting.lock().pop_first();
         longest.map(|(_, evicted)| evicted.notify_one()).is_some()
     }
 
     fn join(&self, evicted: Arc<Notify>) -> u64 {
-        let spell = self.shared.spells.fetch_add(1, Ordering::Relaxed);
-        self.shared.waiting.lock().insert(spell, evicted);
-        spell
+        let idle_id = self.shared.next_idle_id.fetch_add(1, Ordering::Relaxed);
+        self.shared.waiting.lock().insert(idle_id, evicted);
+        idle_id
     }
 
-    fn leave(&self, spell: u64) {
-        self.shared.waiting.lock().remove(&spell);
+    fn leave(&self, idle_id: u64) {
+        self.shared.waiting.lock().remove(&idle_id);
     }
 }
 
-/// What one connection is doing.
+/// The requests in progress and the idle state of one connection.
 #[derive(Debug)]
 pub(crate) struct Activity {
     idle: IdleList,
@@ -56,11 +56,11 @@ pub(crate) struct Activity {
 struct State {
     requests_begun: u64,
     in_progress: BTreeMap<u64, Deadline>,
-    /// The idle spell the connection is in; none while a request is in progress.
-    spell: Option<u64>,
+    /// The connection's key in the idle list; `None` while a request is in progress.
+    idle_id: Option<u64>,
 }
 
-/// What a connection's task has to wait for.
+/// The phase of a connection, which selects its timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// No request has begun yet.
@@ -82,11 +82,11 @@ impl Activity {
     /// A new connection, idle from now on.
     pub(crate) fn new(idle: IdleList) -> Arc<Self> {
         let evicted = Arc::new(Notify::new());
-        let spell = Some(idle.join(Arc::clone(&evicted)));
+        let idle_id = Some(idle.join(Arc::clone(&evicted)));
         let state = State {
             requests_begun: 0,
             in_progress: BTreeMap::new(),
-            spell,
+            idle_id,
         };
         Arc::new(Self {
             idle,
@@ -97,14 +97,14 @@ impl Activity {
         })
     }
 
-    /// Notes that a request has begun.
+    /// Records that a request has begun.
     pub(crate) fn begin(self: &Arc<Self>, deadline: Deadline) -> InProgress {
         let mut state = self.state.lock();
         let id = state.requests_begun;
         state.requests_begun += 1;
         state.in_progress.insert(id, deadline);
-        if let Some(spell) = state.spell.take() {
-            self.idle.leave(spell);
+        if let Some(idle_id) = state.idle_id.take() {
+            self.idle.leave(idle_id);
         }
         drop(state);
         self.changed.notify_one();
@@ -114,7 +114,7 @@ impl Activity {
         }
     }
 
-    /// Exempts the connection from the limit on idle time, or ends that.
+    /// Sets whether the connection is exempt from the idle timeout.
     pub(super) fn keep_open(&self, is_kept: bool) {
         self.is_kept.store(is_kept, Ordering::Relaxed);
     }
@@ -123,7 +123,7 @@ impl Activity {
         self.is_kept.load(Ordering::Relaxed)
     }
 
-    /// What the connection is doing now.
+    /// Returns the connection's current phase.
     pub(crate) fn phase(&self) -> Phase {
         let state = self.state.lock();
         match state.in_progress.values().min() {
@@ -133,12 +133,12 @@ impl Activity {
         }
     }
 
-    /// Waits until [`Activity::phase`] may have another answer.
+    /// Waits until [`Activity::phase`] may have changed.
     pub(crate) async fn changed(&self) {
         self.changed.notified().await;
     }
 
-    /// Waits until the connection's place is needed by another.
+    /// Waits until the connection is evicted to admit another.
     pub(crate) async fn evicted(&self) {
         self.evicted.notified().await;
     }
@@ -146,8 +146,8 @@ impl Activity {
     fn end(&self, id: u64) {
         let mut state = self.state.lock();
         state.in_progress.remove(&id);
-        if state.in_progress.is_empty() && state.spell.is_none() {
-            state.spell = Some(self.idle.join(Arc::clone(&self.evicted)));
+        if state.in_progress.is_empty() && state.idle_id.is_none() {
+            state.idle_id = Some(self.idle.join(Arc::clone(&self.evicted)));
         }
         drop(state);
         self.changed.notify_one();
@@ -156,8 +156,8 @@ impl Activity {
 
 impl Drop for Activity {
     fn drop(&mut self) {
-        if let Some(spell) = self.state.get_mut().spell.take() {
-            self.idle.leave(spell);
+        if let Some(idle_id) = self.state.get_mut().idle_id.take() {
+            self.idle.leave(idle_id);
         }
     }
 }

@@ -33,7 +33,7 @@ pub trait BinaryHandler: Send + Sync {
 /// The listener's side of one connection.
 #[derive(Debug)]
 pub struct Client {
-    /// Where it connects from; loopback for the Unix socket.
+    /// The client's address; loopback for the Unix socket.
     pub address: IpAddr,
     activity: Arc<Activity>,
 }
@@ -45,7 +45,7 @@ impl Client {
         self.activity.begin(deadline)
     }
 
-    /// Whether the connection stays open however long it is idle. It can still be closed to admit another one.
+    /// Sets whether the connection stays open however long it is idle. It can still be closed to admit another one.
     pub fn keep_open(&self, is_kept: bool) {
         self.activity.keep_open(is_kept);
     }
@@ -57,7 +57,7 @@ pub(super) async fn serve(
     address: IpAddr,
     plan: &ConnectionPlan,
     activity: Arc<Activity>,
-    head_by: Deadline,
+    header_deadline: Deadline,
 ) {
     let Some(handler) = &plan.binary else { return };
     let client = Client {
@@ -66,7 +66,7 @@ pub(super) async fn serve(
     };
     let ended = async {
         tokio::select! {
-            _ = time_up(&activity, &plan.clock, head_by) => return,
+            _ = time_up(&activity, &plan.clock, header_deadline) => return,
             () = plan.draining.cancelled() => {}
         }
         while matches!(activity.phase(), Phase::Busy(_)) {

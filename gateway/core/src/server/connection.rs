@@ -30,7 +30,7 @@ use ultrakv_wire::client::{ALPN, MAGIC};
 use super::activity::{Activity, IdleList, InProgress, Phase};
 use super::binary::{self, BinaryHandler, Transport};
 use super::tls::Tls;
-use super::{ANSWER_GRACE, KEEP_ALIVE};
+use super::{KEEP_ALIVE, RESPONSE_GRACE};
 
 /// The most bytes a request's head may have.
 const HEAD_BYTES_MAX: usize = 64 << 10;
@@ -38,26 +38,26 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// Requests one HTTP/2 connection may have in progress.
 const STREAMS_MAX: u32 = 128;
 
-/// How long a connection that is told to close may take to hand over what it still has to say.
+/// How long a closing connection may take to flush its remaining output.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// How long a connection's timeouts are left alone after a change, so that quick requests do not each wake it and set a timer.
 const WATCH_PAUSE: Duration = Duration::from_millis(100);
 
-/// Who is at the other end of a connection.
+/// The remote address of a connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Peer(pub SocketAddr);
 
-/// What every connection of a door is served with.
+/// The configuration shared by all connections of a listener.
 #[derive(Clone)]
 pub(crate) struct ConnectionPlan {
     pub(crate) name: &'static str,
     pub(crate) router: Router,
-    /// None where only HTTP is spoken.
+    /// The handler of the binary protocol; `None` if only HTTP is served.
     pub(crate) binary: Option<Arc<dyn BinaryHandler>>,
-    /// False where every connection goes to `binary`.
-    pub(crate) speaks_http: bool,
-    /// None where the door speaks plain HTTP.
+    /// Whether HTTP is served; if not, every connection goes to `binary`.
+    pub(crate) serves_http: bool,
+    /// The TLS configuration; `None` for plain HTTP.
     pub(crate) tls: Option<Tls>,
     pub(crate) clock: Clock,
     pub(crate) header_timeout: Duration,
@@ -74,32 +74,32 @@ pub(crate) async fn serve(
     idle: IdleList,
 ) {
     let activity = Activity::new(idle);
-    let head_by = plan.clock.deadline(plan.header_timeout);
+    let header_deadline = plan.clock.deadline(plan.header_timeout);
     let Some(tls) = plan.tls.clone() else {
         let mut first = [0];
-        if plan.speaks_http
+        if plan.serves_http
             && plan.binary.is_some()
-            && greet(stream.peek(&mut first), &plan, &activity)
+            && await_handshake(stream.peek(&mut first), &plan, &activity)
                 .await
                 .is_none()
         {
             return;
         }
-        if !plan.speaks_http || first == [MAGIC] {
+        if !plan.serves_http || first == [MAGIC] {
             let transport = Transport::Network(Box::new(stream));
-            return binary::serve(transport, peer.ip(), &plan, activity, head_by).await;
+            return binary::serve(transport, peer.ip(), &plan, activity, header_deadline).await;
         }
-        return speak(stream, peer, plan, activity, head_by).await;
+        return serve_http(stream, peer, plan, activity, header_deadline).await;
     };
-    let Some(greeted) = greet(tls.accept(stream), &plan, &activity).await else {
+    let Some(result) = await_handshake(tls.accept(stream), &plan, &activity).await else {
         return;
     };
-    match greeted {
-        Ok(stream) if !plan.speaks_http || stream.get_ref().1.alpn_protocol() == Some(ALPN) => {
+    match result {
+        Ok(stream) if !plan.serves_http || stream.get_ref().1.alpn_protocol() == Some(ALPN) => {
             let transport = Transport::Network(Box::new(stream));
-            binary::serve(transport, peer.ip(), &plan, activity, head_by).await;
+            binary::serve(transport, peer.ip(), &plan, activity, header_deadline).await;
         }
-        Ok(stream) => speak(stream, peer, plan, activity, head_by).await,
+        Ok(stream) => serve_http(stream, peer, plan, activity, header_deadline).await,
         Err(error) => {
             tracing::debug!(door = plan.name, %peer, %error, "TLS handshake with a client failed");
             metrics::counter!("ultrakv_tls_failed_total", "door" => plan.name).increment(1);
@@ -110,13 +110,20 @@ pub(crate) async fn serve(
 /// Serves a connection of the Unix socket to its end.
 pub(super) async fn serve_local(stream: UnixStream, plan: ConnectionPlan, idle: IdleList) {
     let (transport, address) = (Transport::Local(stream), Ipv4Addr::LOCALHOST.into());
-    let head_by = plan.clock.deadline(plan.header_timeout);
-    binary::serve(transport, address, &plan, Activity::new(idle), head_by).await;
+    let header_deadline = plan.clock.deadline(plan.header_timeout);
+    binary::serve(
+        transport,
+        address,
+        &plan,
+        Activity::new(idle),
+        header_deadline,
+    )
+    .await;
 }
 
-/// Waits for the beginning of a connection; none if it is to be closed first.
-async fn greet<T>(
-    greeting: impl Future<Output = T>,
+/// Awaits a connection's first byte or TLS handshake. Returns `None` on shutdown, eviction or timeout.
+async fn await_handshake<T>(
+    handshake: impl Future<Output = T>,
     plan: &ConnectionPlan,
     activity: &Activity,
 ) -> Option<T> {
@@ -124,25 +131,25 @@ async fn greet<T>(
         biased;
         () = plan.draining.cancelled() => None,
         () = activity.evicted() => None,
-        greeted = greeting => Some(greeted),
+        result = handshake => Some(result),
         () = tokio::time::sleep(plan.header_timeout) => None,
     }
 }
 
-/// Speaks HTTP until the connection ends or its time is up.
-async fn speak(
+/// Serves HTTP until the connection ends or times out.
+async fn serve_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     peer: SocketAddr,
     plan: ConnectionPlan,
     activity: Arc<Activity>,
-    head_by: Deadline,
+    header_deadline: Deadline,
 ) {
     let service = {
         let (router, clock, activity) = (plan.router, plan.clock.clone(), Arc::clone(&activity));
         let within = plan.request_timeout;
         service_fn(move |request: Request<Incoming>| {
             let deadline = clock.deadline(within);
-            answer(
+            handle_request(
                 router.clone(),
                 request,
                 peer,
@@ -164,19 +171,19 @@ async fn speak(
                 Phase::Idle => CloseReason::Close,
                 Phase::Busy(_) => CloseReason::Drain,
             },
-            ending = time_up(&activity, &plan.clock, head_by) => ending,
+            reason = time_up(&activity, &plan.clock, header_deadline) => reason,
         }
     };
-    let ending = tokio::select! {
+    let reason = tokio::select! {
         biased;
-        // How a connection ended is the client's affair: a reset is as good an ending as any.
+        // Connection errors are ignored: a reset by the client is a normal close.
         _ = connection.as_mut() => return,
-        Some(ending) = when_woken(ended) => ending,
+        Some(reason) = when_woken(ended) => reason,
     };
-    let linger = match ending {
+    let linger = match reason {
         CloseReason::Drop => return,
         CloseReason::Close => LINGER,
-        // The door's own deadline ends this wait.
+        // The listener's shutdown deadline ends this wait.
         CloseReason::Drain => Duration::MAX,
     };
     connection.as_mut().graceful_shutdown();
@@ -197,20 +204,27 @@ pub(super) async fn when_woken<F: Future>(future: F) -> Option<F::Output> {
 pub(super) enum CloseReason {
     /// Nothing is lost by closing it now.
     Drop,
-    /// It was idle for too long; what is still in its buffers may leave.
+    /// It was idle for too long; buffered output may still be flushed.
     Close,
-    /// The door closes; requests in progress may finish.
+    /// The listener is shutting down; requests in progress may finish.
     Drain,
 }
 
-/// Waits until the connection has used up its time.
-pub(super) async fn time_up(activity: &Activity, clock: &Clock, head_by: Deadline) -> CloseReason {
+/// Waits until the connection times out or is evicted.
+pub(super) async fn time_up(
+    activity: &Activity,
+    clock: &Clock,
+    header_deadline: Deadline,
+) -> CloseReason {
     loop {
-        let (left, ending) = match activity.phase() {
-            Phase::New => (clock.remaining(head_by), CloseReason::Drop),
+        let (left, reason) = match activity.phase() {
+            Phase::New => (clock.remaining(header_deadline), CloseReason::Drop),
             Phase::Idle if activity.is_kept() => (Duration::MAX, CloseReason::Close),
             Phase::Idle => (KEEP_ALIVE, CloseReason::Close),
-            Phase::Busy(deadline) => (clock.remaining(deadline) + ANSWER_GRACE, CloseReason::Drop),
+            Phase::Busy(deadline) => (
+                clock.remaining(deadline) + RESPONSE_GRACE,
+                CloseReason::Drop,
+            ),
         };
         let is_late = async {
             let has_changed = tokio::time::timeout(left, activity.changed()).await.is_ok();
@@ -230,7 +244,7 @@ pub(super) async fn time_up(activity: &Activity, clock: &Clock, head_by: Deadlin
             is_late = is_late => {
                 // A stream may have extended its deadline meanwhile.
                 if is_late && !matches!(activity.phase(), Phase::Busy(deadline) if !clock.remaining(deadline).is_zero()) {
-                    return ending;
+                    return reason;
                 }
             }
         }
@@ -238,14 +252,14 @@ pub(super) async fn time_up(activity: &Activity, clock: &Clock, head_by: Deadlin
 }
 
 /// Sends one request through the router.
-async fn answer(
+async fn handle_request(
     router: Router,
     request: Request<Incoming>,
     peer: SocketAddr,
     deadline: Deadline,
     in_progress: InProgress,
     timeout: (Clock, Duration),
-) -> Result<Response<AnswerBody>, Infallible> {
+) -> Result<Response<ResponseBody>, Infallible> {
     let mut request = request.map(Body::new);
     request.extensions_mut().insert(Peer(peer));
     request.extensions_mut().insert(deadline);
@@ -258,14 +272,14 @@ async fn answer(
     let content_type = response.headers().get(header::CONTENT_TYPE);
     let is_stream =
         content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream"));
-    Ok(response.map(|body| AnswerBody {
+    Ok(response.map(|body| ResponseBody {
         body,
         in_progress,
         timeout: is_stream.then_some(timeout),
     }))
 }
 
-/// The protocols and their sizes.
+/// Returns the HTTP/1.1 and HTTP/2 connection builder with its limits.
 fn builder() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
@@ -280,15 +294,15 @@ fn builder() -> Builder<TokioExecutor> {
     builder
 }
 
-/// An answer's body, during which its request counts as in progress.
-struct AnswerBody {
+/// A response body that keeps its request counted as in progress until it is dropped.
+struct ResponseBody {
     body: Body,
     in_progress: InProgress,
     /// For an event stream, the timeout that starts again with every frame.
     timeout: Option<(Clock, Duration)>,
 }
 
-impl hyper::body::Body for AnswerBody {
+impl hyper::body::Body for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -31,7 +31,7 @@ impl LocalSocket {
     /// abstract namespace, which is as reachable as loopback, needs no file and cannot collide.
     ///
     /// # Errors
-    /// What the system says.
+    /// If the system cannot bind the socket.
     pub fn bind(path: Option<&Path>) -> Result<Self, LocalSocketError> {
         let path = path.map(|path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
         let (name, listener) = if let Some(path) = &path {

@@ -13,57 +13,57 @@ use tokio_util::task::TaskTracker;
 
 use crate::problem::{PROBLEM_JSON, Problem};
 
-/// Connections that are being refused with an answer at the same time.
+/// The maximum number of refusal responses being sent at the same time.
 const REFUSALS_MAX: usize = 64;
 
 /// How long one refusal may take.
 const REFUSAL_TIME: Duration = Duration::from_millis(500);
 
-/// Answers connections that got no place.
+/// Sends a refusal to connections that got no permit.
 pub(crate) struct Refuser {
-    answer: Arc<[u8]>,
-    courtesy: Arc<Semaphore>,
+    response: Arc<[u8]>,
+    permits: Arc<Semaphore>,
 }
 
 impl Refuser {
     /// Sends `other` in place of the 503, on a listener that does not speak HTTP.
-    pub(crate) fn new(door: &'static str, other: Option<&[u8]>) -> Self {
+    pub(crate) fn new(listener: &'static str, other: Option<&[u8]>) -> Self {
         Self {
-            answer: match other {
+            response: match other {
                 Some(bytes) => Arc::from(bytes),
-                None => answer(door).into_bytes().into(),
+                None => response(listener).into_bytes().into(),
             },
-            courtesy: Arc::new(Semaphore::new(REFUSALS_MAX)),
+            permits: Arc::new(Semaphore::new(REFUSALS_MAX)),
         }
     }
 
-    /// Says 503 and closes, or only closes.
+    /// Sends the refusal and closes the connection, or only closes it if too many refusals are in progress.
     pub(crate) fn refuse(&self, mut stream: TcpStream, tasks: &TaskTracker) {
-        let Ok(permit) = Arc::clone(&self.courtesy).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             return;
         };
-        let answer = Arc::clone(&self.answer);
+        let response = Arc::clone(&self.response);
         tasks.spawn(async move {
-            let told = async {
-                stream.write_all(&answer).await?;
+            let send = async {
+                stream.write_all(&response).await?;
                 stream.shutdown().await?;
-                // Closing with unread bytes would reset the connection, and the reset could overtake the answer.
+                // Closing with unread bytes would reset the connection, and the reset could overtake the response.
                 let mut unread = [0_u8; 1_024];
                 while stream.read(&mut unread).await? > 0 {}
                 Ok::<(), std::io::Error>(())
             };
-            // A client that does not wait for the answer is refused all the same.
-            let _ = tokio::time::timeout(REFUSAL_TIME, told).await;
+            // A client that does not wait for the response is still refused.
+            let _ = tokio::time::timeout(REFUSAL_TIME, send).await;
             drop(permit);
         });
     }
 }
 
-/// The whole answer: the request was not read, so its shape cannot follow the request's path.
-fn answer(door: &str) -> String {
+/// Returns the complete 503 response. The request is not read, so the error format cannot depend on its path.
+fn response(listener: &str) -> String {
     let problem = Problem::unavailable(
         "connections_full",
-        format!("the {door} listener is at its connection limit, and no connection is idle"),
+        format!("the {listener} listener is at its connection limit, and no connection is idle"),
     )
     .hint(
         "reuse connections, retry after the time in Retry-After, or raise limits.connections_max",

@@ -22,15 +22,15 @@ use ultrakv_actors::UnixMs;
 use ultrakv_cluster::lane::tls::expiry;
 use ultrakv_config::TlsSettings;
 
-use crate::followed::Followed;
 use crate::problem::{PROBLEM_JSON, Problem};
+use crate::reloadable::Reloadable;
 
 /// rustls reads 4 KiB at a time; without a buffer below it, that is four system calls for each record.
 const READ_BUFFER_BYTES: usize = 32 << 10;
 /// The first byte of every TLS connection: a record of the handshake.
 const HANDSHAKE: u8 = 22;
 
-/// Why a door has no TLS although it was asked for.
+/// Why the TLS configuration of a listener could not be loaded.
 #[derive(Debug, Error)]
 pub enum TlsError {
     /// A file cannot be read, or does not hold what it should.
@@ -38,9 +38,9 @@ pub enum TlsError {
     File {
         /// The file.
         path: PathBuf,
-        /// What was looked for.
+        /// The expected content, such as "certificate".
         what: &'static str,
-        /// What is wrong.
+        /// Why the file could not be read.
         reason: String,
     },
     /// Certificate, key and authority do not fit together.
@@ -48,7 +48,7 @@ pub enum TlsError {
     Refused {
         /// The certificate.
         path: PathBuf,
-        /// What the library said.
+        /// The TLS library's error message.
         reason: String,
     },
 }
@@ -63,7 +63,7 @@ impl TlsError {
         }
     }
 
-    /// What the operator can do.
+    /// Returns a suggested fix for the operator.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -77,11 +77,11 @@ impl TlsError {
     }
 }
 
-/// The TLS of a door.
+/// The TLS configuration of a listener.
 #[derive(Debug, Clone)]
-pub struct Tls(Arc<Followed<Loaded>>);
+pub struct Tls(Arc<Reloadable<Loaded>>);
 
-/// What one reading of the files gives.
+/// The configuration loaded from one version of the files.
 struct Loaded {
     config: Arc<ServerConfig>,
     expiry: Option<UnixMs>,
@@ -91,12 +91,12 @@ impl Tls {
     /// Reads the files; `key` is the setting that names the certificate.
     ///
     /// # Errors
-    /// [`TlsError`], for the operator to mend.
+    /// [`TlsError`] if a file is unreadable or the certificate cannot be used.
     pub fn read(key: &'static str, settings: &TlsSettings) -> Result<Self, TlsError> {
         let mut files = vec![settings.cert.clone(), settings.key.clone()];
         files.extend(settings.client_ca.clone());
         let settings = settings.clone();
-        Followed::new(key, files, move || load(&settings)).map(Self)
+        Reloadable::new(key, files, move || load(&settings)).map(Self)
     }
 
     /// The earliest expiry in the certificate chain in use.
@@ -110,7 +110,7 @@ impl Tls {
         self.0.follow(stop);
     }
 
-    /// Shakes hands; none with whoever does not speak TLS.
+    /// Performs the TLS handshake. A client that does not speak TLS gets an HTTP error instead.
     pub(super) async fn accept(
         &self,
         mut stream: TcpStream,
@@ -126,7 +126,7 @@ impl Tls {
     }
 }
 
-/// Tells a client of plain HTTP what is wrong: a browser would only say that the connection was closed.
+/// Sends an explanatory 400 to a plain HTTP client. Without it, a browser would only report a closed connection.
 async fn refuse_plain(stream: &mut TcpStream) -> io::Result<()> {
     let problem = Problem::bad_request(
         "tls_expected",
@@ -135,12 +135,12 @@ async fn refuse_plain(stream: &mut TcpStream) -> io::Result<()> {
     .hint("use an https:// URL");
     let body = serde_json::to_string(&problem.body(None))?;
     let length = body.len();
-    let answer = format!(
+    let response = format!(
         "HTTP/1.1 400 Bad Request\r\ncontent-type: {PROBLEM_JSON}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
     );
-    stream.write_all(answer.as_bytes()).await?;
+    stream.write_all(response.as_bytes()).await?;
     stream.shutdown().await?;
-    // Closing with unread bytes would reset the connection, and the reset could overtake the answer.
+    // Closing with unread bytes would reset the connection, and the reset could overtake the response.
     let mut unread = [0_u8; 1_024];
     while stream.read(&mut unread).await? > 0 {}
     Ok(())

@@ -40,41 +40,41 @@ use self::slots::Slots;
 use crate::gateway_actor::GatewayMessage;
 use crate::process::{Priority, ProcessError};
 
-/// Counter: requests that were not let in to generate. Labels: `service`, and `code`, which is what they were told.
+/// Counter: generation requests that were refused. Labels: `service`, and `code`, the error code returned.
 const REFUSED: &str = "ultrakv_generations_refused_total";
 
-/// Histogram: how long those who were let in waited for their slot.
+/// Histogram: how long admitted requests waited for their slot.
 const WAITED: &str = "ultrakv_generation_wait_seconds";
 
-/// Histogram: how long the same were thought to wait when they came.
-const FORESEEN: &str = "ultrakv_generation_wait_foreseen_seconds";
+/// Histogram: the wait that was estimated for the same requests on arrival.
+const ESTIMATED_WAIT: &str = "ultrakv_generation_wait_foreseen_seconds";
 
-/// Gauge: what one slot did lately. Labels: `phase`.
+/// Gauge: the recent speed of one slot, in tokens per second. Labels: `phase`.
 const SPEED: &str = "ultrakv_generation_tokens_per_second";
 
-/// How much faster than lately the next generations may be. Who waits and would be late even so, is.
-const HASTE: u32 = 2;
+/// The assumed maximum speedup over recent generations. A queued request is rejected only if it would be late even at that speed.
+const SPEEDUP_MAX: u32 = 2;
 
-/// What admission is set up with.
+/// The configuration of admission control.
 #[derive(Debug, Clone)]
 pub struct AdmissionPlan {
     /// Generations at the same time; at least one.
     pub slots_max: usize,
     /// Requests that may wait.
     pub queue_max: usize,
-    /// The services' parts beside each other.
+    /// The scheduling weight of each service.
     pub weights: BTreeMap<String, u32>,
     /// The time, for deadlines and for how long generations take.
     pub clock: Clock,
 }
 
 impl AdmissionPlan {
-    /// As the settings ask for it.
+    /// Builds the configuration from the settings.
     #[must_use]
     pub fn from_settings(settings: &Settings, clock: Clock) -> Self {
         let size = |limit: u32| usize::try_from(limit).unwrap_or(usize::MAX);
         let weights = settings.services.iter().map(|(name, service)| {
-            // Each step of urgency doubles it.
+            // Each priority level doubles the weight.
             let priority = service.priority.as_deref().and_then(Priority::from_name);
             let by_priority =
                 (WEIGHT_DEFAULT << Priority::Normal.step()) >> priority.unwrap_or_default().step();
@@ -90,23 +90,23 @@ impl AdmissionPlan {
     }
 }
 
-/// The way to permits. Cheap to clone; clones share.
+/// The handle through which requests obtain permits. Cheap to clone; clones share state.
 #[derive(Debug, Clone)]
 pub struct Admission {
     shared: Arc<Shared>,
 }
 
-/// What outlives each life of the gateway actor.
+/// The state that survives restarts of the gateway actor.
 #[derive(Debug)]
 struct Shared {
     slots_max: usize,
     weights: BTreeMap<String, u32>,
     clock: Clock,
-    seats: QueuePermits,
+    queue_permits: QueuePermits,
     pace: Mutex<SpeedEstimate>,
-    /// Permits out.
+    /// The outstanding generation permits.
     slots: Mutex<Slots>,
-    /// The actor's present life.
+    /// The current incarnation of the actor.
     actor: ArcSwapOption<ActorRef<GatewayMessage>>,
 }
 
@@ -120,30 +120,31 @@ pub(crate) struct QueuePermit {
 /// A request for a generation slot.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SlotRequest {
-    /// Its place among its service's requests.
+    /// The priority among the requests of the same service.
     pub(crate) priority: Priority,
-    /// What is to be computed.
+    /// The tokens to compute.
     pub(crate) work: Work,
-    /// When its answer must be out.
+    /// The deadline for the complete response.
     pub(crate) deadline: Deadline,
-    /// The longest foreseen wait with which it comes in; none for whoever waits as long as its deadline lets it.
+    /// The longest estimated wait at which the request is still queued; `None` if only the deadline limits it.
     pub(crate) wait_max: Option<Duration>,
-    /// Whether it is a task's or a batch's. These are many and long, so together they leave one of several slots to who waits at a door.
-    pub(crate) is_unhurried: bool,
+    /// Whether the request belongs to a task or a batch. These are many and long, so if there are several slots, they leave one to
+    /// interactive requests.
+    pub(crate) is_background: bool,
 }
 
-/// A waiter, as the actor sees it.
+/// A queued request, as held by the actor.
 #[derive(Debug)]
 pub(crate) struct Waiter {
-    claim: SlotRequest,
-    /// The wait that it was let in with.
-    foreseen: Duration,
+    request: SlotRequest,
+    /// The wait that was estimated when the request was queued.
+    estimated_wait: Duration,
     waiting_for: Stopwatch,
-    seat: OwnedSemaphorePermit,
+    queue_permit: OwnedSemaphorePermit,
     reply: oneshot::Sender<Result<GenerationPermit, ProcessError>>,
 }
 
-/// The right to run one generation. Dropping it lets the next one in.
+/// The right to run one generation. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct GenerationPermit {
     admission: Admission,
@@ -151,16 +152,16 @@ pub(crate) struct GenerationPermit {
     work: Work,
     waited: Duration,
     running_for: Stopwatch,
-    seat: Option<OwnedSemaphorePermit>,
+    queue_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl GenerationPermit {
-    /// How long it was waited for.
+    /// Returns how long the request waited for this permit.
     pub(crate) const fn waited(&self) -> Duration {
         self.waited
     }
 
-    /// Gives the slot back after a generation, of which the next waits are foreseen.
+    /// Frees the slot and adds the generation's timings to the speed estimate.
     pub(crate) fn done(self, spent: &Spent) {
         let held = self.running_for.elapsed();
         let mut pace = self.admission.shared.pace.lock();
@@ -174,13 +175,13 @@ impl GenerationPermit {
 }
 
 impl Admission {
-    /// Admission without anybody in it.
+    /// Creates admission control with no requests queued or running.
     #[must_use]
     pub fn new(plan: AdmissionPlan) -> Self {
         let slots_max = plan.slots_max.max(1);
         let shared = Shared {
             slots_max,
-            seats: QueuePermits::new(slots_max, plan.queue_max, &plan.weights),
+            queue_permits: QueuePermits::new(slots_max, plan.queue_max, &plan.weights),
             weights: plan.weights,
             clock: plan.clock,
             pace: Mutex::default(),
@@ -192,20 +193,20 @@ impl Admission {
         }
     }
 
-    /// A place for a request of a service.
+    /// Takes a queue permit for a request of a service.
     ///
     /// # Errors
-    /// [`ProcessError::Busy`] when there is none that this service may take.
-    pub(crate) fn seat(&self, service: &str) -> Result<QueuePermit, ProcessError> {
-        let Some(permit) = self.shared.seats.take(service) else {
+    /// [`ProcessError::Busy`] if none is available to this service.
+    pub(crate) fn queue_permit(&self, service: &str) -> Result<QueuePermit, ProcessError> {
+        let Some(permit) = self.shared.queue_permits.take(service) else {
             let (running, queued) = (self.running(), self.queued());
             let now = self.shared.clock.now();
-            // A place is free with the next slot.
-            let room_in = self.shared.slots.lock().wait(Duration::ZERO, now);
+            // A queue permit is released when the next slot becomes free.
+            let retry_after = self.shared.slots.lock().wait(Duration::ZERO, now);
             let refusal = ProcessError::Busy {
                 running,
                 queued,
-                room_in,
+                room_in: retry_after,
             };
             return Err(refused(service, refusal));
         };
@@ -215,30 +216,30 @@ impl Admission {
         })
     }
 
-    /// Waits for a slot. Dropping the future gives the place up.
+    /// Waits for a slot. Dropping the future releases the queue permit.
     ///
     /// # Errors
-    /// [`ProcessError::TooLate`] when its answer would come after the deadline, [`ProcessError::QueueTooLong`] when it would wait longer
-    /// than it may, both at once as far as it can be foreseen; [`ProcessError::Stopped`] when the gateway actor is not running or died
-    /// while we waited.
+    /// [`ProcessError::TooLate`] if the response would miss the deadline, and [`ProcessError::QueueTooLong`] if the wait would
+    /// exceed the request's limit, both immediately if they can be predicted; [`ProcessError::Stopped`] if the gateway actor is not
+    /// running or died during the wait.
     pub(crate) async fn admit(
         &self,
-        seat: QueuePermit,
-        claim: SlotRequest,
+        queue_permit: QueuePermit,
+        request: SlotRequest,
     ) -> Result<GenerationPermit, ProcessError> {
-        let weight = self.shared.weights.get(&*seat.service);
+        let weight = self.shared.weights.get(&*queue_permit.service);
         let ticket = Ticket {
             weight: weight.copied().unwrap_or(WEIGHT_DEFAULT),
-            service: seat.service,
-            priority: claim.priority,
-            tokens: claim.work.tokens(),
+            service: queue_permit.service,
+            priority: request.priority,
+            tokens: request.work.tokens(),
         };
         let (reply, permit) = oneshot::channel();
         let waiter = Waiter {
-            claim,
-            foreseen: Duration::ZERO,
+            request,
+            estimated_wait: Duration::ZERO,
             waiting_for: self.shared.clock.stopwatch(),
-            seat: seat.permit,
+            queue_permit: queue_permit.permit,
             reply,
         };
         self.send(GatewayMessage::Admit(ticket, waiter))?;
@@ -261,16 +262,19 @@ impl Admission {
 
     /// Requests waiting for a slot now.
     pub(crate) fn queued(&self) -> usize {
-        self.shared.seats.taken().saturating_sub(self.running())
+        self.shared
+            .queue_permits
+            .taken()
+            .saturating_sub(self.running())
     }
 
-    /// Puts a new life of the actor in the place of the last.
-    pub(crate) fn opened_by(&self, actor: ActorRef<GatewayMessage>) {
+    /// Registers a new incarnation of the actor, replacing the previous one.
+    pub(crate) fn register_actor(&self, actor: ActorRef<GatewayMessage>) {
         self.shared.actor.store(Some(Arc::new(actor)));
     }
 
-    /// Notes that this life of the actor ended in good order.
-    pub(crate) fn closed(&self, actor: &ActorRef<GatewayMessage>) {
+    /// Unregisters this incarnation of the actor after a clean stop.
+    pub(crate) fn unregister_actor(&self, actor: &ActorRef<GatewayMessage>) {
         let current = self.shared.actor.load();
         if current
             .as_ref()
@@ -280,82 +284,87 @@ impl Admission {
         }
     }
 
-    /// Lets a newcomer into the queue, or tells it why not. Called by the actor only.
+    /// Queues a new request, or replies with the reason for refusing it. Called by the actor only.
     pub(crate) fn receive(&self, queue: &mut Queue<Waiter>, ticket: Ticket, mut waiter: Waiter) {
-        match self.foresee(queue, &ticket, &waiter.claim) {
+        match self.estimate_wait(queue, &ticket, &waiter.request) {
             Ok(wait) => {
-                waiter.foreseen = wait;
+                waiter.estimated_wait = wait;
                 queue.push(ticket, waiter);
             }
             Err(refusal) => {
                 let refusal = refused(&ticket.service, refusal);
-                drop(waiter.seat);
-                // A newcomer that left in this instant knows already.
+                drop(waiter.queue_permit);
+                // Sending fails only if the requester has just given up.
                 let _left = waiter.reply.send(Err(refusal));
             }
         }
     }
 
-    /// How long a newcomer will wait, where that is in time.
-    fn foresee(
+    /// Estimates a new request's wait, and fails if it would exceed the deadline or the wait limit.
+    fn estimate_wait(
         &self,
         queue: &Queue<Waiter>,
         ticket: &Ticket,
-        claim: &SlotRequest,
+        request: &SlotRequest,
     ) -> Result<Duration, ProcessError> {
         let now = self.shared.clock.now();
         let pace = self.shared.pace.lock();
-        let own = pace.forecast(claim.work);
+        let own = pace.forecast(request.work);
         let mut before = Duration::ZERO;
-        let passes_unhurried = !claim.is_unhurried
-            && !self.shared.slots.lock().takes_unhurried()
+        let overtakes_background = !request.is_background
+            && !self.shared.slots.lock().accepts_background()
             && self.shared.slots_max > 1;
         queue.before(ticket, |waiter| {
-            if !(passes_unhurried && waiter.claim.is_unhurried) {
-                before = before.saturating_add(pace.forecast(waiter.claim.work));
+            if !(overtakes_background && waiter.request.is_background) {
+                before = before.saturating_add(pace.forecast(waiter.request.work));
             }
         });
         drop(pace);
         let wait = self.shared.slots.lock().wait(before, now);
-        // Who need not wait may try: otherwise a node that was slow would never notice that it is not any more.
+        // A request that need not wait is always admitted. Otherwise a node that was slow would never measure that it has recovered.
         if wait.is_zero() {
             return Ok(wait);
         }
         let late = wait.saturating_add(own);
-        let late = late.saturating_sub(claim.deadline.remaining(now));
+        let late = late.saturating_sub(request.deadline.remaining(now));
         if !late.is_zero() {
             return Err(ProcessError::TooLate { room_in: late });
         }
-        match claim.wait_max {
+        match request.wait_max {
             Some(wait_max) if wait > wait_max => Err(ProcessError::QueueTooLong { wait, wait_max }),
             _ => Ok(wait),
         }
     }
 
-    /// Tells whoever is too late, and gives free slots to whoever is next. Called by the actor only.
+    /// Rejects the waiters that will miss their deadline, and grants free slots to the next ones. Called by the actor only.
     pub(crate) fn grant(&self, queue: &mut Queue<Waiter>) {
         queue.retain(|waiter| !waiter.reply.is_closed());
-        // While there is a slot for everybody nobody is late, see `foresee`.
+        // While there is a slot for every waiter, none is rejected as late; see `estimate_wait`.
         if queue.len() > self.shared.slots_max.saturating_sub(self.running()) {
             for (ticket, late) in self.late(queue) {
-                // A newcomer would wait about as long as this one was to.
-                let room_in = late.foreseen;
-                let refusal = refused(&ticket.service, ProcessError::TooLate { room_in });
-                drop(late.seat);
-                // A waiter that left in this instant knows already.
+                // A new request would wait about as long as was estimated for this one.
+                let retry_after = late.estimated_wait;
+                let refusal = refused(
+                    &ticket.service,
+                    ProcessError::TooLate {
+                        room_in: retry_after,
+                    },
+                );
+                drop(late.queue_permit);
+                // Sending fails only if the waiter has just given up.
                 let _left = late.reply.send(Err(refusal));
             }
         }
         while self.running() < self.shared.slots_max {
-            let takes_unhurried = self.shared.slots.lock().takes_unhurried();
-            let next = queue.pop(|waiter| takes_unhurried || !waiter.claim.is_unhurried);
+            let accepts_background = self.shared.slots.lock().accepts_background();
+            let next = queue.pop(|waiter| accepts_background || !waiter.request.is_background);
             let Some((_, waiter)) = next else {
                 return;
             };
             let waited = waiter.waiting_for.elapsed();
             metrics::histogram!(WAITED).record(waited.as_secs_f64());
-            metrics::histogram!(FORESEEN).record(waiter.foreseen.as_secs_f64());
-            let permit = self.permit(waiter.claim, waited, waiter.seat);
+            metrics::histogram!(ESTIMATED_WAIT).record(waiter.estimated_wait.as_secs_f64());
+            let permit = self.permit(waiter.request, waited, waiter.queue_permit);
             // A waiter that left in this instant gives the permit back by dropping it.
             let _left = waiter.reply.send(Ok(permit));
         }
@@ -363,33 +372,33 @@ impl Admission {
 
     fn permit(
         &self,
-        claim: SlotRequest,
+        request: SlotRequest,
         waited: Duration,
-        seat: OwnedSemaphorePermit,
+        queue_permit: OwnedSemaphorePermit,
     ) -> GenerationPermit {
-        let work = claim.work;
+        let work = request.work;
         let held = self.shared.pace.lock().forecast(work);
         let ends = self.shared.clock.deadline(held);
         GenerationPermit {
             admission: self.clone(),
-            slot: self.shared.slots.lock().take(ends, claim.is_unhurried),
+            slot: self.shared.slots.lock().take(ends, request.is_background),
             work,
             waited,
             running_for: self.shared.clock.stopwatch(),
-            seat: Some(seat),
+            queue_permit: Some(queue_permit),
         }
     }
 
-    /// Those who would be late even if their service had every slot from now on.
+    /// Removes and returns the waiters that would be late even if their service had every slot from now on.
     fn late(&self, queue: &mut Queue<Waiter>) -> Vec<(Ticket, Waiter)> {
         let slots = u32::try_from(self.shared.slots_max).unwrap_or(u32::MAX);
         let now = self.shared.clock.now();
         let pace = self.shared.pace.lock();
-        let least = |waiter: &Waiter| pace.forecast(waiter.claim.work) / HASTE;
+        let least = |waiter: &Waiter| pace.forecast(waiter.request.work) / SPEEDUP_MAX;
         let cost = |waiter: &Waiter| u64::try_from(least(waiter).as_micros()).unwrap_or(u64::MAX);
         queue.take_late(cost, |before, waiter| {
             let wait = Duration::from_micros(before) / slots;
-            waiter.claim.deadline.remaining(now) < wait.saturating_add(least(waiter))
+            waiter.request.deadline.remaining(now) < wait.saturating_add(least(waiter))
         })
     }
 
@@ -401,8 +410,8 @@ impl Admission {
         actor.cast(message).map_err(|_dead| ProcessError::Stopped)
     }
 
-    /// Has the actor look at its queue again; without an actor there is no queue to look at.
-    fn poke(&self) {
+    /// Makes the actor recheck its queue. Without an actor there is no queue, so a failure is ignored.
+    fn request_recheck(&self) {
         let _no_actor = self.send(GatewayMessage::Recheck);
     }
 }
@@ -410,9 +419,9 @@ impl Admission {
 impl Drop for GenerationPermit {
     fn drop(&mut self) {
         // The queue permit goes first, so that a slot that is reported free can be requested.
-        drop(self.seat.take());
+        drop(self.queue_permit.take());
         self.admission.shared.slots.lock().free(self.slot);
-        self.admission.poke();
+        self.admission.request_recheck();
     }
 }
 
@@ -426,7 +435,7 @@ fn refused(service: &str, refusal: ProcessError) -> ProcessError {
     refusal
 }
 
-/// A place in the queue, given up when dropped.
+/// A guard for a queued request; cancels it when dropped.
 struct Waiting<'a> {
     admission: &'a Admission,
     permit: Option<oneshot::Receiver<Result<GenerationPermit, ProcessError>>>,
@@ -434,9 +443,9 @@ struct Waiting<'a> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        // Close first: the actor must see that nobody waits when it looks.
+        // Close the channel first, so that the actor's recheck sees that the waiter is gone.
         if self.permit.take().is_some() {
-            self.admission.poke();
+            self.admission.request_recheck();
         }
     }
 }

@@ -16,44 +16,44 @@ use std::sync::Arc;
 
 use crate::process::Priority;
 
-/// Later arrivals of the same service that may overtake a waiter, for each step that they are more urgent. A whole queue of the default
-/// length: among that many the urgent always go first.
+/// Later arrivals of the same service that may overtake a waiter, per priority level that they are above it. It equals the default
+/// queue length, so within one full queue higher priorities always go first.
 const OVERTAKEN_MAX: u64 = 256;
 
 /// Virtual time of one token at a weight of one; the largest weight there is, so that no token is free.
 const TOKEN_TIME: u64 = 1 << 16;
 
-/// What a waiter waits with.
+/// The scheduling parameters of a waiter.
 #[derive(Debug, Clone)]
 pub(crate) struct Ticket {
-    /// Whose turn it takes.
+    /// The service that the request is charged to.
     pub(crate) service: Arc<str>,
-    /// The service's part beside the others'.
+    /// The service's scheduling weight.
     pub(crate) weight: u32,
-    /// Its place among its service's own.
+    /// The priority among the requests of the same service.
     pub(crate) priority: Priority,
-    /// Tokens that it is thought to compute.
+    /// The estimated number of tokens to compute.
     pub(crate) tokens: u64,
 }
 
 /// Waiters in order.
 #[derive(Debug)]
 pub(crate) struct Queue<W> {
-    lines: BTreeMap<Arc<str>, ServiceQueue<W>>,
-    /// Where the account of whoever was let in last stood.
-    stands_at: u64,
+    services: BTreeMap<Arc<str>, ServiceQueue<W>>,
+    /// The queue's virtual time: the start time of the request that was admitted last.
+    queue_time: u64,
 }
 
 /// The waiters of one service.
 #[derive(Debug)]
 struct ServiceQueue<W> {
-    account: u64,
+    virtual_time: u64,
     arrivals: u64,
     waiters: BTreeMap<(u64, u64), (Ticket, W)>,
 }
 
 impl Ticket {
-    /// By how much it moves its service's account on.
+    /// Returns how far the request advances its service's virtual time.
     fn time(&self) -> u64 {
         self.tokens.saturating_mul(TOKEN_TIME) / u64::from(self.weight.max(1))
     }
@@ -62,102 +62,109 @@ impl Ticket {
 impl<W> ServiceQueue<W> {
     const fn new() -> Self {
         Self {
-            account: 0,
+            virtual_time: 0,
             arrivals: 0,
             waiters: BTreeMap::new(),
         }
     }
 
-    /// Where its account stands for the next who is let in, when the queue stands there.
-    fn begins_at(&self, stands_at: u64) -> u64 {
+    /// Returns the service's virtual time for its next request, given the queue's. An idle service catches up with the queue.
+    fn begins_at(&self, queue_time: u64) -> u64 {
         if self.waiters.is_empty() {
-            self.account.max(stands_at)
+            self.virtual_time.max(queue_time)
         } else {
-            self.account
+            self.virtual_time
         }
     }
 
-    /// The place of a newcomer.
-    fn place(&self, priority: Priority) -> (u64, u64) {
-        let turn = self.arrivals + u64::from(priority.step()) * OVERTAKEN_MAX;
-        (turn, self.arrivals)
+    /// Returns the sort key of a new waiter.
+    fn sort_key(&self, priority: Priority) -> (u64, u64) {
+        let rank = self.arrivals + u64::from(priority.step()) * OVERTAKEN_MAX;
+        (rank, self.arrivals)
     }
 }
 
 impl<W> Queue<W> {
     pub(crate) const fn new() -> Self {
         Self {
-            lines: BTreeMap::new(),
-            stands_at: 0,
+            services: BTreeMap::new(),
+            queue_time: 0,
         }
     }
 
-    /// Adds a waiter to its service's.
+    /// Adds a waiter to its service's queue.
     pub(crate) fn push(&mut self, ticket: Ticket, waiter: W) {
-        let line = self.lines.entry(Arc::clone(&ticket.service));
-        let line = line.or_insert_with(ServiceQueue::new);
-        line.account = line.begins_at(self.stands_at);
-        let place = line.place(ticket.priority);
-        line.waiters.insert(place, (ticket, waiter));
-        line.arrivals += 1;
+        let service_queue = self.services.entry(Arc::clone(&ticket.service));
+        let service_queue = service_queue.or_insert_with(ServiceQueue::new);
+        service_queue.virtual_time = service_queue.begins_at(self.queue_time);
+        let sort_key = service_queue.sort_key(ticket.priority);
+        service_queue.waiters.insert(sort_key, (ticket, waiter));
+        service_queue.arrivals += 1;
     }
 
-    /// Shows everybody whose turn comes before a newcomer's, as long as nobody else comes.
-    pub(crate) fn before(&self, ticket: &Ticket, mut show: impl FnMut(&W)) {
-        let mut turn_at = self.stands_at;
-        if let Some(line) = self.lines.get(&ticket.service) {
-            turn_at = line.begins_at(self.stands_at);
-            for (_, (ahead, waiter)) in line.waiters.range(..line.place(ticket.priority)) {
-                turn_at = turn_at.saturating_add(ahead.time());
-                show(waiter);
+    /// Visits every waiter that would be admitted before a new request with this ticket, assuming no further arrivals.
+    pub(crate) fn before(&self, ticket: &Ticket, mut visit: impl FnMut(&W)) {
+        let mut start_time = self.queue_time;
+        if let Some(service_queue) = self.services.get(&ticket.service) {
+            start_time = service_queue.begins_at(self.queue_time);
+            for (_, (ahead, waiter)) in service_queue
+                .waiters
+                .range(..service_queue.sort_key(ticket.priority))
+            {
+                start_time = start_time.saturating_add(ahead.time());
+                visit(waiter);
             }
         }
-        let others = self.lines.iter();
-        for (service, line) in others.filter(|(service, _)| **service != ticket.service) {
-            let mut account = line.account;
-            for (ahead, waiter) in line.waiters.values() {
-                // Of equal accounts the first by name is next.
-                if (account, service) > (turn_at, &ticket.service) {
+        let others = self.services.iter();
+        for (service, service_queue) in others.filter(|(service, _)| **service != ticket.service) {
+            let mut virtual_time = service_queue.virtual_time;
+            for (ahead, waiter) in service_queue.waiters.values() {
+                // Ties in virtual time are broken by service name.
+                if (virtual_time, service) > (start_time, &ticket.service) {
                     break;
                 }
-                account = account.saturating_add(ahead.time());
-                show(waiter);
+                virtual_time = virtual_time.saturating_add(ahead.time());
+                visit(waiter);
             }
         }
     }
 
-    /// Takes the waiter whose turn it is, of those that may begin now.
+    /// Removes the next waiter among those that may begin now.
     pub(crate) fn pop(&mut self, may_begin: impl Fn(&W) -> bool) -> Option<(Ticket, W)> {
-        let waiting = self.lines.values_mut().filter_map(|line| {
-            let (place, _) = line.waiters.iter().find(|(_, (_, one))| may_begin(one))?;
-            Some((*place, line))
+        let waiting = self.services.values_mut().filter_map(|service_queue| {
+            let (sort_key, _) = service_queue
+                .waiters
+                .iter()
+                .find(|(_, (_, one))| may_begin(one))?;
+            Some((*sort_key, service_queue))
         });
-        let (place, line) = waiting.min_by_key(|(_, line)| line.account)?;
-        let (ticket, waiter) = line.waiters.remove(&place)?;
-        // Who was passed over saves nothing up.
-        line.account = line.account.max(self.stands_at);
-        self.stands_at = line.account;
-        line.account = line.account.saturating_add(ticket.time());
+        let (sort_key, service_queue) =
+            waiting.min_by_key(|(_, service_queue)| service_queue.virtual_time)?;
+        let (ticket, waiter) = service_queue.waiters.remove(&sort_key)?;
+        // A service that was skipped does not save up credit.
+        service_queue.virtual_time = service_queue.virtual_time.max(self.queue_time);
+        self.queue_time = service_queue.virtual_time;
+        service_queue.virtual_time = service_queue.virtual_time.saturating_add(ticket.time());
         Some((ticket, waiter))
     }
 
-    /// Forgets waiters that wait no more.
+    /// Removes the waiters for which `waits` returns false.
     pub(crate) fn retain(&mut self, mut waits: impl FnMut(&W) -> bool) {
-        for line in self.lines.values_mut() {
-            line.waiters.retain(|_, (_, waiter)| waits(waiter));
+        for service_queue in self.services.values_mut() {
+            service_queue.waiters.retain(|_, (_, waiter)| waits(waiter));
         }
     }
 
-    /// Takes out everybody who is too late, knowing what those of its own service cost together that go before each.
+    /// Removes the waiters that are too late. `is_late` receives the total cost of the same service's waiters ahead of each one.
     pub(crate) fn take_late(
         &mut self,
         cost: impl Fn(&W) -> u64,
         mut is_late: impl FnMut(u64, &W) -> bool,
     ) -> Vec<(Ticket, W)> {
         let mut late = Vec::new();
-        for line in self.lines.values_mut() {
+        for service_queue in self.services.values_mut() {
             let mut before = 0_u64;
-            let left = line.waiters.extract_if(.., |_, (_, waiter)| {
+            let left = service_queue.waiters.extract_if(.., |_, (_, waiter)| {
                 let leaves = is_late(before, waiter);
                 before = before.saturating_add(if leaves { 0 } else { cost(waiter) });
                 leaves
@@ -167,9 +174,12 @@ impl<W> Queue<W> {
         late
     }
 
-    /// Waiters now.
+    /// Returns the number of waiters.
     pub(crate) fn len(&self) -> usize {
-        self.lines.values().map(|line| line.waiters.len()).sum()
+        self.services
+            .values()
+            .map(|service_queue| service_queue.waiters.len())
+            .sum()
     }
 }
 
@@ -192,7 +202,7 @@ mod tests {
         #[test]
         fn one_service_is_a_stable_sort_by_priority(
             priorities in proptest::collection::vec(0_usize..5, 0..50),
-            gone in proptest::collection::vec(any::<bool>(), 50),
+            removed in proptest::collection::vec(any::<bool>(), 50),
         ) {
             let mut queue = Queue::new();
             let mut naive = Vec::new();
@@ -200,8 +210,8 @@ mod tests {
                 queue.push(ticket(0, 1, *priority, 10), index);
                 naive.push((*priority, index));
             }
-            queue.retain(|index| !gone[*index]);
-            naive.retain(|(_, index)| !gone[*index]);
+            queue.retain(|index| !removed[*index]);
+            naive.retain(|(_, index)| !removed[*index]);
             naive.sort_by_key(|(priority, _)| *priority);
             prop_assert_eq!(queue.len(), naive.len());
             let popped: Vec<usize> = std::iter::from_fn(|| queue.pop(|_| true))
@@ -211,8 +221,7 @@ mod tests {
             prop_assert_eq!(popped, expected);
         }
 
-        /// Every service always has somebody waiting; over any stretch of turns each gets its part, but for one request of its own
-        /// and one of the other's.
+        /// Every service is always backlogged. Over any interval each gets its weighted share, to within one request of either service.
         #[test]
         fn services_that_always_wait_get_tokens_by_weight(
             weights in proptest::collection::vec(1_u32..1_000, 2..6),
@@ -247,9 +256,9 @@ mod tests {
             }
         }
 
-        /// Whoever comes while others flood is let in after a number of turns that is known when it comes.
+        /// A request that arrives while others flood the queue is admitted within a number of rounds that is known on arrival.
         #[test]
-        fn nobody_waits_longer_than_is_known_beforehand(
+        fn wait_is_bounded_under_a_flood(
             flooders in 1_usize..5,
             ahead in 0_usize..20,
             priority in 0_usize..5,
@@ -257,8 +266,8 @@ mod tests {
         ) {
             const FLOOD: u32 = 100;
             let mut queue = Queue::new();
-            for turn in 0..500 {
-                queue.push(ticket(1 + turn % flooders, FLOOD, 0, 100), false);
+            for index in 0..500 {
+                queue.push(ticket(1 + index % flooders, FLOOD, 0, 100), false);
             }
             for _ in 0..50 {
                 let (again, _) = queue.pop(|_| true).unwrap();
@@ -268,19 +277,20 @@ mod tests {
                 queue.push(ticket(0, weight, 0, 100), false);
             }
             queue.push(ticket(0, weight, priority, 100), true);
-            // All of its own service that is ahead or may overtake it, and between two of these what the others' weights allow.
+            // The bound: all requests of its own service that are ahead or may overtake it, and between each two, as many of the
+            // others' as their weights allow.
             let own = ahead + priority * 256 + 1;
             let between = flooders * usize::try_from(FLOOD.div_ceil(weight) + 1).unwrap();
             let most = own * (between + 1) + flooders;
-            let mut turns = 0;
+            let mut rounds = 0;
             loop {
-                turns += 1;
-                prop_assert!(turns <= most, "still waiting after {} turns", turns);
+                rounds += 1;
+                prop_assert!(rounds <= most, "still waiting after {} turns", rounds);
                 let (again, is_ours) = queue.pop(|_| true).unwrap();
                 if is_ours {
                     break;
                 }
-                // The urgent of its own service keep coming, too.
+                // High-priority requests of its own service keep arriving, too.
                 queue.push(again, false);
             }
         }
@@ -288,10 +298,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whoever_goes_before_a_newcomer_is_known_when_it_comes(
+        fn waiters_ahead_of_a_new_request_are_predicted_exactly(
             waiting in proptest::collection::vec((0_usize..4, 0_usize..5, 0_u64..300), 0..60),
-            gone in 0_usize..60,
-            newcomer in (0_usize..5, 0_usize..5, 1_u64..300),
+            removed in 0_usize..60,
+            arrival in (0_usize..5, 0_usize..5, 1_u64..300),
         ) {
             let weighed = |(service, priority, tokens): (usize, usize, u64)| {
                 ticket(service, [100, 100, 300, 7, 1][service], priority, tokens)
@@ -299,24 +309,24 @@ mod tests {
             let mut queue = Queue::new();
             for (index, one) in waiting.iter().enumerate() {
                 queue.push(weighed(*one), index);
-                // Some are let in while others come, so that accounts stand apart.
-                if index % 2 == 0 && index < gone {
+                // Some requests are admitted while others arrive, so that the virtual times differ.
+                if index % 2 == 0 && index < removed {
                     queue.pop(|_| true);
                 }
             }
-            let mut foreseen = Vec::new();
-            queue.before(&weighed(newcomer), |index| foreseen.push(*index));
-            queue.push(weighed(newcomer), usize::MAX);
+            let mut predicted = Vec::new();
+            queue.before(&weighed(arrival), |index| predicted.push(*index));
+            queue.push(weighed(arrival), usize::MAX);
             let popped = std::iter::from_fn(|| queue.pop(|_| true)).map(|(_, index)| index);
             let mut before: Vec<usize> = popped.take_while(|index| *index < usize::MAX).collect();
             before.sort_unstable();
-            foreseen.sort_unstable();
-            prop_assert_eq!(foreseen, before);
+            predicted.sort_unstable();
+            prop_assert_eq!(predicted, before);
         }
     }
 
     #[test]
-    fn who_is_late_leaves_and_those_behind_move_up() {
+    fn late_waiters_are_removed_and_those_behind_move_up() {
         let mut queue = Queue::new();
         for tokens in [10, 50, 10, 10] {
             queue.push(ticket(0, 1, 2, tokens), tokens);

@@ -10,41 +10,41 @@ use ultrakv_actors::clock::{Deadline, Now};
 pub(super) struct Slots {
     slots_max: usize,
     taken: u64,
-    /// When each generation is thought to be done.
+    /// The estimated finish time of each running generation.
     ends: BTreeMap<u64, Deadline>,
-    /// Those that nobody waits for at a door.
-    unhurried: BTreeSet<u64>,
+    /// The slots occupied by background work.
+    background: BTreeSet<u64>,
 }
 
 impl Slots {
-    /// So many, all of them free; at least one.
+    /// Creates `slots_max` free slots, at least one.
     pub(super) fn new(slots_max: usize) -> Self {
         Self {
             slots_max: slots_max.max(1),
             taken: 0,
             ends: BTreeMap::new(),
-            unhurried: BTreeSet::new(),
+            background: BTreeSet::new(),
         }
     }
 
-    /// Takes a slot until it is freed; the answer names it.
-    pub(super) fn take(&mut self, ends: Deadline, is_unhurried: bool) -> u64 {
+    /// Occupies a slot until it is freed, and returns its id.
+    pub(super) fn take(&mut self, ends: Deadline, is_background: bool) -> u64 {
         self.taken += 1;
         self.ends.insert(self.taken, ends);
-        if is_unhurried {
-            self.unhurried.insert(self.taken);
+        if is_background {
+            self.background.insert(self.taken);
         }
         self.taken
     }
 
     pub(super) fn free(&mut self, slot: u64) {
         self.ends.remove(&slot);
-        self.unhurried.remove(&slot);
+        self.background.remove(&slot);
     }
 
-    /// Whether a free slot may go to work that nobody waits for.
-    pub(super) fn takes_unhurried(&self) -> bool {
-        self.unhurried.len() < (self.slots_max - 1).max(1)
+    /// Whether a free slot may go to background work.
+    pub(super) fn accepts_background(&self) -> bool {
+        self.background.len() < (self.slots_max - 1).max(1)
     }
 
     /// Slots that are taken now.
@@ -52,7 +52,7 @@ impl Slots {
         self.ends.len()
     }
 
-    /// How long somebody waits for a slot who lets so much work go before him, shared out among the slots as they become free.
+    /// Estimates the wait for a slot behind `before` of queued work, which is divided among the slots as they become free.
     pub(super) fn wait(&self, before: Duration, now: Now) -> Duration {
         let busy = self.ends.values().map(|ends| ends.remaining(now));
         let free = self.slots_max.saturating_sub(self.ends.len());
@@ -61,7 +61,7 @@ impl Slots {
         free_in.sort_unstable();
         let mut free_in = free_in.into_iter();
         let (mut wait, mut left) = (free_in.next().unwrap_or_default(), before);
-        // Slots that work on what goes before, once so much time is over.
+        // The number of slots working on the queued work once `wait` has passed.
         let mut working = 1;
         for next in free_in {
             let done = next.saturating_sub(wait).saturating_mul(working);
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_goes_before_is_shared_out_among_slots_as_they_become_free() {
+    fn queued_work_is_divided_among_slots_as_they_become_free() {
         let mut slots = Slots::new(3);
         let check = |slots: &Slots, before: u64, wait: u64| {
             let seconds = Duration::from_secs;
@@ -98,7 +98,7 @@ mod tests {
         check(&slots, 2, 4);
         check(&slots, 14, 10);
         check(&slots, 17, 11);
-        // Longer than it was thought to take: done any moment.
+        // A generation past its estimate is assumed to finish at any moment.
         assert_eq!(slots.wait(Duration::ZERO, Now(4_000)), Duration::ZERO);
         slots.free(first);
         check(&slots, 0, 0);

@@ -30,12 +30,12 @@ async fn eventually(holds: impl Fn() -> bool) {
         .expect("it holds in the end");
 }
 
-/// Admission in which no service has places of its own.
-fn house(slots_max: usize, queue_max: usize) -> Admission {
-    house_of(slots_max, queue_max, &[])
+/// Creates admission control without permits reserved for any service.
+fn unweighted(slots_max: usize, queue_max: usize) -> Admission {
+    weighted(slots_max, queue_max, &[])
 }
 
-fn house_of(slots_max: usize, queue_max: usize, weights: &[(&str, u32)]) -> Admission {
+fn weighted(slots_max: usize, queue_max: usize, weights: &[(&str, u32)]) -> Admission {
     let weights = weights.iter();
     Admission::new(AdmissionPlan {
         slots_max,
@@ -47,16 +47,16 @@ fn house_of(slots_max: usize, queue_max: usize, weights: &[(&str, u32)]) -> Admi
     })
 }
 
-fn claim(priority: Priority) -> SlotRequest {
+fn slot_request(priority: Priority) -> SlotRequest {
     SlotRequest {
         priority,
         work: Work {
             prompt_tokens: 0,
-            answer_tokens: 100,
+            output_tokens: 100,
         },
         deadline: Deadline::NEVER,
         wait_max: None,
-        is_unhurried: false,
+        is_background: false,
     }
 }
 
@@ -64,8 +64,8 @@ async fn enter(
     admission: &Admission,
     priority: Priority,
 ) -> Result<GenerationPermit, ProcessError> {
-    let seat = admission.seat("default")?;
-    admission.admit(seat, claim(priority)).await
+    let queue_permit = admission.queue_permit("default")?;
+    admission.admit(queue_permit, slot_request(priority)).await
 }
 
 fn admit(
@@ -78,7 +78,7 @@ fn admit(
 
 #[tokio::test]
 async fn slots_then_queue_then_busy() {
-    let admission = house(1, 1);
+    let admission = unweighted(1, 1);
     let (actor, _task) = open(&admission).await;
     let first = enter(&admission, Priority::Normal).await.unwrap();
     let second = admit(&admission, Priority::Normal);
@@ -101,29 +101,29 @@ async fn slots_then_queue_then_busy() {
 }
 
 #[tokio::test]
-async fn the_urgent_go_first_and_whoever_leaves_frees_a_place() {
-    let admission = house(1, 2);
+async fn urgent_requests_go_first_and_cancelled_ones_free_their_permit() {
+    let admission = unweighted(1, 2);
     let (actor, _task) = open(&admission).await;
     let running = enter(&admission, Priority::Normal).await.unwrap();
-    let patient = admit(&admission, Priority::Background);
+    let background = admit(&admission, Priority::Background);
     eventually(|| admission.queued() == 1).await;
-    let leaver = admit(&admission, Priority::Normal);
+    let cancelled = admit(&admission, Priority::Normal);
     eventually(|| admission.queued() == 2).await;
-    leaver.abort();
+    cancelled.abort();
     eventually(|| admission.queued() == 1).await;
     let urgent = admit(&admission, Priority::Critical);
     eventually(|| admission.queued() == 2).await;
     drop(running);
     let urgent = urgent.await.unwrap().unwrap();
-    assert!(!patient.is_finished());
+    assert!(!background.is_finished());
     drop(urgent);
-    drop(patient.await.unwrap().unwrap());
+    drop(background.await.unwrap().unwrap());
     actor.stop(None);
 }
 
 #[tokio::test]
-async fn a_killed_actor_fails_the_waiting_spares_the_running_and_its_next_life_serves() {
-    let admission = house(1, 4);
+async fn killed_actor_fails_waiters_spares_running_generations_and_serves_after_restart() {
+    let admission = unweighted(1, 4);
     assert_eq!(
         enter(&admission, Priority::Normal).await.unwrap_err(),
         ProcessError::Stopped
@@ -155,7 +155,7 @@ async fn a_killed_actor_fails_the_waiting_spares_the_running_and_its_next_life_s
 
 #[tokio::test]
 async fn a_panicking_actor_fails_like_a_killed_one() {
-    let admission = house(1, 4);
+    let admission = unweighted(1, 4);
     let (actor, task) = open(&admission).await;
     let _running = enter(&admission, Priority::Normal).await.unwrap();
     let waiting = admit(&admission, Priority::Normal);
@@ -166,8 +166,8 @@ async fn a_panicking_actor_fails_like_a_killed_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn under_a_storm_no_more_than_the_slots_ever_run_and_nobody_hangs() {
-    let admission = house(3, 200);
+async fn concurrent_load_never_exceeds_the_slots_or_hangs() {
+    let admission = unweighted(3, 200);
     let (actor, _task) = open(&admission).await;
     let mut tasks = tokio::task::JoinSet::new();
     for index in 0..200_usize {
@@ -196,32 +196,34 @@ async fn under_a_storm_no_more_than_the_slots_ever_run_and_nobody_hangs() {
 
 type PendingPermit = BoxFuture<'static, Result<GenerationPermit, ProcessError>>;
 
-/// Has a request wait, and returns when the actor has been told of it: what it is told later, it hears later.
+/// Queues a request, and returns once its message is in the actor's mailbox, so that later messages are handled after it.
 async fn queue_up(
     admission: &Admission,
     service: &str,
-    claim: SlotRequest,
+    slot_request: SlotRequest,
 ) -> Option<PendingPermit> {
-    let seat = admission.seat(service).ok()?;
+    let queue_permit = admission.queue_permit(service).ok()?;
     let admission = admission.clone();
-    let mut turn = async move { admission.admit(seat, claim).await }.boxed();
-    assert!(poll_immediate(&mut turn).await.is_none());
-    Some(turn)
+    let mut pending = async move { admission.admit(queue_permit, slot_request).await }.boxed();
+    assert!(poll_immediate(&mut pending).await.is_none());
+    Some(pending)
 }
 
 #[tokio::test]
-async fn a_flood_leaves_others_their_places_and_their_turns() {
-    let admission = house_of(1, 80, &[("calm", 300), ("flood", 100)]);
+async fn flood_leaves_other_services_their_permits_and_their_share() {
+    let admission = weighted(1, 80, &[("calm", 300), ("flood", 100)]);
     let (actor, _task) = open(&admission).await;
     let running = enter(&admission, Priority::Normal).await.unwrap();
     let mut waiting = FuturesUnordered::new();
-    for (service, places) in [("flood", 40 + 10), ("calm", 30)] {
-        let mut seated = 0;
-        while let Some(turn) = queue_up(&admission, service, claim(Priority::Normal)).await {
-            waiting.push(turn.map(move |permit| (service, permit.unwrap())));
-            seated += 1;
+    for (service, permits) in [("flood", 40 + 10), ("calm", 30)] {
+        let mut queued = 0;
+        while let Some(pending) =
+            queue_up(&admission, service, slot_request(Priority::Normal)).await
+        {
+            waiting.push(pending.map(move |permit| (service, permit.unwrap())));
+            queued += 1;
         }
-        assert_eq!(seated, places, "{service}");
+        assert_eq!(queued, permits, "{service}");
     }
     drop(running);
     let mut calm = 0;
@@ -237,17 +239,17 @@ async fn a_flood_leaves_others_their_places_and_their_turns() {
     actor.stop(None);
 }
 
-/// Has the node know how long a generation takes here.
+/// Trains the speed estimate with generations of this duration.
 fn learn(admission: &Admission, took: Duration) {
     let spent = Spent {
         prompt_tokens: 0,
         prefill: Duration::ZERO,
-        answer_tokens: 100,
+        output_tokens: 100,
         decode: took,
-        is_whole: true,
+        is_complete: true,
     };
     for _ in 0..20 {
-        let work = claim(Priority::Normal).work;
+        let work = slot_request(Priority::Normal).work;
         admission.shared.pace.lock().observe(work, &spent, took);
     }
 }
@@ -255,119 +257,123 @@ fn learn(admission: &Admission, took: Duration) {
 const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test]
-async fn who_cannot_make_it_is_told_at_once_and_when_there_will_be_room() {
-    let admission = house(1, 8);
+async fn late_request_is_refused_at_once_with_a_retry_time() {
+    let admission = unweighted(1, 8);
     let (actor, _task) = open(&admission).await;
     learn(&admission, SECOND * 2);
     let _running = enter(&admission, Priority::Normal).await.unwrap();
     let within = |seconds: u32| SlotRequest {
         deadline: admission.shared.clock.deadline(SECOND * seconds),
-        ..claim(Priority::Normal)
+        ..slot_request(Priority::Normal)
     };
     let late = |seconds: u32| ProcessError::TooLate {
         room_in: SECOND * seconds,
     };
-    let told = queue_up(&admission, "calm", within(3)).await.unwrap().await;
-    assert_eq!(told.unwrap_err(), late(1), "two before it, and two its own");
+    let result = queue_up(&admission, "calm", within(3)).await.unwrap().await;
+    assert_eq!(
+        result.unwrap_err(),
+        late(1),
+        "two before it, and two its own"
+    );
     let waits = queue_up(&admission, "calm", within(4)).await.unwrap();
-    let told = queue_up(&admission, "calm", within(4)).await.unwrap().await;
-    assert_eq!(told.unwrap_err(), late(2));
+    let result = queue_up(&admission, "calm", within(4)).await.unwrap().await;
+    assert_eq!(result.unwrap_err(), late(2));
     assert_eq!(admission.queued(), 1);
     drop(waits);
     actor.stop(None);
 }
 
 #[tokio::test]
-async fn whoever_would_wait_longer_than_it_may_is_sent_away_and_nobody_else() {
-    let admission = house(1, 8);
+async fn only_requests_over_their_wait_limit_are_refused() {
+    let admission = unweighted(1, 8);
     let (actor, _task) = open(&admission).await;
     learn(&admission, SECOND);
     let _running = enter(&admission, Priority::Normal).await.unwrap();
-    let hurried = SlotRequest {
+    let limited = SlotRequest {
         wait_max: Some(SECOND * 2),
-        ..claim(Priority::Normal)
+        ..slot_request(Priority::Normal)
     };
     let urgent = SlotRequest {
         priority: Priority::Critical,
-        ..hurried
+        ..limited
     };
     let mut waiting = Vec::new();
-    for claim in [hurried, hurried, claim(Priority::Normal), urgent] {
-        waiting.push(queue_up(&admission, "calm", claim).await.unwrap());
+    for slot_request in [limited, limited, slot_request(Priority::Normal), urgent] {
+        waiting.push(queue_up(&admission, "calm", slot_request).await.unwrap());
     }
-    let told = queue_up(&admission, "calm", hurried).await.unwrap().await;
+    let result = queue_up(&admission, "calm", limited).await.unwrap().await;
     let refusal = ProcessError::QueueTooLong {
         wait: SECOND * 5,
         wait_max: SECOND * 2,
     };
-    assert_eq!(told.unwrap_err(), refusal);
-    for turn in &mut waiting {
-        assert!(poll_immediate(turn).await.is_none(), "it waits");
+    assert_eq!(result.unwrap_err(), refusal);
+    for pending in &mut waiting {
+        assert!(poll_immediate(pending).await.is_none(), "it waits");
     }
     actor.stop(None);
 }
 
 #[tokio::test]
-async fn whoever_is_let_in_is_answered_in_time() {
-    let admission = house(2, 100);
+async fn admitted_requests_finish_in_time() {
+    let admission = unweighted(2, 100);
     let (actor, _task) = open(&admission).await;
     learn(&admission, SECOND);
     let clock = admission.shared.clock.clone();
     let deadline = clock.deadline(SECOND * 5);
-    let mut turns = FuturesUnordered::new();
+    let mut pending = FuturesUnordered::new();
     for _ in 0..40 {
-        let claim = SlotRequest {
+        let slot_request = SlotRequest {
             deadline,
-            ..claim(Priority::Normal)
+            ..slot_request(Priority::Normal)
         };
-        turns.push(queue_up(&admission, "calm", claim).await.unwrap());
+        pending.push(queue_up(&admission, "calm", slot_request).await.unwrap());
     }
-    let (mut running, mut answered) = (Vec::new(), 0);
-    while let Some(turn) = turns.next().await {
-        match turn {
+    let (mut running, mut completed) = (Vec::new(), 0);
+    while let Some(result) = pending.next().await {
+        match result {
             Ok(permit) => running.push(permit),
             Err(error) => assert!(matches!(error, ProcessError::TooLate { .. }), "{error}"),
         }
-        if running.len() == 2 || (turns.is_empty() && !running.is_empty()) {
+        if running.len() == 2 || (pending.is_empty() && !running.is_empty()) {
             clock.advance(SECOND);
-            assert!(clock.now() <= deadline.at, "after {answered} in time");
-            answered += running.drain(..).count();
+            assert!(clock.now() <= deadline.at, "after {completed} in time");
+            completed += running.drain(..).count();
         }
     }
-    // There is time for ten; what is shared out evenly is a little less.
-    assert!((8..=10).contains(&answered), "{answered} of forty");
+    // There is time for ten; the estimate divides work evenly and so admits slightly fewer.
+    assert!((8..=10).contains(&completed), "{completed} of forty");
     actor.stop(None);
 }
 
 #[tokio::test]
 async fn a_node_with_a_free_slot_tries_however_slow_it_was() {
-    let admission = house(1, 8);
+    let admission = unweighted(1, 8);
     let (actor, _task) = open(&admission).await;
     learn(&admission, SECOND * 3_600);
     let brief = SlotRequest {
         deadline: admission.shared.clock.deadline(SECOND),
         wait_max: Some(SECOND),
-        ..claim(Priority::Normal)
+        ..slot_request(Priority::Normal)
     };
-    let seat = admission.seat("calm").unwrap();
-    let permit = admission.admit(seat, brief).await.unwrap();
-    let told = queue_up(&admission, "calm", brief).await.unwrap().await;
-    assert!(told.unwrap_err().is_sent_away());
+    let queue_permit = admission.queue_permit("calm").unwrap();
+    let permit = admission.admit(queue_permit, brief).await.unwrap();
+    let result = queue_up(&admission, "calm", brief).await.unwrap().await;
+    assert!(result.unwrap_err().is_sent_away());
     drop(permit);
     actor.stop(None);
 }
 
 #[tokio::test]
-async fn tasks_leave_a_slot_to_who_waits_at_a_door() {
-    let admission = house(2, 4);
+async fn tasks_leave_a_slot_to_interactive_requests() {
+    let admission = unweighted(2, 4);
     let (actor, _task) = open(&admission).await;
-    let unhurried = SlotRequest {
-        is_unhurried: true,
-        ..claim(Priority::Critical)
+    let background = SlotRequest {
+        is_background: true,
+        ..slot_request(Priority::Critical)
     };
     let task = || {
         admission
-            .admit(admission.seat("bul").unwrap(), unhurried)
+            .admit(admission.queue_permit("bul").unwrap(), background)
             .boxed()
     };
     let first = task().await.unwrap();

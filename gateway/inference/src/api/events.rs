@@ -38,7 +38,7 @@ pub(crate) struct ServerSentEvent {
 
 /// Writes the events of one protocol.
 pub(crate) trait EventWriter: Send + 'static {
-    /// What this door calls the prompt, for errors about it.
+    /// The name of this API's prompt field, for errors about it.
     const PROMPT: &'static str;
 
     /// The events before any text.
@@ -46,25 +46,25 @@ pub(crate) trait EventWriter: Send + 'static {
         Vec::new()
     }
 
-    /// The events that say what the path said. After the path's end: the protocol's end.
+    /// Converts a pipeline event into protocol events. The final one also produces the protocol's terminator.
     fn write(&mut self, event: ProcessEvent) -> Vec<Event>;
 
-    /// The events that say that the path failed, after the answer's head was sent.
+    /// Returns the events that report a failure after the response headers were sent.
     fn fail(&mut self, problem: &Problem) -> Vec<Event>;
 }
 
-/// Lets a stream from a model server run for as long as it flows, unless its client has set a timeout of its own.
+/// Lets a stream from a model server run for as long as it delivers data, unless the client has set its own timeout.
 pub fn keep_flowing(stream: &mut ProcessStream, headers: &HeaderMap) {
     if !headers.contains_key(REQUEST_TIMEOUT) {
         stream.keep_flowing();
     }
 }
 
-/// Answers with a stream of events, or with the error that came before the first of them.
+/// Responds with a stream of events.
 ///
 /// # Errors
-/// Whatever the path fails with before it has said anything, as a proper answer with its own status.
-pub(crate) async fn answer<W: EventWriter>(
+/// Any failure before the first event, as an ordinary error response with its own status.
+pub(crate) async fn respond<W: EventWriter>(
     mut stream: ProcessStream,
     writer: W,
     headers: &HeaderMap,
@@ -136,13 +136,13 @@ pub fn response(body: impl Stream<Item = Result<Event, Infallible>> + Send + 'st
     let keep_alive = KeepAlive::new().interval(SILENCE_MAX);
     let mut response = Sse::new(body).keep_alive(keep_alive).into_response();
     let headers = response.headers_mut();
-    // Answers belong to their caller: no cache between us may keep one.
+    // Responses are private to the caller, so no intermediate cache may store them.
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }
 
-/// An event with a JSON body. Data that cannot be written down (it always can) becomes an empty event.
+/// Returns an event with JSON data. If serialization fails, which is not expected, the event is empty.
 pub fn json_event(event: Event, data: &impl serde::Serialize) -> Event {
     // JSON has no raw line breaks, so one event is one `data:` line.
     event.data(serde_json::to_string(data).unwrap_or_default())

@@ -10,7 +10,7 @@ use ultrakv_gateway_core::problem::Problem;
 #[derive(Debug)]
 pub(crate) struct Fields {
     map: Map<String, Value>,
-    /// What leads to this object inside the body: `""` or `"messages[2]."`.
+    /// The object's path within the body: `""` or `"messages[2]."`.
     path: String,
 }
 
@@ -31,28 +31,32 @@ impl Fields {
         match value {
             Value::Object(map) => Ok(Self { map, path }),
             other => {
-                let place = path.trim_end_matches('.');
-                let what = if place.is_empty() { "the body" } else { place };
+                let field_path = path.trim_end_matches('.');
+                let what = if field_path.is_empty() {
+                    "the body"
+                } else {
+                    field_path
+                };
                 let problem = Problem::bad_request(
                     "field_invalid",
                     format!("{what} must be a JSON object, not {}", kind(&other)),
                 )
                 .hint("see /openapi.json for the fields of this route");
-                Err(if place.is_empty() {
+                Err(if field_path.is_empty() {
                     problem
                 } else {
-                    problem.param(place)
+                    problem.param(field_path)
                 })
             }
         }
     }
 
-    /// A field's place in the body.
-    pub(crate) fn place(&self, name: &str) -> String {
+    /// Returns a field's full path in the body.
+    pub(crate) fn field_path(&self, name: &str) -> String {
         format!("{}{name}", self.path)
     }
 
-    /// Takes a field; `null` is not given.
+    /// Takes a field; `null` counts as omitted.
     pub(crate) fn take(&mut self, name: &str) -> Option<Value> {
         self.map.remove(name).filter(|value| !value.is_null())
     }
@@ -63,14 +67,14 @@ impl Fields {
     /// 400 when it is not.
     pub(crate) fn required(&mut self, name: &str) -> Result<Value, Problem> {
         self.take(name).ok_or_else(|| {
-            let place = self.place(name);
-            Problem::bad_request("field_missing", format!("`{place}` is required"))
+            let field_path = self.field_path(name);
+            Problem::bad_request("field_missing", format!("`{field_path}` is required"))
                 .hint("add the field")
-                .param(place)
+                .param(field_path)
         })
     }
 
-    /// A text.
+    /// Takes a string.
     ///
     /// # Errors
     /// 400 when it is something else.
@@ -78,11 +82,11 @@ impl Fields {
         match self.take(name) {
             None => Ok(None),
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(other) => Err(self.wrong(name, "a string", &other)),
+            Some(other) => Err(self.invalid(name, "a string", &other)),
         }
     }
 
-    /// A truth value.
+    /// Takes a boolean.
     ///
     /// # Errors
     /// 400 when it is something else.
@@ -90,26 +94,31 @@ impl Fields {
         match self.take(name) {
             None => Ok(None),
             Some(Value::Bool(flag)) => Ok(Some(flag)),
-            Some(other) => Err(self.wrong(name, "true or false", &other)),
+            Some(other) => Err(self.invalid(name, "true or false", &other)),
         }
     }
 
-    /// A whole number within bounds.
+    /// Takes an integer within bounds.
     ///
     /// # Errors
     /// 400 when it is something else or outside.
-    pub(crate) fn whole(&mut self, name: &str, min: u32, max: u32) -> Result<Option<u32>, Problem> {
+    pub(crate) fn integer(
+        &mut self,
+        name: &str,
+        min: u32,
+        max: u32,
+    ) -> Result<Option<u32>, Problem> {
         let Some(value) = self.take(name) else {
             return Ok(None);
         };
         let number = value.as_u64().and_then(|number| u32::try_from(number).ok());
         match number.filter(|number| (min..=max).contains(number)) {
             Some(number) => Ok(Some(number)),
-            None => Err(self.wrong(name, &format!("a whole number from {min} to {max}"), &value)),
+            None => Err(self.invalid(name, &format!("a whole number from {min} to {max}"), &value)),
         }
     }
 
-    /// A number within bounds, both allowed.
+    /// Takes a number within inclusive bounds.
     ///
     /// # Errors
     /// 400 when it is something else or outside.
@@ -124,11 +133,11 @@ impl Fields {
         };
         match value.as_f64().filter(|number| (min..=max).contains(number)) {
             Some(number) => Ok(Some(number)),
-            None => Err(self.wrong(name, &format!("a number from {min} to {max}"), &value)),
+            None => Err(self.invalid(name, &format!("a number from {min} to {max}"), &value)),
         }
     }
 
-    /// The nucleus' mass: above 0, at most 1.
+    /// Takes `top_p`, the nucleus sampling mass: above 0, at most 1.
     ///
     /// # Errors
     /// 400 when it is something else or outside.
@@ -138,11 +147,11 @@ impl Fields {
         };
         match value.as_f64().filter(|mass| *mass > 0.0 && *mass <= 1.0) {
             Some(mass) => Ok(mass),
-            None => Err(self.wrong("top_p", "a number above 0 and at most 1", &value)),
+            None => Err(self.invalid("top_p", "a number above 0 and at most 1", &value)),
         }
     }
 
-    /// A seed: any 64-bit whole number; a negative one means its two's complement.
+    /// Takes `seed`: any 64-bit integer; a negative one means its two's complement.
     ///
     /// # Errors
     /// 400 when it is something else.
@@ -155,11 +164,11 @@ impl Fields {
             .or_else(|| value.as_i64().map(i64::cast_unsigned))
         {
             Some(seed) => Ok(Some(seed)),
-            None => Err(self.wrong("seed", "a 64-bit whole number", &value)),
+            None => Err(self.invalid("seed", "a 64-bit whole number", &value)),
         }
     }
 
-    /// Texts that end an answer: one, or a list of at most `count_max`; none of them empty.
+    /// Takes the stop sequences: one, or a list of at most `count_max`; none of them empty.
     ///
     /// # Errors
     /// 400 when it is something else.
@@ -182,18 +191,18 @@ impl Fields {
                 .collect(),
             _ => None,
         };
-        let sound = |texts: &Vec<String>| {
+        let is_valid = |texts: &Vec<String>| {
             texts.len() <= count_max
                 && texts
                     .iter()
                     .all(|text| (1..=chars_max).contains(&text.chars().count()))
         };
         texts
-            .filter(sound)
-            .ok_or_else(|| self.wrong("stop", &expected, &value))
+            .filter(is_valid)
+            .ok_or_else(|| self.invalid("stop", &expected, &value))
     }
 
-    /// A text of at most that many characters.
+    /// Takes a string of at most `chars_max` characters.
     ///
     /// # Errors
     /// 400 when it is something else or longer.
@@ -205,30 +214,32 @@ impl Fields {
         let label = self.text(name)?;
         match label.as_ref().map(|label| label.chars().count()) {
             Some(chars) if chars > chars_max => {
-                let place = self.place(name);
+                let field_path = self.field_path(name);
                 Err(Problem::bad_request(
                     "field_invalid",
-                    format!("`{place}` has {chars} characters; at most {chars_max} are allowed"),
+                    format!(
+                        "`{field_path}` has {chars} characters; at most {chars_max} are allowed"
+                    ),
                 )
                 .hint("shorten it")
-                .param(place))
+                .param(field_path))
             }
             _ => Ok(label),
         }
     }
 
-    /// The problem of a field that is not what it must be.
-    pub(crate) fn wrong(&self, name: &str, expected: &str, given: &Value) -> Problem {
-        let place = self.place(name);
+    /// Returns the error for a field with an invalid type or value.
+    pub(crate) fn invalid(&self, name: &str, expected: &str, given: &Value) -> Problem {
+        let field_path = self.field_path(name);
         Problem::bad_request(
             "field_invalid",
-            format!("`{place}` must be {expected}, not {}", shown(given)),
+            format!("`{field_path}` must be {expected}, not {}", describe(given)),
         )
         .hint("see /openapi.json for the fields of this route")
-        .param(place)
+        .param(field_path)
     }
 
-    /// A name that was given and not read, if any.
+    /// Returns a field that has not been read, if any.
     pub(crate) fn rest(&self) -> Option<(&str, &Value)> {
         self.map
             .iter()
@@ -236,10 +247,10 @@ impl Fields {
             .map(|(name, value)| (name.as_str(), value))
     }
 
-    /// Refuses whatever has not been read: a misspelt field must not look honoured.
+    /// Rejects any unread field, so that a misspelt field does not appear to be honoured.
     ///
     /// # Errors
-    /// 400 naming the first one, with the nearest of `known`.
+    /// 400 naming the first one, with the closest name in `known`.
     pub(crate) fn end(self, known: &[&'static str]) -> Result<(), Problem> {
         let Some((name, _)) = self.rest() else {
             return Ok(());
@@ -247,28 +258,28 @@ impl Fields {
         Err(self.unknown("field_unknown", name, known))
     }
 
-    /// The problem of a field that this route does not have.
+    /// Returns the error for a field that this route does not have.
     pub(crate) fn unknown(
         &self,
         code: &'static str,
         name: &str,
         known: &[&'static str],
     ) -> Problem {
-        let place = self.place(name);
+        let field_path = self.field_path(name);
         let hint = ultrakv_config::closest(name, known.iter().copied()).map_or_else(
             || format!("the fields are: {}", known.join(", ")),
             |near| format!("did you mean `{near}`?"),
         );
         Problem::bad_request(
             code,
-            format!("`{}` is not a field of this route", shorten(&place)),
+            format!("`{}` is not a field of this route", shorten(&field_path)),
         )
         .hint(hint)
-        .param(place)
+        .param(field_path)
     }
 }
 
-/// What kind of JSON value it is, in words.
+/// Describes the type of a JSON value.
 fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -280,16 +291,15 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// A value as it may be repeated to the caller: numbers and truth values as they are, everything
-/// that may be long or private by its kind only.
-fn shown(value: &Value) -> String {
+/// Renders a value for an error message: numbers and booleans literally, and anything that may be long or private by its type only.
+fn describe(value: &Value) -> String {
     match value {
         Value::Number(_) | Value::Bool(_) => value.to_string(),
         other => kind(other).to_owned(),
     }
 }
 
-/// A name as it may be repeated to the caller, however long it was.
+/// Truncates a name for an error message.
 fn shorten(name: &str) -> String {
     const CHARS_MAX: usize = 64;
     if name.chars().count() <= CHARS_MAX {
@@ -308,16 +318,21 @@ mod tests {
         Fields::of(serde_json::from_str(body).unwrap()).unwrap()
     }
 
-    fn check<T: std::fmt::Debug>(outcome: Result<T, Problem>, code: &str, param: &str, says: &str) {
+    fn check<T: std::fmt::Debug>(
+        outcome: Result<T, Problem>,
+        code: &str,
+        param: &str,
+        expected: &str,
+    ) {
         let problem = outcome.unwrap_err();
         assert_eq!(problem.code(), code);
         assert_eq!(problem.body(None).param.as_deref(), Some(param));
         let text = format!("{} {}", problem.detail(), problem.body(None).hint);
-        assert!(text.contains(says), "{text}");
+        assert!(text.contains(expected), "{text}");
     }
 
     #[test]
-    fn each_wrong_field_is_named_with_what_would_be_right() {
+    fn invalid_field_is_named_with_its_valid_values() {
         check(
             fields("{}").required("text"),
             "field_missing",
@@ -325,19 +340,19 @@ mod tests {
             "required",
         );
         check(
-            fields(r#"{"n":0}"#).whole("n", 1, 9),
+            fields(r#"{"n":0}"#).integer("n", 1, 9),
             "field_invalid",
             "n",
             "from 1 to 9, not 0",
         );
         check(
-            fields(r#"{"n":1.5}"#).whole("n", 1, 9),
+            fields(r#"{"n":1.5}"#).integer("n", 1, 9),
             "field_invalid",
             "n",
             "not 1.5",
         );
         check(
-            fields(r#"{"n":"1"}"#).whole("n", 1, 9),
+            fields(r#"{"n":"1"}"#).integer("n", 1, 9),
             "field_invalid",
             "n",
             "not a string",
@@ -387,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_read_is_refused_with_the_nearest_name() {
+    fn unread_field_is_refused_with_the_closest_name() {
         let mut body = fields(r#"{"text":"a","max_lenght":5}"#);
         assert_eq!(body.text("text").unwrap().as_deref(), Some("a"));
         check(

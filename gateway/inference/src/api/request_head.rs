@@ -9,7 +9,7 @@ use crate::process::CacheControl;
 pub const EVENT_STREAM: &str = "text/event-stream";
 const JSON: &str = "application/json";
 
-/// Reads `Cache-Control`. Directives we do not know change nothing, as HTTP wants it.
+/// Reads `Cache-Control`. Unknown directives are ignored, as HTTP requires.
 ///
 /// # Source
 /// RFC 9111, sections 5.2.1.4 (`no-cache`) and 5.2.1.5 (`no-store`).
@@ -29,19 +29,19 @@ pub fn cache_control(headers: &HeaderMap) -> CacheControl {
     control
 }
 
-/// Which media types the caller takes.
+/// The media types that the caller accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Accepted {
     /// JSON, or anything.
     pub json: bool,
-    /// Server-sent events, asked for by name.
+    /// Server-sent events, requested explicitly.
     pub events: bool,
 }
 
 /// Reads `Accept`; without it everything is accepted.
 ///
 /// # Errors
-/// 406 when the caller takes nothing that these doors answer with.
+/// 406 when the caller accepts neither JSON nor server-sent events.
 ///
 /// # Source
 /// RFC 9110, section 12.5.1.
@@ -81,7 +81,7 @@ pub fn accepted(headers: &HeaderMap) -> Result<Accepted, Problem> {
     )
 }
 
-/// Whether a parameter says "not this one": `q=0`, `q=0.0`, ….
+/// Whether a parameter excludes its media type: `q=0`, `q=0.0`, ….
 fn is_zero_quality(parameter: &str) -> bool {
     let quality = parameter
         .strip_prefix("q=")

@@ -18,17 +18,17 @@ use ultrakv_cache::KeyInputs;
 
 use crate::process::{Fault, Finish, ProcessError, Prompt, Sampling};
 
-/// Who answers prompts.
+/// The backend that generates responses.
 #[derive(Clone)]
 pub enum Model {
     /// A model in this process, whose keys and values are our blocks.
     Own(Arc<dyn Backend>),
-    /// Servers of others.
+    /// External model servers.
     Servers(Arc<Servers>),
 }
 
 impl Model {
-    /// What doors may say about it.
+    /// Returns the model's public metadata.
     pub(crate) fn card(&self) -> &ModelCard {
         match self {
             Self::Own(backend) => backend.card(),
@@ -37,12 +37,12 @@ impl Model {
     }
 }
 
-/// Who said a message of a conversation.
+/// The author of a chat message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChatRole {
-    /// The rules.
+    /// System instructions.
     System,
-    /// The person.
+    /// The user.
     User,
     /// The model.
     Assistant,
@@ -63,31 +63,31 @@ impl ChatRole {
 /// One message of a conversation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChatMessage {
-    /// Who said it.
+    /// The message's author.
     pub role: ChatRole,
-    /// What was said.
+    /// The message's text.
     pub content: String,
     /// The participant's name.
     pub name: Option<String>,
 }
 
-/// What doors may say about the model they serve.
+/// The public metadata of a served model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModelCard {
     /// The name it is served under.
     pub name: String,
-    /// Most tokens of prompt and answer together, where that is known.
+    /// The context length in tokens, prompt and output together, if known.
     pub context_tokens: Option<usize>,
     /// Whether a GPU computes.
     pub gpu: bool,
 }
 
-/// What prefilling one chunk came to.
+/// The result of prefilling one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prefill {
     /// There is more of the prompt to compute.
     More {
-        /// Tokens of it that need not be computed any more.
+        /// Prompt tokens that are computed or restored so far.
         tokens_done: usize,
     },
     /// The prompt is computed; [`Generation::step`] may be called.
@@ -106,7 +106,7 @@ pub struct Step {
 /// A whole block whose K/V has been computed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedBlock {
-    /// Its place in the chain: tokens `index * block_tokens` and on.
+    /// Its index in the chain; it starts at token `index * block_tokens`.
     pub index: usize,
     /// Its K/V, in the payload order of the model's layout.
     pub payload: Vec<u8>,
@@ -117,9 +117,9 @@ pub struct SealedBlock {
 pub struct Filters {
     /// Draw only among this many of the likeliest tokens; 0 for all.
     pub top_k: u32,
-    /// Subtracted from the logit of every token that the answer already has.
+    /// Subtracted from the logit of every token that the output already contains.
     pub presence_penalty: f64,
-    /// Subtracted from a token's logit once for each time that the answer has it.
+    /// Subtracted from a token's logit once for each time that the output contains it.
     pub frequency_penalty: f64,
 }
 
@@ -136,8 +136,8 @@ pub trait Generation: Send {
         })
     }
 
-    /// Takes over the K/V of the prompt's leading blocks, at most all but the last token, and says how
-    /// many tokens that saves. Called at most once, before the first [`Generation::prefill`].
+    /// Restores the K/V of the prompt's leading blocks, at most all but the last token, and returns how many tokens that saves.
+    /// Called at most once, before the first [`Generation::prefill`].
     ///
     /// # Errors
     /// [`ProcessError::Model`] when a payload is not one of this model's blocks.
@@ -173,9 +173,9 @@ pub trait Generation: Send {
     fn tokens(&self) -> &[u32];
 }
 
-/// A model that can be asked.
+/// A model that runs in this process.
 pub trait Backend: Send + Sync + 'static {
-    /// What doors may say about it.
+    /// Returns the model's public metadata.
     fn card(&self) -> &ModelCard;
 
     /// Everything besides tokens that decides the contents of its blocks.
@@ -186,13 +186,13 @@ pub trait Backend: Send + Sync + 'static {
         [0; 32]
     }
 
-    /// A conversation as the text that its chat template makes of it, ready for an answer.
+    /// Renders a conversation with the chat template, ready for the assistant's next message.
     ///
     /// # Errors
     /// [`ProcessError::Unsuitable`] when the template refuses the conversation.
     fn render_chat(&self, messages: &[ChatMessage]) -> Result<String, ProcessError>;
 
-    /// A prompt as tokens.
+    /// Tokenizes a prompt.
     ///
     /// # Errors
     /// [`ProcessError::Unsuitable`] when it cannot be tokenized.

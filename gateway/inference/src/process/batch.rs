@@ -9,16 +9,16 @@ use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Caller;
 
 use crate::process::Processor;
-use crate::process::answer::{CacheUse, ProcessOutcome};
 use crate::process::canonical::RequestKey;
 use crate::process::error::ProcessError;
+use crate::process::output::{CacheUse, ProcessOutcome};
 use crate::process::request::{CacheControl, ProcessRequest};
 
 /// Requests of one batch that run at the same time.
-const AT_ONCE_MAX: usize = 8;
+const CONCURRENT_MAX: usize = 8;
 
 impl Processor {
-    /// Answers every request of a service, in order.
+    /// Runs a batch of requests of one service, and returns their results in order.
     pub async fn run_all(
         &self,
         caller: &Caller,
@@ -27,26 +27,26 @@ impl Processor {
     ) -> Vec<Result<ProcessOutcome, ProcessError>> {
         let mut known = BTreeMap::new();
         let mut distinct = Vec::new();
-        let mut places = Vec::with_capacity(requests.len());
+        let mut indices = Vec::with_capacity(requests.len());
         for request in requests {
             let next = distinct.len();
-            let place = *known.entry(self.identity_of(&request)).or_insert(next);
-            places.push((place, place == next));
-            if place == next {
+            let index = *known.entry(self.identity_of(&request)).or_insert(next);
+            indices.push((index, index == next));
+            if index == next {
                 distinct.push(request);
             }
         }
-        // Whoever sends a batch waits for all of it, so none is sent away because others of it go before.
+        // The caller waits for the whole batch, so no request is refused for queueing behind others of the same batch.
         let runs = distinct.into_iter().map(|request| async move {
             let stream = self.open_unhurried(caller, request, deadline).await?;
             stream.whole().await
         });
         let outcomes: Vec<_> = futures::stream::iter(runs)
-            .buffered(AT_ONCE_MAX)
+            .buffered(CONCURRENT_MAX)
             .collect()
             .await;
-        let outcome = |(place, is_first)| {
-            let outcome: Option<&Result<ProcessOutcome, ProcessError>> = outcomes.get(place);
+        let outcome = |(index, is_first)| {
+            let outcome: Option<&Result<ProcessOutcome, ProcessError>> = outcomes.get(index);
             let outcome = outcome.cloned().unwrap_or(Err(ProcessError::Lost));
             if is_first {
                 outcome
@@ -54,10 +54,10 @@ impl Processor {
                 outcome.map(shared)
             }
         };
-        places.into_iter().map(outcome).collect()
+        indices.into_iter().map(outcome).collect()
     }
 
-    /// Equal where one answer serves both requests, and both may use the cache alike.
+    /// Returns a key that is equal for requests that can share a response and use the cache in the same way.
     fn identity_of(&self, request: &ProcessRequest) -> (RequestKey, Option<String>, u8) {
         let key = RequestKey::new(&self.inner.model_identity, request);
         let cache = match request.cache {
@@ -69,7 +69,7 @@ impl Processor {
     }
 }
 
-/// An outcome as a request sees it that did not cause it.
+/// Converts an outcome to that of a duplicate request, which computed nothing.
 fn shared(outcome: ProcessOutcome) -> ProcessOutcome {
     ProcessOutcome {
         cache: CacheUse::Response,

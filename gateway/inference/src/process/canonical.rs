@@ -10,16 +10,15 @@ use crate::backend::ChatMessage;
 use crate::process::extension::Extension;
 use crate::process::request::{ProcessRequest, Prompt, Sampling};
 
-/// Changes when the encoding or the meaning of a stored answer does.
+/// Changes when the encoding or the meaning of a stored response does.
 const VERSION: &[u8] = b"ultrakv response 1";
 
-/// The digest of a canonical request. Equal digests: one answer serves both.
+/// The digest of a canonical request. Requests with equal digests can share a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct RequestKey([u8; 32]);
 
 impl RequestKey {
-    /// Digests a request to the model of that identity (weights, shapes, numerics: whatever makes
-    /// two models answer differently).
+    /// Digests a request. `model` identifies the weights, shapes and numerics: everything that makes two models respond differently.
     pub(crate) fn new(model: &[u8], request: &ProcessRequest) -> Self {
         Self(*blake3::hash(&canonical_form(model, request)).as_bytes())
     }
@@ -53,8 +52,8 @@ impl RequestKey {
     }
 }
 
-/// Writes the canonical form. Cache directives, priority and salt do not change the answer; the
-/// session does by promise, not by computation.
+/// Writes the canonical form. Cache directives, priority and salt do not affect the response. The session does not either, but it
+/// is included because sessions are documented never to share responses.
 fn canonical_form(model: &[u8], request: &ProcessRequest) -> Vec<u8> {
     let mut form = Form(Vec::with_capacity(256));
     form.bytes(VERSION);
@@ -68,7 +67,7 @@ fn canonical_form(model: &[u8], request: &ProcessRequest) -> Vec<u8> {
     form.0
 }
 
-/// A canonical form in the making.
+/// A builder of a canonical form.
 struct Form(Vec<u8>);
 
 impl Form {
@@ -153,11 +152,11 @@ mod tests {
 
     use super::*;
     use crate::backend::ChatRole;
-    use crate::process::request::{CacheControl, Door, KeepHints, Priority};
+    use crate::process::request::{CacheControl, InferenceApi, KeepHints, Priority};
 
     fn request(text: &str) -> ProcessRequest {
         ProcessRequest {
-            door: Door::Process,
+            door: InferenceApi::Process,
             prompt: Prompt::Text(text.to_owned()),
             sampling: Sampling {
                 tokens_max: Some(100),
@@ -179,11 +178,11 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_changes_the_answer_changes_the_key() {
+    fn every_input_that_affects_the_response_changes_the_key() {
         let base = request("hello");
         let mut keys = vec![key(&base), RequestKey::new(b"other weights", &base)];
         let changes: [fn(&mut ProcessRequest); 10] = [
-            |it| it.door = Door::Chat,
+            |it| it.door = InferenceApi::Chat,
             |it| it.prompt = Prompt::Text("hello ".to_owned()),
             |it| it.prompt = Prompt::Rendered("hello".to_owned()),
             |it| it.prompt = Prompt::Tokens(vec![104, 101]),
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_change_the_answer_does_not_change_the_key() {
+    fn irrelevant_parameters_do_not_change_the_key() {
         let base = request("hello");
         let mut other = base.clone();
         other.priority = Priority::Low;
@@ -261,14 +260,14 @@ mod tests {
                 seed,
                 stop,
             });
-        let door = prop_oneof![
-            Just(Door::Process),
-            Just(Door::Chat),
-            Just(Door::Completion)
+        let api = prop_oneof![
+            Just(InferenceApi::Process),
+            Just(InferenceApi::Chat),
+            Just(InferenceApi::Completion)
         ];
-        (door, prompt, sampling, proptest::option::of(text())).prop_map(
-            |(door, prompt, sampling, session_id)| ProcessRequest {
-                door,
+        (api, prompt, sampling, proptest::option::of(text())).prop_map(
+            |(api, prompt, sampling, session_id)| ProcessRequest {
+                door: api,
                 prompt,
                 sampling,
                 session_id,
@@ -277,8 +276,8 @@ mod tests {
         )
     }
 
-    /// The naive model: what the key stands for, compared field by field.
-    fn same_answer(a: &ProcessRequest, b: &ProcessRequest) -> bool {
+    /// The reference model: whether two requests can share a response, compared field by field.
+    fn share_response(a: &ProcessRequest, b: &ProcessRequest) -> bool {
         let greedy = a.sampling.temperature == 0.0;
         a.door == b.door
             && a.prompt == b.prompt
@@ -293,14 +292,14 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
         #[test]
-        fn forms_are_equal_exactly_when_answers_are(
+        fn forms_are_equal_exactly_when_responses_are(
             a in any_request(),
             b in any_request(),
             model in proptest::collection::vec(0_u8..2, 0..3),
             other in proptest::collection::vec(0_u8..2, 0..3),
         ) {
             let equal = canonical_form(&model, &a) == canonical_form(&other, &b);
-            prop_assert_eq!(equal, model == other && same_answer(&a, &b));
+            prop_assert_eq!(equal, model == other && share_response(&a, &b));
         }
     }
 }

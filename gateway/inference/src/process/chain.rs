@@ -33,28 +33,28 @@ impl Chain {
         }
     }
 
-    /// What its keys are made of beside the tokens.
+    /// Returns the inputs of the block keys other than the tokens.
     pub(crate) const fn inputs(&self) -> &KeyInputs {
         &self.inputs
     }
 
-    /// What may be looked up: whole blocks over all but the prompt's last token, which is always
-    /// computed, for its logits.
+    /// Returns the addresses that may be looked up: whole blocks over all but the prompt's last token, which is always computed for
+    /// its logits.
     pub(crate) fn matchable(&self) -> Vec<BlockAddress> {
         let blocks = self.prompt_tokens.saturating_sub(1) / self.block_tokens;
         self.addresses.iter().take(blocks).copied().collect()
     }
 
-    /// The leading blocks that can be restored: of our layout, raw, whole, and exact unless `takes_loss`.
+    /// The leading blocks that can be restored: of our layout, raw, whole, and lossless unless `allows_lossy`.
     /// The first that is not ends the prefix, as a miss would.
-    pub(crate) fn usable(&self, blocks: Vec<CachedBlock>, takes_loss: bool) -> Vec<CachedBlock> {
+    pub(crate) fn usable(&self, blocks: Vec<CachedBlock>, allows_lossy: bool) -> Vec<CachedBlock> {
         blocks
             .into_iter()
-            .take_while(|block| self.is_usable(block, takes_loss))
+            .take_while(|block| self.is_usable(block, allows_lossy))
             .collect()
     }
 
-    fn is_usable(&self, block: &CachedBlock, takes_loss: bool) -> bool {
+    fn is_usable(&self, block: &CachedBlock, allows_lossy: bool) -> bool {
         let BlockHeader {
             layout,
             tokens,
@@ -66,7 +66,7 @@ impl Chain {
         layout == self.inputs.layout
             && tokens == self.inputs.block_tokens
             && codec == Codec::Raw
-            && (takes_loss || error_max == 0.0)
+            && (allows_lossy || error_max == 0.0)
             && layout.payload_bytes(tokens) == Some(payload_bytes)
             && u64::try_from(block.payload.len()) == Ok(payload_bytes)
     }

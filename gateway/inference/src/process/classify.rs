@@ -35,7 +35,8 @@ impl Processor {
         Ok((outcome, scores))
     }
 
-    /// Asks the model servers for `{"label": …}` with one of `labels`, through `response_format`. A server may ignore that and
+    /// Makes the model servers respond with `{"label": …}` with one of `labels`, through `response_format`. A server may ignore
+    /// that and
     /// write anything. Only for model servers.
     ///
     /// # Errors

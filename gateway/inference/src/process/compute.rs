@@ -18,12 +18,12 @@ use ultrakv_gateway_core::limits::quota::Bucket;
 
 use crate::admission::{GenerationPermit, SlotRequest, Work};
 use crate::backend::{Backend, Generation};
-use crate::process::answer::{Answer, CacheUse};
 use crate::process::canonical::RequestKey;
 use crate::process::chain::Chain;
 use crate::process::error::ProcessError;
 use crate::process::flight::{FlightResult, Lead};
 use crate::process::generate::{BLOCKS_IN_FLIGHT_MAX, GenerationEvent, Job, elapsed_us, generate};
+use crate::process::output::{CacheUse, ModelOutput};
 use crate::process::request::{CacheControl, ProcessRequest};
 use crate::process::store::{
     CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint, WrittenChain,
@@ -31,11 +31,12 @@ use crate::process::store::{
 use crate::process::{Extension, Inner, response};
 
 /// How long a lookup may take before we compute instead.
-const LOOKUP_WITHIN: Duration = Duration::from_secs(2);
-/// A wait for a slot after which the answer is looked for once more: equal requests at other nodes had time to be answered.
-pub(super) const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// After waiting this long for a slot, the response cache is checked again, because identical requests on other nodes may have
+/// finished.
+pub(super) const RECHECK_AFTER: Duration = Duration::from_millis(20);
 /// How long storing one block or one response may take before it is given up.
-pub(super) const STORE_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The context of a request in progress.
 pub(super) struct RequestContext {
@@ -46,15 +47,15 @@ pub(super) struct RequestContext {
     pub(super) domain: Domain,
     pub(super) key: RequestKey,
     pub(super) deadline: Deadline,
-    /// How long it may wait for a slot at most, besides.
+    /// The limit on the wait for a slot, in addition to the deadline.
     pub(super) wait_max: Option<Duration>,
-    /// Whether nobody waits for it at a door.
-    pub(super) is_unhurried: bool,
-    /// What the tokens that are computed are taken out of.
+    /// Whether this is background work, with no interactive client waiting for it.
+    pub(super) is_background: bool,
+    /// The quotas that computed tokens are charged to.
     pub(super) quotas: Vec<Bucket>,
     /// Runs since the request arrived.
     pub(super) stopwatch: Stopwatch,
-    /// How long its answer is good for.
+    /// The TTL of its cached response.
     pub(super) response_ttl: Duration,
 }
 
@@ -72,23 +73,23 @@ struct Prepared {
 }
 
 impl RequestContext {
-    /// Flies. Whatever happens, `lead` is settled when this returns or is dropped.
-    pub(super) async fn fly(self, backend: Arc<dyn Backend>, lead: Lead) {
+    /// Computes the flight. Whatever happens, `lead` is settled when this returns or is dropped.
+    pub(super) async fn compute(self, backend: Arc<dyn Backend>, lead: Lead) {
         let lead = Arc::new(lead);
         let abandoned = lead.abandoned();
-        let landed = tokio::select! {
+        let result = tokio::select! {
             biased;
             () = abandoned.cancelled() => return self.inner.recorder.cancelled(),
             prepared = self.prepare(&backend, &lead) => prepared,
         };
-        match landed {
+        match result {
             Ok(Some((prepared, restored))) => self.run(prepared, restored, &lead).await,
             Ok(None) => {}
             Err(error) => lead.finish(Err(error)),
         }
     }
 
-    /// Everything up to the first chunk. `None`: an equal request's answer was found after all.
+    /// Does everything before the first prefill chunk. Returns `None` if an identical request's response was found in the meantime.
     async fn prepare(
         &self,
         backend: &Arc<dyn Backend>,
@@ -98,8 +99,8 @@ impl RequestContext {
             lead.finish(Ok(found));
             return Ok(None);
         }
-        let (permit, prompt) = self.wait_for_turn(backend).await?;
-        if permit.waited() >= LOOK_AGAIN_AFTER
+        let (permit, prompt) = self.wait_for_slot(backend).await?;
+        if permit.waited() >= RECHECK_AFTER
             && let Some(found) = self.found_meanwhile().await
         {
             drop(permit);
@@ -115,26 +116,26 @@ impl RequestContext {
     pub(super) async fn found_meanwhile(&self) -> Option<FlightResult> {
         let found = self
             .inner
-            .cached_answer(&self.request, self.domain, &self.key);
-        let answer = found.await?;
+            .cached_response(&self.request, self.domain, &self.key);
+        let output = found.await?;
         Some(FlightResult {
-            answer: Arc::new(answer),
+            output: Arc::new(output),
             cache: CacheUse::Response,
             first_token_us: elapsed_us(&self.stopwatch),
         })
     }
 
-    /// Waits for a slot. The prompt is tokenized before, so that it is known what the request will cost, and so that its blocks can
-    /// be on their way here before its turn comes.
-    async fn wait_for_turn(
+    /// Waits for a slot. The prompt is tokenized first, so that the request's cost is known and its blocks can be prefetched during
+    /// the wait.
+    async fn wait_for_slot(
         &self,
         backend: &Arc<dyn Backend>,
     ) -> Result<(GenerationPermit, TokenizedPrompt), ProcessError> {
         let admission = &self.inner.admission;
-        let seat = admission.seat(&self.service)?;
+        let queue_permit = admission.queue_permit(&self.service)?;
         let prompt = self.encode(backend).await?;
-        let claim = self.slot_request(self.work(backend, &prompt).await);
-        let permit = admission.admit(seat, claim).await?;
+        let slot_request = self.slot_request(self.work(backend, &prompt).await);
+        let permit = admission.admit(queue_permit, slot_request).await?;
         Ok((permit, prompt))
     }
 
@@ -144,7 +145,7 @@ impl RequestContext {
             work,
             deadline: self.deadline,
             wait_max: self.wait_max,
-            is_unhurried: self.is_unhurried,
+            is_background: self.is_background,
         }
     }
 
@@ -153,7 +154,7 @@ impl RequestContext {
         let inner = &self.inner;
         let chain = prompt.chain.matchable();
         let cached = if inner.limits.cache && !chain.is_empty() {
-            let deadline = inner.clock.deadline(LOOKUP_WITHIN).min(self.deadline);
+            let deadline = inner.clock.deadline(LOOKUP_TIMEOUT).min(self.deadline);
             inner.store.cached(self.domain, chain, deadline).await
         } else {
             0
@@ -163,17 +164,19 @@ impl RequestContext {
         let prompt_tokens = u64::try_from(prompt.tokens.len()).unwrap_or(u64::MAX);
         Work {
             prompt_tokens: prompt_tokens.saturating_sub(cached),
-            answer_tokens: self.answer_tokens_max(),
+            output_tokens: self.output_tokens_max(),
         }
     }
 
     /// Tokens that may be generated.
-    pub(super) fn answer_tokens_max(&self) -> u64 {
-        let asked = self.request.sampling.tokens_max;
-        asked.unwrap_or(self.inner.limits.max_length_default).into()
+    pub(super) fn output_tokens_max(&self) -> u64 {
+        let requested = self.request.sampling.tokens_max;
+        requested
+            .unwrap_or(self.inner.limits.max_length_default)
+            .into()
     }
 
-    /// Tokenizes, on a thread that may block, and tells whoever fetches ahead.
+    /// Tokenizes the prompt on a blocking thread, and notifies the prefetcher.
     async fn encode(&self, backend: &Arc<dyn Backend>) -> Result<TokenizedPrompt, ProcessError> {
         let block_tokens = backend.key_inputs().block_tokens;
         let backend = Arc::clone(backend);
@@ -186,16 +189,16 @@ impl RequestContext {
             let chain = Chain::new(space, inputs, &tokens);
             Ok(TokenizedPrompt { tokens, chain })
         });
-        let prompted = encoded.await.unwrap_or_else(|panicked| {
+        let tokenized = encoded.await.unwrap_or_else(|panicked| {
             tracing::error!(%panicked, "tokenizing a prompt panicked");
             Err(ProcessError::Lost)
         })?;
-        let chain = prompted.chain.matchable();
+        let chain = tokenized.chain.matchable();
         if self.inner.limits.cache && !chain.is_empty() {
-            let coming = self.coming(chain, block_tokens);
-            self.inner.store.arriving(self.domain, coming);
+            let prefetch_hint = self.prefetch_hint(chain, block_tokens);
+            self.inner.store.arriving(self.domain, prefetch_hint);
         }
-        Ok(prompted)
+        Ok(tokenized)
     }
 
     /// Starts the generation, on a thread that may block.
@@ -234,17 +237,17 @@ impl RequestContext {
             return Vec::new();
         }
         let inner = &self.inner;
-        let deadline = inner.clock.deadline(LOOKUP_WITHIN).min(self.deadline);
+        let deadline = inner.clock.deadline(LOOKUP_TIMEOUT).min(self.deadline);
         match inner.store.prefix(self.domain, matchable, deadline).await {
             Ok(blocks) => chain.usable(blocks, self.domain.encoding().takes_loss()),
-            Err(doubt) => {
-                inner.doubted("prefix", doubt);
+            Err(error) => {
+                inner.record_lookup_failure("prefix", error);
                 Vec::new()
             }
         }
     }
 
-    /// Runs the generation and takes what it makes.
+    /// Runs the generation and handles the blocks and the output that it produces.
     async fn run(&self, prepared: Prepared, restored: Vec<CachedBlock>, lead: &Arc<Lead>) {
         let Prepared {
             generation,
@@ -257,7 +260,7 @@ impl RequestContext {
             writer: None,
         };
         let block_tokens = chain.inputs().block_tokens;
-        let (made, mut makes) = mpsc::channel(BLOCKS_IN_FLIGHT_MAX);
+        let (event_tx, mut event_rx) = mpsc::channel(BLOCKS_IN_FLIGHT_MAX);
         let blocks_unwanted = CancellationToken::new();
         if self.request.cache == CacheControl::NoStore || !self.inner.limits.cache {
             blocks_unwanted.cancel();
@@ -268,7 +271,7 @@ impl RequestContext {
             restored,
             candidates: self.extension.candidates(),
             lead: Arc::clone(lead),
-            made,
+            events: event_tx,
             blocks_unwanted: blocks_unwanted.clone(),
             stopwatch: self.stopwatch,
         };
@@ -277,20 +280,20 @@ impl RequestContext {
             .generations_started
             .fetch_add(1, Ordering::Relaxed);
         let thread = tokio::task::spawn_blocking(move || generate(job, permit));
-        while let Some(made) = makes.recv().await {
-            match made {
+        while let Some(event) = event_rx.recv().await {
+            match event {
                 GenerationEvent::Block(block) => {
-                    // Those of the prompt are known already.
+                    // The addresses of the prompt's blocks are known already.
                     if usize::try_from(block.depth) == Ok(written.addresses.len()) {
                         written.addresses.push(block.address);
                     }
                     self.put(&mut written, block, &blocks_unwanted).await;
                 }
-                GenerationEvent::Answer {
-                    answer,
+                GenerationEvent::Finished {
+                    output,
                     first_token_us,
                 } => {
-                    self.land(answer, true, first_token_us, lead).await;
+                    self.finish_flight(output, true, first_token_us, lead).await;
                 }
                 GenerationEvent::Prefilled {
                     tokens,
@@ -298,13 +301,11 @@ impl RequestContext {
                     elapsed_us,
                 } => self.inner.store.computed(tokens, before, elapsed_us),
                 GenerationEvent::Failed(error) => lead.finish(Err(error)),
-                GenerationEvent::Abandoned => {
-                    self.inner.recorder.cancelled();
-                }
+                GenerationEvent::Abandoned => self.inner.recorder.cancelled(),
             }
         }
         match thread.await {
-            Ok(tokens) => self.pay(tokens),
+            Ok(tokens) => self.charge_quotas(tokens),
             Err(panicked) => {
                 tracing::error!(%panicked, "a generation panicked");
                 lead.finish(Err(ProcessError::Lost));
@@ -312,15 +313,15 @@ impl RequestContext {
         }
         let used = written.addresses;
         if let Some(ms) = next_use_ms.filter(|_| self.inner.limits.cache && !used.is_empty()) {
-            let coming = self.coming(used, block_tokens);
-            self.inner.store.expected(self.domain, coming, ms).await;
+            let hint = self.prefetch_hint(used, block_tokens);
+            self.inner.store.expected(self.domain, hint, ms).await;
         }
     }
 
-    /// Takes tokens that were computed out of the quotas of whoever took off. Nothing waits for it, and who followed pays nothing.
-    pub(super) fn pay(&self, tokens: u64) {
+    /// Charges computed tokens to the quotas of the flight's leader, in the background. Followers are not charged.
+    pub(super) fn charge_quotas(&self, tokens: u64) {
         let tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
-        // A node whose runtime is gone counts nothing any more.
+        // Without a runtime, the node is shutting down and charges nothing.
         let Ok(runtime) = Handle::try_current() else {
             return;
         };
@@ -329,8 +330,8 @@ impl RequestContext {
         }
     }
 
-    /// A chain, and whose it is.
-    fn coming(&self, chain: Vec<BlockAddress>, block_tokens: u32) -> PrefetchHint {
+    /// Builds the prefetch hint for a chain and the request's session.
+    fn prefetch_hint(&self, chain: Vec<BlockAddress>, block_tokens: u32) -> PrefetchHint {
         let session = self.request.session_id.as_ref();
         PrefetchHint {
             chain,
@@ -348,7 +349,7 @@ impl RequestContext {
         if unwanted.is_cancelled() {
             return;
         }
-        let deadline = inner.clock.deadline(STORE_WITHIN);
+        let deadline = inner.clock.deadline(STORE_TIMEOUT);
         match inner.store.put(self.domain, written, block, deadline).await {
             Ok(true) => {
                 inner.recorder.blocks_stored.fetch_add(1, Ordering::Relaxed);
@@ -361,14 +362,14 @@ impl RequestContext {
             .recorder
             .blocks_refused
             .fetch_add(1, Ordering::Relaxed);
-        // Without this block those after it are out of reach.
+        // Without this block, the later ones are unreachable.
         unwanted.cancel();
     }
 
-    /// Stores the response, so that whoever asks after the landing finds it, and lands.
-    pub(super) async fn land(
+    /// Finishes the flight. The response is cached first, so that any request after the flight finds it.
+    pub(super) async fn finish_flight(
         &self,
-        answer: Answer,
+        output: ModelOutput,
         is_cacheable: bool,
         first_token_us: u64,
         lead: &Lead,
@@ -376,27 +377,27 @@ impl RequestContext {
         let inner = &self.inner;
         if is_cacheable
             && inner.writes_response(&self.request)
-            && let Some(value) = response::encode(&answer)
+            && let Some(value) = response::encode(&output)
         {
             let entry = NewEntry {
                 key: response::entry_key(&self.key),
                 value,
                 ttl: self.response_ttl,
             };
-            let deadline = inner.clock.deadline(STORE_WITHIN);
+            let deadline = inner.clock.deadline(STORE_TIMEOUT);
             if let Err(CacheUnavailable(code)) =
                 inner.store.put_entry(self.domain, entry, deadline).await
             {
                 tracing::warn!(code, "a response could not be stored");
             }
         }
-        let cache = if answer.reused_tokens > 0 {
+        let cache = if output.reused_tokens > 0 {
             CacheUse::Prefix
         } else {
             CacheUse::None
         };
         lead.finish(Ok(FlightResult {
-            answer: Arc::new(answer),
+            output: Arc::new(output),
             cache,
             first_token_us,
         }));
@@ -404,28 +405,28 @@ impl RequestContext {
 }
 
 impl Inner {
-    /// The stored answer to a request, when it may be read and there is one.
-    pub(super) async fn cached_answer(
+    /// Returns the cached response to a request, if there is one and the request may read it.
+    pub(super) async fn cached_response(
         &self,
         request: &ProcessRequest,
         domain: Domain,
         key: &RequestKey,
-    ) -> Option<Answer> {
+    ) -> Option<ModelOutput> {
         let reads = self.keeps_responses()
             && request.is_shareable()
             && request.cache == CacheControl::Normal;
         if !reads {
             return None;
         }
-        let deadline = self.clock.deadline(LOOKUP_WITHIN);
+        let deadline = self.clock.deadline(LOOKUP_TIMEOUT);
         match self
             .store
             .entry(domain, response::entry_key(key), deadline)
             .await
         {
             Ok(value) => response::decode(&value?),
-            Err(doubt) => {
-                self.doubted("response", doubt);
+            Err(error) => {
+                self.record_lookup_failure("response", error);
                 None
             }
         }
@@ -439,7 +440,7 @@ impl Inner {
         self.limits.cache && self.limits.response_cache
     }
 
-    fn doubted(&self, what: &'static str, CacheUnavailable(code): CacheUnavailable) {
+    fn record_lookup_failure(&self, what: &'static str, CacheUnavailable(code): CacheUnavailable) {
         self.recorder
             .lookups_in_doubt
             .fetch_add(1, Ordering::Relaxed);
@@ -447,7 +448,7 @@ impl Inner {
     }
 }
 
-/// A conversation's name in eight bytes; two that meet in them are fetched ahead as one, and nothing else.
+/// Hashes a session id to eight bytes. A collision only makes two sessions be prefetched as one.
 fn digest(session: &str) -> u64 {
     let digest = blake3::hash(session.as_bytes());
     let (low, _) = digest.as_bytes().split_at(8);

@@ -17,28 +17,28 @@ use crate::process::store::NewEntry;
 use crate::process::stream::ProcessStream;
 use crate::process::{Inner, Processor};
 
-/// What keeps our entries apart from others of the same domain: it is not UTF-8, so no client's name begins with it.
+/// The key prefix that separates conversations from other entries of the domain. It is not UTF-8, so no client's key begins with it.
 const PREFIX: &[u8] = b"\xffultrakv:conversation:";
 
-/// The longest conversation, in bytes, before its next answer: the largest entry holds it with the longest answer.
-const SAID_BYTES_MAX: usize = 512 << 10;
+/// The maximum history in bytes before the next response, so that it fits in the largest entry together with the longest response.
+const HISTORY_BYTES_MAX: usize = 512 << 10;
 
-/// One conversation, as far as it went when a request of it began.
+/// A conversation as it was when one of its requests began.
 #[derive(Debug)]
 pub(super) struct Conversation {
     domain: Domain,
     key: Vec<u8>,
-    /// The version that was read; none when it begins.
+    /// The version that was read; `None` for a new conversation.
     version: Option<u64>,
-    /// Everything said, the request's own text included.
-    said: String,
+    /// The whole history, including the request's own text.
+    history: String,
 }
 
 impl Processor {
-    /// As [`Processor::open`], after everything that was said in the request's session before.
+    /// Like [`Processor::open`], but prepends the history of the request's session to the prompt.
     ///
     /// # Errors
-    /// When it is not known what was said, or it is too long; everything else comes out of the stream.
+    /// If the history cannot be read or is too long. Other errors are returned by the stream.
     pub async fn converse(
         &self,
         caller: &Caller,
@@ -52,9 +52,9 @@ impl Processor {
         let salt = request.cache_salt.as_deref();
         let domain = inner.store.lasting_domain(&caller.service, salt)?;
         let conversation = Conversation::resume(inner, domain, session, text, deadline).await?;
-        request.prompt = Prompt::Text(conversation.said.clone());
+        request.prompt = Prompt::Text(conversation.history.clone());
         let mut stream = self.open(caller, request, deadline).await?;
-        stream.belongs_to(conversation);
+        stream.set_conversation(conversation);
         Ok(stream)
     }
 }
@@ -70,36 +70,36 @@ impl Conversation {
         let key = [PREFIX, session.as_bytes()].concat();
         let before = inner.store.kept(domain, key.clone(), deadline).await;
         let before = before.map_err(ProcessError::Entry)?;
-        let (version, mut said) = match before {
+        let (version, mut history) = match before {
             None => (None, String::new()),
-            Some((said, version)) => (
+            Some((history, version)) => (
                 Some(version),
-                // Nobody else writes under this name; if somebody did, it was no conversation.
-                String::from_utf8_lossy(&said).into_owned(),
+                // Nothing else writes under this key, so the value is expected to be UTF-8.
+                String::from_utf8_lossy(&history).into_owned(),
             ),
         };
-        said.push_str(text);
-        if said.len() > SAID_BYTES_MAX {
+        history.push_str(text);
+        if history.len() > HISTORY_BYTES_MAX {
             return Err(ProcessError::ConversationTooLong {
-                bytes_max: SAID_BYTES_MAX,
+                bytes_max: HISTORY_BYTES_MAX,
             });
         }
         Ok(Self {
             domain,
             key,
             version,
-            said,
+            history,
         })
     }
 
-    /// Keeps what was said, the answer included.
-    pub(super) async fn add(self, inner: &Inner, answer: &str) -> Result<(), ProcessError> {
+    /// Stores the history with the response appended.
+    pub(super) async fn add(self, inner: &Inner, response: &str) -> Result<(), ProcessError> {
         let entry = NewEntry {
             key: self.key,
-            value: Bytes::from([&self.said, answer].concat()),
+            value: Bytes::from([&self.history, response].concat()),
             ttl: inner.limits.session_ttl,
         };
-        let deadline = inner.clock.deadline(super::compute::STORE_WITHIN);
+        let deadline = inner.clock.deadline(super::compute::STORE_TIMEOUT);
         let store = &inner.store;
         let kept = store.keep(self.domain, entry, self.version, deadline).await;
         kept.map_err(|error| match error {

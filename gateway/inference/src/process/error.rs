@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use ultrakv_cluster::EntryError;
 use ultrakv_gateway_core::problem::Problem;
 
-/// A request without an answer.
+/// Why an inference request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProcessError {
     /// Every generation slot is taken and the queue is full.
@@ -19,7 +19,7 @@ pub enum ProcessError {
         running: usize,
         /// Requests waiting.
         queued: usize,
-        /// When the next place is thought to be free.
+        /// The estimated time until a queue permit is free.
         room_in: Duration,
     },
     /// The request would wait longer for a slot than its service lets callers wait.
@@ -29,28 +29,28 @@ pub enum ProcessError {
     QueueTooLong {
         /// How long it would wait.
         wait: Duration,
-        /// How long it may.
+        /// The service's wait limit.
         wait_max: Duration,
     },
-    /// The request's deadline passed; its generation was stopped if nobody else waited for it.
+    /// The request's deadline passed; its generation was stopped unless another request was waiting for it.
     #[error("the request timed out")]
     Deadline,
     /// The caller's quota of tokens is used up.
     #[error("this credential's quota of computed tokens is used up")]
     QuotaUsedUp {
-        /// When something is there again.
+        /// The time until the quota has tokens again.
         room_in: Duration,
     },
-    /// The request would be answered too late.
+    /// The request cannot finish before its deadline.
     #[error("the request cannot finish before its deadline: too much work is queued ahead of it")]
     TooLate {
-        /// When one like it is thought to be in time.
+        /// The estimated time until a similar request could meet its deadline.
         room_in: Duration,
     },
     /// The gateway is restarting or shutting down.
     #[error("the gateway is not accepting generations at the moment")]
     Stopped,
-    /// The computation this request waited for ended without an answer.
+    /// The computation that this request waited for ended without a result.
     #[error("the generation ended without a response")]
     Lost,
     /// The prompt does not fit in the model's context.
@@ -67,7 +67,7 @@ pub enum ProcessError {
     /// The model cannot take this input.
     #[error("the model does not accept this input: {reason}")]
     Unsuitable {
-        /// Which part of it.
+        /// The part of the request that is at fault.
         fault: Fault,
         /// What is wrong with it.
         reason: String,
@@ -75,34 +75,34 @@ pub enum ProcessError {
     /// The caller's service is not configured here.
     #[error("the service `{service}` is not configured")]
     UnknownService {
-        /// The name asked for.
+        /// The requested service name.
         service: String,
     },
-    /// None of the model's servers answers.
+    /// None of the model's servers responds.
     #[error("no model server is responding")]
     ServersAway,
     /// The model's server refuses the request as wrong.
     #[error("the model server rejected the request: {reason}")]
     Refused {
-        /// What it said.
+        /// The server's error message.
         reason: String,
     },
-    /// What was said in the conversation cannot be read, or the answer not be added.
+    /// The conversation's history cannot be read, or the response cannot be appended to it.
     #[error("the conversation is unavailable: {0}")]
     Entry(EntryError),
-    /// Another message of the same conversation was answered meanwhile.
+    /// Another message of the same conversation completed in the meantime.
     #[error("another message of this conversation was answered in the meantime")]
     ConversationMoved,
-    /// What was said in the conversation is longer than can be kept.
+    /// The conversation's history is too long to be stored.
     #[error("the conversation is longer than {bytes_max} bytes")]
     ConversationTooLong {
-        /// The most that is kept.
+        /// The maximum length of a history, in bytes.
         bytes_max: usize,
     },
     /// The model failed while computing.
     #[error("the model failed on this request")]
     Model {
-        /// What it said; for the log, not for the caller.
+        /// The model's error message; for the log, not for the caller.
         reason: String,
     },
 }
@@ -155,7 +155,7 @@ impl ProcessError {
         }
     }
 
-    /// What the caller can do about it.
+    /// Returns a suggested fix for the caller.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -196,7 +196,7 @@ impl ProcessError {
         }
     }
 
-    /// The HTTP status it is seen as.
+    /// Returns the HTTP status of the error.
     #[must_use]
     pub const fn status(&self) -> StatusCode {
         match self {
@@ -219,7 +219,7 @@ impl ProcessError {
         }
     }
 
-    /// Whether the request was sent away before anything was done for it, to come back when there is room for it.
+    /// Whether admission control or a quota refused the request before any work was done, so that it can be retried later.
     #[must_use]
     pub const fn is_sent_away(&self) -> bool {
         matches!(
@@ -231,22 +231,29 @@ impl ProcessError {
         )
     }
 
-    /// The seconds to wait before a retry makes sense, where it does: as far as it can be foreseen, until there is room.
+    /// Returns the `Retry-After` value in seconds, if a retry makes sense: the estimated time until there is capacity.
     #[must_use]
     pub fn retry_after_s(&self) -> Option<u32> {
-        let room_in = match self {
-            Self::Busy { room_in, .. }
-            | Self::QuotaUsedUp { room_in }
-            | Self::TooLate { room_in } => *room_in,
+        let retry_after = match self {
+            Self::Busy {
+                room_in: retry_after,
+                ..
+            }
+            | Self::QuotaUsedUp {
+                room_in: retry_after,
+            }
+            | Self::TooLate {
+                room_in: retry_after,
+            } => *retry_after,
             Self::QueueTooLong { wait, wait_max } => wait.saturating_sub(*wait_max),
             Self::Stopped | Self::ServersAway => Duration::ZERO,
             _ => return None,
         };
-        let seconds = room_in.as_millis().div_ceil(1_000);
+        let seconds = retry_after.as_millis().div_ceil(1_000);
         Some(u32::try_from(seconds).unwrap_or(u32::MAX).max(1))
     }
 
-    /// The parameter at fault, where there is one. Doors know the prompt by different names.
+    /// Returns the parameter at fault, if any. `prompt` is the API's name for the prompt field.
     #[must_use]
     pub const fn parameter(&self, prompt: &'static str) -> Option<&'static str> {
         match self {
@@ -263,7 +270,7 @@ impl ProcessError {
         }
     }
 
-    /// What the caller of a door is told whose prompt has that name.
+    /// Converts the error into a response. `prompt` is the API's name for the prompt field.
     #[must_use]
     pub fn problem(self, prompt: &'static str) -> Problem {
         if let Self::Model { reason } = &self {
@@ -290,7 +297,7 @@ impl ProcessError {
 /// Which part of a request does not suit the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The prompt, whatever the door calls it.
+    /// The prompt, whatever the API calls it.
     Prompt,
     /// The parameter of that name.
     Parameter(&'static str),
@@ -301,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_sent_away_is_told_when_there_will_be_room() {
+    fn throttled_request_gets_a_retry_time() {
         let check = |error: ProcessError, seconds| {
             assert_eq!(error.retry_after_s(), seconds, "{error}");
             assert_eq!(error.is_sent_away(), seconds > Some(1), "{error}");
@@ -324,9 +331,19 @@ mod tests {
             "the estimated wait for a generation slot is 7.0s; the service's limit is 5s"
         );
         check(long, Some(3));
-        let room_in = time(90_000);
-        check(ProcessError::TooLate { room_in }, Some(90));
-        check(ProcessError::QuotaUsedUp { room_in }, Some(90));
+        let retry_after = time(90_000);
+        check(
+            ProcessError::TooLate {
+                room_in: retry_after,
+            },
+            Some(90),
+        );
+        check(
+            ProcessError::QuotaUsedUp {
+                room_in: retry_after,
+            },
+            Some(90),
+        );
         check(ProcessError::Stopped, Some(1));
         check(ProcessError::Deadline, None);
     }

@@ -11,10 +11,10 @@ pub(crate) enum Extension {
     None,
     /// Further sampling controls for the embedded engine.
     Filters(Filters),
-    /// The request goes to a model server as it is. The stream's text is then lines of [`Relayed`], and the answer's text is the
+    /// The request goes to a model server as it is. The stream's text is then lines of [`Relayed`], and the output's text is the
     /// whole response as JSON.
     Relay(RawRequest),
-    /// The embedded engine scores these texts instead of generating. The answer's text is their probabilities as JSON.
+    /// The embedded engine scores these texts instead of generating. The output's text is their probabilities as JSON.
     Score(Vec<String>),
 }
 
@@ -32,7 +32,7 @@ impl Extension {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Relayed<C = Value> {
     Chunk(C),
-    /// The stream fails next.
+    /// The server's error response, after which the stream fails.
     Rejection(Rejection),
 }
 

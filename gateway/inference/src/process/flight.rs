@@ -18,8 +18,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::Placement;
-use crate::process::answer::{Answer, CacheUse};
 use crate::process::error::ProcessError;
+use crate::process::output::{CacheUse, ModelOutput};
 
 /// Names a flight: a digest under the caller's domain.
 pub(crate) type FlightKey = [u8; 32];
@@ -30,11 +30,11 @@ pub(crate) type FlightOutcome = Result<FlightResult, ProcessError>;
 /// The result that a finished flight gives to all its subscribers.
 #[derive(Debug, Clone)]
 pub(crate) struct FlightResult {
-    /// The answer.
-    pub(crate) answer: Arc<Answer>,
+    /// The output.
+    pub(crate) output: Arc<ModelOutput>,
     /// What the cache contributed to computing it.
     pub(crate) cache: CacheUse,
-    /// When its first token was there, counted from the arrival of whoever took off.
+    /// The time to the first token, counted from the arrival of the leading request.
     pub(crate) first_token_us: u64,
 }
 
@@ -47,7 +47,7 @@ pub(crate) enum Progress {
     Done(FlightResult),
 }
 
-/// Every flight in the air. Cheap to clone; clones share.
+/// The table of flights in progress. Cheap to clone; clones share state.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Flights {
     table: Arc<Mutex<BTreeMap<FlightKey, Arc<Flight>>>>,
@@ -58,11 +58,11 @@ pub(crate) struct Flights {
 struct Flight {
     log: watch::Sender<Log>,
     abandoned: CancellationToken,
-    /// Changed only under the table's lock, so that nobody joins a flight being abandoned.
+    /// The number of subscriptions. Changed only under the table's lock, so that no request joins a flight that is being abandoned.
     subscriptions: Mutex<usize>,
 }
 
-/// What the computation has produced so far. Bounded by the answer's length.
+/// The computation's output so far. Bounded by the response's length.
 #[derive(Debug, Default)]
 struct Log {
     text: String,
@@ -70,12 +70,12 @@ struct Log {
     placement: Option<Placement>,
 }
 
-/// What joining a flight gave.
+/// The caller's role after joining a flight.
 #[derive(Debug)]
 pub(crate) enum Joined {
     /// The caller must compute.
     Lead(Lead, Subscription),
-    /// Somebody computes already.
+    /// Another request is already computing.
     Follow(Subscription),
 }
 
@@ -95,8 +95,8 @@ impl Flights {
         Joined::Lead(self.lead(Some(key), flight), subscription)
     }
 
-    /// Starts a flight that nobody else can join.
-    pub(crate) fn alone(&self) -> (Lead, Subscription) {
+    /// Starts a flight that no other request can join.
+    pub(crate) fn start_private(&self) -> (Lead, Subscription) {
         let flight = Flight::new();
         let subscription = self.subscription(None, &flight);
         (self.lead(None, flight), subscription)
@@ -136,7 +136,7 @@ impl Flights {
         }
     }
 
-    /// Takes a flight out of the table, unless another took its place already.
+    /// Removes a flight from the table, unless another has already replaced it.
     fn remove(table: &mut BTreeMap<FlightKey, Arc<Flight>>, key: FlightKey, flight: &Arc<Flight>) {
         if table
             .get(&key)
@@ -182,17 +182,17 @@ impl Lead {
         });
     }
 
-    /// Ends the flight. Whoever asks from now on starts a new one. Only the first end counts.
+    /// Ends the flight; later requests start a new one. Only the first outcome counts.
     pub(crate) fn finish(&self, outcome: FlightOutcome) {
         self.settle(outcome);
     }
 
-    /// Whether nobody waits any more.
+    /// Whether all subscriptions have been dropped.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.flight.abandoned.is_cancelled()
     }
 
-    /// Resolves when nobody waits any more, and tells so from any thread.
+    /// Returns a token that is cancelled when all subscriptions have been dropped. It can be checked from any thread.
     pub(crate) fn abandoned(&self) -> CancellationToken {
         self.flight.abandoned.clone()
     }
@@ -217,7 +217,7 @@ impl Drop for Lead {
     }
 }
 
-/// The waiting side of a flight. Dropping it is going away.
+/// The waiting side of a flight. Dropping it leaves the flight.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     flight: Arc<Flight>,
@@ -287,12 +287,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::process::answer::Finish;
+    use crate::process::output::Finish;
 
     const KEY: FlightKey = [7; 32];
 
-    fn landing(text: &str) -> FlightResult {
-        let answer = Answer {
+    fn flight_result(text: &str) -> FlightResult {
+        let output = ModelOutput {
             text: text.to_owned(),
             prompt_tokens: 3,
             completion_tokens: 2,
@@ -300,7 +300,7 @@ mod tests {
             reused_tokens: 0,
         };
         FlightResult {
-            answer: Arc::new(answer),
+            output: Arc::new(output),
             cache: CacheUse::None,
             first_token_us: 0,
         }
@@ -327,7 +327,7 @@ mod tests {
         loop {
             match subscription.next().await? {
                 Progress::Delta(delta) => text.push_str(&delta),
-                Progress::Done(landing) => return Ok((text, landing)),
+                Progress::Done(result) => return Ok((text, result)),
             }
         }
     }
@@ -341,11 +341,11 @@ mod tests {
         lead.push("cd");
         let mut second = follow(&flights);
         lead.push("ef");
-        lead.finish(Ok(landing("abcdef")));
+        lead.finish(Ok(flight_result("abcdef")));
         for reader in [&mut first, &mut second] {
-            let (text, landing) = read_all(reader).await.unwrap();
+            let (text, result) = read_all(reader).await.unwrap();
             assert_eq!(text, "abcdef");
-            assert_eq!(landing.answer.text, "abcdef");
+            assert_eq!(result.output.text, "abcdef");
         }
         assert_eq!(flights.len(), 0);
     }
@@ -358,12 +358,12 @@ mod tests {
         drop(first);
         assert!(!lead.abandoned().is_cancelled());
         lead.push("still here");
-        lead.finish(Ok(landing("still here")));
+        lead.finish(Ok(flight_result("still here")));
         assert_eq!(read_all(&mut second).await.unwrap().0, "still here");
     }
 
     #[tokio::test]
-    async fn an_abandoned_flight_is_told_and_cannot_be_joined() {
+    async fn abandoned_flight_is_cancelled_and_cannot_be_joined() {
         let flights = Flights::default();
         let (old_lead, first) = lead(&flights);
         let second = follow(&flights);
@@ -371,11 +371,11 @@ mod tests {
         drop(first);
         old_lead.abandoned().cancelled().await;
         let (new_lead, mut reader) = lead(&flights);
-        // The old computation ends late; it must not touch the flight that took its place.
-        old_lead.finish(Ok(landing("old")));
+        // The old computation ends late; it must not affect the flight that replaced it.
+        old_lead.finish(Ok(flight_result("old")));
         let _joins_the_new_one = follow(&flights);
-        new_lead.finish(Ok(landing("new")));
-        assert_eq!(read_all(&mut reader).await.unwrap().1.answer.text, "new");
+        new_lead.finish(Ok(flight_result("new")));
+        assert_eq!(read_all(&mut reader).await.unwrap().1.output.text, "new");
     }
 
     #[tokio::test]
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_vanished_lead_never_leaves_anybody_waiting() {
+    async fn dropped_lead_fails_its_followers() {
         let flights = Flights::default();
         let (lead, mut first) = lead(&flights);
         let waiting = tokio::spawn(async move { read_all(&mut first).await.map(|_| ()) });
@@ -405,17 +405,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_joins_a_flight_that_flies_alone() {
+    async fn private_flight_cannot_be_joined() {
         let flights = Flights::default();
-        let (alone, mut reader) = flights.alone();
+        let (lead, mut reader) = flights.start_private();
         assert_eq!(flights.len(), 0);
-        alone.finish(Ok(landing("mine")));
-        assert_eq!(read_all(&mut reader).await.unwrap().1.answer.text, "mine");
+        lead.finish(Ok(flight_result("mine")));
+        assert_eq!(read_all(&mut reader).await.unwrap().1.output.text, "mine");
     }
 
     /// What a test can do to the flights of one key.
     #[derive(Debug, Clone, Copy)]
-    enum Act {
+    enum Action {
         Join,
         Leave(usize),
         Read(usize),
@@ -424,14 +424,14 @@ mod tests {
         Vanish(usize),
     }
 
-    fn any_act() -> impl Strategy<Value = Act> {
+    fn any_action() -> impl Strategy<Value = Action> {
         prop_oneof![
-            Just(Act::Join),
-            (0_usize..4).prop_map(Act::Leave),
-            (0_usize..4).prop_map(Act::Read),
-            (0_usize..3).prop_map(Act::Push),
-            (0_usize..3).prop_map(Act::Finish),
-            (0_usize..3).prop_map(Act::Vanish),
+            Just(Action::Join),
+            (0_usize..4).prop_map(Action::Leave),
+            (0_usize..4).prop_map(Action::Read),
+            (0_usize..3).prop_map(Action::Push),
+            (0_usize..3).prop_map(Action::Finish),
+            (0_usize..3).prop_map(Action::Vanish),
         ]
     }
 
@@ -454,15 +454,15 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(1_000))]
         #[test]
         fn flights_behave_like_their_naive_model(
-            acts in proptest::collection::vec(any_act(), 1..60),
+            actions in proptest::collection::vec(any_action(), 1..60),
         ) {
             let flights = Flights::default();
             let mut naive: Vec<Naive> = Vec::new();
             let mut leads: Vec<(usize, Lead)> = Vec::new();
             let mut readers: Vec<(usize, usize, Subscription)> = Vec::new();
-            for act in acts {
-                match act {
-                    Act::Join => {
+            for action in actions {
+                match action {
+                    Action::Join => {
                         let open = naive.iter().rposition(Naive::can_be_joined);
                         match (flights.join(KEY), open) {
                             (Joined::Follow(reader), Some(flight)) => {
@@ -477,13 +477,13 @@ mod tests {
                             (joined, open) => prop_assert!(false, "{joined:?}, model: {open:?}"),
                         }
                     }
-                    Act::Leave(index) if index < readers.len() => {
+                    Action::Leave(index) if index < readers.len() => {
                         let (flight, _, reader) = readers.swap_remove(index);
                         drop(reader);
                         naive[flight].readers -= 1;
                         naive[flight].abandoned |= naive[flight].readers == 0;
                     }
-                    Act::Read(index) if index < readers.len() => {
+                    Action::Read(index) if index < readers.len() => {
                         let (flight, read, reader) = &mut readers[index];
                         let model = &naive[*flight];
                         match reader.unread() {
@@ -501,17 +501,17 @@ mod tests {
                             }
                         }
                     }
-                    Act::Push(index) if index < leads.len() => {
+                    Action::Push(index) if index < leads.len() => {
                         let (flight, lead) = &leads[index];
                         lead.push("piece ");
                         naive[*flight].text.push_str("piece ");
                     }
-                    Act::Finish(index) if index < leads.len() => {
+                    Action::Finish(index) if index < leads.len() => {
                         let (flight, lead) = leads.swap_remove(index);
-                        lead.finish(Ok(landing("whole")));
+                        lead.finish(Ok(flight_result("whole")));
                         naive[flight].ended = Some(Ok(()));
                     }
-                    Act::Vanish(index) if index < leads.len() => {
+                    Action::Vanish(index) if index < leads.len() => {
                         let (flight, lead) = leads.swap_remove(index);
                         drop(lead);
                         naive[flight].ended = Some(Err(ProcessError::Lost));
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn a_storm_of_joins_and_departures_computes_once_a_flight_and_loses_nobody() {
+    async fn concurrent_joins_and_departures_lose_no_reader() {
         let flights = Flights::default();
         let mut readers = tokio::task::JoinSet::new();
         for index in 0..400_u32 {
@@ -543,7 +543,7 @@ mod tests {
                                 lead.push(piece);
                                 tokio::task::yield_now().await;
                             }
-                            lead.finish(Ok(landing("one two three")));
+                            lead.finish(Ok(flight_result("one two three")));
                         });
                         subscription
                     }

@@ -13,14 +13,14 @@ use ultrakv_actors::clock::Stopwatch;
 
 use crate::admission::{GenerationPermit, Spent};
 use crate::backend::{Generation, Prefill};
-use crate::process::answer::{Answer, Finish};
 use crate::process::chain::Chain;
 use crate::process::error::ProcessError;
 use crate::process::flight::Lead;
+use crate::process::output::{Finish, ModelOutput};
 use crate::process::store::{CachedBlock, NewBlock};
 
-/// Blocks on their way to the cache. Few, because a generation makes them slower than the cache takes
-/// them; when the cache is slower after all, the generation waits rather than memory grows.
+/// The capacity of the channel of blocks to the cache. It is small because a generation usually produces blocks more slowly than
+/// the cache stores them. If not, the generation waits instead of using more memory.
 pub(super) const BLOCKS_IN_FLIGHT_MAX: usize = 4;
 
 /// What a generation reports, in order.
@@ -28,17 +28,20 @@ pub(super) const BLOCKS_IN_FLIGHT_MAX: usize = 4;
 pub(super) enum GenerationEvent {
     /// A whole block.
     Block(NewBlock),
-    /// The prompt is computed, so many tokens behind so many that were restored, in so long.
+    /// The prompt is computed: `tokens` tokens after `before` restored ones, in `elapsed_us`.
     Prefilled {
         tokens: u32,
         before: u32,
         elapsed_us: u64,
     },
-    /// The end: the answer, and when its first token was there.
-    Answer { answer: Answer, first_token_us: u64 },
-    /// The end: an error.
+    /// The final event on success: the output, and the time to its first token.
+    Finished {
+        output: ModelOutput,
+        first_token_us: u64,
+    },
+    /// The final event on failure.
     Failed(ProcessError),
-    /// The end: nobody waits.
+    /// The final event when no request is waiting any more.
     Abandoned,
 }
 
@@ -50,7 +53,7 @@ pub(super) struct Job {
     /// Texts to score instead of generating.
     pub(super) candidates: Option<Vec<String>>,
     pub(super) lead: Arc<Lead>,
-    pub(super) made: mpsc::Sender<GenerationEvent>,
+    pub(super) events: mpsc::Sender<GenerationEvent>,
     /// Cancelled when the cache takes no more blocks of this generation.
     pub(super) blocks_unwanted: CancellationToken,
     /// Runs since the request arrived.
@@ -73,8 +76,8 @@ impl From<ProcessError> for Halt {
 pub(super) fn generate(mut job: Job, permit: GenerationPermit) -> u64 {
     let mut spent = None;
     let end = match job.run(&mut spent) {
-        Ok((answer, first_token_us)) => GenerationEvent::Answer {
-            answer,
+        Ok((output, first_token_us)) => GenerationEvent::Finished {
+            output,
             first_token_us,
         },
         Err(Halt::Abandoned) => GenerationEvent::Abandoned,
@@ -85,38 +88,38 @@ pub(super) fn generate(mut job: Job, permit: GenerationPermit) -> u64 {
         Some(spent) => permit.done(spent),
         None => drop(permit),
     }
-    // Nobody listening means that the node shuts down; there is nobody left to tell.
-    let _shutting_down = job.made.blocking_send(end);
+    // The receiver is gone only when the node is shutting down.
+    let _shutting_down = job.events.blocking_send(end);
     spent.map_or(0, |spent| spent.tokens())
 }
 
 impl Job {
-    fn run(&mut self, spent: &mut Option<Spent>) -> Result<(Answer, u64), Halt> {
+    fn run(&mut self, spent: &mut Option<Spent>) -> Result<(ModelOutput, u64), Halt> {
         let prompt_tokens = self.generation.tokens().len();
         let reused_tokens = self.restore()?;
         let begun_us = elapsed_us(&self.stopwatch);
         let mut tokens_done = reused_tokens;
-        let whole = self.prefill(&mut tokens_done);
+        let prefill_result = self.prefill(&mut tokens_done);
         let prefilled_us = elapsed_us(&self.stopwatch);
         let computed_tokens = count(tokens_done.saturating_sub(reused_tokens));
         let prompt = Spent {
             prompt_tokens: computed_tokens.into(),
             prefill: Duration::from_micros(prefilled_us.saturating_sub(begun_us)),
-            answer_tokens: 0,
+            output_tokens: 0,
             decode: Duration::ZERO,
-            is_whole: false,
+            is_complete: false,
         };
-        // Also where its callers left in the middle of the prompt: the blocks until there are kept, and who asks again begins behind them.
+        // Recorded even if the callers left during prefill: the blocks computed so far are kept, and a retry continues after them.
         *spent = (computed_tokens > 0).then_some(prompt);
-        whole?;
+        prefill_result?;
         let prefilled = GenerationEvent::Prefilled {
             tokens: computed_tokens,
             before: count(reused_tokens),
             elapsed_us: prefilled_us.saturating_sub(begun_us),
         };
-        let sent = self.made.blocking_send(prefilled);
+        let sent = self.events.blocking_send(prefilled);
         sent.map_err(|_shutting_down| Halt::Abandoned)?;
-        let answer = |text: String, completion_tokens: u32, finish: Finish| Answer {
+        let output = |text: String, completion_tokens: u32, finish: Finish| ModelOutput {
             text,
             prompt_tokens: count(prompt_tokens),
             completion_tokens,
@@ -125,20 +128,20 @@ impl Job {
         };
         if let Some(texts) = self.candidates.take() {
             let scores = serde_json::Value::from(self.generation.score(&texts)?).to_string();
-            return Ok((answer(scores, 0, Finish::Stop), elapsed_us(&self.stopwatch)));
+            return Ok((output(scores, 0, Finish::Stop), elapsed_us(&self.stopwatch)));
         }
         let decoded = self.decode();
         let completion_tokens = self.generation.tokens().len().saturating_sub(prompt_tokens);
         let completion_tokens = count(completion_tokens);
         let decode_us = elapsed_us(&self.stopwatch).saturating_sub(prefilled_us);
         *spent = Some(Spent {
-            answer_tokens: completion_tokens.into(),
+            output_tokens: completion_tokens.into(),
             decode: Duration::from_micros(decode_us),
-            is_whole: decoded.is_ok(),
+            is_complete: decoded.is_ok(),
             ..prompt
         });
         let (text, finish, first_token_us) = decoded?;
-        Ok((answer(text, completion_tokens, finish), first_token_us))
+        Ok((output(text, completion_tokens, finish), first_token_us))
     }
 
     fn restore(&mut self) -> Result<usize, Halt> {
@@ -157,7 +160,7 @@ impl Job {
         Ok(tokens)
     }
 
-    /// Computes the prompt. However it ends, `tokens_done` says how far it came.
+    /// Computes the prompt. `tokens_done` reports the progress even on failure.
     fn prefill(&mut self, tokens_done: &mut usize) -> Result<(), Halt> {
         let prompt_tokens = self.generation.tokens().len();
         loop {
@@ -167,7 +170,7 @@ impl Job {
                 Prefill::More { tokens_done } => tokens_done,
                 Prefill::Done => prompt_tokens,
             };
-            // At once, so that requests with the same prefix profit while we decode.
+            // Hand the blocks over at once, so that requests with the same prefix can use them during decoding.
             self.hand_over_blocks()?;
             if prefill == Prefill::Done {
                 return Ok(());
@@ -199,7 +202,7 @@ impl Job {
         }
     }
 
-    /// Sends completed blocks off. Waits while too many are on their way.
+    /// Sends completed blocks to the cache. Blocks while the channel is full.
     fn hand_over_blocks(&mut self) -> Result<(), Halt> {
         let sealed = self.generation.take_sealed();
         if sealed.is_empty() || self.blocks_unwanted.is_cancelled() {
@@ -209,7 +212,7 @@ impl Job {
             let Some(block) = self.chain.seal(block, self.generation.tokens()) else {
                 continue;
             };
-            let sent = self.made.blocking_send(GenerationEvent::Block(block));
+            let sent = self.events.blocking_send(GenerationEvent::Block(block));
             sent.map_err(|_shutting_down| Halt::Abandoned)?;
         }
         Ok(())

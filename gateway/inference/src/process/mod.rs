@@ -12,7 +12,6 @@
 //!                                 └─ or external model servers ────────────┘
 //! ```
 
-mod answer;
 mod batch;
 mod canonical;
 mod chain;
@@ -23,6 +22,7 @@ mod error;
 mod extension;
 mod flight;
 mod generate;
+mod output;
 mod request;
 mod response;
 mod stats;
@@ -36,11 +36,12 @@ mod upstream;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use answer::{Answer, CacheUse, Finish, ProcessOutcome};
 pub use error::{Fault, ProcessError};
 pub(crate) use extension::{Extension, Relayed};
+pub use output::{CacheUse, Finish, ModelOutput, ProcessOutcome};
 pub use request::{
-    CacheControl, Door, KeepHints, NEXT_USE_MS_MAX, Priority, ProcessRequest, Prompt, Sampling,
+    CacheControl, InferenceApi, KeepHints, NEXT_USE_MS_MAX, Priority, ProcessRequest, Prompt,
+    Sampling,
 };
 pub use stats::{LATENCY_BOUNDS_US, LatencyStats, ProcessStats, THROUGHPUT_WINDOW_S};
 pub use stats::{ms, seconds};
@@ -64,21 +65,24 @@ use crate::process::stats::Recorder;
 use crate::process::store::Store;
 use crate::service_actor::Services;
 
-/// What the settings say about the path.
+// Earlier names, which released programs use.
+pub use self::{InferenceApi as Door, ModelOutput as Answer};
+
+/// The settings of the inference pipeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessLimits {
     /// Whether anything is read from or written to the cache; without it every request is computed,
     /// equal ones at the same time still once.
     pub cache: bool,
-    /// Whether answers are stored and found again.
+    /// Whether responses are cached.
     pub response_cache: bool,
-    /// How long a stored answer is found.
+    /// The TTL of a cached response.
     pub response_ttl: Duration,
     /// `max_length` where a request of `process` gives none.
     pub max_length_default: u32,
     /// The largest `max_length`.
     pub max_length_max: u32,
-    /// How long what was said in a conversation is kept after its last message.
+    /// How long a conversation's history is kept after its last message.
     pub session_ttl: Duration,
     /// Characters of a request's text.
     pub text_chars_max: u32,
@@ -87,7 +91,7 @@ pub struct ProcessLimits {
 }
 
 impl ProcessLimits {
-    /// Those of the settings.
+    /// Takes the limits from the settings.
     #[must_use]
     pub fn from_settings(settings: &Settings) -> Self {
         let Settings {
@@ -130,10 +134,10 @@ struct Inner {
 }
 
 impl Processor {
-    /// Starts the path on a node: its actors join the node's tree.
+    /// Starts the pipeline on a node, and attaches its actors to the node's supervision tree.
     ///
     /// # Errors
-    /// When an actor does not start.
+    /// If an actor does not start.
     pub async fn start(
         node: &Node,
         cluster: ClusterHandle,
@@ -147,17 +151,17 @@ impl Processor {
         node.attach(gateway_actor::branch(&admission, &services, &names))
             .await?;
         let limits = ProcessLimits::from_settings(settings);
-        let around = (limits, node.clock().clone());
-        Ok(Self::over(
+        let environment = (limits, node.clock().clone());
+        Ok(Self::from_parts(
             Arc::new(cluster),
             model,
             (admission, services),
-            around,
+            environment,
         ))
     }
 
-    /// A path over any store and any model.
-    fn over(
+    /// Creates a pipeline over any store and any model.
+    fn from_parts(
         store: Arc<dyn Store>,
         model: Model,
         (admission, services): (Admission, Services),
@@ -180,11 +184,11 @@ impl Processor {
         }
     }
 
-    /// Answers a request of a service, whole.
+    /// Runs a request and returns its complete result. Dropping the future cancels the request: unless another request waits for
+    /// the same response, the generation stops within one chunk or token.
     ///
     /// # Errors
-    /// Every [`ProcessError`]. Dropping the future is going away: unless somebody else waits for the
-    /// same answer its generation stops within one chunk or token.
+    /// Any [`ProcessError`].
     pub async fn run(
         &self,
         caller: &Caller,
@@ -194,11 +198,11 @@ impl Processor {
         self.open(caller, request, deadline).await?.whole().await
     }
 
-    /// Starts to answer a request of a service; the answer comes piece by piece. Somebody waits for it: it is refused where it would wait
-    /// longer than the service lets callers wait.
+    /// Starts an interactive request and returns its response stream. The request is refused if it would exceed its service's wait
+    /// limit.
     ///
     /// # Errors
-    /// [`ProcessError::UnknownService`]; everything else comes out of the stream.
+    /// [`ProcessError::UnknownService`] or [`ProcessError::QuotaUsedUp`]; other errors are returned by the stream.
     pub async fn open(
         &self,
         caller: &Caller,
@@ -235,7 +239,7 @@ impl Processor {
         }
     }
 
-    /// The same for a route that needs them.
+    /// Returns the external servers, for a route that needs them.
     ///
     /// # Errors
     /// 404 if the node runs the model itself.
@@ -256,7 +260,8 @@ impl Processor {
         Ok(*opaque_key(&domain.effective, purpose).as_bytes())
     }
 
-    /// As [`Processor::open`], for work that nobody waits for at a door: it takes its turn however long that lasts, up to its deadline.
+    /// Like [`Processor::open`], for background work: the request waits for a slot until its deadline, regardless of the service's
+    /// wait limit.
     ///
     /// # Errors
     /// As [`Processor::open`].
@@ -275,7 +280,7 @@ impl Processor {
         caller: &Caller,
         (request, extension): (ProcessRequest, Extension),
         deadline: Deadline,
-        is_unhurried: bool,
+        is_background: bool,
     ) -> Result<ProcessStream, ProcessError> {
         let inner = &self.inner;
         let stopwatch = inner.clock.stopwatch();
@@ -286,27 +291,30 @@ impl Processor {
         let key = RequestKey::new(&inner.model_identity, &request).extended(&extension);
         let mut stream =
             ProcessStream::new(Arc::clone(inner), &caller.service, deadline, stopwatch);
-        if let Some(answer) = inner.cached_answer(&request, domain, &key).await {
-            stream.answer_is(answer);
+        if let Some(output) = inner.cached_response(&request, domain, &key).await {
+            stream.set_cached(output);
             return Ok(stream);
         }
         let quotas = inner.quotas_of(caller).await;
         let quotas = quotas.inspect_err(|error| inner.recorder.failed(error))?;
         let joins = request.is_shareable() && request.cache == CacheControl::Normal;
         let joined = if joins {
-            // Under the domain: a follower must be entitled to what it follows. And who is in a hurry follows nobody who is not, nor does
-            // who has time follow somebody who has little: a flight that would come too late for its first passenger never takes off.
-            let in_hurry = u8::from(!is_unhurried);
-            let patience = magnitude(inner.clock.remaining(deadline));
+            // The key is derived in the caller's domain, so a follower is entitled to the result. It also separates interactive
+            // from background requests, and long deadlines from short ones, because a flight is refused if it would be too late for
+            // its leader.
+            let is_interactive = u8::from(!is_background);
+            let timeout_class = magnitude(inner.clock.remaining(deadline));
             let mut flight = blake3::Hasher::new();
-            flight.update(key.as_bytes()).update(&[in_hurry, patience]);
+            flight
+                .update(key.as_bytes())
+                .update(&[is_interactive, timeout_class]);
             if let Extension::Relay(relayed) = &extension {
                 relayed.hash_delivery(&mut flight);
             }
             let flight = *opaque_key(&domain.effective, flight.finalize().as_bytes()).as_bytes();
             inner.flights.join(flight)
         } else {
-            let (lead, subscription) = inner.flights.alone();
+            let (lead, subscription) = inner.flights.start_private();
             Joined::Lead(lead, subscription)
         };
         match joined {
@@ -325,16 +333,18 @@ impl Processor {
                     domain,
                     key,
                     deadline,
-                    wait_max: wait_max.filter(|_| !is_unhurried),
-                    is_unhurried,
+                    wait_max: wait_max.filter(|_| !is_background),
+                    is_background,
                     quotas,
                     stopwatch,
                 };
-                // Whoever joins later finds the flight in the trace of the request that began it.
+                // The flight is traced as part of the request that began it, not of later followers.
                 match self.inner.model.clone() {
-                    Model::Own(backend) => tokio::spawn(trace::carried(context.fly(backend, lead))),
+                    Model::Own(backend) => {
+                        tokio::spawn(trace::propagate(context.compute(backend, lead)))
+                    }
                     Model::Servers(servers) => {
-                        tokio::spawn(trace::carried(context.ask(servers, lead)))
+                        tokio::spawn(trace::propagate(context.compute_upstream(servers, lead)))
                     }
                 };
             }
@@ -342,7 +352,7 @@ impl Processor {
         Ok(stream)
     }
 
-    /// A conversation as a prompt: the model's own text, where its template is here.
+    /// Converts a conversation into a prompt, rendered with the chat template if the model runs in this process.
     ///
     /// # Errors
     /// [`ProcessError::Unsuitable`] when the model's template refuses it.
@@ -353,7 +363,7 @@ impl Processor {
         }
     }
 
-    /// The model behind the path.
+    /// Returns the metadata of the served model.
     #[must_use]
     pub fn model(&self) -> &ModelCard {
         self.inner.model.card()
@@ -367,7 +377,7 @@ impl Processor {
         is_cached || self.model().gpu && cache != CacheUse::Response
     }
 
-    /// A short name for weights and numerics together; equal names answer equally.
+    /// Returns a short fingerprint of the weights and numerics; equal fingerprints give equal responses.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         let digest = blake3::hash(&self.inner.model_identity).to_hex();
@@ -377,13 +387,13 @@ impl Processor {
         )
     }
 
-    /// When the path came to life, in Unix seconds.
+    /// Returns when the pipeline started, in Unix seconds.
     #[must_use]
     pub fn started_unix_s(&self) -> u64 {
         self.inner.started_unix_s
     }
 
-    /// The time now, in Unix seconds, for answers that carry it.
+    /// Returns the current time in Unix seconds, for responses that carry it.
     #[must_use]
     pub fn unix_s(&self) -> u64 {
         self.inner.clock.unix().seconds()
@@ -393,19 +403,19 @@ impl Processor {
         &self.inner.clock
     }
 
-    /// What the settings say.
+    /// Returns the pipeline's settings.
     #[must_use]
     pub fn limits(&self) -> ProcessLimits {
         self.inner.limits
     }
 
-    /// The services' own figures.
+    /// Returns the handle of the services' statistics and limits.
     #[must_use]
     pub fn services(&self) -> &Services {
         &self.inner.services
     }
 
-    /// The path's figures now.
+    /// Returns the pipeline's current statistics.
     #[must_use]
     pub fn stats(&self) -> ProcessStats {
         let inner = &self.inner;
@@ -417,29 +427,31 @@ impl Processor {
 }
 
 impl Inner {
-    /// Where what is computed for a caller is counted, as long as each of its quotas has something left.
+    /// Returns the caller's token quotas, or fails if one of them is used up.
     async fn quotas_of(&self, caller: &Caller) -> Result<Vec<Bucket>, ProcessError> {
         if !self.limits.quotas {
             return Ok(Vec::new());
         }
         let quotas = buckets(caller, Measure::Tokens);
         for (client, rate) in &quotas {
-            if let Some(room_in) = self.store.charge(*client, *rate, 0).await {
-                return Err(ProcessError::QuotaUsedUp { room_in });
+            if let Some(retry_after) = self.store.charge(*client, *rate, 0).await {
+                return Err(ProcessError::QuotaUsedUp {
+                    room_in: retry_after,
+                });
             }
         }
         Ok(quotas)
     }
 }
 
-/// A time by the binary digits of its seconds: two of one magnitude differ by less than a factor of two.
+/// Returns the bit length of a duration's seconds. Durations of equal magnitude differ by less than a factor of two.
 fn magnitude(time: Duration) -> u8 {
     let digits = u64::BITS - time.as_secs().leading_zeros();
     u8::try_from(digits).unwrap_or(u8::MAX)
 }
 
-/// Everything about a model that changes its answers, as bytes: its served name, and what decides the
-/// contents of its blocks. Of servers nothing but the name is known.
+/// Encodes everything about a model that affects its responses: its served name, and the inputs that determine its blocks. For
+/// external servers, only the name is known.
 fn identity(model: &Model) -> Vec<u8> {
     let name = model.card().name.as_bytes();
     let (inputs, text) = match model {

@@ -4,19 +4,19 @@
 
 use crate::backend::ChatMessage;
 
-/// The door a request came through. Part of the canonical key, because doors prepare prompts
-/// differently and promise different things about caching.
+/// The API that received a request. Part of the canonical key, because the APIs prepare prompts differently and have different
+/// caching guarantees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Door {
-    /// `POST /api/v1/kv-cache/process`: every answer is cached, as documented.
+pub enum InferenceApi {
+    /// `POST /api/v1/kv-cache/process`: every response is cached, as documented.
     Process,
-    /// `POST /v1/chat/completions`: cached only when the answer is reproducible.
+    /// `POST /v1/chat/completions`: cached only when the response is reproducible.
     Chat,
-    /// `POST /v1/completions`: cached only when the answer is reproducible.
+    /// `POST /v1/completions`: cached only when the response is reproducible.
     Completion,
 }
 
-impl Door {
+impl InferenceApi {
     /// A stable number for the canonical encoding; never renumber.
     #[must_use]
     pub const fn tag(self) -> u8 {
@@ -37,7 +37,7 @@ pub enum Prompt {
     Rendered(String),
     /// Token ids, to be used as they stand.
     Tokens(Vec<u32>),
-    /// A conversation, for a model whose template is elsewhere.
+    /// A conversation, for an external server that applies its own chat template.
     Chat(Vec<ChatMessage>),
 }
 
@@ -50,14 +50,14 @@ pub struct Sampling {
     pub temperature: f64,
     /// Nucleus mass, in (0, 1].
     pub top_p: f64,
-    /// Makes a sampled answer reproducible.
+    /// Makes a sampled response reproducible.
     pub seed: Option<u64>,
-    /// Text that ends the answer; it is not part of the answer.
+    /// Stop sequences; they are not included in the response.
     pub stop: Vec<String>,
 }
 
 impl Sampling {
-    /// Whether equal requests have equal answers by construction.
+    /// Whether equal requests have equal responses by construction.
     #[must_use]
     pub fn is_reproducible(&self) -> bool {
         self.temperature == 0.0 || self.seed.is_some()
@@ -73,11 +73,11 @@ pub enum CacheControl {
     /// `no-cache`: compute afresh, then store for others.
     NoCache,
     /// `no-store`: the response is neither read nor stored, and no block of it is stored. Blocks
-    /// that others stored may still be read: they tell nobody anything about this request.
+    /// that others stored may still be read: that reveals nothing about this request.
     NoStore,
 }
 
-/// Who goes first when generations of one service queue. Ties go to whoever came first.
+/// The order in which queued generations of one service run. Ties are first come, first served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Priority {
     /// Before everything else.
@@ -103,7 +103,7 @@ impl Priority {
         Self::Background,
     ];
 
-    /// How many are more urgent.
+    /// Returns the number of priorities that are more urgent than this one.
     #[must_use]
     pub const fn step(self) -> u8 {
         match self {
@@ -146,46 +146,45 @@ impl Priority {
 /// One request to the process path.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProcessRequest {
-    /// Where it came from.
-    pub door: Door,
-    /// What to continue.
+    /// The API that received the request.
+    pub door: InferenceApi,
+    /// The prompt.
     pub prompt: Prompt,
-    /// How to continue it.
+    /// The sampling parameters.
     pub sampling: Sampling,
     /// An opaque name the caller gives its conversation: echoed, and part of the response's key.
     /// It separates nothing else: equal prefixes share blocks whatever the session.
     pub session_id: Option<String>,
-    /// Place in the queue.
+    /// The priority in the queue.
     pub priority: Priority,
-    /// A caller's own separation inside its service's domain: requests under different salts share
+    /// Partitions the service's domain: requests under different salts share
     /// neither blocks nor responses.
     pub cache_salt: Option<String>,
     /// How far the caches may be used.
     pub cache: CacheControl,
-    /// What becomes of the blocks that it reads and makes.
+    /// Retention hints for the blocks that the request reads and computes.
     pub hints: KeepHints,
 }
 
 pub use ultrakv_gateway_core::limits::NEXT_USE_MS_MAX;
 
-/// What a caller says of the blocks of its request: hints and a limit, no part of the answer nor of its key.
+/// A caller's retention hints and TTL for the blocks of its request. They affect neither the response nor its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct KeepHints {
     /// New blocks are among the last to be evicted.
     pub pin: bool,
-    /// Milliseconds after which new blocks are gone.
+    /// The TTL of new blocks, in milliseconds.
     pub ttl_ms: Option<u64>,
-    /// The conversation goes on in about so many milliseconds.
+    /// The expected time until the conversation continues, in milliseconds.
     pub next_use_ms: Option<u64>,
 }
 
 impl ProcessRequest {
-    /// Whether an answer to this request may be given to an equal request, now or later.
-    /// `process` promises that for every answer; the OpenAI doors only where sampling is
-    /// reproducible.
+    /// Whether the response may be given to an equal request, now or later. `process` always allows that; the `OpenAI` APIs only if
+    /// sampling is reproducible.
     #[must_use]
     pub fn is_shareable(&self) -> bool {
-        self.door == Door::Process || self.sampling.is_reproducible()
+        self.door == InferenceApi::Process || self.sampling.is_reproducible()
     }
 }
 

@@ -6,15 +6,15 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::process::answer::Answer;
 use crate::process::canonical::RequestKey;
+use crate::process::output::ModelOutput;
 
-/// What keeps our entries apart from others of the same domain: it is not UTF-8, so no client's name begins with it.
+/// The key prefix that separates cached responses from other entries of the domain. It is not UTF-8, so no client's key begins with it.
 const PREFIX: &[u8] = b"\xffultrakv:response:";
-/// Changes when the stored form does; another form is a miss.
-const FORM: u32 = 1;
+/// The version of the stored format; an entry of another version is a miss.
+const FORMAT_VERSION: u32 = 1;
 
-/// An answer as it is stored.
+/// A response as it is stored.
 #[derive(Debug, Serialize, Deserialize)]
 struct Stored<A> {
     form: u32,
@@ -26,17 +26,20 @@ pub(super) fn entry_key(key: &RequestKey) -> Vec<u8> {
     [PREFIX, key.as_bytes()].concat()
 }
 
-/// The entry's value, or `None` where an answer cannot be written down (it always can).
-pub(super) fn encode(answer: &Answer) -> Option<Bytes> {
-    serde_json::to_vec(&Stored { form: FORM, answer })
-        .ok()
-        .map(Bytes::from)
+/// Encodes the entry's value. Returns `None` if serialization fails, which is not expected.
+pub(super) fn encode(output: &ModelOutput) -> Option<Bytes> {
+    serde_json::to_vec(&Stored {
+        form: FORMAT_VERSION,
+        answer: output,
+    })
+    .ok()
+    .map(Bytes::from)
 }
 
-/// The answer of an entry, or `None` when it is not one we understand.
-pub(super) fn decode(value: &[u8]) -> Option<Answer> {
-    let stored: Stored<Answer> = serde_json::from_slice(value).ok()?;
-    (stored.form == FORM).then_some(stored.answer)
+/// Decodes an entry's value. Returns `None` if it is malformed or of another version.
+pub(super) fn decode(value: &[u8]) -> Option<ModelOutput> {
+    let stored: Stored<ModelOutput> = serde_json::from_slice(value).ok()?;
+    (stored.form == FORMAT_VERSION).then_some(stored.answer)
 }
 
 #[cfg(test)]
@@ -44,19 +47,19 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::process::answer::Finish;
+    use crate::process::output::Finish;
 
     proptest! {
         #[test]
-        fn an_answer_survives_being_stored(text in ".*", tokens in any::<[u32; 3]>()) {
-            let answer = Answer {
+        fn stored_output_round_trips(text in ".*", tokens in any::<[u32; 3]>()) {
+            let output = ModelOutput {
                 text,
                 prompt_tokens: tokens[0],
                 completion_tokens: tokens[1],
                 finish: Finish::Stop,
                 reused_tokens: tokens[2],
             };
-            prop_assert_eq!(decode(&encode(&answer).unwrap()), Some(answer));
+            prop_assert_eq!(decode(&encode(&output).unwrap()), Some(output));
         }
 
         #[test]
@@ -67,7 +70,7 @@ mod tests {
 
     #[test]
     fn another_form_is_a_miss() {
-        let answer = Answer {
+        let output = ModelOutput {
             text: String::new(),
             prompt_tokens: 1,
             completion_tokens: 1,
@@ -75,8 +78,8 @@ mod tests {
             reused_tokens: 0,
         };
         let other = serde_json::to_vec(&Stored {
-            form: FORM + 1,
-            answer,
+            form: FORMAT_VERSION + 1,
+            answer: output,
         })
         .unwrap();
         assert_eq!(decode(&other), None);

@@ -10,15 +10,15 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use ultrakv_cache::Now;
 
-use crate::process::answer::{CacheUse, ProcessOutcome};
 use crate::process::error::ProcessError;
+use crate::process::output::{CacheUse, ProcessOutcome};
 
 /// Seconds over which throughput is averaged.
 pub const THROUGHPUT_WINDOW_S: usize = 60;
-/// The longest latency told apart; longer ones count as this.
+/// The longest latency that is recorded; longer ones are clamped to it.
 const LATENCY_US_MAX: u64 = 3_600_000_000;
 
-/// Upper ends of the buckets that [`LatencyStats::buckets`] counts in, in microseconds: from a stored answer on a fast machine to
+/// Upper ends of the buckets that [`LatencyStats::buckets`] counts in, in microseconds: from a cached response on a fast machine to
 /// a long prompt on a slow one, and through the limits that the documented rules name (0.1, 0.5, 1, 2 and 5 seconds).
 pub const LATENCY_BOUNDS_US: [u64; 15] = [
     500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
@@ -38,52 +38,52 @@ pub struct LatencyStats {
     pub p95_ms: f64,
     /// 99 of 100 requests took at most this, in milliseconds.
     pub p99_ms: f64,
-    /// All of them together, in microseconds.
+    /// The sum of all latencies, in microseconds.
     pub sum_us: u64,
-    /// Requests that took at most the bound of the same place in [`LATENCY_BOUNDS_US`].
+    /// Cumulative counts: the requests that took at most the bound at the same index in [`LATENCY_BOUNDS_US`].
     pub buckets: [u64; LATENCY_BOUNDS_US.len()],
 }
 
-/// The process path's figures since the node started, except where said otherwise.
+/// The pipeline's statistics since the node started, unless stated otherwise.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct ProcessStats {
-    /// Requests that ended, with or without an answer.
+    /// Finished requests, successful or not.
     pub total_requests: u64,
-    /// Requests answered by a whole cached answer, `coalesced_requests` included.
+    /// Requests served from the response cache, including `coalesced_requests`.
     pub cached_requests: u64,
-    /// Requests that shared the answer of an equal request already running.
+    /// Requests that shared the response of an identical request that was already running.
     pub coalesced_requests: u64,
     /// Requests that computed, but continued from a cached prefix.
     pub prefix_hits: u64,
     /// Requests that found nothing cached.
     pub misses: u64,
-    /// Requests that ended without an answer, by the error's code.
+    /// Requests that failed.
     pub errors: u64,
-    /// Requests whose caller went away before the end; neither answered nor errors.
+    /// Requests whose caller left before the end; counted neither as successes nor as errors.
     pub abandoned: u64,
     /// Requests refused because the queue was full or too long; part of `errors`.
     pub busy: u64,
     /// Requests whose deadline passed; part of `errors`.
     pub deadline_exceeded: u64,
-    /// (cached requests + prefix hits) / answered requests; 0 before the first answer.
+    /// (cached requests + prefix hits) / successful requests; 0 before the first success.
     pub hit_rate: f64,
-    /// 1 - `hit_rate`; 0 before the first answer.
+    /// 1 - `hit_rate`; 0 before the first success.
     pub miss_rate: f64,
     /// Prompt tokens that did not have to be computed.
     pub tokens_reused: u64,
-    /// Prompt tokens that had to be.
+    /// Prompt tokens that were computed.
     pub tokens_computed: u64,
     /// Tokens generated.
     pub tokens_generated: u64,
-    /// Whole answers: from arrival to the last byte being ready.
+    /// The latency of successful requests, from arrival until the last byte is ready.
     pub latency: LatencyStats,
-    /// The same for requests answered by a whole cached answer.
+    /// The latency of requests served from the response cache.
     pub latency_response_hit: LatencyStats,
     /// Time to first token of requests that continued from a cached prefix.
     pub first_token_warm: LatencyStats,
     /// Time to first token of requests that computed everything.
     pub first_token_cold: LatencyStats,
-    /// Answers a second over the last [`THROUGHPUT_WINDOW_S`] whole seconds.
+    /// Successful requests per second over the last [`THROUGHPUT_WINDOW_S`] whole seconds.
     pub throughput_rps: f64,
     /// Generations running now.
     pub generations_active: usize,
@@ -91,7 +91,7 @@ pub struct ProcessStats {
     pub generations_queued: usize,
     /// Generations started.
     pub generations_started: u64,
-    /// Generations given up because nobody waited for them any more, running or about to.
+    /// Generations, running or about to, that were cancelled because no request waited for them any more.
     pub generations_cancelled: u64,
     /// Blocks handed to the cache and stored or known there.
     pub blocks_stored: u64,
@@ -112,7 +112,7 @@ pub(crate) struct Recorder {
     pub(crate) lookups_in_doubt: AtomicU64,
 }
 
-/// What one finished request changes, together.
+/// The statistics that a finished request updates under one lock.
 #[derive(Debug)]
 struct Totals {
     counts: ProcessStats,
@@ -143,8 +143,8 @@ impl Recorder {
         }
     }
 
-    /// Counts an answer.
-    pub(crate) fn answered(&self, outcome: &ProcessOutcome, now: Now) {
+    /// Counts a successful request.
+    pub(crate) fn record_success(&self, outcome: &ProcessOutcome, now: Now) {
         let mut totals = self.totals.lock();
         let totals = &mut *totals;
         totals.counts.total_requests += 1;
@@ -171,7 +171,7 @@ impl Recorder {
         totals.counts.tokens_generated += u64::from(outcome.answer.completion_tokens);
     }
 
-    /// Counts a request without an answer.
+    /// Counts a failed request.
     pub(crate) fn failed(&self, error: &ProcessError) {
         let mut totals = self.totals.lock();
         totals.counts.total_requests += 1;
@@ -191,21 +191,21 @@ impl Recorder {
     }
 
     /// Counts a request whose caller went away.
-    pub(crate) fn left(&self) {
+    pub(crate) fn record_abandoned(&self) {
         let mut totals = self.totals.lock();
         totals.counts.total_requests += 1;
         totals.counts.abandoned += 1;
     }
 
-    /// A consistent copy of everything but the slots' and the queue's use, which admission knows.
+    /// Returns a consistent copy of all statistics except the active and queued generations, which admission control tracks.
     pub(crate) fn snapshot(&self, now: Now) -> ProcessStats {
         let totals = self.totals.lock();
         let mut stats = totals.counts.clone();
         let hits = stats.cached_requests + stats.prefix_hits;
-        let answered = hits + stats.misses;
-        if answered > 0 {
-            stats.hit_rate = ratio(hits, answered);
-            stats.miss_rate = ratio(stats.misses, answered);
+        let successes = hits + stats.misses;
+        if successes > 0 {
+            stats.hit_rate = ratio(hits, successes);
+            stats.miss_rate = ratio(stats.misses, successes);
         }
         stats.latency = totals.latency.stats();
         stats.latency_response_hit = totals.latency_response_hit.stats();
@@ -248,8 +248,8 @@ impl Latencies {
             histogram.saturating_record(us);
         }
         self.sum_us = self.sum_us.saturating_add(us);
-        let place = LATENCY_BOUNDS_US.partition_point(|bound| *bound < us);
-        if let Some(bucket) = self.buckets.get_mut(place) {
+        let index = LATENCY_BOUNDS_US.partition_point(|bound| *bound < us);
+        if let Some(bucket) = self.buckets.get_mut(index) {
             *bucket += 1;
         }
     }
@@ -278,10 +278,10 @@ impl Latencies {
     }
 }
 
-/// Answers in each of the last seconds.
+/// Successful requests in each of the last seconds.
 #[derive(Debug)]
 struct Throughput {
-    /// (second, answers in it), by second modulo the window.
+    /// Pairs of a second and its count, indexed by the second modulo the window.
     seconds: [(u64, u64); THROUGHPUT_WINDOW_S],
     first_second: Option<u64>,
 }
@@ -308,20 +308,20 @@ impl Throughput {
         }
     }
 
-    /// The mean over the window, or over the time since the first answer where that is shorter.
+    /// Returns the mean rate over the window, or over the time since the first success if that is shorter.
     fn per_second(&self, now: Now) -> f64 {
         let Some(first) = self.first_second else {
             return 0.0;
         };
         let second = now.0 / 1_000;
         let window = u64::try_from(THROUGHPUT_WINDOW_S).unwrap_or(u64::MAX);
-        let answers = self
+        let successes = self
             .seconds
             .iter()
             .filter(|(at, _)| *at <= second && second - at < window)
             .map(|(_, count)| count)
             .sum();
-        ratio(answers, (second.saturating_sub(first) + 1).min(window))
+        ratio(successes, (second.saturating_sub(first) + 1).min(window))
     }
 }
 
@@ -353,10 +353,10 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::process::answer::{Answer, Finish};
+    use crate::process::output::{Finish, ModelOutput};
 
     fn outcome(cache: CacheUse, latency_us: u64) -> ProcessOutcome {
-        let answer = Answer {
+        let output = ModelOutput {
             text: String::new(),
             prompt_tokens: 100,
             completion_tokens: 5,
@@ -369,7 +369,7 @@ mod tests {
             CacheUse::None => 0,
         };
         ProcessOutcome {
-            answer: Arc::new(answer),
+            answer: Arc::new(output),
             cache,
             coalesced: false,
             reused_tokens,
@@ -388,10 +388,10 @@ mod tests {
     #[test]
     fn rates_and_tokens_add_up() {
         let recorder = Recorder::new();
-        recorder.answered(&outcome(CacheUse::None, 8_000), Now(1_000));
-        recorder.answered(&outcome(CacheUse::Prefix, 4_000), Now(1_000));
-        recorder.answered(&outcome(CacheUse::Response, 200), Now(1_500));
-        recorder.answered(&outcome(CacheUse::Response, 200), Now(2_500));
+        recorder.record_success(&outcome(CacheUse::None, 8_000), Now(1_000));
+        recorder.record_success(&outcome(CacheUse::Prefix, 4_000), Now(1_000));
+        recorder.record_success(&outcome(CacheUse::Response, 200), Now(1_500));
+        recorder.record_success(&outcome(CacheUse::Response, 200), Now(2_500));
         recorder.failed(&ProcessError::Deadline);
         recorder.failed(&ProcessError::Busy {
             running: 1,
@@ -424,12 +424,12 @@ mod tests {
     fn buckets_count_what_took_at_most_their_bound() {
         let recorder = Recorder::new();
         for us in [500, 501, 2_000_000, 2_000_001, LATENCY_US_MAX + 1] {
-            recorder.answered(&outcome(CacheUse::Response, us), Now(0));
+            recorder.record_success(&outcome(CacheUse::Response, us), Now(0));
         }
         let latency = recorder.snapshot(Now(0)).latency;
         let within = |bound| {
-            let place = LATENCY_BOUNDS_US.iter().position(|end| *end == bound);
-            latency.buckets[place.expect("one of the bounds")]
+            let index = LATENCY_BOUNDS_US.iter().position(|end| *end == bound);
+            latency.buckets[index.expect("one of the bounds")]
         };
         assert_eq!((within(500), within(1_000)), (1, 2));
         assert_eq!((within(1_000_000), within(2_000_000)), (2, 3));
@@ -450,12 +450,12 @@ mod tests {
     fn throughput_forgets_what_left_the_window() {
         let recorder = Recorder::new();
         for _ in 0..30 {
-            recorder.answered(&outcome(CacheUse::None, 1), Now(0));
+            recorder.record_success(&outcome(CacheUse::None, 1), Now(0));
         }
         assert_eq!(recorder.snapshot(Now(999)).throughput_rps, 30.0);
         assert_eq!(recorder.snapshot(Now(59_000)).throughput_rps, 0.5);
         assert_eq!(recorder.snapshot(Now(60_000)).throughput_rps, 0.0);
-        recorder.answered(&outcome(CacheUse::None, 1), Now(60_000));
+        recorder.record_success(&outcome(CacheUse::None, 1), Now(60_000));
         assert!(recorder.snapshot(Now(60_500)).throughput_rps > 0.0);
     }
 }

@@ -38,16 +38,16 @@ pub(crate) struct NewBlock {
     pub(crate) depth: u32,
     pub(crate) header: BlockHeader,
     pub(crate) payload: Bytes,
-    /// What its request's caller said of keeping it.
+    /// The retention hints of its request.
     pub(crate) hints: KeepHints,
 }
 
 /// The chain that one generation stores.
 #[derive(Debug)]
 pub(crate) struct WrittenChain {
-    /// From the root on, at least to the block that is stored next.
+    /// The addresses from the root on, at least up to the block that is stored next.
     pub(crate) addresses: Vec<BlockAddress>,
-    /// What stored the block before it.
+    /// The writer that stored the previous block.
     pub(crate) writer: Option<ChainWriter>,
 }
 
@@ -69,19 +69,17 @@ pub(crate) trait Store: Send + Sync + 'static {
     /// [`ProcessError::UnknownService`].
     fn domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError>;
 
-    /// Their domain for what must be found whichever contract the service accepts, now or later.
+    /// The callers' domain for data that must remain visible if the service's accepted contract changes.
     ///
     /// # Errors
     /// [`ProcessError::UnknownService`].
     fn lasting_domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError>;
 
-    /// A request has come and will soon ask for this chain, in this conversation if its client names one. A word for whoever
-    /// fetches ahead; nothing waits for it.
-    fn arriving(&self, _domain: Domain, _coming: PrefetchHint) {}
+    /// Notifies the prefetcher that a request has arrived and will soon read this chain. Does not wait.
+    fn arriving(&self, _domain: Domain, _hint: PrefetchHint) {}
 
-    /// A chain is expected to be used again in about so many milliseconds, by this conversation if its client names one. A hint, which
-    /// fails silently.
-    fn expected(&self, _domain: Domain, _coming: PrefetchHint, _ms: u64) -> BoxFuture<'static, ()> {
+    /// Hints that a chain will be used again in about this many milliseconds, by the session if there is one. Fails silently.
+    fn expected(&self, _domain: Domain, _hint: PrefetchHint, _ms: u64) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 
@@ -90,11 +88,12 @@ pub(crate) trait Store: Send + Sync + 'static {
         false
     }
 
-    /// So many tokens were computed, that many others before them, in so long. As [`Store::arriving`].
+    /// Reports that `tokens` tokens were computed after `before` others, and how long it took. Like [`Store::arriving`], it does
+    /// not wait.
     fn computed(&self, _tokens: u32, _before: u32, _elapsed_us: u64) {}
 
-    /// Takes tokens that were computed out of a caller's quota, whether they are there or not. None while anything is left; else how long
-    /// until there is something again.
+    /// Charges computed tokens to a caller's quota, even if they exceed it. Returns `None` while the quota has tokens left, or else
+    /// the time until it has again.
     fn charge(
         &self,
         _client: ClientKey,
@@ -104,7 +103,8 @@ pub(crate) trait Store: Send + Sync + 'static {
         Box::pin(std::future::ready(None))
     }
 
-    /// How many leading blocks of a chain are cached, without fetching any; none when in doubt, since this only weighs requests.
+    /// Returns how many leading blocks of a chain are cached, without fetching any. Returns 0 on failure, since it is only used to
+    /// estimate a request's cost.
     fn cached(
         &self,
         _domain: Domain,
@@ -150,10 +150,10 @@ pub(crate) trait Store: Send + Sync + 'static {
         deadline: Deadline,
     ) -> BoxFuture<'static, Result<Option<(Bytes, u64)>, EntryError>>;
 
-    /// Writes a kept entry in the place of that version of it; of none where there was none.
+    /// Writes a kept entry if its current version is `replaces`, where `None` means absent.
     ///
     /// # Errors
-    /// When it holds another version by now, when it was refused, or when it is not known whether it was written.
+    /// If the entry has another version by now, the write was refused, or its outcome is unknown.
     fn keep(
         &self,
         domain: Domain,

@@ -18,8 +18,8 @@ use crate::process::store::{
     CacheUnavailable, CachedBlock, NewBlock, NewEntry, PrefetchHint, Store, WrittenChain,
 };
 
-/// How long holders are asked to hear a hint.
-const HINT_WITHIN: Duration = Duration::from_secs(2);
+/// The timeout for delivering a hint to the holders of the blocks.
+const HINT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Store for ClusterHandle {
     fn has_gpu_shard(&self) -> bool {
@@ -41,30 +41,30 @@ impl Store for ClusterHandle {
         })
     }
 
-    fn arriving(&self, domain: Domain, coming: PrefetchHint) {
+    fn arriving(&self, domain: Domain, prefetch: PrefetchHint) {
         let PrefetchHint {
             chain,
             block_tokens,
             session,
-        } = coming;
+        } = prefetch;
         let session = session.map(SessionName);
-        // What the prefetch actor has no room for is fetched when it is asked for.
+        // If the prefetch actor is busy, the blocks are fetched on demand instead.
         let _busy = self
             .prefetch()
             .arrived(&domain, chain, block_tokens, session);
     }
 
-    fn expected(&self, domain: Domain, coming: PrefetchHint, ms: u64) -> BoxFuture<'static, ()> {
-        if let Some(session) = coming.session {
+    fn expected(&self, domain: Domain, prefetch: PrefetchHint, ms: u64) -> BoxFuture<'static, ()> {
+        if let Some(session) = prefetch.session {
             let hint = SessionHint::Due { ms };
-            // As above: a hint that is not heard costs a wait.
+            // A dropped hint only costs latency.
             let _busy = self.prefetch().hinted(&domain, SessionName(session), hint);
         }
         let cluster = self.clone();
         async move {
-            let deadline = cluster.clock().deadline(HINT_WITHIN);
-            let heard = cluster.expect(&domain, &coming.chain, ms, deadline).await;
-            if let Err(error) = heard {
+            let deadline = cluster.clock().deadline(HINT_TIMEOUT);
+            let delivered = cluster.expect(&domain, &prefetch.chain, ms, deadline).await;
+            if let Err(error) = delivered {
                 tracing::debug!(%error, "a cache hint was not delivered");
             }
         }
@@ -84,8 +84,8 @@ impl Store for ClusterHandle {
     ) -> BoxFuture<'static, Option<Duration>> {
         let cluster = self.clone();
         async move {
-            let standing = cluster.count_used(&client, rate, tokens).await;
-            (!standing.is_granted).then(|| Duration::from_millis(standing.wait_ms))
+            let allowance = cluster.count_used(&client, rate, tokens).await;
+            (!allowance.is_granted).then(|| Duration::from_millis(allowance.wait_ms))
         }
         .boxed()
     }

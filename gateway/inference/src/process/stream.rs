@@ -10,11 +10,11 @@ use ultrakv_actors::clock::{Deadline, Stopwatch};
 
 use crate::backend::{Model, Placement};
 use crate::process::Inner;
-use crate::process::answer::{Answer, CacheUse, ProcessOutcome};
 use crate::process::conversation::Conversation;
 use crate::process::error::ProcessError;
 use crate::process::flight::{FlightResult, Progress, Subscription};
 use crate::process::generate::elapsed_us;
+use crate::process::output::{CacheUse, ModelOutput, ProcessOutcome};
 use crate::service_actor::RequestOutcome;
 
 /// What comes out of a stream.
@@ -26,7 +26,7 @@ pub enum ProcessEvent {
     Done(ProcessOutcome),
 }
 
-/// An answer on its way to one request.
+/// The response stream of one request.
 pub struct ProcessStream {
     inner: Arc<Inner>,
     service: String,
@@ -36,18 +36,18 @@ pub struct ProcessStream {
     stopwatch: Stopwatch,
     source: Source,
     first_us: Option<u64>,
-    /// What the answer is to be added to.
+    /// The conversation that the response is appended to.
     conversation: Option<Conversation>,
     /// The model server that gave the first event.
     pub(crate) placement: Option<Placement>,
 }
 
-/// Where the answer comes from.
+/// The source and delivery state of the response.
 enum Source {
-    /// It was stored.
-    Stored(Arc<Answer>),
-    /// It was stored, and its text has been handed out.
-    Told(Arc<Answer>),
+    /// It was found in the response cache.
+    Stored(Arc<ModelOutput>),
+    /// It was found in the response cache, and its text has been delivered.
+    Delivered(Arc<ModelOutput>),
     /// It is being computed.
     Flight {
         subscription: Subscription,
@@ -79,12 +79,12 @@ impl ProcessStream {
         }
     }
 
-    /// Whether the answer is known to be cached, or computed for another request.
+    /// Whether the response is known to be cached, or computed for another request.
     pub(crate) const fn is_shared(&self) -> bool {
         !matches!(self.source, Source::Flight { follows: false, .. })
     }
 
-    /// Makes the time that is left a limit on the wait for each piece, instead of on the whole answer. The embedded engine
+    /// Makes the time that is left a limit on the wait for each piece, instead of on the whole response. The embedded engine
     /// keeps its deadline, which bounds the CPU time of a request.
     pub(crate) fn keep_flowing(&mut self) {
         if let Model::Servers(_) = self.inner.model {
@@ -92,13 +92,13 @@ impl ProcessStream {
         }
     }
 
-    /// Has the answer added to a conversation before it is over.
-    pub(super) fn belongs_to(&mut self, conversation: Conversation) {
+    /// Makes the stream append the response to a conversation before it ends.
+    pub(super) fn set_conversation(&mut self, conversation: Conversation) {
         self.conversation = Some(conversation);
     }
 
-    pub(super) fn answer_is(&mut self, answer: Answer) {
-        self.source = Source::Stored(Arc::new(answer));
+    pub(super) fn set_cached(&mut self, output: ModelOutput) {
+        self.source = Source::Stored(Arc::new(output));
     }
 
     pub(super) fn follow(&mut self, subscription: Subscription) {
@@ -133,13 +133,13 @@ impl ProcessStream {
                 let stopwatch = self.stopwatch;
                 self.first_us.get_or_insert_with(|| elapsed_us(&stopwatch));
             }
-            Ok(ProcessEvent::Done(outcome)) => self.count_answer(outcome),
+            Ok(ProcessEvent::Done(outcome)) => self.count_success(outcome),
             Err(error) => self.count_failure(error),
         }
         next
     }
 
-    /// The whole answer, without its pieces.
+    /// Waits for the complete result, discarding the pieces.
     ///
     /// # Errors
     /// As [`ProcessStream::next`].
@@ -161,17 +161,17 @@ impl ProcessStream {
     async fn advance(&mut self) -> Result<ProcessEvent, ProcessError> {
         match &mut self.source {
             Source::Ended => Err(ProcessError::Lost),
-            Source::Stored(answer) => {
-                let answer = Arc::clone(answer);
-                self.source = Source::Told(Arc::clone(&answer));
-                if answer.text.is_empty() {
-                    return Ok(self.done_from_stored(answer));
+            Source::Stored(output) => {
+                let output = Arc::clone(output);
+                self.source = Source::Delivered(Arc::clone(&output));
+                if output.text.is_empty() {
+                    return Ok(self.done_from_stored(output));
                 }
-                Ok(ProcessEvent::Delta(answer.text.clone()))
+                Ok(ProcessEvent::Delta(output.text.clone()))
             }
-            Source::Told(answer) => {
-                let answer = Arc::clone(answer);
-                Ok(self.done_from_stored(answer))
+            Source::Delivered(output) => {
+                let output = Arc::clone(output);
+                Ok(self.done_from_stored(output))
             }
             Source::Flight {
                 subscription,
@@ -187,39 +187,39 @@ impl ProcessStream {
                     Err(_elapsed) => Err(ProcessError::Deadline),
                     Ok(Err(error)) => Err(error),
                     Ok(Ok(Progress::Delta(text))) => Ok(ProcessEvent::Delta(text)),
-                    Ok(Ok(Progress::Done(landing))) => Ok(self.done_from_flight(landing, follows)),
+                    Ok(Ok(Progress::Done(result))) => Ok(self.done_from_flight(result, follows)),
                 }
             }
         }
     }
 
-    fn done_from_stored(&self, answer: Arc<Answer>) -> ProcessEvent {
+    fn done_from_stored(&self, output: Arc<ModelOutput>) -> ProcessEvent {
         let latency_us = elapsed_us(&self.stopwatch);
         ProcessEvent::Done(ProcessOutcome {
             cache: CacheUse::Response,
             coalesced: false,
-            reused_tokens: answer.prompt_tokens,
+            reused_tokens: output.prompt_tokens,
             computed_tokens: 0,
             first_token_us: self.first_us.unwrap_or(latency_us),
             latency_us,
-            answer,
+            answer: output,
         })
     }
 
-    /// For whoever took off, what the flight did; for a follower, an answer it did not compute.
-    fn done_from_flight(&self, landing: FlightResult, follows: bool) -> ProcessEvent {
+    /// Builds the final event. The leader reports what the flight computed; a follower reports a response hit.
+    fn done_from_flight(&self, result: FlightResult, follows: bool) -> ProcessEvent {
         let FlightResult {
-            answer,
+            output,
             cache,
             first_token_us,
-        } = landing;
+        } = result;
         let latency_us = elapsed_us(&self.stopwatch);
-        let prompt_tokens = answer.prompt_tokens;
+        let prompt_tokens = output.prompt_tokens;
         let found = follows || cache == CacheUse::Response;
         let reused_tokens = if found {
             prompt_tokens
         } else {
-            answer.reused_tokens
+            output.reused_tokens
         };
         let first_us = self.first_us.unwrap_or(latency_us);
         ProcessEvent::Done(ProcessOutcome {
@@ -227,18 +227,18 @@ impl ProcessStream {
             coalesced: follows,
             reused_tokens,
             computed_tokens: prompt_tokens.saturating_sub(reused_tokens),
-            // The first token may have no text yet; the thread that made it knows best.
+            // The first token may have no text, so the generating thread's time is more accurate.
             first_token_us: if follows {
                 first_us
             } else {
                 first_token_us.min(first_us)
             },
             latency_us,
-            answer,
+            answer: output,
         })
     }
 
-    fn count_answer(&mut self, outcome: &ProcessOutcome) {
+    fn count_success(&mut self, outcome: &ProcessOutcome) {
         self.source = Source::Ended;
         // The target is documented for use in `log.level`, so it does not follow the module path.
         tracing::debug!(
@@ -252,8 +252,8 @@ impl ProcessStream {
         );
         self.inner
             .recorder
-            .answered(outcome, self.inner.clock.now());
-        let ended = RequestOutcome::Answered {
+            .record_success(outcome, self.inner.clock.now());
+        let ended = RequestOutcome::Succeeded {
             cache: outcome.cache,
             reused: outcome.reused_tokens,
             computed: outcome.computed_tokens,
@@ -266,7 +266,7 @@ impl ProcessStream {
         if matches!(self.source, Source::Ended) {
             return;
         }
-        // Going away from the flight too: after its deadline nobody reads this stream any more.
+        // This also drops the subscription to the flight, because the stream is not read after an error.
         self.source = Source::Ended;
         self.inner.recorder.failed(error);
         self.inner
@@ -278,7 +278,7 @@ impl ProcessStream {
 impl Drop for ProcessStream {
     fn drop(&mut self) {
         if !matches!(self.source, Source::Ended) {
-            self.inner.recorder.left();
+            self.inner.recorder.record_abandoned();
             self.inner
                 .services
                 .ended(&self.service, RequestOutcome::Failed);

@@ -59,7 +59,7 @@ async fn rig_of(slots: usize, queue: usize) -> Rig {
         text_chars_max: 100_000,
         quotas: true,
     };
-    let processor = Processor::over(
+    let processor = Processor::from_parts(
         Arc::<FakeStore>::clone(&store),
         Model::Own(Arc::<FakeModel>::clone(&model)),
         (admission.clone(), Services::default()),
@@ -80,7 +80,7 @@ async fn rig_of(slots: usize, queue: usize) -> Rig {
 
 fn request(text: &str) -> ProcessRequest {
     ProcessRequest {
-        door: Door::Process,
+        door: InferenceApi::Process,
         prompt: Prompt::Text(text.to_owned()),
         sampling: Sampling {
             tokens_max: Some(6),
@@ -116,7 +116,7 @@ impl Rig {
             .await
     }
 
-    async fn answer(&self, service: &str, request: ProcessRequest) -> ProcessOutcome {
+    async fn run_ok(&self, service: &str, request: ProcessRequest) -> ProcessOutcome {
         self.run(service, request).await.expect("an answer")
     }
 
@@ -146,14 +146,14 @@ async fn eventually(holds: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn a_second_request_reuses_what_the_first_computed_and_answers_the_same() {
+async fn second_request_reuses_the_prefix_and_gives_the_same_output() {
     let rig = rig().await;
-    let cold = rig.answer("a", fresh(TEXT)).await;
+    let cold = rig.run_ok("a", fresh(TEXT)).await;
     assert_eq!(
         (cold.cache, cold.reused_tokens, cold.computed_tokens),
         (CacheUse::None, 0, 21)
     );
-    let warm = rig.answer("a", fresh(TEXT)).await;
+    let warm = rig.run_ok("a", fresh(TEXT)).await;
     let reused = PROMPT_BLOCKS * BLOCK_TOKENS;
     assert_eq!(
         (warm.cache, warm.reused_tokens, warm.computed_tokens),
@@ -163,22 +163,22 @@ async fn a_second_request_reuses_what_the_first_computed_and_answers_the_same() 
     assert_eq!(cold.answer.text.len(), 6);
 
     let longer = format!("{TEXT}{}!", cold.answer.text);
-    let continued = rig.answer("a", fresh(&longer)).await;
+    let continued = rig.run_ok("a", fresh(&longer)).await;
     assert!(
         continued.reused_tokens > reused,
         "blocks that decoding filled are reused too"
     );
-    let whole_blocks = rig.answer("a", fresh("exactly-sixteen!")).await;
+    let whole_blocks = rig.run_ok("a", fresh("exactly-sixteen!")).await;
     assert_eq!(whole_blocks.cache, CacheUse::None);
-    let again = rig.answer("a", fresh("exactly-sixteen!")).await;
+    let again = rig.run_ok("a", fresh("exactly-sixteen!")).await;
     assert_eq!(again.reused_tokens, 12, "the last token is always computed");
 }
 
 #[tokio::test]
-async fn a_stored_answer_is_found_whole_and_computes_nothing() {
+async fn cached_response_is_returned_without_computing() {
     let rig = rig().await;
-    let cold = rig.answer("a", request(TEXT)).await;
-    let hit = rig.answer("a", request(TEXT)).await;
+    let cold = rig.run_ok("a", request(TEXT)).await;
+    let hit = rig.run_ok("a", request(TEXT)).await;
     assert_eq!((hit.cache, hit.coalesced), (CacheUse::Response, false));
     assert_eq!((hit.reused_tokens, hit.computed_tokens), (21, 0));
     assert_eq!(hit.answer, cold.answer);
@@ -187,7 +187,7 @@ async fn a_stored_answer_is_found_whole_and_computes_nothing() {
         session_id: Some("s".to_owned()),
         ..request(TEXT)
     };
-    assert_eq!(rig.answer("a", session).await.cache, CacheUse::Prefix);
+    assert_eq!(rig.run_ok("a", session).await.cache, CacheUse::Prefix);
 }
 
 #[tokio::test]
@@ -197,7 +197,7 @@ async fn no_store_leaves_nothing_behind_and_no_cache_computes_afresh() {
         cache: CacheControl::NoStore,
         ..request(TEXT)
     };
-    let first = rig.answer("a", secret.clone()).await;
+    let first = rig.run_ok("a", secret.clone()).await;
     assert_eq!(first.cache, CacheUse::None);
     assert_eq!(
         (
@@ -206,46 +206,46 @@ async fn no_store_leaves_nothing_behind_and_no_cache_computes_afresh() {
         ),
         (0, 0)
     );
-    let stored = rig.answer("a", request(TEXT)).await;
+    let stored = rig.run_ok("a", request(TEXT)).await;
     assert_eq!(stored.cache, CacheUse::None);
-    let not_read = rig.answer("a", secret).await;
+    let not_read = rig.run_ok("a", secret).await;
     assert_eq!(
         not_read.cache,
         CacheUse::Prefix,
         "no stored response, but others' blocks"
     );
     rig.store.entries.lock().clear();
-    assert_eq!(rig.answer("a", fresh(TEXT)).await.cache, CacheUse::Prefix);
+    assert_eq!(rig.run_ok("a", fresh(TEXT)).await.cache, CacheUse::Prefix);
     assert_eq!(
-        rig.answer("a", request(TEXT)).await.cache,
+        rig.run_ok("a", request(TEXT)).await.cache,
         CacheUse::Response,
         "it was written"
     );
 }
 
 #[tokio::test]
-async fn what_is_not_reproducible_is_shared_by_process_only() {
+async fn irreproducible_responses_are_cached_only_by_process() {
     let rig = rig().await;
-    let hot = |door, seed| {
+    let hot = |api, seed| {
         let mut request = ProcessRequest {
-            door,
+            door: api,
             ..request(TEXT)
         };
         request.sampling.temperature = 1.0;
         request.sampling.seed = seed;
         request
     };
-    for (door, seed, cache) in [
-        (Door::Process, None, CacheUse::Response),
-        (Door::Chat, None, CacheUse::Prefix),
-        (Door::Completion, None, CacheUse::Prefix),
-        (Door::Chat, Some(7), CacheUse::Response),
+    for (api, seed, cache) in [
+        (InferenceApi::Process, None, CacheUse::Response),
+        (InferenceApi::Chat, None, CacheUse::Prefix),
+        (InferenceApi::Completion, None, CacheUse::Prefix),
+        (InferenceApi::Chat, Some(7), CacheUse::Response),
     ] {
-        rig.answer("a", hot(door, seed)).await;
+        rig.run_ok("a", hot(api, seed)).await;
         assert_eq!(
-            rig.answer("a", hot(door, seed)).await.cache,
+            rig.run_ok("a", hot(api, seed)).await.cache,
             cache,
-            "{door:?} {seed:?}"
+            "{api:?} {seed:?}"
         );
     }
 }
@@ -257,26 +257,26 @@ async fn services_and_salts_share_nothing_and_groups_share_everything() {
         cache_salt: Some(salt.to_owned()),
         ..request(TEXT)
     };
-    rig.answer("a", request(TEXT)).await;
-    assert_eq!(rig.answer("b", request(TEXT)).await.cache, CacheUse::None);
-    assert_eq!(rig.answer("a", salted("x")).await.cache, CacheUse::None);
-    assert_eq!(rig.answer("a", salted("y")).await.cache, CacheUse::None);
+    rig.run_ok("a", request(TEXT)).await;
+    assert_eq!(rig.run_ok("b", request(TEXT)).await.cache, CacheUse::None);
+    assert_eq!(rig.run_ok("a", salted("x")).await.cache, CacheUse::None);
+    assert_eq!(rig.run_ok("a", salted("y")).await.cache, CacheUse::None);
     assert_eq!(
-        rig.answer("left", request(TEXT)).await.cache,
+        rig.run_ok("left", request(TEXT)).await.cache,
         CacheUse::None
     );
     assert_eq!(
-        rig.answer("right", request(TEXT)).await.cache,
+        rig.run_ok("right", request(TEXT)).await.cache,
         CacheUse::Response
     );
     assert_eq!(
-        rig.answer("right", fresh(TEXT)).await.cache,
+        rig.run_ok("right", fresh(TEXT)).await.cache,
         CacheUse::Prefix
     );
     assert_eq!(rig.store.domains(), 5);
-    let nobody = rig.run("nobody", request(TEXT)).await.unwrap_err();
+    let unknown = rig.run("nobody", request(TEXT)).await.unwrap_err();
     assert_eq!(
-        nobody,
+        unknown,
         ProcessError::UnknownService {
             service: "nobody".to_owned()
         }
@@ -340,7 +340,7 @@ async fn services_do_not_follow_each_others_flights() {
 }
 
 #[tokio::test]
-async fn a_generation_goes_on_while_anybody_waits_and_stops_when_nobody_does() {
+async fn generation_stops_only_when_its_last_waiter_leaves() {
     let rig = rig().await;
     rig.model.turnstile.close();
     let leader = rig.spawn(request(TEXT));
@@ -387,7 +387,7 @@ async fn a_deadline_fails_the_request_and_stops_its_generation() {
 }
 
 #[tokio::test]
-async fn who_has_time_follows_nobody_who_has_little() {
+async fn long_deadline_does_not_follow_a_flight_with_a_short_one() {
     let rig = rig().await;
     rig.model.turnstile.close();
     let (processor, soon) = (
@@ -436,9 +436,9 @@ async fn more_than_slots_and_queue_hold_is_refused_at_once() {
 }
 
 #[tokio::test]
-async fn whoever_waited_looks_once_more_for_an_answer_that_others_gave_meanwhile() {
+async fn queued_request_rechecks_the_response_cache() {
     let rig = rig_of(1, 8).await;
-    let known = rig.answer("a", request(TEXT)).await;
+    let known = rig.run_ok("a", request(TEXT)).await;
     let stored = std::mem::take(&mut *rig.store.entries.lock());
     rig.model.turnstile.close();
     let running = rig.spawn(request("the running request"));
@@ -447,7 +447,7 @@ async fn whoever_waited_looks_once_more_for_an_answer_that_others_gave_meanwhile
     eventually(|| rig.admission.queued() == 1).await;
     // As another node would.
     *rig.store.entries.lock() = stored;
-    tokio::time::sleep(compute::LOOK_AGAIN_AFTER * 5).await;
+    tokio::time::sleep(compute::RECHECK_AFTER * 5).await;
     rig.model.turnstile.open();
     running.await.unwrap().unwrap();
     let found = waiting.await.unwrap().unwrap();
@@ -459,21 +459,21 @@ async fn whoever_waited_looks_once_more_for_an_answer_that_others_gave_meanwhile
 }
 
 #[tokio::test]
-async fn a_cache_in_doubt_costs_a_computation_and_nothing_else() {
+async fn unavailable_cache_only_costs_a_computation() {
     let rig = rig().await;
-    let sure = rig.answer("a", request(TEXT)).await;
-    rig.store.in_doubt.store(true, Ordering::SeqCst);
-    let doubtful = rig.answer("a", request(TEXT)).await;
-    assert_eq!(doubtful.cache, CacheUse::None);
-    assert_eq!(doubtful.answer, sure.answer);
+    let baseline = rig.run_ok("a", request(TEXT)).await;
+    rig.store.is_unavailable.store(true, Ordering::SeqCst);
+    let degraded = rig.run_ok("a", request(TEXT)).await;
+    assert_eq!(degraded.cache, CacheUse::None);
+    assert_eq!(degraded.answer, baseline.answer);
     assert_eq!(rig.processor.stats().lookups_in_doubt, 3);
 }
 
 #[tokio::test]
-async fn a_full_cache_is_not_offered_blocks_that_nobody_could_reach() {
+async fn full_cache_is_not_offered_unreachable_blocks() {
     let rig = rig().await;
     rig.store.full.store(true, Ordering::SeqCst);
-    rig.answer("a", request(TEXT)).await;
+    rig.run_ok("a", request(TEXT)).await;
     let stats = rig.processor.stats();
     assert_eq!((stats.blocks_stored, stats.blocks_refused), (0, 1));
     assert_eq!(rig.store.puts_offered.load(Ordering::SeqCst), 1);
@@ -482,9 +482,9 @@ async fn a_full_cache_is_not_offered_blocks_that_nobody_could_reach() {
 #[tokio::test]
 async fn blocks_of_another_form_are_misses() {
     let rig = rig().await;
-    let cold = rig.answer("a", fresh(TEXT)).await;
-    rig.store.spoil();
-    let recomputed = rig.answer("a", fresh(TEXT)).await;
+    let cold = rig.run_ok("a", fresh(TEXT)).await;
+    rig.store.corrupt_layouts();
+    let recomputed = rig.run_ok("a", fresh(TEXT)).await;
     assert_eq!(
         (recomputed.cache, &recomputed.answer),
         (CacheUse::None, &cold.answer)
@@ -515,7 +515,7 @@ async fn a_failing_model_fails_all_who_wait_alike_and_the_next_request_is_served
         assert_eq!(follower.await.unwrap().unwrap_err(), error);
     }
     *rig.model.fault.lock() = Fault::None;
-    rig.answer("a", request(TEXT)).await;
+    rig.run_ok("a", request(TEXT)).await;
     let long = rig.run("a", request(&"x".repeat(64))).await.unwrap_err();
     assert_eq!(
         long,
@@ -537,22 +537,22 @@ async fn a_gateway_actor_killed_under_load_fails_the_waiting_clearly_and_harms_n
     eventually(|| rig.admission.queued() == 1).await;
     rig.actor.kill();
     assert_eq!(waiting.await.unwrap().unwrap_err(), ProcessError::Stopped);
-    let (next_life, _task) = GatewayActor::spawn(None, GatewayActor, rig.admission.clone())
+    let (restarted, _task) = GatewayActor::spawn(None, GatewayActor, rig.admission.clone())
         .await
         .unwrap();
     let next = rig.spawn(request("the next request"));
     rig.model.turnstile.open();
     running.await.unwrap().unwrap();
     next.await.unwrap().unwrap();
-    next_life.stop(None);
+    restarted.stop(None);
 }
 
 #[tokio::test]
-async fn figures_tell_what_happened() {
+async fn stats_count_requests_and_tokens() {
     let rig = rig().await;
-    rig.answer("a", request(TEXT)).await;
-    rig.answer("a", fresh(TEXT)).await;
-    rig.answer("a", request(TEXT)).await;
+    rig.run_ok("a", request(TEXT)).await;
+    rig.run_ok("a", fresh(TEXT)).await;
+    rig.run_ok("a", request(TEXT)).await;
     let stats = rig.processor.stats();
     assert_eq!(
         (
@@ -575,9 +575,9 @@ async fn figures_tell_what_happened() {
 }
 
 #[tokio::test]
-async fn a_conversation_goes_on_from_what_was_said_and_computes_only_what_is_new() {
+async fn conversation_continues_its_history_and_computes_only_new_text() {
     let rig = rig().await;
-    let say = async |session: &str, text: &str| {
+    let send = async |session: &str, text: &str| {
         let request = ProcessRequest {
             session_id: Some(session.to_owned()),
             ..request(text)
@@ -589,18 +589,18 @@ async fn a_conversation_goes_on_from_what_was_said_and_computes_only_what_is_new
             .await?;
         stream.whole().await
     };
-    let first = say("s", TEXT).await.unwrap();
-    let second = say("s", " and more").await.unwrap();
+    let first = send("s", TEXT).await.unwrap();
+    let second = send("s", " and more").await.unwrap();
     assert_eq!(second.answer.prompt_tokens, 21 + 6 + 9);
     assert_eq!(
         second.reused_tokens, 24,
         "all whole blocks of what was said"
     );
     let alone = rig
-        .answer("a", fresh(&format!("{TEXT}{} and more", first.answer.text)))
+        .run_ok("a", fresh(&format!("{TEXT}{} and more", first.answer.text)))
         .await;
     assert_eq!(alone.answer.text, second.answer.text);
-    let other = say("t", " and more").await.unwrap();
+    let other = send("t", " and more").await.unwrap();
     assert_eq!(other.answer.prompt_tokens, 9, "another conversation");
 
     let request = ProcessRequest {
@@ -610,15 +610,15 @@ async fn a_conversation_goes_on_from_what_was_said_and_computes_only_what_is_new
     let deadline = rig.clock.deadline(WITHIN);
     let a = Caller::itself("a");
     let slow = rig.processor.converse(&a, request, deadline).await.unwrap();
-    say("s", " quick").await.unwrap();
+    send("s", " quick").await.unwrap();
     assert_eq!(
         slow.whole().await.unwrap_err(),
         ProcessError::ConversationMoved
     );
-    rig.store.in_doubt.store(true, Ordering::SeqCst);
-    let doubtful = say("s", " again").await.unwrap_err();
+    rig.store.is_unavailable.store(true, Ordering::SeqCst);
+    let degraded = send("s", " again").await.unwrap_err();
     assert_eq!(
-        doubtful,
+        degraded,
         ProcessError::Entry(EntryError::Unavailable),
         "never begun anew"
     );
@@ -643,8 +643,8 @@ async fn a_batch_computes_equal_requests_once_and_fails_each_for_itself() {
     let text = |index: usize| outcomes[index].as_ref().unwrap().answer.text.clone();
     assert_eq!(rig.begun(), 3);
     assert_eq!((text(3), text(5)), (text(0), text(0)));
-    assert_eq!(text(1), rig.answer("a", request("two")).await.answer.text);
-    assert_eq!(text(4), rig.answer("a", request("three")).await.answer.text);
+    assert_eq!(text(1), rig.run_ok("a", request("two")).await.answer.text);
+    assert_eq!(text(4), rig.run_ok("a", request("three")).await.answer.text);
     assert!(matches!(
         outcomes[2],
         Err(ProcessError::PromptTooLong { .. })

@@ -25,40 +25,44 @@ const SALT: &[u8] = b"\xffultrakv:salt for servers";
 /// The tokens that model servers have computed for a request so far. They are charged however the request ends, so that a client
 /// cannot avoid its quota by disconnecting early.
 struct QuotaCharge<'a> {
-    journey: &'a RequestContext,
+    context: &'a RequestContext,
     tokens: u64,
 }
 
 impl Drop for QuotaCharge<'_> {
     fn drop(&mut self) {
-        self.journey.pay(self.tokens);
+        self.context.charge_quotas(self.tokens);
     }
 }
 
 impl RequestContext {
-    /// Has the model's servers answer. Whatever happens, `lead` is settled when this returns or is dropped.
-    pub(super) async fn ask(self, servers: Arc<Servers>, lead: Lead) {
+    /// Computes the flight on the model servers. Whatever happens, `lead` is settled when this returns or is dropped.
+    pub(super) async fn compute_upstream(self, servers: Arc<Servers>, lead: Lead) {
         let abandoned = lead.abandoned();
-        let answered = tokio::select! {
+        let result = tokio::select! {
             biased;
             () = abandoned.cancelled() => return self.inner.recorder.cancelled(),
-            answered = self.answered(&servers, &lead) => answered,
+            result = self.call_servers(&servers, &lead) => result,
         };
-        match answered {
+        match result {
             Ok(Some((
                 Completed {
-                    answer,
+                    output,
                     is_cacheable,
                 },
                 first_token_us,
-            ))) => self.land(answer, is_cacheable, first_token_us, &lead).await,
+            ))) => {
+                self.finish_flight(output, is_cacheable, first_token_us, &lead)
+                    .await
+            }
             Ok(None) => {}
             Err(error) => lead.finish(Err(error)),
         }
     }
 
-    /// The answer, and when its first text was there. `None`: an equal request's answer was found after all.
-    async fn answered(
+    /// Returns the servers' response and the time to its first text, or `None` if an identical request's response was found in the
+    /// meantime.
+    async fn call_servers(
         &self,
         servers: &Servers,
         lead: &Lead,
@@ -68,10 +72,10 @@ impl RequestContext {
             return Ok(None);
         }
         let admission = &self.inner.admission;
-        let seat = admission.seat(&self.service)?;
-        let claim = self.slot_request(self.likely_work());
-        let permit = admission.admit(seat, claim).await?;
-        let asked_us = elapsed_us(&self.stopwatch);
+        let queue_permit = admission.queue_permit(&self.service)?;
+        let slot_request = self.slot_request(self.estimated_work());
+        let permit = admission.admit(queue_permit, slot_request).await?;
+        let started_us = elapsed_us(&self.stopwatch);
         let started = &self.inner.recorder.generations_started;
         started.fetch_add(1, Ordering::Relaxed);
         let salt = opaque_key(&self.domain.effective, SALT);
@@ -80,7 +84,7 @@ impl RequestContext {
             Extension::Relay(request) => Some(request),
             _ => None,
         };
-        let asked = UpstreamRequest {
+        let upstream_request = UpstreamRequest {
             relayed,
             prompt: &self.request.prompt,
             sampling: &self.request.sampling,
@@ -88,10 +92,10 @@ impl RequestContext {
         };
         let mut first_token_us = None;
         let mut charge = QuotaCharge {
-            journey: self,
+            context: self,
             tokens: 0,
         };
-        let answer = servers.answer(asked, |heard| match heard {
+        let response = servers.generate(upstream_request, |event| match event {
             UpstreamEvent::Chunk(chunk, text) => {
                 first_token_us.get_or_insert_with(|| elapsed_us(&self.stopwatch));
                 charge.tokens += 1;
@@ -100,54 +104,56 @@ impl RequestContext {
                     None => lead.push(text),
                 }
             }
-            // What was said is owed, whoever goes on with it.
+            // Tokens already delivered stay charged, whichever server continues.
             _ if first_token_us.is_some() => {}
             UpstreamEvent::Sent(placement) => {
                 lead.set_placement(placement);
-                charge.tokens = claim.work.prompt_tokens;
+                charge.tokens = slot_request.work.prompt_tokens;
             }
-            UpstreamEvent::Unanswered => charge.tokens = 0,
+            UpstreamEvent::Failed => charge.tokens = 0,
         });
-        let completed = match answer.await {
+        let completed = match response.await {
             Ok(completed) => completed,
             Err(failure) => {
-                // Before the client can learn of the failure.
+                // Free the slot before the client can see the failure.
                 drop(permit);
                 return Err(error_of(failure, relayed.map(|_| lead)));
             }
         };
-        let answer = &completed.answer;
-        let computed = answer.prompt_tokens.saturating_sub(answer.reused_tokens);
-        // A server that tells none leaves the estimate standing.
-        if answer.prompt_tokens > 0 {
-            charge.tokens = u64::from(computed) + u64::from(answer.completion_tokens);
+        let response = &completed.output;
+        let computed = response
+            .prompt_tokens
+            .saturating_sub(response.reused_tokens);
+        // If the server reports no usage, the estimate is charged.
+        if response.prompt_tokens > 0 {
+            charge.tokens = u64::from(computed) + u64::from(response.completion_tokens);
         }
-        let answered_us = elapsed_us(&self.stopwatch);
+        let finished_us = elapsed_us(&self.stopwatch);
         // Without a stream, all the time is counted as decoding.
-        let decoding_us = first_token_us.unwrap_or(asked_us);
+        let decoding_us = first_token_us.unwrap_or(started_us);
         permit.done(&Spent {
-            prompt_tokens: claim.work.prompt_tokens,
-            prefill: Duration::from_micros(decoding_us.saturating_sub(asked_us)),
-            answer_tokens: answer.completion_tokens.into(),
-            decode: Duration::from_micros(answered_us.saturating_sub(decoding_us)),
-            is_whole: true,
+            prompt_tokens: slot_request.work.prompt_tokens,
+            prefill: Duration::from_micros(decoding_us.saturating_sub(started_us)),
+            output_tokens: response.completion_tokens.into(),
+            decode: Duration::from_micros(finished_us.saturating_sub(decoding_us)),
+            is_complete: true,
         });
-        Ok(Some((completed, first_token_us.unwrap_or(answered_us))))
+        Ok(Some((completed, first_token_us.unwrap_or(finished_us))))
     }
 
-    /// Only the servers know their tokens, and what they have cached: four bytes are taken for one.
-    fn likely_work(&self) -> Work {
+    /// Estimates the request's work at four bytes per token, because only the servers know their tokenizer and their cache.
+    fn estimated_work(&self) -> Work {
         let prompt = match &self.request.prompt {
             Prompt::Text(text) | Prompt::Rendered(text) => text.len() / 4,
             Prompt::Tokens(tokens) => tokens.len(),
             Prompt::Chat(messages) => {
-                let said = messages.iter().map(|message| message.content.len());
-                said.sum::<usize>() / 4
+                let lengths = messages.iter().map(|message| message.content.len());
+                lengths.sum::<usize>() / 4
             }
         };
         Work {
             prompt_tokens: u64::try_from(prompt).unwrap_or(u64::MAX),
-            answer_tokens: self.answer_tokens_max(),
+            output_tokens: self.output_tokens_max(),
         }
     }
 }

@@ -14,14 +14,14 @@ use ultrakv_actors::{BlockLease, CacheHandle, Domain, LeasedBlock};
 use ultrakv_cache::{BlockAddress, Codec};
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_gpu::{Gpu, GpuError, Import, Place, STEP_BYTES, Uuid};
+use ultrakv_gpu::{DeviceRanges, Gpu, GpuError, Import, STEP_BYTES, Uuid};
 use ultrakv_wire::client::{GpuPages, Item, Kind};
 
 use super::namespace::Request;
 use crate::blocks::verify;
 use crate::upload::Upload;
 
-/// A request moves a window of blocks at a time: so many steps of the GPU or a 32nd of the budget, or one block.
+/// A request moves a window of blocks at a time: this many GPU copy steps, at most a 32nd of the budget, and at least one block.
 const WINDOW_STEPS: u64 = 3;
 const WINDOW_BLOCKS_MAX: u64 = 1_024;
 
@@ -95,17 +95,16 @@ impl GpuRegion {
         self.gpu.info().uuid
     }
 
-    fn page(&self, page: u64) -> Result<Place, Problem> {
-        let mut place = Place::new();
+    fn page(&self, page: u64) -> Result<DeviceRanges, Problem> {
+        let mut span = DeviceRanges::new();
         for tensor in &self.tensors {
             let start = page.checked_mul(tensor.page_stride);
             let start = start.and_then(|start| start.checked_add(tensor.offset));
             let start = start.ok_or(GpuError::Range).map_err(failed)?;
-            place
-                .push(&tensor.import, start, tensor.page_bytes)
+            span.push(&tensor.import, start, tensor.page_bytes)
                 .map_err(failed)?;
         }
-        Ok(place)
+        Ok(span)
     }
 
     /// Checks that every item names a whole page of this region.
@@ -132,7 +131,7 @@ impl GpuRegion {
         }
     }
 
-    fn pages(&self, items: &[Item]) -> Result<Vec<Place>, Problem> {
+    fn pages(&self, items: &[Item]) -> Result<Vec<DeviceRanges>, Problem> {
         items.iter().map(|item| self.page(item.offset)).collect()
     }
 
@@ -199,7 +198,11 @@ struct Fill {
 
 impl Fill {
     /// Returns which pages it filled. No copy is in progress then, even after an error.
-    async fn run(self, wanted: Vec<BlockAddress>, pages: Vec<Place>) -> Result<Vec<bool>, Problem> {
+    async fn run(
+        self,
+        wanted: Vec<BlockAddress>,
+        pages: Vec<DeviceRanges>,
+    ) -> Result<Vec<bool>, Problem> {
         let filled = self.copy_all(wanted, pages).await;
         if filled.is_err() {
             self.region.gpu.settled().await;
@@ -210,7 +213,7 @@ impl Fill {
     async fn copy_all(
         &self,
         wanted: Vec<BlockAddress>,
-        pages: Vec<Place>,
+        pages: Vec<DeviceRanges>,
     ) -> Result<Vec<bool>, Problem> {
         let (cache, domain) = (self.cluster.cache(), &self.domain);
         let resident = cache
@@ -258,11 +261,11 @@ impl Fill {
     /// Fills further pages from the blocks that are raw or in a codec that the GPU decodes. Other tasks verify them meanwhile.
     async fn upload(
         &self,
-        (wanted, pages): (&[BlockAddress], &[Place]),
+        (wanted, pages): (&[BlockAddress], &[DeviceRanges]),
         leases: impl Iterator<Item = Option<BlockLease>>,
         filled: &mut [bool],
     ) -> Result<(), Problem> {
-        let (mut raw, mut raw_pages, mut encoded) = (Vec::new(), Place::new(), Vec::new());
+        let (mut raw, mut raw_pages, mut encoded) = (Vec::new(), DeviceRanges::new(), Vec::new());
         let mut checks = Vec::new();
         for (((address, page), lease), is_filled) in
             wanted.iter().zip(pages).zip(leases).zip(filled)

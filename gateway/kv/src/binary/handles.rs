@@ -98,7 +98,7 @@ impl OwnHandles {
         }
     }
 
-    /// A new handle, which cannot be guessed; 0 if there is none. The oldest ones end to make room.
+    /// Creates an unguessable handle, or returns 0 if none could be generated. The oldest handles are evicted at the limits.
     pub(super) fn create(&mut self, chain: Arc<Resolved>, entropy: &Entropy) -> u64 {
         let handle = entropy.draw().map_or(0, u64::from_le_bytes);
         let mut table = self.all.0.lock();

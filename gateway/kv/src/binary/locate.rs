@@ -84,8 +84,8 @@ impl Session {
         Ok(body)
     }
 
-    /// Returns a byte for each attachment and each of the `cached` blocks, which is 1 if that is cached too. If the request asks
-    /// for it, it also counts the hit among `total` blocks, and prefetches it from disk.
+    /// Returns a byte for each attachment and each of the `cached` blocks, which is 1 if that is cached too. If requested, it also
+    /// counts the hit among `total` blocks, and prefetches it from disk.
     async fn describe_hit(
         &self,
         request: &Request,

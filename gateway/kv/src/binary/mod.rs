@@ -46,7 +46,7 @@ struct Shared {
 }
 
 impl BinaryProtocol {
-    /// The protocol over this state, behind these checks.
+    /// Creates the protocol handler; `gate` authorizes requests and applies their limits.
     #[must_use]
     pub fn new(state: KvState, gate: Gate) -> Self {
         Self(Arc::new(Shared {
@@ -72,7 +72,8 @@ pub(crate) fn router() -> OpenApiRouter<KvState> {
 
 /// How to reach this node and its cluster by the binary protocol.
 #[derive(Debug, Serialize, ToSchema)]
-struct NodesAnswer {
+#[schema(as = NodesAnswer)]
+struct NodesResponse {
     /// The version of the protocol that a client speaks unless it asks for a later one.
     version: u32,
     /// The latest version that this node speaks.
@@ -105,7 +106,7 @@ struct NodeAddress {
     address: String,
 }
 
-impl NodesAnswer {
+impl NodesResponse {
     fn of(state: &KvState, version: u32) -> Self {
         let nodes = state
             .cluster
@@ -135,8 +136,8 @@ impl NodesAnswer {
     get,
     path = "/v1/kv/nodes",
     tag = "blocks",
-    responses((status = 200, description = "This node's transports, and the members that are up.", body = NodesAnswer)),
+    responses((status = 200, description = "This node's transports, and the members that are up.", body = NodesResponse)),
 )]
-async fn nodes(State(state): State<KvState>) -> axum::Json<NodesAnswer> {
-    axum::Json(NodesAnswer::of(&state, VERSION))
+async fn nodes(State(state): State<KvState>) -> axum::Json<NodesResponse> {
+    axum::Json(NodesResponse::of(&state, VERSION))
 }

@@ -1,4 +1,4 @@
-//! Turns the options and keys of a request into a domain and block addresses.
+//! Converts the options and keys of a request into a domain and block addresses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ const MODEL_BYTES_MAX: usize = 1_024;
 const SEGMENTS_MAX: usize = 512;
 const ATTACHMENTS_MAX: usize = 64;
 const ATTACHMENT_NAME_BYTES_MAX: usize = 64;
-/// The keys that a lookup hashes before it first looks.
+/// The number of keys that a lookup hashes before its first cache query.
 const LOOKUP_KEYS_FIRST: usize = 256;
 
 #[derive(Deserialize)]
@@ -146,7 +146,7 @@ struct Shape {
     /// How its blocks are stored.
     stored: BlockLayout,
     block_bytes: u64,
-    /// What stands for it in keys. Never changed.
+    /// The layout's encoding in keys. The format must never change.
     encoded: Vec<u8>,
 }
 
@@ -296,7 +296,7 @@ impl Request {
         }
     }
 
-    /// Of every key of the chain.
+    /// Returns the address of every key of the chain.
     pub(super) fn addresses(&self) -> &[BlockAddress] {
         self.resolved.addresses.split_at(self.length).0
     }

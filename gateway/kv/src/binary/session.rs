@@ -19,7 +19,7 @@ use super::handles::OwnHandles;
 use super::namespace::Request;
 use super::region::Regions;
 use super::socket::Socket;
-use super::{NodesAnswer, Shared};
+use super::{NodesResponse, Shared};
 
 /// The body of `HELLO`. Unknown fields are ignored, so that a later client can offer more.
 #[derive(Deserialize)]
@@ -211,9 +211,9 @@ impl Session {
         let state = &self.shared.state;
         let domain = state.cluster.numbers_domain(&caller.service, None).ok();
         let is_plain = |encoding| matches!(encoding, Encoding::Raw | Encoding::Late(None));
-        Ok(to_json(&NodesAnswer {
+        Ok(to_json(&NodesResponse {
             codecs: domain.map(|domain| !is_plain(domain.encoding())),
-            ..NodesAnswer::of(state, self.version)
+            ..NodesResponse::of(state, self.version)
         }))
     }
 

@@ -102,7 +102,7 @@ impl Socket {
         (ready == 0).then_some(()).ok_or_else(lost)
     }
 
-    /// Whether the stream has lost its place between frames.
+    /// Whether a frame was only partly read, so that the next frame boundary is unknown.
     pub(super) const fn is_broken(&self) -> bool {
         self.is_broken
     }

@@ -213,7 +213,7 @@ impl Session {
         self.socket.skip(self.bytes_on_socket(item)).await
     }
 
-    /// Skips an item for which there is no room.
+    /// Skips an item that the cache has no capacity for.
     async fn decline(
         &mut self,
         error: PutError,

@@ -8,12 +8,12 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use ultrakv_gateway_core::extract::{Json, Params, Streamed};
-use ultrakv_gateway_core::limits::{AnswerBy, discard};
+use ultrakv_gateway_core::limits::{ResponseDeadline, discard};
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
 use super::frame::{self, FRAMES, FrameError, Head, OFFERED_HEAD_BYTES, found_head, missing};
-use super::offer::{AckWish, Offer, PinWish, PutAnswer, PutOutcome, length_max, too_large};
+use super::offer::{AckOption, Offer, PinOption, PutOutcome, PutResponse, length_max, too_large};
 use super::pieces::{Pieces, checked};
 use super::{BATCH_BLOCKS_MAX, KeysBody, addresses, check_batch, name};
 use crate::KvState;
@@ -22,15 +22,15 @@ use crate::name::Scope;
 /// Bodies up to this length have all their frames checked before a block is stored. Longer ones are streamed.
 const CHECKED_FIRST_BYTES_MAX: u64 = 4 << 20;
 
-/// How the blocks of a batch are to be kept.
+/// The storage options for the blocks of a batch.
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PutBatchParams {
     /// When a block counts as stored.
-    ack: Option<AckWish>,
-    /// How firmly all of them are to be kept.
-    pin: Option<PinWish>,
-    /// They are dropped after this time.
+    ack: Option<AckOption>,
+    /// The pin level of all blocks.
+    pin: Option<PinOption>,
+    /// The TTL of all blocks, in milliseconds.
     ttl_ms: Option<u64>,
 }
 
@@ -50,7 +50,8 @@ pub(super) struct PutResult {
 
 /// The results for all blocks, in order.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct PutBlocksAnswer {
+#[schema(as = PutBlocksAnswer)]
+pub(super) struct PutBlocksResponse {
     /// How many of the blocks can be read now.
     stored: usize,
     /// One result for each frame.
@@ -73,7 +74,7 @@ pub(super) struct PutBlocksAnswer {
 pub(super) async fn get_blocks(
     State(state): State<KvState>,
     Scope(domain): Scope,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<KeysBody>,
 ) -> Result<Response, Problem> {
     check_batch(&body.keys)?;
@@ -106,14 +107,14 @@ pub(super) async fn get_blocks(
     Ok(response)
 }
 
-/// Refuses a name that stands twice: without this a short request could ask for a thousand times what the cache holds.
+/// Refuses duplicate keys. Otherwise a short request could demand a thousand times the bytes that the cache holds.
 fn check_distinct(keys: &[String]) -> Result<(), Problem> {
     let mut seen = BTreeSet::new();
     match keys.iter().position(|key| !seen.insert(key)) {
         None => Ok(()),
         Some(index) => {
-            let told = format!("keys[{index}] is a duplicate in this batch");
-            Err(Problem::bad_request("batch_repeats", told)
+            let detail = format!("keys[{index}] is a duplicate in this batch");
+            Err(Problem::bad_request("batch_repeats", detail)
                 .hint("request each block once")
                 .param("keys"))
         }
@@ -133,27 +134,27 @@ fn check_distinct(keys: &[String]) -> Result<(), Problem> {
     tag = "blocks",
     params(
         ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
-        ("ack" = inline(Option<AckWish>), Query, description = "When a block counts as stored: `one` (default) once one node has it, `all` once every copy was attempted, \
+        ("ack" = inline(Option<AckOption>), Query, description = "When a block counts as stored: `one` (default) once one node has it, `all` once every copy was attempted, \
             `committed` once its location is committed to the cluster's directory."),
-        ("pin" = inline(Option<PinWish>), Query, description = "`soft`: the blocks are among the last to be evicted."),
+        ("pin" = inline(Option<PinOption>), Query, description = "`soft`: the blocks are among the last to be evicted."),
         ("ttl_ms" = Option<u64>, Query, description = "TTL of all the blocks."),
     ),
     request_body(content = Vec<u8>, content_type = "application/vnd.ultrakv.blocks", description = "At most 1 024 frames."),
-    responses((status = 200, description = "One result for each frame.", body = PutBlocksAnswer)),
+    responses((status = 200, description = "One result for each frame.", body = PutBlocksResponse)),
 )]
 pub(super) async fn put_blocks(
     State(state): State<KvState>,
     Scope(domain): Scope,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Params(params): Params<PutBatchParams>,
     request: Request,
-) -> Result<axum::Json<PutBlocksAnswer>, Problem> {
+) -> Result<axum::Json<PutBlocksResponse>, Problem> {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     if content_type.map(HeaderValue::as_bytes) != Some(FRAMES.as_bytes()) {
         discard(request.into_body());
-        let told = "this route requires a body of frames";
+        let detail = "this route requires a body of frames";
         return Err(
-            Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_frames", told)
+            Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "not_frames", detail)
                 .hint(format!("send the header content-type: {FRAMES}")),
         );
     }
@@ -192,11 +193,11 @@ pub(super) async fn put_blocks(
                 .map_or(Ok(()), |parent| name::check(parent, "parent"))?;
             offer.store(&state, &domain, &mut body, deadline).await
         };
-        results.push(PutResult::from(outcome.await.map(PutAnswer::from)));
+        results.push(PutResult::from(outcome.await.map(PutResponse::from)));
         body.skip_to(left_bytes - head.frame_bytes).await?;
     }
     let stored = results.iter().filter(|result| result.stored).count();
-    Ok(axum::Json(PutBlocksAnswer { stored, results }))
+    Ok(axum::Json(PutBlocksResponse { stored, results }))
 }
 
 fn invalid(error: FrameError) -> Problem {
@@ -204,12 +205,12 @@ fn invalid(error: FrameError) -> Problem {
         .hint("see /docs for the framing of this route")
 }
 
-impl From<Result<PutAnswer, Problem>> for PutResult {
-    fn from(outcome: Result<PutAnswer, Problem>) -> Self {
+impl From<Result<PutResponse, Problem>> for PutResult {
+    fn from(outcome: Result<PutResponse, Problem>) -> Self {
         match outcome {
-            Ok(answer) => Self {
-                stored: answer.stored,
-                outcome: Some(answer.outcome),
+            Ok(response) => Self {
+                stored: response.stored,
+                outcome: Some(response.outcome),
                 code: None,
                 detail: None,
             },

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use ultrakv_cluster::block::Exists;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::Json;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
@@ -33,18 +33,20 @@ pub(super) struct ExistsBody {
 
 /// The result of a lookup.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct ExistsAnswer {
+#[schema(as = ExistsAnswer)]
+pub(super) struct ExistsResponse {
     /// For each key, whether its block is cached on some node.
     present: Vec<bool>,
     /// The number of leading keys that are cached without a gap.
     prefix_blocks: usize,
     /// The lease on that prefix, if one was requested and the prefix is not empty.
-    lease: Option<LeaseAnswer>,
+    lease: Option<LeaseResponse>,
 }
 
 /// A granted lease.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct LeaseAnswer {
+#[schema(as = LeaseAnswer)]
+pub(super) struct LeaseResponse {
     /// For `DELETE /v1/kv/leases/{id}`, which releases it early. Blocks on other nodes stay leased until it expires.
     id: String,
     /// Milliseconds until it expires.
@@ -53,7 +55,8 @@ pub(super) struct LeaseAnswer {
 
 /// The result of releasing a lease.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct ReleaseAnswer {
+#[schema(as = ReleaseAnswer)]
+pub(super) struct ReleaseResponse {
     /// Whether the lease existed.
     released: bool,
 }
@@ -65,23 +68,23 @@ pub(super) struct ReleaseAnswer {
     tag = "blocks",
     params(("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service.")),
     request_body = ExistsBody,
-    responses((status = 200, description = "One boolean for each key.", body = ExistsAnswer)),
+    responses((status = 200, description = "One boolean for each key.", body = ExistsResponse)),
 )]
 pub(super) async fn exists(
     State(state): State<KvState>,
     caller: Caller,
     Scope(domain): Scope,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<ExistsBody>,
-) -> Result<axum::Json<ExistsAnswer>, Problem> {
+) -> Result<axum::Json<ExistsResponse>, Problem> {
     check_batch(&body.keys)?;
     let lease_ms_max = state.settings.cache.lease_ms_max;
     if body
         .lease_ms
         .is_some_and(|lease_ms| lease_ms == 0 || lease_ms > lease_ms_max)
     {
-        let told = format!("a lease must last 1 to {lease_ms_max} ms");
-        return Err(Problem::bad_request("lease_invalid", told)
+        let detail = format!("a lease must last 1 to {lease_ms_max} ms");
+        return Err(Problem::bad_request("lease_invalid", detail)
             .hint("request a shorter lease, or raise cache.lease_ms_max")
             .param("lease_ms"));
     }
@@ -98,14 +101,14 @@ pub(super) async fn exists(
                 .clock
                 .deadline(std::time::Duration::from_millis(lease_ms.into()));
             let name = state.leases.hold(&caller.service, held, until)?;
-            Some(LeaseAnswer {
+            Some(LeaseResponse {
                 id: name.to_string(),
                 expires_in_ms: lease_ms,
             })
         }
         _ => None,
     };
-    Ok(axum::Json(ExistsAnswer {
+    Ok(axum::Json(ExistsResponse {
         present,
         prefix_blocks,
         lease,
@@ -118,14 +121,14 @@ pub(super) async fn exists(
     path = "/v1/kv/leases/{id}",
     tag = "blocks",
     params(("id" = String, Path, description = "The lease id that `exists` returned.")),
-    responses((status = 200, description = "The lease was released, or had already ended.", body = ReleaseAnswer)),
+    responses((status = 200, description = "The lease was released, or had already ended.", body = ReleaseResponse)),
 )]
 pub(super) async fn release(
     State(state): State<KvState>,
     caller: Caller,
     id: Result<Path<String>, axum::extract::rejection::PathRejection>,
-) -> Result<axum::Json<ReleaseAnswer>, Problem> {
+) -> Result<axum::Json<ReleaseResponse>, Problem> {
     let name = id.ok().and_then(|Path(id)| id.parse::<LeaseName>().ok());
     let released = name.is_some_and(|name| state.leases.release(&caller.service, name));
-    Ok(axum::Json(ReleaseAnswer { released }))
+    Ok(axum::Json(ReleaseResponse { released }))
 }

@@ -26,14 +26,14 @@ pub(crate) const OFFERED_HEAD_BYTES: usize = 32;
 const FLAG_CHECKSUM: u16 = 1;
 const FLAG_PARENT: u16 = 2;
 
-/// The fixed part of an offered frame.
+/// The fixed-size header of an offered frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) name_bytes: usize,
-    /// None without a parent.
+    /// The length of the parent's name; `None` without a parent.
     pub(crate) parent_bytes: Option<usize>,
     pub(crate) tokens: u32,
-    /// Blocks before it in its chain.
+    /// The number of blocks before this one in its chain.
     pub(crate) depth: u32,
     pub(crate) checksum: Option<u64>,
     /// Bytes of the payload.
@@ -42,30 +42,30 @@ pub(crate) struct Head {
     pub(crate) frame_bytes: u64,
 }
 
-/// Why a body is not frames.
+/// Why a body is not a valid sequence of frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(crate) enum FrameError {
     /// The body ends inside a frame.
     #[error("the body ends inside frame {frame}")]
-    Cut {
-        /// The frame, from 0.
+    Truncated {
+        /// The zero-based index of the frame.
         frame: usize,
     },
-    /// A bit that has no meaning yet is set.
+    /// A reserved bit is set.
     #[error("frame {frame} sets reserved bits")]
     Reserved {
-        /// The frame, from 0.
+        /// The zero-based index of the frame.
         frame: usize,
     },
     /// There are more frames than one body may have.
     #[error("the body has more than {frames_max} frames")]
     TooMany {
-        /// The most frames.
+        /// The maximum number of frames.
         frames_max: usize,
     },
 }
 
-/// Checks that a whole body is frames.
+/// Checks that a whole body consists of valid frames.
 pub(crate) fn check(mut body: &[u8], frames_max: usize) -> Result<(), FrameError> {
     let mut frame = 0;
     while !body.is_empty() {
@@ -78,7 +78,7 @@ pub(crate) fn check(mut body: &[u8], frames_max: usize) -> Result<(), FrameError
 }
 
 impl Head {
-    /// The head that `bytes` begin with, of frame number `frame`, which has at most `left_bytes`.
+    /// Parses the header at the start of `bytes`. `frame` is the frame's index, and `left_bytes` bounds its length.
     pub(crate) fn parse(
         mut bytes: &[u8],
         left_bytes: u64,
@@ -89,7 +89,7 @@ impl Head {
             return Err(FrameError::TooMany { frames_max });
         }
         if bytes.len() < OFFERED_HEAD_BYTES {
-            return Err(FrameError::Cut { frame });
+            return Err(FrameError::Truncated { frame });
         }
         let flags = bytes.get_u16_le();
         let name_bytes = usize::from(bytes.get_u16_le());
@@ -115,12 +115,12 @@ impl Head {
             depth,
             checksum: has(FLAG_CHECKSUM).then_some(checksum),
             length,
-            frame_bytes: frame_bytes.ok_or(FrameError::Cut { frame })?,
+            frame_bytes: frame_bytes.ok_or(FrameError::Truncated { frame })?,
         })
     }
 }
 
-/// The head of a block that is here.
+/// Encodes the frame header of a found block.
 pub(crate) fn found_head(tokens: u32, length: u64, checksum: u64) -> Bytes {
     let mut head = Vec::with_capacity(FOUND_HEAD_BYTES);
     head.extend_from_slice(&[1, 0, 0, 0]);
@@ -130,7 +130,7 @@ pub(crate) fn found_head(tokens: u32, length: u64, checksum: u64) -> Bytes {
     head.into()
 }
 
-/// The whole frame of a block that is missing.
+/// Returns the whole frame for a missing block.
 pub(crate) const fn missing() -> Bytes {
     Bytes::from_static(&[0; FOUND_HEAD_BYTES])
 }
@@ -151,7 +151,7 @@ mod tests {
         payload: Bytes,
     }
 
-    /// Reads a body as the route does: checked as a whole, then head by head.
+    /// Decodes a body as the route does: validates all of it, then parses frame by frame.
     fn decode(mut body: Bytes, frames_max: usize) -> Result<Vec<Offered>, FrameError> {
         check(&body, frames_max)?;
         let mut frames = Vec::new();
@@ -170,7 +170,7 @@ mod tests {
         Ok(frames)
     }
 
-    /// What a client does.
+    /// Encodes a frame as a client would.
     fn encode(offered: &Offered) -> Vec<u8> {
         let parent = offered.parent.clone().unwrap_or_default();
         let short = |length: usize| {
@@ -220,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_a_client_offers_is_what_is_read(
+        fn offered_frames_round_trip(
             offered in prop::collection::vec(any_offered(), 0..8),
         ) {
             let body: Vec<u8> = offered.iter().flat_map(encode).collect();
@@ -233,11 +233,11 @@ mod tests {
         }
 
         #[test]
-        fn a_body_that_is_cut_short_is_refused(offered in any_offered(), cut in 1_usize..500) {
+        fn truncated_body_is_refused(offered in any_offered(), cut in 1_usize..500) {
             let body = encode(&offered);
             let kept = body.len().saturating_sub(cut).max(1);
             let cut = Bytes::from(body).slice(..kept);
-            prop_assert_eq!(decode(cut, 8), Err(FrameError::Cut { frame: 0 }));
+            prop_assert_eq!(decode(cut, 8), Err(FrameError::Truncated { frame: 0 }));
         }
     }
 
@@ -265,14 +265,17 @@ mod tests {
     }
 
     #[test]
-    fn a_length_beyond_memory_is_a_cut_body() {
+    fn huge_length_is_a_truncated_body() {
         let mut head = vec![0; OFFERED_HEAD_BYTES];
         head[16..24].copy_from_slice(&u64::MAX.to_le_bytes());
-        assert_eq!(decode(head.into(), 8), Err(FrameError::Cut { frame: 0 }));
+        assert_eq!(
+            decode(head.into(), 8),
+            Err(FrameError::Truncated { frame: 0 })
+        );
     }
 
     #[test]
-    fn heads_of_answers_have_the_documented_bytes() {
+    fn response_headers_have_the_documented_bytes() {
         let head = found_head(16, 3, 0x0102_0304_0506_0708);
         let expected = [
             1, 0, 0, 0, 16, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 8, 7, 6, 5, 4, 3, 2, 1,

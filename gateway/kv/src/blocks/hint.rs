@@ -5,7 +5,7 @@
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use ultrakv_gateway_core::extract::Json;
-use ultrakv_gateway_core::limits::{AnswerBy, NEXT_USE_MS_MAX};
+use ultrakv_gateway_core::limits::{NEXT_USE_MS_MAX, ResponseDeadline};
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
@@ -27,7 +27,8 @@ pub(super) struct HintsBody {
 
 /// The result of a hint.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct HintsAnswer {
+#[schema(as = HintsAnswer)]
+pub(super) struct HintsResponse {
     /// Whether every node that may hold the blocks received the hint.
     heard: bool,
 }
@@ -42,33 +43,33 @@ pub(super) struct HintsAnswer {
     tag = "blocks",
     params(("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service.")),
     request_body = HintsBody,
-    responses((status = 200, description = "The hint was received.", body = HintsAnswer)),
+    responses((status = 200, description = "The hint was received.", body = HintsResponse)),
 )]
 pub(super) async fn hints(
     State(state): State<KvState>,
     Scope(domain): Scope,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Json(body): Json<HintsBody>,
-) -> Result<axum::Json<HintsAnswer>, Problem> {
+) -> Result<axum::Json<HintsResponse>, Problem> {
     check_batch(&body.keys)?;
     let ms = next_use(Some(body.next_use_ms))?.unwrap_or_default();
     let addresses = addresses(&domain, &body.keys);
-    let told = state
+    let delivered = state
         .cluster
         .expect(&domain, &addresses, ms, deadline)
         .await;
-    // A hint is no reason to fail: who did not hear it goes on as before.
-    Ok(axum::Json(HintsAnswer {
-        heard: told.is_ok(),
+    // An undelivered hint does not fail the request: the node that missed it evicts as before.
+    Ok(axum::Json(HintsResponse {
+        heard: delivered.is_ok(),
     }))
 }
 
-/// A time for the next use, as policies may weigh it.
+/// Validates a next-use time against the range that eviction policies accept.
 pub(crate) fn next_use(ms: Option<u32>) -> Result<Option<u64>, Problem> {
     match ms {
         Some(ms) if ms == 0 || ms > NEXT_USE_MS_MAX => {
-            let told = format!("the next use must be 1 to {NEXT_USE_MS_MAX} ms ahead");
-            Err(Problem::bad_request("next_use_invalid", told)
+            let detail = format!("the next use must be 1 to {NEXT_USE_MS_MAX} ms ahead");
+            Err(Problem::bad_request("next_use_invalid", detail)
                 .hint("omit the hint for later uses")
                 .param("next_use_ms"))
         }

@@ -16,13 +16,13 @@ use uuid::Uuid;
 
 use super::BATCH_BLOCKS_MAX;
 
-/// Leases at the same time.
+/// The maximum number of concurrent leases.
 const LEASES_MAX: usize = 4_096;
 
-/// Blocks under all leases together.
+/// The maximum number of blocks under all leases together.
 const LEASED_BLOCKS_MAX: usize = 16 * BATCH_BLOCKS_MAX;
 
-/// The name of a lease. Drawn at random, so that nobody ends another's.
+/// The id of a lease. It is random, so that a client cannot release another client's lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LeaseName(Uuid);
 
@@ -40,15 +40,15 @@ impl FromStr for LeaseName {
     }
 }
 
-/// The leases of a door.
+/// The leases held by HTTP clients.
 #[derive(Clone)]
 pub(crate) struct HeldLeases {
     clock: Clock,
-    held: Arc<Mutex<Held<LeasedBlock>>>,
+    held: Arc<Mutex<LeaseTable<LeasedBlock>>>,
 }
 
-/// The table itself, whatever it holds.
-struct Held<B> {
+/// The lease table, generic over the block type.
+struct LeaseTable<B> {
     leases: BTreeMap<LeaseName, Lease<B>>,
     blocks: usize,
 }
@@ -62,14 +62,14 @@ impl HeldLeases {
     pub(crate) fn new(clock: Clock) -> Self {
         Self {
             clock,
-            held: Arc::new(Mutex::new(Held {
+            held: Arc::new(Mutex::new(LeaseTable {
                 leases: BTreeMap::new(),
                 blocks: 0,
             })),
         }
     }
 
-    /// Holds blocks until that time.
+    /// Leases `blocks` until the deadline `until`.
     pub(crate) fn hold(
         &self,
         service: &str,
@@ -82,7 +82,7 @@ impl HeldLeases {
             blocks,
         };
         self.held.lock().hold(name, lease)?;
-        // The lock is not kept while waiting, and a lease that was released early is simply not there any more.
+        // The timer does not hold the lock while it sleeps, and does nothing if the lease was released early.
         let (clock, held) = (self.clock.clone(), Arc::downgrade(&self.held));
         tokio::spawn(async move {
             tokio::time::sleep(clock.remaining(until)).await;
@@ -93,18 +93,18 @@ impl HeldLeases {
         Ok(name)
     }
 
-    /// Ends a lease of that service; false when there is none.
+    /// Releases a lease of that service. Returns false if there is none.
     pub(super) fn release(&self, service: &str, name: LeaseName) -> bool {
         self.held.lock().end(name, Some(service)).is_some()
     }
 
-    /// Blocks held now.
+    /// Returns the number of leased blocks.
     pub(crate) fn blocks(&self) -> usize {
         self.held.lock().blocks
     }
 }
 
-impl<B> Held<B> {
+impl<B> LeaseTable<B> {
     fn hold(&mut self, name: LeaseName, lease: Lease<B>) -> Result<(), Problem> {
         let blocks = self.blocks.saturating_add(lease.blocks.len());
         if self.leases.len() >= LEASES_MAX || blocks > LEASED_BLOCKS_MAX {
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn blocks_under_lease_are_counted_and_bounded() {
-        let mut held = Held {
+        let mut held = LeaseTable {
             leases: BTreeMap::new(),
             blocks: 0,
         };

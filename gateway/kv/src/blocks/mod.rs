@@ -31,7 +31,7 @@ pub(crate) use self::pieces::{verify, verify_with};
 /// The most blocks one request may name: eight times the 128 pages of SGLang's batches.
 pub(crate) const BATCH_BLOCKS_MAX: usize = 1_024;
 
-/// The routes of this family.
+/// Returns the block routes.
 pub(crate) fn router() -> OpenApiRouter<KvState> {
     OpenApiRouter::new()
         .routes(routes!(
@@ -55,14 +55,14 @@ struct KeysBody {
     keys: Vec<String>,
 }
 
-/// Refuses batches out of bounds.
+/// Refuses a batch with an invalid number of keys or an invalid key.
 fn check_batch(keys: &[String]) -> Result<(), Problem> {
     if keys.is_empty() || keys.len() > BATCH_BLOCKS_MAX {
-        let told = format!(
+        let detail = format!(
             "a batch must have 1 to {BATCH_BLOCKS_MAX} keys, this one has {}",
             keys.len()
         );
-        return Err(Problem::bad_request("batch_size", told)
+        return Err(Problem::bad_request("batch_size", detail)
             .hint("split the batch")
             .param("keys"));
     }
@@ -72,7 +72,7 @@ fn check_batch(keys: &[String]) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Every route of this family that reads keys reads them like this.
+/// Maps key names to block addresses, in the same way for every block route.
 fn addresses(domain: &Domain, keys: &[String]) -> Vec<BlockAddress> {
     keys.iter()
         .map(|key| name::address(domain, key.as_bytes()))

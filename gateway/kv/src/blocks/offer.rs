@@ -18,10 +18,10 @@ use utoipa::ToSchema;
 use crate::upload::{Source, Upload};
 use crate::{KvState, name};
 
-/// The most tokens a block may say it covers.
+/// The maximum token count that a client may declare for a block.
 const TOKENS_MAX: u32 = 1 << 20;
 
-/// A block as it is offered, by whichever route.
+/// A block that a client submits for storage, through any route.
 pub(super) struct Offer<'a> {
     pub(super) name: &'a [u8],
     pub(super) parent: Option<&'a [u8]>,
@@ -29,13 +29,13 @@ pub(super) struct Offer<'a> {
     pub(super) tokens: u32,
     pub(super) checksum: Option<u64>,
     pub(super) length: u64,
-    pub(super) pin: PinWish,
+    pub(super) pin: PinOption,
     pub(super) ttl_ms: Option<u64>,
-    pub(super) ack: AckWish,
+    pub(super) ack: AckOption,
 }
 
 impl Offer<'_> {
-    /// Checks the offer, and stores the next bytes of `body` as its block.
+    /// Validates the offer, and stores the next bytes of `body` as its block.
     pub(super) async fn store(
         self,
         state: &KvState,
@@ -80,7 +80,7 @@ impl Offer<'_> {
         body: &mut Streamed,
         deadline: Deadline,
     ) -> Result<Stored, Problem> {
-        // A request that sends nothing reserves nothing.
+        // Wait for the first bytes, so that a request that sends nothing reserves no memory.
         poll_fn(|context| body.poll_next(context, 0)).await?;
         let mut upload = Upload::begin(state, domain, put, self.ack.into(), deadline).await?;
         // The request's deadline bounds a stall.
@@ -107,8 +107,8 @@ impl Source for Streamed {
     }
 }
 
-/// The longest block over HTTP. A small cache also takes blocks above a quarter of its budget there, if they fit one shard and
-/// an ordinary body: clients of these routes rely on it.
+/// Returns the maximum block length over HTTP. With a small cache, these routes also accept blocks above a quarter of the budget if
+/// they fit one shard and the body limit; their clients rely on it.
 pub(super) fn length_max(state: &KvState) -> u64 {
     let cache = state.cluster.cache();
     let fits_a_shard = cache
@@ -117,7 +117,7 @@ pub(super) fn length_max(state: &KvState) -> u64 {
     cache.block_bytes_max().max(fits_a_shard)
 }
 
-/// Refuses a block that is empty, longer than `length_max`, or said to cover too many tokens.
+/// Refuses a block that is empty, is longer than `length_max`, or declares too many tokens.
 pub(crate) fn check_block(length: u64, tokens: u32, length_max: u64) -> Result<(), Problem> {
     if length == 0 {
         return Err(
@@ -129,15 +129,15 @@ pub(crate) fn check_block(length: u64, tokens: u32, length_max: u64) -> Result<(
         return Err(too_large("block_too_large", length, length_max));
     }
     if tokens > TOKENS_MAX {
-        let told = format!("a block can cover at most {TOKENS_MAX} tokens");
-        return Err(Problem::bad_request("tokens_invalid", told)
+        let detail = format!("a block can cover at most {TOKENS_MAX} tokens");
+        return Err(Problem::bad_request("tokens_invalid", detail)
             .hint("send the token count of this block only")
             .param("tokens"));
     }
     Ok(())
 }
 
-/// 413 for a block above the limit.
+/// Returns the 413 error for a block above the limit.
 pub(super) fn too_large(code: &'static str, length: u64, length_max: u64) -> Problem {
     let detail = format!("the block has {length} bytes, and the limit is {length_max}");
     Problem::new(StatusCode::PAYLOAD_TOO_LARGE, code, detail)
@@ -147,17 +147,18 @@ pub(super) fn too_large(code: &'static str, length: u64, length_max: u64) -> Pro
 /// The pin that a client can request. Only operators can set hard pins.
 #[derive(Debug, Clone, Copy, Default, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum PinWish {
+#[schema(as = PinWish)]
+pub(super) enum PinOption {
     #[default]
     None,
     Soft,
 }
 
-impl From<PinWish> for Pin {
-    fn from(wish: PinWish) -> Self {
-        match wish {
-            PinWish::None => Self::None,
-            PinWish::Soft => Self::Soft,
+impl From<PinOption> for Pin {
+    fn from(option: PinOption) -> Self {
+        match option {
+            PinOption::None => Self::None,
+            PinOption::Soft => Self::Soft,
         }
     }
 }
@@ -165,7 +166,8 @@ impl From<PinWish> for Pin {
 /// When a write is acknowledged.
 #[derive(Debug, Clone, Copy, Default, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum AckWish {
+#[schema(as = AckWish)]
+pub(super) enum AckOption {
     /// As soon as one node has the block; further copies follow.
     #[default]
     One,
@@ -175,12 +177,12 @@ pub(super) enum AckWish {
     Committed,
 }
 
-impl From<AckWish> for Ack {
-    fn from(wish: AckWish) -> Self {
-        match wish {
-            AckWish::One => Self::One,
-            AckWish::All => Self::All,
-            AckWish::Committed => Self::Committed,
+impl From<AckOption> for Ack {
+    fn from(option: AckOption) -> Self {
+        match option {
+            AckOption::One => Self::One,
+            AckOption::All => Self::All,
+            AckOption::Committed => Self::Committed,
         }
     }
 }
@@ -199,7 +201,8 @@ pub(super) enum PutOutcome {
 
 /// The result of storing a block.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct PutAnswer {
+#[schema(as = PutAnswer)]
+pub(super) struct PutResponse {
     /// Whether the block can be read now.
     pub(super) stored: bool,
     /// The outcome.
@@ -208,7 +211,7 @@ pub(super) struct PutAnswer {
     pub(super) copies: Option<u32>,
 }
 
-impl From<Stored> for PutAnswer {
+impl From<Stored> for PutResponse {
     fn from(stored: Stored) -> Self {
         let (outcome, copies) = match stored {
             Stored::Copies(copies) => (PutOutcome::Stored, Some(copies)),

@@ -10,8 +10,7 @@ use hyper::body::{Frame, SizeHint};
 use ultrakv_actors::BlockLease;
 use ultrakv_cache::{BlockKey, Checksum};
 
-/// Whether a block is what was stored under its key; if not, it is a miss. `visit` sees each chunk in the same pass over
-/// memory.
+/// Verifies a block's checksum against its key; a mismatch counts as a miss. `visit` sees each chunk in the same pass over memory.
 pub(crate) async fn verify(
     key: &BlockKey,
     block: &BlockLease,
@@ -48,7 +47,7 @@ pub(crate) async fn verify_with(
     is_intact
 }
 
-/// An intact block, with the XXH3-64 of its bytes that HTTP clients are given.
+/// Returns the block if it is intact, with the XXH3-64 of its payload for HTTP clients.
 pub(super) async fn checked(
     key: &BlockKey,
     block: Option<BlockLease>,
@@ -58,7 +57,7 @@ pub(super) async fn checked(
     is_intact.then(|| (block, plain.finish()))
 }
 
-/// An answer in pieces that lie where they are: nothing is copied into one buffer, and the length is known in advance.
+/// A response body of known length that consists of several buffers, which are sent without copying.
 #[derive(Default)]
 pub(super) struct Pieces {
     pieces: VecDeque<Bytes>,

@@ -6,19 +6,19 @@
 
 use std::ops::Range;
 
-/// The part of a block that a request asks for.
+/// The requested part of a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RequestedRange {
-    /// All of it.
+    /// The whole block.
     Whole,
-    /// These bytes, which are at least one.
+    /// A non-empty byte range.
     Part(Range<usize>),
-    /// Bytes that the block does not have.
+    /// A range outside the block.
     Unsatisfiable,
 }
 
-/// What the header `range` asks of a block of `length` bytes.
-pub(super) fn wanted(header: Option<&str>, length: usize) -> RequestedRange {
+/// Resolves the `range` header against a block of `length` bytes.
+pub(super) fn resolve(header: Option<&str>, length: usize) -> RequestedRange {
     let Some((first, last)) = header.and_then(one_range) else {
         return RequestedRange::Whole;
     };
@@ -39,7 +39,7 @@ pub(super) fn wanted(header: Option<&str>, length: usize) -> RequestedRange {
     }
 }
 
-/// The two sides of `bytes=first-last`.
+/// Splits `bytes=first-last` into its two bounds.
 fn one_range(header: &str) -> Option<(&str, &str)> {
     let range = header.trim().strip_prefix("bytes=")?;
     range
@@ -52,11 +52,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_range_is_cut_to_the_block_and_anything_odd_means_the_whole() {
+    fn range_is_clamped_and_invalid_header_selects_the_whole_block() {
         let check = |header: &str, expected: RequestedRange| {
-            assert_eq!(wanted(Some(header), 10), expected, "{header}");
+            assert_eq!(resolve(Some(header), 10), expected, "{header}");
         };
-        assert_eq!(wanted(None, 10), RequestedRange::Whole);
+        assert_eq!(resolve(None, 10), RequestedRange::Whole);
         check("bytes=0-3", RequestedRange::Part(0..4));
         check("bytes=0-9", RequestedRange::Part(0..10));
         check("bytes=4-", RequestedRange::Part(4..10));

@@ -7,12 +7,12 @@ use axum::response::{IntoResponse, Response};
 use serde::{Deserialize, Serialize};
 use ultrakv_actors::BlockLease;
 use ultrakv_gateway_core::extract::{Params, Streamed};
-use ultrakv_gateway_core::limits::{AnswerBy, discard};
+use ultrakv_gateway_core::limits::{ResponseDeadline, discard};
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
 use super::hint::next_use;
-use super::offer::{AckWish, Offer, PinWish, PutAnswer, PutOutcome, length_max, too_large};
+use super::offer::{AckOption, Offer, PinOption, PutOutcome, PutResponse, length_max, too_large};
 use super::pieces::{Pieces, checked};
 use super::range::{self, RequestedRange};
 use crate::KvState;
@@ -24,7 +24,7 @@ const CHECKSUM: HeaderName = HeaderName::from_static("x-ultrakv-checksum");
 /// Tokens the block covers.
 const TOKENS: HeaderName = HeaderName::from_static("x-ultrakv-tokens");
 
-/// How a block is to be kept.
+/// The query parameters for storing a block.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PutParams {
@@ -35,18 +35,19 @@ pub(super) struct PutParams {
     /// Blocks before this one in its chain: deeper ones cost more to compute again.
     depth: Option<u32>,
     /// `soft`: among the last to be evicted.
-    pin: Option<PinWish>,
+    pin: Option<PinOption>,
     /// The block is dropped after this time.
     ttl_ms: Option<u64>,
-    /// The block will be used in about so many milliseconds.
+    /// The block will be used again in about this many milliseconds.
     next_use_ms: Option<u32>,
-    /// When to answer.
-    ack: Option<AckWish>,
+    /// When the write is acknowledged.
+    ack: Option<AckOption>,
 }
 
 /// The result of deleting a block.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct DeleteAnswer {
+#[schema(as = DeleteAnswer)]
+pub(super) struct DeleteResponse {
     /// Whether the block existed.
     removed: bool,
 }
@@ -79,7 +80,7 @@ pub(super) struct DeleteAnswer {
 pub(super) async fn get_block(
     State(state): State<KvState>,
     target: Target,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     let Target {
@@ -94,32 +95,32 @@ pub(super) async fn get_block(
     let range = headers
         .get(header::RANGE)
         .and_then(|value| value.to_str().ok());
-    answer_block(&block, checksum, range)
+    block_response(&block, checksum, range)
 }
 
-fn answer_block(
+fn block_response(
     block: &BlockLease,
     checksum: u64,
     range: Option<&str>,
 ) -> Result<Response, Problem> {
     let length = usize::try_from(block.header.payload_bytes).unwrap_or(usize::MAX);
-    let (status, part, content_range) = match range::wanted(range, length) {
+    let (status, part, content_range) = match range::resolve(range, length) {
         RequestedRange::Whole => (StatusCode::OK, 0..length, None),
         RequestedRange::Part(part) => {
-            let told = format!(
+            let detail = format!(
                 "bytes {}-{}/{length}",
                 part.start,
                 part.end.saturating_sub(1)
             );
-            (StatusCode::PARTIAL_CONTENT, part, Some(told))
+            (StatusCode::PARTIAL_CONTENT, part, Some(detail))
         }
         RequestedRange::Unsatisfiable => {
-            let told = format!("the block has {length} bytes");
+            let detail = format!("the block has {length} bytes");
             let size = HeaderValue::from_str(&format!("bytes */{length}"));
             return Err(Problem::new(
                 StatusCode::RANGE_NOT_SATISFIABLE,
                 "range_unsatisfiable",
-                told,
+                detail,
             )
             .hint("request a range inside the block")
             .header(
@@ -175,17 +176,17 @@ fn answer_block(
             description = "The name of the previous block in the chain, so that chains are evicted from their ends."),
         ("depth" = Option<u32>, Query,
             description = "Number of blocks before this one in its chain; deeper blocks cost more to recompute. Default: 0."),
-        ("pin" = inline(Option<PinWish>), Query, description = "`soft`: among the last to be evicted."),
+        ("pin" = inline(Option<PinOption>), Query, description = "`soft`: among the last to be evicted."),
         ("ttl_ms" = Option<u64>, Query, description = "TTL of the block."),
         ("next_use_ms" = Option<u32>, Query, minimum = 1, maximum = 600_000,
             description = "Eviction hint: the block will be used again in about this many milliseconds."),
-        ("ack" = inline(Option<AckWish>), Query, description = "When to respond: `one` (default) once one node has the block, `all` once every copy was attempted, `committed` \
+        ("ack" = inline(Option<AckOption>), Query, description = "When to respond: `one` (default) once one node has the block, `all` once every copy was attempted, `committed` \
             once its location is committed to the cluster's directory, so that every node finds it."),
     ),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The block's bytes, at least one."),
     responses(
-        (status = 201, description = "Stored by this request.", body = PutAnswer),
-        (status = 200, description = "Not stored by this request; `outcome` says why.", body = PutAnswer),
+        (status = 201, description = "Stored by this request.", body = PutResponse),
+        (status = 200, description = "Not stored by this request; `outcome` says why.", body = PutResponse),
         (status = 409, description = "The upload took so long that its memory reservation expired.", content_type = "application/problem+json",
             body = inline(ultrakv_gateway_core::problem::ProblemBody)),
         (status = 507, description = "The cache is full: all other blocks are leased or pinned.",
@@ -195,7 +196,7 @@ fn answer_block(
 pub(super) async fn put_block(
     State(state): State<KvState>,
     target: Target,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Params(params): Params<PutParams>,
     request: Request,
 ) -> Result<Response, Problem> {
@@ -226,19 +227,19 @@ pub(super) async fn put_block(
     let stored = offer
         .store(&state, &target.domain, &mut body, deadline)
         .await?;
-    let answer = PutAnswer::from(stored);
-    if let Some(ms) = next_use_ms.filter(|_| answer.stored) {
+    let response = PutResponse::from(stored);
+    if let Some(ms) = next_use_ms.filter(|_| response.stored) {
         let (cluster, domain) = (&state.cluster, &target.domain);
-        // The block is stored, and a hint that is not heard changes nothing of that.
-        let _heard = cluster
+        // The block is stored even if the hint is not delivered.
+        let _best_effort = cluster
             .expect(domain, &[target.address], ms, deadline)
             .await;
     }
-    let status = match answer.outcome {
+    let status = match response.outcome {
         PutOutcome::Stored => StatusCode::CREATED,
         PutOutcome::Known | PutOutcome::NotAdmitted => StatusCode::OK,
     };
-    Ok((status, axum::Json(answer)).into_response())
+    Ok((status, axum::Json(response)).into_response())
 }
 
 /// Deletes a block. Readers that hold a lease on it can finish reading.
@@ -250,18 +251,18 @@ pub(super) async fn put_block(
         ("key" = String, Path, description = "The block's name: 1 to 512 bytes of UTF-8, percent-encoded."),
         ("x-ultrakv-salt" = Option<String>, Header, description = "Separates key spaces within the service."),
     ),
-    responses((status = 200, description = "Deleted, or it did not exist.", body = DeleteAnswer)),
+    responses((status = 200, description = "Deleted, or it did not exist.", body = DeleteResponse)),
 )]
 pub(super) async fn delete_block(
     State(state): State<KvState>,
     target: Target,
-    AnswerBy(deadline): AnswerBy,
-) -> Result<axum::Json<DeleteAnswer>, Problem> {
+    ResponseDeadline(deadline): ResponseDeadline,
+) -> Result<axum::Json<DeleteResponse>, Problem> {
     let Target {
         domain, address, ..
     } = target;
     let removed = state.cluster.remove(&domain, &[address], deadline).await?;
-    Ok(axum::Json(DeleteAnswer {
+    Ok(axum::Json(DeleteResponse {
         removed: removed > 0,
     }))
 }

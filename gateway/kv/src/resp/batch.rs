@@ -16,7 +16,7 @@ use super::value::is_plain;
 use super::{Outcome, Reply, Scope, transaction};
 use crate::store::ttl_ms;
 
-/// With the largest entries, the replies of a batch fill one buffer.
+/// The maximum calls per batch. With the largest entries, their replies fill one buffer.
 const CALLS_MAX: usize = 64;
 
 /// One call for one key.
@@ -28,13 +28,13 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// The call that is all of this command, if there is one.
+    /// Returns the single call that implements this command, if there is one.
     pub(super) fn of(command: &Command, scope: &Scope<'_>) -> Outcome<Option<Self>> {
         let (name, arguments) = (command.name, command.arguments());
         if let ("get" | "exists" | "del" | "unlink", [key]) = (name, arguments) {
             return Ok(Some(Self::for_key(name, key)));
         }
-        // The clock is read only for a command that can have a time.
+        // The clock is read only for a command that can have an expiry time.
         let now_ms = if arguments.len() > 2 {
             scope.store().now_ms()
         } else {
@@ -63,7 +63,7 @@ impl Call {
         )))
     }
 
-    /// What `GET`, `MGET`, `EXISTS`, `DEL` or `UNLINK` does with one key.
+    /// Returns the call that `GET`, `MGET`, `EXISTS`, `DEL` or `UNLINK` makes for one key.
     fn for_key(command: &str, key: &Bytes) -> Self {
         let call = match command {
             "del" | "unlink" => EntryCall::Delete {
@@ -94,12 +94,12 @@ impl Call {
     }
 }
 
-/// Whether a string is one entry as it is.
+/// Whether a string can be stored unchanged as a single entry.
 fn fits(key: &[u8], value: &[u8]) -> bool {
     key.len() + value.len() <= RECORD_BYTES_MAX && is_plain(value)
 }
 
-/// Runs a call as its command.
+/// Runs a call again as the equivalent command, in a transaction.
 async fn repeat(
     scope: &Scope<'_>,
     (key, call): &(Bytes, EntryCall),
@@ -113,28 +113,28 @@ async fn repeat(
         EntryCall::Put { .. } => "set",
         EntryCall::Delete { .. } => "del",
     };
-    let mut words = vec![name.into(), key.clone()];
+    let mut args = vec![name.into(), key.clone()];
     if let EntryCall::Put { value, options } = call {
-        words.push(value.clone());
+        args.push(value.clone());
         match options.only_if {
-            OnlyIf::Absent if !is_counted => words.push("nx".into()),
-            OnlyIf::Present => words.push("xx".into()),
+            OnlyIf::Absent if !is_counted => args.push("nx".into()),
+            OnlyIf::Present => args.push("xx".into()),
             _ => {}
         }
-        words.extend(
+        args.extend(
             options
                 .ttl_ms
                 .into_iter()
                 .flat_map(|ms| ["px".into(), ms.to_string().into()]),
         );
     }
-    transaction::run_one(scope, &Command::parse(words)?, budget).await
+    transaction::run_one(scope, &Command::parse(args)?, budget).await
 }
 
 #[derive(Default)]
 pub(super) struct Batch {
     calls: Vec<(Bytes, EntryCall)>,
-    /// For each reply, its call and whether it is counted. Reads of one key share a call.
+    /// For each reply, the index of its call and whether the reply is 0 or 1. Reads of one key share a call.
     replies: Vec<(usize, bool)>,
 }
 
@@ -214,7 +214,7 @@ impl Batch {
     }
 }
 
-/// `MGET`, `EXISTS`, `DEL` or `UNLINK`, key by key.
+/// Runs `MGET`, `EXISTS`, `DEL` or `UNLINK` with one call per key.
 pub(super) async fn for_keys(
     scope: &Scope<'_>,
     command: &str,
@@ -226,7 +226,7 @@ pub(super) async fn for_keys(
     Ok(combine(command, replies))
 }
 
-/// `MSET`, key by key.
+/// Runs `MSET` with one call per key.
 pub(super) async fn set_all(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {
     let mut calls = Vec::new();
     for [key, value] in command.pairs(0)? {
@@ -244,7 +244,7 @@ pub(super) async fn set_all(scope: &Scope<'_>, command: &Command, budget: &mut B
     Ok(Reply::OK)
 }
 
-/// The reply of a command from those for its keys.
+/// Combines the per-key replies into the command's reply.
 pub(super) fn combine(command: &str, mut replies: Vec<Reply>) -> Reply {
     match command {
         "get" => replies.pop().unwrap_or(Reply::Null),
@@ -258,7 +258,7 @@ pub(super) fn combine(command: &str, mut replies: Vec<Reply>) -> Reply {
     }
 }
 
-/// Stops after the first batch with an error.
+/// Runs the calls in batches, and stops after the first batch with an error.
 async fn run_all(scope: &Scope<'_>, calls: Vec<Call>, budget: &mut Budget) -> Outcome<Vec<Reply>> {
     budget.add(calls.len() * size_of::<Reply>())?;
     let (mut batch, mut replies) = (Batch::default(), Vec::with_capacity(calls.len()));

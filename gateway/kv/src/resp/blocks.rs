@@ -1,6 +1,6 @@
 //! Values as named blocks, the same as those of the HTTP block routes.
 //!
-//! LMCache cannot parse an error, so a cache that is full or busy answers like one that has evicted the block.
+//! LMCache cannot parse an error, so a cache that is full or busy replies as if it had evicted the block.
 
 use bytes::Bytes;
 use ultrakv_actors::{BlockPut, PutError, RequestError, Stored};
@@ -23,7 +23,7 @@ use crate::upload::Upload;
 /// How long a block that `EXISTS` reported is protected from eviction.
 const LEASE_MS: u32 = 2_000;
 
-pub(super) const PLACE: &str = "with resp_values: blocks";
+pub(super) const UNSUPPORTED_CONTEXT: &str = "with resp_values: blocks";
 
 pub(super) async fn run(
     scope: &Scope<'_>,
@@ -67,7 +67,7 @@ pub(super) async fn run(
             let purged = cluster.purge(service, scope.deadline).await;
             return purged.map(|_report| Reply::OK).map_err(failed);
         }
-        _ => return Err(unsupported(name, PLACE)),
+        _ => return Err(unsupported(name, UNSUPPORTED_CONTEXT)),
     }
     Ok(combine(name, replies))
 }
@@ -101,10 +101,10 @@ async fn exists(scope: &Scope<'_>, key: &[u8]) -> Result<bool, RequestError> {
     let (state, addresses) = (&scope.shared.state, [name::address(&scope.domain, key)]);
     let (cluster, domain) = (&state.cluster, &scope.domain);
     let ms = LEASE_MS.min(state.settings.cache.lease_ms_max);
-    let here = cluster
+    let local = cluster
         .cache()
         .lease(domain, &addresses, ms, scope.deadline);
-    if here.await? == [true] && cluster.cache().disk().is_none() {
+    if local.await? == [true] && cluster.cache().disk().is_none() {
         return Ok(true);
     }
     // This leases the block on another node, or reads it ahead from disk.
@@ -144,7 +144,7 @@ pub(super) async fn stream(
     Ok(Reply::OK)
 }
 
-/// None if the cache declines the block.
+/// Begins an upload. Returns `None` if the cache declines the block.
 async fn begin<'a>(
     scope: &'a Scope<'_>,
     key: &[u8],

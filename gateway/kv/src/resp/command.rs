@@ -15,7 +15,7 @@ use crate::name;
 pub(super) enum Access {
     Read,
     Write,
-    /// Nothing: it concerns the connection.
+    /// No access: the command concerns only the connection.
     Local,
 }
 
@@ -29,35 +29,35 @@ pub(super) enum Keys {
     All,
     /// Keys and values alternate.
     Pairs,
-    /// Their number comes first.
+    /// A key count, then the keys.
     Counted,
-    /// A key, then a number of further keys.
+    /// A destination key, a key count, then the keys.
     StoreCounted,
-    /// A script, then a number of keys.
+    /// A script, a key count, then the keys.
     Script,
 }
 
 /// A known command with an accepted number of arguments.
 pub(super) struct Command {
-    /// In lower case.
+    /// The command name in lower case.
     pub(super) name: &'static str,
     arity: i8,
     pub(super) access: Access,
     pub(super) layout: Keys,
     pub(super) run: Option<Run>,
     /// The name as it was sent, then the arguments.
-    pub(super) words: Vec<Bytes>,
+    pub(super) argv: Vec<Bytes>,
 }
 
 impl Command {
-    pub(super) fn parse(words: Vec<Bytes>) -> Outcome<Self> {
-        let (given, arguments) = words.split_first().ok_or_else(error::syntax)?;
+    pub(super) fn parse(argv: Vec<Bytes>) -> Outcome<Self> {
+        let (given, arguments) = argv.split_first().ok_or_else(error::syntax)?;
         let mut command = find(given).ok_or_else(|| error::unknown(given, arguments))?;
         let least = usize::from(command.arity.unsigned_abs());
-        if words.len() < least || (command.arity > 0 && words.len() > least) {
+        if argv.len() < least || (command.arity > 0 && argv.len() > least) {
             return Err(error::arity(command.name));
         }
-        command.words = words;
+        command.argv = argv;
         for key in command.keys() {
             name::check(key, "key").map_err(error::failed)?;
         }
@@ -65,14 +65,14 @@ impl Command {
     }
 
     pub(super) fn arguments(&self) -> &[Bytes] {
-        self.words.get(1..).unwrap_or_default()
+        self.argv.get(1..).unwrap_or_default()
     }
 
-    /// A number of keys that is not valid gives none; the command then refuses it.
+    /// Returns the keys. An invalid key count yields none, and the command then fails when it runs.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         let arguments = self.arguments();
         let after = |at: usize| {
-            let count = arguments.get(at).and_then(|word| integer(word));
+            let count = arguments.get(at).and_then(|arg| integer(arg));
             let count = count.and_then(|count| usize::try_from(count).ok());
             at + 1..count.unwrap_or(0).saturating_add(at + 1)
         };
@@ -93,7 +93,7 @@ impl Command {
         target.into_iter().chain(keys.step_by(step))
     }
 
-    /// The names and values of `MSET` or `HSET`, after so many other arguments.
+    /// Returns the name-value pairs of `MSET` or `HSET`, after `skipped` other arguments.
     pub(super) fn pairs(&self, skipped: usize) -> Outcome<&[[Bytes; 2]]> {
         match self.arguments().split_at(skipped).1.as_chunks::<2>() {
             (pairs, []) => Ok(pairs),
@@ -101,11 +101,11 @@ impl Command {
         }
     }
 
-    /// Whether it looks at what its keys hold.
+    /// Whether the command reads the values of its keys.
     pub(super) fn needs_values(&self) -> bool {
         match self.name {
             "set" => self
-                .words
+                .argv
                 .iter()
                 .skip(3)
                 .any(|it| matches!(keyword(it).as_str(), "get" | "ifeq")),
@@ -116,7 +116,7 @@ impl Command {
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.words.iter().map(Bytes::len).sum()
+        self.argv.iter().map(Bytes::len).sum()
     }
 
     fn description(self) -> Reply {
@@ -151,7 +151,7 @@ impl Command {
     }
 }
 
-/// Every command, without words.
+/// Returns every known command, without arguments.
 fn all() -> impl Iterator<Item = Command> {
     TABLE.iter().flat_map(|&(access, run, rows)| {
         rows.iter().map(move |&(name, arity, layout)| Command {
@@ -160,7 +160,7 @@ fn all() -> impl Iterator<Item = Command> {
             access,
             layout,
             run,
-            words: Vec::new(),
+            argv: Vec::new(),
         })
     })
 }
@@ -169,7 +169,7 @@ pub(super) fn find(name: &[u8]) -> Option<Command> {
     all().find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()))
 }
 
-/// `COMMAND`, from which cluster clients learn where the keys are.
+/// Runs `COMMAND`, from which cluster clients learn the key positions.
 pub(super) fn describe(arguments: &[Bytes]) -> Outcome {
     let described = || Reply::Array(all().map(Command::description).collect());
     let Some((subcommand, names)) = arguments.split_first() else {

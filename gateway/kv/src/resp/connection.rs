@@ -19,17 +19,18 @@ use super::memory::{Budget, until_scarce};
 use super::{Reply, Shared};
 use crate::upload::Source;
 
-/// The read buffer of an active and of an idle connection.
+/// The read buffer sizes of an active and of an idle connection.
 const READ_BYTES: usize = 16 << 10;
 const IDLE_READ_BYTES: usize = 256;
-/// The most pieces in one write.
+/// The maximum slices in one vectored write.
 const SLICES_MAX: usize = 256;
-/// How long one mark as busy serves. Marking each window would cost a wake-up and a lock that all connections share.
+/// How long a connection stays marked as busy. Marking it for each window of commands would cost a wake-up and a lock that all
+/// connections share.
 const BUSY_TIME: Duration = Duration::from_millis(100);
-/// How long a closing connection is read on, so that a reset does not overtake the last reply.
+/// How long a closing connection is drained, so that a TCP reset does not discard the last reply.
 const CLOSE_TIME: Duration = Duration::from_secs(2);
 
-/// While it exists, the listener neither evicts the connection nor closes it for a shutdown.
+/// The busy mark. While it exists, the listener neither evicts the connection nor closes it for a shutdown.
 struct Busy {
     _in_progress: InProgress,
     until: Deadline,
@@ -88,7 +89,7 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Ends a mark that has served its time, so that a shutdown can close the connection between two windows.
+    /// Clears an expired busy mark, so that a shutdown can close the connection between two windows of commands.
     pub(super) async fn end_window(&mut self) {
         let now = self.shared.state.clock.now();
         if self
@@ -101,8 +102,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Waits like an idle connection, which a shutdown may close. False if the wait ended early, because others need the memory
-    /// of the input or of a transaction.
+    /// Waits as an idle connection, which a shutdown may close. Returns false if the wait ended early because other connections
+    /// need the memory of its input or transaction.
     pub(super) async fn pause(&mut self, time: Duration, has_transaction: bool) -> bool {
         self.busy = None;
         let is_counted = has_transaction || self.input_budget.is_counted();
@@ -149,9 +150,10 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Sends the output; false if the client is gone or has stalled. `is_counted` tells whether the replies hold shared memory.
+    /// Sends the output; false if the client has disconnected or stalled. `is_counted` is whether the replies hold part of the
+    /// shared memory budget.
     pub(super) async fn flush(&mut self, is_counted: bool) -> bool {
-        // Most replies leave at once, and need no timer.
+        // Most replies are written at once and need no timer.
         let at_once = poll_fn(|context| Poll::Ready(self.poll_progress(context))).await;
         match at_once {
             Poll::Ready(Ok(true)) => return true,
@@ -214,8 +216,8 @@ impl<'a> Connection<'a> {
         self.shared.state.settings.limits.header_timeout
     }
 
-    /// How much the input must grow for the next read, and how much of that is not counted yet. It grows with what has arrived,
-    /// never with what was announced.
+    /// Returns how much the input buffer must grow for the next read, and how much of that is not yet in its budget. Growth depends
+    /// on the bytes received, never on an announced length.
     fn shortfall(&self) -> Option<(usize, usize)> {
         let length = self.input.len();
         let wanted = self.busy.as_ref().map_or(IDLE_READ_BYTES, |_| READ_BYTES);

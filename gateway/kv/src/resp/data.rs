@@ -1,4 +1,4 @@
-//! What the commands do to a snapshot of their keys. There is no I/O here, and a command that fails changes nothing.
+//! Executes commands on a snapshot of their keys. There is no I/O here, and a command that fails changes nothing.
 
 pub(super) mod bits;
 pub(super) mod hashes;
@@ -22,7 +22,8 @@ const DRAWS_MAX: usize = 1 << 20;
 /// The most comparisons that a pattern may need for one collection.
 const MATCH_STEPS_MAX: usize = 1 << 28;
 
-/// The positions for `SRANDMEMBER` and its like: distinct ones, or exactly so many with repeats if `count` is negative.
+/// Draws random positions for `SRANDMEMBER` and similar commands: distinct ones, or exactly `-count` with repeats if `count` is
+/// negative.
 fn draw(count: i64, length: usize) -> Outcome<Vec<usize>> {
     let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
     if count >= 0 || length == 0 {
@@ -34,7 +35,7 @@ fn draw(count: i64, length: usize) -> Outcome<Vec<usize>> {
     Ok((0..wanted).map(|_| random_below(length)).collect())
 }
 
-/// `HRANDFIELD` and `ZRANDMEMBER`, whose option `with` adds the values.
+/// Runs `HRANDFIELD` or `ZRANDMEMBER`. The option named by `with` adds the values.
 fn random_pairs(
     (options, with): (&[Bytes], &str),
     length: usize,
@@ -47,14 +48,14 @@ fn random_pairs(
     let drawn = draw(number(count)?, length)?.into_iter();
     match rest {
         [] => Ok(Reply::Array(drawn.filter_map(name).collect())),
-        [word] if keyword(word) == with => {
+        [arg] if keyword(arg) == with => {
             Ok(Reply::Pairs(drawn.filter_map(&pair).flatten().collect()))
         }
         _ => Err(syntax()),
     }
 }
 
-/// `HSCAN` and its like, which return all elements at once. The option `without` leaves the values out.
+/// Runs `HSCAN` or a similar command, returning all elements at once. The option named by `without` omits the values.
 fn scan<'a>(
     (arguments, without): (&[Bytes], &str),
     elements: impl Iterator<Item = (&'a Bytes, Option<Bytes>)>,
@@ -77,18 +78,18 @@ fn scan<'a>(
     Ok(Reply::Array(vec![Reply::text("0"), Reply::Array(found)]))
 }
 
-/// The keys after their number, and the remaining arguments.
+/// Splits the arguments after a key count into the keys and the rest.
 fn counted(arguments: &[Bytes]) -> Outcome<(&[Bytes], &[Bytes])> {
     let (count, rest) = arguments.split_first().ok_or_else(syntax)?;
     let count = at_least(1, count, "numkeys should be greater than 0")?;
     rest.split_at_checked(count).ok_or_else(syntax)
 }
 
-/// The keys of `LMPOP` or `ZMPOP`, the word that names the end, and the count.
+/// Parses the arguments of `LMPOP` or `ZMPOP` into the keys, the end to pop from, and the count.
 fn multi_pop(arguments: &[Bytes]) -> Outcome<(&[Bytes], String, usize)> {
     match counted(arguments)? {
         (keys, [end]) => Ok((keys, keyword(end), 1)),
-        (keys, [end, word, count]) if keyword(word) == "count" => {
+        (keys, [end, arg, count]) if keyword(arg) == "count" => {
             let count = at_least(1, count, "count should be greater than 0")?;
             Ok((keys, keyword(end), count))
         }
@@ -100,7 +101,7 @@ fn multi_pop(arguments: &[Bytes]) -> Outcome<(&[Bytes], String, usize)> {
 fn limit(options: &[Bytes]) -> Outcome<usize> {
     match options {
         [] => Ok(usize::MAX),
-        [word, limit] if keyword(word) == "limit" => {
+        [arg, limit] if keyword(arg) == "limit" => {
             let limit = at_least(0, limit, "LIMIT can't be negative")?;
             Ok(if limit == 0 { usize::MAX } else { limit })
         }

@@ -6,10 +6,10 @@ use ultrakv_gateway_core::problem::Problem;
 
 use super::Reply;
 
-/// The most bytes of a client's words that an error repeats.
+/// The maximum bytes of a client's arguments that an error echoes.
 const SHOWN_BYTES_MAX: usize = 128;
 
-/// One of our errors, as `CLASS code: detail; hint`.
+/// Formats an UltraKV error as `CLASS code: detail; hint`.
 pub(super) fn failed(problem: impl Into<Problem>) -> Reply {
     let problem: Problem = problem.into();
     let class = match (problem.status(), problem.code()) {
@@ -23,9 +23,9 @@ pub(super) fn failed(problem: impl Into<Problem>) -> Reply {
     Reply::Error(format!("{class} {code}: {detail}; {hint}"))
 }
 
-/// A command that exists, but not in this `place`.
-pub(super) fn unsupported(name: &str, place: &str) -> Reply {
-    let detail = format!("'{name}' is not supported {place}");
+/// Returns the error for a known command that is not supported in this context, which `context` describes.
+pub(super) fn unsupported(name: &str, context: &str) -> Reply {
+    let detail = format!("'{name}' is not supported {context}");
     failed(
         Problem::bad_request("command_unsupported", detail)
             .hint("see docs/redis.md for the supported commands"),
@@ -69,7 +69,7 @@ pub(super) fn unknown_subcommand(command: &str, name: &[u8]) -> Reply {
     Reply::error(format!("unknown subcommand '{name}'. Try {command} HELP."))
 }
 
-/// The start of a client's word, as text.
-pub(super) fn shown(word: &[u8]) -> String {
-    String::from_utf8_lossy(word.get(..SHOWN_BYTES_MAX).unwrap_or(word)).into_owned()
+/// Returns the start of a client's argument as text.
+pub(super) fn shown(arg: &[u8]) -> String {
+    String::from_utf8_lossy(arg.get(..SHOWN_BYTES_MAX).unwrap_or(arg)).into_owned()
 }

@@ -1,4 +1,4 @@
-//! `INFO`: what this node knows of the caller's service.
+//! `INFO`: this node's statistics for the caller's service.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use super::server::REDIS_VERSION;
 use super::{Reply, Scope};
 use crate::store::DATABASES;
 
-/// A health check must not wait for a node that is gone.
-const COUNT_WITHIN: Duration = Duration::from_millis(500);
+/// The timeout for counting keys: a health check must not wait for an unreachable node.
+const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
-    let is_asked = |title: &str| {
+    let is_requested = |title: &str| {
         let names = ["all", "default", "everything", title];
-        let asks = |word: &Bytes| {
+        let selects = |arg: &Bytes| {
             names
                 .iter()
-                .any(|it| word.eq_ignore_ascii_case(it.as_bytes()))
+                .any(|it| arg.eq_ignore_ascii_case(it.as_bytes()))
         };
-        arguments.is_empty() || arguments.iter().any(asks)
+        arguments.is_empty() || arguments.iter().any(selects)
     };
     let (shared, service) = (scope.shared, scope.service);
     let (version, port) = (env!("CARGO_PKG_VERSION"), shared.port);
@@ -41,7 +41,7 @@ pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
         "total_connections_received:{logins}\r\ntotal_commands_processed:{commands}\r\nkeyspace_hits:{hits}\r\n\
          keyspace_misses:{misses}\r\n"
     );
-    let (mut memory, keyspace) = match is_asked("memory") || is_asked("keyspace") {
+    let (mut memory, keyspace) = match is_requested("memory") || is_requested("keyspace") {
         true => counts(scope).await.unwrap_or_default(),
         false => Default::default(),
     };
@@ -66,8 +66,10 @@ pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
         ("Cluster", &cluster),
         ("Keyspace", &keyspace),
     ];
-    let asked = sections.into_iter().filter(|(title, _)| is_asked(title));
-    let texts = Vec::from_iter(asked.map(|(title, fields)| format!("# {title}\r\n{fields}")));
+    let requested = sections
+        .into_iter()
+        .filter(|(title, _)| is_requested(title));
+    let texts = Vec::from_iter(requested.map(|(title, fields)| format!("# {title}\r\n{fields}")));
     Reply::Verbatim(texts.join("\r\n"))
 }
 
@@ -76,7 +78,7 @@ async fn counts(scope: &Scope<'_>) -> Option<(String, String)> {
     let domains: Result<Vec<_>, _> = (0..DATABASES).map(|it| scope.store().domain(it)).collect();
     let (domains, deadline) = (
         domains.ok()?,
-        scope.shared.state.clock.deadline(COUNT_WITHIN),
+        scope.shared.state.clock.deadline(COUNT_TIMEOUT),
     );
     let counts = scope
         .service

@@ -15,9 +15,9 @@ use super::{Outcome, Reply, Scope, batch};
 use crate::name;
 use crate::store::DATABASES;
 
-/// The most names that are asked for at a time.
+/// The maximum names requested per page.
 const PAGE_NAMES_MAX: usize = 1_024;
-/// What a listed name costs beside its bytes.
+/// The memory overhead of a listed name, in addition to its bytes.
 const NAME_OVERHEAD_BYTES: usize = 96;
 /// A cursor is a slot and 48 further bits.
 const CURSOR_END: u64 = 1 << 62;
@@ -76,7 +76,7 @@ pub(super) async fn matching(
     Ok(found)
 }
 
-/// Deletes the keys of all nodes, whichever listener is asked.
+/// Deletes the keys of all nodes, whichever listener received the command.
 pub(super) async fn flush(scope: &Scope<'_>) -> Outcome {
     let slots = EntrySlots::All;
     let mut pages = Pages(Scope { slots, ..*scope }, Some(0));
@@ -94,7 +94,7 @@ async fn size(scope: &Scope<'_>) -> Outcome {
     {
         return Ok(Reply::Integer(keys.cast_signed()));
     }
-    // A scan waits for slots that are moving, and older nodes answer it.
+    // Fall back to a scan, which waits for moving slots and which older nodes support.
     let (mut pages, mut count) = (Pages(*scope, Some(0)), 0);
     while let Some(names) = pages.next().await? {
         count += names.len();
@@ -129,7 +129,7 @@ async fn page(scope: &Scope<'_>, cursor: u64, count: usize) -> Outcome<(u64, Vec
     page.await.map_err(failed)
 }
 
-/// The arguments of `SCAN`, and those of `HSCAN` and its like after the key.
+/// The arguments of `SCAN`, and those of `HSCAN` and similar commands after the key.
 pub(super) struct ScanOptions<'a> {
     cursor: u64,
     pub(super) pattern: &'a [u8],
@@ -141,8 +141,8 @@ pub(super) struct ScanOptions<'a> {
 impl<'a> ScanOptions<'a> {
     /// `extra` is the one option that the command has beside `MATCH` and `COUNT`.
     pub(super) fn parse(arguments: &'a [Bytes], extra: &str) -> Outcome<Self> {
-        let mut words = arguments.iter();
-        let cursor = words.next().and_then(|word| shown(word).parse().ok());
+        let mut args = arguments.iter();
+        let cursor = args.next().and_then(|arg| shown(arg).parse().ok());
         let mut options = Self {
             cursor: cursor.ok_or_else(|| Reply::error("invalid cursor"))?,
             pattern: b"*",
@@ -150,12 +150,12 @@ impl<'a> ScanOptions<'a> {
             kind: None,
             is_names_only: false,
         };
-        while let Some(word) = words.next() {
-            let mut value = || words.next().ok_or_else(syntax);
-            match keyword(word).as_str() {
+        while let Some(arg) = args.next() {
+            let mut value = || args.next().ok_or_else(syntax);
+            match keyword(arg).as_str() {
                 "match" => options.pattern = checked(value()?)?,
                 "count" => options.count = usize::try_from(number(value()?)?).unwrap_or(0),
-                word if word != extra || word.is_empty() => return Err(syntax()),
+                arg if arg != extra || arg.is_empty() => return Err(syntax()),
                 "type" => {
                     let kind = keyword(value()?);
                     if !TYPES.contains(&kind.as_str()) {
@@ -197,7 +197,7 @@ pub(super) async fn scan(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     ]))
 }
 
-/// A pattern is no longer than a key, which bounds the cost of matching.
+/// Refuses a pattern that is longer than a key may be, which bounds the cost of matching.
 pub(super) fn checked(pattern: &[u8]) -> Outcome<&[u8]> {
     if !pattern.is_empty() {
         name::check(pattern, "pattern").map_err(failed)?;
@@ -207,7 +207,7 @@ pub(super) fn checked(pattern: &[u8]) -> Outcome<&[u8]> {
 
 /// Matches a glob pattern with `*`, `?`, `[...]` and `\`.
 pub(super) fn is_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
-    // Only the last star ever needs to take more.
+    // Backtracking to the last star is enough.
     let mut star = None;
     while let Some((byte, rest)) = text.split_first() {
         if let [b'*', after @ ..] = pattern {

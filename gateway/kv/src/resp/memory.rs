@@ -11,21 +11,21 @@ use ultrakv_gateway_core::problem::Problem;
 use super::error::failed;
 use super::{Outcome, Reply};
 
-/// All buffers, beyond their free bytes.
+/// The limit for all buffers together, excluding the `FREE_BYTES` of each.
 pub(super) const TOTAL_BYTES_MAX: usize = 512 << 20;
-/// What each buffer may hold whatever the others do, so that small commands always work.
+/// The bytes that each buffer may hold regardless of the total, so that small commands always work.
 const FREE_BYTES: usize = 32 << 10;
-/// A buffer that has more takes nothing further. The largest value fits with its command.
+/// A buffer above this size cannot grow further. The largest value fits with its command.
 const BUFFER_BYTES_MAX: usize = 65 << 20;
 /// Buffers larger than `LARGE_BYTES` leave `RESERVED_BYTES` of the total to the smaller ones.
 const LARGE_BYTES: usize = 2 << 20;
 const RESERVED_BYTES: usize = 128 << 20;
-/// Once half of that reserve is gone, a connection that holds memory is closed after this long without progress.
+/// Once half of that reserve is used, a connection that holds memory is closed after this long without progress.
 const SCARCE_STALL: Duration = Duration::from_millis(250);
-/// How long a smaller buffer waits for what such connections release.
+/// How long a smaller buffer waits for stalled connections to release memory.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Ends when a connection without progress must give up its memory.
+/// Completes when a connection without progress must give up its memory.
 pub(super) async fn until_scarce(total: &Semaphore) {
     sleep(SCARCE_STALL).await;
     while total.available_permits() >= RESERVED_BYTES / 2 {
@@ -38,7 +38,7 @@ pub(super) struct Budget {
     total: Arc<Semaphore>,
     bytes: usize,
     permit: Option<OwnedSemaphorePermit>,
-    /// A buffer waits in vain only once, however many replies follow.
+    /// Whether a wait for memory has timed out. A buffer waits in vain only once, however many replies follow.
     has_waited: bool,
 }
 
@@ -95,13 +95,13 @@ impl Budget {
         (bytes, bytes.saturating_sub(self.bytes.max(FREE_BYTES)))
     }
 
-    /// The reply, if there is room for it.
+    /// Adds a reply to the budget and returns it, or fails if it does not fit.
     pub(super) fn hold(&mut self, reply: Reply) -> Outcome {
         self.add(reply.held_bytes())?;
         Ok(reply)
     }
 
-    /// Takes over what another buffer holds.
+    /// Takes over another buffer's bytes and permit.
     pub(super) fn absorb(&mut self, other: Self) {
         self.bytes = self.bytes.saturating_add(other.bytes);
         if let Some(permit) = other.permit {
@@ -109,7 +109,7 @@ impl Budget {
         }
     }
 
-    /// Starts from zero. Returns whether the buffer was large, and so must be freed.
+    /// Resets the budget. Returns whether the buffer was large, and so must be freed.
     pub(super) fn clear(&mut self) -> bool {
         (self.bytes, self.has_waited) = (0, false);
         self.permit.take().is_some()

@@ -58,7 +58,7 @@ pub struct RespProtocol {
     slots: EntrySlots,
 }
 
-/// What all connections share.
+/// The state that all connections share.
 struct Shared {
     state: KvState,
     gate: Gate,
@@ -67,15 +67,16 @@ struct Shared {
     address: SocketAddr,
     /// Filled from the front, as services log in.
     services: Vec<OnceLock<Box<Service>>>,
-    /// Windows in progress. Redis clients do not retry, so they wait here and leave half of the node's limit to HTTP.
-    turns: Semaphore,
+    /// Limits the command windows in progress. Redis clients do not retry, so they wait here, and leave half of the node's
+    /// concurrency limit to HTTP.
+    window_permits: Semaphore,
     buffer_bytes: Arc<Semaphore>,
     next_client_id: AtomicI64,
     commands: metrics::Counter,
     uptime: Stopwatch,
 }
 
-/// What an admitted command runs with.
+/// The context of an admitted command.
 #[derive(Clone, Copy)]
 struct Scope<'a> {
     shared: &'a Shared,
@@ -88,17 +89,17 @@ struct Scope<'a> {
 }
 
 impl RespProtocol {
-    /// What a connection beyond the listener's limit is told.
+    /// The error sent to a connection beyond the listener's limit.
     pub const FULL: &'static [u8] = b"-ERR max number of clients reached\r\n";
 
-    /// The protocol over this state, behind these checks, on a listener that is bound to `bound`. Tells the other members its
-    /// address.
+    /// Creates the protocol handler for a listener that is bound to `bound`, and advertises its address to the other members.
+    /// `gate` authorizes requests.
     #[must_use]
     pub fn new(state: KvState, gate: Gate, bound: SocketAddr) -> Self {
         Self::with_cluster_listener(state, gate, bound, bound)
     }
 
-    /// The same, if cluster clients are sent to a listener that is bound to `cluster`.
+    /// As [`Self::new`], but sends cluster clients to a listener that is bound to `cluster`.
     #[must_use]
     pub fn with_cluster_listener(
         state: KvState,
@@ -110,10 +111,10 @@ impl RespProtocol {
         if !address.ip().is_unspecified() {
             state.cluster.set_resp_address(address);
         }
-        let turns = state.settings.limits.requests_concurrent_max.div_ceil(2);
+        let window_permits = state.settings.limits.requests_concurrent_max.div_ceil(2);
         let shared = Arc::new(Shared {
             services: (0..SERVICES_MAX).map(|_| OnceLock::new()).collect(),
-            turns: Semaphore::new(usize::try_from(turns).unwrap_or(1)),
+            window_permits: Semaphore::new(usize::try_from(window_permits).unwrap_or(1)),
             buffer_bytes: Arc::new(Semaphore::new(memory::TOTAL_BYTES_MAX)),
             next_client_id: AtomicI64::new(1),
             commands: metrics::counter!("ultrakv_resp_commands_total"),
@@ -130,7 +131,7 @@ impl RespProtocol {
         Self { shared, slots }
     }
 
-    /// The protocol for the listener of cluster clients. They ask every node for its keys, so it lists only this node's.
+    /// Returns a handler for the listener of cluster clients. They query every node for its keys, so it lists only this node's.
     #[must_use]
     pub fn for_cluster_clients(&self) -> Self {
         Self {
@@ -139,7 +140,7 @@ impl RespProtocol {
         }
     }
 
-    /// Where its listener should run. Blocks are copied and hashed, which takes all cores.
+    /// Returns the runtime for the listener: the main one if a service stores blocks, since copying and hashing them takes all cores.
     #[must_use]
     pub fn runtime(&self) -> Handle {
         let mut services = self.shared.state.settings.services.values();
@@ -207,7 +208,7 @@ impl<'a> Scope<'a> {
         self.service.store(&self.shared.state, self.deadline)
     }
 
-    /// The same for another database or key space.
+    /// Returns this scope for another database or key space.
     fn in_space(&self, database: u8) -> Outcome<Self> {
         let domain = self.store().domain(database).map_err(error::failed)?;
         Ok(Self {

@@ -7,39 +7,39 @@ use ultrakv_wire::resp::integer;
 use super::{Outcome, Reply};
 
 /// The decimal places of `INCRBYFLOAT`.
-const PLACES: usize = 17;
+const DECIMALS: usize = 17;
 
-pub(super) fn number(word: &[u8]) -> Outcome<i64> {
-    integer(word).ok_or_else(|| Reply::error("value is not an integer or out of range"))
+pub(super) fn number(arg: &[u8]) -> Outcome<i64> {
+    integer(arg).ok_or_else(|| Reply::error("value is not an integer or out of range"))
 }
 
-/// An integer of at least `least`, or else this error.
-pub(super) fn at_least(least: usize, word: &[u8], error: &str) -> Outcome<usize> {
-    let count = integer(word).and_then(|it| usize::try_from(it).ok());
+/// Parses an integer of at least `least`, or fails with the message `error`.
+pub(super) fn at_least(least: usize, arg: &[u8], error: &str) -> Outcome<usize> {
+    let count = integer(arg).and_then(|it| usize::try_from(it).ok());
     count
         .filter(|it| *it >= least)
         .ok_or_else(|| Reply::error(error))
 }
 
-/// How many elements to remove.
-pub(super) fn pop_count(word: &[u8]) -> Outcome<usize> {
-    at_least(0, word, "value is out of range, must be positive")
+/// Parses the number of elements to pop.
+pub(super) fn pop_count(arg: &[u8]) -> Outcome<usize> {
+    at_least(0, arg, "value is out of range, must be positive")
 }
 
-/// A number or an infinity, but not one that only rounds to infinity or to zero.
-pub(super) fn parse_float(word: &[u8]) -> Option<f64> {
-    let text = std::str::from_utf8(word).ok()?;
+/// Parses a number or an infinity. Refuses a number that only rounds to infinity or to zero.
+pub(super) fn parse_float(arg: &[u8]) -> Option<f64> {
+    let text = std::str::from_utf8(arg).ok()?;
     let value = text.parse::<f64>().ok().filter(|it| !it.is_nan())?;
     let mut mantissa = text.bytes().take_while(|it| !matches!(it, b'e' | b'E'));
     let has_digits = mantissa.any(|it| matches!(it, b'1'..=b'9'));
     (!has_digits || (value.is_finite() && value != 0.0)).then_some(value)
 }
 
-pub(super) fn float(word: &[u8]) -> Outcome<f64> {
-    parse_float(word).ok_or_else(|| Reply::error("value is not a valid float"))
+pub(super) fn float(arg: &[u8]) -> Outcome<f64> {
+    parse_float(arg).ok_or_else(|| Reply::error("value is not a valid float"))
 }
 
-/// The shortest digits that give the number back, with an exponent where Redis has one.
+/// Formats the shortest digits that round-trip, with an exponent where Redis has one.
 pub(super) fn format_float(value: f64) -> String {
     if value.fract() == 0.0 && value.abs() < 2_f64.powi(62) {
         return format!("{:.0}", value + 0.0);
@@ -50,8 +50,8 @@ pub(super) fn format_float(value: f64) -> String {
     };
     let digits = mantissa.bytes().filter(u8::is_ascii_digit).count();
     let exponent: i32 = exponent.parse().unwrap_or(0);
-    let last_place = exponent + 1 - i32::try_from(digits).unwrap_or(0);
-    if (-6..=7).contains(&last_place) || (last_place < 0 && exponent.abs() < 4) {
+    let last_digit_exponent = exponent + 1 - i32::try_from(digits).unwrap_or(0);
+    if (-6..=7).contains(&last_digit_exponent) || (last_digit_exponent < 0 && exponent.abs() < 4) {
         return value.to_string();
     }
     format!("{mantissa}e{exponent:+}")
@@ -66,8 +66,8 @@ pub(super) fn add_floats(one: f64, other: f64) -> Outcome<String> {
         let text = value.to_string();
         let (whole, fraction) = text.split_once('.').unwrap_or((&text, ""));
         let text = match fraction.len() {
-            ..=PLACES => format!("{whole}{fraction:0<PLACES$}"),
-            _ => format!("{value:.PLACES$}").replace('.', ""),
+            ..=DECIMALS => format!("{whole}{fraction:0<DECIMALS$}"),
+            _ => format!("{value:.DECIMALS$}").replace('.', ""),
         };
         text.parse::<i128>().ok()
     };
@@ -75,8 +75,8 @@ pub(super) fn add_floats(one: f64, other: f64) -> Outcome<String> {
     let Some(sum) = exact.and_then(|(one, other)| one.checked_add(other)) else {
         return Ok((one + other).to_string());
     };
-    let digits = format!("{:0width$}", sum.unsigned_abs(), width = PLACES + 1);
-    let (whole, fraction) = digits.split_at(digits.len() - PLACES);
+    let digits = format!("{:0width$}", sum.unsigned_abs(), width = DECIMALS + 1);
+    let (whole, fraction) = digits.split_at(digits.len() - DECIMALS);
     let text = format!("{}{whole}.{fraction}", if sum < 0 { "-" } else { "" });
     Ok(text.trim_end_matches('0').trim_end_matches('.').to_owned())
 }

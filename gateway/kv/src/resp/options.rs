@@ -9,22 +9,20 @@ use crate::store::DATABASES;
 /// No keyword is longer.
 const KEYWORD_BYTES_MAX: usize = 32;
 
-/// A word in lower case, for matching against keywords.
-pub(super) fn keyword(word: &[u8]) -> String {
-    let bytes = word.iter().take(KEYWORD_BYTES_MAX);
+/// Lower-cases an argument, for matching against keywords.
+pub(super) fn keyword(arg: &[u8]) -> String {
+    let bytes = arg.iter().take(KEYWORD_BYTES_MAX);
     bytes
         .map(|byte| char::from(byte.to_ascii_lowercase()))
         .collect()
 }
 
-pub(super) fn database(word: &[u8]) -> Outcome<u8> {
-    let index = u8::try_from(number(word)?)
-        .ok()
-        .filter(|it| *it < DATABASES);
+pub(super) fn database(arg: &[u8]) -> Outcome<u8> {
+    let index = u8::try_from(number(arg)?).ok().filter(|it| *it < DATABASES);
     index.ok_or_else(|| Reply::error("DB index is out of range"))
 }
 
-/// How a time is given.
+/// The unit of a time argument, and whether the time is absolute.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Unit {
     pub(super) ms: i64,
@@ -40,7 +38,7 @@ impl Unit {
         }
     }
 
-    /// The time in milliseconds since 1970.
+    /// Converts a time to milliseconds since 1970.
     pub(super) fn instant(self, time: i64, now_ms: i64, command: &str) -> Outcome<i64> {
         let base = if self.is_absolute { 0 } else { now_ms };
         let instant = time.checked_mul(self.ms);
@@ -48,9 +46,9 @@ impl Unit {
         instant.ok_or_else(|| invalid_time(command))
     }
 
-    /// The same, from a word that must be a positive number.
-    pub(super) fn positive(self, word: &[u8], now_ms: i64, command: &str) -> Outcome<i64> {
-        match number(word)? {
+    /// As `instant`, from an argument that must be a positive number.
+    pub(super) fn positive(self, arg: &[u8], now_ms: i64, command: &str) -> Outcome<i64> {
+        match number(arg)? {
             time @ 1.. => self.instant(time, now_ms, command),
             _ => Err(invalid_time(command)),
         }
@@ -61,7 +59,7 @@ fn invalid_time(command: &str) -> Reply {
     Reply::error(format!("invalid expire time in '{command}' command"))
 }
 
-/// When `SET` writes.
+/// The condition under which `SET` writes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Condition<'a> {
     Always,
@@ -74,7 +72,7 @@ pub(super) enum Condition<'a> {
 #[derive(Clone, Copy)]
 pub(super) struct Options<'a> {
     pub(super) condition: Condition<'a>,
-    /// In milliseconds since 1970.
+    /// The expiry time in milliseconds since 1970.
     pub(super) expires: Option<i64>,
     /// `KEEPTTL` for `SET`, and no `PERSIST` or time for `GETEX`.
     pub(super) keeps_ttl: bool,
@@ -118,14 +116,14 @@ impl<'a> Options<'a> {
         Ok(Some((key, value, options)))
     }
 
-    /// An option may be repeated, but not combined with another of its group.
-    pub(super) fn parse(command: &str, words: &'a [Bytes], now_ms: i64) -> Outcome<Self> {
+    /// Parses the options. An option may be repeated, but not combined with another of its group.
+    pub(super) fn parse(command: &str, args: &'a [Bytes], now_ms: i64) -> Outcome<Self> {
         let (mut options, is_set) = (Self::PLAIN, command == "set");
         let (mut condition, mut expiry) = (None::<String>, None::<String>);
-        let (mut words, mut time) = (words.iter(), None);
-        while let Some(word) = words.next() {
-            let word = keyword(word);
-            let group = match (word.as_str(), is_set) {
+        let (mut args, mut time) = (args.iter(), None);
+        while let Some(arg) = args.next() {
+            let arg = keyword(arg);
+            let group = match (arg.as_str(), is_set) {
                 ("get", true) => {
                     options.returns_old = true;
                     continue;
@@ -139,24 +137,24 @@ impl<'a> Options<'a> {
                     &mut condition
                 }
                 ("ifeq", true) if condition.is_none() => {
-                    options.condition = Condition::Equal(words.next().ok_or_else(error::syntax)?);
+                    options.condition = Condition::Equal(args.next().ok_or_else(error::syntax)?);
                     &mut condition
                 }
                 ("keepttl", true) | ("persist", false) => &mut expiry,
                 ("ex" | "px" | "exat" | "pxat", _) => {
-                    time = Some((Unit::of(&word), words.next().ok_or_else(error::syntax)?));
+                    time = Some((Unit::of(&arg), args.next().ok_or_else(error::syntax)?));
                     &mut expiry
                 }
                 _ => return Err(error::syntax()),
             };
-            if group.as_ref().is_some_and(|earlier| *earlier != word) {
+            if group.as_ref().is_some_and(|earlier| *earlier != arg) {
                 return Err(error::syntax());
             }
-            *group = Some(word);
+            *group = Some(arg);
         }
-        options.keeps_ttl = expiry.map_or(!is_set, |word| word == "keepttl");
-        if let Some((unit, word)) = time {
-            options.expires = Some(unit.positive(word, now_ms, command)?);
+        options.keeps_ttl = expiry.map_or(!is_set, |arg| arg == "keepttl");
+        if let Some((unit, arg)) = time {
+            options.expires = Some(unit.positive(arg, now_ms, command)?);
         }
         Ok(options)
     }

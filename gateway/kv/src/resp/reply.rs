@@ -15,18 +15,18 @@ pub(super) enum Reply {
     /// An error, starting with its class, such as `ERR`.
     Error(String),
     Integer(i64),
-    /// A string in RESP 2.
+    /// A float; encoded as a string in RESP 2.
     Double(f64),
     Bulk(Bytes),
     /// One string that is stored in pieces.
     Pieces(Vec<Bytes>),
-    /// Text for people.
+    /// Human-readable text.
     Verbatim(String),
     Null,
     NullArray,
     Array(Vec<Self>),
     Set(Vec<Self>),
-    /// Names and values in turn; an array in RESP 2.
+    /// Alternating names and values; an array in RESP 2.
     Map(Vec<Self>),
     /// Elements that RESP 3 groups in twos, and RESP 2 does not.
     Pairs(Vec<Self>),

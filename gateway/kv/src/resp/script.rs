@@ -43,7 +43,7 @@ fn stopped() -> Reply {
     )
 }
 
-/// Scripts are `cached` entries, so every node knows them.
+/// Reads a script by its SHA-1. Scripts are stored as `cached` entries, so every node can read them.
 async fn stored(scope: &Scope<'_>, sha: &[u8]) -> Outcome<Option<Bytes>> {
     let name = sha.get(..40).filter(|_| sha.len() == 40).unwrap_or(b"-");
     let name = (SCRIPTS, name.to_ascii_lowercase().into());
@@ -78,7 +78,7 @@ fn checked(source: &Bytes) -> Outcome<Bytes> {
     Ok(source.clone())
 }
 
-/// `SCRIPT`.
+/// Runs `SCRIPT`.
 pub(super) async fn manage(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     let (subcommand, rest) = arguments.split_first().ok_or_else(|| arity("script"))?;
     match (keyword(subcommand).as_str(), rest) {
@@ -108,14 +108,14 @@ pub(super) async fn manage(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     }
 }
 
-/// The reply of `EVAL` or one of its forms, be it an error. An `Err` ends the whole transaction.
+/// Runs `EVAL` or one of its forms. A script's error is an `Ok` reply; an `Err` ends the whole transaction.
 pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Command) -> Outcome {
-    let ([script, count], words) = command
+    let ([script, count], args) = command
         .arguments()
         .split_first_chunk()
         .ok_or_else(|| arity(command.name))?;
     let key_count = match number(count).map(usize::try_from) {
-        Ok(Ok(count)) if count <= words.len() => count,
+        Ok(Ok(count)) if count <= args.len() => count,
         Ok(Ok(_)) => {
             return Ok(Reply::error(
                 "Number of keys can't be greater than number of args",
@@ -137,21 +137,21 @@ pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Co
     };
     let is_read_only = command.access == Access::Read || lua::declares_no_writes(&source);
     let (clock, database) = (&scope.shared.state.clock, snapshot.database);
-    let ((calls, mut called), (answer, answers)) = (mpsc::channel(1), sync_channel(1));
+    let ((calls, mut called), (reply_sender, replies)) = (mpsc::channel(1), sync_channel(1));
     let job = lua::Job {
         source,
-        words: words.to_vec(),
+        args: args.to_vec(),
         key_count,
         clock: clock.clone(),
         deadline: clock.deadline(TIME_MAX),
         calls,
-        answers,
+        replies,
     };
     let thread = tokio::task::spawn_blocking(move || job.run());
     let served = async {
-        while let Some(words) = called.recv().await {
+        while let Some(args) = called.recv().await {
             let _unless_stopped =
-                answer.try_send(call(scope, snapshot, words, is_read_only).await?);
+                reply_sender.try_send(call(scope, snapshot, args, is_read_only).await?);
         }
         thread
             .await
@@ -162,23 +162,23 @@ pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Co
     snapshot.database = database;
     let (reply, has_compiled) = ended.map_err(|_elapsed| stopped())??;
     if has_compiled && !is_sha {
-        // Without room for it, the next `EVALSHA` gets `NOSCRIPT`.
+        // If the script cannot be stored, the next `EVALSHA` gets `NOSCRIPT`.
         let _best_effort = store(scope, script).await;
     }
     Ok(reply)
 }
 
-/// `redis.call`.
+/// Runs a command for `redis.call`.
 async fn call(
     scope: &Scope<'_>,
     snapshot: &mut Snapshot,
-    words: Vec<Bytes>,
+    args: Vec<Bytes>,
     is_read_only: bool,
 ) -> Outcome {
-    let Some(name) = words.first().and_then(|name| find(name)).map(|it| it.name) else {
+    let Some(name) = args.first().and_then(|name| find(name)).map(|it| it.name) else {
         return Ok(Reply::error("Unknown command called from script"));
     };
-    let command = match Command::parse(words) {
+    let command = match Command::parse(args) {
         Ok(command) => command,
         Err(error) if error == arity(name) => {
             return Ok(Reply::error(
@@ -201,7 +201,7 @@ async fn call(
     transaction::execute(scope, snapshot, &command).await
 }
 
-/// `KEYS` or `SCAN`. Only `KEYS` shows the script's own writes.
+/// Runs `KEYS` or `SCAN`. Only `KEYS` shows the script's own writes.
 async fn list(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Command) -> Outcome {
     let mut scope = scope.in_space(snapshot.database)?;
     scope.slots = EntrySlots::All;

@@ -1,4 +1,4 @@
-//! The commands that clients send by themselves: `HELLO`, `CLIENT`, `CONFIG`, `SELECT` and `PING`.
+//! The commands that client libraries send automatically: `HELLO`, `CLIENT`, `CONFIG`, `SELECT` and `PING`.
 
 use bytes::Bytes;
 use ultrakv_wire::resp::integer;
@@ -13,10 +13,10 @@ use super::snapshot::Snapshot;
 use super::{Outcome, Reply, Scope};
 use crate::store::DATABASES;
 
-/// The version of Redis whose replies these are; clients choose their commands by it.
+/// The Redis version that is reported; clients choose their commands by it.
 pub(super) const REDIS_VERSION: &str = "7.2.4";
 
-/// Commands that need no keys, and that a transaction or a script may have.
+/// Runs a command that has no keys, inside a transaction or a script.
 pub(super) fn on_snapshot(snapshot: &mut Snapshot, command: &Command) -> Outcome {
     stateless(command, &mut snapshot.database, snapshot.now_ms)
 }
@@ -48,7 +48,7 @@ pub(super) fn is_config_set(command: &Command) -> bool {
             .is_some_and(|it| keyword(it) == "set")
 }
 
-/// `CONFIG SET`, whose only option belongs to the caller's service.
+/// Runs `CONFIG SET`, whose only option applies to the caller's service.
 pub(super) async fn config_set(scope: &Scope<'_>, command: &Command) -> Outcome {
     let value = match command.arguments() {
         [_, name, value] if keyword(name) == POLICY && !scope.service.has_blocks => value,
@@ -79,7 +79,7 @@ pub(super) fn config(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     }
     let settings = &scope.shared.state.settings;
     let is_logged = settings.persistence_path().is_some();
-    let mut unasked = vec![
+    let mut remaining = vec![
         (
             "appendonly",
             Reply::text(if is_logged { "yes" } else { "no" }),
@@ -100,14 +100,14 @@ pub(super) fn config(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     let mut fields = Vec::new();
     for pattern in patterns {
         let pattern = checked(pattern)?.to_ascii_lowercase();
-        fields.extend(unasked.extract_if(.., |field| is_match(&pattern, field.0.as_bytes())));
+        fields.extend(remaining.extract_if(.., |field| is_match(&pattern, field.0.as_bytes())));
     }
     Ok(Reply::fields(fields))
 }
 
 impl Session<'_> {
     pub(super) async fn hello(&mut self, arguments: &[Bytes]) -> Outcome {
-        let is_resp3 = match arguments.first().map(|word| integer(word)) {
+        let is_resp3 = match arguments.first().map(|arg| integer(arg)) {
             None => self.connection.is_resp3,
             Some(Some(version @ (2 | 3))) => version == 3,
             Some(Some(_)) => {
@@ -185,7 +185,7 @@ impl Session<'_> {
     }
 }
 
-/// An empty name removes the name.
+/// Validates a client name. An empty name clears the current one.
 fn client_name(name: &[u8]) -> Outcome<Option<Bytes>> {
     if name.is_empty() {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! What the Redis clients of one service share on this node.
+//! The state that the Redis clients of one service share on this node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,16 +12,16 @@ use ultrakv_cluster::{EntryAck, EntryError, EntryOptions, EntryRouter};
 use crate::KvState;
 use crate::store::{OPTIONS, Store};
 
-/// Locks that the hash slots share.
+/// The number of locks that the hash slots are striped over.
 pub(super) const LOCKS: usize = 1_024;
-/// Scripts that run at a time.
+/// The maximum number of concurrent scripts.
 const SCRIPTS_MAX: usize = 8;
 
 /// The name of the entry that `CONFIG SET` writes.
 pub(super) const POLICY: &str = "maxmemory-policy";
-/// How often that entry is read, and how long that may take.
-const POLICY_EVERY: Duration = Duration::from_secs(1);
-const POLICY_WITHIN: Duration = Duration::from_millis(100);
+/// The refresh interval and the read timeout for that entry.
+const POLICY_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const POLICY_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Which keys may be evicted.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -116,33 +116,33 @@ impl Service {
         Store::new(state, &self.entries, &self.name, deadline)
     }
 
-    /// Reads what `CONFIG SET` stored through any node, unless that was done lately.
+    /// Returns the eviction policy that `CONFIG SET` stored through any node, and reads it again if the cached one has expired.
     pub(super) async fn policy(&self, store: &Store<'_>) -> Policy {
         let clock = &store.state.clock;
         let until = {
-            let mut known = self.policy.lock();
-            if self.has_blocks || known.1.is_some_and(|until| !until.passed(clock.now())) {
-                return known.0;
+            let mut cached = self.policy.lock();
+            if self.has_blocks || cached.1.is_some_and(|until| !until.passed(clock.now())) {
+                return cached.0;
             }
             // Until one read has succeeded, every caller tries.
-            known.1 = known.1.map(|_| clock.deadline(POLICY_EVERY));
-            known.1
+            cached.1 = cached.1.map(|_| clock.deadline(POLICY_REFRESH_INTERVAL));
+            cached.1
         };
         let (store, name) = (
-            self.store(store.state, clock.deadline(POLICY_WITHIN)),
+            self.store(store.state, clock.deadline(POLICY_READ_TIMEOUT)),
             (OPTIONS, POLICY.into()),
         );
         let read = Box::pin(store.read_one(&name)).await;
-        let mut known = self.policy.lock();
-        // Unless it was set or read again meanwhile.
-        if let (Ok(found), true) = (read, known.1 == until) {
+        let mut cached = self.policy.lock();
+        // Update the cached policy, unless it was set or read again meanwhile.
+        if let (Ok(found), true) = (read, cached.1 == until) {
             let policy = found.and_then(|found| Policy::named(&found.value));
-            *known = (
+            *cached = (
                 policy.unwrap_or(self.default_policy),
-                Some(clock.deadline(POLICY_EVERY)),
+                Some(clock.deadline(POLICY_REFRESH_INTERVAL)),
             );
         }
-        known.0
+        cached.0
     }
 
     pub(super) async fn set_policy(
@@ -158,7 +158,10 @@ impl Service {
         entries
             .put(&domain, POLICY.as_bytes(), value, options, store.deadline)
             .await?;
-        *self.policy.lock() = (policy, Some(store.state.clock.deadline(POLICY_EVERY)));
+        *self.policy.lock() = (
+            policy,
+            Some(store.state.clock.deadline(POLICY_REFRESH_INTERVAL)),
+        );
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! One Redis client: runs its commands a window at a time, with one admission and one write for each window.
+//! The session of one Redis client. Commands run in windows: groups that share one admission check and one socket write.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,26 +23,26 @@ use super::transaction::{self, Queue, Watched};
 use super::{Outcome, Reply, Scope, Shared, blocks, info, keyspace, script, server, topology};
 use crate::store::VALUE_BYTES_MAX;
 
-/// A window ends after so many commands, or once its replies hold so many bytes.
+/// A window ends after this many commands, or once its replies hold this many bytes.
 const WINDOW_COMMANDS_MAX: u32 = 256;
 const WINDOW_REPLY_BYTES: usize = 256 << 10;
 /// The longest command, and the longest before authentication.
 const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
-/// The route of audit records.
+/// The route name in audit records.
 const OPERATION: &str = "resp";
 
-/// The admission of a window.
-struct Pass<'a> {
+/// The admission state of the current window.
+struct WindowAdmission<'a> {
     scope: Scope<'a>,
     may_write: bool,
-    /// Commands that the rates have not counted yet.
+    /// Commands that have not been charged to the rate limits yet.
     uncounted: u32,
-    /// Bytes of arguments, and of the replies that were waiting before.
+    /// The bytes of the window's arguments, and of the replies that were already buffered before it.
     bytes: usize,
     earlier_reply_bytes: usize,
     admitted: Admitted,
-    turn: Option<SemaphorePermit<'a>>,
+    permit: Option<SemaphorePermit<'a>>,
 }
 
 /// Counts a connection among its service's clients.
@@ -66,7 +66,7 @@ pub(super) struct Session<'a> {
     has_blocks: bool,
     database: u8,
     slots: EntrySlots,
-    pass: Option<Pass<'a>>,
+    admission: Option<WindowAdmission<'a>>,
     batch: Batch,
     reply_budget: Budget,
     queue: Option<Queue>,
@@ -101,7 +101,7 @@ pub(super) async fn serve(
         has_blocks: false,
         database: 0,
         slots,
-        pass: None,
+        admission: None,
         batch: Batch::default(),
         reply_budget: Budget::new(&shared.buffer_bytes),
         queue: None,
@@ -122,7 +122,7 @@ pub(super) async fn serve(
 }
 
 impl<'a> Session<'a> {
-    /// Runs windows until the connection must end; false if the client is gone.
+    /// Runs windows until the connection must end; false if the client has disconnected.
     async fn run(&mut self) -> bool {
         let mut needs_input = true;
         while !self.is_closing && (!needs_input || self.receive().await) {
@@ -181,7 +181,7 @@ impl<'a> Session<'a> {
             let (parser, input) = (&mut connection.parser, &mut connection.input);
             let frame = parser.parse(input, bytes_max, self.has_blocks);
             match frame {
-                Ok(Some(Frame::Command(words))) => self.command(words).await,
+                Ok(Some(Frame::Command(args))) => self.command(args).await,
                 Ok(Some(Frame::LargeSet { key, length })) => {
                     let outcome = Box::pin(self.stream(&key, length)).await;
                     self.is_closing = outcome.is_err();
@@ -208,8 +208,8 @@ impl<'a> Session<'a> {
         (commands, needs_input)
     }
 
-    async fn command(&mut self, words: Vec<Bytes>) {
-        let Some(name) = words.first() else {
+    async fn command(&mut self, args: Vec<Bytes>) {
+        let Some(name) = args.first() else {
             return;
         };
         // A web page can make a browser send commands in the body of an HTTP request.
@@ -218,7 +218,7 @@ impl<'a> Session<'a> {
             return;
         }
         let is_exec = name.eq_ignore_ascii_case(b"exec");
-        let reply = match self.dispatch(words).await {
+        let reply = match self.dispatch(args).await {
             Ok(None) => return,
             Ok(Some(reply)) => reply,
             Err(error) => {
@@ -240,13 +240,13 @@ impl<'a> Session<'a> {
         self.connection.reply(reply);
     }
 
-    /// The reply; none if the command has joined the batch.
-    async fn dispatch(&mut self, words: Vec<Bytes>) -> Outcome<Option<Reply>> {
-        let command = Command::parse(words)?;
+    /// Runs a command and returns its reply, or `None` if the command was added to the batch.
+    async fn dispatch(&mut self, args: Vec<Bytes>) -> Outcome<Option<Reply>> {
+        let command = Command::parse(args)?;
         if self.account.is_none() && !matches!(command.name, "auth" | "hello" | "quit") {
             return Err(not_authenticated());
         }
-        if command.words.iter().any(|it| it.len() > VALUE_BYTES_MAX) {
+        if command.argv.iter().any(|it| it.len() > VALUE_BYTES_MAX) {
             return Err(value_too_large());
         }
         if let Some(queue) = &mut self.queue
@@ -282,13 +282,13 @@ impl<'a> Session<'a> {
     }
 
     async fn run_batch(&mut self) {
-        let Some(pass) = &self.pass else {
+        let Some(admission) = &self.admission else {
             return;
         };
         if !self.batch.is_empty() {
             let (connection, budget) = (&mut self.connection, &mut self.reply_budget);
             let mut sink = |reply: Reply| connection.reply(reply);
-            self.batch.run(&pass.scope, budget, &mut sink).await;
+            self.batch.run(&admission.scope, budget, &mut sink).await;
         }
     }
 
@@ -337,13 +337,13 @@ impl<'a> Session<'a> {
 
     async fn stream(&mut self, key: &[u8], length: usize) -> Outcome {
         let scope = self.admit(&[], true).await?;
-        if let Some(pass) = &mut self.pass {
-            // A slow sender must not make others wait.
-            pass.turn = None;
+        if let Some(admission) = &mut self.admission {
+            // Release the permit: a slow sender must not make other connections wait.
+            admission.permit = None;
         }
         let reply = blocks::stream(&scope, key, length, &mut self.connection).await?;
-        if let Some(pass) = &mut self.pass {
-            pass.bytes = pass.bytes.saturating_add(length);
+        if let Some(admission) = &mut self.admission {
+            admission.bytes = admission.bytes.saturating_add(length);
         }
         Ok(reply)
     }
@@ -354,7 +354,9 @@ impl<'a> Session<'a> {
             "auth" => return self.auth(arguments).await,
             "hello" => return self.hello(arguments).await,
             "exec" => return self.exec().await,
-            "multi" if self.has_blocks => return Err(unsupported("multi", blocks::PLACE)),
+            "multi" if self.has_blocks => {
+                return Err(unsupported("multi", blocks::UNSUPPORTED_CONTEXT));
+            }
             "multi" => {
                 self.queue = Some(Queue {
                     commands: Vec::new(),
@@ -419,26 +421,26 @@ impl<'a> Session<'a> {
         Ok(Reply::Array(replies))
     }
 
-    /// The batch must be empty.
+    /// Switches the database. The batch must be empty.
     fn select(&mut self, database: u8) -> Outcome<()> {
-        if let Some(pass) = self
-            .pass
+        if let Some(admission) = self
+            .admission
             .as_mut()
             .filter(|it| it.scope.database != database)
         {
-            pass.scope = pass.scope.in_space(database)?;
+            admission.scope = admission.scope.in_space(database)?;
         }
         self.database = database;
         Ok(())
     }
 
-    /// The scope of a command that health checks send, and that no rate delays.
+    /// Returns a scope without admission, for commands that health checks send and rate limits must not delay.
     async fn unadmitted(&mut self) -> Outcome<Scope<'a>> {
         let service = self.login.as_ref().ok_or_else(not_authenticated)?.0;
         self.shared.scope(service, self.database, self.slots).await
     }
 
-    /// Checks the credential and the limits for these commands, or for another write.
+    /// Checks the credential and the limits for `commands`. `is_write` requires write access even if none of them writes.
     async fn admit(&mut self, commands: &[Command], mut is_write: bool) -> Outcome<Scope<'a>> {
         let mut bytes = 0_usize;
         for command in commands {
@@ -447,18 +449,18 @@ impl<'a> Session<'a> {
         }
         let count = u32::try_from(commands.len().max(1)).unwrap_or(u32::MAX);
         let (shared, verb) = (self.shared, if is_write { Verb::Write } else { Verb::Read });
-        if let Some(pass) = &mut self.pass {
-            if is_write && !pass.may_write {
+        if let Some(admission) = &mut self.admission {
+            if is_write && !admission.may_write {
                 authorize(shared, &self.credential, verb, &mut self.account)?;
-                pass.may_write = true;
+                admission.may_write = true;
             }
-            pass.uncounted += count;
-            pass.bytes = pass.bytes.saturating_add(bytes);
-            return Ok(pass.scope);
+            admission.uncounted += count;
+            admission.bytes = admission.bytes.saturating_add(bytes);
+            return Ok(admission.scope);
         }
         let state = &shared.state;
         let account = authorize(shared, &self.credential, verb, &mut self.account)?;
-        // Redis clients do not retry, so they wait for their rate, and hold no turn meanwhile.
+        // Redis clients do not retry, so they wait for their rate limit, holding no permit meanwhile.
         let mut wait_max = state.settings.limits.request_timeout;
         while let Err((problem, wait)) = shared.gate.count(account).await {
             if wait > wait_max || !self.connection.pause(wait, count > 1).await {
@@ -466,39 +468,41 @@ impl<'a> Session<'a> {
             }
             wait_max = wait_max.saturating_sub(wait);
         }
-        let turn = shared.turns.acquire().await.ok();
+        let permit = shared.window_permits.acquire().await.ok();
         let admitted = shared.gate.admit(account).await.map_err(failed)?;
         let service = shared.service(&account.caller().service).map_err(failed)?;
         let scope = shared.scope(service, self.database, self.slots).await?;
-        self.pass = Some(Pass {
+        self.admission = Some(WindowAdmission {
             scope,
             may_write: is_write,
             uncounted: count - 1,
             bytes,
             earlier_reply_bytes: self.reply_budget.bytes(),
             admitted,
-            turn,
+            permit,
         });
         Ok(scope)
     }
 
     /// Ends the admission, and charges what the window used.
     async fn settle(&mut self) {
-        let Some(pass) = self.pass.take() else {
+        let Some(admission) = self.admission.take() else {
             return;
         };
-        let bytes = pass
+        let bytes = admission
             .bytes
-            .saturating_add(self.reply_budget.bytes() - pass.earlier_reply_bytes);
-        pass.admitted.add_bytes(u64::try_from(bytes).unwrap_or(0));
-        drop(pass.turn);
-        if let (Some(account), 1..) = (&self.account, pass.uncounted) {
+            .saturating_add(self.reply_budget.bytes() - admission.earlier_reply_bytes);
+        admission
+            .admitted
+            .add_bytes(u64::try_from(bytes).unwrap_or(0));
+        drop(admission.permit);
+        if let (Some(account), 1..) = (&self.account, admission.uncounted) {
             let gate = &self.shared.gate;
-            gate.charge_further(account, pass.uncounted).await;
+            gate.charge_further(account, admission.uncounted).await;
         }
     }
 
-    /// The user names the service, where the token leaves a choice; `default` names none.
+    /// Authenticates with a token. `user` selects the service if the token allows several; `default` selects none.
     pub(super) async fn authenticate(&mut self, user: &[u8], token: &[u8]) -> Outcome<()> {
         let text = "WRONGPASS invalid username-password pair or user is disabled.";
         let wrong = || Reply::Error(text.to_owned());
@@ -559,7 +563,7 @@ fn authorize<'s>(
     known: &'s mut Option<Account>,
 ) -> Outcome<&'s Account> {
     let gate = &shared.gate;
-    // Without credentials, nothing can change.
+    // Without authentication, the account cannot change.
     if known.is_none() || !gate.access.is_open() {
         let caller = gate.authorize(credential, verb, OPERATION);
         let caller = caller.map_err(failed)?;

@@ -1,4 +1,4 @@
-//! The keys that a transaction has read, as its commands have left them.
+//! A transaction's snapshot: the keys that it has read, with its commands' changes applied.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,13 +18,13 @@ use crate::store::{Change, Content, Name, Parts, Step, Store};
 
 /// Keys that are read together, before their sizes are known and counted.
 const READ_KEYS_MAX: usize = 16;
-/// What a key takes in a snapshot beside its name and value.
+/// The memory overhead of a key in a snapshot, in addition to its name and value.
 const KEY_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Clone)]
 pub(super) struct Value {
     pub(super) data: Data,
-    /// In milliseconds since 1970.
+    /// The expiry time in milliseconds since 1970.
     pub(super) expires: Option<i64>,
     pub(super) class: EntryClass,
 }
@@ -48,7 +48,7 @@ pub(super) struct Snapshot {
     pub(super) budget: Budget,
     /// Set if the budget ran out in the middle of a command, whose changes must then not be written.
     pub(super) failure: Option<Reply>,
-    /// Hits and misses, and changes of collections.
+    /// The counts of hits and misses, and of collection edits.
     pub(super) lookups: (u64, u64),
     pub(super) edits: u64,
 }
@@ -74,7 +74,7 @@ impl Snapshot {
         (self.database, key.clone())
     }
 
-    /// Reads those of the keys that it does not have yet.
+    /// Reads the keys that are not in the snapshot yet.
     pub(super) async fn read(&mut self, store: &Store<'_>, names: &[Name]) -> Outcome<()> {
         let mut names = Vec::from_iter(
             names
@@ -164,7 +164,7 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Gives a key a new value.
+    /// Sets a key to a new value.
     pub(super) fn put(&mut self, key: &Bytes, data: Data, expires: Option<i64>) -> Outcome<()> {
         let class = EntryClass::Kept;
         self.write(
@@ -220,7 +220,7 @@ impl Snapshot {
         result
     }
 
-    /// What must be checked and written.
+    /// Converts the snapshot into commit steps: the versions to check and the changes to write.
     pub(super) fn steps(self, store: &Store<'_>, policy: Policy) -> Outcome<(Vec<Step>, Budget)> {
         let mut steps = Vec::with_capacity(self.keys.len());
         for (name, key) in self.keys {
@@ -237,7 +237,7 @@ impl Snapshot {
             });
             let change = match key.value {
                 None if old.is_some() => Change::Delete,
-                // A replica can have what the owner has evicted.
+                // A replica may still hold a key that the owner has evicted.
                 None if key.is_written && policy != Policy::NoEviction => Change::Delete,
                 Some(value) if key.is_written || key.is_edited => {
                     let (bytes, expires) = (value.data.encode(), value.expires);
@@ -266,7 +266,7 @@ impl Snapshot {
 }
 
 impl Key {
-    /// Counts the most that the key has held.
+    /// Charges the budget for the key's peak size.
     fn count(&mut self, bytes: usize, budget: &mut Budget) -> Outcome<()> {
         budget.add(bytes.saturating_sub(self.counted_bytes))?;
         self.counted_bytes = self.counted_bytes.max(bytes);

@@ -10,11 +10,11 @@ use super::{Outcome, server};
 /// Runs a command on a snapshot that has its keys.
 pub(super) type Run = fn(&mut Snapshot, &Command) -> Outcome;
 
-/// Commands with the same access and the same code, each with its arity and its keys. The arity counts the name; a negative one
-/// is a minimum. Commands without code need the connection or the cluster.
+/// Commands with the same access and handler, each with its arity and key layout. The arity includes the name; a negative one is a
+/// minimum. Commands without a handler need the connection or the cluster.
 pub(super) type Group = (Access, Option<Run>, &'static [(&'static str, i8, Keys)]);
 
-/// The most frequent come first.
+/// All commands, the most frequent first.
 #[rustfmt::skip]
 pub(super) const TABLE: &[Group] = &[
     (Read, Some(strings::run), &[

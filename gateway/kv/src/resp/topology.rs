@@ -1,4 +1,4 @@
-//! `CLUSTER`: tells cluster clients which node owns each slot. A client with an old map is still served, by relay.
+//! `CLUSTER`: reports the owner of each slot to cluster clients. A client with a stale map is still served, by relay.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use crate::KvState;
 /// Each node's ranges of slots.
 type Owners = BTreeMap<(String, SocketAddr), Vec<(u16, u16)>>;
 
-/// The address that clients are given for this node.
+/// Returns the address that is advertised to clients for this node.
 pub(super) fn advertised(state: &KvState, mut bound: SocketAddr) -> SocketAddr {
     let (settings, cluster) = (&state.settings, &state.cluster);
     if bound.ip().is_unspecified() {
@@ -72,12 +72,12 @@ async fn owners(scope: &Scope<'_>) -> Owners {
     owners
 }
 
-/// Clients expect 40 hexadecimal digits.
+/// Formats a node id as the 40 hexadecimal digits that clients expect.
 fn id(node: NodeId) -> String {
     format!("{:040x}", node.to_u128())
 }
 
-/// An empty host means the one that the client is connected to.
+/// Formats the host of an address. An empty host means the one that the client is connected to.
 fn host(address: SocketAddr) -> String {
     if address.ip().is_unspecified() {
         return String::new();

@@ -22,8 +22,8 @@ use super::{Outcome, Reply, Scope, script};
 use crate::store::{Name, too_large};
 
 const WATCHED_KEYS_MAX: usize = 512;
-/// What a queued argument costs beside its bytes.
-const WORD_OVERHEAD_BYTES: usize = 64;
+/// The memory overhead of a queued argument, in addition to its bytes.
+const ARG_OVERHEAD_BYTES: usize = 64;
 /// Conflicts that are retried at once. After each further one, the random delay may be twice as long, up to a limit.
 const CONFLICTS_WITHOUT_DELAY: u32 = 2;
 const DELAY_DOUBLINGS_MAX: u32 = 6;
@@ -49,17 +49,17 @@ impl Queue {
         if command.run.is_none() && command.layout != Keys::Script {
             return Err(unsupported(name, "inside a transaction"));
         }
-        for word in &mut command.words {
-            self.budget.add(word.len() + WORD_OVERHEAD_BYTES)?;
+        for arg in &mut command.argv {
+            self.budget.add(arg.len() + ARG_OVERHEAD_BYTES)?;
             // A slice would keep its whole read buffer alive.
-            *word = Bytes::copy_from_slice(word);
+            *arg = Bytes::copy_from_slice(arg);
         }
         self.commands.push(command);
         Ok(Reply::Status("QUEUED"))
     }
 }
 
-/// `WATCH`: notes the version of each key that is not watched yet.
+/// Runs `WATCH`: records the version of each key that is not watched yet.
 pub(super) async fn watch(scope: &Scope<'_>, keys: &[Bytes], watched: &mut Watched) -> Outcome {
     for key in keys {
         let name = (scope.database, Bytes::copy_from_slice(key));
@@ -81,7 +81,7 @@ pub(super) async fn run_one(scope: &Scope<'_>, command: &Command, budget: &mut B
     Ok(replies.and_then(|mut it| it.pop()).unwrap_or(Reply::Null))
 }
 
-/// The replies of the commands; none if a watched key has changed.
+/// Runs the commands atomically and returns their replies, or `None` if a watched key has changed.
 pub(super) async fn run(
     scope: &Scope<'_>,
     commands: &[Command],
@@ -136,7 +136,7 @@ pub(super) async fn run(
     Err(failed(Problem::deadline()))
 }
 
-/// The reply of a command that has code, be it an error. An `Err` ends the whole transaction.
+/// Runs a command's handler on the snapshot. A command's error is an `Ok` reply; an `Err` ends the whole transaction.
 pub(super) async fn execute(
     scope: &Scope<'_>,
     snapshot: &mut Snapshot,
@@ -165,13 +165,13 @@ pub(super) async fn execute(
     let edits = snapshot.edits;
     let reply = run(snapshot, command).unwrap_or_else(|error| error);
     if snapshot.edits > edits {
-        let bytes = command.bytes() + command.words.len() * ELEMENT_OVERHEAD_BYTES;
+        let bytes = command.bytes() + command.argv.len() * ELEMENT_OVERHEAD_BYTES;
         snapshot.budget.add(bytes)?;
     }
     snapshot.failure.take().map_or(Ok(reply), Err)
 }
 
-/// The database after a command.
+/// Returns the database that is selected after a command.
 pub(super) fn selected(current: u8, command: &Command) -> u8 {
     match (command.name, command.arguments()) {
         ("select", [index]) => database(index).unwrap_or(current),

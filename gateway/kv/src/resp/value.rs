@@ -14,10 +14,10 @@ use crate::store::is_guarded;
 
 const TYPE_MARK: &[u8; 16] = b"\xffultrakv:typed\x9c\x01";
 
-/// The longest encoding of a collection, all of which each command reads.
+/// The maximum encoded size of a collection, since each command reads all of it.
 pub(super) const COLLECTION_BYTES_MAX: usize = 4 << 20;
 
-/// What an element takes in memory beside its bytes.
+/// The memory overhead of an element, in addition to its bytes.
 pub(super) const ELEMENT_OVERHEAD_BYTES: usize = 48;
 
 pub(super) type Hash = IndexMap<Bytes, Bytes>;
@@ -28,7 +28,7 @@ pub(super) type SortedSet = IndexMap<Bytes, f64>;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Data {
-    /// A value that no command has needed yet.
+    /// A value that has not been decoded, because no command has needed it yet.
     Unread,
     String(Bytes),
     Hash(Hash),
@@ -64,7 +64,7 @@ macro_rules! collection {
 
 collection!(Hash List Set SortedSet);
 
-/// Whether an entry's value is a string as it is.
+/// Whether an entry's value is a plain string, with no type mark or guard mark.
 pub(super) fn is_plain(value: &[u8]) -> bool {
     !value.starts_with(TYPE_MARK) && !is_guarded(value)
 }
@@ -99,7 +99,7 @@ fn pairs(mut elements: impl Iterator<Item = Bytes>) -> impl Iterator<Item = (Byt
 }
 
 impl Data {
-    /// What is not a valid encoding is a string.
+    /// Decodes an entry's value. An invalid encoding is treated as a string.
     pub(super) fn decode(value: &Bytes) -> Self {
         Self::typed(value).unwrap_or_else(|| Self::String(value.clone()))
     }

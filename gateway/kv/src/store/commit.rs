@@ -14,7 +14,7 @@ use ultrakv_gateway_core::problem::Problem;
 
 use super::format::{Id, Lock, PART_BYTES, Parts, Record, State, is_guarded};
 use super::read::READ_KEYS_MAX;
-use super::recover::Held;
+use super::recover::HeldLock;
 use super::{Content, Name, RECORDS, Store, ttl_ms};
 
 /// How much longer than their key the parts of a value live.
@@ -34,7 +34,7 @@ pub(crate) struct Step {
     pub(crate) change: Change,
 }
 
-/// What one attempt writes and checks.
+/// The writes and checks of one commit attempt.
 struct Plan {
     id: Id,
     record: Record,
@@ -91,7 +91,7 @@ impl Step {
         self.old.as_ref().and_then(|old| Parts::of(&old.1.bytes))
     }
 
-    /// What it takes of one slot's commit; none if it involves parts.
+    /// Returns the step's size in a single-slot commit, or `None` if it involves parts.
     fn plain_bytes(&self) -> Option<usize> {
         let value_bytes = match &self.change {
             Change::Keep => 0,
@@ -105,7 +105,7 @@ impl Step {
 }
 
 impl Store<'_> {
-    /// Returns false if nothing was written and the keys must be read again.
+    /// Commits the steps atomically. Returns false if nothing was written and the keys must be read again.
     pub(crate) async fn commit(&self, steps: Vec<Step>) -> Result<bool, Problem> {
         if let []
         | [
@@ -146,7 +146,7 @@ impl Store<'_> {
         }
     }
 
-    /// Needs no space for a record, but leaves the parts behind if the node stops halfway.
+    /// Deletes a large value without a transaction record. That needs no space, but leaks the parts if the node stops halfway.
     async fn delete(&self, deletion: Deletion) -> Result<(), EntryError> {
         let ((space, key), only_if) = (deletion.name, OnlyIf::Version(deletion.version));
         self.entries
@@ -256,7 +256,7 @@ impl Store<'_> {
             result = match self.decide(&id, version, record, State::Committed).await {
                 Ok(true) => Ok(()),
                 Ok(false) => Err(CONFLICT),
-                // Only the record can tell, so the locks are left to their readers.
+                // Only the record has the outcome, so the locks are left for readers to resolve.
                 Err(error @ EntryError::OutcomeUnknown(_)) => return Err(error),
                 Err(error) => Err(error),
             };
@@ -274,7 +274,7 @@ impl Store<'_> {
     }
 
     /// Writes the parts, takes the locks, and checks the other keys.
-    async fn prepare(&self, plan: &mut Plan, held: &mut Vec<Held>) -> Result<(), EntryError> {
+    async fn prepare(&self, plan: &mut Plan, held: &mut Vec<HeldLock>) -> Result<(), EntryError> {
         let is_unknown =
             |result: &Result<_, _>| matches!(result, Err(EntryError::OutcomeUnknown(_)));
         let results = self.each(std::mem::take(&mut plan.parts)).await;
@@ -300,7 +300,7 @@ impl Store<'_> {
         self.check(std::mem::take(&mut plan.checks)).await
     }
 
-    /// Checks an absent key first, so that the others are known to be unchanged at that instant.
+    /// Checks the versions of keys. An absent key is checked first, so that the others are known to be unchanged at that instant.
     async fn check(&self, checks: Vec<(Name, Option<u64>)>) -> Result<(), EntryError> {
         let (absent, present): (Vec<_>, Vec<_>) = checks.into_iter().partition(|it| it.1.is_none());
         for checks in absent.chunks(1).chain(present.chunks(READ_KEYS_MAX)) {
@@ -317,7 +317,8 @@ impl Store<'_> {
 
 const CONFLICT: EntryError = EntryError::Conflict { version: None };
 
-/// Until the record is committed, no write in doubt can take effect, so the transaction may be repeated.
+/// Maps an unknown outcome to a conflict. No write in doubt can take effect until the record is committed, so the transaction may
+/// be retried.
 const fn before_commit(error: EntryError) -> EntryError {
     match error {
         EntryError::OutcomeUnknown(_) => CONFLICT,

@@ -27,7 +27,7 @@ pub(crate) fn is_guarded(value: &[u8]) -> bool {
     value.starts_with(GUARD_MARK)
 }
 
-/// Where a large value is. Its parts are written once, and deleted when the value is replaced.
+/// A reference to the parts of a large value. They are written once, and deleted when the value is replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Parts {
     /// The transaction that wrote it, and the key's position there.
@@ -36,7 +36,7 @@ pub(crate) struct Parts {
     pub(crate) length: usize,
 }
 
-/// A key that a transaction holds, and what it contains if that aborts and if it commits.
+/// A transaction's lock on a key, with the key's content after an abort (`old`) and after a commit (`new`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Lock {
     pub(super) id: Id,
@@ -51,11 +51,11 @@ pub(super) enum State {
     Aborted,
 }
 
-/// Decides a transaction, and lists what must be cleaned up afterwards.
+/// A transaction record: its state decides the outcome, and its keys list what must be cleaned up afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) state: State,
-    /// In milliseconds since 1970.
+    /// The start time in milliseconds since 1970.
     pub(super) began: i64,
     /// Each locked key, with the parts of its old and of its new value.
     pub(super) keys: Vec<(Name, [Option<Parts>; 2])>,

@@ -1,4 +1,4 @@
-//! Single reads and writes for clients that know nothing of locks and parts: the HTTP API.
+//! Single reads and writes for the HTTP API, whose clients are unaware of locks and parts.
 
 use ultrakv_actors::Domain;
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
@@ -8,7 +8,7 @@ use ultrakv_gateway_core::problem::Problem;
 use super::{DATABASES, Name, Parts, Store, is_guarded};
 
 impl Store<'_> {
-    /// The key's name, if the domain is a Redis database. No other has guarded values.
+    /// Returns the key's name if the domain is a Redis database. No other domain has guarded values.
     fn name(&self, domain: &Domain, key: &[u8]) -> Option<Name> {
         let is_domain = |it: &u8| {
             self.domain(*it)
@@ -17,7 +17,7 @@ impl Store<'_> {
         Some(((0..DATABASES).find(is_domain)?, key.to_vec().into()))
     }
 
-    /// The entry, and whether a write may name its version.
+    /// Returns the entry, and whether its version can be used in a conditional write.
     pub(crate) async fn get(
         &self,
         domain: &Domain,

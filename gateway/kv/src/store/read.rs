@@ -1,4 +1,4 @@
-//! Reads keys past their locks, and large values from their parts.
+//! Reads keys, resolving their locks, and assembles large values from their parts.
 
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
@@ -13,7 +13,7 @@ use super::{Name, Store};
 pub(super) const READ_KEYS_MAX: usize = 16;
 
 impl Store<'_> {
-    /// The entries as they are, locks included.
+    /// Reads the raw entries without resolving locks.
     pub(super) async fn peek(&self, names: &[Name]) -> Result<Vec<Option<EntryFound>>, EntryError> {
         let calls = names.iter().map(|name| (name.clone(), EntryCall::Get));
         let results = self.each(calls.collect()).await;
@@ -24,7 +24,7 @@ impl Store<'_> {
         results.into_iter().map(found).collect()
     }
 
-    /// The entries, each at a moment when it was not locked. Their TTLs count from the start of the call.
+    /// Reads the entries, each at a moment when it was not locked. Their TTLs count from the start of the call.
     pub(crate) async fn read(&self, names: &[Name]) -> Result<Vec<Option<EntryFound>>, Problem> {
         let began_ms = self.now_ms();
         let mut all = self.peek(names).await?;

@@ -13,18 +13,18 @@ use super::read::READ_KEYS_MAX;
 use super::{Name, RECORDS, Store};
 use crate::KvState;
 
-/// How long a lock is waited for before its transaction is aborted, and how much longer for each of its keys.
-const PATIENCE: Duration = Duration::from_secs(1);
-const PATIENCE_PER_KEY: Duration = Duration::from_millis(1);
+/// How long a reader waits for a lock before it aborts the lock's transaction, and the extra time for each of that transaction's keys.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT_PER_KEY: Duration = Duration::from_millis(1);
 /// The shortest and the longest time between two reads of a pending record.
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(32);
-/// A transaction of this age has lost its node.
+/// A transaction of this age is considered abandoned by its node.
 const ABANDONED_MS: i64 = 30_000;
 const SWEEP_RECORDS_MAX: usize = 256;
 
 /// A lock, with its key and its entry's version.
-pub(super) type Held = (Name, u64, Lock);
+pub(super) type HeldLock = (Name, u64, Lock);
 
 impl Store<'_> {
     /// Waits until a lock's transaction is decided, and releases the lock.
@@ -45,7 +45,7 @@ impl Store<'_> {
                 break record.state;
             }
             let keys = u32::try_from(record.keys.len()).unwrap_or(u32::MAX);
-            if watch.elapsed() > PATIENCE + PATIENCE_PER_KEY * keys {
+            if watch.elapsed() > LOCK_TIMEOUT + LOCK_TIMEOUT_PER_KEY * keys {
                 self.decide(&lock.id, version, record, State::Aborted)
                     .await?;
             } else if self.is_late() {
@@ -63,7 +63,8 @@ impl Store<'_> {
         }
     }
 
-    /// A decision can be read before it is synced, and a release must not reach the disks first.
+    /// Waits until the record is on disk. A decision can be read before it is synced, and a lock's release must not reach the disks
+    /// first.
     async fn await_disks(&self, id: &Id) -> Result<(), EntryError> {
         if !self.is_durable() {
             return Ok(());
@@ -85,7 +86,7 @@ impl Store<'_> {
         let Some(found) = self.entries.get(&domain, id, self.deadline).await? else {
             return Ok(None);
         };
-        // A newer node wrote it, and will end it.
+        // An unreadable record was written by a newer node, which will finish it.
         let record = Record::decode(found.value).ok_or(EntryError::Unavailable)?;
         Ok(Some((found.version, record)))
     }
@@ -111,9 +112,9 @@ impl Store<'_> {
         }
     }
 
-    /// Returns false if somebody else had released one of the locks.
-    async fn release(&self, locks: Vec<Held>, state: State) -> Result<bool, EntryError> {
-        let call = |(name, version, lock): Held| {
+    /// Releases the locks. Returns false if another caller had already released one of them.
+    async fn release(&self, locks: Vec<HeldLock>, state: State) -> Result<bool, EntryError> {
+        let call = |(name, version, lock): HeldLock| {
             let content = match state {
                 State::Committed => lock.new,
                 _ => lock.old,
@@ -136,7 +137,7 @@ impl Store<'_> {
         &self,
         id: &Id,
         record: &Record,
-        locks: Vec<Held>,
+        locks: Vec<HeldLock>,
         may_have_others: bool,
     ) -> Result<(), EntryError> {
         let is_first = self.release(locks, record.state).await?;
@@ -149,7 +150,7 @@ impl Store<'_> {
                 self.discard(*unused).await?;
             }
         }
-        // Somebody else's release may not be synced yet.
+        // Another caller's release may not be synced yet.
         if may_have_others || (!is_first && self.is_durable()) {
             return Ok(());
         }
@@ -218,7 +219,7 @@ impl Store<'_> {
     }
 }
 
-/// Ends the transactions of all services whose nodes have stopped. What fails is left for the next call.
+/// Ends the transactions that stopped nodes abandoned, for all services. Failures are left for the next call.
 pub(crate) async fn sweep(state: &KvState) {
     for service in state.cluster.services() {
         let entries = state.cluster.entries(state.default_ack(&service));

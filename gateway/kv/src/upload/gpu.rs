@@ -3,11 +3,11 @@
 use futures::future::try_join_all;
 use ultrakv_actors::{LentPages, Stored};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_gpu::{Gpu, GpuError, Place, STEP_BYTES, Target};
+use ultrakv_gpu::{DeviceRanges, Gpu, GpuError, STEP_BYTES, Target};
 
 use super::{Sink, Upload, device_failed};
 
-/// A block's memory, while the GPU has it.
+/// A block's memory while it is lent to the GPU.
 enum Lent {
     Pages(LentPages),
     Heap(Vec<u8>),
@@ -36,10 +36,10 @@ impl Upload<'_> {
     pub(crate) async fn download(
         &mut self,
         gpu: &Gpu,
-        pages: Vec<Place>,
+        pages: Vec<DeviceRanges>,
         failed: fn(GpuError) -> Problem,
     ) -> Result<(), Problem> {
-        let (mut steps, mut emptied) = (Vec::<(Place, Vec<Lent>)>::new(), Vec::new());
+        let (mut steps, mut emptied) = (Vec::<(DeviceRanges, Vec<Lent>)>::new(), Vec::new());
         for (block, page) in self.blocks.iter_mut().zip(pages) {
             let lent = match std::mem::replace(&mut block.sink, Sink::Discard(Stored::NotAdmitted))
             {

@@ -2,14 +2,15 @@
 //! with its own.
 
 use serde::Serialize;
-use ultrakv_config::{BlockEncoding, Rung};
+use ultrakv_config::{BlockEncoding, CodecLevel};
 use utoipa::ToSchema;
 
 use crate::state::AppState;
 
 /// The cache settings in effect for the calling service on this node, including changes made at run time.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct SettingsAnswer {
+#[schema(as = SettingsAnswer)]
+pub(super) struct SettingsResponse {
     /// The calling service.
     service: String,
     /// Whether the cache is used.
@@ -38,12 +39,12 @@ pub(super) struct SettingsAnswer {
     enable_persistence: bool,
 }
 
-impl SettingsAnswer {
+impl SettingsResponse {
     pub(super) fn of(state: &AppState, service: &str) -> Self {
         let cache = &state.settings.cache;
         let own = state.settings.services.get(service);
         let configured = own.and_then(|own| own.strategy).unwrap_or(cache.strategy);
-        let ordered = state.cluster.strategy(service);
+        let runtime_strategy = state.cluster.strategy(service);
         let own_ratio = own.and_then(|own| own.options.ratio_ppm);
         let ratio = own_ratio
             .map(|ppm| f64::from(ppm) / 1e6)
@@ -64,13 +65,13 @@ impl SettingsAnswer {
             max_tokens: budget.tokens_max,
             max_memory_mb: budget.bytes_max >> 20,
             block_size: cache.block_tokens,
-            compression_ratio: ratio.filter(|_| ordered.is_none()),
-            cache_strategy: ordered.unwrap_or_else(|| configured.name().to_owned()),
+            compression_ratio: ratio.filter(|_| runtime_strategy.is_none()),
+            cache_strategy: runtime_strategy.unwrap_or_else(|| configured.name().to_owned()),
             use_compression,
             use_quantization: lossy.is_some(),
             quantization_bits: match lossy {
-                Some(Rung::Int8) => Some(8),
-                Some(Rung::Int4) => Some(4),
+                Some(CodecLevel::Int8) => Some(8),
+                Some(CodecLevel::Int4) => Some(4),
                 _ => None,
             },
             enable_prefetch: cache.prefetch,

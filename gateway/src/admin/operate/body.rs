@@ -9,13 +9,13 @@ use ultrakv_cluster::{JobId, NodeId};
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
-/// Seeds of one request: more than anybody types, and one that answers is enough.
+/// The maximum seeds per request. It is generous: one that responds is enough.
 const SEEDS_MAX: usize = 64;
 
-/// The member that a path names.
-pub(super) struct NodeNamed(pub(super) NodeId);
+/// The member id in the request path.
+pub(super) struct NodePath(pub(super) NodeId);
 
-impl<S: Send + Sync> FromRequestParts<S> for NodeNamed {
+impl<S: Send + Sync> FromRequestParts<S> for NodePath {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
@@ -31,10 +31,10 @@ impl<S: Send + Sync> FromRequestParts<S> for NodeNamed {
     }
 }
 
-/// The job that a path names.
-pub(super) struct JobNamed(pub(super) JobId);
+/// The job id in the request path.
+pub(super) struct JobPath(pub(super) JobId);
 
-impl<S: Send + Sync> FromRequestParts<S> for JobNamed {
+impl<S: Send + Sync> FromRequestParts<S> for JobPath {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
@@ -107,7 +107,7 @@ impl ThrottleBody {
     }
 }
 
-/// A field that may be null and must be there, so that nobody lifts a throttle by leaving a word out.
+/// Deserializes a field that is required but may be null, so that omitting it cannot remove a throttle by accident.
 fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<NonZeroU64>, D::Error> {
     Option::deserialize(deserializer)
 }
@@ -122,16 +122,16 @@ pub(super) struct JoinBody {
 }
 
 impl JoinBody {
-    /// The seeds.
+    /// Returns the seeds.
     ///
     /// # Errors
-    /// 400 for none, or for more than anybody means.
+    /// 400 if there are none, or too many.
     pub(super) fn seeds(self) -> Result<Vec<String>, Problem> {
         if (1..=SEEDS_MAX).contains(&self.seeds.len()) {
             return Ok(self.seeds);
         }
-        let told = format!("seeds must list 1 to {SEEDS_MAX} members");
-        Err(Problem::bad_request("seeds_count", told)
+        let detail = format!("seeds must list 1 to {SEEDS_MAX} members");
+        Err(Problem::bad_request("seeds_count", detail)
             .hint("give a member's advertised address, such as `node-1:7802`")
             .param("seeds"))
     }

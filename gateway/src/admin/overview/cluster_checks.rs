@@ -5,19 +5,19 @@ use ultrakv_gateway_inference::stats::ratio;
 
 use crate::overview::{Counters, Finding, NodeOverview};
 
-/// Fewer misses than this are not judged.
+/// The minimum number of misses for a finding about the hit rate.
 const MISSES_MIN: u64 = 200;
 
 /// The hit rate below which the original system warned.
 const HIT_RATE_MIN: f64 = 0.5;
 
-/// The fraction of repeated writes from which lost blocks are named as the cause of a low hit rate.
+/// The fraction of repeated writes at which a low hit rate is attributed to evicted or expired blocks.
 const REPEATED_MIN: f64 = 0.2;
 
 /// For this long, a cache that has not lost a block counts as cold.
 const WARM_UP_MS: u64 = 15 * 60 * 1_000;
 
-/// `stalled` has the ids of the nodes whose shards do not respond.
+/// Runs the cluster checks. `stalled` has the ids of the nodes whose shards do not respond.
 pub(super) fn findings(
     status: &ClusterStatus,
     nodes: &[NodeOverview],
@@ -63,7 +63,7 @@ fn quorum(status: &ClusterStatus) -> Vec<Finding> {
     if status.members.len() > 1 && !status.failover.promised {
         let detail = format!("failover is {}", status.failover.detail);
         let advice = "run at least three nodes, with cluster.copies of 2 or more";
-        found.push(Finding::note("quorum", "no_failover", detail, advice));
+        found.push(Finding::notice("quorum", "no_failover", detail, advice));
     }
     found
 }
@@ -80,7 +80,7 @@ fn member(node: &NodeOverview, stalled: &[String]) -> Option<Finding> {
         let detail = "the node reported no statistics, so it was not checked".to_owned();
         let advice =
             "check that it runs and is reachable; upgrade it if it is older than this node";
-        Finding::note("quorum", "node_no_data", detail, advice)
+        Finding::notice("quorum", "node_no_data", detail, advice)
     } else {
         return None;
     };

@@ -4,7 +4,7 @@ use bytesize::ByteSize;
 use ultrakv_actors::GpuReport;
 use ultrakv_config::Warning;
 use ultrakv_gateway_core::outbound::Circuit;
-use ultrakv_gateway_inference::stats::{Figures, ratio};
+use ultrakv_gateway_inference::stats::{StatsSnapshot, ratio};
 
 use crate::overview::Finding;
 use crate::state::AppState;
@@ -20,10 +20,10 @@ const FREE_BYTES_MIN: u64 = 128 << 20;
 
 const BEYOND_MEMORY: &str = "config.beyond_memory";
 
-pub(super) fn findings(state: &AppState, figures: &Figures, gpus: &GpuReport) -> Vec<Finding> {
+pub(super) fn findings(state: &AppState, stats: &StatsSnapshot, gpus: &GpuReport) -> Vec<Finding> {
     let mut found = Vec::new();
-    caching(&mut found, state, figures);
-    memory(&mut found, state, figures);
+    caching(&mut found, state, stats);
+    memory(&mut found, state, stats);
     gpu(&mut found, gpus);
     for warning in state.certificates.warnings(state.clock.unix()) {
         found.push(of_warning("certificates", warning.code, &warning));
@@ -37,9 +37,9 @@ pub(super) fn findings(state: &AppState, figures: &Figures, gpus: &GpuReport) ->
             &advice,
         ));
     }
-    disk(&mut found, state, figures);
+    disk(&mut found, state, stats);
     upstreams(&mut found, state);
-    if let Some(check) = figures.checks.iter().find(|it| it.name == "entries") {
+    if let Some(check) = stats.checks.iter().find(|it| it.name == "entries") {
         let (detail, advice) = (
             check.detail.clone(),
             "raise cache.entry_bytes_max and restart",
@@ -92,7 +92,7 @@ fn of_warning(check: &str, code: &str, warning: &Warning) -> Finding {
     Finding::problem(check, code, warning.message.clone(), advice)
 }
 
-fn caching(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
+fn caching(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
     if !state.settings.cache.enabled {
         let detail = "cache.enabled is false, so inference requests bypass the cache".to_owned();
         let advice =
@@ -105,8 +105,8 @@ fn caching(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
         ));
     }
     // The cluster's checks cover quorum and slots, and a node that is stopping is not at fault.
-    for check in figures.checks.iter().filter(|check| !check.ok) {
-        if !check.entries_only && !figures.draining {
+    for check in stats.checks.iter().filter(|check| !check.ok) {
+        if !check.entries_only && !stats.draining {
             let detail = format!("the check `{}` fails: {}", check.name, check.detail);
             let advice =
                 "read this node's log; for `member`, check cluster.join and the certificates";
@@ -118,7 +118,7 @@ fn caching(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
             ));
         }
     }
-    let cache = figures.cache();
+    let cache = stats.cache();
     if cache.refused >= REFUSALS_MIN.max(cache.stored / 10) {
         let detail = format!(
             "{} requests were refused for lack of space, and {} blocks were stored",
@@ -139,7 +139,7 @@ fn caching(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
     if count > 0 {
         let detail = format!("settings with a warning: {count}");
         let advice = "list them with `ultrakv health --ready`";
-        found.push(Finding::note(
+        found.push(Finding::notice(
             "caching",
             "settings_warnings",
             detail,
@@ -148,7 +148,7 @@ fn caching(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
     }
 }
 
-fn memory(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
+fn memory(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
     for warning in state
         .warnings
         .iter()
@@ -156,7 +156,7 @@ fn memory(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
     {
         found.push(of_warning("memory", "memory_beyond_limit", warning));
     }
-    let (usage, budget) = (figures.cache().usage, state.cluster.budget());
+    let (usage, budget) = (stats.cache().usage, state.cluster.budget());
     let reached = |what: &str, used: u64, limit: u64| {
         let [used_text, limit_text] =
             [used, limit].map(|bytes| ByteSize(bytes).display().iec().to_string());
@@ -165,7 +165,7 @@ fn memory(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
     if let Some(detail) = reached("the cache uses", usage.bytes, budget.bytes_max) {
         let advice = "a cache fills its budget and never exceeds it; to use less, lower cache.bytes_max or run `ultrakv budget \
                       --bytes SIZE`; to fit more, use the strategy `compressed` or `quantized`";
-        found.push(Finding::note("memory", "memory_full", detail, advice));
+        found.push(Finding::notice("memory", "memory_full", detail, advice));
     }
     if let Some(detail) = reached("pinned blocks use", usage.pin_bytes, budget.pin_bytes_max) {
         let advice = "pinned blocks are never evicted: unpin some, or raise cache.bytes_max";
@@ -173,7 +173,7 @@ fn memory(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
     }
     if let Some(detail) = reached("entries use", usage.entry_bytes, budget.entry_bytes_max) {
         let advice = "cached responses make way for new entries, but kept entries do not: raise cache.entry_bytes_max if writes fail";
-        found.push(Finding::note(
+        found.push(Finding::notice(
             "memory",
             "memory_entries_full",
             detail,
@@ -220,20 +220,20 @@ fn gpu(found: &mut Vec<Finding>, gpus: &GpuReport) {
     }
 }
 
-fn disk(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
+fn disk(found: &mut Vec<Finding>, state: &AppState, stats: &StatsSnapshot) {
     let advice = "check the free space, the permissions and the device of persistence.path";
-    let check = figures
+    let check = stats
         .checks
         .iter()
         .find(|check| check.name == "persistence");
-    if let Some(check) = check.filter(|_| figures.persistence == "unhealthy") {
+    if let Some(check) = check.filter(|_| stats.persistence == "unhealthy") {
         found.push(Finding::problem(
             "disk",
             "disk_failed",
             check.detail.clone(),
             advice,
         ));
-    } else if let Some(disk) = &figures.disk
+    } else if let Some(disk) = &stats.disk
         && disk.write_errors + disk.damaged > 0
     {
         let detail = format!(
@@ -242,7 +242,7 @@ fn disk(found: &mut Vec<Finding>, state: &AppState, figures: &Figures) {
         );
         found.push(Finding::problem("disk", "disk_errors", detail, advice));
     }
-    if let Some(disk) = &figures.disk
+    if let Some(disk) = &stats.disk
         && disk.dropped >= REFUSALS_MIN.max((disk.blocks + disk.evicted) / 10)
     {
         let detail = format!("{} evicted blocks did not reach the disk", disk.dropped);

@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use ultrakv_actors::{GpuShardReport, WriteCounts};
 use ultrakv_gateway_inference::process::LATENCY_BOUNDS_US;
-use ultrakv_gateway_inference::stats::Figures;
+use ultrakv_gateway_inference::stats::StatsSnapshot;
 
 use super::{SAMPLE_TIME, node_checks};
 use crate::overview::{Counters, GpuUsage, Histogram, NodeStats, ServiceUsage, TierUsage};
 use crate::state::AppState;
 
-/// The bound of the last bucket, which includes everything: an hour.
+/// The upper bound of the last, catch-all bucket: an hour.
 const LAST_BOUND_US: u64 = 3_600_000_000;
 
 /// This node's statistics; none if its shards do not respond.
 pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
     let (cluster, deadline) = (&state.cluster, state.clock.deadline(SAMPLE_TIME));
-    let figures = Figures::gather(&state.stats).await;
-    figures.shards.as_ref()?;
+    let stats = StatsSnapshot::gather(&state.stats).await;
+    stats.shards.as_ref()?;
     let writes = cluster.cache().write_counts(deadline).await.ok()?;
     let uses = cluster.service_uses(deadline).await.ok()?;
     let gpus = cluster.cache().gpu_report();
@@ -37,25 +37,25 @@ pub(super) async fn node(state: &AppState) -> Option<NodeStats> {
     Some(NodeStats {
         boot_id: cluster.boot_id().to_string(),
         uptime_ms: u64::try_from(state.stats.uptime.elapsed().as_millis()).unwrap_or(u64::MAX),
-        counters: counters(state, &figures, &writes),
+        counters: counters(state, &stats, &writes),
         models: cluster.model_lookups(),
         servers: state
             .processor
             .servers()
             .map(|it| it.reports())
             .unwrap_or_default(),
-        tiers: tiers(state, &figures, &gpus.devices),
+        tiers: tiers(state, &stats, &gpus.devices),
         gpus: devices.collect(),
         services: services.collect(),
-        findings: node_checks::findings(state, &figures, &gpus),
+        findings: node_checks::findings(state, &stats, &gpus),
     })
 }
 
-fn counters(state: &AppState, figures: &Figures, writes: &[WriteCounts]) -> Counters {
-    let (process, cache) = (&figures.process, figures.cache());
+fn counters(state: &AppState, stats: &StatsSnapshot, writes: &[WriteCounts]) -> Counters {
+    let (process, cache) = (&stats.process, stats.cache());
     let traffic = state.cluster.block_traffic();
     let sum = |field: fn(&WriteCounts) -> u64| writes.iter().map(field).sum::<u64>();
-    let disk = figures.disk.as_ref();
+    let disk = stats.disk.as_ref();
     let evicted = disk.map_or(cache.evicted, |disk| disk.evicted + disk.dropped);
     let buckets = LATENCY_BOUNDS_US.into_iter().zip(process.latency.buckets);
     Counters {
@@ -77,14 +77,14 @@ fn counters(state: &AppState, figures: &Figures, writes: &[WriteCounts]) -> Coun
     }
 }
 
-fn tiers(state: &AppState, figures: &Figures, gpus: &[GpuShardReport]) -> Vec<TierUsage> {
+fn tiers(state: &AppState, stats: &StatsSnapshot, gpus: &[GpuShardReport]) -> Vec<TierUsage> {
     let tier = |name: &str, used_bytes, limit_bytes, blocks| TierUsage {
         name: name.to_owned(),
         used_bytes,
         limit_bytes,
         blocks,
     };
-    let (cache, budget) = (figures.cache(), state.cluster.budget());
+    let (cache, budget) = (stats.cache(), state.cluster.budget());
     let sum = |field: fn(&GpuShardReport) -> u64| gpus.iter().map(field).sum::<u64>();
     let mut tiers = Vec::new();
     if !gpus.is_empty() {
@@ -97,7 +97,7 @@ fn tiers(state: &AppState, figures: &Figures, gpus: &[GpuShardReport]) -> Vec<Ti
         budget.bytes_max,
         cache.blocks_visible,
     ));
-    if let Some(disk) = &figures.disk {
+    if let Some(disk) = &stats.disk {
         tiers.push(tier("disk", disk.used_bytes, disk.limit_bytes, disk.blocks));
     }
     tiers

@@ -11,10 +11,10 @@ use utoipa::ToSchema;
 
 use crate::state::AppState;
 
-/// The service that a path names.
-pub(super) struct ServiceNamed(pub(super) String);
+/// The service name in the request path.
+pub(super) struct ServicePath(pub(super) String);
 
-impl<S: Send + Sync> FromRequestParts<S> for ServiceNamed {
+impl<S: Send + Sync> FromRequestParts<S> for ServicePath {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
@@ -52,25 +52,25 @@ pub(super) struct StrategyBody {
 }
 
 impl StrategyBody {
-    /// What is said beside the strategy, within the bounds that it has in the settings.
+    /// Parses the strategy's options, with the same bounds as in the settings.
     pub(super) fn options(&self) -> Result<StrategyOptions, Problem> {
-        fn said(word: &str, value: Option<impl ToString>) -> Option<(&str, String)> {
-            Some((word, value?.to_string()))
+        fn provided(key: &str, value: Option<impl ToString>) -> Option<(&str, String)> {
+            Some((key, value?.to_string()))
         }
-        let said = [
-            said("compress", self.compress),
-            said("quantize", self.quantize),
-            said("quantization_bits", self.quantization_bits),
-            said("compression_ratio", self.compression_ratio),
-            said("error_max", self.error_max),
-            said("prefetch_blocks", self.prefetch_blocks),
+        let provided = [
+            provided("compress", self.compress),
+            provided("quantize", self.quantize),
+            provided("quantization_bits", self.quantization_bits),
+            provided("compression_ratio", self.compression_ratio),
+            provided("error_max", self.error_max),
+            provided("prefetch_blocks", self.prefetch_blocks),
         ];
-        let invalid = |told: String| {
-            Problem::bad_request("strategy_option_invalid", told).hint(
+        let invalid = |detail: String| {
+            Problem::bad_request("strategy_option_invalid", detail).hint(
                 "send options together with a strategy, with the values that are valid under `services.<name>`",
             )
         };
-        let options = StrategyOptions::parse(said.into_iter().flatten())
+        let options = StrategyOptions::parse(provided.into_iter().flatten())
             .map_err(|wrong| invalid(format!("{}: {}", wrong.key, wrong.reason)))?;
         if self.strategy.is_none() && !options.is_empty() {
             return Err(invalid(
@@ -83,7 +83,8 @@ impl StrategyBody {
 
 /// How a service's blocks are stored.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct StrategyAnswer {
+#[schema(as = StrategyAnswer)]
+pub(super) struct StrategyResponse {
     /// The service.
     service: String,
     /// Its strategy: the override, or else this node's setting for the service, or else the node's default.
@@ -105,12 +106,12 @@ pub(super) struct StrategyAnswer {
     prefetch_blocks: u32,
 }
 
-impl StrategyAnswer {
+impl StrategyResponse {
     pub(super) fn of(state: &AppState, service: String) -> Self {
         let settings = &state.settings;
         let own = settings.services.get(&service).and_then(|it| it.strategy);
-        let settled = own.unwrap_or(settings.cache.strategy).name();
-        let ordered = state.cluster.strategy(&service);
+        let configured = own.unwrap_or(settings.cache.strategy).name();
+        let runtime_strategy = state.cluster.strategy(&service);
         let storage = state.cluster.storage(&service);
         let (stored, coarsest, error_ppm) = match storage.map(|it| it.encoding()) {
             None | Some(BlockEncoding::Raw) => ("raw", None, 0),
@@ -126,8 +127,8 @@ impl StrategyAnswer {
         };
         Self {
             service,
-            is_ordered: ordered.is_some(),
-            strategy: ordered.unwrap_or_else(|| settled.to_owned()),
+            is_ordered: runtime_strategy.is_some(),
+            strategy: runtime_strategy.unwrap_or_else(|| configured.to_owned()),
             stored,
             coarsest,
             error_max: f64::from(error_ppm) / 1e6,
@@ -153,13 +154,13 @@ pub(super) struct BudgetBody {
     entry_bytes: Option<u64>,
 }
 
-/// A field that is there, be it null.
+/// Deserializes a field that is present, so that null differs from an omitted field.
 fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<u64>>, D::Error> {
     Option::deserialize(deserializer).map(Some)
 }
 
 impl BudgetBody {
-    /// The limits with what is to be changed of them.
+    /// Returns `budget` with the requested changes applied.
     pub(super) fn change(&self, budget: Budget) -> Budget {
         let bytes_max = self.bytes.unwrap_or(budget.bytes_max);
         let share = u128::from(budget.entry_bytes_max) * u128::from(bytes_max);
@@ -176,7 +177,8 @@ impl BudgetBody {
 
 /// The limits of a node.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct BudgetAnswer {
+#[schema(as = BudgetAnswer)]
+pub(super) struct BudgetResponse {
     /// Bytes of blocks and entries together.
     bytes: u64,
     /// Tokens of cached blocks; null if only bytes are limited.
@@ -186,12 +188,13 @@ pub(super) struct BudgetAnswer {
     /// Whether every shard is within its share. If not, the excess is leased, and is evicted when its readers release it.
     is_settled: bool,
     /// Each shard.
-    shards: Vec<ShardBudgetAnswer>,
+    shards: Vec<ShardBudgetResponse>,
 }
 
 /// A shard's share of the limits, and its usage.
 #[derive(Debug, Serialize, ToSchema)]
-struct ShardBudgetAnswer {
+#[schema(as = ShardBudgetAnswer)]
+struct ShardBudgetResponse {
     /// The shard's index.
     shard: usize,
     /// Used bytes.
@@ -204,10 +207,10 @@ struct ShardBudgetAnswer {
     used_tokens: u64,
 }
 
-impl BudgetAnswer {
+impl BudgetResponse {
     pub(super) fn new(budget: &Budget, shards: &[ShardReport]) -> Self {
         let limits: u64 = shards.iter().map(|shard| shard.budget.bytes_max).sum();
-        let shards = shards.iter().map(|shard| ShardBudgetAnswer {
+        let shards = shards.iter().map(|shard| ShardBudgetResponse {
             shard: shard.shard,
             used_bytes: shard.usage.bytes,
             limit_bytes: shard.budget.bytes_max,
@@ -248,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_named_stays_and_entries_keep_their_share() {
+    fn omitted_limits_are_unchanged_and_entries_keep_their_share() {
         let before = Budget {
             tokens_max: Some(100),
             ..Budget::of_bytes(1_000)

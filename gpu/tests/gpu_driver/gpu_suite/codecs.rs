@@ -59,17 +59,17 @@ async fn compare(gpu: &Gpu, codec: Codec, block: RawBlock<'_>, piece: u64) {
         .decode(&frame, &payload, &mut decoded)
         .unwrap();
 
-    let place = scattered(gpu, frame.plain_bytes, piece).await;
-    gpu.upload(vec![plain.to_vec().into()], place.clone())
+    let ranges = scattered(gpu, frame.plain_bytes, piece).await;
+    gpu.upload(vec![plain.to_vec().into()], ranges.clone())
         .await
         .unwrap();
-    let encoded = gpu.encode(place.clone(), codec, layout, tokens, exact_tokens);
+    let encoded = gpu.encode(ranges.clone(), codec, layout, tokens, exact_tokens);
     assert_same(&encoded.await.unwrap(), &payload);
-    gpu.upload(vec![noise(1, place.len())], place.clone())
+    gpu.upload(vec![noise(1, ranges.len())], ranges.clone())
         .await
         .unwrap();
-    gpu.decode(payload, place.clone()).await.unwrap();
-    assert_holds(gpu, &place, &decoded).await;
+    gpu.decode(payload, ranges.clone()).await.unwrap();
+    assert_holds(gpu, &ranges, &decoded).await;
 }
 
 #[test]
@@ -163,19 +163,19 @@ fn blocks_of_several_shapes_and_codecs_are_decoded_together() {
             Decoder::default()
                 .decode(&frame, &payload, &mut plain)
                 .unwrap();
-            let place = scattered(&gpu, frame.plain_bytes, 250).await;
-            expected.push((place.clone(), plain));
-            blocks.push((payload, place));
+            let ranges = scattered(&gpu, frame.plain_bytes, 250).await;
+            expected.push((ranges.clone(), plain));
+            blocks.push((payload, ranges));
         }
         gpu.decode_all(blocks).await.unwrap();
-        for (place, plain) in expected {
-            assert_holds(&gpu, &place, &plain).await;
+        for (ranges, plain) in expected {
+            assert_holds(&gpu, &ranges, &plain).await;
         }
     });
 }
 
 #[test]
-fn what_the_kernels_cannot_do_is_refused_before_anything_is_written() {
+fn unsupported_blocks_are_refused_before_anything_is_written() {
     run(Driver::Either, async || {
         let gpu = open(MIB).await;
         for (dtype, odd) in [
@@ -205,20 +205,20 @@ fn what_the_kernels_cannot_do_is_refused_before_anything_is_written() {
             plain[2000..2002].copy_from_slice(&odd.to_le_bytes());
             payloads.push(on_cpu(Codec::Fp8, &RawBlock::new(layout, 48, &plain)));
 
-            let place = filled(&gpu, &plain.clone().into()).await;
+            let ranges = filled(&gpu, &plain.clone().into()).await;
             for payload in payloads {
                 assert_eq!(
-                    gpu.decode(payload, place.clone()).await,
+                    gpu.decode(payload, ranges.clone()).await,
                     Err(GpuError::Unsupported)
                 );
             }
             for codec in Codec::ALL {
                 assert_eq!(
-                    gpu.encode(place.clone(), codec, layout, 48, 0).await,
+                    gpu.encode(ranges.clone(), codec, layout, 48, 0).await,
                     Err(GpuError::Unsupported)
                 );
             }
-            assert_holds(&gpu, &place, &plain).await;
+            assert_holds(&gpu, &ranges, &plain).await;
             let small = filled(&gpu, &noise(1, 9)).await;
             assert_eq!(gpu.decode(good, small).await, Err(GpuError::Range));
         }

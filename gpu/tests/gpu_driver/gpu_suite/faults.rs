@@ -14,7 +14,7 @@ use super::{
 fn out_of_memory_shrinks_the_budget_to_what_is_held() {
     run(Driver::Test, async || {
         let (gpu, bytes) = (open(4 * CHUNK_BYTES).await, noise(1, MIB));
-        let place = filled(&gpu, &bytes).await;
+        let ranges = filled(&gpu, &bytes).await;
         inject("oom-0");
         assert_eq!(
             gpu.allocate(CHUNK_BYTES).await.unwrap_err(),
@@ -23,7 +23,7 @@ fn out_of_memory_shrinks_the_budget_to_what_is_held() {
         assert_eq!((gpu.budget(), gpu.used()), (CHUNK_BYTES, MIB));
         assert_eq!(gpu.allocate(CHUNK_BYTES).await.unwrap_err(), GpuError::Full);
         gpu.allocate(CHUNK_BYTES - MIB).await.unwrap();
-        assert_holds(&gpu, &place, &bytes).await;
+        assert_holds(&gpu, &ranges, &bytes).await;
     });
 }
 
@@ -48,11 +48,11 @@ fn a_loss_fails_all_waiting_and_later_calls_but_no_other_gpu() {
     run(Driver::Test, async || {
         let (gpu, other) = (open(MIB).await, try_open(1, MIB).await.unwrap());
         let (bytes, mut tasks) = (noise(1, 1000), JoinSet::new());
-        let place = filled(&gpu, &bytes).await;
+        let ranges = filled(&gpu, &bytes).await;
         inject("stall-0");
         for _ in 0..300 {
-            let (gpu, place) = (gpu.clone(), place.clone());
-            tasks.spawn(async move { gpu.download(place).await });
+            let (gpu, ranges) = (gpu.clone(), ranges.clone());
+            tasks.spawn(async move { gpu.download(ranges).await });
         }
         tokio::task::yield_now().await;
         inject("lost-0");
@@ -79,11 +79,11 @@ fn the_loss_of_an_idle_gpu_is_noticed() {
 fn a_stalled_gpu_is_lost_and_settles_when_it_resumes() {
     run(Driver::Test, async || {
         let gpu = open(MIB).await;
-        let place = filled(&gpu, &noise(1, 9)).await;
+        let ranges = filled(&gpu, &noise(1, 9)).await;
         inject("stall-0");
         gpu.set_stall_limit(Duration::from_millis(30));
         let loss = GpuError::Lost("no progress for 30ms".into());
-        assert_eq!(gpu.download(place).await, Err(loss.clone()));
+        assert_eq!(gpu.download(ranges).await, Err(loss.clone()));
         assert_eq!(gpu.loss(), Some(loss));
         fs::remove_file(control("stall-0")).unwrap();
         gpu.settled().await;

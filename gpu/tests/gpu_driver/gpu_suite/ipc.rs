@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 use std::{env, fs};
 
-use ultrakv_gpu::{GpuError, Place};
+use ultrakv_gpu::{DeviceRanges, GpuError};
 
 use super::raw::Raw;
 use super::{
@@ -45,7 +45,7 @@ fn an_engines_pages_are_stored_and_loaded_and_it_dies_without_harm() {
         let gpu = open(MIB).await;
         let import = gpu.import(handle).await.unwrap();
         assert_eq!(import.len(), 2 * MIB);
-        let (mut pages, mut memory) = (Place::new(), noise(1, 2 * MIB).to_vec());
+        let (mut pages, mut memory) = (DeviceRanges::new(), noise(1, 2 * MIB).to_vec());
         for (offset, len) in [(2 * MIB, 1), (1, 2 * MIB), (u64::MAX, 2)] {
             assert_eq!(pages.push(&import, offset, len), Err(GpuError::Range));
         }
@@ -88,7 +88,7 @@ fn an_engines_pages_are_stored_and_loaded_and_it_dies_without_harm() {
 fn mapped_bytes(line: &str) -> u64 {
     let mut addresses = line
         .split(['-', ' '])
-        .map(|word| u64::from_str_radix(word, 16));
+        .map(|field| u64::from_str_radix(field, 16));
     let start = addresses.next().unwrap().unwrap();
     addresses.next().unwrap().unwrap() - start
 }

@@ -1,4 +1,4 @@
-//! The benchmark that `tests/show/gpu-speed` judges. On the test driver it runs on a tiny block and reports no figures.
+//! The benchmark that `tests/show/gpu-speed` evaluates. On the test driver it runs on a tiny block and reports no results.
 
 use std::time::Instant;
 
@@ -8,12 +8,12 @@ use ultrakv_cache::layout::Dtype;
 
 use super::codecs::{layout, numbers, on_cpu};
 use super::raw::Raw;
-use super::{Driver, assert_holds, assert_same, filled, is_real, open, run, say};
+use super::{Driver, assert_holds, assert_same, filled, is_real, open, print_line, run};
 
 const TOKENS: u32 = 256;
 const PIECE_BYTES: usize = 16 << 10;
 
-/// The bytes a second of the fastest round.
+/// Returns the throughput of the fastest round, in bytes per second.
 #[expect(clippy::disallowed_methods, reason = "a benchmark")]
 async fn rate(bytes: usize, work: impl AsyncFn()) -> f64 {
     let mut seconds = f64::MAX;
@@ -25,7 +25,7 @@ async fn rate(bytes: usize, work: impl AsyncFn()) -> f64 {
     f64::from(u32::try_from(bytes).unwrap()) / seconds
 }
 
-/// Counts the bytes that are read and those that are written.
+/// Returns the throughput of queued device work; `bytes` counts both reads and writes.
 async fn device_rate(raw: &Raw, bytes: usize, queue: impl Fn()) -> f64 {
     let work = async || {
         queue();
@@ -37,7 +37,7 @@ async fn device_rate(raw: &Raw, bytes: usize, queue: impl Fn()) -> f64 {
 fn report(name: &str, rate: f64, baseline: &str, baseline_rate: f64) {
     if is_real() {
         let (gigabytes, share) = (rate / 1e9, 100.0 * rate / baseline_rate);
-        say(&format!(
+        print_line(&format!(
             "{name}: {gigabytes:.1} GB/s, {share:.0} % of {baseline}"
         ));
     }
@@ -81,16 +81,16 @@ fn benchmark() {
 
         let pinned = device_rate(&raw, len, raw.pinned_copy(other, len)).await;
         let gpu = open(len.try_into().unwrap()).await;
-        let place = filled(&gpu, &block).await;
+        let ranges = filled(&gpu, &block).await;
         let upload = async || {
-            gpu.upload(vec![block.clone()], place.clone())
+            gpu.upload(vec![block.clone()], ranges.clone())
                 .await
                 .unwrap()
         };
         report("upload", rate(len, upload).await, "a pinned copy", pinned);
-        assert_holds(&gpu, &place, &block).await;
+        assert_holds(&gpu, &ranges, &block).await;
         if !is_real() {
-            say("the benchmark was skipped: it needs a real GPU");
+            print_line("the benchmark was skipped: it needs a real GPU");
         }
     });
 }

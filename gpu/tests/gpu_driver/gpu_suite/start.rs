@@ -5,7 +5,9 @@ use std::process::Command;
 
 use ultrakv_gpu::{Gpu, Unavailable, discover};
 
-use super::{Driver, MIB, assert_holds, control, filled, inject, noise, open, run, say, try_open};
+use super::{
+    Driver, MIB, assert_holds, control, filled, inject, noise, open, print_line, run, try_open,
+};
 
 #[test]
 fn every_gpu_has_its_own_uuid_and_passes_the_self_test() {
@@ -38,7 +40,7 @@ fn no_driver_is_a_reason() {
     run(Driver::Absent, async || {
         let libraries = Command::new("/sbin/ldconfig").arg("-p").output().unwrap();
         if String::from_utf8_lossy(&libraries.stdout).contains("libcuda.so") {
-            return say("skipped: this machine has a CUDA library");
+            return print_line("skipped: this machine has a CUDA library");
         }
         assert_eq!(discover(), Err(Unavailable::NoDriver));
     });

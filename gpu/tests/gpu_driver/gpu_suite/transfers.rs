@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use tokio::task::JoinSet;
-use ultrakv_gpu::{CHUNK_BYTES, GpuError, PAGE_BYTES, Place, STEP_BYTES, TRANSFER_BYTES_MAX};
+use ultrakv_gpu::{
+    CHUNK_BYTES, DeviceRanges, GpuError, PAGE_BYTES, STEP_BYTES, TRANSFER_BYTES_MAX,
+};
 
 use super::{Driver, MIB, assert_holds, filled, noise, open, run, scattered, try_open};
 
@@ -10,7 +12,8 @@ use super::{Driver, MIB, assert_holds, filled, noise, open, run, scattered, try_
 fn bytes_survive_every_path() {
     run(Driver::Either, async || {
         let gpu = open(2 * CHUNK_BYTES).await;
-        // Nothing, one byte, several turns of the ring, large pieces, aligned and unaligned small ones, and more than one launch takes.
+        // Empty, one byte, several cycles of the staging ring, large pieces, aligned and unaligned small ones, and more pieces than
+        // one launch takes.
         let cases = [
             (0, 1),
             (1, 1),
@@ -22,13 +25,13 @@ fn bytes_survive_every_path() {
             (8200 * 16, 16),
         ];
         for (len, piece) in cases {
-            let (bytes, place) = (noise(len, len), scattered(&gpu, len, piece).await);
+            let (bytes, ranges) = (noise(len, len), scattered(&gpu, len, piece).await);
             let cut = bytes.len() / 3;
             let parts = vec![bytes.slice(..cut), Bytes::new(), bytes.slice(cut..)];
-            gpu.upload(parts, place.clone()).await.unwrap();
-            assert_holds(&gpu, &place, &bytes).await;
+            gpu.upload(parts, ranges.clone()).await.unwrap();
+            assert_holds(&gpu, &ranges, &bytes).await;
             let other = scattered(&gpu, len, piece * 3 + 16).await;
-            gpu.copy(place, other.clone()).await.unwrap();
+            gpu.copy(ranges, other.clone()).await.unwrap();
             assert_holds(&gpu, &other, &bytes).await;
         }
         assert_eq!(gpu.used(), 0);
@@ -38,17 +41,17 @@ fn bytes_survive_every_path() {
 #[test]
 fn large_and_small_pieces_mix_in_one_batch() {
     run(Driver::Either, async || {
-        let (gpu, mut place) = (open(4 * MIB).await, Place::new());
+        let (gpu, mut ranges) = (open(4 * MIB).await, DeviceRanges::new());
         for piece in [100, 50_000, 160, 70_001] {
-            place
+            ranges
                 .append(scattered(&gpu, piece * 10, piece).await)
                 .unwrap();
         }
-        let bytes = noise(1, place.len());
-        gpu.upload(vec![bytes.clone()], place.clone())
+        let bytes = noise(1, ranges.len());
+        gpu.upload(vec![bytes.clone()], ranges.clone())
             .await
             .unwrap();
-        assert_holds(&gpu, &place, &bytes).await;
+        assert_holds(&gpu, &ranges, &bytes).await;
     });
 }
 
@@ -107,18 +110,18 @@ fn the_pool_grows_by_chunks_and_a_buffer_may_span_them() {
 fn wrong_lengths_are_refused() {
     run(Driver::Either, async || {
         let (gpu, bytes) = (open(MIB).await, noise(1, MIB / 2));
-        let (place, short) = (filled(&gpu, &bytes).await, filled(&gpu, &noise(2, 9)).await);
+        let (ranges, short) = (filled(&gpu, &bytes).await, filled(&gpu, &noise(2, 9)).await);
         assert_eq!(
-            gpu.upload(vec![bytes.slice(1..)], place.clone()).await,
+            gpu.upload(vec![bytes.slice(1..)], ranges.clone()).await,
             Err(GpuError::Range)
         );
-        assert_eq!(gpu.copy(short, place.clone()).await, Err(GpuError::Range));
-        let mut huge = Place::new();
+        assert_eq!(gpu.copy(short, ranges.clone()).await, Err(GpuError::Range));
+        let mut huge = DeviceRanges::new();
         while huge.len() <= TRANSFER_BYTES_MAX {
-            huge.append(place.clone()).unwrap();
+            huge.append(ranges.clone()).unwrap();
         }
         assert_eq!(gpu.download(huge).await, Err(GpuError::TooLarge));
-        assert_holds(&gpu, &place, &bytes).await;
+        assert_holds(&gpu, &ranges, &bytes).await;
     });
 }
 

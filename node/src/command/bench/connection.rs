@@ -23,7 +23,7 @@ use crate::exit::{Failure, Status};
 const LOOKUP_OPTIONS: &[u8] = br#"{"model":"ultrakv-bench","tokens":16}"#;
 const STORE_OPTIONS: &[u8] = br#"{"model":"ultrakv-bench","tokens":16,"ttl_ms":60000}"#;
 const REGION: u32 = 1;
-/// The kinds of responses that are no requests.
+/// The frame kinds that occur only in responses.
 const BLOCK: u8 = 128;
 const ERROR: u8 = 255;
 
@@ -60,7 +60,7 @@ pub(super) struct Prompt {
     keys: Vec<[u8; 16]>,
     pages: Vec<u8>,
     received: Vec<u8>,
-    /// The pages, then as much space for loads.
+    /// Shared memory: the pages, then an equal space for loads.
     shared: File,
 }
 
@@ -132,7 +132,7 @@ impl Prompt {
 }
 
 impl Connection {
-    /// Uses the node's Unix socket if that is on this machine.
+    /// Connects to a node, through its Unix socket if that is on this machine.
     pub(super) fn open(address: &str, options: &Options) -> Result<Self, Failure> {
         let timeout = Some(options.timeout);
         let tcp = || {
@@ -169,7 +169,7 @@ impl Connection {
         Ok(remote)
     }
 
-    /// The connection, and the name of the node's Unix socket.
+    /// Performs the handshake, and returns the connection and the name of the node's Unix socket.
     fn greet(
         address: &str,
         stream: Box<dyn Stream>,
@@ -246,7 +246,7 @@ impl Connection {
         parse().ok_or_else(unexpected)
     }
 
-    /// The number of blocks that were stored.
+    /// Stores the prompt, and returns the number of blocks that were stored.
     pub(super) fn store(&mut self, prompt: &Prompt) -> Result<u32, Failure> {
         let mut sent = self.request(Kind::Store, prompt, prompt.blocks);
         if !self.is_local {
@@ -261,7 +261,7 @@ impl Connection {
         sent.map(|()| outcomes.iter().map(|it| u32::from(*it == 0)).sum())
     }
 
-    /// The number of blocks that were loaded, of the first `count`.
+    /// Loads the first `count` blocks, and returns how many were loaded.
     pub(super) fn load(&mut self, prompt: &mut Prompt, count: u32) -> Result<u32, Failure> {
         if count == 0 {
             return Ok(0);

@@ -7,43 +7,48 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use ultrakv_cluster::{JobReport, JobState};
 
-use crate::client::{Answer, NodeClient};
+use crate::client::{NodeClient, NodeResponse};
 use crate::exit::{Failure, Status};
 use crate::output;
 
-/// Between two looks at a job. It is on other machines, whose news come no faster than they are asked for.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Looks in a row that may go without an answer. The job goes on meanwhile, and a member that is busy answers later.
-const UNANSWERED_MAX: u32 = 20;
+/// The interval between polls of a job's state.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum consecutive failed polls. The job continues meanwhile, and a busy member may respond later.
+const FAILED_POLLS_MAX: u32 = 20;
 
-/// Looks at the job until it is over.
-pub(super) async fn to_the_end(client: &NodeClient, job: JobReport) -> Result<JobReport, Failure> {
+/// Polls the job until it has ended.
+pub(super) async fn wait_until_done(
+    client: &NodeClient,
+    job: JobReport,
+) -> Result<JobReport, Failure> {
     let path = format!("/v1/cluster/jobs/{}", job.id);
-    let mut looks = tokio::time::interval(LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
+    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut screen = Screen::new();
-    let (mut job, mut unanswered) = (job, 0);
+    let (mut job, mut failed_polls) = (job, 0);
     loop {
         screen.show(&job);
         if job.state.is_over() {
             return Ok(job);
         }
-        looks.tick().await;
-        match client.get(&path).await.and_then(Answer::granted) {
-            Ok(told) => (job, unanswered) = (told, 0),
-            Err(failure) if unanswered < UNANSWERED_MAX && passes(&failure) => unanswered += 1,
+        polls.tick().await;
+        match client.get(&path).await.and_then(NodeResponse::into_result) {
+            Ok(report) => (job, failed_polls) = (report, 0),
+            Err(failure) if failed_polls < FAILED_POLLS_MAX && is_transient(&failure) => {
+                failed_polls += 1
+            }
             Err(failure) => return Err(failure),
         }
     }
 }
 
-/// Whether another look may go better.
-const fn passes(failure: &Failure) -> bool {
+/// Whether a failure is transient, so that the next poll may succeed.
+const fn is_transient(failure: &Failure) -> bool {
     matches!(failure.status, Status::Unreachable | Status::Unhealthy)
 }
 
-/// Whether the job did what it was for.
-pub(super) fn judge(job: &JobReport) -> Result<(), Failure> {
+/// Returns an error if the job failed or was cancelled.
+pub(super) fn check_outcome(job: &JobReport) -> Result<(), Failure> {
     match job.state {
         JobState::Failed | JobState::Cancelled => {
             let state = job.state.name();
@@ -54,16 +59,16 @@ pub(super) fn judge(job: &JobReport) -> Result<(), Failure> {
     }
 }
 
-/// What shows how far it is.
+/// The progress display.
 struct Screen {
     bar: Option<ProgressBar>,
-    said: Option<JobState>,
+    last_state: Option<JobState>,
 }
 
 impl Screen {
     fn new() -> Self {
-        let person = io::stderr().is_terminal();
-        let bar = person.then(|| {
+        let is_terminal = io::stderr().is_terminal();
+        let bar = is_terminal.then(|| {
             let plain = ProgressStyle::default_bar();
             let style = plain
                 .clone()
@@ -73,7 +78,10 @@ impl Screen {
             bar.enable_steady_tick(Duration::from_millis(100));
             bar
         });
-        Self { bar, said: None }
+        Self {
+            bar,
+            last_state: None,
+        }
     }
 
     fn show(&mut self, job: &JobReport) {
@@ -81,9 +89,9 @@ impl Screen {
             bar.set_length(u64::from(job.total));
             bar.set_position(u64::from(job.done));
             bar.set_message(job.reason.clone());
-        } else if self.said != Some(job.state) {
-            self.said = Some(job.state);
-            output::note(&said(job));
+        } else if self.last_state != Some(job.state) {
+            self.last_state = Some(job.state);
+            output::message(&status_line(job));
         }
     }
 }
@@ -96,7 +104,7 @@ impl Drop for Screen {
     }
 }
 
-fn said(job: &JobReport) -> String {
+fn status_line(job: &JobReport) -> String {
     let JobReport {
         id,
         kind,
@@ -131,16 +139,16 @@ mod tests {
             created_unix_ms: 0,
         };
         for state in [JobState::Running, JobState::Cancelling, JobState::Done] {
-            assert!(judge(&job(state)).is_ok(), "{state:?}");
+            assert!(check_outcome(&job(state)).is_ok(), "{state:?}");
         }
         for state in [JobState::Cancelled, JobState::Failed] {
-            let failure = judge(&job(state)).expect_err("it is over");
+            let failure = check_outcome(&job(state)).expect_err("it is over");
             assert_eq!(failure.status, Status::Failed);
             let message = failure.message.expect("a message");
             assert!(message.ends_with("an operator ended it"), "{message}");
         }
         assert_eq!(
-            said(&job(JobState::Cancelled)),
+            status_line(&job(JobState::Cancelled)),
             "job 00000000000000000000000000000003 (rebalance) is cancelled, 2 of 9 slots: an operator ended it"
         );
     }

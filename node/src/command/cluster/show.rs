@@ -17,22 +17,22 @@ pub(super) const LAYOUT: &[&str] = &[
     "followed",
     "unsettled",
 ];
-/// How many of them are words.
-pub(super) const LAYOUT_WORDS: usize = 4;
+/// The number of leading text columns in a layout; the rest are numeric.
+pub(super) const LAYOUT_TEXT_COLUMNS: usize = 4;
 /// The columns of a list of jobs.
 pub(super) const JOBS: &[&str] = &[
     "job", "kind", "state", "about", "reason", "done", "total", "throttle",
 ];
-/// How many of them are words.
-pub(super) const JOBS_WORDS: usize = 5;
+/// The number of leading text columns in a list of jobs.
+pub(super) const JOBS_TEXT_COLUMNS: usize = 5;
 /// The columns of a list of members.
 pub(super) const MEMBERS: &[&str] = &[
     "member", "id", "role", "state", "version", "shards", "budget",
 ];
-/// How many of them are words.
-pub(super) const MEMBERS_WORDS: usize = 5;
+/// The number of leading text columns in a list of members.
+pub(super) const MEMBERS_TEXT_COLUMNS: usize = 5;
 
-/// A line a member, this one marked.
+/// Returns one row per member, with the queried node marked.
 pub(super) fn layout(layout: &LayoutReport) -> Vec<Vec<String>> {
     let nodes = layout.nodes.iter();
     nodes.map(|node| part(node, layout.node_id)).collect()
@@ -58,7 +58,7 @@ fn part(node: &NodeLayout, this: NodeId) -> Vec<String> {
     ]
 }
 
-/// How far the slots are from the plan, in a line.
+/// Returns a line that says how many slots do not match the plan yet.
 pub(super) fn settled(layout: &LayoutReport) -> String {
     match (layout.plan, layout.unsettled) {
         (plan, 0) => format!("plan {plan}: every slot is settled"),
@@ -118,7 +118,7 @@ fn throttle(job: &JobReport) -> String {
     )
 }
 
-/// The cluster in a few lines. Read from the answer's fields, so that a node of another version can be asked.
+/// Summarizes the cluster status. It reads untyped JSON, so that a node of another version can be queried.
 pub(super) fn status(status: &Value) -> Vec<Vec<String>> {
     let text = |path: &str| status.pointer(path).map_or_else(|| "-".to_owned(), plain);
     let quorum = match text("/quorum/voters").as_str() {
@@ -144,7 +144,7 @@ pub(super) fn status(status: &Value) -> Vec<Vec<String>> {
     ]
 }
 
-/// A line a member.
+/// Returns one row per member.
 pub(super) fn members(status: &Value) -> Vec<Vec<String>> {
     let members = status.get("members").and_then(Value::as_array);
     let line = |member: &Value| {
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layout_is_a_line_a_member() {
+    fn layout_has_one_line_per_member() {
         let node = |number, name: &str, state| NodeLayout {
             node_id: NodeId::from_u128(number),
             name: name.to_owned(),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_told_in_full_or_in_a_line() {
+    fn job_is_shown_in_full_or_in_one_line() {
         let report = JobReport {
             id: JobId(3),
             kind: JobKind::Drain,

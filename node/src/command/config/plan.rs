@@ -76,7 +76,7 @@ fn print(from: &str, plan: &Plan) -> Result<(), Failure> {
             ]
         })
         .collect();
-    output::print_figures(&["max_tokens", "blocks", "memory", ""], &rows)?;
+    output::print_number_table(&["max_tokens", "blocks", "memory", ""], &rows)?;
     let binds = match plan.binds {
         Binds::Bytes => "the byte limit is reached first".to_owned(),
         Binds::Tokens => "the token limit is reached first".to_owned(),
@@ -87,7 +87,7 @@ fn print(from: &str, plan: &Plan) -> Result<(), Failure> {
         format::count(plan.tokens_by_bytes),
     ))?;
     for warning in &plan.warnings {
-        output::note(&format!(
+        output::message(&format!(
             "warning[{}]: {}\n  hint: {}",
             warning.code, warning.message, warning.hint
         ));
@@ -95,7 +95,7 @@ fn print(from: &str, plan: &Plan) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Numbers in one token's keys and values.
+/// Returns the number of scalars in one token's keys and values.
 fn scalars(plan: &Plan) -> u64 {
     let shape = plan.shape;
     (2 * u64::from(shape.layers) * u64::from(shape.kv_heads) * u64::from(shape.head_size)).max(1)

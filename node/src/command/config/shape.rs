@@ -18,7 +18,7 @@ const CONFIG_BYTES_MAX: u64 = 1 << 20;
 pub(crate) struct Found {
     /// The shape.
     pub(crate) shape: Shape,
-    /// In words.
+    /// A description of its source.
     pub(super) from: String,
 }
 
@@ -32,7 +32,7 @@ struct FolderConfig {
     head_dim: Option<u16>,
 }
 
-/// The shape that was asked for.
+/// Determines the shape from the arguments and the settings.
 pub(super) fn find(arguments: &PlanArguments, loaded: &Loaded) -> Result<Found, Failure> {
     if let Some(folder) = &arguments.model_dir {
         return of_model(folder);
@@ -56,7 +56,7 @@ pub(super) fn find(arguments: &PlanArguments, loaded: &Loaded) -> Result<Found, 
         }
     };
     let folder = matches!(loaded.settings.model.source, ModelSource::Folder(_));
-    // A model folder knows its own shape better than the documented keys do; flags are asked for by name.
+    // A model folder's own shape takes precedence over the documented keys; explicit flags override both.
     let hinted = |hint: Option<u16>| if folder { None } else { hint };
     let shape = Shape {
         layers: arguments.layers.unwrap_or(base.layers),
@@ -85,7 +85,7 @@ fn reference() -> Shape {
     }
 }
 
-/// That of a folder, or of a model that a hub has.
+/// Reads the shape of a model folder, or of a model on the hub.
 pub(crate) fn of_model(given: &Path) -> Result<Found, Failure> {
     of_folder(&block_on(hub::folder(given, Part::Config))?)
 }
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_tells_its_shape_with_and_without_grouped_heads() {
+    fn folder_shape_is_read_with_and_without_grouped_heads() {
         let folder = tempfile::tempdir().expect("a folder");
         let write = |text: &str| {
             std::fs::write(folder.path().join("config.json"), text).expect("written");

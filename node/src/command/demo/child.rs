@@ -1,6 +1,6 @@
 //! A demo node: a child process of the same binary, which cannot outlive the demo.
 //!
-//! Normally it is asked to stop and awaited. It is killed when its guard is dropped, including on a panic. It also stops when
+//! Normally it is signalled to stop and awaited. It is killed when its guard is dropped, including on a panic. It also stops when
 //! its stdin closes, which covers the case that the demo itself is killed.
 
 use std::collections::BTreeMap;
@@ -17,17 +17,17 @@ use ultrakv_cluster::NodeId;
 use crate::announce::Announcement;
 use crate::exit::{Failure, Status};
 
-/// How long a node may take until it is ready: the built-in model is there within a second, a small one of some hundred
-/// million weights is read in some seconds. A machine that does other things as well takes many times that.
-const READY_WITHIN: Duration = Duration::from_secs(120);
+/// The timeout for a node to become ready. The built-in model loads within a second, and one with a few hundred million weights in
+/// a few seconds, but a busy machine takes many times that.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long it may take to stop before it is killed.
-const STOP_WITHIN: Duration = Duration::from_secs(60);
-/// Between two looks at the announce file, or at the process.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval between polls of the announce file or the process.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Lines of a node's log that a failure shows.
 const LOG_LINES_SHOWN: usize = 20;
-/// Variables that a process needs from its surroundings; settings of the operator's node are none of the demo's.
-const KEPT: [&str; 8] = [
+/// The environment variables that a demo node inherits. The settings of the operator's own node must not reach it.
+const INHERITED_VARIABLES: [&str; 8] = [
     "PATH",
     "HOME",
     "TMPDIR",
@@ -48,8 +48,8 @@ const SETTINGS: [&str; 7] = [
     "limits.drain_timeout=1s",
 ];
 
-/// Where a node stands: its name, its certificates, and whom it asks to be let in.
-pub(super) struct Place<'a> {
+/// The parameters for starting a demo node.
+pub(super) struct DemoNodeSpec<'a> {
     /// Its name, and that of its files.
     pub(super) name: String,
     /// The demo's folder.
@@ -58,9 +58,9 @@ pub(super) struct Place<'a> {
     pub(super) certs: PathBuf,
     /// The folder of its model, if not the built-in one.
     pub(super) model: Option<&'a Path>,
-    /// Members that it asks to be let in; it founds the cluster where there are none.
+    /// The members to join through. Without any, the node founds the cluster.
     pub(super) seeds: Vec<SocketAddr>,
-    /// Settings beside those of every node.
+    /// Settings in addition to those of every node.
     pub(super) settings: Vec<String>,
     /// The user's settings files. With them, the node also gets the user's environment.
     pub(super) files: Option<&'a [OsString]>,
@@ -82,8 +82,8 @@ pub(super) struct DemoNode {
 
 impl DemoNode {
     /// Starts the process and does not wait.
-    pub(super) fn spawn(place: &Place<'_>, clock: &Clock) -> Result<Self, Failure> {
-        let Place {
+    pub(super) fn spawn(spec: &DemoNodeSpec<'_>, clock: &Clock) -> Result<Self, Failure> {
+        let DemoNodeSpec {
             name,
             folder,
             certs,
@@ -91,7 +91,7 @@ impl DemoNode {
             seeds,
             settings,
             files,
-        } = place;
+        } = spec;
         let file = |ending: &str| folder.join(format!("{name}.{ending}"));
         let (announce, log) = (file("json"), file("log"));
         let cannot = |error: std::io::Error| Failure::caused("starting a demo node", &error);
@@ -121,7 +121,7 @@ impl DemoNode {
                 .arg("--join")
                 .args(seeds.iter().map(SocketAddr::to_string));
         }
-        let kept = KEPT
+        let kept = INHERITED_VARIABLES
             .iter()
             .filter_map(|name| Some((name, std::env::var_os(name)?)));
         match files {
@@ -134,11 +134,11 @@ impl DemoNode {
             .stderr(File::create(&log).map_err(cannot)?)
             .spawn()
             .map_err(cannot)?;
-        let nowhere = SocketAddr::from(([127, 0, 0, 1], 0));
+        let placeholder = SocketAddr::from(([127, 0, 0, 1], 0));
         Ok(Self {
             announced: Announcement {
-                http: nowhere,
-                admin: nowhere,
+                http: placeholder,
+                admin: placeholder,
                 resp: None,
                 pid: child.id(),
                 node_id: None,
@@ -157,7 +157,7 @@ impl DemoNode {
 
     /// Waits until it is ready.
     pub(super) async fn ready(&mut self) -> Result<(), Failure> {
-        let deadline = self.clock.deadline(READY_WITHIN);
+        let deadline = self.clock.deadline(READY_TIMEOUT);
         loop {
             let read = Announcement::read(&self.announce)
                 .map_err(|error| Failure::caused("reading a node's announce file", &error))?;
@@ -169,23 +169,23 @@ impl DemoNode {
                 return Err(self.failure(&format!("exited before it was ready ({status})")));
             }
             if deadline.passed(self.clock.now()) {
-                let limit = humantime::format_duration(READY_WITHIN);
+                let limit = humantime::format_duration(READY_TIMEOUT);
                 return Err(self.failure(&format!("was not ready within {limit}")));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The node, once it is ready.
+    /// Returns the node id, once the node is ready.
     pub(super) fn id(&self) -> Result<NodeId, Failure> {
-        let told = self.announced.node_id;
-        told.ok_or_else(|| self.failure("announced no id"))
+        let announced = self.announced.node_id;
+        announced.ok_or_else(|| self.failure("announced no id"))
     }
 
-    /// Where other nodes reach it, once it is ready.
+    /// Returns the node's cluster address, once it is ready.
     pub(super) fn seed(&self) -> Result<SocketAddr, Failure> {
-        let told = self.announced.cluster;
-        told.ok_or_else(|| self.failure("announced no cluster address"))
+        let announced = self.announced.cluster;
+        announced.ok_or_else(|| self.failure("announced no cluster address"))
     }
 
     /// How the process ended, if it did.
@@ -193,7 +193,7 @@ impl DemoNode {
         self.child.try_wait().ok().flatten()
     }
 
-    /// Ends it at once, as a loss of power does.
+    /// Kills the process at once, like a power failure.
     pub(super) fn kill(&mut self) -> Result<(), Failure> {
         self.killed = true;
         let ended = self.child.kill().and_then(|()| self.child.wait());
@@ -215,23 +215,23 @@ impl DemoNode {
         )
     }
 
-    /// Asks it to stop.
-    pub(super) fn ask_to_stop(&mut self) {
+    /// Signals the node to stop, by closing its stdin.
+    pub(super) fn request_stop(&mut self) {
         drop(self.child.stdin.take());
     }
 
-    /// Waits until it is gone, after it was asked to stop.
+    /// Waits until the process has exited, after it was signalled to stop.
     pub(super) async fn stopped(&mut self) -> Result<(), Failure> {
-        let deadline = self.clock.deadline(STOP_WITHIN);
+        let deadline = self.clock.deadline(STOP_TIMEOUT);
         let status = loop {
             if let Some(status) = self.ended() {
                 break status;
             }
             if deadline.passed(self.clock.now()) {
-                let limit = humantime::format_duration(STOP_WITHIN);
+                let limit = humantime::format_duration(STOP_TIMEOUT);
                 return Err(self.failure(&format!("did not stop within {limit} and was killed")));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         if status.success() {
             Ok(())

@@ -5,29 +5,29 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ultrakv_actors::Patience;
+use ultrakv_actors::ProgressTimeout;
 use ultrakv_actors::clock::Clock;
 use ultrakv_cluster::LayoutReport;
 use ultrakv_cluster::lane::tls::{ClusterName, NODE_DAYS_DEFAULT};
 use ultrakv_cluster::metadata::MemberState;
 use ultrakv_config::ports;
 
-use super::ask::Asker;
-use super::child::{DemoNode, Place};
-use crate::command::certs::{self, NodeWish};
+use super::child::{DemoNode, DemoNodeSpec};
+use super::client::DemoClient;
+use crate::command::certs::{self, NodeCertOptions};
 use crate::exit::{Failure, Status};
 
 /// The cluster's name in its certificates.
 const NAME: &str = "demo";
-/// Names tried for a folder of the demo's own.
+/// The number of names to try for the demo's temporary folder.
 const FOLDERS_TRIED: u32 = 100;
-/// How long the slots may take until they are where the plan wants them: on a slow machine they move slowly.
-const SETTLES: Patience = Patience {
+/// The timeouts for the slots to match the plan: they move slowly on a slow machine.
+const SETTLE_TIMEOUT: ProgressTimeout = ProgressTimeout {
     still_max: Duration::from_secs(60),
     total_max: Duration::from_secs(600),
 };
-/// Between two looks at what changes on other nodes.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The interval between polls of the nodes.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Four nodes must fit on two cores. With two copies of each block, repaired at once, the loss of a node costs no hit.
 const SMALL: [&str; 7] = [
@@ -40,16 +40,16 @@ const SMALL: [&str; 7] = [
     "model.threads=1",
 ];
 
-/// No node is declared down because the machine is busy for a second.
+/// Timeouts long enough that no node is declared down because the machine is busy for a second.
 pub(super) const LONG_TIMEOUTS: [&str; 3] = [
     "cluster.heartbeat_ms=250",
     "cluster.election_ms_min=800",
     "cluster.election_ms_max=2000",
 ];
 
-/// What nodes are told where the services have doors: answers are short, because the model says nothing of sense, and the demo asks more
-/// than a client may. Webhooks are registered
-/// at the server that the doors' descriptions name, which nobody ever finds: `.example` is no domain.
+/// The settings for nodes with service listeners. Responses are short, because the model's text is meaningless, and rate limits are
+/// off, because the demo exceeds them. Webhooks go to the host that the services' OpenAPI examples name, which never resolves:
+/// `.example` is reserved.
 const WITH_SERVICES: [&str; 6] = [
     "service_doors.open=true",
     "limits.rates=false",
@@ -61,17 +61,17 @@ const WITH_SERVICES: [&str; 6] = [
 
 /// The nodes, in the order of their start; killed ones stay.
 pub(super) struct DemoCluster {
-    /// Ended before the folder goes.
+    /// Declared first, so that the nodes end before the folder is removed.
     nodes: Vec<DemoNode>,
     folder: Folder,
     /// The folder of the model that the nodes load, if not the built-in one.
     model: Option<PathBuf>,
     clock: Clock,
-    /// Whether the business services have doors of their own.
+    /// Whether the business services have their own listeners.
     has_services: bool,
 }
 
-/// A folder of the demo's own, removed when dropped.
+/// The demo's temporary folder, removed when dropped.
 struct Folder(PathBuf);
 
 impl Drop for Folder {
@@ -81,11 +81,11 @@ impl Drop for Folder {
 }
 
 impl Folder {
-    /// A folder that did not exist before, so that nobody else can have put anything into it.
+    /// Creates a new folder, so that no other process can have put anything into it.
     fn make() -> Result<Self, Failure> {
         let base = std::env::temp_dir();
         let pid = std::process::id();
-        // A demo that was killed outright leaves its folder behind, and process ids come again.
+        // A demo that was killed leaves its folder behind, and process ids are reused.
         for attempt in 0..FOLDERS_TRIED {
             let path = base.join(format!("ultrakv-demo-{pid}-{attempt}"));
             match std::fs::create_dir(&path) {
@@ -106,7 +106,7 @@ impl Folder {
 }
 
 impl DemoCluster {
-    /// Makes the authority of a cluster that has no node yet.
+    /// Creates the certificate authority of a cluster that has no node yet.
     pub(super) fn new(clock: &Clock, model: Option<&Path>) -> Result<Self, Failure> {
         let folder = Folder::make()?;
         let name = ClusterName::parse(NAME)
@@ -121,7 +121,7 @@ impl DemoCluster {
         })
     }
 
-    /// The same, with doors for the business services on every node.
+    /// Enables the listeners of the business services on every node.
     pub(super) fn with_services(self) -> Self {
         Self {
             has_services: true,
@@ -129,7 +129,7 @@ impl DemoCluster {
         }
     }
 
-    /// What the next node is told of the services' doors: the first has them where clients look for them, if nobody else stands there.
+    /// Returns the settings for the next node. The first node's services get their documented ports, if those are free.
     fn settings(&self) -> Vec<String> {
         let small = SMALL.into_iter().map(str::to_owned);
         if !self.has_services {
@@ -147,20 +147,21 @@ impl DemoCluster {
             .collect()
     }
 
-    /// Makes certificates for one more node and starts it: the first founds, the others ask all that run.
+    /// Issues a certificate for one more node and starts it. The first node founds the cluster, and the others join through all
+    /// ready nodes.
     fn spawn(&mut self, settings: Vec<String>, files: Option<&[OsString]>) -> Result<(), Failure> {
         let number = self.nodes.len() + 1;
         let name = format!("node-{number}");
         let certs = self.folder.0.join(format!("{name}.certs"));
-        let wish = NodeWish {
+        let options = NodeCertOptions {
             ca: &self.folder.0.join("ca"),
             out: &certs,
-            id: certs::draw_id()?,
+            id: certs::random_node_id()?,
             days: NODE_DAYS_DEFAULT,
             force: false,
         };
-        certs::make_node(&wish, self.clock.unix())?;
-        let place = Place {
+        certs::make_node(&options, self.clock.unix())?;
+        let spec = DemoNodeSpec {
             name,
             folder: &self.folder.0,
             certs,
@@ -169,11 +170,11 @@ impl DemoCluster {
             settings,
             files,
         };
-        self.nodes.push(DemoNode::spawn(&place, &self.clock)?);
+        self.nodes.push(DemoNode::spawn(&spec, &self.clock)?);
         Ok(())
     }
 
-    /// Where the nodes that are ready let others in.
+    /// Returns the cluster addresses of the nodes that are ready.
     fn seeds(&self) -> Result<Vec<SocketAddr>, Failure> {
         let ready = |node: &&DemoNode| !node.killed && node.announced.node_id.is_some();
         self.nodes
@@ -183,7 +184,7 @@ impl DemoCluster {
             .collect()
     }
 
-    /// Starts so many more nodes at once and waits until they are ready.
+    /// Starts `count` more nodes at once and waits until they are ready.
     pub(super) async fn start(&mut self, count: usize) -> Result<(), Failure> {
         let first = self.nodes.len();
         for _ in 0..count {
@@ -218,7 +219,7 @@ impl DemoCluster {
         &self.nodes
     }
 
-    /// Ends a node at once.
+    /// Kills a node.
     pub(super) fn kill(&mut self, at: usize) -> Result<(), Failure> {
         let node = self.nodes.get_mut(at);
         node.ok_or_else(|| Failure::new(Status::Failed, format!("there is no node {at}")))?
@@ -226,23 +227,23 @@ impl DemoCluster {
     }
 
     /// A client of each node, in order.
-    pub(super) fn askers(&self) -> Result<Vec<Asker>, Failure> {
-        let askers = self.nodes.iter();
-        askers
-            .map(|node| Asker::new(&node.name, &node.announced, &self.clock))
+    pub(super) fn clients(&self) -> Result<Vec<DemoClient>, Failure> {
+        let clients = self.nodes.iter();
+        clients
+            .map(|node| DemoClient::new(&node.name, &node.announced, &self.clock))
             .collect()
     }
 
-    /// Waits until every node that runs has its part of the slots, and those that were killed have none. The answer is that of
-    /// the first that runs.
+    /// Waits until every running node has its share of the slots, and the killed ones have none. Returns the layout as the first
+    /// running node sees it.
     pub(super) async fn settled(&self) -> Result<LayoutReport, Failure> {
         let running = self.nodes.iter().filter(|node| !node.killed).count();
-        let asked = self.nodes.iter().find(|node| !node.killed);
-        let asked = asked.ok_or_else(|| Failure::new(Status::Failed, "no node is running"))?;
-        let asker = Asker::new(&asked.name, &asked.announced, &self.clock)?;
-        let mut wait = SETTLES.begin(self.clock.now());
+        let first = self.nodes.iter().find(|node| !node.killed);
+        let first = first.ok_or_else(|| Failure::new(Status::Failed, "no node is running"))?;
+        let client = DemoClient::new(&first.name, &first.announced, &self.clock)?;
+        let mut wait = SETTLE_TIMEOUT.begin(self.clock.now());
         loop {
-            let layout = asker.layout().await?;
+            let layout = client.layout().await?;
             if is_settled(&layout, running) {
                 return Ok(layout);
             }
@@ -250,7 +251,7 @@ impl DemoCluster {
                 let message = format!("the slots are not settled: {why}: {layout:?}");
                 return Err(Failure::new(Status::Failed, message));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -261,11 +262,11 @@ impl DemoCluster {
                 continue;
             }
             if let Some(status) = node.ended() {
-                let told = failure.message.as_deref().unwrap_or("the demo failed");
+                let message = failure.message.as_deref().unwrap_or("the demo failed");
                 let shown = node.failure(&format!("exited unexpectedly ({status})"));
                 let shown = shown.message.unwrap_or_default();
                 return Failure {
-                    message: Some(format!("{told}\n{shown}")),
+                    message: Some(format!("{message}\n{shown}")),
                     ..failure
                 };
             }
@@ -281,14 +282,14 @@ impl DemoCluster {
                     return node.failure(&format!("exited unexpectedly ({status})"));
                 }
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Asks all nodes to stop and waits until they are gone.
+    /// Signals all nodes to stop and waits until they have exited.
     pub(super) async fn stop(mut self) -> Result<(), Failure> {
         self.nodes.retain(|node| !node.killed);
-        self.nodes.iter_mut().for_each(DemoNode::ask_to_stop);
+        self.nodes.iter_mut().for_each(DemoNode::request_stop);
         for node in &mut self.nodes {
             node.stopped().await?;
         }
@@ -296,7 +297,7 @@ impl DemoCluster {
     }
 }
 
-/// Whether so many nodes are up with a part of the slots each, and nobody else has any.
+/// Whether `running` nodes are up, each with a share of the slots, and no other node has any.
 fn is_settled(layout: &LayoutReport, running: usize) -> bool {
     let (up, others): (Vec<_>, Vec<_>) = layout
         .nodes
@@ -316,7 +317,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_is_settled_when_those_that_run_have_all_slots_and_no_one_else_has_any() {
+    fn cluster_is_settled_when_only_running_nodes_own_slots() {
         let node = |number, state, owned| NodeLayout {
             node_id: NodeId::from_u128(number),
             name: format!("node-{number}"),

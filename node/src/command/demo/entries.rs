@@ -3,165 +3,189 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use super::ask::{Asker, Unanswered};
+use super::client::{DemoClient, EntryFailure};
 
-/// The code of a write of which nobody knows whether it was done.
+/// The error code of a write whose outcome is unknown.
 const UNKNOWN: &str = "outcome_unknown";
-/// The code of a request that nobody could serve within the time that the node itself waits; nothing was done.
+/// The error code of a request that no node could serve within the node's own wait; nothing was changed.
 const UNAVAILABLE: &str = "entry_unavailable";
-/// How long a client tries again.
-const AGAIN_WITHIN: Duration = Duration::from_secs(10);
-/// Between two tries.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
+/// How long a request is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay between retries.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Entries by number.
 pub(super) struct Entries {
-    held: Vec<Held>,
+    expected: Vec<Expected>,
     writes: u64,
-    tried_again: Cell<u64>,
+    retries: Cell<u64>,
 }
 
-/// What an entry must hold.
-struct Held {
+/// The expected state of an entry.
+struct Expected {
     name: String,
-    /// What was answered as written last.
+    /// The last acknowledged value.
     value: String,
-    /// What a write of unknown outcome may have made of it.
-    or: Option<String>,
+    /// The value that a write of unknown outcome may have stored.
+    in_doubt: Option<String>,
 }
 
-/// What came of a write.
+/// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wrote {
-    /// It was answered.
+pub(super) enum WriteOutcome {
+    /// It was acknowledged.
     Done,
-    /// It was in doubt; the entry was read, was right, and the write was done again.
+    /// Its outcome was unknown; the entry was read and found valid, and the write was repeated.
     DoneAgain,
 }
 
-/// What is not as it must be.
+/// Why an entry check failed.
 #[derive(Debug)]
-pub(super) enum Amiss {
-    /// The entry is gone, or is something else than what was written.
+pub(super) enum EntryCheckError {
+    /// The entry is lost, or has a value that was not written.
     Wrong(String),
-    /// The node did not answer, or refused.
+    /// The node did not respond, or refused the request.
     Failed(String),
 }
 
-impl From<Unanswered> for Amiss {
-    fn from(unanswered: Unanswered) -> Self {
-        Self::Failed(unanswered.told)
+impl From<EntryFailure> for EntryCheckError {
+    fn from(failure: EntryFailure) -> Self {
+        Self::Failed(failure.message)
     }
 }
 
 impl Entries {
-    /// So many entries, none of which is written yet.
+    /// Creates `count` entries, none of which is written yet.
     pub(super) fn new(count: usize) -> Self {
-        let held = (0..count).map(|number| Held {
+        let expected = (0..count).map(|number| Expected {
             name: format!("demo-{number}"),
             value: String::new(),
-            or: None,
+            in_doubt: None,
         });
         Self {
-            held: held.collect(),
+            expected: expected.collect(),
             writes: 0,
-            tried_again: Cell::new(0),
+            retries: Cell::new(0),
         }
     }
 
     /// Their names.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
-        self.held.iter().map(|held| held.name.as_str())
+        self.expected.iter().map(|expected| expected.name.as_str())
     }
 
-    /// How many.
+    /// Returns the number of entries.
     pub(super) const fn len(&self) -> usize {
-        self.held.len()
+        self.expected.len()
     }
 
-    /// Requests that were asked again because nobody could serve them for the moment.
-    pub(super) const fn tried_again(&self) -> u64 {
-        self.tried_again.get()
+    /// Returns the number of retries after `entry_unavailable`.
+    pub(super) const fn retries(&self) -> u64 {
+        self.retries.get()
     }
 
-    /// Gives an entry a value that it never had.
-    pub(super) async fn write(&mut self, number: usize, door: &Asker) -> Result<Wrote, Amiss> {
+    /// Writes a new, unique value to an entry.
+    pub(super) async fn write(
+        &mut self,
+        number: usize,
+        client: &DemoClient,
+    ) -> Result<WriteOutcome, EntryCheckError> {
         self.writes += 1;
         let value = format!("value {}", self.writes);
-        let again = &self.tried_again;
-        let Some(held) = self.held.get_mut(number) else {
-            return Ok(Wrote::Done);
+        let retries = &self.retries;
+        let Some(expected) = self.expected.get_mut(number) else {
+            return Ok(WriteOutcome::Done);
         };
-        match put(door, again, &held.name, &value).await {
+        match put(client, retries, &expected.name, &value).await {
             Ok(()) => {
-                held.written(value);
-                return Ok(Wrote::Done);
+                expected.written(value);
+                return Ok(WriteOutcome::Done);
             }
-            // The owner was lost with the write in its hands. A client reads before it writes again.
-            Err(unanswered) if unanswered.code == UNKNOWN => held.or = Some(value),
-            Err(unanswered) => {
-                held.or = Some(value);
-                return Err(unanswered.into());
+            // The owner failed during the write. A client reads before it writes again.
+            Err(failure) if failure.code == UNKNOWN => expected.in_doubt = Some(value),
+            Err(failure) => {
+                expected.in_doubt = Some(value);
+                return Err(failure.into());
             }
         }
-        held.judge(get(door, again, &held.name).await?)?;
+        expected.check(get(client, retries, &expected.name).await?)?;
         let value = format!("value {} again", self.writes);
-        put(door, again, &held.name, &value).await?;
-        held.written(value);
-        Ok(Wrote::DoneAgain)
+        put(client, retries, &expected.name, &value).await?;
+        expected.written(value);
+        Ok(WriteOutcome::DoneAgain)
     }
 
-    /// Reads an entry at a door and holds it against what was written.
-    pub(super) async fn read(&self, number: usize, door: &Asker) -> Result<(), Amiss> {
-        let Some(held) = self.held.get(number) else {
+    /// Reads an entry through a node and compares it with the expected value.
+    pub(super) async fn read(
+        &self,
+        number: usize,
+        client: &DemoClient,
+    ) -> Result<(), EntryCheckError> {
+        let Some(expected) = self.expected.get(number) else {
             return Ok(());
         };
-        held.judge(get(door, &self.tried_again, &held.name).await?)
+        expected.check(get(client, &self.retries, &expected.name).await?)
     }
 }
 
-async fn put(door: &Asker, again: &Cell<u64>, name: &str, value: &str) -> Result<(), Unanswered> {
-    patiently(door, again, async || door.put_entry(name, value).await).await
+async fn put(
+    client: &DemoClient,
+    retries: &Cell<u64>,
+    name: &str,
+    value: &str,
+) -> Result<(), EntryFailure> {
+    with_retries(client, retries, async || {
+        client.put_entry(name, value).await
+    })
+    .await
 }
 
-async fn get(door: &Asker, again: &Cell<u64>, name: &str) -> Result<Option<String>, Unanswered> {
-    patiently(door, again, async || door.entry(name).await).await
+async fn get(
+    client: &DemoClient,
+    retries: &Cell<u64>,
+    name: &str,
+) -> Result<Option<String>, EntryFailure> {
+    with_retries(client, retries, async || client.entry(name).await).await
 }
 
-/// Asks as a client does: again, when the answer was that nobody serves this for the moment and nothing was done.
-async fn patiently<T>(
-    door: &Asker,
-    again: &Cell<u64>,
-    ask: impl AsyncFn() -> Result<T, Unanswered>,
-) -> Result<T, Unanswered> {
-    let deadline = door.clock().deadline(AGAIN_WITHIN);
+/// Sends a request, and retries as a client would while the entry is temporarily unavailable and nothing was changed.
+async fn with_retries<T>(
+    client: &DemoClient,
+    retries: &Cell<u64>,
+    request: impl AsyncFn() -> Result<T, EntryFailure>,
+) -> Result<T, EntryFailure> {
+    let deadline = client.clock().deadline(RETRY_TIMEOUT);
     loop {
-        match ask().await {
-            Err(unanswered)
-                if unanswered.code == UNAVAILABLE && !deadline.passed(door.clock().now()) =>
+        match request().await {
+            Err(failure)
+                if failure.code == UNAVAILABLE && !deadline.passed(client.clock().now()) =>
             {
-                again.set(again.get() + 1);
-                tokio::time::sleep(AGAIN_AFTER).await;
+                retries.set(retries.get() + 1);
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-            answer => return answer,
+            result => return result,
         }
     }
 }
 
-impl Held {
+impl Expected {
     fn written(&mut self, value: String) {
         self.value = value;
-        self.or = None;
+        self.in_doubt = None;
     }
 
-    fn judge(&self, found: Option<String>) -> Result<(), Amiss> {
-        let Self { name, value, or } = self;
+    fn check(&self, found: Option<String>) -> Result<(), EntryCheckError> {
+        let Self {
+            name,
+            value,
+            in_doubt,
+        } = self;
         match found {
-            Some(found) if found == *value || or.as_ref() == Some(&found) => Ok(()),
-            // Nothing was answered as written yet.
+            Some(found) if found == *value || in_doubt.as_ref() == Some(&found) => Ok(()),
+            // No write has been acknowledged yet.
             None if value.is_empty() => Ok(()),
-            None => Err(Amiss::Wrong(format!("the entry {name} is lost"))),
-            Some(found) => Err(Amiss::Wrong(format!(
+            None => Err(EntryCheckError::Wrong(format!("the entry {name} is lost"))),
+            Some(found) => Err(EntryCheckError::Wrong(format!(
                 "the entry {name} is {found:?}, but {value:?} was written"
             ))),
         }
@@ -173,22 +197,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_what_was_answered_or_what_is_in_doubt_and_nothing_else() {
-        let mut held = Held {
+    fn entry_must_have_its_acknowledged_or_in_doubt_value() {
+        let mut expected = Expected {
             name: "demo-0".to_owned(),
             value: String::new(),
-            or: None,
+            in_doubt: None,
         };
-        let said = |text: &str| Some(text.to_owned());
-        assert!(held.judge(None).is_ok(), "it was never written");
-        held.written("one".to_owned());
-        assert!(held.judge(said("one")).is_ok());
-        assert!(matches!(held.judge(None), Err(Amiss::Wrong(_))));
-        assert!(matches!(held.judge(said("two")), Err(Amiss::Wrong(_))));
-        held.or = said("two");
-        assert!(held.judge(said("one")).is_ok());
-        assert!(held.judge(said("two")).is_ok());
-        held.written("three".to_owned());
-        assert!(held.judge(said("two")).is_err(), "doubt ends with a write");
+        let some = |text: &str| Some(text.to_owned());
+        assert!(expected.check(None).is_ok(), "it was never written");
+        expected.written("one".to_owned());
+        assert!(expected.check(some("one")).is_ok());
+        assert!(matches!(
+            expected.check(None),
+            Err(EntryCheckError::Wrong(_))
+        ));
+        assert!(matches!(
+            expected.check(some("two")),
+            Err(EntryCheckError::Wrong(_))
+        ));
+        expected.in_doubt = some("two");
+        assert!(expected.check(some("one")).is_ok());
+        assert!(expected.check(some("two")).is_ok());
+        expected.written("three".to_owned());
+        assert!(
+            expected.check(some("two")).is_err(),
+            "doubt ends with a write"
+        );
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn run(arguments: &SettingsArguments, count: u16) -> Result<(), Failu
             _ = interrupts.next() => return Ok(()),
         }
         let folder = cluster.folder().display();
-        output::note(&format!(
+        output::message(&format!(
             "logs and data are in {folder}, which is removed at the end"
         ));
         super::keep(&mut cluster, &mut interrupts).await?;

@@ -4,147 +4,147 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::ask::{Caching, Said};
+use super::client::{Caching, Generated};
 
-/// Accounts of what was not as it must be; more are only counted.
-const TOLD_MAX: usize = 5;
+/// The maximum number of messages that a failure log keeps; further failures are only counted.
+const MESSAGES_MAX: usize = 5;
 
-/// What the first message of the conversation asks.
-pub(super) const FIRST_QUESTION: &str = "Who are you?";
+/// The first prompt of the conversation.
+pub(super) const FIRST_PROMPT: &str = "Who are you?";
 
-/// Everything that was counted.
+/// All counts and timings of a demo run.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
-    /// What was answered to [`FIRST_QUESTION`].
-    pub(super) said: String,
+    /// The model's response to [`FIRST_PROMPT`].
+    pub(super) response: String,
     /// Prompts that were sent.
     pub(super) requests: u64,
-    /// Those answered with a stored answer.
+    /// Prompts served from the response cache.
     pub(super) response_hits: u64,
-    /// Those that reused a prefix.
+    /// Prompts that reused a prefix.
     pub(super) prefix_hits: u64,
-    /// Tokens that were not computed.
+    /// Tokens reused from the cache.
     pub(super) tokens_reused: u64,
-    /// Tokens that were.
+    /// Tokens computed.
     pub(super) tokens_computed: u64,
     /// Times to the first token with the cache off.
     pub(super) cold: Vec<Duration>,
-    /// Times to the first token over a prefix that another node had.
+    /// Times to the first token with a prefix that another node computed.
     pub(super) warm: Vec<Duration>,
-    /// Times to the first token of stored answers.
+    /// Times to the first token of cached responses.
     pub(super) stored: Vec<Duration>,
-    /// Answers that equalled the one computed with the cache off.
-    pub(super) answers_equal: u64,
-    /// Answers of entries that were what was written last.
-    pub(super) entries_right: u64,
-    /// What each node's door answered.
-    pub(super) doors: Vec<DoorTally>,
-    /// How it went on while a node was killed.
+    /// Responses that equalled the one computed with the cache off.
+    pub(super) responses_equal: u64,
+    /// Entry reads that returned the value last written.
+    pub(super) entries_correct: u64,
+    /// Request and hit counts of each node.
+    pub(super) nodes: Vec<NodeTally>,
+    /// The results of the node kill.
     pub(super) kill: Kill,
-    /// Answers that differed, and entries that were gone or not what was written.
-    pub(super) wrong: Complaints,
-    /// Requests that a node which runs did not answer, or refused.
-    pub(super) failed: Complaints,
+    /// Responses that differed, and entries that were lost or had a wrong value.
+    pub(super) wrong: FailureLog,
+    /// Requests that a running node refused or did not respond to.
+    pub(super) failed: FailureLog,
 }
 
-/// What one node's door answered.
+/// Request and hit counts of one node.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub(super) struct DoorTally {
-    /// Prompts that could reuse something.
+pub(super) struct NodeTally {
+    /// Prompts sent with the cache on.
     pub(super) asked: u64,
-    /// Those that did.
+    /// Prompts that reused tokens.
     pub(super) hits: u64,
 }
 
-/// The loss of a node in the middle of requests.
+/// The results of killing a node while requests are running.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct Kill {
-    /// The node.
+    /// The name of the killed node.
     pub(super) node: String,
     /// Slots that it owned.
     pub(super) slots_owned: u32,
     /// Entries of the demo that it owned.
     pub(super) entries_owned: u64,
-    /// Requests for entries that were asked again because nobody could serve them for the moment.
+    /// Entry requests that were retried because no node could serve them at the time.
     pub(super) tried_again: u64,
-    /// Until it was killed.
+    /// The counts before the kill.
     pub(super) before: Window,
-    /// From then on.
+    /// The counts after the kill.
     pub(super) after: Window,
 }
 
-/// A stream of requests for a while.
+/// Counts for one period of the request stream.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub(super) struct Window {
     /// Prompts that were sent.
     pub(super) questions: u64,
-    /// Those that reused a prefix.
+    /// Prompts that reused a prefix.
     pub(super) hits: u64,
     /// Entries that were written and read back at another node.
     pub(super) entries: u64,
-    /// Writes whose owner was gone before it could say whether they were done; they were read, and done again.
+    /// Writes with an unknown outcome because their owner died before replying; they were read and rewritten.
     pub(super) in_doubt: u64,
     /// Requests that failed.
     pub(super) failed: u64,
-    /// The longest that an entry was waited for, in milliseconds.
+    /// The highest latency of an entry request, in milliseconds.
     pub(super) longest_entry_ms: f64,
 }
 
-/// Accounts of the same kind: all are counted, the first are told.
+/// Failures of one kind: all are counted, and the first few messages are kept.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Complaints {
-    /// How many.
+pub(super) struct FailureLog {
+    /// The number of failures.
     pub(super) count: u64,
-    /// The first of them.
-    pub(super) told: Vec<String>,
+    /// The messages of the first failures.
+    pub(super) messages: Vec<String>,
 }
 
-impl Complaints {
-    /// One more.
-    pub(super) fn add(&mut self, told: String) {
+impl FailureLog {
+    /// Records a failure.
+    pub(super) fn add(&mut self, message: String) {
         self.count += 1;
-        if self.told.len() < TOLD_MAX {
-            self.told.push(told);
+        if self.messages.len() < MESSAGES_MAX {
+            self.messages.push(message);
         }
     }
 }
 
-impl std::ops::AddAssign for Complaints {
+impl std::ops::AddAssign for FailureLog {
     fn add_assign(&mut self, more: Self) {
         self.count += more.count;
-        let room = TOLD_MAX.saturating_sub(self.told.len());
-        self.told.extend(more.told.into_iter().take(room));
+        let free = MESSAGES_MAX.saturating_sub(self.messages.len());
+        self.messages.extend(more.messages.into_iter().take(free));
     }
 }
 
 impl Outcome {
-    /// Counts an answer of a node's door.
-    pub(super) fn count(&mut self, at: usize, said: &Said, caching: Caching<'_>) {
+    /// Counts a response of the node with index `at`.
+    pub(super) fn count(&mut self, at: usize, response: &Generated, caching: Caching<'_>) {
         self.requests += 1;
-        self.response_hits += u64::from(said.cache == "response");
-        self.prefix_hits += u64::from(said.cache == "prefix");
-        self.tokens_reused += said.reused_tokens;
-        self.tokens_computed += said.computed_tokens;
+        self.response_hits += u64::from(response.cache == "response");
+        self.prefix_hits += u64::from(response.cache == "prefix");
+        self.tokens_reused += response.reused_tokens;
+        self.tokens_computed += response.computed_tokens;
         if !matches!(caching, Caching::Off { .. }) {
-            self.count_door(at, said.reused_tokens > 0);
+            self.count_for_node(at, response.reused_tokens > 0);
         }
     }
 
-    /// Counts what a door answered to a request that could reuse something.
-    pub(super) fn count_door(&mut self, at: usize, hit: bool) {
-        if self.doors.len() <= at {
-            self.doors.resize(at + 1, DoorTally::default());
+    /// Counts a hit or miss of a request that was sent to a node with the cache on.
+    pub(super) fn count_for_node(&mut self, at: usize, hit: bool) {
+        if self.nodes.len() <= at {
+            self.nodes.resize(at + 1, NodeTally::default());
         }
-        if let Some(door) = self.doors.get_mut(at) {
-            door.asked += 1;
-            door.hits += u64::from(hit);
+        if let Some(tally) = self.nodes.get_mut(at) {
+            tally.asked += 1;
+            tally.hits += u64::from(hit);
         }
     }
 
-    /// Holds an answer against the one computed with the cache off.
+    /// Compares a response with the one computed with the cache off.
     pub(super) fn compare(&mut self, what: &str, cold: &str, warm: &str) {
         if cold == warm {
-            self.answers_equal += 1;
+            self.responses_equal += 1;
         } else {
             self.wrong.add(format!(
                 "{what}: the response differs with and without the cache: {cold:?}, {warm:?}"
@@ -152,16 +152,16 @@ impl Outcome {
         }
     }
 
-    /// Everything that was not as it must be, in sentences; nothing when all was well.
-    pub(super) fn complaints(&self) -> Vec<String> {
-        let mut all = self.wrong.told.clone();
-        all.extend(self.failed.told.iter().cloned());
-        let questions = self.warm.len();
-        if self.warm.is_empty() || self.stored.len() < questions {
+    /// Returns a message for each failed check.
+    pub(super) fn failed_checks(&self) -> Vec<String> {
+        let mut all = self.wrong.messages.clone();
+        all.extend(self.failed.messages.iter().cloned());
+        let prompts = self.warm.len();
+        if self.warm.is_empty() || self.stored.len() < prompts {
             all.push("too few requests were sent".to_owned());
         }
-        for (at, door) in self.doors.iter().enumerate().skip(1) {
-            if door.hits == 0 {
+        for (at, tally) in self.nodes.iter().enumerate().skip(1) {
+            if tally.hits == 0 {
                 let number = at + 1;
                 all.push(format!("node-{number} reused nothing"));
             }
@@ -169,10 +169,12 @@ impl Outcome {
         for (when, window) in [("before", &self.kill.before), ("after", &self.kill.after)] {
             if window.hits < window.questions {
                 let Window {
-                    questions, hits, ..
+                    questions: prompts,
+                    hits,
+                    ..
                 } = window;
                 all.push(format!(
-                    "{when} the kill only {hits} of {questions} prompts reused the prefix"
+                    "{when} the kill only {hits} of {prompts} prompts reused the prefix"
                 ));
             }
         }
@@ -180,7 +182,7 @@ impl Outcome {
     }
 }
 
-/// The middle of the times; the mean of the two middles of an even number.
+/// Returns the median in milliseconds; for an even count, the mean of the two middle values.
 pub(super) fn median_ms(times: &[Duration]) -> f64 {
     let mut sorted: Vec<f64> = times
         .iter()
@@ -208,7 +210,7 @@ mod tests {
         assert!(median_ms(&[]).abs() < 1e-9);
     }
 
-    fn well() -> Outcome {
+    fn passing_outcome() -> Outcome {
         let window = Window {
             questions: 4,
             hits: 4,
@@ -217,7 +219,7 @@ mod tests {
         Outcome {
             warm: vec![Duration::ZERO; 2],
             stored: vec![Duration::ZERO; 2],
-            doors: vec![DoorTally { asked: 4, hits: 2 }; 4],
+            nodes: vec![NodeTally { asked: 4, hits: 2 }; 4],
             kill: Kill {
                 before: window,
                 after: window,
@@ -228,28 +230,36 @@ mod tests {
     }
 
     #[test]
-    fn another_answer_a_failed_request_and_less_reuse_are_complaints() {
-        let complaints = |change: &dyn Fn(&mut Outcome)| {
-            let mut outcome = well();
+    fn wrong_response_failed_request_and_missing_reuse_fail_checks() {
+        let failed_checks = |change: &dyn Fn(&mut Outcome)| {
+            let mut outcome = passing_outcome();
             change(&mut outcome);
-            outcome.complaints().len()
+            outcome.failed_checks().len()
         };
-        assert_eq!(complaints(&|_| {}), 0, "{:?}", well().complaints());
-        assert_eq!(complaints(&|outcome| outcome.compare("x", "a", "a")), 0);
-        assert_eq!(complaints(&|outcome| outcome.compare("x", "a", "b")), 1);
-        assert_eq!(complaints(&|it| it.failed.add("no answer".to_owned())), 1);
-        assert_eq!(complaints(&|outcome| outcome.stored.clear()), 1);
-        assert_eq!(complaints(&|outcome| outcome.doors[3].hits = 0), 1);
-        assert_eq!(complaints(&|outcome| outcome.doors[0].hits = 0), 0);
-        assert_eq!(complaints(&|outcome| outcome.kill.after.hits = 3), 1);
+        assert_eq!(
+            failed_checks(&|_| {}),
+            0,
+            "{:?}",
+            passing_outcome().failed_checks()
+        );
+        assert_eq!(failed_checks(&|outcome| outcome.compare("x", "a", "a")), 0);
+        assert_eq!(failed_checks(&|outcome| outcome.compare("x", "a", "b")), 1);
+        assert_eq!(
+            failed_checks(&|it| it.failed.add("no answer".to_owned())),
+            1
+        );
+        assert_eq!(failed_checks(&|outcome| outcome.stored.clear()), 1);
+        assert_eq!(failed_checks(&|outcome| outcome.nodes[3].hits = 0), 1);
+        assert_eq!(failed_checks(&|outcome| outcome.nodes[0].hits = 0), 0);
+        assert_eq!(failed_checks(&|outcome| outcome.kill.after.hits = 3), 1);
         let many = |outcome: &mut Outcome| (0..9).for_each(|n| outcome.wrong.add(n.to_string()));
-        assert_eq!(complaints(&many), TOLD_MAX);
-        let mut sum = Complaints::default();
+        assert_eq!(failed_checks(&many), MESSAGES_MAX);
+        let mut sum = FailureLog::default();
         sum.add("first".to_owned());
-        let mut more = Complaints::default();
+        let mut more = FailureLog::default();
         (0..9).for_each(|n| more.add(n.to_string()));
         sum += more;
-        assert_eq!((sum.count, sum.told.len()), (10, TOLD_MAX));
-        assert_eq!(sum.told[..2], ["first", "0"]);
+        assert_eq!((sum.count, sum.messages.len()), (10, MESSAGES_MAX));
+        assert_eq!(sum.messages[..2], ["first", "0"]);
     }
 }

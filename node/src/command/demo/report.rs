@@ -5,53 +5,53 @@ use serde_json::Value;
 
 use super::Findings;
 use super::cluster::DemoCluster;
-use super::outcome::{DoorTally, FIRST_QUESTION, Kill, Outcome, Window, median_ms};
+use super::outcome::{FIRST_PROMPT, Kill, NodeTally, Outcome, Window, median_ms};
 use super::script::{Layouts, owned};
 use crate::exit::{Failure, Status};
 use crate::{format, output};
 
-/// Everything the demo found.
+/// The results of the demo.
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
-    /// Grows when a field changes its meaning.
+    /// The format version, incremented when a field changes its meaning.
     version: u32,
-    /// Whether everything was as it must be.
+    /// Whether all checks passed.
     right: bool,
-    /// What was not.
+    /// The messages of the failed checks.
     complaints: Vec<String>,
     /// The nodes, in the order of their start.
     nodes: Vec<NodeLine>,
-    /// What was answered to "Who are you?".
+    /// The model's response to "Who are you?".
     said: String,
     /// Prompts sent.
     requests: u64,
-    /// Answered with a stored answer.
+    /// Prompts served from the response cache.
     response_hits: u64,
-    /// Reused a prefix.
+    /// Prompts that reused a prefix.
     prefix_hits: u64,
-    /// Tokens that were not computed.
+    /// Tokens reused from the cache.
     tokens_reused: u64,
-    /// Tokens that were, in the requests over the documented route.
+    /// Tokens computed, in the requests over the documented route.
     tokens_computed: u64,
-    /// Answers that equalled the one computed with the cache off; a single difference fails the demo.
+    /// Responses that equalled the one computed with the cache off; a single difference fails the demo.
     answers_equal: u64,
-    /// Entries that were found as they were written, at whichever node; a single other one fails the demo.
+    /// Entries read back correctly, at any node; a single wrong one fails the demo.
     entries_right: u64,
-    /// Answers and entries that were not right.
+    /// Wrong responses and entries.
     wrong: u64,
-    /// Requests that a running node did not answer, or refused.
+    /// Requests that a running node refused or did not respond to.
     failed: u64,
-    /// How it went on while a node was killed.
+    /// The results of the node kill.
     kill: Kill,
-    /// Median with the cache off, in milliseconds.
+    /// Median time to the first token with the cache off, in milliseconds.
     time_to_first_token_cold_ms: f64,
-    /// Median over a prefix that another node computed, in milliseconds.
+    /// Median time to the first token with a prefix that another node computed, in milliseconds.
     time_to_first_token_warm_ms: f64,
-    /// Median of stored answers, in milliseconds.
+    /// Median time to the first token of cached responses, in milliseconds.
     time_to_first_token_stored_ms: f64,
-    /// Cold over warm.
+    /// The cold time divided by the warm time.
     time_to_first_token_ratio: f64,
-    /// From the first process to the last answer.
+    /// The time from the start of the first process to the last response.
     seconds: f64,
 }
 
@@ -69,16 +69,16 @@ struct NodeLine {
     /// Memory of blocks and entries.
     memory_used_bytes: Option<u64>,
     #[serde(flatten)]
-    door: DoorTally,
-    /// The main HTTP door.
+    door: NodeTally,
+    /// The URL of the main HTTP listener.
     http: String,
-    /// The admin door.
+    /// The URL of the admin listener.
     admin: String,
     pid: u32,
 }
 
 impl Report {
-    /// What was found, and what the nodes' own figures add.
+    /// Builds the report from the outcome and the nodes' own stats.
     pub(super) async fn new(
         outcome: Outcome,
         layouts: &Layouts,
@@ -87,20 +87,20 @@ impl Report {
     ) -> Result<Self, Failure> {
         let cold = median_ms(&outcome.cold);
         let warm = median_ms(&outcome.warm);
-        let complaints = outcome.complaints();
+        let complaints = outcome.failed_checks();
         Ok(Self {
             version: 2,
             right: complaints.is_empty(),
             complaints,
             nodes: lines(&outcome, layouts, cluster).await?,
-            said: outcome.said.clone(),
+            said: outcome.response.clone(),
             requests: outcome.requests,
             response_hits: outcome.response_hits,
             prefix_hits: outcome.prefix_hits,
             tokens_reused: outcome.tokens_reused,
             tokens_computed: outcome.tokens_computed,
-            answers_equal: outcome.answers_equal,
-            entries_right: outcome.entries_right,
+            answers_equal: outcome.responses_equal,
+            entries_right: outcome.entries_correct,
             wrong: outcome.wrong.count,
             failed: outcome.failed.count,
             kill: outcome.kill,
@@ -112,7 +112,7 @@ impl Report {
         })
     }
 
-    fn figures(&self) -> Vec<Vec<String>> {
+    fn summary_rows(&self) -> Vec<Vec<String>> {
         let row = |label: &str, value: String| vec![label.to_owned(), value];
         vec![
             row("prompts", format::count(self.requests)),
@@ -164,12 +164,12 @@ impl Report {
             ..
         } = after;
         let mut rest = String::new();
-        for (count, told) in [
+        for (count, text) in [
             (in_doubt, "with unknown outcome, read and rewritten"),
             (tried_again, "retried"),
         ] {
             if *count > 0 {
-                rest.push_str(&format!("; {count} {told}"));
+                rest.push_str(&format!("; {count} {text}"));
             }
         }
         format!(
@@ -200,11 +200,11 @@ impl Findings for Report {
         let nodes: Vec<_> = self.nodes.iter().map(NodeLine::row).collect();
         output::print_records(&NODES, &nodes, 2)?;
         output::data("")?;
-        output::print_figures(&[], &self.figures())?;
+        output::print_number_table(&[], &self.summary_rows())?;
         output::data("")?;
         output::data(&self.kill_line())?;
         output::data(&format!(
-            "the response to {FIRST_QUESTION:?} began: {:?}",
+            "the response to {FIRST_PROMPT:?} began: {:?}",
             self.said
         ))?;
         output::data(if self.right {
@@ -219,9 +219,9 @@ impl Findings for Report {
             return Ok(());
         }
         let (wrong, failed) = (self.wrong, self.failed);
-        let told = self.complaints.join("\n  ");
+        let text = self.complaints.join("\n  ");
         let message =
-            format!("{wrong} responses were wrong and {failed} requests failed:\n  {told}");
+            format!("{wrong} responses were wrong and {failed} requests failed:\n  {text}");
         Err(Failure::new(Status::Failed, message))
     }
 }
@@ -251,12 +251,12 @@ async fn lines(
     cluster: &DemoCluster,
 ) -> Result<Vec<NodeLine>, Failure> {
     let mut lines = Vec::new();
-    let askers = cluster.askers()?;
-    for (at, (node, asker)) in cluster.nodes().iter().zip(&askers).enumerate() {
+    let clients = cluster.clients()?;
+    for (at, (node, client)) in cluster.nodes().iter().zip(&clients).enumerate() {
         let memory_used_bytes = if node.killed {
             None
         } else {
-            let stats = asker.get("/api/v1/kv-cache/stats").await?;
+            let stats = client.get("/api/v1/kv-cache/stats").await?;
             stats.pointer("/memory/used_bytes").and_then(Value::as_u64)
         };
         let announced = &node.announced;
@@ -268,7 +268,7 @@ async fn lines(
             slots_before: slots(&layouts.before),
             slots: slots(&layouts.after),
             memory_used_bytes,
-            door: outcome.doors.get(at).copied().unwrap_or_default(),
+            door: outcome.nodes.get(at).copied().unwrap_or_default(),
             http: format!("http://{}", announced.http),
             admin: format!("http://{}", announced.admin),
             pid: announced.pid,
@@ -295,7 +295,7 @@ mod tests {
             slots_before: 5_461,
             slots: 0,
             memory_used_bytes: None,
-            door: DoorTally::default(),
+            door: NodeTally::default(),
             http: "http://127.0.0.1:1".to_owned(),
             admin: "http://127.0.0.1:2".to_owned(),
             pid: 7,
@@ -331,26 +331,26 @@ mod tests {
     }
 
     #[test]
-    fn people_are_told_what_machines_are_and_a_complaint_fails_the_demo() {
+    fn text_report_matches_its_fields_and_a_failed_check_fails_the_demo() {
         let good = report(Vec::new());
         assert!(good.print().is_ok() && good.verdict().is_ok());
-        let told = good.kill_line();
+        let text = good.kill_line();
         assert!(
-            told.starts_with("node-1 was killed with 0 slots and 8 entries"),
-            "{told}"
+            text.starts_with("node-1 was killed with 0 slots and 8 entries"),
+            "{text}"
         );
         assert!(
-            told.ends_with("; 2 with unknown outcome, read and rewritten"),
-            "{told}"
+            text.ends_with("; 2 with unknown outcome, read and rewritten"),
+            "{text}"
         );
         assert!(
-            good.figures()
+            good.summary_rows()
                 .iter()
                 .any(|row| row[1].ends_with("(4.0x faster)"))
         );
         let bad = report(vec!["node-2 reused nothing".to_owned()]);
         assert!(bad.print().is_ok());
         let failure = bad.verdict().err().and_then(|failure| failure.message);
-        assert!(failure.is_some_and(|told| told.contains("node-2 reused nothing")));
+        assert!(failure.is_some_and(|text| text.contains("node-2 reused nothing")));
     }
 }

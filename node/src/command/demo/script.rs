@@ -9,37 +9,36 @@ use serde_json::Value;
 use ultrakv_actors::clock::Clock;
 use ultrakv_cluster::{LayoutReport, NodeId};
 
-use super::ask::{Asker, Caching};
+use super::client::{Caching, DemoClient};
 use super::cluster::DemoCluster;
-use super::entries::{Amiss, Entries};
-use super::outcome::{FIRST_QUESTION, Outcome};
+use super::entries::{Entries, EntryCheckError};
+use super::outcome::{FIRST_PROMPT, Outcome};
 use super::stream::Stream;
 use crate::exit::{Failure, Status};
 
-/// Characters of the shared beginning: as many tokens of the built-in model, and some two hundred of others.
+/// The length of the shared prefix in characters: as many tokens for the built-in model, about 200 for others.
 const PREFIX_CHARACTERS: usize = 1_000;
-/// Different endings over the shared beginning.
+/// The questions that are appended to the shared prefix.
 const QUESTIONS: [&str; 4] = [
     "What is kept, and for how long?",
     "Who may read what was kept?",
     "What does the second request save?",
     "What is lost when a node stops?",
 ];
-/// The text that the beginning repeats.
+/// The text that the prefix repeats.
 const SENTENCE: &str = "The keys and values that one request computed are kept, so that the next \
                         request with the same beginning does not compute them again. ";
 /// Entries that are written: enough that every node owns some.
 const ENTRIES: usize = 24;
-/// The node that computes the beginning, and is killed: it founded the cluster, and is likely to lead it.
+/// The node that computes the prefix and is killed: it created the cluster, and is likely to be its leader.
 const VICTIM: usize = 0;
 
-/// When the questions have taken this long, no further one is asked, so that the demo ends in time on a machine that is
-/// slow or busy.
-const ASK_WITHIN: Duration = Duration::from_secs(20);
-/// Questions that are asked however long they take.
+/// No further prompt is sent after this time, so that the demo ends in time on a slow or busy machine.
+const PROMPTS_TIME_LIMIT: Duration = Duration::from_secs(20);
+/// The number of prompts that are sent however long they take.
 const QUESTIONS_MIN: usize = 2;
 
-/// A question, and what is answered with the cache off.
+/// A prompt, and the model's answer with the cache off.
 pub(super) struct Question {
     /// The whole prompt.
     pub(super) text: String,
@@ -47,15 +46,15 @@ pub(super) struct Question {
     pub(super) answer: String,
 }
 
-/// What the person at the terminal is told while it runs.
+/// Reports progress to the terminal.
 pub(super) trait Progress {
-    /// A step begins.
+    /// Reports the start of a step.
     fn step(&self, what: &str);
-    /// A request was answered.
-    fn answered(&self);
+    /// Reports a completed request.
+    fn request_done(&self);
 }
 
-/// Slots before and after.
+/// The slot layouts before and after the membership changes.
 pub(super) struct Layouts {
     /// With three nodes.
     pub(super) before: LayoutReport,
@@ -63,7 +62,7 @@ pub(super) struct Layouts {
     pub(super) after: LayoutReport,
 }
 
-/// Tells the whole story.
+/// Runs the scenario.
 pub(super) async fn run(
     cluster: &mut DemoCluster,
     clock: &Clock,
@@ -74,113 +73,113 @@ pub(super) async fn run(
     progress.step("starting node-2 and node-3, which join it");
     cluster.start(2).await?;
     let before = cluster.settled().await?;
-    let doors = cluster.askers()?;
+    let clients = cluster.clients()?;
     let mut outcome = Outcome::default();
-    let questions = reuse(&doors, clock, progress, &mut outcome).await?;
-    converse(&doors, progress, &mut outcome).await?;
+    let questions = reuse(&clients, clock, progress, &mut outcome).await?;
+    run_chat(&clients, progress, &mut outcome).await?;
     let mut entries = Entries::new(ENTRIES);
-    share_entries(&mut entries, &doors, progress, &mut outcome).await;
+    share_entries(&mut entries, &clients, progress, &mut outcome).await;
 
     let victim = node_at(cluster, VICTIM)?;
-    outcome.kill.node = name_of(&doors, VICTIM);
+    outcome.kill.node = name_of(&clients, VICTIM);
     outcome.kill.slots_owned = owned(&before, victim);
-    outcome.kill.entries_owned = entries_of(&asker(&doors, 1)?.cluster().await?, victim, &entries);
+    outcome.kill.entries_owned =
+        entries_of(&client_at(&clients, 1)?.cluster().await?, victim, &entries);
     progress.step("sending continuous prompts and writes through node-2 and node-3");
-    Stream::new(&doors, VICTIM + 1, &questions)
+    Stream::new(&clients, VICTIM + 1, &questions)
         .run((cluster, VICTIM), &mut entries, progress, &mut outcome)
         .await?;
 
     progress.step("adding node-4, which takes over its share of the slots");
     cluster.start(1).await?;
     let after = cluster.settled().await?;
-    let doors = cluster.askers()?;
+    let clients = cluster.clients()?;
     progress.step("sending prompts to node-4, and reading every entry at every node");
-    greet(&doors, &questions, progress, &mut outcome).await?;
-    for door in doors.iter().skip(VICTIM + 1) {
-        read_all(&entries, door, &mut outcome).await;
+    prompt_new_node(&clients, &questions, progress, &mut outcome).await?;
+    for client in clients.iter().skip(VICTIM + 1) {
+        read_all(&entries, client, &mut outcome).await;
     }
     Ok((outcome, Layouts { before, after }))
 }
 
-/// Has the beginning computed once at the first node, and asks over it at the others.
+/// Computes the prefix once at the first node, and sends prompts that reuse it to the others.
 async fn reuse(
-    doors: &[Asker],
+    clients: &[DemoClient],
     clock: &Clock,
     progress: &impl Progress,
     outcome: &mut Outcome,
 ) -> Result<Vec<Question>, Failure> {
     let prefix = prefix();
-    let asking = clock.stopwatch();
+    let stopwatch = clock.stopwatch();
     progress.step("computing a prefix of 1000 characters at node-1");
-    let founder = asker(doors, VICTIM)?;
+    let founder = client_at(clients, VICTIM)?;
     let text = format!("{prefix}Begin.");
     let first = founder.process(&text, Caching::On).await?;
     outcome.count(VICTIM, &first, Caching::On);
-    progress.answered();
+    progress.request_done();
 
     progress.step("reusing the prefix at node-2 and node-3, and comparing with the cache off");
-    let others = doors.iter().enumerate().skip(1);
-    let mut asked = Vec::new();
-    for (number, (question, (at, door))) in QUESTIONS.iter().zip(others.clone().cycle()).enumerate()
+    let others = clients.iter().enumerate().skip(1);
+    let mut sent = Vec::new();
+    for (number, (question, (at, client))) in
+        QUESTIONS.iter().zip(others.clone().cycle()).enumerate()
     {
-        if number >= QUESTIONS_MIN && asking.elapsed() > ASK_WITHIN {
+        if number >= QUESTIONS_MIN && stopwatch.elapsed() > PROMPTS_TIME_LIMIT {
             progress.step("this machine is slow or busy: sending fewer prompts");
             break;
         }
         let text = format!("{prefix}{question}");
         let salt = format!("demo-{number}");
         let off = Caching::Off { salt: &salt };
-        let cold = door.process(&text, off).await?;
-        progress.answered();
-        let reused = door.process(&text, Caching::On).await?;
-        progress.answered();
+        let cold = client.process(&text, off).await?;
+        progress.request_done();
+        let reused = client.process(&text, Caching::On).await?;
+        progress.request_done();
         outcome.count(at, &cold, off);
         outcome.count(at, &reused, Caching::On);
         outcome.compare(question, &cold.text, &reused.text);
         outcome.cold.push(cold.first_token);
         outcome.warm.push(reused.first_token);
         let answer = cold.text;
-        asked.push(Question { text, answer });
+        sent.push(Question { text, answer });
     }
 
     progress.step("repeating each prompt at the other node");
-    for (question, (at, door)) in asked.iter().zip(others.cycle().skip(1)) {
-        let again = door.process(&question.text, Caching::On).await?;
-        progress.answered();
+    for (question, (at, client)) in sent.iter().zip(others.cycle().skip(1)) {
+        let again = client.process(&question.text, Caching::On).await?;
+        progress.request_done();
         outcome.count(at, &again, Caching::On);
         outcome.compare("the same request", &question.answer, &again.text);
         outcome.stored.push(again.first_token);
     }
-    Ok(asked)
+    Ok(sent)
 }
 
-/// Two questions under one long system message, at two nodes, and the second once more with the cache off.
-async fn converse(
-    doors: &[Asker],
+/// Sends two questions with one long system message to two nodes, and the second again with the cache off.
+async fn run_chat(
+    clients: &[DemoClient],
     progress: &impl Progress,
     outcome: &mut Outcome,
 ) -> Result<(), Failure> {
     progress.step("holding a conversation over the OpenAI-compatible route");
     let (at, system) = (2, prefix());
-    let (one, other) = (asker(doors, 1)?, asker(doors, at)?);
+    let (one, other) = (client_at(clients, 1)?, client_at(clients, at)?);
     let models = one.get("/v1/models").await?;
     let model = models
         .pointer("/data/0/id")
         .and_then(Value::as_str)
         .ok_or_else(|| Failure::new(Status::Failed, "the node lists no model"))?;
-    let (said, reused) = one
-        .chat(model, &system, FIRST_QUESTION, Caching::On)
-        .await?;
-    progress.answered();
-    outcome.said = said;
-    outcome.count_door(1, reused > 0);
+    let (response, reused) = one.chat(model, &system, FIRST_PROMPT, Caching::On).await?;
+    progress.request_done();
+    outcome.response = response;
+    outcome.count_for_node(1, reused > 0);
     let off = Caching::Off { salt: "demo-chat" };
-    let ask = |caching| other.chat(model, &system, "What do you keep?", caching);
-    let cold = ask(off).await?;
-    progress.answered();
-    let warm = ask(Caching::On).await?;
-    progress.answered();
-    outcome.count_door(at, warm.1 > 0);
+    let send = |caching| other.chat(model, &system, "What do you keep?", caching);
+    let cold = send(off).await?;
+    progress.request_done();
+    let warm = send(Caching::On).await?;
+    progress.request_done();
+    outcome.count_for_node(at, warm.1 > 0);
     outcome.requests += 3;
     outcome.prefix_hits += u64::from(warm.1 > 0);
     outcome.tokens_reused += warm.1;
@@ -191,48 +190,48 @@ async fn converse(
 /// Writes each entry at one node and reads it at the next.
 async fn share_entries(
     entries: &mut Entries,
-    doors: &[Asker],
+    clients: &[DemoClient],
     progress: &impl Progress,
     outcome: &mut Outcome,
 ) {
     progress.step("writing entries at each node and reading them at the next");
-    let (writers, readers) = (doors.iter().cycle(), doors.iter().cycle().skip(1));
+    let (writers, readers) = (clients.iter().cycle(), clients.iter().cycle().skip(1));
     for (number, (writer, reader)) in (0..entries.len()).zip(writers.zip(readers)) {
         let wrote = entries.write(number, writer).await.map(drop);
-        note(wrote, outcome);
-        note(entries.read(number, reader).await, outcome);
+        record_result(wrote, outcome);
+        record_result(entries.read(number, reader).await, outcome);
     }
 }
 
 /// Reads every entry at one node.
-async fn read_all(entries: &Entries, door: &Asker, outcome: &mut Outcome) {
+async fn read_all(entries: &Entries, client: &DemoClient, outcome: &mut Outcome) {
     for number in 0..entries.len() {
-        note(entries.read(number, door).await, outcome);
+        record_result(entries.read(number, client).await, outcome);
     }
 }
 
-fn note(answer: Result<(), Amiss>, outcome: &mut Outcome) {
-    match answer {
-        Ok(()) => outcome.entries_right += 1,
-        Err(Amiss::Wrong(told)) => outcome.wrong.add(told),
-        Err(Amiss::Failed(told)) => outcome.failed.add(told),
+fn record_result(result: Result<(), EntryCheckError>, outcome: &mut Outcome) {
+    match result {
+        Ok(()) => outcome.entries_correct += 1,
+        Err(EntryCheckError::Wrong(message)) => outcome.wrong.add(message),
+        Err(EntryCheckError::Failed(message)) => outcome.failed.add(message),
     }
 }
 
-/// Asks every question at the newest node.
-async fn greet(
-    doors: &[Asker],
+/// Sends every prompt to the newest node.
+async fn prompt_new_node(
+    clients: &[DemoClient],
     questions: &[Question],
     progress: &impl Progress,
     outcome: &mut Outcome,
 ) -> Result<(), Failure> {
-    let at = doors.len().saturating_sub(1);
-    let door = asker(doors, at)?;
+    let at = clients.len().saturating_sub(1);
+    let client = client_at(clients, at)?;
     for Question { text, answer } in questions {
-        let said = door.process(text, Caching::Afresh).await?;
-        progress.answered();
-        outcome.count(at, &said, Caching::Afresh);
-        outcome.compare("a prompt to the new node", answer, &said.text);
+        let response = client.process(text, Caching::NoResponseCache).await?;
+        progress.request_done();
+        outcome.count(at, &response, Caching::NoResponseCache);
+        outcome.compare("a prompt to the new node", answer, &response.text);
     }
     Ok(())
 }
@@ -241,16 +240,16 @@ fn prefix() -> String {
     SENTENCE.chars().cycle().take(PREFIX_CHARACTERS).collect()
 }
 
-fn asker(doors: &[Asker], at: usize) -> Result<&Asker, Failure> {
-    doors
+fn client_at(clients: &[DemoClient], at: usize) -> Result<&DemoClient, Failure> {
+    clients
         .get(at)
         .ok_or_else(|| Failure::new(Status::Failed, format!("there is no node {at}")))
 }
 
-fn name_of(doors: &[Asker], at: usize) -> String {
-    doors
+fn name_of(clients: &[DemoClient], at: usize) -> String {
+    clients
         .get(at)
-        .map(|door| door.name.clone())
+        .map(|client| client.name.clone())
         .unwrap_or_default()
 }
 
@@ -260,7 +259,7 @@ fn node_at(cluster: &DemoCluster, at: usize) -> Result<NodeId, Failure> {
         .id()
 }
 
-/// Slots that a node owns.
+/// Returns the number of slots that a node owns.
 pub(super) fn owned(layout: &LayoutReport, node: NodeId) -> u32 {
     let nodes = layout.nodes.iter();
     nodes
@@ -269,7 +268,7 @@ pub(super) fn owned(layout: &LayoutReport, node: NodeId) -> u32 {
         .sum()
 }
 
-/// How many entries a node owns, as the cluster tells it.
+/// Returns how many of the entries a node owns, according to the cluster status.
 fn entries_of(status: &Value, node: NodeId, entries: &Entries) -> u64 {
     let ranges = status.pointer("/slots/ranges").and_then(Value::as_array);
     let node = node.to_string();

@@ -1,7 +1,7 @@
 //! The services scenario, on three nodes. Each service that generates text gets the same request twice and then a different
 //! one, to show what the cache saves. Then every documented route is called.
 
-mod doors;
+mod client;
 mod report;
 mod reuse;
 mod route;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ultrakv_actors::clock::Clock;
 
-use self::doors::Doors;
+use self::client::ServiceClient;
 use self::report::Report;
 use self::reuse::Reuse;
 use self::survey::Call;
@@ -21,12 +21,12 @@ use super::cluster::DemoCluster;
 use super::script::Progress;
 use crate::exit::Failure;
 
-/// The whole story, from the first process to the last answer: some hundred requests more than the other.
+/// The time limit of the whole scenario, which sends several hundred more requests than the cluster scenario.
 pub(super) const DONE_WITHIN: Duration = Duration::from_secs(900);
 /// Nodes of the cluster.
 const NODES: usize = 3;
 
-/// Tells the story, and leaves the cluster up.
+/// Runs the scenario, and leaves the cluster running.
 pub(super) async fn demo(
     clock: &Clock,
     model: Option<&Path>,
@@ -34,14 +34,14 @@ pub(super) async fn demo(
     let stopwatch = clock.stopwatch();
     let screen = Screen::new();
     let mut cluster = DemoCluster::new(clock, model)?.with_services();
-    let told = tell(&mut cluster, clock, &screen).await;
-    let (reuses, calls) = told.map_err(|failure| cluster.explain(failure))?;
+    let result = run_scenario(&mut cluster, clock, &screen).await;
+    let (reuses, calls) = result.map_err(|failure| cluster.explain(failure))?;
     let seconds = stopwatch.elapsed().as_secs_f64();
     let report = Report::new(&cluster, reuses, calls, seconds);
     Ok((cluster, report))
 }
 
-async fn tell(
+async fn run_scenario(
     cluster: &mut DemoCluster,
     clock: &Clock,
     progress: &impl Progress,
@@ -51,8 +51,8 @@ async fn tell(
     progress.step("starting node-2 and node-3, which join it and serve the same services");
     cluster.start(NODES - 1).await?;
     cluster.settled().await?;
-    let doors = Doors::new(cluster, clock)?;
-    let reuses = reuse::run(&doors, progress).await?;
-    let calls = survey::run(&doors, progress).await?;
+    let client = ServiceClient::new(cluster, clock)?;
+    let reuses = reuse::run(&client, progress).await?;
+    let calls = survey::run(&client, progress).await?;
     Ok((reuses, calls))
 }

@@ -5,77 +5,77 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
-use super::ask::{Asker, Caching, Said};
+use super::client::{Caching, DemoClient, Generated};
 use super::cluster::DemoCluster;
-use super::entries::{Amiss, Entries, Wrote};
-use super::outcome::{Complaints, Outcome, Window};
+use super::entries::{Entries, EntryCheckError, WriteOutcome};
+use super::outcome::{FailureLog, Outcome, Window};
 use super::script::{Progress, Question};
 use crate::exit::{Failure, Status};
 
-/// Prompts that are answered before the kill, and after it.
-const QUESTIONS: (u64, u64) = (4, 8);
-/// How long either part may take.
-const PART_WITHIN: Duration = Duration::from_secs(40);
-/// Between two entries.
+/// The number of prompts to complete before the kill, and after it.
+const PROMPTS: (u64, u64) = (4, 8);
+/// The time limit of each phase.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(40);
+/// The interval between two entry writes.
 const ENTRY_EVERY: Duration = Duration::from_millis(10);
 
-/// Where the stream is.
+/// The phase of the stream, relative to the kill.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Part {
+enum Phase {
     #[default]
     Before,
     After,
     Over,
 }
 
-/// What was seen so far.
+/// The results so far.
 #[derive(Debug, Default)]
-struct Seen {
-    part: Part,
+struct StreamResults {
+    phase: Phase,
     before: Window,
     after: Window,
-    /// Which door said what, and to which question.
-    said: Vec<(usize, usize, Said)>,
-    entries_right: u64,
-    wrong: Complaints,
-    failed: Complaints,
+    /// The responses, each with the index of its node and of its question.
+    responses: Vec<(usize, usize, Generated)>,
+    entries_correct: u64,
+    wrong: FailureLog,
+    failed: FailureLog,
 }
 
-impl Seen {
+impl StreamResults {
     const fn window(&mut self) -> &mut Window {
-        match self.part {
-            Part::Before => &mut self.before,
-            Part::After | Part::Over => &mut self.after,
+        match self.phase {
+            Phase::Before => &mut self.before,
+            Phase::After | Phase::Over => &mut self.after,
         }
     }
 
-    fn fail(&mut self, told: String) {
+    fn fail(&mut self, message: String) {
         self.window().failed += 1;
-        self.failed.add(told);
+        self.failed.add(message);
     }
 }
 
-/// The stream, and what it is made of.
+/// A continuous stream of prompts and entry writes.
 pub(super) struct Stream<'a> {
-    /// All doors; those before `first` are not asked.
-    doors: &'a [Asker],
+    /// The clients of all nodes; those before `first` are not used.
+    clients: &'a [DemoClient],
     first: usize,
     questions: &'a [Question],
-    seen: watch::Sender<Seen>,
+    results: watch::Sender<StreamResults>,
 }
 
 impl<'a> Stream<'a> {
-    /// A stream through the doors from `first` on.
-    pub(super) fn new(doors: &'a [Asker], first: usize, questions: &'a [Question]) -> Self {
+    /// Creates a stream that uses the clients from index `first` on.
+    pub(super) fn new(clients: &'a [DemoClient], first: usize, questions: &'a [Question]) -> Self {
         Self {
-            doors,
+            clients,
             first,
             questions,
-            seen: watch::Sender::default(),
+            results: watch::Sender::default(),
         }
     }
 
-    /// Sends requests, kills the node in the middle of them, and goes on.
+    /// Sends requests, kills the node meanwhile, and continues to send.
     pub(super) async fn run(
         self,
         (cluster, victim): (&mut DemoCluster, usize),
@@ -86,22 +86,27 @@ impl<'a> Stream<'a> {
         let all = u64::try_from(entries.len()).unwrap_or(u64::MAX);
         let driven = async {
             let driven = self.drive(cluster, victim, all, progress).await;
-            self.seen.send_modify(|seen| seen.part = Part::Over);
+            self.results
+                .send_modify(|results| results.phase = Phase::Over);
             driven
         };
-        let (driven, (), ()) = tokio::join!(driven, self.ask(progress), self.write(&mut *entries));
+        let (driven, (), ()) = tokio::join!(
+            driven,
+            self.send_prompts(progress),
+            self.write(&mut *entries)
+        );
         driven?;
-        let seen = self.seen.send_replace(Seen::default());
-        outcome.kill.before = seen.before;
-        outcome.kill.after = seen.after;
-        outcome.entries_right += seen.entries_right;
-        outcome.kill.tried_again = entries.tried_again();
-        outcome.wrong += seen.wrong;
-        outcome.failed += seen.failed;
-        for (at, number, said) in &seen.said {
-            outcome.count(*at, said, Caching::Afresh);
+        let results = self.results.send_replace(StreamResults::default());
+        outcome.kill.before = results.before;
+        outcome.kill.after = results.after;
+        outcome.entries_correct += results.entries_correct;
+        outcome.kill.tried_again = entries.retries();
+        outcome.wrong += results.wrong;
+        outcome.failed += results.failed;
+        for (at, number, response) in &results.responses {
+            outcome.count(*at, response, Caching::NoResponseCache);
             if let Some(question) = self.questions.get(*number) {
-                outcome.compare(&question.text, &question.answer, &said.text);
+                outcome.compare(&question.text, &question.answer, &response.text);
             }
         }
         Ok(())
@@ -114,58 +119,61 @@ impl<'a> Stream<'a> {
         entries: u64,
         progress: &impl Progress,
     ) -> Result<(), Failure> {
-        let mut seen = self.seen.subscribe();
+        let mut results = self.results.subscribe();
         let enough = |window: &Window, questions| {
             window.questions >= questions && window.entries + window.failed >= entries
         };
-        let before = seen.wait_for(|seen| enough(&seen.before, QUESTIONS.0));
-        within(before).await?;
+        let before = results.wait_for(|results| enough(&results.before, PROMPTS.0));
+        wait_for_phase(before).await?;
         progress.step("killing node-1 while the requests continue");
         cluster.kill(victim)?;
-        self.seen.send_modify(|seen| seen.part = Part::After);
-        // Each entry is written anew, and read, without the node that is gone.
-        let after = seen.wait_for(|seen| enough(&seen.after, QUESTIONS.1));
-        within(after).await
+        self.results
+            .send_modify(|results| results.phase = Phase::After);
+        // Each entry is rewritten and read without the killed node.
+        let after = results.wait_for(|results| enough(&results.after, PROMPTS.1));
+        wait_for_phase(after).await
     }
 
     fn is_over(&self) -> bool {
-        self.seen.borrow().part == Part::Over
+        self.results.borrow().phase == Phase::Over
     }
 
-    /// Asks over the beginning, one question after the other, at one door after the other.
-    async fn ask(&self, progress: &impl Progress) {
-        let doors = self.doors.iter().enumerate().skip(self.first);
+    /// Sends prompts with the shared prefix one at a time, rotating over the nodes.
+    async fn send_prompts(&self, progress: &impl Progress) {
+        let clients = self.clients.iter().enumerate().skip(self.first);
         let questions = self.questions.iter().enumerate();
-        // The doors in turn, and the questions in turn, so that each door gets each question.
-        let turns = questions
-            .flat_map(|question| doors.clone().map(move |door| (door, question)))
+        // Rotates over both nodes and questions, so that each node gets each question.
+        let pairs = questions
+            .flat_map(|question| clients.clone().map(move |client| (client, question)))
             .cycle();
-        for ((at, door), (number, question)) in turns {
+        for ((at, client), (number, question)) in pairs {
             if self.is_over() {
                 return;
             }
-            let said = door.process(&question.text, Caching::Afresh).await;
-            progress.answered();
-            self.seen.send_modify(|seen| {
-                seen.window().questions += 1;
-                match said {
-                    Ok(said) => {
-                        seen.window().hits += u64::from(said.reused_tokens > 0);
-                        seen.said.push((at, number, said));
+            let response = client
+                .process(&question.text, Caching::NoResponseCache)
+                .await;
+            progress.request_done();
+            self.results.send_modify(|results| {
+                results.window().questions += 1;
+                match response {
+                    Ok(response) => {
+                        results.window().hits += u64::from(response.reused_tokens > 0);
+                        results.responses.push((at, number, response));
                     }
                     Err(failure) => {
-                        let told = failure.message.unwrap_or_default();
-                        seen.fail(format!("{}: {told}", door.name));
+                        let message = failure.message.unwrap_or_default();
+                        results.fail(format!("{}: {message}", client.name));
                     }
                 }
             });
         }
     }
 
-    /// Writes entries at one door and reads them at the next.
+    /// Writes entries at one node and reads them at the next.
     async fn write(&self, entries: &mut Entries) {
-        let doors = self.doors.get(self.first..).unwrap_or_default();
-        let (writers, readers) = (doors.iter().cycle(), doors.iter().cycle().skip(1));
+        let clients = self.clients.get(self.first..).unwrap_or_default();
+        let (writers, readers) = (clients.iter().cycle(), clients.iter().cycle().skip(1));
         let mut every = tokio::time::interval(ENTRY_EVERY);
         every.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let numbers = (0..entries.len()).cycle();
@@ -180,19 +188,19 @@ impl<'a> Stream<'a> {
             let stopwatch = reader.clock().stopwatch();
             let read = entries.read(number, reader).await;
             let read_ms = stopwatch.elapsed().as_secs_f64() * 1_000.0;
-            self.seen.send_modify(|seen| {
-                let window = seen.window();
+            self.results.send_modify(|results| {
+                let window = results.window();
                 window.longest_entry_ms = window.longest_entry_ms.max(write_ms).max(read_ms);
                 match wrote.and_then(|wrote| read.map(|()| wrote)) {
                     Ok(wrote) => {
                         window.entries += 1;
-                        window.in_doubt += u64::from(wrote == Wrote::DoneAgain);
-                        seen.entries_right += 1;
+                        window.in_doubt += u64::from(wrote == WriteOutcome::DoneAgain);
+                        results.entries_correct += 1;
                     }
-                    Err(Amiss::Failed(told)) => seen.fail(told),
-                    Err(Amiss::Wrong(told)) => {
+                    Err(EntryCheckError::Failed(message)) => results.fail(message),
+                    Err(EntryCheckError::Wrong(message)) => {
                         window.entries += 1;
-                        seen.wrong.add(told);
+                        results.wrong.add(message);
                     }
                 }
             });
@@ -200,12 +208,12 @@ impl<'a> Stream<'a> {
     }
 }
 
-/// Waits for what the stream must come to.
-async fn within<T>(
-    seen: impl Future<Output = Result<T, watch::error::RecvError>>,
+/// Waits for a phase to complete, with a timeout.
+async fn wait_for_phase<T>(
+    results: impl Future<Output = Result<T, watch::error::RecvError>>,
 ) -> Result<(), Failure> {
-    let Ok(Ok(_)) = tokio::time::timeout(PART_WITHIN, seen).await else {
-        let limit = humantime::format_duration(PART_WITHIN);
+    let Ok(Ok(_)) = tokio::time::timeout(PHASE_TIMEOUT, results).await else {
+        let limit = humantime::format_duration(PHASE_TIMEOUT);
         let message = format!("too few requests completed within {limit}");
         return Err(Failure::new(Status::Failed, message));
     };

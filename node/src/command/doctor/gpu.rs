@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::Serialize;
 use ultrakv_actors::clock::Clock;
 use ultrakv_actors::device::{Device as _, HostDevice};
-use ultrakv_gpu::{Gpu, GpuInfo, HANDLE_BYTES, Import, Place, Unavailable};
+use ultrakv_gpu::{DeviceRanges, Gpu, GpuInfo, HANDLE_BYTES, Import, Unavailable};
 
 use crate::args::DoctorArguments;
 use crate::exit::{Failure, Status};
@@ -97,7 +97,7 @@ pub(super) async fn run(arguments: &DoctorArguments) -> Result<(), Failure> {
     let format = arguments.json.or(arguments.reach.output);
     output::result(format, &report, || output::data(&lines(&report).join("\n")))?;
     if report.problem.is_some() || report.gpus.iter().any(|gpu| gpu.problem.is_some()) {
-        return Err(Failure::told(Status::Unhealthy));
+        return Err(Failure::reported(Status::Unhealthy));
     }
     Ok(())
 }
@@ -195,14 +195,13 @@ async fn measure(gpu: &Gpu, rates: &mut Vec<Rate>) -> Outcome<()> {
     ));
     for kib in PIECES_KIB {
         let (mut times, clock) = ([Duration::MAX; 2], Clock::machine());
-        let ([load, save], place) = (&mut times, in_pieces(&pages, kib << 10)?);
+        let ([load, save], span) = (&mut times, in_pieces(&pages, kib << 10)?);
         for _ in 0..ROUNDS {
             let watch = clock.stopwatch();
-            gpu.download_into(place.clone(), arena.lend(0, len)?)
-                .await?;
+            gpu.download_into(span.clone(), arena.lend(0, len)?).await?;
             *save = watch.elapsed().min(*save);
             let watch = clock.stopwatch();
-            gpu.upload(vec![read()?], place.clone()).await?;
+            gpu.upload(vec![read()?], span.clone()).await?;
             *load = watch.elapsed().min(*load);
         }
         rates.push(Rate::new(format!("pieces of {kib} KiB"), times));
@@ -219,13 +218,13 @@ async fn measure(gpu: &Gpu, rates: &mut Vec<Rate>) -> Outcome<()> {
     reply().map(drop)
 }
 
-/// All of the pages. The pieces are in reverse order, so that they are not merged.
-fn in_pieces(pages: &Import, piece: u32) -> Outcome<Place> {
-    let mut place = Place::new();
+/// Returns a span of all the pages. The pieces are in reverse order, so that they are not merged.
+fn in_pieces(pages: &Import, piece: u32) -> Outcome<DeviceRanges> {
+    let mut span = DeviceRanges::new();
     for number in (0..BYTES / piece).rev() {
-        place.push(pages, (number * piece).into(), piece.into())?;
+        span.push(pages, (number * piece).into(), piece.into())?;
     }
-    Ok(place)
+    Ok(span)
 }
 
 /// Bytes that differ for each seed, and between any two pieces.
@@ -239,7 +238,7 @@ fn pattern(seed: u8) -> Vec<u8> {
 }
 
 /// Exports pages and prints their handle. After a line of input, it checks what they hold.
-pub(super) async fn play_engine(ordinal: u32) -> Result<(), Failure> {
+pub(super) async fn run_mock_engine(ordinal: u32) -> Result<(), Failure> {
     let reply =
         |reply: Result<Vec<u8>, String>| output::data(&serde_json::json!(reply).to_string());
     let play = async || -> Outcome<Vec<u8>> {

@@ -22,7 +22,7 @@ pub(super) async fn run(
     arguments: &MonitorArguments,
 ) -> Result<(), Failure> {
     let failed = |error: io::Error| Failure::caused("showing the dashboard", &error);
-    // Before raw mode, so that no signal finds the terminal changed and unguarded.
+    // Registered before raw mode is entered, so that no signal leaves the terminal unrestored.
     let signals = signals().map_err(failed)?;
     // This also installs a panic hook that restores the terminal.
     let outcome = match ratatui::try_init() {

@@ -26,7 +26,7 @@ pub(super) struct Traffic {
 }
 
 impl Rates {
-    /// What these nodes did since `earlier`. A node that is not in it, or has restarted, is measured from its start.
+    /// Computes the rates of these nodes since `earlier`. A node that is not in it, or has restarted, is measured from its start.
     pub(super) fn between(earlier: &Overview, nodes: &[NodeOverview]) -> Self {
         let (mut sum, mut requests, mut operations) = (Counters::default(), 0.0, 0.0);
         for stats in nodes.iter().filter_map(|node| node.stats.as_ref()) {

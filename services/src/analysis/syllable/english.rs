@@ -50,8 +50,12 @@ pub(super) fn count(word: &str) -> usize {
             .iter()
             .any(|end| ends(&letters, end)),
     );
-    let spoken = (groups + extra).saturating_sub(silent);
-    if letters.is_empty() { 0 } else { spoken.max(1) }
+    let pronounced = (groups + extra).saturating_sub(silent);
+    if letters.is_empty() {
+        0
+    } else {
+        pronounced.max(1)
+    }
 }
 
 /// A letter without the accents of loanwords.
@@ -70,27 +74,27 @@ const fn is_vowel(letter: char) -> bool {
     matches!(letter, 'a' | 'e' | 'i' | 'o' | 'u' | 'y')
 }
 
-/// Runs of vowels, and the pairs within them that part.
+/// Counts runs of vowels, plus the pairs within them that split into two syllables.
 fn vowel_groups(letters: &[char]) -> usize {
     let mut groups = 0;
     let mut before = None;
     for (at, &letter) in letters.iter().enumerate() {
         let previous = at.checked_sub(1).and_then(|at| letters.get(at)).copied();
-        let sounds = is_vowel(letter)
+        let is_vowel_sound = is_vowel(letter)
             && !(letter == 'y' && at == 0)
             && !(letter == 'u' && previous == Some('q'));
-        groups += match (sounds, before) {
+        groups += match (is_vowel_sound, before) {
             (false, _) => 0,
             (true, None) => 1,
-            (true, Some(vowel)) => usize::from(parts(letters, at, vowel, letter)),
+            (true, Some(vowel)) => usize::from(is_hiatus(letters, at, vowel, letter)),
         };
-        before = sounds.then_some(letter);
+        before = is_vowel_sound.then_some(letter);
     }
     groups
 }
 
 /// Whether the vowels at `at - 1` and `at` belong to two syllables.
-fn parts(letters: &[char], at: usize, vowel: char, letter: char) -> bool {
+fn is_hiatus(letters: &[char], at: usize, vowel: char, letter: char) -> bool {
     let rest = letters.get(at + 1..).unwrap_or_default();
     let lead = at.checked_sub(2).and_then(|at| letters.get(at)).copied();
     let led_by = |set: &str| lead.is_some_and(|lead| set.contains(lead));
@@ -108,7 +112,7 @@ fn parts(letters: &[char], at: usize, vowel: char, letter: char) -> bool {
         ('e', 'o') => !(led_by("g") && starts(rest, "us")),
         ('i', 'u' | 'i') | ('y', 'a' | 'o') => true,
         ('u', 'a' | 'o') => !led_by("gq"),
-        // "seeing" is two groups' work, "doing", "paying", "suing" end in two syllables.
+        // "seeing", "doing", "paying" and "suing" each have two syllables.
         ('e' | 'y' | 'o' | 'a' | 'u', 'i') => vowel == 'y' || is(rest, "ng"),
         // "quiet", "client", "carrier", "driest", but not "die" or "tie".
         ('i', 'e') => {
@@ -133,20 +137,20 @@ fn silent_endings(letters: &[char], groups: usize) -> usize {
     };
     let is_consonant = |back: usize| from_end(back).is_some_and(|letter| !is_vowel(letter));
     // "table", "tabled", "tables": the l carries the syllable.
-    let carried = |back: usize| from_end(back) == Some('l') && is_consonant(back + 1);
+    let is_syllabic_l = |back: usize| from_end(back) == Some('l') && is_consonant(back + 1);
     let mut silent = 0;
     if letters.len() > 3 || (letters.len() == 3 && groups > 1) {
         if ends(letters, "e") {
-            silent += usize::from(is_consonant(2) && !carried(2));
+            silent += usize::from(is_consonant(2) && !is_syllabic_l(2));
         } else if ends(letters, "es") {
             let stem = letters.get(..letters.len() - 2).unwrap_or_default();
-            let hisses = ["s", "x", "z", "ch", "sh", "c", "g"]
+            let is_sibilant = ["s", "x", "z", "ch", "sh", "c", "g"]
                 .iter()
                 .any(|end| ends(stem, end));
-            silent += usize::from(is_consonant(3) && !hisses && !carried(3));
+            silent += usize::from(is_consonant(3) && !is_sibilant && !is_syllabic_l(3));
         } else if ends(letters, "ed") {
             let stops = matches!(from_end(3), Some('t' | 'd'));
-            silent += usize::from(is_consonant(3) && !stops && !carried(3));
+            silent += usize::from(is_consonant(3) && !stops && !is_syllabic_l(3));
         }
     }
     let inner = AFTER_SILENT_E.iter().any(|ending| {
@@ -213,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_words_do_no_harm() {
+    fn unusual_words_have_small_counts() {
         for word in [
             "", "e", "ed", "es", "kg", "2024", "ñ", "été", "日本", "y", "ly",
         ] {

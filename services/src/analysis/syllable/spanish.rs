@@ -12,7 +12,7 @@ pub(super) fn count(word: &str) -> usize {
         .filter(|letter| letter.is_alphabetic())
         .collect();
     let mut syllables = 0;
-    // The vowel just before, if nothing but an `h` stands between, and whether its syllable has an open one.
+    // The previous vowel, if at most an `h` is in between, and whether its syllable has an open vowel.
     let mut before: Option<(char, bool)> = None;
     for (at, &letter) in letters.iter().enumerate() {
         let previous = at.checked_sub(1).and_then(|at| letters.get(at)).copied();
@@ -24,8 +24,10 @@ pub(super) fn count(word: &str) -> usize {
             continue;
         }
         let joins = before.is_some_and(|(vowel, has_open)| {
-            let parts = part(vowel, letter) || part(letter, vowel) || (has_open && is_open(letter));
-            !parts
+            let splits = is_hiatus(vowel, letter)
+                || is_hiatus(letter, vowel)
+                || (has_open && is_open(letter));
+            !splits
         });
         syllables += usize::from(!joins);
         let has_open = is_open(letter) || (joins && before.is_some_and(|(_, has_open)| has_open));
@@ -41,8 +43,8 @@ const fn is_open(letter: char) -> bool {
     )
 }
 
-/// Whether an accented closed vowel parts from an open one, or two equal vowels part.
-const fn part(one: char, other: char) -> bool {
+/// Whether two vowels are in separate syllables: an accented closed vowel next to an open one, or two equal closed vowels.
+const fn is_hiatus(one: char, other: char) -> bool {
     (matches!(one, 'í' | 'ú') && is_open(other))
         || matches!(
             (one, other),
@@ -70,7 +72,7 @@ mod tests {
     use super::count;
 
     #[test]
-    fn words_divide_as_the_academy_divides_them() {
+    fn syllable_counts_follow_the_rae_rules() {
         let rows = [
             (
                 1,
@@ -103,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_vowel_has_no_syllable() {
+    fn word_without_vowels_has_no_syllables() {
         for word in ["kg", "2024", ""] {
             assert_eq!(count(word), 0, "{word}");
         }

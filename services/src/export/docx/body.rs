@@ -1,6 +1,6 @@
 //! The body of a DOCX: paragraphs, runs and tables.
 
-use super::{OFFICE, WORD};
+use super::{OFFICE, WORDPROCESSING_NS};
 use crate::export::block::{Align, Block, Span, Table};
 use crate::export::document::Document;
 use crate::export::markup::Markup;
@@ -10,7 +10,7 @@ const TEXT_TWIPS: usize = 9072;
 /// One level of indentation in twips.
 const INDENT_TWIPS: usize = 360;
 
-/// A body, and what the parts around it must declare.
+/// The document body, with the links and lists that other parts must declare.
 pub(super) struct Body {
     pub(super) document: Vec<u8>,
     /// The targets of links, by number.
@@ -19,7 +19,7 @@ pub(super) struct Body {
     pub(super) lists: Vec<Option<u64>>,
 }
 
-/// The relation that stands for a link.
+/// Returns the relationship id of a link.
 pub(super) fn link_id(number: usize) -> String {
     format!("link{number}")
 }
@@ -31,16 +31,17 @@ impl Body {
             links: Vec::new(),
             lists: Vec::new(),
         };
-        writer
-            .xml
-            .open("w:document", &[("xmlns:w", WORD), ("xmlns:r", OFFICE)]);
+        writer.xml.open(
+            "w:document",
+            &[("xmlns:w", WORDPROCESSING_NS), ("xmlns:r", OFFICE)],
+        );
         writer.xml.open("w:body", &[]);
         writer.line("Kicker", &document.kicker());
         writer.line("Title", &document.title);
         writer.line("Byline", &document.byline());
         for section in &document.sections {
             writer.line("Heading1", &section.heading);
-            writer.blocks(&section.blocks, Place::default());
+            writer.blocks(&section.blocks, Nesting::default());
         }
         writer.xml.open("w:sectPr", &[]);
         writer.xml.empty(
@@ -67,13 +68,13 @@ impl Body {
     }
 }
 
-/// Where a block stands.
+/// The nesting context of a block.
 #[derive(Clone, Copy, Default)]
-struct Place {
-    /// Levels of lists around it.
+struct Nesting {
+    /// The number of enclosing lists.
     depth: usize,
     quoted: bool,
-    /// The list whose item it begins.
+    /// The index of the list, if the block begins one of its items.
     begins: Option<usize>,
 }
 
@@ -84,7 +85,7 @@ struct Writer {
 }
 
 impl Writer {
-    /// A paragraph of one style; nothing for an empty one.
+    /// Writes a paragraph in one style, unless the text is empty.
     fn line(&mut self, style: &str, text: &str) {
         if text.is_empty() {
             return;
@@ -103,32 +104,32 @@ impl Writer {
         self.xml.close();
     }
 
-    fn blocks(&mut self, blocks: &[Block], place: Place) {
+    fn blocks(&mut self, blocks: &[Block], nesting: Nesting) {
         for block in blocks {
-            self.block(block, place);
+            self.block(block, nesting);
         }
     }
 
-    fn block(&mut self, block: &Block, place: Place) {
+    fn block(&mut self, block: &Block, nesting: Nesting) {
         match block {
-            // A section's heading is the first level of Word, so that its navigation shows sections.
+            // Section headings are Word's first heading level, so that its navigation pane shows them.
             Block::Heading { level, spans } => {
-                self.paragraph(&format!("Heading{}", level - 1), spans, place)
+                self.paragraph(&format!("Heading{}", level - 1), spans, nesting)
             }
             Block::Paragraph { spans } => {
-                let style = if place.quoted { "Quote" } else { "Normal" };
-                self.paragraph(style, spans, place);
+                let style = if nesting.quoted { "Quote" } else { "Normal" };
+                self.paragraph(style, spans, nesting);
             }
             Block::List { start, items } => {
                 let list = self.lists.len();
                 self.lists.push(*start);
-                let inner = Place {
-                    depth: place.depth + 1,
+                let inner = Nesting {
+                    depth: nesting.depth + 1,
                     begins: None,
-                    ..place
+                    ..nesting
                 };
                 for item in items {
-                    let first = Place {
+                    let first = Nesting {
                         begins: Some(list),
                         ..inner
                     };
@@ -145,9 +146,9 @@ impl Writer {
             }
             Block::Quote { blocks } => self.blocks(
                 blocks,
-                Place {
+                Nesting {
                     quoted: true,
-                    ..place
+                    ..nesting
                 },
             ),
             Block::Code { text, .. } => {
@@ -155,7 +156,7 @@ impl Writer {
                     text: text.clone(),
                     ..Span::default()
                 };
-                self.paragraph("Code", &[span], place);
+                self.paragraph("Code", &[span], nesting);
             }
             Block::Table(table) => self.table(table),
             Block::Rule => {
@@ -174,20 +175,20 @@ impl Writer {
         }
     }
 
-    fn paragraph(&mut self, style: &str, spans: &[Span], place: Place) {
+    fn paragraph(&mut self, style: &str, spans: &[Span], nesting: Nesting) {
         self.xml.open("w:p", &[]);
         self.xml.open("w:pPr", &[]);
         self.xml.empty("w:pStyle", &[("w:val", style)]);
-        if let Some(list) = place.begins {
+        if let Some(list) = nesting.begins {
             self.xml.open("w:numPr", &[]);
             self.xml.empty("w:ilvl", &[("w:val", "0")]);
             self.xml
                 .empty("w:numId", &[("w:val", &(list + 1).to_string())]);
             self.xml.close();
         }
-        if place.depth > 0 {
-            let left = (INDENT_TWIPS * (place.depth + 1)).to_string();
-            let hanging = if place.begins.is_some() {
+        if nesting.depth > 0 {
+            let left = (INDENT_TWIPS * (nesting.depth + 1)).to_string();
+            let hanging = if nesting.begins.is_some() {
                 INDENT_TWIPS.to_string()
             } else {
                 "0".to_owned()
@@ -223,12 +224,12 @@ impl Writer {
             (None, true) => self.xml.empty("w:rStyle", &[("w:val", "CodeText")]),
             (None, false) => {}
         }
-        let looks = [
+        let styles = [
             (span.look.strong || strong, "w:b"),
             (span.look.emphasis, "w:i"),
             (span.look.strike, "w:strike"),
         ];
-        for (_, name) in looks.iter().filter(|(applies, _)| *applies) {
+        for (_, name) in styles.iter().filter(|(applies, _)| *applies) {
             self.xml.empty(name, &[]);
         }
         self.xml.close();
@@ -273,12 +274,12 @@ impl Writer {
             self.xml.close();
         }
         self.xml.close();
-        // A table must be parted from what follows, and a body may not end with one.
+        // A table must be separated from what follows, and a body may not end with one.
         self.xml.empty("w:p", &[]);
     }
 
     fn cell(&mut self, cell: &[Span], align: Align, is_head: bool, width: &str) {
-        let stands = match align {
+        let alignment = match align {
             Align::Start => "left",
             Align::Center => "center",
             Align::End => "right",
@@ -290,7 +291,7 @@ impl Writer {
         self.xml.close();
         self.xml.open("w:p", &[]);
         self.xml.open("w:pPr", &[]);
-        self.xml.empty("w:jc", &[("w:val", stands)]);
+        self.xml.empty("w:jc", &[("w:val", alignment)]);
         self.xml.close();
         self.spans(cell, is_head);
         self.xml.close();

@@ -1,10 +1,10 @@
 //! The styles, numbering and footer of a DOCX.
 
-use super::WORD;
+use super::WORDPROCESSING_NS;
 use crate::export::document::Document;
 use crate::export::markup::Markup;
 
-/// One paragraph style: identifier, name, half points, bold, blank before and after in twips, level in the outline.
+/// A paragraph style: id, name, size in half points, bold, space before and after in twips, and outline level.
 type Row = (
     &'static str,
     &'static str,
@@ -28,10 +28,10 @@ const PARAGRAPHS: &[Row] = &[
     ("Code", "Code", 20, false, 0, 120, None),
 ];
 
-/// The part of styles.
+/// Builds the styles part.
 pub(super) fn styles(document: &Document) -> Vec<u8> {
     let mut xml = Markup::new();
-    xml.open("w:styles", &[("xmlns:w", WORD)]);
+    xml.open("w:styles", &[("xmlns:w", WORDPROCESSING_NS)]);
     xml.open("w:docDefaults", &[]);
     xml.open("w:rPrDefault", &[]);
     xml.open("w:rPr", &[]);
@@ -173,15 +173,15 @@ fn table(xml: &mut Markup) {
     (0..3).for_each(|_| xml.close());
 }
 
-/// The part of numbering: one definition and one use for each list, so that each counts for itself.
+/// Builds the numbering part, with one definition and one instance per list so that each is numbered independently.
 pub(super) fn numbering(lists: &[Option<u64>]) -> Vec<u8> {
     let mut xml = Markup::new();
-    xml.open("w:numbering", &[("xmlns:w", WORD)]);
+    xml.open("w:numbering", &[("xmlns:w", WORDPROCESSING_NS)]);
     for (number, start) in lists.iter().enumerate() {
         xml.open("w:abstractNum", &[("w:abstractNumId", &number.to_string())]);
         xml.empty("w:multiLevelType", &[("w:val", "singleLevel")]);
         xml.open("w:lvl", &[("w:ilvl", "0")]);
-        // Word holds numbers in 31 bits.
+        // Microsoft Word stores list numbers in 31 bits.
         let first = start.unwrap_or(1).min(0x7fff_ffff);
         xml.empty("w:start", &[("w:val", &first.to_string())]);
         let (kind, text) = if start.is_some() {
@@ -203,10 +203,10 @@ pub(super) fn numbering(lists: &[Option<u64>]) -> Vec<u8> {
     xml.finish()
 }
 
-/// The part of the footer: the branding's line and the page's number.
+/// Builds the footer part: the branding's footer text and the page number.
 pub(super) fn footer(document: &Document) -> Vec<u8> {
     let mut xml = Markup::new();
-    xml.open("w:ftr", &[("xmlns:w", WORD)]);
+    xml.open("w:ftr", &[("xmlns:w", WORDPROCESSING_NS)]);
     xml.open("w:p", &[]);
     xml.open("w:pPr", &[]);
     xml.empty("w:jc", &[("w:val", "center")]);

@@ -11,14 +11,14 @@ pub(super) const PADDING: f32 = 4.0;
 const EXTRA: f32 = 2.0 * PADDING + 0.1;
 const SIZE: f32 = 9.5;
 const SIZE_MIN: f32 = 7.0;
-/// A word wider than this many times the font size, such as a URL, gets no more room past a hyphen or a slash.
+/// A word wider than this multiple of the font size, such as a URL, is measured as if it broke at the next hyphen or slash.
 const COMPOUND_WIDTH_MAX: f32 = 12.0;
 
-/// How a table is set.
+/// The layout of a table.
 pub(super) struct Layout {
     /// The font size.
     pub(super) size: f32,
-    /// The tables that it is set as, each as its columns' indices and widths.
+    /// The tables that it is split into, each as its columns' indices and widths.
     pub(super) parts: Vec<Vec<(usize, f32)>>,
 }
 
@@ -30,21 +30,23 @@ struct Extent {
     line: f32,
 }
 
-/// Lays a table out in `room` points.
-pub(super) fn layout(table: &Table, fonts: &Fonts, room: f32) -> Layout {
+/// Lays out a table within a width of `available` points.
+pub(super) fn layout(table: &Table, fonts: &Fonts, available: f32) -> Layout {
     let mut columns = Vec::from_iter((0..table.columns.len()).map(|at| extent(table, at, fonts)));
-    let for_text = columns.iter().fold(room, |room, _| room - EXTRA);
+    let for_text = columns
+        .iter()
+        .fold(available, |available, _| available - EXTRA);
     let words: f32 = columns.iter().map(|column| column.word).sum();
     let size = (for_text / words.max(1.0)).clamp(SIZE_MIN, SIZE);
     for column in &mut columns {
-        column.word = (column.word * size + EXTRA).min(room);
-        column.line = (column.line * size + EXTRA).min(room);
+        column.word = (column.word * size + EXTRA).min(available);
+        column.line = (column.line * size + EXTRA).min(available);
     }
-    // The first column usually names the rows, so each part repeats it where there is room.
+    // The first column usually names the rows, so each part repeats it if it fits.
     let first = columns.first().copied();
     let mut parts: Vec<Vec<Extent>> = Vec::new();
     for column in columns {
-        let fits = |part: &[Extent]| needed(part) + column.word <= room + 0.01;
+        let fits = |part: &[Extent]| needed(part) + column.word <= available + 0.01;
         match parts.last_mut() {
             Some(part) if fits(part) => part.push(column),
             _ => {
@@ -53,7 +55,7 @@ pub(super) fn layout(table: &Table, fonts: &Fonts, room: f32) -> Layout {
             }
         }
     }
-    let parts = parts.iter().map(|part| widths(part, room)).collect();
+    let parts = parts.iter().map(|part| widths(part, available)).collect();
     Layout { size, parts }
 }
 
@@ -62,9 +64,9 @@ fn needed(part: &[Extent]) -> f32 {
 }
 
 /// Gives each column its longest word, and shares the rest by how much more each would need to stay on one line.
-fn widths(part: &[Extent], room: f32) -> Vec<(usize, f32)> {
+fn widths(part: &[Extent], available: f32) -> Vec<(usize, f32)> {
     let want = |column: &Extent| column.line - column.word + EXTRA;
-    let (spare, wanted) = (room - needed(part), part.iter().map(want).sum::<f32>());
+    let (spare, wanted) = (available - needed(part), part.iter().map(want).sum::<f32>());
     let width = |column: &Extent| column.word + spare.max(0.0) * want(column) / wanted;
     part.iter()
         .map(|column| (column.index, width(column)))

@@ -9,7 +9,7 @@ use crate::export::document::{Colour, Document};
 
 const TEXT_SIZE: f32 = 10.5;
 const CODE_SIZE: f32 = 9.0;
-/// Height of a line over the size of its text.
+/// Line height as a multiple of the font size.
 const LEADING: f32 = 1.42;
 const INDENT: f32 = 18.0;
 const BLACK: Colour = Colour {
@@ -33,16 +33,16 @@ const SHADE: Colour = Colour {
     blue: 0xee,
 };
 
-/// Where a section's heading went.
+/// A section heading and its position, for the outline.
 pub(super) struct Heading {
     pub(super) text: String,
     pub(super) page: usize,
     pub(super) top: f32,
 }
 
-/// How a paragraph looks.
+/// The style of a paragraph.
 #[derive(Clone, Copy)]
-struct Type {
+struct ParagraphStyle {
     size: f32,
     face: Style,
     colour: Colour,
@@ -50,7 +50,7 @@ struct Type {
     after: f32,
 }
 
-const BODY: Type = Type {
+const BODY: ParagraphStyle = ParagraphStyle {
     size: TEXT_SIZE,
     face: Style::Regular,
     colour: BLACK,
@@ -58,13 +58,13 @@ const BODY: Type = Type {
     after: 6.0,
 };
 
-/// A document being laid on pages.
+/// The state of a document's page layout.
 pub(super) struct Flow<'a> {
     document: &'a Document,
     fonts: &'a Fonts,
     pages: Vec<Page>,
     page: Page,
-    /// How far down the page is used.
+    /// The vertical position at which the next content goes.
     top: f32,
     headings: Vec<Heading>,
 }
@@ -88,12 +88,12 @@ impl<'a> Flow<'a> {
 
     pub(super) fn document(&mut self) {
         let document = self.document;
-        let small = Type {
+        let small = ParagraphStyle {
             size: 10.0,
             colour: GREY,
             ..BODY
         };
-        let title = Type {
+        let title = ParagraphStyle {
             size: 22.0,
             face: Style::Bold,
             colour: document.colour,
@@ -104,33 +104,33 @@ impl<'a> Flow<'a> {
         self.line(&document.title, title);
         self.line(
             &document.byline(),
-            Type {
+            ParagraphStyle {
                 after: 14.0,
                 ..small
             },
         );
         for section in &document.sections {
             if !section.heading.is_empty() {
-                let look = Type {
+                let style = ParagraphStyle {
                     size: 16.0,
                     before: 14.0,
                     ..title
                 };
-                self.keep(look.size * 4.0);
+                self.ensure_space(style.size * 4.0);
                 let (page, top) = (self.pages.len(), self.top);
                 self.headings.push(Heading {
                     text: section.heading.clone(),
                     page,
                     top,
                 });
-                self.line(&section.heading, look);
+                self.line(&section.heading, style);
             }
             self.blocks(&section.blocks, 0.0, BODY);
         }
     }
 
-    /// A paragraph of one look; nothing for an empty one.
-    fn line(&mut self, text: &str, look: Type) {
+    /// Lays out a paragraph in one style, unless the text is empty.
+    fn line(&mut self, text: &str, style: ParagraphStyle) {
         if !text.is_empty() {
             self.paragraph(
                 &[Span {
@@ -138,22 +138,22 @@ impl<'a> Flow<'a> {
                     ..Span::default()
                 }],
                 0.0,
-                look,
+                style,
             );
         }
     }
 
-    /// Begins a page, unless so much room is left.
-    fn keep(&mut self, height: f32) {
+    /// Starts a new page if less than `height` is left on this one.
+    fn ensure_space(&mut self, height: f32) {
         if self.top + height > HEIGHT - MARGIN && self.top > MARGIN {
             self.pages.push(std::mem::take(&mut self.page));
             self.top = MARGIN;
         }
     }
 
-    fn put(&mut self, line: Line, left: f32, look: Type) {
-        let baseline = self.top + look.size;
-        let Type { size, colour, .. } = look;
+    fn put(&mut self, line: Line, left: f32, style: ParagraphStyle) {
+        let baseline = self.top + style.size;
+        let ParagraphStyle { size, colour, .. } = style;
         self.page.items.push(Item::Text {
             line,
             left,
@@ -174,60 +174,60 @@ impl<'a> Flow<'a> {
         });
     }
 
-    fn paragraph(&mut self, spans: &[Span], indent: f32, look: Type) {
-        // A blank before a paragraph is not carried over to a new page.
-        self.top += if self.top > MARGIN { look.before } else { 0.0 };
+    fn paragraph(&mut self, spans: &[Span], indent: f32, style: ParagraphStyle) {
+        // Space before a paragraph is dropped at the top of a page.
+        self.top += if self.top > MARGIN { style.before } else { 0.0 };
         for line in lines(
             spans,
             self.fonts,
-            look.size,
+            style.size,
             WIDTH - 2.0 * MARGIN - indent,
-            look.face,
+            style.face,
         ) {
-            self.keep(look.size * LEADING);
-            self.put(line, MARGIN + indent, look);
-            self.top += look.size * LEADING;
+            self.ensure_space(style.size * LEADING);
+            self.put(line, MARGIN + indent, style);
+            self.top += style.size * LEADING;
         }
-        self.top += look.after;
+        self.top += style.after;
     }
 
-    fn blocks(&mut self, blocks: &[Block], indent: f32, look: Type) {
+    fn blocks(&mut self, blocks: &[Block], indent: f32, style: ParagraphStyle) {
         for block in blocks {
-            self.block(block, indent, look);
+            self.block(block, indent, style);
         }
     }
 
-    fn block(&mut self, block: &Block, indent: f32, look: Type) {
+    fn block(&mut self, block: &Block, indent: f32, style: ParagraphStyle) {
         match block {
             Block::Heading { level, spans } => {
                 let size = 16.5 - f32::from(*level);
-                let heading = Type {
+                let heading = ParagraphStyle {
                     size,
                     face: Style::Bold,
                     colour: self.document.colour,
                     before: 8.0,
                     after: 4.0,
                 };
-                self.keep(size * 4.0);
+                self.ensure_space(size * 4.0);
                 self.paragraph(spans, indent, heading);
             }
-            Block::Paragraph { spans } => self.paragraph(spans, indent, look),
-            Block::List { start, items } => self.list(*start, items, indent, look),
+            Block::Paragraph { spans } => self.paragraph(spans, indent, style),
+            Block::List { start, items } => self.list(*start, items, indent, style),
             Block::Quote { blocks } => {
                 self.blocks(
                     blocks,
                     indent + INDENT,
-                    Type {
+                    ParagraphStyle {
                         face: Style::Italic,
                         colour: GREY,
-                        ..look
+                        ..style
                     },
                 );
             }
             Block::Code { text, .. } => self.code(text, indent),
             Block::Table(table) => self.table(table, indent),
             Block::Rule => {
-                self.keep(12.0);
+                self.ensure_space(12.0);
                 self.top += 4.0;
                 self.area(MARGIN + indent, WIDTH - 2.0 * MARGIN - indent, 0.7, RULE);
                 self.top += 8.0;
@@ -235,9 +235,15 @@ impl<'a> Flow<'a> {
         }
     }
 
-    fn list(&mut self, start: Option<u64>, items: &[Vec<Block>], indent: f32, look: Type) {
+    fn list(
+        &mut self,
+        start: Option<u64>,
+        items: &[Vec<Block>],
+        indent: f32,
+        style: ParagraphStyle,
+    ) {
         for (number, item) in (start.unwrap_or(1)..).zip(items) {
-            self.keep(look.size * LEADING);
+            self.ensure_space(style.size * LEADING);
             let mark = if start.is_some() {
                 format!("{number}.")
             } else {
@@ -247,26 +253,33 @@ impl<'a> Flow<'a> {
                 text: mark,
                 ..Span::default()
             };
-            let mark = lines(&[span], self.fonts, look.size, WIDTH, Style::Regular)
+            let mark = lines(&[span], self.fonts, style.size, WIDTH, Style::Regular)
                 .into_iter()
                 .next();
             let width = mark.as_ref().map_or(0.0, |mark| mark.width);
-            // Long numbers push their text further in, never over it.
+            // A long item number increases the indent, so that it never overlaps the text.
             let inner = indent + INDENT.max(width + 6.0);
             if let Some(mark) = mark {
-                self.put(mark, MARGIN + indent + 2.0, look);
+                self.put(mark, MARGIN + indent + 2.0, style);
             }
             let (page, top) = (self.pages.len(), self.top);
-            self.blocks(item, inner, Type { after: 3.0, ..look });
+            self.blocks(
+                item,
+                inner,
+                ParagraphStyle {
+                    after: 3.0,
+                    ..style
+                },
+            );
             if (page, top) == (self.pages.len(), self.top) {
-                self.top += look.size * LEADING;
+                self.top += style.size * LEADING;
             }
         }
         self.top += 3.0;
     }
 
     fn code(&mut self, text: &str, indent: f32) {
-        let look = Type {
+        let style = ParagraphStyle {
             size: CODE_SIZE,
             face: Style::Mono,
             ..BODY
@@ -279,51 +292,51 @@ impl<'a> Flow<'a> {
         for line in lines(
             &[span],
             self.fonts,
-            look.size,
+            style.size,
             width - 2.0 * PADDING,
-            look.face,
+            style.face,
         ) {
-            let height = look.size * LEADING;
-            self.keep(height);
+            let height = style.size * LEADING;
+            self.ensure_space(height);
             self.area(MARGIN + indent, width, height, SHADE);
-            self.put(line, MARGIN + indent + PADDING, look);
+            self.put(line, MARGIN + indent + PADDING, style);
             self.top += height;
         }
-        self.top += look.after;
+        self.top += style.after;
     }
 
     fn table(&mut self, table: &Table, indent: f32) {
         let layout = columns::layout(table, self.fonts, WIDTH - 2.0 * MARGIN - indent);
-        let look = |face| Type {
+        let style = |face| ParagraphStyle {
             size: layout.size,
             face,
             ..BODY
         };
         for part in &layout.parts {
-            self.row(table, &table.head, part, indent, look(Style::Bold));
+            self.row(table, &table.head, part, indent, style(Style::Bold));
             for row in &table.rows {
-                self.row(table, row, part, indent, look(Style::Regular));
+                self.row(table, row, part, indent, style(Style::Regular));
             }
             self.top += BODY.after;
         }
     }
 
-    /// Sets the cells of the columns in `part`. The bold row is the head.
+    /// Lays out a row's cells for the columns in `part`. A bold row is the header.
     fn row(
         &mut self,
         table: &Table,
         cells: &[Vec<Span>],
         part: &[(usize, f32)],
         indent: f32,
-        look: Type,
+        style: ParagraphStyle,
     ) {
         let total = part.iter().map(|(_, width)| width).sum();
-        let leading = look.size * LEADING;
+        let leading = style.size * LEADING;
         let mut columns: Vec<std::vec::IntoIter<Line>> = Vec::with_capacity(part.len());
         for (index, width) in part {
             let cell = cells.get(*index).map_or(&[][..], Vec::as_slice);
-            let room = (width - 2.0 * PADDING).max(look.size);
-            columns.push(lines(cell, self.fonts, look.size, room, look.face).into_iter());
+            let text_width = (width - 2.0 * PADDING).max(style.size);
+            columns.push(lines(cell, self.fonts, style.size, text_width, style.face).into_iter());
         }
         // Line by line over all cells, so that a row may be longer than a page.
         let mut first = true;
@@ -332,9 +345,9 @@ impl<'a> Flow<'a> {
             if !first && texts.iter().all(Option::is_none) {
                 break;
             }
-            self.keep(leading);
+            self.ensure_space(leading);
             let mut left = MARGIN + indent;
-            if look.face == Style::Bold {
+            if style.face == Style::Bold {
                 self.area(left, total, leading, SHADE);
             }
             if first {
@@ -348,7 +361,7 @@ impl<'a> Flow<'a> {
                         Some(Align::Center) => free / 2.0,
                         Some(Align::End) => free,
                     };
-                    self.put(text, left + PADDING + shift, look);
+                    self.put(text, left + PADDING + shift, style);
                 }
                 left += width;
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use krilla::text::Font;
 use ttf_parser::{Face, GlyphId};
 
-use crate::export::block::{Block, Look, Span, walk};
+use crate::export::block::{Block, Span, TextStyle, walk};
 use crate::export::document::Document;
 use crate::export::error::ExportError;
 
@@ -14,15 +14,15 @@ const BOLD: &[u8] = include_bytes!("../../../fonts/NotoSans-Bold.ttf");
 const ITALIC: &[u8] = include_bytes!("../../../fonts/NotoSans-Italic.ttf");
 const MONO: &[u8] = include_bytes!("../../../fonts/NotoSansMono-Regular.ttf");
 
-/// One face.
+/// A loaded font face.
 pub(super) struct Typeface {
     face: Face<'static>,
-    /// The same face as the writer of PDF wants it.
+    /// The same face as a font of the PDF writer.
     pub(super) font: Font,
     units_per_em: f32,
 }
 
-/// Which face.
+/// Selects one of the four faces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Style {
     Regular,
@@ -39,7 +39,7 @@ pub(super) struct Fonts {
     mono: Typeface,
 }
 
-/// One glyph: its face, number and width in parts of the font's size.
+/// A glyph's face, id, and advance as a fraction of the font size.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Glyph {
     pub(super) style: Style,
@@ -48,12 +48,12 @@ pub(super) struct Glyph {
 }
 
 impl Style {
-    /// The face of a look; strong and stressed text is strong.
-    pub(super) const fn of(look: Look) -> Self {
-        match look {
-            Look { code: true, .. } => Self::Mono,
-            Look { strong: true, .. } => Self::Bold,
-            Look { emphasis: true, .. } => Self::Italic,
+    /// Returns the face for a text style. Bold takes precedence over italic.
+    pub(super) const fn of(text_style: TextStyle) -> Self {
+        match text_style {
+            TextStyle { code: true, .. } => Self::Mono,
+            TextStyle { strong: true, .. } => Self::Bold,
+            TextStyle { emphasis: true, .. } => Self::Italic,
             _ => Self::Regular,
         }
     }
@@ -102,7 +102,8 @@ impl Fonts {
         }
     }
 
-    /// The glyph of a character in a face, or in the one of fixed width, which has arrows, figures and lines besides.
+    /// Returns a character's glyph in a face, falling back to the monospace face, which also has arrows, shapes and box lines, and
+    /// then to the regular one.
     fn glyph(&self, style: Style, letter: char) -> Option<Glyph> {
         let letter = plain(letter);
         [style, Style::Mono, Style::Regular]
@@ -117,7 +118,7 @@ impl Fonts {
             })
     }
 
-    /// What is drawn for a character: itself, the replacement character if no face has it, or nothing if it is invisible.
+    /// Returns the character to draw and its glyph: the replacement character if no face has it, or `None` if it is invisible.
     pub(super) fn drawn(&self, style: Style, letter: char) -> Option<(char, Glyph)> {
         if is_invisible(letter) {
             return None;
@@ -129,19 +130,19 @@ impl Fonts {
     /// The visible characters of a document that have no glyph.
     pub(super) fn missing(&self, document: &Document) -> BTreeSet<char> {
         let mut missing = BTreeSet::new();
-        let mut see = |text: &str| {
+        let mut check = |text: &str| {
             let lacking = text
                 .chars()
                 .filter(|letter| *letter != '\n' && !is_invisible(*letter));
             missing.extend(lacking.filter(|letter| self.glyph(Style::Regular, *letter).is_none()));
         };
         let lines = [&document.title, &document.company, &document.footer];
-        lines.into_iter().for_each(|line| see(line));
-        see(&document.byline());
+        lines.into_iter().for_each(|line| check(line));
+        check(&document.byline());
         for section in &document.sections {
-            see(&section.heading);
+            check(&section.heading);
             walk(&section.blocks, &mut |block| {
-                let mut spans = |spans: &[Span]| spans.iter().for_each(|span| see(&span.text));
+                let mut spans = |spans: &[Span]| spans.iter().for_each(|span| check(&span.text));
                 match block {
                     Block::Heading { spans: text, .. } | Block::Paragraph { spans: text } => {
                         spans(text)
@@ -153,7 +154,7 @@ impl Fonts {
                             .chain(table.rows.iter().flatten())
                             .for_each(|cell| spans(cell));
                     }
-                    Block::Code { text, .. } => see(text),
+                    Block::Code { text, .. } => check(text),
                     _ => {}
                 }
             });
@@ -167,8 +168,7 @@ const fn is_invisible(letter: char) -> bool {
     matches!(letter, '\u{ad}' | '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}')
 }
 
-/// Blanks and hyphens that differ only in breaking are drawn as their plain sort; marks of no width are drawn as the narrowest blank's
-/// glyph would be, that is, not at all, so they stand for themselves only in formats that keep them.
+/// Maps variants of the space, including the zero-width one, and of the hyphen to their ASCII forms.
 const fn plain(letter: char) -> char {
     match letter {
         '\u{a0}' | '\u{2000}'..='\u{200b}' | '\u{202f}' | '\u{205f}' | '\u{3000}' | '\t' => ' ',

@@ -5,7 +5,7 @@
 use super::font::{Fonts, Glyph, Style};
 use crate::export::block::Span;
 
-/// Glyphs of one look that stand together.
+/// A run of glyphs in one style.
 #[derive(Clone, Debug)]
 pub(super) struct Piece {
     pub(super) text: String,
@@ -23,7 +23,7 @@ pub(super) struct Line {
     pub(super) width: f32,
 }
 
-/// Breaks spans into lines of at most `width` points at a size in points. `face` is the face of text without a look of its own.
+/// Breaks spans into lines of at most `width` points, at a font size in points. `face` is used for unstyled text.
 pub(super) fn lines(
     spans: &[Span],
     fonts: &Fonts,
@@ -72,26 +72,26 @@ impl Breaker<'_> {
         };
         let advance = glyph.advance * self.size;
         if letter == ' ' {
-            self.place();
-            // A blank that does not fit is the break itself. Elsewhere, code's indentation too, it stands.
+            self.flush_word();
+            // A space that does not fit is dropped at the line break. Other spaces are kept, including the indentation of code.
             if self.line.width + advance <= self.width {
                 push(&mut self.line, letter, glyph, advance, span);
             }
             return;
         }
         if self.word.width + advance > self.width && !self.word.pieces.is_empty() {
-            self.place();
+            self.flush_word();
             self.newline();
         }
         push(&mut self.word, letter, glyph, advance, span);
         // Words may break after a hyphen or a slash.
         if letter == '-' || letter == '/' {
-            self.place();
+            self.flush_word();
         }
     }
 
-    /// Puts the word on the line, or on a new one where it does not fit.
-    fn place(&mut self) {
+    /// Moves the pending word to the current line, or to a new one if it does not fit.
+    fn flush_word(&mut self) {
         let word = std::mem::take(&mut self.word);
         if word.pieces.is_empty() {
             return;
@@ -104,12 +104,12 @@ impl Breaker<'_> {
     }
 
     fn newline(&mut self) {
-        self.place();
+        self.flush_word();
         self.done.push(std::mem::take(&mut self.line));
     }
 
     fn finish(mut self) -> Vec<Line> {
-        self.place();
+        self.flush_word();
         if !self.line.pieces.is_empty() {
             self.done.push(self.line);
         }
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn words_go_on_the_line_while_there_is_room() {
+    fn words_fill_the_line_while_they_fit() {
         assert_eq!(broken("uno dos tres", 1000.0), ["uno dos tres"]);
         assert_eq!(broken("uno dos tres", 42.0), ["uno dos ", "tres"]);
         assert_eq!(broken("uno\ndos", 1000.0), ["uno", "dos"]);

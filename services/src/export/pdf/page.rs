@@ -33,7 +33,7 @@ const LINK: Colour = Colour {
     blue: 0xd0,
 };
 
-/// Something laid on a page.
+/// An item to draw on a page.
 pub(super) enum Item {
     /// A line of text: left edge, baseline, size, colour.
     Text {
@@ -103,7 +103,7 @@ impl Page {
                 }
             }
         }
-        foot(&mut surface, document, fonts, number, count);
+        draw_footer(&mut surface, document, fonts, number, count);
         surface.finish();
         for (rect, target) in links {
             let target = Target::Action(Action::Link(LinkAction::new(target)));
@@ -116,8 +116,8 @@ impl Page {
     }
 }
 
-/// The branding's line and the page's number, in as many lines as they take: three at most, by the footer's bound.
-fn foot(
+/// Draws the footer text and the page number. The footer's length limit keeps this to three lines.
+fn draw_footer(
     surface: &mut Surface<'_>,
     document: &Document,
     fonts: &Fonts,
@@ -132,11 +132,11 @@ fn foot(
         text: footer,
         ..Span::default()
     };
-    let room = WIDTH - 2.0 * MARGIN;
+    let text_width = WIDTH - 2.0 * MARGIN;
     let mut baseline = HEIGHT - MARGIN + 2.5 * FOOTER_SIZE;
-    for line in lines(&[span], fonts, FOOTER_SIZE, room, Style::Regular) {
-        let place = [(WIDTH - line.width) / 2.0, baseline, FOOTER_SIZE];
-        text(surface, fonts, &line, place, GREY, &mut Vec::new());
+    for line in lines(&[span], fonts, FOOTER_SIZE, text_width, Style::Regular) {
+        let position = [(WIDTH - line.width) / 2.0, baseline, FOOTER_SIZE];
+        text(surface, fonts, &line, position, GREY, &mut Vec::new());
         baseline += 1.3 * FOOTER_SIZE;
     }
 }

@@ -1,11 +1,15 @@
 //! Tests that each loss has its warning, and that files carry the document's language and a plain name.
 
 use super::{document, sample, written};
-use crate::analysis::Tongue;
+use crate::analysis::OutputLanguage;
 use crate::export::{Format, Source, ascii_file_name, warnings};
 
 fn warned(content: &str, format: Format) -> Vec<String> {
-    warnings(&document("T", &[("H", content)]), format, Tongue::English)
+    warnings(
+        &document("T", &[("H", content)]),
+        format,
+        OutputLanguage::English,
+    )
 }
 
 #[test]
@@ -45,13 +49,13 @@ fn each_loss_has_one_warning() {
             "{content}: {found:?}"
         );
     }
-    let found = warnings(&sample(), Format::Markdown, Tongue::Spanish);
+    let found = warnings(&sample(), Format::Markdown, OutputLanguage::Spanish);
     let expected = "Los metadatos que el formato no admite se omiten (keywords, subject, versión).";
     assert_eq!(found, [expected]);
 }
 
 #[test]
-fn what_is_kept_has_no_warning() {
+fn preserved_content_has_no_warning() {
     let content = "Write to <eva@example.com>,<br>soon. Match [^a-z].\tTe\u{ad}xt\n\n\
                    | a | b |\n|---|---|\n| 1 | [2](https://example.com/2) |\n| 3 |\n4 | 5\n| 6 | 7 | |\n\n\
                    > | a |\n> |---|\n> | 1 |\n> | 2 |";
@@ -67,8 +71,8 @@ fn what_is_kept_has_no_warning() {
 
 #[test]
 fn a_footnote_keeps_its_label_and_text() {
-    let noted = document("T", &[("H", "Sales[^1] grew.\n\n[^1]: Estimated.\n\nEnd.")]);
-    let text = written(&noted, Format::Txt);
+    let with_footnote = document("T", &[("H", "Sales[^1] grew.\n\n[^1]: Estimated.\n\nEnd.")]);
+    let text = written(&with_footnote, Format::Txt);
     assert!(
         text.contains("Sales[1] grew.\n\n[1] Estimated.\n\nEnd."),
         "{text}"

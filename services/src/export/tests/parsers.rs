@@ -110,7 +110,7 @@ const ALLOWED: &[&str] = &[
     "s",
 ];
 
-/// That a page is well formed and holds nothing that runs or is fetched. Its text is returned.
+/// Asserts that a page is well formed and has nothing that runs or is fetched. Returns its text.
 pub(super) fn check_html(html: &str) -> String {
     let found = tags(html);
     assert_eq!(*found.bad.borrow(), Vec::<String>::new(), "{html}");
@@ -135,7 +135,7 @@ pub(super) fn parts(package: &[u8]) -> BTreeMap<String, String> {
     found
 }
 
-/// The control words that the writer of RTF knows.
+/// The control words that the RTF writer uses.
 const KNOWN: &[&str] = &[
     "rtf",
     "ansi",
@@ -208,7 +208,7 @@ const KNOWN: &[&str] = &[
     "u",
 ];
 
-/// That every group of an RTF closes, and every control word is one that the writer knows.
+/// Asserts that every RTF group is closed and that every control word is a known one.
 pub(super) fn check_rtf(rtf: &str) {
     assert!(rtf.is_ascii(), "{rtf}");
     let mut depth = 0_i32;
@@ -221,11 +221,14 @@ pub(super) fn check_rtf(rtf: &str) {
                 if letters.next_if(|next| "\\{}*".contains(*next)).is_some() {
                     continue;
                 }
-                let mut word = String::new();
+                let mut control_word = String::new();
                 while let Some(next) = letters.next_if(char::is_ascii_alphabetic) {
-                    word.push(next);
+                    control_word.push(next);
                 }
-                assert!(KNOWN.contains(&word.as_str()), "\\{word} in {rtf}");
+                assert!(
+                    KNOWN.contains(&control_word.as_str()),
+                    "\\{control_word} in {rtf}"
+                );
             }
             _ => {}
         }

@@ -4,13 +4,13 @@ use proptest::prelude::*;
 
 use super::parsers::{check_html, check_rtf, parts};
 use super::{section, written};
-use crate::analysis::Tongue;
-use crate::export::parse::{self, Notes};
+use crate::analysis::OutputLanguage;
+use crate::export::parse::{self, ParseStats};
 use crate::export::{
     Align, Block, Document, Format, Source, Span, Table, block, markdown, render, validate,
 };
 
-/// Blocks whose text is made of marks and letters, so that what is not escaped shows.
+/// Texts that mix Markdown syntax with letters, so that missing escapes are detected.
 fn texts() -> impl Strategy<Value = String> {
     "[a-c*_`~\\[\\]<>#|!\\\\&.1+=:-]{1,6}( [a-c*_`~\\[\\]<>#|!\\\\&.1+=:-]{1,6}){0,4}"
 }
@@ -70,8 +70,8 @@ proptest! {
     #[test]
     fn markdown_reads_back_as_it_was(blocks in blocks_of(2)) {
         let written = markdown::blocks(&blocks);
-        let read = parse::markdown(&written, &mut Notes::default()).expect("tables are narrow");
-        // The comment that parts two lists is shown as text; it is no block of the document.
+        let read = parse::markdown(&written, &mut ParseStats::default()).expect("tables are narrow");
+        // The comment that separates two lists is parsed as text, but is not a block of the original document.
         let read = without_comments(read);
         prop_assert_eq!(read, blocks, "{}", written);
     }
@@ -88,7 +88,7 @@ proptest! {
             prop_assert!(roxmltree::Document::parse(&part).is_ok());
         }
         prop_assert!(render(&document, Format::Pdf).expect("it can be written").bytes.starts_with(b"%PDF-"));
-        let scores = validate(&document, Tongue::English);
+        let scores = validate(&document, OutputLanguage::English);
         prop_assert!((0.0..=1.0).contains(&scores.overall));
     }
 }

@@ -9,17 +9,17 @@ use serde_json::{Map, Value, json};
 use super::run;
 use crate::workflow::{Effect, Event, Run, Status, StepSource, StepType};
 
-/// A definition whose steps only lead to later ones, so that it has no cycle; steps that nothing leads to are put behind the first.
+/// Acyclic definitions, in which steps refer only to later ones. Unreferenced steps become successors of the first.
 fn definitions() -> impl Strategy<Value = Value> {
     let kinds = prop::sample::select(StepType::ALL.to_vec());
     let step = (kinds, any::<[u8; 3]>(), 0_u32..3, prop::bool::ANY);
     prop::collection::vec(step, 1..10).prop_map(|steps| {
         let count = steps.len();
-        let later = |at: usize, dice: u8| (at + 1 < count).then(|| format!("s{}", at + 1 + usize::from(dice) % (count - at - 1)));
+        let later = |at: usize, random_byte: u8| (at + 1 < count).then(|| format!("s{}", at + 1 + usize::from(random_byte) % (count - at - 1)));
         let mut built: Vec<Map<String, Value>> = Vec::new();
         for (at, (kind, [first, second, third], retries, guarded)) in steps.into_iter().enumerate() {
             let (within, next) = (later(at, first), later(at, second));
-            // The last step has nowhere to lead: it is work.
+            // The last step has no later step to refer to, so it is a task.
             let kind = if within.is_some() { kind } else { StepType::Task };
             let mut step = json!({"name": format!("s{at}"), "step_type": kind.name(), "max_retries": retries, "timeout": 10});
             let fields = step.as_object_mut().expect("it is an object");
@@ -41,7 +41,7 @@ fn definitions() -> impl Strategy<Value = Value> {
             }
             built.push(step.as_object().expect("it is an object").clone());
         }
-        // Whatever is not led to follows the first.
+        // Unreferenced steps follow the first.
         let led: BTreeSet<String> = built
             .iter()
             .flat_map(|step| {
@@ -57,21 +57,21 @@ fn definitions() -> impl Strategy<Value = Value> {
     })
 }
 
-/// One move of whoever drives the run: which attempt at work, and what happens to it or to the run.
+/// Random executor actions: each selects a running attempt, and an event for it or for the run.
 fn moves() -> impl Strategy<Value = Vec<(u8, u8)>> {
     prop::collection::vec((any::<u8>(), 0_u8..40), 0..60)
 }
 
-fn event(run: &Run, which: u8, what: u8) -> Event {
-    let at_work = run.at_work();
-    let ticket = at_work
-        .get(usize::from(which) % at_work.len().max(1))
+fn event(run: &Run, which: u8, kind: u8) -> Event {
+    let running = run.at_work();
+    let ticket = running
+        .get(usize::from(which) % running.len().max(1))
         .map_or(999_999, |(ticket, _)| *ticket);
-    match what {
+    match kind {
         0..=2 => Event::Failed {
             ticket,
             reason: "dice".to_owned(),
-            may_retry: what > 0,
+            may_retry: kind > 0,
         },
         3 => Event::Pause,
         4..=5 => Event::Resume,
@@ -93,14 +93,14 @@ fn event(run: &Run, which: u8, what: u8) -> Event {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
-    fn any_interleaving_ends_goes_on_equally_and_loses_no_progress(definition in definitions(), moves in moves()) {
+    fn any_interleaving_terminates_survives_serialization_and_keeps_progress(definition in definitions(), moves in moves()) {
         let mut one = run(definition);
         let mut now_ms = 0;
         let mut progress = 0.0;
         let mut open: BTreeSet<u64> = BTreeSet::new();
         let mut ended = 0;
         let random = moves.len();
-        // Dice first; then a driver that ends everything, which must come to an end.
+        // Apply the random events first, then finish every attempt; the run must terminate.
         let mut effects = one.handle(Event::Begin, now_ms);
         for step in 0..random + 30_000 {
             for effect in effects {
@@ -116,15 +116,15 @@ proptest! {
             prop_assert!(one.progress() >= progress && one.progress() <= 1.0);
             progress = one.progress();
             prop_assert_eq!(one.status() == Status::Completed, (progress - 1.0).abs() < 1e-12);
-            let at_work: BTreeSet<u64> = one.at_work().iter().map(|(ticket, _)| *ticket).collect();
-            prop_assert!(at_work.is_subset(&open));
+            let running: BTreeSet<u64> = one.at_work().iter().map(|(ticket, _)| *ticket).collect();
+            prop_assert!(running.is_subset(&open));
             if one.status().has_ended() {
                 break;
             }
             let event = match moves.get(step) {
-                Some((which, what)) => event(&one, *which, *what),
+                Some((which, kind)) => event(&one, *which, *kind),
                 None if one.status() == Status::Paused => Event::Resume,
-                None => match at_work.first() {
+                None => match running.first() {
                     Some(ticket) => Event::Finished { ticket: *ticket, output: json!({ "v": step % 3 }) },
                     None => {
                         now_ms = now_ms.max(one.next_wake_ms().expect("a run that goes on waits for something"));
@@ -136,7 +136,7 @@ proptest! {
             if let Event::Finished { ticket, .. } | Event::Failed { ticket, .. } = &event {
                 open.remove(ticket);
             }
-            // Written down and read again, it goes on equally. Every time while the dice roll; later now and then.
+            // A serialized and restored run behaves the same. Checked at every random event, and periodically after that.
             if step < random || step % 64 == 0 {
                 let written = serde_json::to_vec(&one).expect("plain data");
                 let mut other: Run = serde_json::from_slice(&written).expect("it was just written");
@@ -144,7 +144,7 @@ proptest! {
                 prop_assert_eq!(other.handle(event.clone(), now_ms), one.clone().handle(event.clone(), now_ms));
             }
             if event == Event::Adopt {
-                // Its attempts are lost with whoever drove it.
+                // The running attempts are lost with the previous executor.
                 open.clear();
             }
             effects = one.handle(event, now_ms);
@@ -152,6 +152,6 @@ proptest! {
         prop_assert!(one.status().has_ended(), "{:?}", one.status());
         prop_assert_eq!(ended, 1);
         prop_assert!(open.is_empty(), "{:?} are left at work", open);
-        prop_assert!(one.to_come().is_empty());
+        prop_assert!(one.remaining_steps().is_empty());
     }
 }

@@ -46,7 +46,7 @@ fn ours(requests: &[Request]) -> Pass {
     let mut forest = Forest::new();
     let mut pass = Pass { query_ns: Vec::new(), store_ns: 0, stored_blocks: 0, matched: Vec::new() };
     for request in requests {
-        // Copied before the clock starts, as the other's argument is: keys that were just computed are in the cache.
+        // Copied before the clock starts, like the argument of `RadixTree`: keys that were just computed are in the CPU cache.
         let keys = request.keys.clone();
         let began = Instant::now();
         let matched = forest.match_prefix(&keys);

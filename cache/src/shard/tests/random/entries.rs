@@ -10,15 +10,15 @@ use super::{Entry, EntryBox, EntryClass, Player};
 
 pub(super) const BOXES: u16 = 4;
 
-/// One thing done with entries, in small numbers.
+/// One entry operation, with small numbers for boxes and keys.
 #[derive(Clone, Debug)]
 pub(super) enum EntryStep {
     Get(u16, u8),
     Put((u16, u8), usize, EntryClass, Option<u64>),
     Expire(u16, u8, Option<u64>),
     Remove(u16, u8),
-    /// Asks for room; where there is, it is taken.
-    Room((u16, u8), usize, EntryClass),
+    /// Checks for capacity, and stores the entry if there is some.
+    PutIfCapacity((u16, u8), usize, EntryClass),
     Clear(u16),
     List(u16, usize),
     Due(u16),
@@ -26,15 +26,15 @@ pub(super) enum EntryStep {
 
 pub(super) fn entry_steps() -> impl Strategy<Value = EntryStep> {
     let classes = || prop_oneof![Just(EntryClass::Kept), Just(EntryClass::Cached)];
-    let places = || (0..BOXES, 0..4_u8);
+    let targets = || (0..BOXES, 0..4_u8);
     prop_oneof![
-        3 => places().prop_map(|(at, key)| EntryStep::Get(at, key)),
-        4 => (places(), 0..3_000_usize, classes(), ttls())
-            .prop_map(|(place, bytes, class, ttl_ms)| EntryStep::Put(place, bytes, class, ttl_ms)),
-        1 => (places(), ttls()).prop_map(|((at, key), ttl_ms)| EntryStep::Expire(at, key, ttl_ms)),
-        1 => places().prop_map(|(at, key)| EntryStep::Remove(at, key)),
-        2 => (places(), 0..3_000_usize, classes())
-            .prop_map(|(place, bytes, class)| EntryStep::Room(place, bytes, class)),
+        3 => targets().prop_map(|(at, key)| EntryStep::Get(at, key)),
+        4 => (targets(), 0..3_000_usize, classes(), ttls())
+            .prop_map(|(target, bytes, class, ttl_ms)| EntryStep::Put(target, bytes, class, ttl_ms)),
+        1 => (targets(), ttls()).prop_map(|((at, key), ttl_ms)| EntryStep::Expire(at, key, ttl_ms)),
+        1 => targets().prop_map(|(at, key)| EntryStep::Remove(at, key)),
+        2 => (targets(), 0..3_000_usize, classes())
+            .prop_map(|(target, bytes, class)| EntryStep::PutIfCapacity(target, bytes, class)),
         1 => (0..BOXES).prop_map(EntryStep::Clear),
         1 => (0..BOXES, 0..4_000_usize).prop_map(|(at, bytes)| EntryStep::List(at, bytes)),
         1 => (0..BOXES).prop_map(EntryStep::Due),
@@ -42,7 +42,7 @@ pub(super) fn entry_steps() -> impl Strategy<Value = EntryStep> {
 }
 
 impl Player {
-    /// Does one thing and compares the outcome; gives what the shard asks for.
+    /// Runs one operation and compares its outcome with the model. Returns the shard's effects.
     pub(super) fn play_entry(&mut self, step: &EntryStep) -> Vec<Effect> {
         let mut effects = Vec::new();
         let (now, version) = (self.now, self.ticket);
@@ -64,7 +64,7 @@ impl Player {
                     self.entries.insert((at, key), entry);
                 }
             }
-            EntryStep::Room((at, key), bytes, class) => {
+            EntryStep::PutIfCapacity((at, key), bytes, class) => {
                 if table.has_room(EntryBox(at), &[key], bytes, 0) {
                     let entry = new(key, bytes, class, None);
                     let put = table.put(EntryBox(at), &[key], entry.clone());
@@ -88,18 +88,18 @@ impl Player {
             EntryStep::Clear(at) => {
                 let known = self.entries.len();
                 self.entries.retain(|(of, _), _| *of != at);
-                let gone = u64::try_from(known - self.entries.len()).unwrap();
-                assert_eq!(table.clear(EntryBox(at)), gone);
+                let removed = u64::try_from(known - self.entries.len()).unwrap();
+                assert_eq!(table.clear(EntryBox(at)), removed);
             }
             EntryStep::List(at, bytes) => self.list(at, bytes),
             EntryStep::Due(at) => self.due(at),
         }
-        // Entries tell the shard no time; what is compared afterwards needs it.
+        // Entry operations do not advance the shard's clock, which the later comparison needs.
         self.shard.handle(Event::Tick, now, &mut effects);
         effects
     }
 
-    /// All parts of a list are what the box holds, in order.
+    /// Asserts that paging through a box returns all its entries, in order.
     fn list(&mut self, at: u16, bytes: usize) {
         let (mut effects, mut listed) = (Vec::new(), Vec::new());
         let table = self.shard.entries(&mut effects);
@@ -119,13 +119,13 @@ impl Player {
         assert_eq!(listed, known);
     }
 
-    /// What is due is what the map's times say.
+    /// Asserts that the expired keys and boxes match the model.
     fn due(&mut self, at: u16) {
         let mut effects = Vec::new();
         let table = self.shard.entries(&mut effects);
-        let is_over = |entry: &Entry| entry.expires.is_some_and(|expires| expires <= self.now);
+        let is_expired = |entry: &Entry| entry.expires.is_some_and(|expires| expires <= self.now);
         let due: BTreeSet<_> = table.due(EntryBox(at), self.now, 99).into_iter().collect();
-        let known = self.entries.iter().filter(|(_, entry)| is_over(entry));
+        let known = self.entries.iter().filter(|(_, entry)| is_expired(entry));
         let here = known.clone().filter(|((of, _), _)| *of == at);
         assert_eq!(due, here.map(|((_, key), _)| Arc::from([*key])).collect());
         let boxes: BTreeSet<_> = table.due_boxes(self.now, 99).into_iter().collect();

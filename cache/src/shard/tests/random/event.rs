@@ -84,36 +84,36 @@ impl Player {
 
     /// A quota for one arena's domain, and none for the others.
     fn quotas(&mut self, arena: u32, pages: u64, tokens_max: Option<u64>) -> Event {
-        let place = super::place_of(arena);
+        let location = super::location_of(arena);
         let bytes_max = pages * u64::from(PAGE_BYTES);
         let quota = Quota {
             bytes_max,
             tokens_max,
-            // Half of the time the shard's.
+            // Half of the time, this is the shard's policy.
             policy: PolicyKind::all()
                 .nth(usize::try_from(pages).unwrap() % (2 * PolicyKind::all().count())),
         };
-        self.quota = Some((place, quota));
+        self.quota = Some((location, quota));
         Event::Quotas {
-            quotas: vec![(place, quota)],
+            quotas: vec![(location, quota)],
         }
     }
 
-    /// The end of a reservation or a lease.
+    /// Returns the event that ends a reservation or a lease.
     fn ending(&mut self, ticket: Ticket, step: &Step) -> Event {
         match *step {
             Step::Commit(pick) => {
-                self.name(pick);
+                self.pick_reservation(pick);
                 Event::Commit {
                     ticket,
-                    reservation: self.named,
+                    reservation: self.target,
                 }
             }
             Step::Abort(pick) => {
-                self.name(pick);
-                self.reservations.remove(&self.named);
+                self.pick_reservation(pick);
+                self.reservations.remove(&self.target);
                 Event::Abort {
-                    reservation: self.named,
+                    reservation: self.target,
                 }
             }
             Step::Release(pick) => {
@@ -165,8 +165,8 @@ impl Player {
         }
     }
 
-    fn name(&mut self, pick: usize) {
+    fn pick_reservation(&mut self, pick: usize) {
         let reservation = pick_of(&self.reservations, pick).copied();
-        self.named = reservation.unwrap_or(ReservationId(99_999));
+        self.target = reservation.unwrap_or(ReservationId(99_999));
     }
 }

@@ -8,7 +8,7 @@ use super::{
 use crate::arena::Extents;
 
 impl Player {
-    /// Takes one effect in, in order, and checks what it may say.
+    /// Checks one effect against the model, and applies it.
     #[expect(
         clippy::too_many_lines,
         reason = "one arm a step and effect, and nothing else"
@@ -60,8 +60,8 @@ impl Player {
             }
             (Step::Evict(..), Effect::Evicted { shrinkable, .. }) => {
                 for block in shrinkable {
-                    assert_ne!(block.leeway, Leeway::NONE);
-                    self.observe_set_aside(&block.key, &block.lent);
+                    assert_ne!(block.leeway, ContractId::NONE);
+                    self.observe_recast_lease(&block.key, &block.lent);
                 }
             }
             (Step::Gather(_), Effect::Scattered { blocks, .. }) => {
@@ -70,14 +70,14 @@ impl Player {
                         lent.extents.as_slice().len() > 1,
                         "{lent:?} is in one piece"
                     );
-                    self.observe_set_aside(key, lent);
+                    self.observe_recast_lease(key, lent);
                 }
             }
             (
                 Step::Commit(_),
                 Effect::Stored { .. } | Effect::Known { .. } | Effect::Refused { .. },
             ) => {
-                self.observe_commit(self.named, effect);
+                self.observe_commit(self.target, effect);
             }
             (Step::Remove(keys), Effect::Removed { blocks, .. }) => {
                 let removed = keys
@@ -101,17 +101,17 @@ impl Player {
             (_, Effect::Discard { .. } | Effect::ArenaClosed { .. }) => self.observe_memory(effect),
             (_, Effect::Resized { fit, .. }) => self.observe_fit(*fit, before),
             (_, Effect::Adopted { blocks, .. }) => {
-                let apart = self.shard.quotas.apart();
-                let apart: u64 = apart
-                    .map(|account| self.shard.use_of(&account.place).blocks)
+                let separate = self.shard.quotas.separate();
+                let separate: u64 = separate
+                    .map(|account| self.shard.use_of(&account.location).blocks)
                     .sum();
-                assert_eq!(*blocks + apart, u64::from(told_blocks(&self.shard)));
+                assert_eq!(*blocks + separate, u64::from(block_count(&self.shard)));
             }
             _ => {}
         }
     }
 
-    /// New limits cost nothing where they cannot be kept, and never raise what may be used but as far as they say.
+    /// Checks a resize: `Nearing` requires an open lease or reservation, and `Pinned` must change nothing.
     fn observe_fit(&self, fit: Fit, before: &ShardStats) {
         let stats = self.shard.stats();
         match fit {
@@ -138,14 +138,14 @@ impl Player {
                 let of = (0..KEYS).find(|of| super::super::key(*of) == *key);
                 let known = of.map(|of| header_of(of).codec);
                 assert_eq!(known, Some(*codec), "told in another form");
-                assert_eq!(self.told.insert(*key, *run), None, "appeared twice");
+                assert_eq!(self.reported.insert(*key, *run), None, "appeared twice");
             }
             Effect::Vanished { key, slot } => {
-                let told = self.told.remove(key).expect("it had appeared");
-                assert_eq!(*slot, told.slot(), "of another run");
+                let reported_run = self.reported.remove(key).expect("it had appeared");
+                assert_eq!(*slot, reported_run.slot(), "of another run");
             }
             Effect::Recast { key, slot, codec } => {
-                assert_eq!(*slot, self.told[key].slot(), "of another run");
+                assert_eq!(*slot, self.reported[key].slot(), "of another run");
                 let is_form = |(of, form): (&usize, &BlockHeader)| {
                     super::super::key(*of) == *key && form.codec == *codec
                 };
@@ -233,7 +233,7 @@ impl Player {
         }
     }
 
-    /// Nobody who reads or writes a page may find it given to another.
+    /// Asserts that no reader or writer holds a page.
     fn assert_free(&self, arena: u32, page: u32) {
         let holds =
             |held: &Held| pages_of(held.arena, &held.extents).any(|held| held == (arena, page));
@@ -248,8 +248,8 @@ impl Player {
         );
     }
 
-    /// A block that is lent to be put elsewhere stays, and is what it was.
-    fn observe_set_aside(&mut self, key: &BlockKey, lent: &Lent) {
+    /// Records a block leased for re-encoding or moving, and asserts that it is unchanged.
+    fn observe_recast_lease(&mut self, key: &BlockKey, lent: &Lent) {
         let of = (0..KEYS).find(|of| super::super::key(*of) == *key);
         let of = of.expect("a block that is known");
         assert_eq!(lent.header, self.form_of(of));
@@ -264,7 +264,7 @@ impl Player {
         );
     }
 
-    /// A block takes its new form, or it is gone, or took one meanwhile that this one would undo.
+    /// Checks a re-encoding's commit. It succeeds, unless the block is gone or has meanwhile become coarser.
     fn observe_recast(&mut self, of: usize, form: BlockHeader, effect: &Effect) {
         match effect {
             Effect::Stored { .. } => {
@@ -304,7 +304,7 @@ impl Player {
         );
         assert_eq!(
             is_refused,
-            self.doomed.contains(&id),
+            self.invalidated.contains(&id),
             "late writes are harmless"
         );
         assert_eq!(
@@ -331,11 +331,11 @@ impl Player {
             panic!("{step:?}")
         };
         self.blocks.retain(|_, block| block.arena != *arena);
-        let doomed = self
+        let invalidated = self
             .reservations
             .iter()
             .filter(|(_, (_, _, held))| held.arena == *arena);
-        self.doomed.extend(doomed.map(|(id, _)| *id));
+        self.invalidated.extend(invalidated.map(|(id, _)| *id));
     }
 
     fn observe_memory(&mut self, effect: &Effect) {
@@ -364,6 +364,6 @@ impl Player {
     }
 }
 
-fn told_blocks(shard: &Shard) -> u32 {
+fn block_count(shard: &Shard) -> u32 {
     u32::try_from(shard.forest.len()).unwrap()
 }

@@ -76,7 +76,7 @@ fn block_steps() -> BoxedStrategy<Step> {
         3 => (keys(), any::<bool>(), terms())
             .prop_map(|(keys, is_use, term)| Step::Get { keys, is_use, term }),
         8 => reserve.prop_map(|(of, arena, pin, ttl_ms, term, flaw)| Step::Reserve {
-            of, arena: if flaw < 20 { 0 } else { arena }, retain: Retain { pin, ttl_ms, leeway: Leeway::numbered(flaw % 3) }, term, is_malformed: flaw == 29,
+            of, arena: if flaw < 20 { 0 } else { arena }, retain: Retain { pin, ttl_ms, leeway: ContractId::numbered(flaw % 3) }, term, is_malformed: flaw == 29,
         }),
         8 => any::<usize>().prop_map(Step::Commit),
         1 => any::<usize>().prop_map(Step::Abort),

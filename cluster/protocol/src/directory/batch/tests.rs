@@ -5,9 +5,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::directory::key::Tier;
 
-fn place() -> impl Strategy<Value = Place> {
+fn location() -> impl Strategy<Value = RecordLocation> {
     let key = any::<u128>().prop_map(DirectoryKey::from_u128);
-    (0..ultrakv_cache::SLOT_COUNT, key).prop_map(|(slot, key)| Place { slot, key })
+    (0..ultrakv_cache::SLOT_COUNT, key).prop_map(|(slot, key)| RecordLocation { slot, key })
 }
 
 fn form() -> impl Strategy<Value = Form> {
@@ -22,8 +22,11 @@ fn form() -> impl Strategy<Value = Form> {
 
 fn change() -> impl Strategy<Value = Change> {
     prop_oneof![
-        (place(), form()).prop_map(|(place, form)| Change::Add { place, form }),
-        place().prop_map(|place| Change::Remove { place }),
+        (location(), form()).prop_map(|(location, form)| Change::Add {
+            place: location,
+            form
+        }),
+        location().prop_map(|location| Change::Remove { place: location }),
     ]
 }
 
@@ -31,11 +34,9 @@ fn section() -> impl Strategy<Value = Section> {
     let boot = || any::<u128>().prop_map(BootId::from_u128);
     let node = || any::<u128>().prop_map(NodeId::from_u128);
     prop_oneof![
-        (node(), any::<u16>(), boot()).prop_map(|(node, shard, boot)| Section::Open(Life {
-            node,
-            shard,
-            boot
-        })),
+        (node(), any::<u16>(), boot()).prop_map(|(node, shard, boot)| Section::Open(
+            DirectoryIncarnation { node, shard, boot }
+        )),
         node().prop_map(Section::Close),
         (
             boot(),
@@ -51,10 +52,12 @@ fn section() -> impl Strategy<Value = Section> {
             .prop_map(|(boot, sequence)| Section::InventoryBegin { boot, sequence }),
         (boot(), any::<u64>())
             .prop_map(|(boot, sequence)| Section::InventoryEnd { boot, sequence }),
-        (boot(), any::<u64>(), place()).prop_map(|(boot, sequence, place)| Section::Correction {
-            boot,
-            sequence,
-            place
+        (boot(), any::<u64>(), location()).prop_map(|(boot, sequence, location)| {
+            Section::Correction {
+                boot,
+                sequence,
+                place: location,
+            }
         }),
     ]
 }
@@ -65,7 +68,7 @@ fn encode(sections: &[Section]) -> Vec<u8> {
     builder.finish()
 }
 
-/// A head that fits these records.
+/// Prepends a valid header to `records`.
 fn sealed(records: &[u8]) -> Vec<u8> {
     let mut bytes = b"UKVD\x01\0\0\0".to_vec();
     bytes.extend_from_slice(&xxh3_64(records).to_le_bytes());
@@ -77,14 +80,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn what_is_written_is_read(sections in proptest::collection::vec(section(), 0..12)) {
+    fn batches_round_trip(sections in proptest::collection::vec(section(), 0..12)) {
         let bytes = encode(&sections);
         prop_assert!(bytes.len() <= BATCH_BYTES_MAX);
         prop_assert_eq!(decode(&bytes).unwrap(), sections);
     }
 
     #[test]
-    fn one_meaning_has_one_encoding(
+    fn encoding_is_canonical(
         sections in proptest::collection::vec(section(), 1..6),
         at in any::<prop::sample::Index>(),
         bit in 0..8_u32,
@@ -115,7 +118,7 @@ proptest! {
     }
 
     #[test]
-    fn noise_is_refused_or_read_as_it_stands(
+    fn random_records_are_rejected_or_round_trip(
         ops in proptest::collection::vec((0..12_u8, 0..80_u8, any::<[u8; 4]>(), any::<[u8; 2]>()), 0..30),
     ) {
         let mut records = Vec::new();
@@ -135,11 +138,11 @@ proptest! {
 
 #[test]
 fn a_raft_entry_takes_a_thousand_changes_and_no_more_than_fit() {
-    let place = Place {
+    let location = RecordLocation {
         slot: 7,
         key: DirectoryKey::from_u128(1),
     };
-    let changes = vec![Change::Remove { place }; 1_000];
+    let changes = vec![Change::Remove { place: location }; 1_000];
     let report = Section::Report {
         boot: BootId::from_u128(5),
         sequence: 1,
@@ -152,7 +155,7 @@ fn a_raft_entry_takes_a_thousand_changes_and_no_more_than_fit() {
         "{} records are left",
         builder.room()
     );
-    let rest = vec![Change::Remove { place }; builder.room() - 1];
+    let rest = vec![Change::Remove { place: location }; builder.room() - 1];
     assert!(builder.push(&Section::Report {
         boot: BootId::from_u128(5),
         sequence: 2,
@@ -166,11 +169,11 @@ fn a_raft_entry_takes_a_thousand_changes_and_no_more_than_fit() {
 
 #[test]
 fn every_error_has_its_own_name_and_a_hint() {
-    let place = Place {
+    let location = RecordLocation {
         slot: 7,
         key: DirectoryKey::from_u128(1),
     };
-    let change = Record::of_change(&Change::Remove { place }).encode();
+    let change = Record::of_change(&Change::Remove { place: location }).encode();
     let boot = BootId::from_u128(5);
     let (mut report, _) = Record::of(&Section::Report {
         boot,

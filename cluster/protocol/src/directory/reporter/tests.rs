@@ -9,8 +9,8 @@ use crate::directory::{DirectoryKey, Tier};
 
 const BOOT: BootId = BootId::from_u128(9);
 
-fn place(number: u16) -> Place {
-    Place {
+fn location(number: u16) -> RecordLocation {
+    RecordLocation {
         slot: number % 3,
         key: DirectoryKey::from_u128(u128::from(number)),
     }
@@ -20,12 +20,12 @@ fn form(codec: u8) -> Form {
     Form::new(Tier::Host, codec).unwrap()
 }
 
-/// What a directory does with the sections of one life.
+/// A model of how the directory applies one incarnation's sections.
 #[derive(Default)]
 struct Listed {
     sequence: u64,
-    now: BTreeMap<Place, Form>,
-    before: BTreeMap<Place, Form>,
+    now: BTreeMap<RecordLocation, Form>,
+    before: BTreeMap<RecordLocation, Form>,
 }
 
 impl Listed {
@@ -42,8 +42,12 @@ impl Listed {
                 for change in changes {
                     self.before.remove(&change.place());
                     match change {
-                        Change::Add { place, form, .. } => self.now.insert(place, form),
-                        Change::Remove { place } => self.now.remove(&place),
+                        Change::Add {
+                            place: location,
+                            form,
+                            ..
+                        } => self.now.insert(location, form),
+                        Change::Remove { place: location } => self.now.remove(&location),
                     };
                 }
                 sequence
@@ -81,7 +85,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn lists_what_the_shard_holds_but_for_what_was_dropped(
+    fn listing_matches_the_shard_except_for_dropped_changes(
         steps in proptest::collection::vec(step(), 1..300),
         waiting_max in 1..60_usize,
     ) {
@@ -90,12 +94,12 @@ proptest! {
         for step in steps {
             match step {
                 Step::Change { number, codec: Some(codec) } => {
-                    let fresh = held.insert(place(number), form(codec)).is_none();
-                    reporter.add(place(number), form(codec), fresh);
+                    let fresh = held.insert(location(number), form(codec)).is_none();
+                    reporter.add(location(number), form(codec), fresh);
                 }
                 Step::Change { number, codec: None } => {
-                    if held.remove(&place(number)).is_some() {
-                        reporter.remove(place(number));
+                    if held.remove(&location(number)).is_some() {
+                        reporter.remove(location(number));
                     }
                 }
                 Step::Cut { records } => {
@@ -105,7 +109,7 @@ proptest! {
                 }
                 Step::Inventory => {
                     reporter.begin_inventory();
-                    held.iter().for_each(|(place, form)| reporter.add(*place, *form, true));
+                    held.iter().for_each(|(location, form)| reporter.add(*location, *form, true));
                     reporter.end_inventory();
                 }
             }
@@ -122,20 +126,20 @@ proptest! {
             prop_assert_eq!(&listed.now, &held);
         }
         // Only a lost removal leaves something listed that is not held, and then an inventory is due.
-        let stale = listed.now.keys().any(|place| !held.contains_key(place));
+        let stale = listed.now.keys().any(|location| !held.contains_key(location));
         prop_assert!(!stale || reporter.inventory_due());
     }
 }
 
 #[test]
-fn an_addition_and_its_removal_leave_nothing_to_say() {
+fn addition_and_its_removal_cancel_out() {
     let mut reporter = Reporter::new(BOOT, 10);
-    reporter.add(place(1), form(0), true);
-    reporter.remove(place(1));
+    reporter.add(location(1), form(0), true);
+    reporter.remove(location(1));
     assert_eq!(reporter.cut(100), None);
     // But a block that may be listed is removed, however often it changed since.
-    reporter.add(place(1), form(2), false);
-    reporter.remove(place(1));
+    reporter.add(location(1), form(2), false);
+    reporter.remove(location(1));
     let Some(Section::Report {
         sequence: 1,
         changes,
@@ -144,17 +148,17 @@ fn an_addition_and_its_removal_leave_nothing_to_say() {
     else {
         panic!("a removal waits");
     };
-    assert_eq!(changes, [Change::Remove { place: place(1) }]);
+    assert_eq!(changes, [Change::Remove { place: location(1) }]);
 }
 
 #[test]
 fn additions_are_dropped_first_and_a_lost_removal_makes_an_inventory_due() {
     let mut reporter = Reporter::new(BOOT, 2);
-    reporter.add(place(1), form(0), true);
-    reporter.add(place(2), form(0), true);
-    reporter.add(place(3), form(0), true);
-    reporter.remove(place(4));
-    reporter.remove(place(5));
+    reporter.add(location(1), form(0), true);
+    reporter.add(location(2), form(0), true);
+    reporter.add(location(3), form(0), true);
+    reporter.remove(location(4));
+    reporter.remove(location(5));
     assert_eq!(
         reporter.dropped(),
         Dropped {
@@ -163,7 +167,7 @@ fn additions_are_dropped_first_and_a_lost_removal_makes_an_inventory_due() {
         }
     );
     assert!(!reporter.inventory_due());
-    reporter.remove(place(6));
+    reporter.remove(location(6));
     assert_eq!(
         reporter.dropped(),
         Dropped {
@@ -175,20 +179,20 @@ fn additions_are_dropped_first_and_a_lost_removal_makes_an_inventory_due() {
 }
 
 #[test]
-fn no_place_waits_longer_than_one_round() {
+fn no_change_waits_longer_than_one_round() {
     let mut reporter = Reporter::new(BOOT, 100);
-    (0..9).for_each(|number| reporter.remove(place(number)));
+    (0..9).for_each(|number| reporter.remove(location(number)));
     let mut seen = Vec::new();
     for _ in 0..3 {
-        // Low places go on changing.
-        (0..3).for_each(|number| reporter.remove(place(number)));
+        // The lowest locations keep changing.
+        (0..3).for_each(|number| reporter.remove(location(number)));
         let Some(Section::Report { changes, .. }) = reporter.cut(4) else {
             panic!("changes wait");
         };
         seen.extend(changes.iter().map(Change::place));
     }
     assert!(
-        (0..9).all(|number| seen.contains(&place(number))),
+        (0..9).all(|number| seen.contains(&location(number))),
         "{seen:?}"
     );
 }

@@ -19,7 +19,7 @@ fn chains() -> Vec<Vec<BlockAddress>> {
         .collect()
 }
 
-/// Every block of them once.
+/// Every block of the chains, once.
 fn blocks() -> Vec<BlockAddress> {
     let blocks: BTreeSet<BlockAddress> = chains().into_iter().flatten().collect();
     blocks.into_iter().collect()
@@ -29,12 +29,12 @@ fn blocks() -> Vec<BlockAddress> {
 struct Shard {
     boot: u128,
     sequence: u64,
-    held: BTreeMap<Place, Form>,
-    /// What was listed before an inventory that runs.
-    before: BTreeMap<Place, Form>,
+    held: BTreeMap<RecordLocation, Form>,
+    /// The records from before a running inventory.
+    before: BTreeMap<RecordLocation, Form>,
 }
 
-/// What the directory should answer.
+/// The reference model of the directory.
 #[derive(Default)]
 struct Model {
     shards: BTreeMap<(u128, u16), Shard>,
@@ -42,11 +42,14 @@ struct Model {
 }
 
 impl Model {
-    fn holders(&self, place: Place) -> BTreeSet<BlockHolder> {
-        let shards = self.shards.iter().filter_map(|((node, shard), of)| {
-            let form = *of.held.get(&place).or_else(|| of.before.get(&place))?;
+    fn holders(&self, location: RecordLocation) -> BTreeSet<BlockHolder> {
+        let shards = self.shards.iter().filter_map(|((node, shard), state)| {
+            let form = *state
+                .held
+                .get(&location)
+                .or_else(|| state.before.get(&location))?;
             Some(BlockHolder {
-                life: life(*node, *shard, of.boot),
+                life: incarnation(*node, *shard, state.boot),
                 form,
             })
         });
@@ -55,9 +58,9 @@ impl Model {
 
     fn prefix(&self, chain: &[BlockAddress], accept: Accept) -> usize {
         let held = |address: &&BlockAddress| {
-            self.holders(Place::of(address))
+            self.holders(RecordLocation::of(address))
                 .iter()
-                .any(|holder| accept.takes(holder.form))
+                .any(|holder| accept.accepts(holder.form))
         };
         chain.iter().take_while(held).count()
     }
@@ -116,8 +119,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 impl Shard {
-    /// Does a step to the model of a shard and says what the directory is told of it.
-    fn told(&mut self, blocks: &[BlockAddress], step: Step) -> Option<Section> {
+    /// Applies a step to the model of a shard, and returns the section for the directory.
+    fn apply_step(&mut self, blocks: &[BlockAddress], step: Step) -> Option<Section> {
         let boot = BootId::from_u128(self.boot);
         match step {
             Step::Report { changes, .. } => {
@@ -149,22 +152,22 @@ impl Shard {
                 });
             }
             Step::Correction { block, late, .. } => {
-                let place = Place::of(&blocks[block]);
+                let location = RecordLocation::of(&blocks[block]);
                 let sequence = self.sequence.checked_sub(u64::from(late))?;
                 if !late {
-                    self.held.remove(&place);
-                    self.before.remove(&place);
+                    self.held.remove(&location);
+                    self.before.remove(&location);
                 }
                 return Some(Section::Correction {
                     boot,
                     sequence,
-                    place,
+                    place: location,
                 });
             }
             _ => {}
         }
         let changes = vec![Change::Remove {
-            place: Place::of(&blocks[0]),
+            place: RecordLocation::of(&blocks[0]),
         }];
         let sequence = if matches!(step, Step::Twice { .. }) {
             self.sequence
@@ -179,20 +182,23 @@ impl Shard {
     }
 
     fn change(&mut self, address: BlockAddress, form: Option<u8>) -> Change {
-        let place = Place::of(&address);
-        self.before.remove(&place);
+        let location = RecordLocation::of(&address);
+        self.before.remove(&location);
         if let Some(form) = form.and_then(Form::from_byte) {
-            self.held.insert(place, form);
-            Change::Add { place, form }
+            self.held.insert(location, form);
+            Change::Add {
+                place: location,
+                form,
+            }
         } else {
-            self.held.remove(&place);
-            Change::Remove { place }
+            self.held.remove(&location);
+            Change::Remove { place: location }
         }
     }
 }
 
-/// Does a step to the model and says what the directory is told.
-fn told(model: &mut Model, blocks: &[BlockAddress], step: Step) -> Option<Section> {
+/// Applies a step to the model, and returns the section for the directory.
+fn apply_step(model: &mut Model, blocks: &[BlockAddress], step: Step) -> Option<Section> {
     let shard = match step {
         Step::Open {
             shard: (node, number),
@@ -206,10 +212,10 @@ fn told(model: &mut Model, blocks: &[BlockAddress], step: Step) -> Option<Sectio
                     ..Shard::default()
                 },
             );
-            return Some(Section::Open(life(node, number, boot)));
+            return Some(Section::Open(incarnation(node, number, boot)));
         }
         Step::Close { node } => {
-            model.shards.retain(|(of, _), _| *of != node);
+            model.shards.retain(|(entry, _), _| *entry != node);
             return Some(Section::Close(NodeId::from_u128(node)));
         }
         Step::Nothing => return None,
@@ -221,13 +227,13 @@ fn told(model: &mut Model, blocks: &[BlockAddress], step: Step) -> Option<Sectio
         | Step::Correction { shard, .. } => shard,
     };
     match model.shards.get_mut(&shard) {
-        Some(of) => of.told(blocks, step),
-        // A life that nobody opened.
+        Some(entry) => entry.apply_step(blocks, step),
+        // An incarnation that was never opened.
         None => Shard {
             boot: 999,
             ..Shard::default()
         }
-        .told(blocks, step),
+        .apply_step(blocks, step),
     }
 }
 
@@ -237,9 +243,9 @@ fn agrees(
     blocks: &[BlockAddress],
 ) -> Result<(), TestCaseError> {
     for address in blocks {
-        let place = Place::of(address);
-        let holders: BTreeSet<BlockHolder> = directory.holders(place).into_iter().collect();
-        prop_assert_eq!(holders, model.holders(place));
+        let location = RecordLocation::of(address);
+        let holders: BTreeSet<BlockHolder> = directory.holders(location).into_iter().collect();
+        prop_assert_eq!(holders, model.holders(location));
     }
     let mut found = Prefix::default();
     for chain in chains() {
@@ -252,16 +258,16 @@ fn agrees(
             );
             for run in found.runs() {
                 for (bit, address) in chain[run.first..run.first + run.blocks].iter().enumerate() {
-                    let named: BTreeSet<Life> = found
+                    let named: BTreeSet<DirectoryIncarnation> = found
                         .holders(run)
                         .iter()
                         .filter(|holder| holder.held >> bit & 1 == 1)
                         .map(|holder| found.lives()[holder.life])
                         .collect();
-                    let of_model = model.holders(Place::of(address));
-                    let taken: BTreeSet<Life> = of_model
+                    let of_model = model.holders(RecordLocation::of(address));
+                    let taken: BTreeSet<DirectoryIncarnation> = of_model
                         .iter()
-                        .filter(|holder| accept.takes(holder.form))
+                        .filter(|holder| accept.accepts(holder.form))
                         .map(|holder| holder.life)
                         .collect();
                     prop_assert_eq!(named, taken);
@@ -272,7 +278,7 @@ fn agrees(
     Ok(())
 }
 
-/// With nothing void left, every count is that of the model.
+/// Checks that all counts match the model once the sweep has finished.
 fn counts_agree(
     directory: &Directory,
     model: &Model,
@@ -280,7 +286,7 @@ fn counts_agree(
 ) -> Result<(), TestCaseError> {
     let held = blocks
         .iter()
-        .map(|address| model.holders(Place::of(address)).len());
+        .map(|address| model.holders(RecordLocation::of(address)).len());
     let held: Vec<usize> = held.filter(|holders| *holders > 0).collect();
     let stats = directory.stats();
     prop_assert_eq!(stats.records, u64::try_from(held.len()).unwrap());
@@ -296,19 +302,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn answers_as_a_map_would_and_replicas_agree(
+    fn directory_matches_the_model_and_replicas_agree(
         steps in proptest::collection::vec(step(), 1..60),
         frozen_at in any::<prop::sample::Index>(),
         chunks_a_step in 0..3_usize,
     ) {
         let blocks = blocks();
         let mut model = Model::default();
-        let [left, right] = [(); 2].map(|()| Directory::new(PLENTY_BYTES));
+        let [left, right] = [(); 2].map(|()| Directory::new(LARGE_LIMIT_BYTES));
         let frozen_at = frozen_at.index(steps.len());
-        let (mut freeze, mut rebuild) = (None, Rebuild::new(PLENTY_BYTES));
+        let (mut freeze, mut rebuild) = (None, Rebuild::new(LARGE_LIMIT_BYTES));
         let mut since = Vec::new();
         for (at, step) in steps.into_iter().enumerate() {
-            let sections: Vec<Section> = told(&mut model, &blocks, step).into_iter().collect();
+            let sections: Vec<Section> = apply_step(&mut model, &blocks, step).into_iter().collect();
             prop_assert_eq!(left.apply(&sections), right.apply(&sections));
             agrees(&left, &model, &blocks)?;
             if let Some(freeze) = &mut freeze {

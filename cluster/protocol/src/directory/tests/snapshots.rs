@@ -7,21 +7,23 @@ use super::*;
 use crate::directory::snapshot::{ChunkWriter, encode_rows};
 
 fn filled() -> Arc<Directory> {
-    let directory = Directory::new(PLENTY_BYTES);
-    let lives: Vec<Life> = (0..7).map(|number| life(number, 0, 100 + number)).collect();
-    for (at, of) in lives.iter().enumerate() {
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
+    let incarnations: Vec<DirectoryIncarnation> = (0..7)
+        .map(|number| incarnation(number, 0, 100 + number))
+        .collect();
+    for (at, of) in incarnations.iter().enumerate() {
         let first = u64::try_from(at).unwrap() * 8;
         directory.apply(&[Section::Open(*of), report(*of, 1, adds(&chain(first, 40)))]);
     }
-    // Seven hold the block, so three of them lie beside it; then one life is void, and one in an inventory.
+    // The block has seven holders, three of them in the overflow map. Then one incarnation is invalidated and one begins an inventory.
     let shared = adds(&chain(500, 1));
-    lives.iter().for_each(|of| {
+    incarnations.iter().for_each(|of| {
         directory.apply(&[report(*of, 2, shared.clone())]);
     });
     directory.apply(&[
-        Section::Close(lives[1].node),
+        Section::Close(incarnations[1].node),
         Section::InventoryBegin {
-            boot: lives[2].boot,
+            boot: incarnations[2].boot,
             sequence: 3,
         },
     ]);
@@ -34,12 +36,12 @@ fn chunks(directory: &Arc<Directory>) -> Vec<Vec<u8>> {
 }
 
 fn rebuild(chunks: &[Vec<u8>]) -> Result<Arc<Directory>, SnapshotError> {
-    let mut rebuild = Rebuild::new(PLENTY_BYTES);
+    let mut rebuild = Rebuild::new(LARGE_LIMIT_BYTES);
     chunks.iter().try_for_each(|chunk| rebuild.push(chunk))?;
     rebuild.finish()
 }
 
-/// A chunk's checksum, made to fit again.
+/// Recomputes a chunk's checksum.
 fn seal(chunk: &mut [u8]) {
     let signed = [&chunk[..16], &chunk[24..]].concat();
     chunk[16..24].copy_from_slice(&xxh3_64(&signed).to_le_bytes());
@@ -72,8 +74,8 @@ fn there_is_one_freeze_at_a_time_and_a_dropped_one_costs_nothing_more() {
 
 #[test]
 fn a_large_slot_is_cut_into_chunks() {
-    let directory = Directory::new(PLENTY_BYTES);
-    let (one, run) = (life(1, 0, 11), key(0));
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
+    let (one, run) = (incarnation(1, 0, 11), key(0));
     let blocks: Vec<BlockAddress> = (0..30_000)
         .map(|number| BlockAddress {
             key: key(number),
@@ -105,7 +107,7 @@ fn a_chunk_that_is_nearly_full_takes_a_row_so_that_the_snapshot_ends() {
 }
 
 #[test]
-fn what_is_not_the_snapshot_is_refused_by_name() {
+fn invalid_chunks_are_refused_with_a_specific_error() {
     let directory = filled();
     let chunks = chunks(&directory);
     assert_eq!(chunks.len(), 3, "head, rows, end");
@@ -167,19 +169,19 @@ proptest! {
     ) {
         let mut chunks = FILLED.with(Clone::clone);
         for (index, value) in flips {
-            let place = 24 + index.index(chunks[at].len() - 24);
-            chunks[at][place] = value;
+            let offset = 24 + index.index(chunks[at].len() - 24);
+            chunks[at][offset] = value;
         }
         seal(&mut chunks[at]);
         if let Ok(directory) = rebuild(&chunks) {
             settle(&directory);
-            prop_assert!(directory.stats().charged_bytes <= PLENTY_BYTES);
+            prop_assert!(directory.stats().charged_bytes <= LARGE_LIMIT_BYTES);
         }
     }
 
     #[test]
     fn noise_is_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        prop_assert!(Rebuild::new(PLENTY_BYTES).push(&bytes).is_err());
+        prop_assert!(Rebuild::new(LARGE_LIMIT_BYTES).push(&bytes).is_err());
     }
 }
 

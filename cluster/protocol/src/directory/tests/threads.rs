@@ -5,8 +5,8 @@ use std::thread;
 
 use super::*;
 
-/// What a reader may find of two chains, of which one is always listed and one comes and goes.
-fn read_until(directory: &Directory, stop: &AtomicBool, asked: &AtomicU64) {
+/// Repeatedly checks lookups of two chains: one always listed, and one that is added and removed.
+fn read_until(directory: &Directory, stop: &AtomicBool, lookups: &AtomicU64) {
     let (always, sometimes) = (chain(0, 64), chain(1_000, 64));
     let mut found = Prefix::default();
     while !stop.load(Ordering::Relaxed) {
@@ -25,16 +25,20 @@ fn read_until(directory: &Directory, stop: &AtomicBool, asked: &AtomicU64) {
                     .all(|holder| found.lives()[holder.life] == MOVING)
             );
         }
-        asked.fetch_add(1, Ordering::Relaxed);
+        lookups.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// Reads a picture on a thread of its own while batches are applied; the digests before and of what came out.
-fn picture(directory: &Arc<Directory>, sequence: &mut u64, noise: &[BlockAddress]) -> (u128, u128) {
+/// Reads a snapshot on another thread while batches are applied. Returns the digests at the freeze and of the rebuilt directory.
+fn snapshot_under_writes(
+    directory: &Arc<Directory>,
+    sequence: &mut u64,
+    noise: &[BlockAddress],
+) -> (u128, u128) {
     let digest = directory.digest();
     let mut freeze = directory.freeze().unwrap();
     let reader = thread::spawn(move || {
-        let mut rebuild = Rebuild::new(PLENTY_BYTES);
+        let mut rebuild = Rebuild::new(LARGE_LIMIT_BYTES);
         while let Some(chunk) = freeze.next_chunk() {
             rebuild.push(&chunk).unwrap();
         }
@@ -49,34 +53,34 @@ fn picture(directory: &Arc<Directory>, sequence: &mut u64, noise: &[BlockAddress
     (digest, reader.join().unwrap())
 }
 
-const KEPT: Life = Life {
+const KEPT: DirectoryIncarnation = DirectoryIncarnation {
     node: NodeId::from_u128(1),
     shard: 0,
     boot: BootId::from_u128(11),
 };
-const MOVING: Life = Life {
+const MOVING: DirectoryIncarnation = DirectoryIncarnation {
     node: NodeId::from_u128(2),
     shard: 0,
     boot: BootId::from_u128(22),
 };
 
 #[test]
-fn readers_see_whole_answers_while_batches_are_applied() {
-    let directory = Directory::new(PLENTY_BYTES);
+fn readers_see_consistent_results_while_batches_are_applied() {
+    let directory = Directory::new(LARGE_LIMIT_BYTES);
     let (always, sometimes) = (chain(0, 64), chain(1_000, 64));
     directory.apply(&[
         Section::Open(KEPT),
         report(KEPT, 1, adds(&always)),
         Section::Open(MOVING),
     ]);
-    let (stop, asked) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (stop, lookups) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
         for _ in 0..3 {
-            scope.spawn(|| read_until(&directory, &stop, &asked));
+            scope.spawn(|| read_until(&directory, &stop, &lookups));
         }
-        let (mut sequence, mut turn) = (0, 0);
-        while turn < 300 || asked.load(Ordering::Relaxed) < 300 {
-            let noise = chain(10_000 + turn % 40 * 100, 100);
+        let (mut sequence, mut round) = (0, 0);
+        while round < 300 || lookups.load(Ordering::Relaxed) < 300 {
+            let noise = chain(10_000 + round % 40 * 100, 100);
             for changes in [
                 adds(&sometimes),
                 adds(&noise),
@@ -86,11 +90,11 @@ fn readers_see_whole_answers_while_batches_are_applied() {
                 sequence += 1;
                 directory.apply(&[report(MOVING, sequence, changes)]);
             }
-            if turn % 100 == 50 {
-                let (frozen, rebuilt) = picture(&directory, &mut sequence, &noise);
+            if round % 100 == 50 {
+                let (frozen, rebuilt) = snapshot_under_writes(&directory, &mut sequence, &noise);
                 assert_eq!(frozen, rebuilt);
             }
-            turn += 1;
+            round += 1;
         }
         stop.store(true, Ordering::Relaxed);
     });

@@ -20,28 +20,28 @@ fn stale(record: &SlotRecord) -> Outcome {
     Outcome::Stale(Present::Slot(Box::new(record.ownership.clone())))
 }
 
-/// Takes those members out that are gone; whether any was. The epoch then grows.
-fn take_out(
+/// Removes the matching replicas and raises the epoch. Returns whether any was removed.
+fn remove_replicas(
     ownership: &mut Ownership,
-    is_gone: impl Fn(&Incarnation) -> bool,
+    is_removed: impl Fn(&Incarnation) -> bool,
     may_empty: bool,
 ) -> bool {
     let members = &ownership.in_sync;
-    if !members.iter().any(&is_gone) || (!may_empty && members.iter().all(&is_gone)) {
+    if !members.iter().any(&is_removed) || (!may_empty && members.iter().all(&is_removed)) {
         return false;
     }
-    ownership.in_sync.retain(|member| !is_gone(member));
+    ownership.in_sync.retain(|member| !is_removed(member));
     ownership.epoch = next(ownership.epoch);
     true
 }
 
-/// No slot lives to see the last one: an entry's version stops at the millionth.
+/// The next epoch. Saturation is never reached: entry versions stop at the millionth epoch.
 const fn next(epoch: Epoch) -> Epoch {
     Epoch(epoch.0.saturating_add(1))
 }
 
 impl Slots {
-    /// Sets a slot's members, for who knows its present epoch.
+    /// Sets a slot's in-sync replicas, if the command names the current epoch.
     pub(in super::super) fn change(&mut self, change: &SlotChange, members: &Members) -> Outcome {
         let Some(record) = self.get(change.slot) else {
             return refused(FieldName::Slot);
@@ -54,15 +54,15 @@ impl Slots {
             return stale(record);
         }
         let is_member = |member: &Incarnation| present.in_sync.contains(member);
-        // Nobody orders a slot's writes who does not hold every answered one.
+        // The owner must hold every acknowledged write, so it must already be in sync.
         if !wanted.first().is_some_and(is_member) {
             return refused(FieldName::InSync);
         }
-        let mut newcomers = wanted.iter().filter(|member| !is_member(member));
-        if !newcomers.all(|newcomer| members.is_alive_shard(*newcomer)) {
+        let mut candidates = wanted.iter().filter(|member| !is_member(member));
+        if !candidates.all(|candidate| members.is_alive_shard(*candidate)) {
             return stale(record);
         }
-        // A member that is down stayed because nobody else had the data. Now somebody has.
+        // A replica that is down stayed only because no other had the data. Drop it once another does.
         let is_down = |member: &Incarnation| {
             let record = members.get(member.node);
             record.is_some_and(|record| record.state == MemberState::Down)
@@ -74,7 +74,7 @@ impl Slots {
         self.set(change.slot, |ownership| ownership.in_sync = in_sync)
     }
 
-    /// Founds a slot that nobody holds.
+    /// Founds a slot that has no in-sync replica.
     pub(in super::super) fn claim(&mut self, claim: &SlotClaim, members: &Members) -> Outcome {
         let SlotClaim {
             slot,
@@ -146,7 +146,7 @@ impl Slots {
         Outcome::Applied(Done::Slot(Box::new(ownership)))
     }
 
-    /// Sets the targets of a range of slots, for who knows the present plan.
+    /// Sets the targets of a range of slots, if the command names the current plan.
     pub(in super::super) fn stage(&mut self, stage: &SlotsStage, members: &Members) -> Outcome {
         if stage.plan != self.plan {
             return Outcome::Stale(Present::Plan(self.plan));
@@ -176,34 +176,34 @@ impl Slots {
         Outcome::Applied(Done::Set)
     }
 
-    /// A node's tenure ran out: others go on without it where there are others.
+    /// Removes a node whose tenure expired from every slot that has other in-sync replicas.
     pub(in super::super) fn suspend(&mut self, node: NodeId) {
-        self.take_out(|member| member.node == node, false);
+        self.remove_replicas(|member| member.node == node, false);
     }
 
-    /// What a node held is lost.
+    /// Removes a node whose data is lost from every slot.
     pub(in super::super) fn forget_node(&mut self, node: NodeId) {
-        self.take_out(|member| member.node == node, true);
+        self.remove_replicas(|member| member.node == node, true);
     }
 
-    /// What one life of a shard held is lost.
-    pub(in super::super) fn forget_shard(&mut self, life: Incarnation) {
-        self.take_out(|member| *member == life, true);
+    /// Removes a shard incarnation whose data is lost from every slot.
+    pub(in super::super) fn forget_shard(&mut self, incarnation: Incarnation) {
+        self.remove_replicas(|member| *member == incarnation, true);
     }
 
-    fn take_out(&mut self, is_gone: impl Fn(&Incarnation) -> bool, may_empty: bool) {
+    fn remove_replicas(&mut self, is_removed: impl Fn(&Incarnation) -> bool, may_empty: bool) {
         let mut changed = false;
         for chunk in &mut self.chunks {
-            // Looked at before it is copied.
+            // Check first, to avoid copying an unaffected chunk.
             let mut members = chunk.iter().flat_map(|record| &record.ownership.in_sync);
-            if !members.any(&is_gone) {
+            if !members.any(&is_removed) {
                 continue;
             }
             for record in Arc::make_mut(chunk) {
-                if record.ownership.in_sync.iter().any(&is_gone) {
-                    self.sums.remove(record);
-                    changed |= take_out(&mut record.ownership, &is_gone, may_empty);
-                    self.sums.add(record);
+                if record.ownership.in_sync.iter().any(&is_removed) {
+                    self.totals.remove(record);
+                    changed |= remove_replicas(&mut record.ownership, &is_removed, may_empty);
+                    self.totals.add(record);
                 }
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! piece:   plan u64 · revision u64 · 1 024 records, in order            all little-endian
-//! record:  epoch u64 · founded u64 · members u8 · targets u8 · members × (node 16, life 16) · targets × node 16
+//! record:  epoch u64 · founded u64 · members u8 · targets u8 · members × (node 16, boot 16) · targets × node 16
 //! ```
 
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use ultrakv_cache::SLOT_COUNT;
 use ultrakv_wire::{BootId, Incarnation, NodeId};
 
 use super::super::packed::Packed as _;
-use super::sums::SlotTotals;
+use super::totals::SlotTotals;
 use super::{CHUNK_SLOTS, COPIES_MAX, SlotRecord, Slots};
 use crate::replica::Ownership;
 use crate::{Epoch, directory};
 
-/// Slots of one piece: with as many members and targets as there may be, it fits a chunk of a snapshot.
+/// Slots per piece. Even with the maximum replicas and targets, a piece fits in a snapshot chunk.
 const PIECE_SLOTS: u16 = 1_024;
 /// Pieces of all slots.
 pub(in super::super) const SLOTS_PIECES: u16 = SLOT_COUNT / PIECE_SLOTS;
@@ -55,7 +55,7 @@ pub(in super::super) fn piece(slots: &Slots, number: u16) -> Vec<u8> {
     bytes
 }
 
-/// Makes slots of pieces, in order.
+/// Rebuilds the slot map from its pieces, in order.
 #[derive(Debug, Default)]
 pub(in super::super) struct SlotsRebuild {
     chunks: Vec<Arc<[SlotRecord]>>,
@@ -63,9 +63,9 @@ pub(in super::super) struct SlotsRebuild {
 }
 
 impl SlotsRebuild {
-    /// Takes the next piece in; `false` when it is none.
+    /// Adds the next piece. Returns `false` if it is invalid or surplus.
     pub(in super::super) fn push(&mut self, piece: &[u8]) -> bool {
-        !self.is_whole() && self.read(piece).is_some()
+        !self.is_complete() && self.read(piece).is_some()
     }
 
     fn read(&mut self, mut piece: &[u8]) -> Option<()> {
@@ -81,15 +81,15 @@ impl SlotsRebuild {
         piece.is_empty().then_some(())
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.chunks.len() == usize::from(super::CHUNKS)
     }
 
     /// The slots, once all pieces are in.
     pub(in super::super) fn finish(self) -> Option<Slots> {
-        let (plan, revision) = self.head.filter(|_| self.is_whole())?;
+        let (plan, revision) = self.head.filter(|_| self.is_complete())?;
         Some(Slots {
-            sums: SlotTotals::of(self.chunks.iter().flat_map(|chunk| chunk.iter())),
+            totals: SlotTotals::of(self.chunks.iter().flat_map(|chunk| chunk.iter())),
             chunks: self.chunks,
             plan,
             revision,

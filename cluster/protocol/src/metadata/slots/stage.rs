@@ -9,26 +9,26 @@ use ultrakv_wire::NodeId;
 use super::super::packed;
 use super::{COPIES_MAX, are_few_and_distinct};
 
-/// Nodes that one byte numbers; its highest value means that there is no further copy.
+/// Maximum nodes that a one-byte index can address. The highest byte value marks the end of a list.
 const NARROW_NODES_MAX: usize = 255;
 
-/// The targets of neighbouring slots.
+/// The targets of a range of consecutive slots.
 ///
 /// # Shape
-/// `width` numbers a slot, each the place of a node in `nodes`: one byte when there are at most 255 nodes, else two,
-/// little-endian. All ones: the slot has no further target.
+/// Each slot has `width` indexes into `nodes`: one byte each for at most 255 nodes, otherwise two, little-endian. All ones means
+/// that the slot has no further target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotsStage {
-    /// The plan that must be the present one; the next one is the present one from then on.
+    /// The expected current plan number. Applying the command increments it.
     pub plan: u64,
     /// The nodes that are named, each once.
     #[serde(with = "packed")]
     pub nodes: Vec<NodeId>,
     /// The first slot.
     pub first: u16,
-    /// Numbers a slot.
+    /// Indexes per slot.
     pub width: u8,
-    /// The numbers.
+    /// The indexes, slot by slot.
     #[serde(with = "packed")]
     pub map: Vec<u8>,
 }
@@ -63,7 +63,7 @@ impl SlotsStage {
         }
     }
 
-    /// The targets, slot by slot; none when the bytes mean nothing. Equal lists are one in memory.
+    /// Decodes the targets, slot by slot, or returns `None` if the encoding is invalid. Equal lists share one allocation.
     pub(super) fn lists(&self) -> Option<Vec<Arc<[NodeId]>>> {
         let distinct: BTreeSet<&NodeId> = self.nodes.iter().collect();
         let width = usize::from(self.width);
@@ -103,13 +103,13 @@ impl SlotsStage {
             _ => None,
         });
         let named: Vec<usize> = numbers.clone().map_while(|number| number).collect();
-        // Nothing follows the end of a list: one meaning has one encoding.
-        let is_one_way = numbers.skip(named.len()).all(|number| number.is_none());
+        // Only padding may follow the end of a list, so that the encoding is canonical.
+        let is_canonical = numbers.skip(named.len()).all(|number| number.is_none());
         let nodes = named
             .into_iter()
             .map(|number| self.nodes.get(number).copied());
         let nodes: Arc<[NodeId]> = nodes.collect::<Option<_>>()?;
-        (is_one_way && !nodes.is_empty() && are_few_and_distinct(nodes.iter().copied()))
+        (is_canonical && !nodes.is_empty() && are_few_and_distinct(nodes.iter().copied()))
             .then_some(nodes)
     }
 }

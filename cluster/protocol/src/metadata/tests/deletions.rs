@@ -25,7 +25,7 @@ fn of_version_3(members: u128) -> Rig {
     let mut rig = Rig::of(members);
     assert_eq!(rig.refused(&missed(&[1], 1)), "cluster_version_not_reached");
     for (from, to) in [(1, 2), (2, 3)] {
-        rig.done(&Command::VersionRaise { from, to });
+        rig.assert_applied(&Command::VersionRaise { from, to });
     }
     rig
 }
@@ -40,9 +40,9 @@ fn list(state: &State, node: u128) -> Option<MissedDeletions> {
 #[test]
 fn a_list_lasts_through_snapshots_until_all_of_it_is_applied() {
     let mut rig = of_version_3(2);
-    rig.done(&missed(&[2, 9], 1));
+    rig.assert_applied(&missed(&[2, 9], 1));
     let (node, index) = (NodeId::from_u128(2), list(&rig.state, 2).unwrap().index);
-    rig.done(&missed(&[2], 1));
+    rig.assert_applied(&missed(&[2], 1));
     let (mut freeze, mut rebuild) = (rig.state.freeze().unwrap(), Rebuild::new());
     while let Some(chunk) = freeze.next_chunk() {
         rebuild.push(&chunk).unwrap();
@@ -66,8 +66,8 @@ fn a_list_lasts_through_snapshots_until_all_of_it_is_applied() {
 #[test]
 fn beyond_the_limit_the_longest_list_stands_for_all_blocks() {
     let mut rig = of_version_3(2);
-    rig.done(&missed(&[1], DELETIONS_MAX));
-    rig.done(&missed(&[2, 1], 1));
+    rig.assert_applied(&missed(&[1], DELETIONS_MAX));
+    rig.assert_applied(&missed(&[2, 1], 1));
     assert_eq!(list(&rig.state, 1).unwrap().blocks(), None);
     assert_eq!(list(&rig.state, 2).unwrap().blocks(), Some(vec![BLOCK]));
 }

@@ -6,7 +6,7 @@ use rmp_serde::to_vec;
 
 use super::*;
 use crate::Epoch;
-use crate::directory::Life;
+use crate::directory::DirectoryIncarnation;
 use crate::golden::{check, check_bytes};
 use crate::metadata::state::Core;
 
@@ -17,7 +17,7 @@ fn messages_keep_their_golden_bytes() {
     check::<Core>("metadata.snapshot.core", to_vec);
 }
 
-const PLACE: Place = Place {
+const LOCATION: RecordLocation = RecordLocation {
     slot: 3,
     key: DirectoryKey::from_u128(4),
 };
@@ -32,21 +32,21 @@ fn batch(sections: &[Section]) -> Vec<u8> {
 fn report(boot: BootId) -> Section {
     let tiers = [Tier::Device, Tier::Host, Tier::Disk, Tier::Archive];
     let adds = tiers.into_iter().zip(5..).map(|(tier, slot)| Change::Add {
-        place: Place { slot, ..PLACE },
+        place: RecordLocation { slot, ..LOCATION },
         form: Form::new(tier, 2).unwrap(),
     });
     Section::Report {
         boot,
         sequence: 1,
-        changes: adds.chain([Change::Remove { place: PLACE }]).collect(),
+        changes: adds.chain([Change::Remove { place: LOCATION }]).collect(),
     }
 }
 
 #[test]
 fn a_log_entry_with_a_directory_batch_keeps_its_golden_bytes() {
-    let (Incarnation { node, boot }, sequence, place) = (life(1, 2), 7, PLACE);
+    let (Incarnation { node, boot }, sequence, location) = (incarnation(1, 2), 7, LOCATION);
     let sections = [
-        Section::Open(Life {
+        Section::Open(DirectoryIncarnation {
             node,
             shard: 6,
             boot,
@@ -57,7 +57,7 @@ fn a_log_entry_with_a_directory_batch_keeps_its_golden_bytes() {
         Section::Correction {
             boot,
             sequence,
-            place,
+            place: location,
         },
         Section::Close(node),
     ];
@@ -78,17 +78,17 @@ fn a_snapshot_keeps_its_golden_bytes() {
         state: State::new(),
         index: 0,
     };
-    let (member, versions) = (life(1, 2), VersionRange { min: 1, max: 4 });
+    let (member, versions) = (incarnation(1, 2), VersionRange { min: 1, max: 4 });
     let targets: Arc<[NodeId]> = Arc::new([member.node]);
     for command in [
         found(),
         Command::MemberJoin(MemberJoin {
             versions,
-            ..about(1, 1)
+            ..join_request(1, 1)
         }),
-        go(life(1, 1), MemberState::Joining, MemberState::Up),
+        transition(incarnation(1, 1), MemberState::Joining, MemberState::Up),
         Command::ShardStart {
-            life: life(1, 1),
+            life: incarnation(1, 1),
             shard: 0,
             boot: member.boot,
         },

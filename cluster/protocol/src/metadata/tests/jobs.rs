@@ -34,12 +34,12 @@ impl Rig {
         }
     }
 
-    fn goes_on(&mut self, id: u128, state: JobState) {
+    fn advance(&mut self, id: u128, state: JobState) {
         let update = self.update(id, state);
-        self.done(&Command::JobUpdate(update));
+        self.assert_applied(&Command::JobUpdate(update));
     }
 
-    fn is_busy_with(&mut self, command: &Command, id: u128) {
+    fn assert_stale(&mut self, command: &Command, id: u128) {
         match self.apply(command) {
             Outcome::Stale(Present::Job(job)) => assert_eq!(job.id, JobId(id)),
             other => panic!("{command:?}: {other:?}"),
@@ -48,23 +48,23 @@ impl Rig {
 }
 
 #[test]
-fn one_job_a_node_goes_on_for_who_knows_its_last_change() {
+fn node_has_one_job_whose_updates_are_compare_and_set() {
     let mut rig = Rig::of(2);
     assert_eq!(rig.refused(&create(1, drain(9))), "unknown_member");
-    rig.done(&create(1, drain(2)));
+    rig.assert_applied(&create(1, drain(2)));
     assert_eq!(
         rig.apply(&create(1, drain(2))),
         Outcome::Applied(Done::Already)
     );
-    rig.is_busy_with(&create(1, JobKind::Rebalance), 1);
+    rig.assert_stale(&create(1, JobKind::Rebalance), 1);
     let node = NodeId::from_u128(2);
-    rig.is_busy_with(&create(2, JobKind::Join { node }), 1);
-    rig.done(&create(3, JobKind::Rebalance));
-    rig.is_busy_with(&create(4, JobKind::Rebalance), 3);
+    rig.assert_stale(&create(2, JobKind::Join { node }), 1);
+    rig.assert_applied(&create(3, JobKind::Rebalance));
+    rig.assert_stale(&create(4, JobKind::Rebalance), 3);
 
     let late = Command::JobUpdate(rig.update(1, JobState::Done));
-    rig.goes_on(1, JobState::Running);
-    rig.is_busy_with(&late, 1);
+    rig.advance(1, JobState::Running);
+    rig.assert_stale(&late, 1);
     let job = rig.job(1);
     assert_eq!(
         (job.done, job.total, &*job.reason, job.changed_index),
@@ -85,12 +85,12 @@ fn one_job_a_node_goes_on_for_who_knows_its_last_change() {
         let wrong = Command::JobUpdate(wrong);
         assert_eq!(rig.refused(&wrong), "metadata_field", "{wrong:?}");
     }
-    rig.goes_on(1, JobState::Done);
-    // What is over stays as it is, and another may begin.
+    rig.advance(1, JobState::Done);
+    // A finished job no longer changes, and another may begin.
     let again = Command::JobUpdate(rig.update(1, JobState::Running));
-    rig.is_busy_with(&again, 1);
-    rig.is_busy_with(&Command::JobCancel { id: JobId(1) }, 1);
-    rig.done(&create(5, drain(2)));
+    rig.assert_stale(&again, 1);
+    rig.assert_stale(&Command::JobCancel { id: JobId(1) }, 1);
+    rig.assert_applied(&create(5, drain(2)));
     let unknown = Command::JobCancel { id: JobId(99) };
     assert_eq!(rig.refused(&unknown), "unknown_job");
     let again = rebuilt(&chunks(&rig.state)).unwrap();
@@ -98,32 +98,32 @@ fn one_job_a_node_goes_on_for_who_knows_its_last_change() {
 }
 
 #[test]
-fn a_job_is_stopped_by_who_drives_it_when_somebody_asks() {
+fn cancelled_job_is_stopped_by_its_driver() {
     let mut rig = Rig::of(2);
-    rig.done(&create(1, drain(2)));
+    rig.assert_applied(&create(1, drain(2)));
     let driven = Command::JobUpdate(rig.update(1, JobState::Done));
     let cancel = Command::JobCancel { id: JobId(1) };
-    rig.done(&cancel);
+    rig.assert_applied(&cancel);
     assert_eq!(rig.apply(&cancel), Outcome::Applied(Done::Already));
-    // Who drove it on meanwhile learns of it.
-    rig.is_busy_with(&driven, 1);
+    // A concurrent update is stale and returns the cancelled job.
+    rig.assert_stale(&driven, 1);
     let back = Command::JobUpdate(rig.update(1, JobState::Running));
     assert_eq!(rig.refused(&back), "metadata_field");
-    rig.goes_on(1, JobState::Cancelling);
-    rig.goes_on(1, JobState::Cancelled);
+    rig.advance(1, JobState::Cancelling);
+    rig.advance(1, JobState::Cancelled);
     assert!(rig.state.view().jobs().running().next().is_none());
 }
 
 #[test]
-fn what_is_later_in_the_log_is_later_whatever_clocks_say() {
-    // Lives that began at 1 000, and jobs asked for at 5.
+fn timestamps_follow_log_order_regardless_of_clocks() {
+    // The incarnations started at time 1 000, and the jobs are requested at time 5.
     let mut rig = Rig::of(2);
-    rig.done(&create(1, drain(2)));
+    rig.assert_applied(&create(1, drain(2)));
     assert_eq!(rig.job(1).created_unix_ms, 1_000);
-    rig.goes_on(1, JobState::Done);
-    rig.done(&create(2, drain(2)));
+    rig.advance(1, JobState::Done);
+    rig.assert_applied(&create(2, drain(2)));
     assert_eq!(rig.job(2).created_unix_ms, 1_001);
-    rig.done(&start(2, 2, 1));
+    rig.assert_applied(&start(2, 2, 1));
     let view = rig.state.view();
     let member = view.members().get(NodeId::from_u128(2)).unwrap();
     assert_eq!(member.started_unix_ms, 1_002);
@@ -136,55 +136,55 @@ fn what_is_later_in_the_log_is_later_whatever_clocks_say() {
 }
 
 #[test]
-fn a_rebalance_that_was_asked_for_last_still_was_when_a_drained_member_starts_again() {
+fn latest_rebalance_stays_latest_when_a_drained_member_restarts() {
     let mut rig = Rig::of(2);
-    rig.done(&create(1, drain(2)));
-    rig.done(&create(2, JobKind::Rebalance));
-    rig.done(&start(2, 2, 1));
+    rig.assert_applied(&create(1, drain(2)));
+    rig.assert_applied(&create(2, JobKind::Rebalance));
+    rig.assert_applied(&start(2, 2, 1));
     let view = rig.state.view();
     let member = view.members().get(NodeId::from_u128(2)).unwrap();
     assert_eq!(rig.job(1).created_unix_ms, member.started_unix_ms);
     assert!(rig.job(2).created_unix_ms > member.started_unix_ms);
-    rig.done(&create(3, drain(1)));
+    rig.assert_applied(&create(3, drain(1)));
     assert!(rig.job(3).created_unix_ms > rig.job(2).created_unix_ms);
 }
 
 #[test]
-fn the_lowest_limit_of_what_is_under_way_counts() {
+fn lowest_throttle_of_running_jobs_applies() {
     let mut rig = Rig::of(2);
-    rig.done(&create(1, drain(2)));
-    rig.done(&create(2, JobKind::Rebalance));
+    rig.assert_applied(&create(1, drain(2)));
+    rig.assert_applied(&create(2, JobKind::Rebalance));
     let limit = |id, bytes_s| Command::JobThrottle {
         id: JobId(id),
         bytes_s,
     };
     let present = |rig: &Rig| rig.state.view().jobs().throttle_bytes_s();
     assert_eq!(present(&rig), None);
-    rig.done(&limit(1, Some(5)));
-    rig.done(&limit(2, Some(9)));
+    rig.assert_applied(&limit(1, Some(5)));
+    rig.assert_applied(&limit(2, Some(9)));
     assert_eq!(
         rig.apply(&limit(2, Some(9))),
         Outcome::Applied(Done::Already)
     );
     assert_eq!(rig.refused(&limit(1, Some(0))), "metadata_field");
     assert_eq!(present(&rig), Some(5));
-    rig.goes_on(1, JobState::Failed);
+    rig.advance(1, JobState::Failed);
     assert_eq!(present(&rig), Some(9));
-    rig.is_busy_with(&limit(1, None), 1);
-    rig.done(&limit(2, None));
+    rig.assert_stale(&limit(1, None), 1);
+    rig.assert_applied(&limit(2, None));
     assert_eq!(present(&rig), None);
 }
 
 #[test]
-fn the_job_that_was_over_first_gives_way_and_one_under_way_does_not() {
+fn oldest_finished_job_is_evicted_but_no_running_one() {
     let mut rig = Rig::of(2);
     let max = u128::try_from(JOBS_MAX).unwrap();
-    rig.done(&create(0, drain(1)));
+    rig.assert_applied(&create(0, drain(1)));
     for id in 1..max {
-        rig.done(&create(id, drain(2)));
-        rig.goes_on(id, JobState::Done);
+        rig.assert_applied(&create(id, drain(2)));
+        rig.advance(id, JobState::Done);
     }
-    rig.done(&create(max, drain(2)));
+    rig.assert_applied(&create(max, drain(2)));
     let view = rig.state.view();
     let ids = |view: &View| view.jobs().iter().map(|job| job.id.0).collect::<Vec<_>>();
     assert!(ids(&view)[..3] == [0, 2, 3] && ids(&view).len() == JOBS_MAX);
@@ -197,17 +197,17 @@ fn the_drain_that_keeps_a_member_without_slots_is_remembered() {
         node: NodeId::from_u128(1),
         then_leave: false,
     };
-    rig.done(&create(0, emptying));
-    rig.goes_on(0, JobState::Done);
+    rig.assert_applied(&create(0, emptying));
+    rig.advance(0, JobState::Done);
     let max = u128::try_from(JOBS_MAX).unwrap();
     for id in 1..=max {
-        rig.done(&create(id, drain(2)));
-        rig.goes_on(id, JobState::Done);
+        rig.assert_applied(&create(id, drain(2)));
+        rig.advance(id, JobState::Done);
     }
     let is_known = |rig: &Rig| rig.state.view().jobs().get(JobId(0)).is_some();
     assert!(is_known(&rig));
-    // Once slots are spread anew it is as any other.
-    rig.done(&create(max + 1, JobKind::Rebalance));
-    rig.done(&create(max + 2, drain(2)));
+    // After a rebalance, the drain can be evicted like any other job.
+    rig.assert_applied(&create(max + 1, JobKind::Rebalance));
+    rig.assert_applied(&create(max + 2, drain(2)));
     assert!(!is_known(&rig));
 }

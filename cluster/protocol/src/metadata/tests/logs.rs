@@ -7,29 +7,32 @@ use crate::Epoch;
 
 /// The shard of a node in its incarnation `boot`.
 fn shard(node: u128, boot: u128) -> Incarnation {
-    life(node, 100 + boot)
+    incarnation(node, 100 + boot)
 }
 
-fn set_log(life: Incarnation, id: u128) -> Command {
+fn set_log(incarnation: Incarnation, id: u128) -> Command {
     let state = Some(EntryLogState {
         id: BootId::from_u128(id),
         is_failing: false,
     });
-    Command::EntryLogSet { life, state }
+    Command::EntryLogSet {
+        life: incarnation,
+        state,
+    }
 }
 
 /// Registers an incarnation's log and shard.
 fn register(rig: &mut Rig, node: u128, boot: u128, log: u128) {
-    rig.done(&set_log(life(node, boot), log));
-    rig.done(&Command::ShardStart {
-        life: life(node, boot),
+    rig.assert_applied(&set_log(incarnation(node, boot), log));
+    rig.assert_applied(&Command::ShardStart {
+        life: incarnation(node, boot),
         shard: 0,
         boot: shard(node, boot).boot,
     });
 }
 
 fn restart(rig: &mut Rig, node: u128, boot: u128, log: u128) {
-    rig.done(&start(node, boot, boot - 1));
+    rig.assert_applied(&start(node, boot, boot - 1));
     register(rig, node, boot, log);
 }
 
@@ -66,12 +69,12 @@ fn change(rig: &mut Rig, in_sync: Vec<Incarnation>) {
 fn pair() -> Rig {
     let mut rig = Rig::of(2);
     for (from, to) in [(1, 2), (2, 3)] {
-        rig.done(&Command::VersionRaise { from, to });
+        rig.assert_applied(&Command::VersionRaise { from, to });
     }
     register(&mut rig, 1, 1, 7);
     register(&mut rig, 2, 1, 7);
     let targets: Arc<[NodeId]> = Arc::from([1, 2].map(NodeId::from_u128));
-    rig.done(&Command::SlotsStage(SlotsStage::new(0, 0, &[targets])));
+    rig.assert_applied(&Command::SlotsStage(SlotsStage::new(0, 0, &[targets])));
     assert!(claims(&mut rig, shard(1, 1)));
     change(&mut rig, vec![shard(1, 1), shard(2, 1)]);
     restart(&mut rig, 1, 2, 7);
@@ -103,8 +106,10 @@ fn without_the_last_log_a_current_one_restores_the_slot_and_an_outdated_one_does
             change(&mut rig, vec![shard(2, 1)]);
         }
         if is_forgotten {
-            rig.fell(life(2, 1));
-            rig.done(&Command::MemberLeave { life: life(2, 1) });
+            rig.mark_down(incarnation(2, 1));
+            rig.assert_applied(&Command::MemberLeave {
+                life: incarnation(2, 1),
+            });
         } else {
             restart(&mut rig, 2, 2, 8);
             assert!(!restores(&mut rig, shard(2, 2)));
@@ -119,7 +124,7 @@ fn without_the_last_log_a_current_one_restores_the_slot_and_an_outdated_one_does
 fn the_commands_are_encoded_as_their_golden_file() {
     let (member, epoch) = (shard(1, 1), Epoch(5));
     let commands = vec![
-        set_log(life(1, 1), 7),
+        set_log(incarnation(1, 1), 7),
         Command::SlotRestore(SlotClaim {
             slot: 3,
             epoch,

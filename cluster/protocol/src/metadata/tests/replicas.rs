@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::Epoch;
 
-fn any_life() -> impl Strategy<Value = Incarnation> {
-    (1..4_u128, 1..4_u128).prop_map(|(node, boot)| life(node, boot))
+fn any_incarnation() -> impl Strategy<Value = Incarnation> {
+    (1..4_u128, 1..4_u128).prop_map(|(node, boot)| incarnation(node, boot))
 }
 
 fn any_state() -> impl Strategy<Value = MemberState> {
@@ -23,12 +23,15 @@ fn any_records() -> impl Strategy<Value = Command> {
     let report = (1..4_u128, 1..4_u64, 0..4_u16, 0..4_u128);
     let report = report.prop_map(|(boot, sequence, slot, key)| {
         let mut batch = BatchBuilder::new();
-        let place = Place {
+        let location = RecordLocation {
             slot,
             key: DirectoryKey::from_u128(key),
         };
         let form = Form::new(Tier::Device, 0).unwrap();
-        let changes = vec![Change::Add { place, form }];
+        let changes = vec![Change::Add {
+            place: location,
+            form,
+        }];
         let boot = BootId::from_u128(boot);
         assert!(batch.push(&Section::Report {
             boot,
@@ -53,7 +56,7 @@ fn any_access() -> impl Strategy<Value = Command> {
             replaces,
         })
     });
-    let gone = (0..3_u8).prop_map(|digest| Command::TokenRemove {
+    let remove = (0..3_u8).prop_map(|digest| Command::TokenRemove {
         digest: TokenDigest([digest; 32]),
     });
     let quota = (any::<bool>(), replaces).prop_map(|(some, replaces)| {
@@ -75,7 +78,7 @@ fn any_access() -> impl Strategy<Value = Command> {
                 at_unix_ms: 3,
             })
         });
-    prop_oneof![token, gone, quota, pin]
+    prop_oneof![token, remove, quota, pin]
 }
 
 fn any_slots() -> impl Strategy<Value = Command> {
@@ -101,7 +104,7 @@ fn any_slots() -> impl Strategy<Value = Command> {
             &[std::sync::Arc::clone(&list), list],
         ))
     });
-    let claim = (slot(), 0..3_u64, any_life()).prop_map(|(slot, epoch, member)| {
+    let claim = (slot(), 0..3_u64, any_incarnation()).prop_map(|(slot, epoch, member)| {
         let epoch = Epoch(epoch);
         Command::SlotClaim(SlotClaim {
             slot,
@@ -109,7 +112,7 @@ fn any_slots() -> impl Strategy<Value = Command> {
             member,
         })
     });
-    let members = prop::collection::vec(any_life(), 0..3);
+    let members = prop::collection::vec(any_incarnation(), 0..3);
     let change = (slot(), 0..4_u64, members).prop_map(|(slot, epoch, in_sync)| {
         let epoch = Epoch(epoch);
         Command::SlotChange(SlotChange {
@@ -162,23 +165,26 @@ fn any_job() -> impl Strategy<Value = Command> {
 
 fn any_command() -> impl Strategy<Value = Command> {
     let member = prop_oneof![
-        any_life()
-            .prop_map(|life| Command::MemberJoin(about(life.node.to_u128(), life.boot.to_u128()))),
+        any_incarnation().prop_map(|incarnation| Command::MemberJoin(join_request(
+            incarnation.node.to_u128(),
+            incarnation.boot.to_u128()
+        ))),
         (1..4_u128, 1..4_u128, 1..4_u128).prop_map(|(node, boot, old)| start(node, boot, old)),
-        (any_life(), 0..3_u16, 1..4_u128).prop_map(|(life, shard, boot)| {
+        (any_incarnation(), 0..3_u16, 1..4_u128).prop_map(|(incarnation, shard, boot)| {
             Command::ShardStart {
-                life,
+                life: incarnation,
                 shard,
                 boot: BootId::from_u128(boot),
             }
         }),
-        (any_life(), any_state(), any_state()).prop_map(|(life, from, to)| go(life, from, to)),
-        (any_life(), 0..40_u64).prop_map(|(life, changed_index)| Command::NodeDown {
-            life,
+        (any_incarnation(), any_state(), any_state())
+            .prop_map(|(incarnation, from, to)| transition(incarnation, from, to)),
+        (any_incarnation(), 0..40_u64).prop_map(|(incarnation, changed_index)| Command::NodeDown {
+            life: incarnation,
             changed_index
         }),
-        any_life().prop_map(|life| Command::MemberLeave { life }),
-        any_life().prop_map(|life| Command::LeaseLost { life }),
+        any_incarnation().prop_map(|incarnation| Command::MemberLeave { life: incarnation }),
+        any_incarnation().prop_map(|incarnation| Command::LeaseLost { life: incarnation }),
         (0..3_u16, 0..3_u16).prop_map(|(from, to)| Command::VersionRaise { from, to }),
         Just(found()),
     ];
@@ -199,13 +205,15 @@ fn any_command() -> impl Strategy<Value = Command> {
             sharing,
             generation
         }),
-        (any_sharing(), 0..4_u64, any_life()).prop_map(|(sharing, generation, life)| {
-            Command::PurgeConfirm(PurgeConfirm {
-                sharing,
-                generation,
-                life,
-            })
-        }),
+        (any_sharing(), 0..4_u64, any_incarnation()).prop_map(
+            |(sharing, generation, incarnation)| {
+                Command::PurgeConfirm(PurgeConfirm {
+                    sharing,
+                    generation,
+                    life: incarnation,
+                })
+            }
+        ),
     ];
     prop_oneof![
         6 => member,
@@ -217,7 +225,7 @@ fn any_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Through the bytes of the log.
+/// Round-trips commands through the log entry encoding.
 fn read_back(commands: &[Command]) -> Entry {
     let mut builder = EntryBuilder::new();
     for command in commands {
@@ -244,8 +252,8 @@ proptest! {
             let outcomes = one.apply_entry(index, &entry);
             prop_assert_eq!(outcomes.len(), commands.len());
             prop_assert_eq!(&outcomes, &other.apply_entry(index, &entry));
-            let told = rmp_serde::to_vec(&outcomes).unwrap();
-            prop_assert_eq!(&rmp_serde::from_slice::<Vec<Outcome>>(&told).unwrap(), &outcomes);
+            let encoded = rmp_serde::to_vec(&outcomes).unwrap();
+            prop_assert_eq!(&rmp_serde::from_slice::<Vec<Outcome>>(&encoded).unwrap(), &outcomes);
             if at == cut {
                 other = rebuilt(&chunks(&other)).unwrap();
             }
@@ -254,7 +262,7 @@ proptest! {
     }
 
     #[test]
-    fn bytes_that_nobody_wrote_are_an_error_and_no_more(
+    fn arbitrary_bytes_cause_only_errors(
         noise in prop::collection::vec(any::<u8>(), 0..200),
         commands in prop::collection::vec(any_command(), 1..6),
         at in any::<prop::sample::Index>(),

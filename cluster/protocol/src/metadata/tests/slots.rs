@@ -8,20 +8,20 @@ use ultrakv_cache::SLOT_COUNT;
 
 use super::*;
 use crate::Epoch;
-use crate::replica::{Ownership, Proposal, Why};
+use crate::replica::{Ownership, Proposal, ProposalReason};
 
 fn node(id: u128) -> NodeId {
     NodeId::from_u128(id)
 }
 
-/// The life of the shard `number` of a node in its life `boot`.
+/// The incarnation of shard `number` of a node whose boot id is `boot`.
 fn shard(id: u128, boot: u128, number: u16) -> Incarnation {
-    life(id, 1_000 * boot + u128::from(number))
+    incarnation(id, 1_000 * boot + u128::from(number))
 }
 
 fn start_shard(id: u128, boot: u128, number: u16) -> Command {
     Command::ShardStart {
-        life: life(id, boot),
+        life: incarnation(id, boot),
         shard: number,
         boot: shard(id, boot, number).boot,
     }
@@ -40,7 +40,7 @@ fn change(slot: u16, epoch: u64, in_sync: &[Incarnation]) -> Command {
     let proposal = Proposal {
         epoch: Epoch(epoch),
         in_sync: in_sync.to_vec(),
-        why: Why::Renew,
+        why: ProposalReason::Renew,
     };
     Command::SlotChange(SlotChange::of(slot, &proposal))
 }
@@ -58,7 +58,7 @@ impl Rig {
     fn with_shards(nodes: u128) -> Self {
         let mut rig = Self::of(nodes);
         for id in 1..=nodes {
-            rig.done(&start_shard(id, 1, 0));
+            rig.assert_applied(&start_shard(id, 1, 0));
         }
         rig
     }
@@ -86,28 +86,32 @@ impl Rig {
 }
 
 #[test]
-fn a_slot_is_claimed_by_the_first_target_alive_and_changes_for_who_knows_its_epoch() {
+fn slot_is_claimed_by_the_first_live_target_and_changes_need_its_epoch() {
     let mut rig = Rig::with_shards(3);
     let [one, two, three] = [1, 2, 3].map(|id| shard(id, 1, 0));
     rig.stale(&claim(7, 0, one), 0);
-    rig.done(&stage(0, 7, &[&[1, 2], &[2]]));
+    rig.assert_applied(&stage(0, 7, &[&[1, 2], &[2]]));
     rig.stale(&claim(7, 0, two), 0);
     rig.stale(&claim(7, 1, one), 0);
-    // A life of the node is none of a shard.
-    rig.stale(&claim(7, 0, life(1, 1)), 0);
+    // A node's incarnation is not a shard incarnation.
+    rig.stale(&claim(7, 0, incarnation(1, 1)), 0);
     rig.set(&claim(7, 0, one), 1, &[one]);
     rig.stale(&claim(7, 1, one), 1);
     // The first target is down, so the next one is the first.
-    rig.fell(life(2, 1));
-    rig.done(&stage(1, 8, &[&[2, 3]]));
+    rig.mark_down(incarnation(2, 1));
+    rig.assert_applied(&stage(1, 8, &[&[2, 3]]));
     rig.set(&claim(8, 0, three), 1, &[three]);
-    rig.done(&go(life(2, 1), MemberState::Down, MemberState::Up));
+    rig.assert_applied(&transition(
+        incarnation(2, 1),
+        MemberState::Down,
+        MemberState::Up,
+    ));
 
     rig.set(&change(7, 1, &[one, two]), 2, &[one, two]);
     rig.stale(&change(7, 1, &[one]), 2);
     rig.set(&change(7, 2, &[two, one]), 3, &[two, one]);
     assert_eq!(rig.slot(7).founded, Epoch(1));
-    // Who holds nothing cannot own, and nobody is named twice, nor nobody at all.
+    // The owner must already be in sync, no node may be named twice, and the set must not be empty.
     for wrong in [&[three, two][..], &[two, shard(2, 1, 1)], &[]] {
         assert_eq!(rig.refused(&change(7, 3, wrong)), "metadata_field");
     }
@@ -116,9 +120,9 @@ fn a_slot_is_claimed_by_the_first_target_alive_and_changes_for_who_knows_its_epo
         "metadata_field"
     );
     assert_eq!(rig.refused(&claim(SLOT_COUNT, 0, two)), "metadata_field");
-    // A newcomer whose life is over, or that is down, does not come in.
+    // A candidate whose incarnation has ended, or that is down, is not added.
     rig.stale(&change(7, 3, &[two, one, shard(3, 2, 0)]), 3);
-    rig.fell(life(3, 1));
+    rig.mark_down(incarnation(3, 1));
     rig.stale(&change(7, 3, &[two, one, three]), 3);
 }
 
@@ -126,37 +130,45 @@ fn a_slot_is_claimed_by_the_first_target_alive_and_changes_for_who_knows_its_epo
 fn a_node_that_is_down_leaves_the_sets_of_others_and_keeps_what_it_alone_holds() {
     let mut rig = Rig::with_shards(3);
     let [one, two, three] = [1, 2, 3].map(|id| shard(id, 1, 0));
-    rig.done(&stage(0, 0, &[&[1, 2], &[1]]));
+    rig.assert_applied(&stage(0, 0, &[&[1, 2], &[1]]));
     rig.set(&claim(0, 0, one), 1, &[one]);
     rig.set(&claim(1, 0, one), 1, &[one]);
     rig.set(&change(0, 1, &[one, two, three]), 2, &[one, two, three]);
     let before = rig.state.view();
     let changed_index = before.members().get(node(1)).unwrap().changed_index;
     let down = Command::NodeDown {
-        life: life(1, 1),
+        life: incarnation(1, 1),
         changed_index,
     };
-    rig.done(&down);
+    rig.assert_applied(&down);
     assert_eq!(rig.apply(&down), Outcome::Applied(Done::Already));
     assert_eq!(rig.slot(0).in_sync, [two, three]);
     assert_eq!(
         (rig.slot(1).epoch, rig.slot(1).in_sync),
         (Epoch(1), vec![one])
     );
-    // It comes back as the same life and goes on; a late command does not fell it again.
-    rig.done(&go(life(1, 1), MemberState::Down, MemberState::Up));
+    // It comes back as the same incarnation and continues. A late command does not mark it down again.
+    rig.assert_applied(&transition(
+        incarnation(1, 1),
+        MemberState::Down,
+        MemberState::Up,
+    ));
     assert!(matches!(
         rig.apply(&down),
         Outcome::Stale(Present::Member(_))
     ));
     rig.set(&change(1, 1, &[one]), 2, &[one]);
-    // What it proposed before it fell again is taken: then it is not needed any more.
-    rig.fell(life(1, 1));
+    // A change that it proposed before going down again is applied, and it then leaves the set.
+    rig.mark_down(incarnation(1, 1));
     rig.set(&change(1, 2, &[one, two]), 3, &[two]);
-    // Its next life has nothing, also where it alone had it.
-    rig.done(&go(life(1, 1), MemberState::Down, MemberState::Up));
+    // A node's next incarnation holds nothing, even where it had the only copy.
+    rig.assert_applied(&transition(
+        incarnation(1, 1),
+        MemberState::Down,
+        MemberState::Up,
+    ));
     rig.set(&change(0, 3, &[two, three, one]), 4, &[two, three, one]);
-    rig.done(&start(2, 2, 1));
+    rig.assert_applied(&start(2, 2, 1));
     assert_eq!(rig.slot(0).in_sync, [three, one]);
     assert_eq!(
         (rig.slot(1).epoch, rig.slot(1).founded),
@@ -171,44 +183,50 @@ fn a_node_that_is_down_leaves_the_sets_of_others_and_keeps_what_it_alone_holds()
 fn a_shard_that_restarts_and_a_member_that_leaves_take_what_they_held_with_them() {
     let mut rig = Rig::with_shards(2);
     let [one, two] = [1, 2].map(|id| shard(id, 1, 0));
-    rig.done(&stage(0, 0, &[&[1, 2], &[2]]));
+    rig.assert_applied(&stage(0, 0, &[&[1, 2], &[2]]));
     rig.set(&claim(0, 0, one), 1, &[one]);
     rig.set(&change(0, 1, &[one, two]), 2, &[one, two]);
     rig.set(&claim(1, 0, two), 1, &[two]);
-    // Another shard of the node is another life.
-    rig.done(&start_shard(1, 1, 1));
+    // Another shard of the node is a separate incarnation.
+    rig.assert_applied(&start_shard(1, 1, 1));
     assert_eq!(rig.slot(0).epoch, Epoch(2));
     let again = Command::ShardStart {
-        life: life(1, 1),
+        life: incarnation(1, 1),
         shard: 0,
         boot: BootId::from_u128(5),
     };
-    rig.done(&again);
+    rig.assert_applied(&again);
     assert_eq!(rig.apply(&again), Outcome::Applied(Done::Already));
     assert_eq!(
         (rig.slot(0).epoch, rig.slot(0).in_sync),
         (Epoch(3), vec![two])
     );
-    rig.done(&go(life(2, 1), MemberState::Up, MemberState::Draining));
-    rig.done(&Command::MemberLeave { life: life(2, 1) });
+    rig.assert_applied(&transition(
+        incarnation(2, 1),
+        MemberState::Up,
+        MemberState::Draining,
+    ));
+    rig.assert_applied(&Command::MemberLeave {
+        life: incarnation(2, 1),
+    });
     let view = rig.state.view();
     assert!(view.slots().ownerless() == u32::from(SLOT_COUNT));
     // The first target left: the next one is the first that is alive.
-    rig.set(&claim(0, 4, life(1, 5)), 5, &[life(1, 5)]);
+    rig.set(&claim(0, 4, incarnation(1, 5)), 5, &[incarnation(1, 5)]);
     assert!(rebuilt(&chunks(&rig.state)).is_ok());
 }
 
 #[test]
-fn a_plan_is_staged_by_who_knows_the_present_one_and_touches_only_what_differs() {
+fn staging_needs_the_current_plan_and_touches_only_changed_slots() {
     let mut rig = Rig::of(3);
     let before = rig.state.view();
-    rig.done(&stage(0, 0, &[&[1, 2][..]; 200]));
+    rig.assert_applied(&stage(0, 0, &[&[1, 2][..]; 200]));
     let after = rig.state.view();
     let changed: Vec<_> = Slots::changed_chunks(before.slots(), after.slots()).collect();
     assert_eq!(changed, [0..64, 64..128, 128..192, 192..256]);
     let mut lists: Vec<&[u128]> = vec![&[1, 2]; 200];
     lists[70] = &[2, 1, 3];
-    rig.done(&stage(1, 0, &lists));
+    rig.assert_applied(&stage(1, 0, &lists));
     let later = rig.state.view();
     let changed: Vec<_> = Slots::changed_chunks(after.slots(), later.slots()).collect();
     assert_eq!(changed, std::slice::from_ref(&(64..128)));
@@ -222,7 +240,7 @@ fn a_plan_is_staged_by_who_knows_the_present_one_and_touches_only_what_differs()
     assert_eq!(rig.refused(&stage(2, 0, &[&[1, 9]])), "unknown_member");
     let end = SLOT_COUNT - 1;
     assert_eq!(rig.refused(&stage(2, end, &[&[1], &[1]])), "metadata_field");
-    rig.done(&stage(2, end, &[&[3]]));
+    rig.assert_applied(&stage(2, end, &[&[3]]));
     // Several parts of a plan in one entry follow each other.
     let entry = Entry(vec![stage(3, 0, &[&[1]]), stage(4, 1, &[&[2]])]);
     rig.index += 1;
@@ -231,7 +249,7 @@ fn a_plan_is_staged_by_who_knows_the_present_one_and_touches_only_what_differs()
 }
 
 #[test]
-fn a_stage_that_means_nothing_is_refused() {
+fn invalid_stage_is_refused() {
     let good = SlotsStage::new(0, 0, &[list(&[1, 2]), list(&[2])]);
     assert_eq!(good.map, [0, 1, 1, 0xff]);
     let with = |change: &dyn Fn(&mut SlotsStage)| {
@@ -255,7 +273,7 @@ fn a_stage_that_means_nothing_is_refused() {
         let command = Command::SlotsStage(stage);
         assert_eq!(rig.refused(&command), "metadata_field", "{command:?}");
     }
-    rig.done(&Command::SlotsStage(good));
+    rig.assert_applied(&Command::SlotsStage(good));
 }
 
 #[test]
@@ -265,7 +283,7 @@ fn many_nodes_are_numbered_by_two_bytes_and_many_changes_fit_an_entry() {
     let wide = SlotsStage::new(0, 5, &lists);
     assert_eq!(wide.map.len(), 300 * 2);
     let mut rig = Rig::of(300);
-    rig.done(&Command::SlotsStage(wide));
+    rig.assert_applied(&Command::SlotsStage(wide));
     let view = rig.state.view();
     for (slot, targets) in (5..).zip(&lists) {
         assert_eq!(view.slots().get(slot).unwrap().targets, *targets);
@@ -283,10 +301,10 @@ fn many_nodes_are_numbered_by_two_bytes_and_many_changes_fit_an_entry() {
 }
 
 #[test]
-fn counts_tell_what_each_node_has_and_is_to_have() {
+fn counts_report_current_and_target_slots_per_node() {
     let mut rig = Rig::with_shards(2);
     let [one, two] = [1, 2].map(|id| shard(id, 1, 0));
-    rig.done(&stage(0, 0, &[&[1, 2], &[2], &[1]]));
+    rig.assert_applied(&stage(0, 0, &[&[1, 2], &[2], &[1]]));
     rig.set(&claim(0, 0, one), 1, &[one]);
     rig.set(&claim(2, 0, one), 1, &[one]);
     rig.set(&change(2, 1, &[one, two]), 2, &[one, two]);
@@ -311,12 +329,12 @@ fn counts_tell_what_each_node_has_and_is_to_have() {
     assert_eq!(rig.state.view().slots().unsettled(), 2);
 }
 
-/// What happens to the slots; made a command with a look at the state, so that most of them take effect.
+/// A random event. It is turned into a command using the current state, so that most commands take effect.
 #[derive(Clone, Debug)]
 enum Step {
     Start(u128),
     Shard(u128, u16),
-    Go(u128, MemberState),
+    Transition(u128, MemberState),
     Down(u128, bool),
     Leave(u128),
     Join(u128),
@@ -326,7 +344,7 @@ enum Step {
         slot: u16,
         add: Option<(u128, bool)>,
         remove: Option<usize>,
-        turn: usize,
+        rotation: usize,
         is_late: bool,
     },
 }
@@ -344,14 +362,14 @@ fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         2 => id().prop_map(Step::Start),
         6 => (id(), 0..2_u16).prop_map(|(id, shard)| Step::Shard(id, shard)),
-        4 => (id(), state).prop_map(|(id, to)| Step::Go(id, to)),
+        4 => (id(), state).prop_map(|(id, to)| Step::Transition(id, to)),
         3 => (id(), any::<bool>()).prop_map(|(id, is_late)| Step::Down(id, is_late)),
         1 => id().prop_map(Step::Leave),
         3 => id().prop_map(Step::Join),
         2 => (slot(), lists).prop_map(|(slot, lists)| Step::Stage(slot, lists)),
         12 => slot().prop_map(Step::Claim),
-        20 => (slot(), members, 0..3_usize, 0..8_u8).prop_map(|(slot, (add, remove), turn, late)| {
-            Step::Change { slot, add, remove, turn, is_late: late == 0 }
+        20 => (slot(), members, 0..3_usize, 0..8_u8).prop_map(|(slot, (add, remove), rotation, late)| {
+            Step::Change { slot, add, remove, rotation, is_late: late == 0 }
         }),
     ]
 }
@@ -365,42 +383,43 @@ fn shard_of(view: &View, id: u128) -> Option<Incarnation> {
     })
 }
 
-/// The present life of a node's shard, or one that never was.
-fn added(view: &View, (id, is_dead): (u128, bool), drawn: u128) -> Option<Incarnation> {
-    let dead = is_dead.then(|| life(id, drawn));
+/// The current incarnation of a node's shard, or one that never existed.
+fn added(view: &View, (id, is_dead): (u128, bool), fresh_boot: u128) -> Option<Incarnation> {
+    let dead = is_dead.then(|| incarnation(id, fresh_boot));
     dead.or_else(|| shard_of(view, id))
 }
 
-/// The command of a step; none when there is nothing that it could be about.
-fn command_of(step: &Step, view: &View, drawn: u128) -> Option<Command> {
+/// The command for a step, or `None` if the step does not apply to the current state.
+fn command_of(step: &Step, view: &View, fresh_boot: u128) -> Option<Command> {
     let record = |id: &u128| view.members().get(node(*id));
-    let present = |id: &u128| record(id).map(|record| (life(*id, record.boot.to_u128()), record));
+    let present =
+        |id: &u128| record(id).map(|record| (incarnation(*id, record.boot.to_u128()), record));
     Some(match step {
         Step::Start(id) => {
             let (_, record) = present(id)?;
-            start(*id, drawn, record.boot.to_u128())
+            start(*id, fresh_boot, record.boot.to_u128())
         }
         Step::Shard(id, shard) => Command::ShardStart {
             life: present(id)?.0,
             shard: *shard,
-            boot: BootId::from_u128(drawn),
+            boot: BootId::from_u128(fresh_boot),
         },
-        Step::Go(id, to) => {
-            let (life, record) = present(id)?;
-            go(life, record.state, *to)
+        Step::Transition(id, to) => {
+            let (incarnation, record) = present(id)?;
+            transition(incarnation, record.state, *to)
         }
         Step::Down(id, is_late) => {
-            let (life, record) = present(id)?;
+            let (incarnation, record) = present(id)?;
             let changed_index = record.changed_index - u64::from(*is_late);
             Command::NodeDown {
-                life,
+                life: incarnation,
                 changed_index,
             }
         }
         Step::Leave(id) => Command::MemberLeave {
             life: present(id)?.0,
         },
-        Step::Join(id) => Command::MemberJoin(about(*id, drawn)),
+        Step::Join(id) => Command::MemberJoin(join_request(*id, fresh_boot)),
         Step::Stage(first, lists) => {
             let mut lists = lists.clone();
             for list in &mut lists {
@@ -420,19 +439,19 @@ fn command_of(step: &Step, view: &View, drawn: u128) -> Option<Command> {
             slot,
             add,
             remove,
-            turn,
+            rotation,
             is_late,
         } => {
             let ownership = &view.slots().get(*slot)?.ownership;
             let mut in_sync = ownership.in_sync.clone();
             if !in_sync.is_empty() {
-                let turn = turn % in_sync.len();
-                in_sync.rotate_left(turn);
+                let rotation = rotation % in_sync.len();
+                in_sync.rotate_left(rotation);
             }
             if let Some(at) = remove.filter(|at| *at < in_sync.len()) {
                 in_sync.remove(at);
             }
-            in_sync.extend(add.and_then(|add| added(view, add, drawn)));
+            in_sync.extend(add.and_then(|add| added(view, add, fresh_boot)));
             change(
                 *slot,
                 ownership.epoch.0.wrapping_sub(u64::from(*is_late)),
@@ -442,7 +461,7 @@ fn command_of(step: &Step, view: &View, drawn: u128) -> Option<Command> {
     })
 }
 
-/// What one command may do to the slots, told from outside.
+/// Checks the invariants of one command's effect on the slots, by comparing views.
 fn check(before: &View, after: &View, command: &Command, outcome: &Outcome) {
     let is_down = |node| {
         let record = after.members().get(node);
@@ -461,25 +480,27 @@ fn check(before: &View, after: &View, command: &Command, outcome: &Outcome) {
         let is_claim = matches!(command, Command::SlotClaim(_));
         let founded = if is_claim { is.epoch } else { was.founded };
         assert_eq!(is.founded, founded);
-        let gone: Vec<_> = was
+        let removed: Vec<_> = was
             .in_sync
             .iter()
             .filter(|m| !is.in_sync.contains(m))
             .collect();
         match command {
             Command::SlotChange(_) => {
-                // Somebody who held everything is among those whom the command named and left in.
+                // The slot had a replica before the change and still has one.
                 assert!(!was.in_sync.is_empty() && !is.in_sync.is_empty());
             }
             Command::SlotClaim(claim) => {
                 assert!(was.in_sync.is_empty() && is.in_sync == [claim.member]);
             }
-            Command::NodeDown { life, .. } => {
-                assert!(gone.iter().all(|member| member.node == life.node));
+            Command::NodeDown { life: down, .. } => {
+                assert!(removed.iter().all(|member| member.node == down.node));
                 assert!(!is.in_sync.is_empty());
             }
             Command::MemberStart(_) | Command::ShardStart { .. } | Command::MemberLeave { .. } => {
-                assert!(!gone.is_empty() && is.in_sync.len() + gone.len() == was.in_sync.len());
+                assert!(
+                    !removed.is_empty() && is.in_sync.len() + removed.len() == was.in_sync.len()
+                );
             }
             other => panic!("{other:?} changed slot {slot}"),
         }
@@ -494,18 +515,18 @@ fn check(before: &View, after: &View, command: &Command, outcome: &Outcome) {
             record.shards.values().any(|boot| *boot == member.boot)
         }));
     }
-    let told = Slots::changed_chunks(before.slots(), after.slots());
-    let told: BTreeSet<_> = told.map(|range| range.start / 64).collect();
-    assert!(told.is_superset(&differ), "{told:?} {differ:?}");
+    let reported = Slots::changed_chunks(before.slots(), after.slots());
+    let reported: BTreeSet<_> = reported.map(|range| range.start / 64).collect();
+    assert!(reported.is_superset(&differ), "{reported:?} {differ:?}");
     for (slot, record) in Slots::changed(before.slots(), after.slots()) {
         assert_ne!(before.slots().get(slot), Some(record));
     }
-    let told: BTreeSet<_> = Slots::changed(before.slots(), after.slots())
+    let reported: BTreeSet<_> = Slots::changed(before.slots(), after.slots())
         .map(|(slot, _)| slot)
         .collect();
     for (slot, record) in after.slots().iter() {
         let is_same = before.slots().get(slot) == Some(record);
-        assert!(is_same || told.contains(&slot), "{slot}");
+        assert!(is_same || reported.contains(&slot), "{slot}");
     }
     let is_changed = after.slots().revision() > before.slots().revision();
     assert!(is_changed || differ.is_empty());
@@ -518,15 +539,15 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_happens_the_rules_of_slots_hold_and_a_snapshot_says_the_same(
+    fn slot_invariants_hold_and_survive_a_snapshot(
         steps in prop::collection::vec(any_step(), 1..80),
     ) {
         let mut rig = Rig::with_shards(NODES);
-        rig.done(&stage(0, 0, &[&[1, 2, 3][..]; 65]));
-        rig.done(&stage(1, SLOT_COUNT - 1, &[&[4, 2]]));
-        for (step, drawn) in steps.iter().zip(2_000..) {
+        rig.assert_applied(&stage(0, 0, &[&[1, 2, 3][..]; 65]));
+        rig.assert_applied(&stage(1, SLOT_COUNT - 1, &[&[4, 2]]));
+        for (step, fresh_boot) in steps.iter().zip(2_000..) {
             let before = rig.state.view();
-            if let Some(command) = command_of(step, &before, drawn) {
+            if let Some(command) = command_of(step, &before, fresh_boot) {
                 let outcome = rig.apply(&command);
                 check(&before, &rig.state.view(), &command, &outcome);
             }

@@ -125,24 +125,28 @@ fn only_the_range_that_differs_is_staged_and_only_what_differs_there_changes() {
 }
 
 #[test]
-fn states_of_members_say_what_they_may_be_given() {
+fn member_states_determine_their_shares() {
     use MemberState::{Draining, Joining, Up};
     let mut state = state(4);
-    let life = |id: u128| Incarnation {
+    let incarnation = |id: u128| Incarnation {
         node: NodeId::from_u128(id),
         boot: BootId::from_u128(id),
     };
-    let go = |life, from, to| Command::MemberState { life, from, to };
+    let transition = |incarnation, from, to| Command::MemberState {
+        life: incarnation,
+        from,
+        to,
+    };
     propose(
         &mut state,
         &[
-            go(life(1), Joining, Up),
-            go(life(2), Joining, Up),
-            go(life(2), Up, Draining),
+            transition(incarnation(1), Joining, Up),
+            transition(incarnation(2), Joining, Up),
+            transition(incarnation(2), Up, Draining),
         ],
     );
     let down = Command::NodeDown {
-        life: life(3),
+        life: incarnation(3),
         changed_index: 4,
     };
     propose(&mut state, &[down]);
@@ -154,7 +158,7 @@ fn states_of_members_say_what_they_may_be_given() {
 }
 
 #[test]
-fn what_is_under_way_is_counted() {
+fn pending_moves_are_counted() {
     let mut state = state(2);
     let shard = Incarnation {
         node: NodeId::from_u128(1),

@@ -5,9 +5,9 @@ use super::*;
 /// A slot whose targets change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SlotMove {
-    /// The owner that was wanted before.
+    /// The previous target owner.
     pub(super) from: Option<NodeId>,
-    /// The owner that is wanted now.
+    /// The new target owner.
     pub(super) to: NodeId,
     /// Nodes that are to copy it.
     pub(super) gains: Vec<NodeId>,
@@ -17,9 +17,9 @@ pub(super) struct SlotMove {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Plan {
     pub(super) targets: Vec<Targets>,
-    /// What differs from the plan before, by slot.
+    /// The slots whose targets differ from the previous plan.
     pub(super) moves: Vec<SlotMove>,
-    /// What each node is to have.
+    /// Each node's quota.
     pub(super) quotas: BTreeMap<NodeId, Quota>,
 }
 
@@ -59,7 +59,7 @@ impl Plan {
         moved.count()
     }
 
-    /// Copies of slots that somebody has to fetch.
+    /// The number of slot copies that must be fetched.
     pub(super) fn copies_moved(&self) -> usize {
         self.moves.iter().map(|slot| slot.gains.len()).sum()
     }

@@ -2,54 +2,54 @@
 
 use super::*;
 
-/// How a story ends.
+/// The final state of the scenario.
 #[derive(Debug, PartialEq)]
 struct End {
-    /// What each member owns and follows.
+    /// The slots that each member owns and follows.
     counts: Vec<(u32, u32)>,
-    /// Every job, in the order in which they were asked for.
+    /// Every job, in creation order.
     jobs: Vec<(JobKind, JobState)>,
 }
 
-/// A member comes, one is drained and leaves, another is drained in vain, and slots are spread.
-fn story(looks_max: u32) -> End {
+/// A member joins, one is drained and leaves, another's drain is cancelled, and the slots are rebalanced.
+fn scenario(decisions_max: u32) -> End {
     let mut rig = Rig::new();
-    rig.looks_max = looks_max;
+    rig.decisions_max = decisions_max;
     (1..=3).for_each(|number| rig.join(number));
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     rig.join(4);
-    rig.look();
+    rig.step();
     rig.settle_some(0..8_000);
-    rig.look();
+    rig.step();
     rig.settle();
-    rig.rest();
-    let drain = rig.ask(JobKind::Drain {
+    rig.run_until_idle();
+    let drain = rig.request_job(JobKind::Drain {
         node: node(2),
         then_leave: true,
     });
-    rig.look();
+    rig.step();
     rig.settle_some(5_000..9_000);
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
-    rig.emptied(drain);
-    rig.rest();
-    let vain = rig.ask(JobKind::Drain {
+    rig.run_until_idle();
+    rig.finish_drain(drain);
+    rig.run_until_idle();
+    let cancelled = rig.request_job(JobKind::Drain {
         node: node(3),
         then_leave: false,
     });
-    rig.look();
+    rig.step();
     rig.settle_some(0..3_000);
-    rig.done(Command::JobCancel { id: vain });
-    rig.rest();
+    rig.assert_applied(Command::JobCancel { id: cancelled });
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
-    rig.ask(JobKind::Rebalance);
-    rig.rest();
+    rig.run_until_idle();
+    rig.request_job(JobKind::Rebalance);
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     let view = rig.state.view();
     let mut jobs: Vec<_> = view.jobs().iter().collect();
     jobs.sort_by_key(|job| (job.created_unix_ms, job.id));
@@ -61,8 +61,8 @@ fn story(looks_max: u32) -> End {
 }
 
 #[test]
-fn jobs_end_the_same_whoever_leads_and_for_how_long() {
-    let end = story(0);
+fn jobs_end_the_same_across_leader_changes() {
+    let end = scenario(0);
     assert_eq!(end.counts[1], (0, 0), "it left");
     let owned = end.counts.iter().map(|(owned, _)| owned);
     assert_eq!(owned.sum::<u32>(), 16_384);
@@ -71,27 +71,27 @@ fn jobs_end_the_same_whoever_leads_and_for_how_long() {
             *state == JobState::Cancelled,
         _ => *state == JobState::Done,
     }));
-    for looks_max in 1..=3 {
-        assert_eq!(story(looks_max), end, "{looks_max}");
+    for decisions_max in 1..=3 {
+        assert_eq!(scenario(decisions_max), end, "{decisions_max}");
     }
 }
 
 #[test]
-fn what_a_former_leader_wanted_comes_too_late_and_harms_nothing() {
+fn late_commands_of_a_former_leader_are_harmless() {
     let mut rig = Rig::new();
     (1..=3).for_each(|number| rig.join(number));
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     rig.join(4);
-    rig.ask(JobKind::Drain {
+    rig.request_job(JobKind::Drain {
         node: node(1),
         then_leave: false,
     });
-    // Both see the same; the later leader's commands are agreed on first.
+    // Both leaders see the same state, and the later leader's commands commit first.
     let former = rig.decide();
-    rig.steward = Steward::new(StewardRules::default());
-    assert!(!former.is_empty() && rig.look() > 0);
+    rig.rebalancer = Rebalancer::new(RebalancerRules::default());
+    assert!(!former.is_empty() && rig.step() > 0);
     let plan = rig.state.view().slots().plan();
     for command in &former {
         let outcome = rig.apply(command);
@@ -104,7 +104,7 @@ fn what_a_former_leader_wanted_comes_too_late_and_harms_nothing() {
         );
     }
     assert_eq!(rig.state.view().slots().plan(), plan);
-    rig.rest();
+    rig.run_until_idle();
     let view = rig.state.view();
     let joins = view
         .jobs()
@@ -114,22 +114,22 @@ fn what_a_former_leader_wanted_comes_too_late_and_harms_nothing() {
 }
 
 #[test]
-fn a_new_leader_gives_whoever_is_away_the_whole_grace_again() {
+fn new_leader_restarts_the_grace_period() {
     let mut rig = Rig::new();
     (1..=4).for_each(|number| rig.join(number));
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
     let plan = rig.state.view().slots().plan();
-    rig.fall(4, 4);
-    rig.look();
-    rig.pass(29_000);
-    rig.steward = Steward::new(StewardRules::default());
-    rig.look();
-    rig.pass(29_000);
-    rig.look();
+    rig.mark_down(4, 4);
+    rig.step();
+    rig.advance_time(29_000);
+    rig.rebalancer = Rebalancer::new(RebalancerRules::default());
+    rig.step();
+    rig.advance_time(29_000);
+    rig.step();
     assert_eq!(rig.state.view().slots().plan(), plan);
-    rig.pass(1_000);
-    rig.look();
+    rig.advance_time(1_000);
+    rig.step();
     assert!(rig.state.view().slots().plan() > plan);
 }

@@ -2,38 +2,38 @@
 
 use super::*;
 
-/// Four members; the fourth is being drained, and has given some slots away when it falls.
-fn fallen(then_leave: bool) -> (Rig, JobId) {
+/// Four members. The fourth is being drained, and goes down after giving up some slots.
+fn down_during_drain(then_leave: bool) -> (Rig, JobId) {
     let mut rig = Rig::new();
     (1..=4).for_each(|number| rig.join(number));
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
-    let drain = rig.ask(JobKind::Drain {
+    rig.run_until_idle();
+    let drain = rig.request_job(JobKind::Drain {
         node: node(4),
         then_leave,
     });
-    rig.look();
+    rig.step();
     rig.settle_some(0..8_000);
-    rig.fall(4, 4);
-    rig.rest();
+    rig.mark_down(4, 4);
+    rig.run_until_idle();
     assert_eq!(rig.state_of(drain), JobState::Running, "it may come back");
     (rig, drain)
 }
 
-/// The fourth is there again, and up.
+/// Restarts the fourth member and marks it up.
 fn start_again(rig: &mut Rig, boot: u128, replaces: u128) {
-    rig.done(Command::MemberStart(MemberStart {
-        about: about(4, boot),
+    rig.assert_applied(Command::MemberStart(MemberStart {
+        about: join_request(4, boot),
         replaces: BootId::from_u128(replaces),
     }));
     rig.come_up(4, boot);
 }
 
 fn move_all(rig: &mut Rig) {
-    rig.rest();
+    rig.run_until_idle();
     rig.settle();
-    rig.rest();
+    rig.run_until_idle();
 }
 
 fn state(rig: &Rig) -> MemberState {
@@ -41,39 +41,39 @@ fn state(rig: &Rig) -> MemberState {
 }
 
 #[test]
-fn who_is_to_leave_leaves_though_it_started_again_on_the_way() {
-    let (mut rig, drain) = fallen(true);
+fn leaving_member_leaves_despite_a_restart() {
+    let (mut rig, drain) = down_during_drain(true);
     start_again(&mut rig, 44, 4);
     move_all(&mut rig);
     assert_eq!(state(&rig), MemberState::Draining);
-    rig.emptied(drain);
-    rig.rest();
+    rig.finish_drain(drain);
+    rig.run_until_idle();
     assert_eq!(state(&rig), MemberState::Left);
 }
 
 #[test]
-fn who_was_emptied_stays_so_over_restarts_until_slots_are_spread() {
-    let (mut rig, drain) = fallen(false);
+fn emptied_member_stays_empty_across_restarts_until_a_rebalance() {
+    let (mut rig, drain) = down_during_drain(false);
     start_again(&mut rig, 44, 4);
     move_all(&mut rig);
-    rig.emptied(drain);
+    rig.finish_drain(drain);
     for (boot, replaces) in [(45, 44), (46, 45)] {
-        rig.fall(4, replaces);
-        rig.rest();
+        rig.mark_down(4, replaces);
+        rig.run_until_idle();
         start_again(&mut rig, boot, replaces);
-        rig.pass(100_000);
+        rig.advance_time(100_000);
         move_all(&mut rig);
         assert_eq!((state(&rig), rig.counts(4)), (MemberState::Up, (0, 0)));
     }
     let others = (1..=3).map(|number| rig.counts(number).0);
     assert_eq!(others.sum::<u32>(), 16_384);
 
-    rig.ask(JobKind::Rebalance);
+    rig.request_job(JobKind::Rebalance);
     move_all(&mut rig);
     assert_eq!(rig.counts(4).0, 4_096);
-    // That is over now: another restart changes nothing.
-    rig.fall(4, 46);
-    rig.rest();
+    // The drain no longer applies, so another restart changes nothing.
+    rig.mark_down(4, 46);
+    rig.run_until_idle();
     start_again(&mut rig, 47, 46);
     move_all(&mut rig);
     assert_eq!(rig.counts(4).0, 4_096);
@@ -81,33 +81,33 @@ fn who_was_emptied_stays_so_over_restarts_until_slots_are_spread() {
 
 #[test]
 fn a_drained_member_that_stays_away_is_not_waited_for() {
-    let (mut rig, drain) = fallen(true);
-    rig.pass(30_000);
-    rig.rest();
+    let (mut rig, drain) = down_during_drain(true);
+    rig.advance_time(30_000);
+    rig.run_until_idle();
     assert_eq!(rig.state_of(drain), JobState::Done);
     assert_eq!(state(&rig), MemberState::Left);
 }
 
 #[test]
-fn who_was_emptied_stays_so_when_spreading_slots_was_called_off_before_it_got_any() {
+fn emptied_member_stays_empty_if_the_rebalance_is_cancelled_early() {
     let mut rig = Rig::new();
     (1..=4).for_each(|number| rig.join(number));
     move_all(&mut rig);
-    let drain = rig.ask(JobKind::Drain {
+    let drain = rig.request_job(JobKind::Drain {
         node: node(4),
         then_leave: false,
     });
     move_all(&mut rig);
-    rig.emptied(drain);
-    let spread = rig.ask(JobKind::Rebalance);
-    rig.done(Command::JobCancel { id: spread });
-    rig.rest();
+    rig.finish_drain(drain);
+    let rebalance = rig.request_job(JobKind::Rebalance);
+    rig.assert_applied(Command::JobCancel { id: rebalance });
+    rig.run_until_idle();
     let plan = rig.state.view().slots().plan();
     for (boot, replaces) in [(44, 4), (45, 44)] {
-        rig.fall(4, replaces);
-        rig.rest();
+        rig.mark_down(4, replaces);
+        rig.run_until_idle();
         start_again(&mut rig, boot, replaces);
-        rig.pass(100_000);
+        rig.advance_time(100_000);
         move_all(&mut rig);
         assert_eq!((state(&rig), rig.counts(4)), (MemberState::Up, (0, 0)));
     }
@@ -115,29 +115,29 @@ fn who_was_emptied_stays_so_when_spreading_slots_was_called_off_before_it_got_an
     assert_eq!(view.slots().plan(), plan);
     assert_eq!(jobs::halt(&view), Some(JobState::Cancelled));
 
-    rig.ask(JobKind::Rebalance);
+    rig.request_job(JobKind::Rebalance);
     move_all(&mut rig);
     assert_eq!(rig.counts(4).0, 4_096);
 }
 
 #[test]
-fn who_comes_back_just_as_its_drain_ends_leaves_all_the_same() {
+fn member_that_returns_as_its_drain_ends_still_leaves() {
     for starts_again in [true, false] {
-        let (mut rig, drain) = fallen(true);
-        rig.pass(30_000);
-        rig.look();
+        let (mut rig, drain) = down_during_drain(true);
+        rig.advance_time(30_000);
+        rig.step();
         let ended = (rig.state_of(drain), state(&rig));
         assert_eq!(ended, (JobState::Done, MemberState::Down));
         if starts_again {
             start_again(&mut rig, 44, 4);
         } else {
-            rig.done(Command::MemberState {
-                life: life(4, 4),
+            rig.assert_applied(Command::MemberState {
+                life: incarnation(4, 4),
                 from: MemberState::Down,
                 to: MemberState::Up,
             });
         }
-        rig.rest();
+        rig.run_until_idle();
         assert_eq!(state(&rig), MemberState::Left);
         assert_eq!(rig.counts(4), (0, 0));
     }

@@ -18,7 +18,7 @@ pub(super) const TIMING: Timing = Timing {
     propose_ms: 20,
 };
 
-/// A write without its remaining time.
+/// A write without its TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Outcome {
     Put(Vec<u8>),
@@ -26,13 +26,13 @@ enum Outcome {
     Expire,
 }
 
-/// Everything that anybody has committed; all must agree on it.
+/// Every write that any replica has committed. All replicas must agree with it.
 #[derive(Default)]
 pub(super) struct Oracle {
     log: BTreeMap<Seq, (Version, BTreeMap<Key, Outcome>)>,
     /// The highest number that a client knows to be committed.
     pub(super) floor: Seq,
-    /// Reads and writes that were answered.
+    /// The number of reads and writes that got a response.
     pub(super) done: usize,
 }
 
@@ -54,7 +54,7 @@ impl Oracle {
         );
     }
 
-    /// What a key holds after a number.
+    /// A key's version and value after the write `at`.
     fn state(&self, key: &Key, at: Seq) -> Option<(Version, &[u8])> {
         let mut about = self.log.range(..=at).rev().map(|(_, write)| write);
         about.find_map(|(version, parts)| match parts.get(key)? {
@@ -170,11 +170,11 @@ pub(super) struct Node {
     pub(super) me: Incarnation,
     pub(super) replica: Replica,
     pub(super) store: MapStore,
-    pub(super) rooms: Rooms,
-    /// False from before Raft is told that it is down.
+    pub(super) capacities: PeerCapacities,
+    /// Whether the tenure holds. Cleared before Raft marks the node down.
     pub(super) is_held: bool,
-    /// Raft's words that it has heard.
-    heard: usize,
+    /// The number of ownership records delivered to this node.
+    delivered: usize,
 }
 
 pub(super) struct TestCluster {
@@ -182,15 +182,15 @@ pub(super) struct TestCluster {
     pub(super) raft: Vec<Ownership>,
     pub(super) wire: Vec<(Incarnation, Incarnation, Message)>,
     pub(super) proposals: Vec<Proposal>,
-    pub(super) answers: BTreeMap<u64, Answer>,
+    pub(super) responses: BTreeMap<u64, SlotResponse>,
     pub(super) oracle: Oracle,
     pub(super) now: Now,
-    /// Who is to hold the slot, known to all at once.
-    pub(super) wish: Wish,
-    /// It and all former ones.
-    wishes: Vec<Wish>,
-    asked: BTreeMap<u64, Key>,
-    lives: u128,
+    /// The slot's target, visible to all nodes at once.
+    pub(super) target: SlotTarget,
+    /// The current target and all earlier ones.
+    targets: Vec<SlotTarget>,
+    requests: BTreeMap<u64, Key>,
+    boots: u128,
     make: fn(Incarnation) -> Replica,
 }
 
@@ -216,38 +216,41 @@ impl TestCluster {
         Self::of(all, members, |me| Replica::new(me, TIMING))
     }
 
-    /// The same of replicas that are made another way.
+    /// Like `new`, with replicas built by `make`.
     pub(super) fn of(all: usize, members: usize, make: fn(Incarnation) -> Replica) -> Self {
-        let mut bench = Self {
+        let mut cluster = Self {
             nodes: Vec::new(),
             raft: Vec::new(),
             wire: Vec::new(),
             proposals: Vec::new(),
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             oracle: Oracle::default(),
             now: Now(1),
-            wish: Wish::default(),
-            wishes: Vec::new(),
-            asked: BTreeMap::new(),
-            lives: 0,
+            target: SlotTarget::default(),
+            targets: Vec::new(),
+            requests: BTreeMap::new(),
+            boots: 0,
             make,
         };
         for number in 0..all {
             let node = NodeId::from_u128(u128::try_from(number).unwrap());
-            let life = bench.born(node);
-            bench.nodes.push(life);
+            let instance = cluster.start_incarnation(node);
+            cluster.nodes.push(instance);
         }
-        bench.raft.push(Ownership {
+        cluster.raft.push(Ownership {
             epoch: Epoch(1),
             founded: Epoch(1),
-            in_sync: bench.nodes[..members].iter().map(|node| node.me).collect(),
+            in_sync: cluster.nodes[..members]
+                .iter()
+                .map(|node| node.me)
+                .collect(),
         });
-        bench
+        cluster
     }
 
-    fn born(&mut self, node: NodeId) -> Node {
-        self.lives += 1;
-        let boot = BootId::from_u128(self.lives);
+    fn start_incarnation(&mut self, node: NodeId) -> Node {
+        self.boots += 1;
+        let boot = BootId::from_u128(self.boots);
         let me = Incarnation { node, boot };
         Node {
             me,
@@ -256,9 +259,9 @@ impl TestCluster {
                 entries_max: usize::MAX,
                 ..MapStore::default()
             },
-            rooms: Rooms::default(),
+            capacities: PeerCapacities::default(),
             is_held: true,
-            heard: 0,
+            delivered: 0,
         }
     }
 
@@ -269,8 +272,8 @@ impl TestCluster {
             now: self.now,
             store: &mut node.store,
             tenure: &mut FixedTenure(node.is_held),
-            wish: &self.wish,
-            rooms: &mut node.rooms,
+            wish: &self.target,
+            rooms: &mut node.capacities,
         };
         node.replica.handle(event, &mut world, &mut effects);
         assert!(node.replica.committed() <= node.replica.last());
@@ -280,17 +283,20 @@ impl TestCluster {
         let (me, committed) = (node.me, node.replica.committed());
         for effect in effects {
             match effect {
-                Effect::Answer { ticket, answer } => self.answered(ticket, answer, committed),
+                Effect::Answer {
+                    ticket,
+                    answer: response,
+                } => self.check_response(ticket, response, committed),
                 Effect::Send { to, message } => self.wire.push((me, to, message)),
                 Effect::Propose(proposal) => self.proposals.push(proposal),
             }
         }
     }
 
-    fn answered(&mut self, ticket: u64, answer: Answer, committed: Seq) {
-        let key = &self.asked[&ticket];
-        match &answer {
-            Answer::Found(found) => {
+    fn check_response(&mut self, ticket: u64, response: SlotResponse, committed: Seq) {
+        let key = &self.requests[&ticket];
+        match &response {
+            SlotResponse::Found(found) => {
                 assert!(
                     committed >= self.oracle.floor,
                     "a read at {committed:?} after an answer at {:?}",
@@ -305,7 +311,7 @@ impl TestCluster {
                 self.oracle.floor = committed;
                 self.oracle.done += 1;
             }
-            Answer::Done { version, .. } if *version != Version(0) => {
+            SlotResponse::Done { version, .. } if *version != Version(0) => {
                 let Some((_, parts)) = self.oracle.log.get(&version.seq()) else {
                     panic!("{version:?} was answered, and nobody has committed it");
                 };
@@ -315,11 +321,11 @@ impl TestCluster {
             }
             _ => {}
         }
-        let before = self.answers.insert(ticket, answer);
+        let before = self.responses.insert(ticket, response);
         assert_eq!(before, None, "a question is answered once");
     }
 
-    /// From now on the plan names these nodes, of which some are up.
+    /// Sets the planned nodes, and which of them are up.
     pub(super) fn plan(
         &mut self,
         nodes: impl IntoIterator<Item = usize>,
@@ -327,24 +333,24 @@ impl TestCluster {
     ) {
         let all: Vec<NodeId> = self.nodes.iter().map(|node| node.me.node).collect();
         let plan = nodes.into_iter().map(|at| all[at]).collect();
-        self.wish = Wish::new(&plan, |node| {
+        self.target = SlotTarget::new(&plan, |node| {
             all.iter().position(|other| other == node).is_some_and(&up)
         });
-        self.wishes.push(self.wish.clone());
+        self.targets.push(self.target.clone());
     }
 
-    /// Asks at a node, with the epoch that Raft has now.
-    pub(super) fn ask(&mut self, at: usize, key: Key, op: Op) -> u64 {
+    /// Sends a request to a node, with the epoch that Raft has now.
+    pub(super) fn request(&mut self, at: usize, key: Key, op: Op) -> u64 {
         let epoch = self.raft.last().unwrap().epoch;
-        let ticket = u64::try_from(self.asked.len()).unwrap();
-        self.asked.insert(ticket, key.clone());
-        let request = Request {
+        let ticket = u64::try_from(self.requests.len()).unwrap();
+        self.requests.insert(ticket, key.clone());
+        let message = Request {
             ticket,
             epoch,
             key,
             op,
         };
-        self.handle(at, Event::Requests(vec![request]));
+        self.handle(at, Event::Requests(vec![message]));
         ticket
     }
 
@@ -361,7 +367,7 @@ impl TestCluster {
         }
     }
 
-    /// Raft decides a proposal: compared and set, and newcomers must be alive.
+    /// Decides a proposal as Raft would: compare-and-set, and added members must be alive.
     pub(super) fn decide(&mut self, proposal: Proposal) {
         let now = self.raft.last().unwrap();
         let is_alive = |member: &Incarnation| {
@@ -377,29 +383,30 @@ impl TestCluster {
         }
     }
 
-    /// Nobody goes with a newcomer or a hand-over who was needed: all that the plan names stay, and hold what was answered.
+    /// Checks that an addition or hand-over removes no needed member: all planned members stay and hold every acknowledged write.
     fn check_lost(&self, proposal: &Proposal) {
-        if !matches!(proposal.why, Why::Add(_) | Why::HandOver(_)) {
+        if !matches!(
+            proposal.why,
+            ProposalReason::Add(_) | ProposalReason::HandOver(_)
+        ) {
             return;
         }
         let has = |set: &[Incarnation], node: NodeId| set.iter().any(|member| member.node == node);
-        for gone in &self.raft.last().unwrap().in_sync {
-            if has(&proposal.in_sync, gone.node) {
+        for removed in &self.raft.last().unwrap().in_sync {
+            if has(&proposal.in_sync, removed.node) {
                 continue;
             }
-            let Some(wish) = self
-                .wishes
-                .iter()
-                .find(|wish| wish.is_dispensable(gone.node, |node| has(&proposal.in_sync, node)))
-            else {
+            let Some(target) = self.targets.iter().find(|target| {
+                target.is_dispensable(removed.node, |node| has(&proposal.in_sync, node))
+            }) else {
                 panic!(
-                    "{gone:?} goes by {proposal:?}, and no plan of {:?} does without",
-                    self.wishes
+                    "{removed:?} goes by {proposal:?}, and no plan of {:?} does without",
+                    self.targets
                 );
             };
             for member in &proposal.in_sync {
                 let node = self.nodes.iter().find(|node| node.me == *member);
-                if wish.plan.contains(&member.node)
+                if target.plan.contains(&member.node)
                     && let Some(node) = node
                 {
                     assert!(
@@ -420,18 +427,22 @@ impl TestCluster {
         });
     }
 
-    /// Tells a node Raft's next word, or the last one.
-    pub(super) fn hear(&mut self, at: usize, is_last: bool) {
-        let heard = &mut self.nodes[at].heard;
-        let next = if is_last { self.raft.len() } else { *heard + 1 };
-        if next > *heard && next <= self.raft.len() {
-            *heard = next;
+    /// Delivers the next ownership record to a node, or the latest one if `is_last`.
+    pub(super) fn deliver_ownership(&mut self, at: usize, is_last: bool) {
+        let delivered = &mut self.nodes[at].delivered;
+        let next = if is_last {
+            self.raft.len()
+        } else {
+            *delivered + 1
+        };
+        if next > *delivered && next <= self.raft.len() {
+            *delivered = next;
             let ownership = self.raft[next - 1].clone();
             self.handle(at, Event::Ownership(ownership));
         }
     }
 
-    /// A node's tenure runs out, then Raft is told that it is down. It does not know. Not if it is the last member.
+    /// Expires a node's tenure and then marks it down in Raft, without notifying it. Does nothing if it is the last member.
     pub(super) fn depose(&mut self, at: usize) {
         let me = self.nodes[at].me;
         let mut in_sync = self.raft.last().unwrap().in_sync.clone();
@@ -446,12 +457,12 @@ impl TestCluster {
         }
     }
 
-    /// A node loses everything and comes back as another life, after Raft was told.
+    /// Marks a node down, and restarts it empty as a new incarnation.
     pub(super) fn restart(&mut self, at: usize) {
         self.depose(at);
         if !self.nodes[at].is_held {
             let node = self.nodes[at].me.node;
-            self.nodes[at] = self.born(node);
+            self.nodes[at] = self.start_incarnation(node);
         }
     }
 
@@ -461,11 +472,11 @@ impl TestCluster {
         nodes.position(|node| Some(node.me) == owner).unwrap()
     }
 
-    /// No fault any more: all is delivered, decided and heard, for as long as `ms`.
-    pub(super) fn calm(&mut self, ms: u64) {
+    /// Runs without faults for `ms`: all messages and ownership records are delivered, and all proposals decided.
+    pub(super) fn run_fault_free(&mut self, ms: u64) {
         for _ in 0..ms / 5 {
             for at in 0..self.nodes.len() {
-                self.hear(at, true);
+                self.deliver_ownership(at, true);
             }
             for _ in 0..self.wire.len().min(200) {
                 let (from, to, message) = self.wire.remove(0);
@@ -484,7 +495,7 @@ impl TestCluster {
         }
     }
 
-    /// After a calm, every member's store is the owner's, and that is what was committed.
+    /// Checks that, after a fault-free period, every member's store equals the owner's and the oracle.
     pub(super) fn check_agreement(&self) {
         let owner = &self.nodes[self.owner()];
         let (committed, last) = (owner.replica.committed(), owner.replica.last());

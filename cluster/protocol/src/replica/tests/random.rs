@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::fixture::{TestCluster, key, put};
 use crate::replica::*;
 
-/// What happens next: a kind and two numbers that say to whom and what.
+/// One random event: its kind, and two numbers that select its target and argument.
 pub(super) type Step = (u8, u16, u8);
 
 fn op(number: u8) -> Op {
@@ -25,95 +25,95 @@ fn op(number: u8) -> Op {
     }
 }
 
-fn step(bench: &mut TestCluster, (kind, who, what): Step) {
-    let who = usize::from(who);
-    let at = who % bench.nodes.len();
+fn step(cluster: &mut TestCluster, (kind, selector, argument): Step) {
+    let selector = usize::from(selector);
+    let at = selector % cluster.nodes.len();
     match kind {
         0..=29 => {
-            bench.ask(at, key(what / 8 % 4), op(what));
+            cluster.request(at, key(argument / 8 % 4), op(argument));
         }
         30..=39 => {
-            let owner = bench.owner();
-            bench.ask(owner, key(what / 8 % 4), op(what));
+            let owner = cluster.owner();
+            cluster.request(owner, key(argument / 8 % 4), op(argument));
         }
-        40..=69 if !bench.wire.is_empty() => {
-            let index = who % bench.wire.len();
-            bench.deliver(index, what % 8 == 0);
+        40..=69 if !cluster.wire.is_empty() => {
+            let index = selector % cluster.wire.len();
+            cluster.deliver(index, argument % 8 == 0);
         }
-        75..=78 if !bench.wire.is_empty() => {
-            let index = who % bench.wire.len();
-            bench.wire.swap_remove(index);
+        75..=78 if !cluster.wire.is_empty() => {
+            let index = selector % cluster.wire.len();
+            cluster.wire.swap_remove(index);
         }
         79..=84 => {
-            bench.now = bench.now.add_ms(u64::from(what % 32));
-            bench.handle(at, Event::Tick);
+            cluster.now = cluster.now.add_ms(u64::from(argument % 32));
+            cluster.handle(at, Event::Tick);
         }
-        85..=88 if !bench.proposals.is_empty() => {
-            let index = who % bench.proposals.len();
-            let proposal = bench.proposals.swap_remove(index);
-            bench.decide(proposal);
+        85..=88 if !cluster.proposals.is_empty() => {
+            let index = selector % cluster.proposals.len();
+            let proposal = cluster.proposals.swap_remove(index);
+            cluster.decide(proposal);
         }
-        89..=92 => bench.hear(at, what % 2 == 0),
-        93 => bench.depose(at),
-        94 => bench.restart(at),
-        95 | 96 => bench.handle(at, Event::Join),
+        89..=92 => cluster.deliver_ownership(at, argument % 2 == 0),
+        93 => cluster.depose(at),
+        94 => cluster.restart(at),
+        95 | 96 => cluster.handle(at, Event::Join),
         70..=74 | 97 => {
-            let (owner, to) = (bench.owner(), bench.nodes[at].me);
-            bench.handle(owner, Event::HandOver { to });
+            let (owner, to) = (cluster.owner(), cluster.nodes[at].me);
+            cluster.handle(owner, Event::HandOver { to });
         }
         98 => {
-            let event = if what % 2 == 0 {
+            let event = if argument % 2 == 0 {
                 Event::Leave
             } else {
-                let member = bench.nodes[usize::from(what) % bench.nodes.len()].me;
+                let member = cluster.nodes[usize::from(argument) % cluster.nodes.len()].me;
                 Event::Dismiss { member }
             };
-            bench.handle(at, event);
+            cluster.handle(at, event);
         }
         99 => {
             // Another plan: some nodes, beginning with any, of which some are up.
-            let all = bench.nodes.len();
-            let count = usize::from(what) % (all + 1);
-            let up = what / 8;
-            bench.plan((at..at + count).map(|node| node % all), |node| {
+            let all = cluster.nodes.len();
+            let count = usize::from(argument) % (all + 1);
+            let up = argument / 8;
+            cluster.plan((at..at + count).map(|node| node % all), |node| {
                 up >> node & 3 != 0
             });
         }
-        _ => bench.calm(10),
+        _ => cluster.run_fault_free(10),
     }
 }
 
-/// Any steps; kinds are weighed by [`step`].
+/// Generates steps. [`step`] determines the weight of each kind.
 pub(super) fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec((0_u8..100, any::<u16>(), any::<u8>()), 0..400)
 }
 
-/// Takes all steps, then a calm in which the owner must answer and all members must agree.
-pub(super) fn run(bench: &mut TestCluster, steps: Vec<Step>) {
-    bench.calm(20);
+/// Runs all steps, then a fault-free period in which the owner must respond and all members must agree.
+pub(super) fn run(cluster: &mut TestCluster, steps: Vec<Step>) {
+    cluster.run_fault_free(20);
     for next in steps {
-        step(bench, next);
+        step(cluster, next);
     }
-    bench.calm(600);
+    cluster.run_fault_free(600);
     for number in 0..4 {
-        let owner = bench.owner();
-        let read = bench.ask(owner, key(number), Op::Get);
-        bench.calm(60);
-        let answer = &bench.answers[&read];
+        let owner = cluster.owner();
+        let read = cluster.request(owner, key(number), Op::Get);
+        cluster.run_fault_free(60);
+        let response = &cluster.responses[&read];
         assert!(
-            matches!(answer, Answer::Found(_)),
-            "the owner answers: {answer:?}"
+            matches!(response, SlotResponse::Found(_)),
+            "the owner answers: {response:?}"
         );
     }
-    bench.calm(200);
-    bench.check_agreement();
+    cluster.run_fault_free(200);
+    cluster.check_agreement();
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn nothing_answered_is_lost_and_nothing_uncommitted_is_seen(
+    fn acknowledged_writes_survive_and_uncommitted_ones_stay_invisible(
         all in 3_usize..=5,
         members in 1_usize..=3,
         steps in steps(),

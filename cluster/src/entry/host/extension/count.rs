@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use ultrakv_actors::{Deadline, GuestWorld};
+use ultrakv_actors::{Deadline, ExtensionContext};
 use ultrakv_cache::EntryBox;
 use ultrakv_cluster_protocol::replica::Key;
 
-use super::{ExtensionMsg, ShardExtension};
+use super::{EntryShard, ExtensionMsg};
 use crate::entry::host::Shared;
 
 /// The entries of some domains.
@@ -34,7 +34,7 @@ impl EntryCounts {
 }
 
 impl Shared {
-    /// Each key stands for its domain. A shard that does not answer is left out.
+    /// Counts the entries in the domains of these keys. A shard that does not respond is left out.
     pub(in crate::entry) async fn count(&self, domains: &[Key], deadline: Deadline) -> EntryCounts {
         let mut counts = EntryCounts::default();
         for port in &self.ports {
@@ -51,8 +51,8 @@ impl Shared {
     }
 }
 
-impl ShardExtension {
-    pub(super) fn count(&self, domains: &[Key], world: &GuestWorld<'_>) -> EntryCounts {
+impl EntryShard {
+    pub(super) fn count(&self, domains: &[Key], world: &ExtensionContext<'_>) -> EntryCounts {
         let bytes = domains.first().map(|it| world.entries.charged(&it.domain));
         let mut counts = EntryCounts {
             domains: vec![(0, 0); domains.len()],

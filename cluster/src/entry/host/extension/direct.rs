@@ -3,12 +3,14 @@
 
 use std::sync::Arc;
 
-use ultrakv_actors::{Deadline, GuestWorld};
+use ultrakv_actors::{Deadline, ExtensionContext};
 use ultrakv_cache::{EntryBox, EntryTable, near};
-use ultrakv_cluster_protocol::replica::{Answer, Event, Found, Key, Op, Replica, Request, Version};
+use ultrakv_cluster_protocol::replica::{
+    Event, Found, Key, Op, Replica, Request, SlotResponse, Version,
+};
 use ultrakv_cluster_transport::trace;
 
-use super::ShardExtension;
+use super::EntryShard;
 use crate::entry::EntryAck;
 use crate::entry::host::Shared;
 use crate::entry::host::replies::DIRECT;
@@ -22,12 +24,12 @@ pub(in crate::entry) struct Direct<'a> {
     pub(in crate::entry) slot: u16,
     pub(in crate::entry) name: &'a [u8],
     pub(in crate::entry) op: Op,
-    /// None if nothing was done.
-    pub(in crate::entry) answer: Option<Answer>,
+    /// The response; `None` if the request was not served.
+    pub(in crate::entry) response: Option<SlotResponse>,
 }
 
 impl Shared {
-    /// Answers those calls that need no wait, in one step of each shard. The names are in the domain of `scope`.
+    /// Serves those calls that need no wait, in one step of each shard. The names are in the domain of `scope`.
     pub(in crate::entry) fn serve_now(
         &self,
         scope: &Key,
@@ -40,7 +42,7 @@ impl Shared {
                 .iter()
                 .any(|call| self.shard_of(call.slot) == Some(shard))
             {
-                port.try_step(|extension: &mut ShardExtension, world| {
+                port.try_step(|extension: &mut EntryShard, world| {
                     if !deadline.passed(world.now) {
                         extension.serve(scope, calls, ack, world);
                     }
@@ -49,33 +51,33 @@ impl Shared {
         }
     }
 
-    /// The same for one call.
-    pub(in crate::entry) async fn ask_now(
+    /// As [`Self::serve_now`], for one call.
+    pub(in crate::entry) async fn serve_one_now(
         &self,
         slot: u16,
         (key, op): (&Key, &Op),
         ack: EntryAck,
         deadline: Deadline,
-    ) -> Option<Answer> {
+    ) -> Option<SlotResponse> {
         // A caller that never waits must still let other tasks run.
         tokio::task::consume_budget().await;
         let mut call = Direct {
             slot,
             name: &key.name,
             op: op.clone(),
-            answer: None,
+            response: None,
         };
         self.serve_now(key, std::slice::from_mut(&mut call), ack, deadline);
-        call.answer
+        call.response
     }
 }
 
-impl ShardExtension {
+impl EntryShard {
     /// Loads what several calls will need, so that their cache misses overlap.
     fn prefetch(&self, scope: &Key, calls: &[Direct<'_>], entries: &EntryTable<'_>) {
         for call in calls {
             self.replicas.prefetch(call.slot);
-            self.shared.words.prefetch(call.slot);
+            self.shared.slot_states.prefetch(call.slot);
         }
         let here = calls
             .iter()
@@ -85,12 +87,10 @@ impl ShardExtension {
             if !matches!(call.op, Op::Get)
                 && let Some(replica) = self.replicas.get(call.slot)
             {
-                near::ask_all(replica);
+                near::prefetch_all(replica);
             }
             let at = EntryBox(call.slot);
-            *hash = with_parts(&scope.domain, call.name, |place| {
-                EntryTable::hash(at, place)
-            });
+            *hash = with_parts(&scope.domain, call.name, |key| EntryTable::hash(at, key));
             count += 1;
         }
         entries.prefetch(hashes.split_at(count).0);
@@ -105,11 +105,12 @@ impl ShardExtension {
         scope: &Key,
         calls: &mut [Direct<'_>],
         ack: EntryAck,
-        world: &mut GuestWorld<'_>,
+        world: &mut ExtensionContext<'_>,
     ) {
         // The actor must first apply a change of the members or the purged domains.
-        let is_current = Arc::ptr_eq(&self.shared.words.roll(), &self.roll);
-        if !is_current || self.logging.is_closed || self.roll.retired.contains(&scope.tag()) {
+        let is_current = Arc::ptr_eq(&self.shared.slot_states.live_members(), &self.live_members);
+        if !is_current || self.logging.is_closed || self.live_members.retired.contains(&scope.tag())
+        {
             return;
         }
         // Every call began before this check, and only this step changes the shard. So each read takes effect here. The epochs are
@@ -124,14 +125,15 @@ impl ShardExtension {
         for call in calls {
             // Only a slot's own shard has its replica.
             let open = self.replicas.open_at(call.slot);
-            let Some(epoch) = open.filter(|epoch| !self.shared.words.is_newer(call.slot, *epoch))
+            let Some(epoch) =
+                open.filter(|epoch| !self.shared.slot_states.is_newer(call.slot, *epoch))
             else {
                 continue;
             };
             let is_delete = matches!(call.op, Op::Delete { .. });
             let awaits_disk = ack == EntryAck::Disk || is_delete && self.shared.log.get().is_some();
             if matches!(call.op, Op::Get) {
-                call.answer = read(scope, call, world);
+                call.response = read(scope, call, world);
             } else if !awaits_disk && self.replicas.get(call.slot).is_some_and(Replica::is_sole) {
                 let request = Request {
                     ticket: DIRECT,
@@ -142,31 +144,34 @@ impl ShardExtension {
                     },
                     op: call.op.clone(),
                 };
-                // The caller's answer if the step panics.
-                call.answer = Some(Answer::Unknown);
+                // The caller's response if the step panics.
+                call.response = Some(SlotResponse::Unknown);
                 self.handle_one(call.slot, Event::Requests(vec![request]), world);
-                call.answer = Some(self.desk.direct.take().unwrap_or(Answer::Unknown));
+                call.response = Some(
+                    self.pending_replies
+                        .direct
+                        .take()
+                        .unwrap_or(SlotResponse::Unknown),
+                );
             }
-            served += usize::from(call.answer.is_some());
+            served += usize::from(call.response.is_some());
         }
         if trace::is_for_a_client() {
-            self.pace.asked(served, world.now);
+            self.pace.count_requests(served, world.now);
         }
     }
 }
 
-/// None for an expired entry, whose deletion must be committed first.
-fn read(scope: &Key, call: &Direct<'_>, world: &mut GuestWorld<'_>) -> Option<Answer> {
+/// Reads an entry. Returns `None` if it has expired, since its deletion must be committed first.
+fn read(scope: &Key, call: &Direct<'_>, world: &mut ExtensionContext<'_>) -> Option<SlotResponse> {
     let (at, now) = (EntryBox(call.slot), world.now);
-    let entry = with_parts(&scope.domain, call.name, |place| {
-        world.entries.get(at, place)
-    });
+    let entry = with_parts(&scope.domain, call.name, |key| world.entries.get(at, key));
     let expires = entry.as_ref().and_then(|entry| entry.expires);
     if expires.is_some_and(|expires| expires <= now) {
         return None;
     }
     world.entries.count_lookup(entry.is_some());
-    Some(Answer::Found(entry.map(|entry| Found {
+    Some(SlotResponse::Found(entry.map(|entry| Found {
         value: entry.value,
         version: Version(entry.version),
         class: entry.class,

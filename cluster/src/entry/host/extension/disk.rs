@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use ultrakv_actors::{DomainTag, GuestWorld};
+use ultrakv_actors::{DomainTag, ExtensionContext};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
     Change, Effect, Event, Log, LogRecord, Ownership, Record, Replica, World,
@@ -12,15 +12,15 @@ use ultrakv_wire::Incarnation;
 
 use super::super::Shared;
 use super::super::log::EntryLog;
-use super::super::slot_states::SlotWord;
-use super::{ShardExtension, mark};
+use super::super::slot_states::SlotState;
+use super::{EntryShard, mark};
 
 /// A shard's state that concerns the entry log.
 #[derive(Debug, Default)]
 pub(super) struct Logging {
     /// The tickets of this step's requests with `ack=disk`.
     pub(super) required: BTreeSet<u64>,
-    /// The slots that wait for a sync, and the log's position when they were last told of one.
+    /// The slots that wait for a sync, and the log's synced position when they were last notified.
     syncing: BTreeSet<u16>,
     synced: u64,
     pub(super) is_closed: bool,
@@ -91,7 +91,7 @@ impl Logging {
         replica.handle_logged((slot, event), &mut shard_log, world, effects);
         mark(&mut self.syncing, slot, replica.awaits_sync());
         let is_alone = |it: &Ownership| matches!(*it.in_sync, [one] if one.node == shared.plan.me);
-        // A replica that has failed is restless, and one that is only not in sync is not.
+        // A failed replica needs ticks, unlike one that is merely not in sync.
         let has_failed = !replica.is_member() && !replica.is_joining() && replica.is_restless();
         if has_failed
             && replica.ownership().is_some_and(is_alone)
@@ -105,26 +105,26 @@ impl Logging {
     }
 }
 
-impl ShardExtension {
+impl EntryShard {
     /// Whether a slot has no owner, and this node's log is among those that could restore it.
-    pub(super) fn could_restore(&self, word: &SlotWord, ownership: &Ownership) -> bool {
+    pub(super) fn could_restore(&self, state: &SlotState, ownership: &Ownership) -> bool {
         // A node is ready once every slot has an owner, so that must imply a plan.
         ownership.in_sync.is_empty()
-            && !word.wish.plan.is_empty()
+            && !state.wish.plan.is_empty()
             && self.is_listed()
             && self
                 .shared
                 .view
                 .load()
-                .is_log_current(word.slot, self.me.node)
+                .is_log_current(state.slot, self.me.node)
     }
 
-    /// Asks for a slot that has no owner, unless it waits for another node's log.
-    pub(super) fn claim(&mut self, word: &SlotWord, world: &mut GuestWorld<'_>) {
-        let (slot, epoch) = (word.slot, word.ownership.epoch);
-        let again_ms = self.shared.plan.timing.propose_ms;
-        let asked_at = self.claimed_at.get(&slot);
-        if asked_at.is_some_and(|at| world.now.since_ms(*at) < again_ms) {
+    /// Claims a slot that has no owner, unless the slot waits for another node's log.
+    pub(super) fn claim(&mut self, state: &SlotState, world: &mut ExtensionContext<'_>) {
+        let (slot, epoch) = (state.slot, state.ownership.epoch);
+        let retry_ms = self.shared.plan.timing.propose_ms;
+        let last_claim = self.claimed_at.get(&slot);
+        if last_claim.is_some_and(|at| world.now.since_ms(*at) < retry_ms) {
             return;
         }
         let next = Epoch(epoch.0.saturating_add(1));
@@ -134,7 +134,7 @@ impl ShardExtension {
         self.claimed_at.insert(slot, world.now);
         let view = self.shared.view.load_full();
         if view.may_restore(slot, self.me.node) {
-            self.feed(slot, Event::Ownership(word.ownership.clone()), world);
+            self.feed(slot, Event::Ownership(state.ownership.clone()), world);
             let proposer = &self.shared.links.proposer;
             proposer.restore_slot(slot, epoch, self.me);
         } else if !view.is_restorable(slot) {
@@ -143,7 +143,7 @@ impl ShardExtension {
     }
 
     /// Ticks the replicas that wait for a sync, if there was one.
-    pub(super) fn follow_log(&mut self, world: &mut GuestWorld<'_>) {
+    pub(super) fn follow_log(&mut self, world: &mut ExtensionContext<'_>) {
         let synced = self.shared.log.get().map_or(0, |log| log.synced());
         if std::mem::replace(&mut self.logging.synced, synced) != synced {
             for slot in std::mem::take(&mut self.logging.syncing) {
@@ -153,7 +153,7 @@ impl ShardExtension {
     }
 
     /// Logs what the replicas have only prepared, and stops them.
-    pub(super) fn close(&mut self, world: &GuestWorld<'_>) {
+    pub(super) fn close(&mut self, world: &ExtensionContext<'_>) {
         self.logging.is_closed = true;
         let Some(log) = self.shared.log.get() else {
             return;
@@ -162,7 +162,7 @@ impl ShardExtension {
             log,
             shared: &self.shared,
             required: &self.logging.required,
-            retired: &self.roll.retired,
+            retired: &self.live_members.retired,
         };
         for (slot, replica) in self.replicas.iter() {
             replica.log_prepared(slot, &mut log, world.now);

@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use ultrakv_actors::{Deadline, GuestWorld, RequestError};
+use ultrakv_actors::{Deadline, ExtensionContext, RequestError};
 use ultrakv_cache::EntryBox;
 use ultrakv_cluster_protocol::replica::{CopyEntry, Key, Replica, Store as _};
 
-use super::{ExtensionMsg, ShardExtension};
+use super::{EntryShard, ExtensionMsg};
 use crate::entry::EntryHost;
 use crate::entry::host::store::BoxStore;
 
@@ -54,19 +54,19 @@ impl EntryHost {
     }
 }
 
-impl ShardExtension {
-    pub(super) fn export(&mut self, export: Export, world: &mut GuestWorld<'_>) {
+impl EntryShard {
+    pub(super) fn export(&mut self, export: Export, world: &mut ExtensionContext<'_>) {
         let (mut page, mut bytes) = (SlotPage::default(), 0);
         for (slot, after) in export.slots {
-            self.hear_of(slot, world);
+            self.apply_slot_update(slot, world);
             if !self.serves(slot) {
                 continue;
             }
             let mut store = BoxStore {
                 entries: &mut world.entries,
                 at: EntryBox(slot),
-                retired: &self.roll.retired,
-                promised_bytes: self.promised_bytes,
+                retired: &self.live_members.retired,
+                reserved_bytes: self.reserved_bytes,
             };
             let read = store.page(after.as_ref(), PAGE_BYTES, world.now);
             if read.is_last {
@@ -92,8 +92,8 @@ impl ShardExtension {
 
     /// Whether this shard owns the slot and has every acknowledged write of it. A replica that was never created has seen none.
     pub(super) fn serves(&self, slot: u16) -> bool {
-        let word = self.shared.words.get(slot);
-        word.is_some_and(|word| word.ownership.owner() == Some(self.me))
+        let state = self.shared.slot_states.get(slot);
+        state.is_some_and(|state| state.ownership.owner() == Some(self.me))
             && self.replicas.get(slot).is_none_or(Replica::is_open)
     }
 }

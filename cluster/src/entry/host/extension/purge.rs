@@ -1,14 +1,14 @@
 //! The shard extension's part in a purge: it sweeps the entries of retired domains, one domain at a time.
 
 use tokio::sync::oneshot;
-use ultrakv_actors::{DomainTag, GuestWorld};
+use ultrakv_actors::{DomainTag, ExtensionContext};
 
 use super::super::sweep::Sweep;
-use super::ShardExtension;
+use super::EntryShard;
 
-impl ShardExtension {
+impl EntryShard {
     pub(super) fn begin_sweeps(&mut self) {
-        for tag in &self.roll.retired {
+        for tag in &self.live_members.retired {
             if !self.swept.contains_key(tag) {
                 self.swept.insert(*tag, 0);
                 self.sweeps.push(Sweep::new(*tag, 0));
@@ -16,7 +16,7 @@ impl ShardExtension {
         }
     }
 
-    pub(super) fn sweep(&mut self, world: &mut GuestWorld<'_>) {
+    pub(super) fn sweep(&mut self, world: &mut ExtensionContext<'_>) {
         if let Some(sweep) = self.sweeps.first_mut() {
             let is_over = sweep.step(&mut world.entries);
             self.swept.insert(sweep.tag(), sweep.dropped());
@@ -26,16 +26,16 @@ impl ShardExtension {
         }
     }
 
-    /// Has somebody told when all of a domain is gone.
+    /// Sends the number of dropped entries to `reply` once all of a domain's entries are gone.
     pub(super) fn retire(&mut self, tag: DomainTag, reply: oneshot::Sender<u64>) {
         let mut sweeps = self.sweeps.iter_mut();
         if let Some(sweep) = sweeps.find(|sweep| sweep.tag() == tag) {
-            sweep.tell(reply);
+            sweep.add_waiter(reply);
             return;
         }
         let dropped = self.swept.get(&tag).copied().unwrap_or(0);
         let mut sweep = Sweep::new(tag, dropped);
-        sweep.tell(reply);
+        sweep.add_waiter(reply);
         self.sweeps.push(sweep);
     }
 }

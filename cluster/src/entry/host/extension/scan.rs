@@ -6,17 +6,17 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use ultrakv_actors::{Deadline, GuestWorld};
+use ultrakv_actors::{Deadline, ExtensionContext};
 use ultrakv_cache::EntryBox;
 use ultrakv_cluster_protocol::replica::Key;
 
-use super::{ExtensionMsg, ShardExtension};
+use super::{EntryShard, ExtensionMsg};
 use crate::entry::host::Shared;
 
 /// The bits of a position below its slot.
 pub(in crate::entry) const SLOT_SHIFT: u32 = 48;
 
-/// The names of one page, and their bytes, at most.
+/// The limits on the number of names in one page, and on their bytes.
 const NAMES_MAX: usize = 4_096;
 const NAMES_BYTES_MAX: usize = 1 << 20;
 
@@ -31,7 +31,7 @@ pub(in crate::entry) struct Scan {
     pub(in crate::entry) count: usize,
 }
 
-/// All names before a position, each with its own.
+/// A page of all names before `until`, each with its position.
 #[derive(Serialize, Deserialize)]
 pub(in crate::entry) struct Names {
     pub(in crate::entry) found: BTreeSet<(u64, Vec<u8>)>,
@@ -104,16 +104,16 @@ impl Shared {
     }
 }
 
-impl ShardExtension {
-    pub(super) fn scan(&mut self, scan: &Scan, world: &mut GuestWorld<'_>) -> Names {
+impl EntryShard {
+    pub(super) fn scan(&mut self, scan: &Scan, world: &mut ExtensionContext<'_>) -> Names {
         let mut names = Names::before(u64::MAX);
-        if self.roll.retired.contains(&scan.domain.tag()) {
+        if self.live_members.retired.contains(&scan.domain.tag()) {
             return names;
         }
         let (prefix, now) = (scan.domain.domain.as_slice(), world.now);
         for slot in scan.slots.iter().copied() {
             let first = u64::from(slot) << SLOT_SHIFT;
-            self.hear_of(slot, world);
+            self.apply_slot_update(slot, world);
             if first >= names.until || !self.serves(slot) {
                 names.end_at(first);
                 break;

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use tokio::sync::oneshot::{self, Receiver, Sender};
-use ultrakv_actors::{Deadline, GuestPermit, RequestError};
+use ultrakv_actors::{Deadline, ExtensionPermit, RequestError};
 use ultrakv_cache::Now;
-use ultrakv_cluster_protocol::replica::{Answer, Delay, Op, Refusal, Request};
+use ultrakv_cluster_protocol::replica::{Delay, Op, Refusal, Request, SlotResponse};
 use ultrakv_cluster_transport::trace;
 
-use super::{ExtensionMsg, ShardExtension};
+use super::{EntryShard, ExtensionMsg};
 use crate::entry::EntryAck;
 use crate::entry::host::Shared;
 
 /// One shard's part of a window.
 pub(in crate::entry::host) struct Window {
-    pub(super) requests: Vec<(u16, Request, Sender<Answer>)>,
+    pub(super) requests: Vec<(u16, Request, Sender<SlotResponse>)>,
     pub(super) ack: EntryAck,
     pub(super) deadline: Deadline,
     pub(super) is_for_a_client: bool,
@@ -23,12 +23,12 @@ pub(in crate::entry::host) struct Window {
 impl Shared {
     /// Submits requests, each with its slot and the caller's tag. Returns each tag with the receiver of its answer, or with the
     /// reason why the request was not submitted.
-    pub(in crate::entry) fn ask_window<T>(
+    pub(in crate::entry) fn submit_window<T>(
         &self,
         mut calls: Vec<(u16, Request, T)>,
         ack: EntryAck,
         deadline: Deadline,
-    ) -> Vec<(T, Result<Receiver<Answer>, RequestError>)> {
+    ) -> Vec<(T, Result<Receiver<SlotResponse>, RequestError>)> {
         let mut sent = Vec::with_capacity(calls.len());
         // The sender's metadata is behind then. It retries, and then refuses the write itself.
         let lacks_log = ack == EntryAck::Disk && self.log.get().is_none();
@@ -37,10 +37,10 @@ impl Shared {
             let mut requests = Vec::with_capacity(calls.len());
             for (slot, request, tag) in calls.extract_if(.., |call| self.shard_of(call.0) == shard)
             {
-                let (reply, answer) = oneshot::channel();
+                let (reply, response) = oneshot::channel();
                 bytes = bytes.saturating_add(request.op.payload_bytes());
                 requests.push((slot, request, reply));
-                sent.push((tag, Ok(answer)));
+                sent.push((tag, Ok(response)));
             }
             let message = Box::new(ExtensionMsg::Window(Window {
                 requests,
@@ -57,8 +57,8 @@ impl Shared {
                     .and_then(|permit| port.run_or_send(permit, message)),
             };
             if let Err(error) = submitted {
-                for (_, answer) in sent.iter_mut().skip(first) {
-                    *answer = Err(error);
+                for (_, response) in sent.iter_mut().skip(first) {
+                    *response = Err(error);
                 }
             }
         }
@@ -66,31 +66,31 @@ impl Shared {
     }
 }
 
-impl ShardExtension {
-    /// Takes a question up, unless it is answered already.
+impl EntryShard {
+    /// Registers a request for its replica. Returns `None` if its caller has gone or it gets an immediate response.
     fn admit(
         &mut self,
         (mut request, deadline): (Request, Deadline),
-        reply: Sender<Answer>,
-        permit: GuestPermit,
+        reply: Sender<SlotResponse>,
+        permit: ExtensionPermit,
         now: Now,
     ) -> Option<Request> {
         if reply.is_closed() {
             return None;
         }
-        let is_void = self.roll.retired.contains(&request.key.tag());
-        let at_once = match &request.op {
-            _ if deadline.passed(now) => Some(Answer::Retry(Delay::Busy)),
-            Op::Get if is_void => Some(Answer::Found(None)),
-            _ if is_void => Some(Answer::Refused(Refusal::Purged)),
+        let is_purged = self.live_members.retired.contains(&request.key.tag());
+        let immediate = match &request.op {
+            _ if deadline.passed(now) => Some(SlotResponse::Retry(Delay::Busy)),
+            Op::Get if is_purged => Some(SlotResponse::Found(None)),
+            _ if is_purged => Some(SlotResponse::Refused(Refusal::Purged)),
             _ => None,
         };
-        if let Some(answer) = at_once {
+        if let Some(response) = immediate {
             drop(permit);
-            let _ = reply.send(answer);
+            let _ = reply.send(response);
             return None;
         }
-        request.ticket = self.desk.wait(reply, permit);
+        request.ticket = self.pending_replies.register(reply, permit);
         Some(request)
     }
 
@@ -98,7 +98,7 @@ impl ShardExtension {
     pub(super) fn admit_window(
         &mut self,
         window: Window,
-        permit: &GuestPermit,
+        permit: &ExtensionPermit,
         by_slot: &mut BTreeMap<u16, Vec<Request>>,
         now: Now,
     ) -> usize {

@@ -5,13 +5,13 @@ use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_services::agents::{AGENTS, Agent, Capability, Tongue};
+use ultrakv_services::agents::{AGENTS, Agent, Capability, OutputLanguage};
 
 use super::{Action, ActionSignature, Call, Reply};
 use crate::placeholder::stored_warnings;
-use crate::workflow::agent::{self, Errand};
+use crate::workflow::agent::{self, AgentRequest};
 
-/// `agents`.
+/// The `agents` action.
 pub(super) struct Agents;
 
 /// The `agent` action.
@@ -23,7 +23,7 @@ struct AgentsParameters {
     id: Option<String>,
 }
 
-/// What `with` says to `agent`.
+/// The `with` parameters of `agent`.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     id: String,
@@ -33,11 +33,11 @@ struct Parameters {
 }
 
 impl Action for Agents {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &[],
-            takes: &["id"],
-            tells: &["agents", "agent", "total"],
+            required: &[],
+            optional: &["id"],
+            result_fields: &["agents", "agent", "total"],
         }
     }
 
@@ -48,12 +48,12 @@ impl Action for Agents {
                 _ => call.parameters()?,
             };
             let one = wanted.id.map(|id| match agent::find(&id) {
-                Some(agent) => Ok(told(agent, call.tongue)),
+                Some(agent) => Ok(agent_json(agent, call.language)),
                 None => Err(unknown()),
             });
             let all: Vec<Value> = AGENTS
                 .iter()
-                .map(|agent| told(agent, call.tongue))
+                .map(|agent| agent_json(agent, call.language))
                 .collect();
             Ok(Reply::Data(json!({
                 "agent": one.transpose()?,
@@ -66,11 +66,11 @@ impl Action for Agents {
 }
 
 impl Action for RunAgent {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["id", "capability"],
-            takes: &["inputs", "max_length"],
-            tells: &[
+            required: &["id", "capability"],
+            optional: &["inputs", "max_length"],
+            result_fields: &[
                 "agent",
                 "capability",
                 "text",
@@ -95,29 +95,29 @@ impl Action for RunAgent {
                 Problem::not_found(problem.code(), problem.detail()).hint(problem.body(None).hint)
             })?;
             let inputs = parameters.inputs.unwrap_or_default();
-            let errand = Errand {
+            let request = AgentRequest {
                 capability,
                 inputs: &inputs,
-                tongue: call.tongue,
+                tongue: call.language,
                 max_length: parameters.max_length,
                 payer: call.caller.payer(),
             };
             let watch = call.state.clock.stopwatch();
             let (writer, service) = (call.state.writer(), &call.caller.service);
-            let written = agent::ask(&writer, service, errand, call.deadline).await?;
-            let warnings = json!(stored_warnings(&written.facts, call.tongue));
-            let mut told = written.facts;
-            if let Some(told) = told.as_object_mut() {
-                told.insert("warnings".to_owned(), warnings);
-                told.insert("agent".to_owned(), json!(capability.agent));
-                told.insert("capability".to_owned(), json!(capability.name));
-                told.insert("text".to_owned(), json!(written.text));
-                told.insert(
+            let written = agent::run_capability(&writer, service, request, call.deadline).await?;
+            let warnings = json!(stored_warnings(&written.facts, call.language));
+            let mut result = written.facts;
+            if let Some(result) = result.as_object_mut() {
+                result.insert("warnings".to_owned(), warnings);
+                result.insert("agent".to_owned(), json!(capability.agent));
+                result.insert("capability".to_owned(), json!(capability.name));
+                result.insert("text".to_owned(), json!(written.text));
+                result.insert(
                     "execution_time".to_owned(),
                     json!(watch.elapsed().as_secs_f64()),
                 );
             }
-            Ok(Reply::Data(told))
+            Ok(Reply::Data(result))
         }
         .boxed()
     }
@@ -128,16 +128,16 @@ fn unknown() -> Problem {
         .hint("list the agents to find a valid id")
 }
 
-/// An agent, in the caller's language.
-fn told(agent: &Agent, tongue: Tongue) -> Value {
+/// Describes an agent as JSON, in the caller's language.
+fn agent_json(agent: &Agent, language: OutputLanguage) -> Value {
     let capabilities: Vec<Value> = agent
         .capabilities
         .iter()
-        .map(|capability| told_capability(capability, tongue))
+        .map(|capability| capability_json(capability, language))
         .collect();
-    let name = match tongue {
-        Tongue::Spanish => agent.name_es,
-        Tongue::English => agent.name_en,
+    let name = match language {
+        OutputLanguage::Spanish => agent.name_es,
+        OutputLanguage::English => agent.name_en,
     };
     json!({
         "id": agent.id,
@@ -147,10 +147,10 @@ fn told(agent: &Agent, tongue: Tongue) -> Value {
     })
 }
 
-fn told_capability(capability: &Capability, tongue: Tongue) -> Value {
-    let description = match tongue {
-        Tongue::Spanish => capability.description_es,
-        Tongue::English => capability.description_en,
+fn capability_json(capability: &Capability, language: OutputLanguage) -> Value {
+    let description = match language {
+        OutputLanguage::Spanish => capability.description_es,
+        OutputLanguage::English => capability.description_en,
     };
     json!({
         "name": capability.name,

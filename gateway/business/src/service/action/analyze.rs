@@ -14,20 +14,20 @@ use ultrakv_cluster::OnlyIf;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::process::{CacheControl, seconds};
 use ultrakv_services::analysis::{
-    self, AnalysisError, Language, Options, Suggestion, THRESHOLD_DEFAULT, Text, Tongue,
+    self, AnalysisError, Language, Options, OutputLanguage, Suggestion, THRESHOLD_DEFAULT, Text,
 };
 use uuid::Uuid;
 
 use super::{Action, ActionSignature, Call, Reply};
 use crate::service::store::{PutOptions, ServiceStore};
 
-/// Changes when an analysis of the same text would say something else.
-const FORM: u32 = 2;
+/// The version in cache keys. Changes when an analysis of the same text would give a different result.
+const RESULT_VERSION: u32 = 2;
 
-/// Where words lie in tables: nobody can choose words that meet. It changes no result.
+/// The random seed of the word hash tables, so that callers cannot craft collisions. It does not affect results.
 static TABLE_SEED: LazyLock<u64> = LazyLock::new(|| Uuid::new_v4().as_u64_pair().0);
 
-/// What is told of a text's repetition.
+/// The result fields of the redundancy analysis.
 const REDUNDANCY: [&str; 15] = [
     "content_hash",
     "word_count",
@@ -46,20 +46,20 @@ const REDUNDANCY: [&str; 15] = [
     "cache_hit",
 ];
 
-/// The action.
+/// The analysis actions, one for each `Measure`.
 pub(super) struct Analyze(pub(super) Measure);
 
-/// What is measured.
+/// The kind of analysis.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Measure {
     Redundancy,
     Similarity,
-    /// One text with several.
+    /// Compares one text with several others.
     Comparison,
     Quality,
 }
 
-/// What `with` says.
+/// The `with` parameters.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     text: String,
@@ -71,17 +71,17 @@ struct Parameters {
 }
 
 impl Action for Analyze {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         match self.0 {
             Measure::Redundancy => ActionSignature {
-                needs: &["text"],
-                takes: &["threshold", "language"],
-                tells: &REDUNDANCY,
+                required: &["text"],
+                optional: &["threshold", "language"],
+                result_fields: &REDUNDANCY,
             },
             Measure::Similarity => ActionSignature {
-                needs: &["text", "other"],
-                takes: &["threshold", "language"],
-                tells: &[
+                required: &["text", "other"],
+                optional: &["threshold", "language"],
+                result_fields: &[
                     "similarity_score",
                     "standard_error",
                     "exact",
@@ -95,9 +95,9 @@ impl Action for Analyze {
                 ],
             },
             Measure::Comparison => ActionSignature {
-                needs: &["text", "others"],
-                takes: &["threshold", "language"],
-                tells: &[
+                required: &["text", "others"],
+                optional: &["threshold", "language"],
+                result_fields: &[
                     "similarity_score",
                     "is_similar",
                     "matches",
@@ -106,9 +106,9 @@ impl Action for Analyze {
                 ],
             },
             Measure::Quality => ActionSignature {
-                needs: &["text"],
-                takes: &["language"],
-                tells: &[
+                required: &["text"],
+                optional: &["language"],
+                result_fields: &[
                     "readability_score",
                     "readability",
                     "complexity_score",
@@ -138,28 +138,28 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
     let stopwatch = call.state.clock.stopwatch();
     let parameters: Parameters = call.parameters()?;
     let name = name(measure, &parameters);
-    let shelf = ServiceStore::of(&call.state.cluster, &call.caller.service, call.deadline)?;
+    let store = ServiceStore::of(&call.state.cluster, &call.caller.service, call.deadline)?;
     let known = match call.cache {
-        CacheControl::Normal => shelf.find(&name).await.ok().flatten(),
+        CacheControl::Normal => store.find(&name).await.ok().flatten(),
         CacheControl::NoCache | CacheControl::NoStore => None,
     };
     let cache_hit = known.is_some();
     let mut result = match known {
         Some(found) => found.value,
         None => {
-            let tongue = call.tongue;
+            let language = call.language;
             let computed = tokio::task::spawn_blocking(move || compute(measure, &parameters));
             let computed = computed.await;
             let computed = computed.map_err(|_panicked| Problem::internal("analysis_failed"))?;
-            let computed = computed.map_err(|error| refusal(&error, tongue))?;
+            let computed = computed.map_err(|error| refusal(&error, language))?;
             if call.cache != CacheControl::NoStore {
-                let keeping = PutOptions {
+                let options = PutOptions {
                     class: EntryClass::Cached,
                     ttl: call.ttl(),
                     only_if: OnlyIf::Always,
                 };
-                // What is not stored is computed again.
-                let _not_stored = shelf.put(&name, &computed, keeping).await;
+                // A failure is ignored: the result is computed again next time.
+                let _not_stored = store.put(&name, &computed, options).await;
             }
             computed
         }
@@ -167,7 +167,10 @@ async fn run(measure: Measure, call: Call) -> Result<Reply, Problem> {
     if let Some(result) = result.as_object_mut() {
         let codes = result.get("suggestions").cloned();
         if let Some(codes) = codes.filter(|_| measure == Measure::Quality) {
-            result.insert("suggestions".to_owned(), spoken(&codes, call.tongue));
+            result.insert(
+                "suggestions".to_owned(),
+                suggestion_messages(&codes, call.language),
+            );
             result.insert("suggestion_codes".to_owned(), codes);
         }
         let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -194,7 +197,7 @@ fn compute(measure: Measure, parameters: &Parameters) -> Result<Value, AnalysisE
         }
         Measure::Comparison => return compare(&text, &parameters.others, &options),
     };
-    // Plain data always is JSON.
+    // Serializing plain data cannot fail.
     Ok(value.unwrap_or_default())
 }
 
@@ -212,7 +215,7 @@ fn compare(text: &Text, others: &[String], options: &Options) -> Result<Value, A
     }))
 }
 
-/// What an equal question has in common with this one.
+/// Returns the cache key, which is the same for equal requests.
 fn name(measure: Measure, parameters: &Parameters) -> String {
     let Parameters {
         text,
@@ -227,28 +230,37 @@ fn name(measure: Measure, parameters: &Parameters) -> String {
         Measure::Comparison => "comparison",
         Measure::Quality => "quality",
     };
-    let asked = json!([FORM, measure, text, other, others, threshold, language]).to_string();
-    format!("analysis/{}", blake3::hash(asked.as_bytes()).to_hex())
+    let canonical = json!([
+        RESULT_VERSION,
+        measure,
+        text,
+        other,
+        others,
+        threshold,
+        language
+    ])
+    .to_string();
+    format!("analysis/{}", blake3::hash(canonical.as_bytes()).to_hex())
 }
 
-/// Suggestions as a reader is told them.
-fn spoken(codes: &Value, tongue: Tongue) -> Value {
+/// Translates suggestion codes into messages in the caller's language.
+fn suggestion_messages(codes: &Value, language: OutputLanguage) -> Value {
     let codes = codes.as_array().into_iter().flatten();
-    let said = codes.filter_map(|code| {
+    let messages = codes.filter_map(|code| {
         let mut known = Suggestion::ALL.into_iter();
         let suggestion = known.find(|suggestion| code == suggestion.code())?;
-        Some(Value::from(suggestion.message(tongue)))
+        Some(Value::from(suggestion.message(language)))
     });
-    said.collect()
+    messages.collect()
 }
 
-fn refusal(error: &AnalysisError, tongue: Tongue) -> Problem {
-    let (detail, hint) = match (tongue, error) {
-        (Tongue::Spanish, AnalysisError::TooShort { characters }) => (
+fn refusal(error: &AnalysisError, language: OutputLanguage) -> Problem {
+    let (detail, hint) = match (language, error) {
+        (OutputLanguage::Spanish, AnalysisError::TooShort { characters }) => (
             format!("el texto tiene {characters} caracteres, demasiado pocos"),
             "envíe al menos 10 caracteres",
         ),
-        (Tongue::Spanish, AnalysisError::TooLong) => (
+        (OutputLanguage::Spanish, AnalysisError::TooLong) => (
             "el texto es demasiado largo".to_owned(),
             "envíe como máximo 50 000 caracteres, o las partes del texto por separado",
         ),

@@ -8,18 +8,18 @@ use ultrakv_gateway_core::problem::Problem;
 
 use super::systems::operation;
 use super::{Action, ActionSignature, Call, Reply};
-use crate::service::pass::{pass, told};
+use crate::service::pass::{call_internal, problem_response};
 
-/// Jobs of one batch that are worked on at the same time: a batch leaves room for others.
+/// The jobs of one batch that run concurrently, limited so that a batch leaves capacity for other requests.
 const JOBS_CONCURRENT_MAX: usize = 4;
 
-/// The action.
+/// The `batch` action.
 pub(super) struct Batch;
 
 /// The field that a text is sent in where the profile names no other.
 const FIELD: &str = "content";
 
-/// What `with` says: jobs, or texts that all are asked the same about.
+/// The `with` parameters: a list of jobs, or texts that all get the same operation.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     jobs: Option<Vec<Job>>,
@@ -36,18 +36,18 @@ struct Job {
 }
 
 impl Action for Batch {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &[],
-            takes: &["jobs", "operation", "field", "texts"],
-            tells: &["results", "total", "completed", "failed"],
+            required: &[],
+            optional: &["jobs", "operation", "field", "texts"],
+            result_fields: &["results", "total", "completed", "failed"],
         }
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
             let results: Vec<Value> = stream::iter(jobs(call.parameters()?))
-                .map(|job| one(&call, job))
+                .map(|job| run_job(&call, job))
                 .buffered(JOBS_CONCURRENT_MAX)
                 .collect()
                 .await;
@@ -81,27 +81,27 @@ fn jobs(parameters: Parameters) -> Vec<Job> {
     jobs.into_iter().flatten().chain(same).collect()
 }
 
-/// What came of one job; its refusal is an answer too.
-async fn one(call: &Call, job: Job) -> Value {
+/// Runs one job and returns its result. A failure is reported in the result.
+async fn run_job(call: &Call, job: Job) -> Value {
     let Job {
         operation: name,
         input,
     } = job;
-    let asked = match call.state.catalogue.find(&call.service.name) {
+    let request = match call.state.catalogue.find(&call.service.name) {
         Some(service) => operation(service, &name, input),
         None => Err(Problem::internal("service_unknown")),
     };
-    let (ok, answer) = match asked {
-        Ok(passed) => {
-            let (status, answer) = pass(call, passed).await;
-            (status.is_success(), answer)
+    let (ok, body) = match request {
+        Ok(internal) => {
+            let (status, body) = call_internal(call, internal).await;
+            (status.is_success(), body)
         }
-        Err(problem) => (false, told(call, problem).1),
+        Err(problem) => (false, problem_response(call, problem).1),
     };
     let (result, error) = if ok {
-        (answer.get("data").cloned().unwrap_or(answer), Value::Null)
+        (body.get("data").cloned().unwrap_or(body), Value::Null)
     } else {
-        (Value::Null, answer)
+        (Value::Null, body)
     };
     json!({
         "operation": name,

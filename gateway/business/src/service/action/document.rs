@@ -10,12 +10,12 @@ use ultrakv_gateway_core::problem::Problem;
 
 use super::{Action, ActionSignature, Call, Reply, view};
 use crate::task::document::{DOCUMENT, Order};
-use crate::task::{Done, NewTask};
+use crate::task::{NewTask, TaskOutput};
 
-/// The action.
+/// The `document` action.
 pub(super) struct Document;
 
-/// What `with` says.
+/// The `with` parameters.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     prompt: String,
@@ -35,10 +35,10 @@ struct Parameters {
 }
 
 impl Action for Document {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["prompt", "title"],
-            takes: &[
+            required: &["prompt", "title"],
+            optional: &[
                 "format",
                 "language",
                 "max_length",
@@ -49,7 +49,7 @@ impl Action for Document {
                 "wait",
                 "words",
             ],
-            tells: &[],
+            result_fields: &[],
         }
     }
 
@@ -89,28 +89,28 @@ async fn make(call: Call) -> Result<Reply, Problem> {
         let writer = call.state.writer();
         let written = writer.write(service, &order, call.deadline, |_| {});
         let written = written.await?;
-        let done = Done {
+        let done = TaskOutput {
             result: written.facts,
             files: written.files,
         };
-        let card = tasks
+        let record = tasks
             .record(service, new, (done, began_ms), call.deadline)
             .await;
-        let mut told = view::task(&card?, &parameters.words, call.tongue);
-        if let Some(told) = told.as_object_mut() {
-            told.insert("content".to_owned(), json!(written.text));
+        let mut result = view::task(&record?, &parameters.words, call.language);
+        if let Some(result) = result.as_object_mut() {
+            result.insert("content".to_owned(), json!(written.text));
         }
-        return Ok(Reply::Data(told));
+        return Ok(Reply::Data(result));
     }
     let input = serde_json::to_vec(&order).map_err(|_| Problem::internal("order_unwritable"))?;
     new.input = input.into();
-    let card = tasks.create(service, new, call.deadline).await?;
-    let mut told = view::task(&card, &parameters.words, call.tongue);
-    // A courtesy: how long those before it took. Without an answer there is none.
+    let record = tasks.create(service, new, call.deadline).await?;
+    let mut result = view::task(&record, &parameters.words, call.language);
+    // The estimate is the mean duration of earlier tasks. It is optional, and null if the totals cannot be read.
     let totals = tasks.totals(service, call.deadline).await.ok();
     let mean = totals.and_then(|(_, totals)| totals.busy_ms.checked_div(totals.completed));
-    if let Some(told) = told.as_object_mut() {
-        told.insert("estimated_time".to_owned(), json!(mean.map(view::seconds)));
+    if let Some(result) = result.as_object_mut() {
+        result.insert("estimated_time".to_owned(), json!(mean.map(view::seconds)));
     }
-    Ok(Reply::Data(told))
+    Ok(Reply::Data(result))
 }

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_services::agents::Tongue;
+use ultrakv_services::agents::OutputLanguage;
 use ultrakv_services::export::{Document, DocumentType, Source, validate, warnings};
 
 use super::{Action, ActionSignature, Call, Reply, view};
@@ -16,13 +16,13 @@ use crate::task::NewTask;
 use crate::task::document::off_thread;
 use crate::task::export::{EXPORT, Order, Quality};
 
-/// `export`.
+/// The `export` action.
 pub(super) struct Export;
 
-/// `validate`.
+/// The `validate` action.
 pub(super) struct Validate;
 
-/// What `with` says to `export`.
+/// The `with` parameters of `export`.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     document: Source,
@@ -50,10 +50,10 @@ struct ValidateParameters {
 }
 
 impl Action for Export {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["document", "format"],
-            takes: &[
+            required: &["document", "format"],
+            optional: &[
                 "quality_level",
                 "area",
                 "about",
@@ -61,7 +61,7 @@ impl Action for Export {
                 "template",
                 "templates",
             ],
-            tells: &[],
+            result_fields: &[],
         }
     }
 
@@ -70,10 +70,10 @@ impl Action for Export {
             let mut parameters: Parameters = call.parameters()?;
             let template = parameters.fill_headings().then_some(parameters.template);
             let format = view::format(&parameters.format)?;
-            // A document that cannot be is refused now, not by its task.
+            // An invalid document is refused now, not later by its task.
             let mut source = parameters.document;
             source.created_s = Some(call.state.clock.unix().seconds());
-            let fallback = tag(call.tongue);
+            let fallback = tag(call.language);
             let source = off_thread(move || {
                 source.language = Some(source.language_or(fallback).to_owned());
                 Document::read(&source).map(|_| source)
@@ -87,7 +87,7 @@ impl Action for Export {
                 source,
                 format,
                 quality_level: parameters.quality_level.unwrap_or_default(),
-                in_spanish: call.tongue == Tongue::Spanish,
+                in_spanish: call.language == OutputLanguage::Spanish,
             };
             let input =
                 serde_json::to_vec(&order).map_err(|_| Problem::internal("order_unwritable"))?;
@@ -103,18 +103,19 @@ impl Action for Export {
                 .state
                 .tasks
                 .create(&call.caller.service, new, call.deadline);
-            let mut told = view::task(&created.await?, &parameters.words, call.tongue);
-            if let Some(told) = told.as_object_mut() {
-                told.insert("template".to_owned(), json!(template.flatten()));
+            let mut result = view::task(&created.await?, &parameters.words, call.language);
+            if let Some(result) = result.as_object_mut() {
+                result.insert("template".to_owned(), json!(template.flatten()));
             }
-            Ok(Reply::Data(told))
+            Ok(Reply::Data(result))
         }
         .boxed()
     }
 }
 
 impl Parameters {
-    /// Gives sections without a heading those that the template has at their places. Whether it has some for such a document.
+    /// Gives each section without a heading the template's heading at the same position. Returns whether the template has headings
+    /// for this document type.
     fn fill_headings(&mut self) -> bool {
         let template = self.template.as_ref();
         let template = template.and_then(|name| self.templates.get(name));
@@ -132,11 +133,11 @@ impl Parameters {
 }
 
 impl Action for Validate {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["document"],
-            takes: &["format"],
-            tells: &[
+            required: &["document"],
+            optional: &["format"],
+            result_fields: &[
                 "overall",
                 "formatting",
                 "content",
@@ -152,15 +153,15 @@ impl Action for Validate {
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
             let ValidateParameters { document, format } = call.parameters()?;
-            let (format, tongue) = (
+            let (format, language) = (
                 view::format(format.as_deref().unwrap_or("pdf"))?,
-                call.tongue,
+                call.language,
             );
             let (scores, warnings) = off_thread(move || {
                 let document = Document::read(&document)?;
                 Ok((
-                    validate(&document, tongue),
-                    warnings(&document, format, tongue),
+                    validate(&document, language),
+                    warnings(&document, format, language),
                 ))
             })
             .await?;
@@ -180,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_template_names_what_has_no_name_and_nothing_else() {
+    fn template_fills_only_missing_headings() {
         let check = |kind: &str, template: &str, expected: Option<[&str; 3]>| {
             let sections = json!([{"content": "a"}, {"heading": "Mine"}, {"content": "c"}]);
             let with = json!({

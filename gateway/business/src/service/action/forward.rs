@@ -15,20 +15,20 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 use ultrakv_config::Route;
 use ultrakv_gateway_core::auth::is_for_us;
-use ultrakv_gateway_core::edge::Elsewhere;
+use ultrakv_gateway_core::edge::FromUpstream;
 use ultrakv_gateway_core::outbound::Target;
 use ultrakv_gateway_core::problem::Problem;
 
 use super::{Action, ActionSignature, Call, Reply, ReplyKind};
 use crate::forward::{Defaults, Fetch, is_hop};
 
-/// What an answer may depend on where a profile does not say.
+/// The request headers that are forwarded if the profile lists none.
 pub(super) static HEADERS: [HeaderName; 2] = [header::ACCEPT, header::ACCEPT_LANGUAGE];
 
-/// The action.
+/// The `forward` action.
 pub(super) struct Forward;
 
-/// What `with` says.
+/// The `with` parameters.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     target: String,
@@ -46,11 +46,11 @@ fn time<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
 }
 
 impl Action for Forward {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["target", "path"],
-            takes: &["headers", "fresh", "stale"],
-            tells: &["nothing"],
+            required: &["target", "path"],
+            optional: &["headers", "fresh", "stale"],
+            result_fields: &["nothing"],
         }
     }
 
@@ -62,21 +62,21 @@ impl Action for Forward {
             .as_array()
             .and_then(|names| names.iter().map(Value::as_str).collect());
         let names = names.ok_or("`headers` must be a list of names")?;
-        names
-            .iter()
-            .try_for_each(|name| passes(name).map_err(|why| format!("headers: `{name}` {why}")))
+        names.iter().try_for_each(|name| {
+            check_forwardable(name).map_err(|why| format!("headers: `{name}` {why}"))
+        })
     }
 
-    fn form(&self, _with: &Value) -> ReplyKind {
-        ReplyKind::Foreign
+    fn reply_kind(&self, _with: &Value) -> ReplyKind {
+        ReplyKind::Upstream
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
             let parameters: Parameters = call.parameters()?;
             let fields = call.request.as_object().cloned().unwrap_or_default();
-            let (path, fields) = place(&parameters.path, fields)?;
-            // Whatever is no name kept the node from starting.
+            let (path, fields) = fill_path(&parameters.path, fields)?;
+            // Invalid header names were rejected at startup.
             let headers = parameters.headers.map(|names| {
                 let names = names.iter().filter_map(|name| name.parse().ok());
                 names.collect::<Vec<HeaderName>>()
@@ -105,12 +105,12 @@ pub(super) struct UpstreamRequest<'a> {
     pub(super) path: String,
     /// The query, or the body of a method that has one.
     pub(super) fields: Map<String, Value>,
-    /// The caller's headers that the answer may depend on.
+    /// The caller's headers to forward; the response may depend on them.
     pub(super) headers: &'a [HeaderName],
     pub(super) defaults: Defaults,
 }
 
-/// Asks a target on behalf of a call, in the domain of the service that was asked.
+/// Forwards a call to a target, caching in the domain of the called service.
 pub(super) async fn forward(
     call: &Call,
     upstream: UpstreamRequest<'_>,
@@ -152,13 +152,13 @@ pub(super) async fn forward(
         deadline: call.deadline,
     };
     let mut response = call.state.forwarder.forward(fetch).await?;
-    keep_own_word(response.headers_mut());
-    response.extensions_mut().insert(Elsewhere);
+    sanitize_headers(response.headers_mut());
+    response.extensions_mut().insert(FromUpstream);
     Ok(response)
 }
 
-/// Whether a caller's header of this name may be passed on, or why not.
-fn passes(name: &str) -> Result<(), &'static str> {
+/// Checks that a caller's header of this name may be forwarded, or returns the reason why not.
+fn check_forwardable(name: &str) -> Result<(), &'static str> {
     let Ok(name) = name.parse::<HeaderName>() else {
         return Err("is not a valid header name");
     };
@@ -173,9 +173,9 @@ fn passes(name: &str) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// What a server tells browsers about its whole address, and they would take for this door's word: cookies, which they would send here from
-/// then on, and that they shall use TLS, another port, or forget what they keep.
-const OF_ADDRESS: [&str; 5] = [
+/// Response headers that apply to a whole origin, which browsers would attribute to this listener: cookies, HSTS, alternative
+/// services, and clearing site data.
+const ORIGIN_WIDE_HEADERS: [&str; 5] = [
     "alt-svc",
     "clear-site-data",
     "set-cookie",
@@ -183,13 +183,13 @@ const OF_ADDRESS: [&str; 5] = [
     "strict-transport-security",
 ];
 
-/// Takes out what the other server says of its address, and of who may read and keep its answer: it knows nothing of this door's callers,
-/// nor of their tokens.
-fn keep_own_word(headers: &mut HeaderMap) {
+/// Removes the upstream server's origin-wide and CORS headers, and forbids caching the response. That server knows nothing of this
+/// listener's callers or their tokens.
+fn sanitize_headers(headers: &mut HeaderMap) {
     let names = headers.keys();
     let names = names.filter(|name| {
         let name = name.as_str();
-        name.starts_with("access-control-") || OF_ADDRESS.contains(&name)
+        name.starts_with("access-control-") || ORIGIN_WIDE_HEADERS.contains(&name)
     });
     for name in names.cloned().collect::<Vec<_>>() {
         headers.remove(name);
@@ -199,8 +199,8 @@ fn keep_own_word(headers: &mut HeaderMap) {
     headers.insert(header::CACHE_CONTROL, no_store);
 }
 
-/// A path with the fields that it names, and the fields that it does not name. What was not given is left out.
-fn place(
+/// Substitutes fields into a path template. Returns the path and the remaining fields, without the null ones.
+fn fill_path(
     path: &str,
     mut fields: Map<String, Value>,
 ) -> Result<(String, Map<String, Value>), Problem> {
@@ -215,8 +215,8 @@ fn place(
             continue;
         };
         let value = fields.get(name).map(plain).unwrap_or_default();
-        // These mean "here" and "up", however they are written; and many servers take a slash for one before they look for a route, also
-        // where it was written otherwise.
+        // Dot segments mean the current and parent directory, however they are encoded. Many servers also decode an encoded slash
+        // before routing.
         if matches!(value.as_str(), "" | "." | "..") || value.contains(['/', '\\']) {
             let detail = format!("`{name}` must be a single path segment, without a slash");
             return Err(Problem::bad_request("field_invalid", detail)
@@ -235,7 +235,7 @@ fn query(fields: &Map<String, Value>) -> String {
     pairs.collect::<Vec<_>>().join("&")
 }
 
-/// Everything but letters and digits, so that no value ends its place.
+/// Percent-encodes everything but letters and digits, so that a value cannot escape its segment or parameter.
 fn encoded(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_else_speaks_for_this_door() {
+    fn upstream_origin_wide_headers_are_removed() {
         let sent = [
             ("access-control-allow-origin", "*"),
             ("access-control-allow-credentials", "true"),
@@ -281,7 +281,7 @@ mod tests {
             (name, HeaderValue::from_static(value))
         });
         let mut headers = HeaderMap::from_iter(sent);
-        keep_own_word(&mut headers);
+        sanitize_headers(&mut headers);
         assert_eq!(headers.len(), 2, "{headers:?}");
         assert_eq!(headers["content-type"], "text/plain");
         assert_eq!(headers["cache-control"], "no-store");
@@ -314,14 +314,14 @@ mod tests {
     }
 
     #[test]
-    fn fields_go_where_the_path_names_them_and_cannot_leave_their_place() {
+    fn path_fields_are_substituted_and_cannot_escape_their_segment() {
         let fields = json!({"item": "a..b?c%2F", "page": 2, "none": null, "q": "x&y=z"});
-        let (path, rest) = place("/items/{item}", fields.as_object().unwrap().clone()).unwrap();
+        let (path, rest) = fill_path("/items/{item}", fields.as_object().unwrap().clone()).unwrap();
         assert_eq!(path, "/items/a%2E%2Eb%3Fc%252F");
         assert_eq!(query(&rest), "page=2&q=x%26y%3Dz");
-        for way in ["", ".", "..", "a/secret", "..\\x"] {
-            let fields = json!({"item": way}).as_object().unwrap().clone();
-            assert!(place("/items/{item}", fields).is_err(), "{way:?}");
+        for segment in ["", ".", "..", "a/secret", "..\\x"] {
+            let fields = json!({"item": segment}).as_object().unwrap().clone();
+            assert!(fill_path("/items/{item}", fields).is_err(), "{segment:?}");
         }
     }
 }

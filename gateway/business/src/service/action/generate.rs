@@ -12,7 +12,7 @@ use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::api::events::keep_flowing;
 use ultrakv_gateway_inference::backend::{ChatMessage, ChatRole};
 use ultrakv_gateway_inference::process::{
-    CacheUse, Door, KeepHints, Priority, ProcessEvent, ProcessOutcome, ProcessRequest,
+    CacheUse, InferenceApi, KeepHints, Priority, ProcessEvent, ProcessOutcome, ProcessRequest,
     ProcessStream, Processor, Sampling, ms, seconds,
 };
 
@@ -20,13 +20,13 @@ use super::label::{Choice, Labels, classify};
 use super::{Action, ActionSignature, Call, Piece, Reply};
 use crate::placeholder;
 
-/// What the caller is told is wrong when the model cannot take the prompt.
+/// The parameter name that errors about the prompt report.
 pub(super) const PROMPT: &str = "prompt";
 
-/// The action.
+/// The `generate` action.
 pub(super) struct Generate;
 
-/// What `with` says.
+/// The `with` parameters.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     prompt: String,
@@ -39,22 +39,22 @@ struct Parameters {
     session_id: Option<String>,
     priority: Option<String>,
     stream: Option<bool>,
-    /// The labels of which the answer must name one, each with its other spellings.
+    /// The labels of which the model must choose one, each with its other spellings.
     #[serde(default)]
     labels: Labels,
 }
 
-/// Turns what the model wrote into the action's result.
+/// Converts the model's output into the action's result.
 struct ResultBuilder {
     model: String,
     placeholder: Option<&'static str>,
 }
 
 impl Action for Generate {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["prompt"],
-            takes: &[
+            required: &["prompt"],
+            optional: &[
                 "max_length",
                 "temperature",
                 "top_p",
@@ -65,7 +65,7 @@ impl Action for Generate {
                 "stream",
                 "labels",
             ],
-            tells: &[
+            result_fields: &[
                 "text",
                 "cache_hit",
                 "cache",
@@ -86,7 +86,7 @@ impl Action for Generate {
         }
     }
 
-    fn tells_pieces(&self) -> bool {
+    fn can_stream(&self) -> bool {
         true
     }
 
@@ -96,21 +96,21 @@ impl Action for Generate {
             let mut parameters: Parameters = call.parameters()?;
             let builder = ResultBuilder {
                 model: processor.model().name.clone(),
-                placeholder: placeholder::warning(&call.state.settings, call.tongue),
+                placeholder: placeholder::warning(&call.state.settings, call.language),
             };
-            let in_pieces = call.events.are_sent(parameters.stream);
+            let is_streamed = call.events.are_sent(parameters.stream);
             let labels = std::mem::take(&mut parameters.labels);
             let request = request(&call, parameters, processor)?;
             if !labels.is_empty() {
                 let (outcome, choice) = classify(&call, request, &labels).await?;
                 let result = builder.result(&outcome, Some(&choice));
-                if !in_pieces {
+                if !is_streamed {
                     return Ok(Reply::Data(result));
                 }
                 let pieces = [Ok(Piece::Text(choice.label)), Ok(Piece::Result(result))];
                 return Ok(Reply::Pieces(futures::stream::iter(pieces).boxed()));
             }
-            if in_pieces {
+            if is_streamed {
                 let stream = processor.open(&call.caller, request, call.deadline).await;
                 let mut stream = stream.map_err(|error| error.problem(PROMPT))?;
                 keep_flowing(&mut stream, &call.headers);
@@ -124,7 +124,7 @@ impl Action for Generate {
     }
 }
 
-/// What the process path is asked.
+/// Builds the request for the inference pipeline.
 fn request(
     call: &Call,
     parameters: Parameters,
@@ -149,7 +149,7 @@ fn request(
         .priority
         .or_else(|| service.and_then(|service| service.priority.clone()));
     Ok(ProcessRequest {
-        door: Door::Process,
+        door: InferenceApi::Process,
         prompt,
         sampling: Sampling {
             tokens_max: Some(
@@ -173,7 +173,7 @@ fn request(
     })
 }
 
-/// The answer as it is made. Whoever drops it ends its generation, unless somebody else waits for the same.
+/// Streams the response. Dropping the stream ends the generation, unless another request waits for the same one.
 fn pieces(
     stream: ProcessStream,
     builder: ResultBuilder,
@@ -186,18 +186,18 @@ fn pieces(
         };
         Some((piece, (stream, builder)))
     };
-    // It is read up to its result or its first failure, and no further.
+    // The consumer stops at the result or the first failure.
     futures::stream::unfold((stream, builder), next).boxed()
 }
 
 impl ResultBuilder {
-    /// What the profile makes the answer of.
+    /// Builds the result, from which the profile shapes the response.
     fn result(&self, outcome: &ProcessOutcome, choice: Option<&Choice>) -> Value {
-        let answer = &outcome.answer;
+        let output = &outcome.answer;
         let label = choice.map(|choice| &choice.label);
         let scores = choice.and_then(|choice| choice.scores.as_ref());
         json!({
-            "text": label.unwrap_or(&answer.text),
+            "text": label.unwrap_or(&output.text),
             "label": label,
             "confidence": scores.zip(label).and_then(|(scores, label)| scores.get(label)),
             "scores": scores,
@@ -208,11 +208,11 @@ impl ResultBuilder {
             "latency_ms": ms(outcome.latency_us),
             "processing_time": seconds(outcome.latency_us),
             "model": self.model,
-            "prompt_tokens": answer.prompt_tokens,
-            "completion_tokens": answer.completion_tokens,
+            "prompt_tokens": output.prompt_tokens,
+            "completion_tokens": output.completion_tokens,
             "reused_tokens": outcome.reused_tokens,
             "computed_tokens": outcome.computed_tokens,
-            "finish_reason": answer.finish.name(),
+            "finish_reason": output.finish.name(),
         })
     }
 }

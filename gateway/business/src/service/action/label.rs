@@ -1,7 +1,7 @@
 //! Chooses one of a route's `labels` for the `generate` action.
 //!
-//! The embedded engine scores every label, so it always chooses one. A model server is asked plainly first, which every server
-//! supports, and then with a response format that allows only the labels.
+//! The embedded engine scores every label, so it always chooses one. A model server first gets a plain request, which every server
+//! supports, and then one with a response format that allows only the labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ pub(super) async fn classify(
     labels: &Labels,
 ) -> Result<(ProcessOutcome, Choice), Problem> {
     let chosen = if call.state.processor.has_servers() {
-        ask_servers(call, request, labels).await
+        classify_on_servers(call, request, labels).await
     } else {
         score(call, request, labels).await
     };
@@ -82,7 +82,7 @@ fn capitalized(text: &str) -> String {
 }
 
 /// The label that a model server names, if any.
-async fn ask_servers(
+async fn classify_on_servers(
     call: &Call,
     request: ProcessRequest,
     labels: &Labels,

@@ -34,7 +34,7 @@ use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::api::request_head::accepted;
 use ultrakv_gateway_inference::process::CacheControl;
-use ultrakv_services::analysis::Tongue;
+use ultrakv_services::analysis::OutputLanguage;
 
 use self::analyze::{Analyze, Measure};
 use super::Prepared;
@@ -42,21 +42,21 @@ use crate::BusinessState;
 
 /// Does the work of a route.
 pub(crate) trait Action: Send + Sync {
-    /// What a profile may tell it and may ask it. Whatever else a profile says is refused at start.
-    fn terms(&self) -> ActionSignature;
+    /// Returns the parameters that a profile may pass and the result fields that it may use. Anything else is refused at startup.
+    fn signature(&self) -> ActionSignature;
 
-    /// What it finds wrong in `with` as a profile writes it, before any door opens.
+    /// Validates the unevaluated `with` of a profile, before any listener opens.
     fn check(&self, _with: &Value) -> Result<(), String> {
         Ok(())
     }
 
-    /// Whether it can tell its text while it is made, where the caller asks for that.
-    fn tells_pieces(&self) -> bool {
+    /// Whether the action can stream its text, if the caller requests that.
+    fn can_stream(&self) -> bool {
         false
     }
 
-    /// In what form it answers when all goes well, with `with` as a profile writes it.
-    fn form(&self, _with: &Value) -> ReplyKind {
+    /// Returns the kind of response on success, given the profile's unevaluated `with`.
+    fn reply_kind(&self, _with: &Value) -> ReplyKind {
         ReplyKind::Data
     }
 
@@ -67,93 +67,93 @@ pub(crate) trait Action: Send + Sync {
 /// The kind of response that an action gives on success.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplyKind {
-    /// Data, which the profile's `answer` may shape.
+    /// Data, which the profile's response template may shape.
     Data,
     /// A document as a file, in any of the formats.
     File,
-    /// Whatever another server says, its status included.
-    Foreign,
-    /// In none: it is not built yet.
-    Unbuilt,
+    /// An upstream server's response, including its status.
+    Upstream,
+    /// No response: the route is not implemented yet.
+    NotImplemented,
 }
 
 /// The parameters that an action takes and the result fields that a profile may use.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ActionSignature {
     /// Parameters that `with` must have.
-    pub(crate) needs: &'static [&'static str],
+    pub(crate) required: &'static [&'static str],
     /// Parameters that it may have.
-    pub(crate) takes: &'static [&'static str],
-    /// What `answer` may name of `result`; nothing when the action does not know its result's fields beforehand.
-    pub(crate) tells: &'static [&'static str],
+    pub(crate) optional: &'static [&'static str],
+    /// The fields of `result` that the profile's response template may use; empty if they are not known in advance.
+    pub(crate) result_fields: &'static [&'static str],
 }
 
-/// One request, checked.
+/// A validated request.
 #[derive(Clone)]
 pub(crate) struct Call {
     /// Everything that a handler may reach.
     pub(crate) state: BusinessState,
-    /// The service that was asked.
+    /// The service that was called.
     pub(crate) service: Arc<Profile>,
-    /// The route that was asked.
+    /// The route that was called.
     pub(crate) route: Arc<Prepared>,
-    /// On whose behalf: the domain of blocks and entries.
+    /// The caller, which determines the domain of blocks and entries.
     pub(crate) caller: Caller,
     /// The fields of path, query and body together, with their defaults; `null` where nothing was given.
     pub(crate) request: Value,
     /// The parameters of `with`, filled in.
     pub(crate) with: Value,
-    /// When the answer must be out.
+    /// The deadline for the response.
     pub(crate) deadline: Deadline,
-    /// The language that the caller reads.
-    pub(crate) tongue: Tongue,
-    /// The request's name in logs and answers.
+    /// The caller's language.
+    pub(crate) language: OutputLanguage,
+    /// The request's id in logs and responses.
     pub(crate) request_id: String,
-    /// A new name for what the request makes: `id` in expressions.
+    /// A new id for whatever the request creates: `id` in expressions.
     pub(crate) id: String,
-    /// When it came, as RFC 3339 writes it: `now` in expressions.
+    /// The arrival time in RFC 3339 format: `now` in expressions.
     pub(crate) now: String,
-    /// How far the caller lets caches be used.
+    /// The caller's `Cache-Control`.
     pub(crate) cache: CacheControl,
     /// Whether the caller reads events.
     pub(crate) events: Events,
-    /// What the caller sent beside it.
+    /// The request's headers.
     pub(crate) headers: HeaderMap,
 }
 
 /// Whether a caller reads server-sent events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Events {
-    /// It is another service, which reads one answer.
+    /// The caller is another service, which reads a single response.
     Never,
-    /// If it says so in the request.
+    /// Only if the request sets `stream`.
     Possible,
-    /// It asked for them in `Accept`, and for no JSON.
+    /// The `Accept` header lists events and not JSON.
     Wanted,
 }
 
-/// What an action answers.
+/// The result of an action.
 pub(crate) enum Reply {
-    /// Data, out of which the profile's `answer` makes the response.
+    /// Data, from which the profile's response template builds the response.
     Data(Value),
-    /// Text as it is made, and such data at its end.
+    /// Streamed text, followed by the result data.
     Pieces(BoxStream<'static, Result<Piece, Problem>>),
-    /// A response as it stands: a file, or a stream of events.
+    /// A finished response: a file, or a stream of events.
     Whole(Response),
 }
 
-/// A piece of what an action says.
+/// An item of an action's streamed result.
 pub(crate) enum Piece {
     /// More text.
     Text(String),
-    /// The data that the answer is made of; nothing follows.
+    /// The result data; nothing follows.
     Result(Value),
 }
 
 impl Events {
-    /// What the head of a request says.
+    /// Reads the preference from the `Accept` header.
     pub(crate) fn of(headers: &HeaderMap) -> Self {
-        // What takes neither may still take a file.
+        // A client that accepts neither JSON nor events may still accept a file.
         let accepted = accepted(headers);
         if accepted.is_ok_and(|accepted| accepted.events && !accepted.json) {
             Self::Wanted
@@ -162,24 +162,24 @@ impl Events {
         }
     }
 
-    /// Whether the answer comes in events, when the request itself says this about it.
+    /// Whether the response is streamed, given the request's `stream` parameter.
     pub(crate) fn are_sent(self, stream: Option<bool>) -> bool {
         self != Self::Never && stream.unwrap_or(self == Self::Wanted)
     }
 }
 
 impl Call {
-    /// How long answers of the service are good for.
+    /// Returns the TTL of the service's cached responses.
     pub(crate) fn ttl(&self) -> Duration {
         let services = self.state.processor.services();
         let own = services.response_ttl(&self.service.name);
         own.unwrap_or(self.state.settings.process.response_ttl)
     }
 
-    /// The parameters as the action reads them.
+    /// Deserializes the action's parameters from `with`.
     ///
     /// # Errors
-    /// When a profile fills a parameter with something that it cannot be for this request.
+    /// If the profile produced an invalid parameter for this request.
     pub(crate) fn parameters<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         serde_path_to_error::deserialize(&self.with).map_err(|error| {
             tracing::error!(

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::Value;
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_services::analysis::Tongue;
+use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::export::{
     Document, DocumentType, ExportError, File, Format, SectionSource, Source, render, warnings,
 };
@@ -14,10 +14,10 @@ use ultrakv_services::export::{
 use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
 use crate::service::language::tag;
 
-/// The action.
+/// The `render` action.
 pub(super) struct Render;
 
-/// What `with` says.
+/// The `with` parameters.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     title: String,
@@ -31,15 +31,15 @@ struct Parameters {
 }
 
 impl Action for Render {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["title", "sections", "format"],
-            takes: &["document_type", "language", "warnings"],
-            tells: &["nothing"],
+            required: &["title", "sections", "format"],
+            optional: &["document_type", "language", "warnings"],
+            result_fields: &["nothing"],
         }
     }
 
-    fn form(&self, _with: &Value) -> ReplyKind {
+    fn reply_kind(&self, _with: &Value) -> ReplyKind {
         ReplyKind::File
     }
 
@@ -60,8 +60,9 @@ impl Action for Render {
                 language,
                 ..Source::default()
             };
-            let tongue = call.tongue;
-            let written = tokio::task::spawn_blocking(move || write(source, &format, tongue)).await;
+            let caller_language = call.language;
+            let written =
+                tokio::task::spawn_blocking(move || write(source, &format, caller_language)).await;
             let written = written.map_err(|_panicked| Problem::internal("render_failed"))?;
             let (file, losses) = written.map_err(|error| refusal(&error))?;
             warnings.extend(losses);
@@ -76,13 +77,13 @@ impl Action for Render {
 fn write(
     mut source: Source,
     format: &str,
-    tongue: Tongue,
+    language: OutputLanguage,
 ) -> Result<(File, Vec<String>), ExportError> {
-    source.language = Some(source.language_or(tag(tongue)).to_owned());
+    source.language = Some(source.language_or(tag(language)).to_owned());
     let (document, format) = (Document::read(&source)?, Format::parse(format)?);
     Ok((
         render(&document, format)?,
-        warnings(&document, format, tongue),
+        warnings(&document, format, language),
     ))
 }
 

@@ -11,23 +11,23 @@ use ultrakv_gateway_core::problem::Problem;
 
 use super::{Action, ActionSignature, Call, Reply, ReplyKind};
 
-/// `reply`.
+/// The `reply` action.
 pub(super) struct Plain;
 
-/// `not_built`.
+/// The `not_built` action.
 pub(super) struct NotBuilt;
 
 impl Action for NotBuilt {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["instead"],
-            takes: &[],
-            tells: &["nothing"],
+            required: &["instead"],
+            optional: &[],
+            result_fields: &["nothing"],
         }
     }
 
-    fn form(&self, _with: &Value) -> ReplyKind {
-        ReplyKind::Unbuilt
+    fn reply_kind(&self, _with: &Value) -> ReplyKind {
+        ReplyKind::NotImplemented
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
@@ -42,11 +42,11 @@ impl Action for NotBuilt {
 }
 
 impl Action for Plain {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &[],
-            takes: &["data"],
-            tells: &["data"],
+            required: &[],
+            optional: &["data"],
+            result_fields: &["data"],
         }
     }
 

@@ -4,22 +4,22 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_gateway_inference::stats::{Figures, ratio};
+use ultrakv_gateway_inference::stats::{StatsSnapshot, ratio};
 
 use super::{Action, ActionSignature, Call, Reply};
 
 /// The `figures` action: the service's statistics on this node, and the node's memory use.
 pub(super) struct ServiceStats;
 
-/// Lets nothing that the service cached be found again.
+/// The `clear` action: purges everything that the service has cached.
 pub(super) struct Clear;
 
 impl Action for ServiceStats {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &[],
-            takes: &[],
-            tells: &[
+            required: &[],
+            optional: &[],
+            result_fields: &[
                 "requests",
                 "refused",
                 "failed",
@@ -52,8 +52,8 @@ impl Action for ServiceStats {
                     "the service's actor did not respond in time",
                 )
             })?;
-            let figures = Figures::gather(&call.state.stats).await;
-            let answered = stats.requests.saturating_sub(stats.errors);
+            let snapshot = StatsSnapshot::gather(&call.state.stats).await;
+            let succeeded = stats.requests.saturating_sub(stats.errors);
             Ok(Reply::Data(json!({
                 "requests": stats.asked,
                 "refused": stats.refused,
@@ -65,14 +65,14 @@ impl Action for ServiceStats {
                 "generation_errors": stats.errors,
                 "response_hits": stats.response_hits,
                 "prefix_hits": stats.prefix_hits,
-                "hit_rate": ratio(stats.response_hits + stats.prefix_hits, answered),
+                "hit_rate": ratio(stats.response_hits + stats.prefix_hits, succeeded),
                 "tokens_reused": stats.tokens_reused,
                 "tokens_computed": stats.tokens_computed,
                 "tokens_generated": stats.tokens_generated,
-                "cache_bytes": figures.cache().usage.bytes,
-                "cache_bytes_max": figures.bytes_max,
-                "memory_usage": figures.memory_ratio(),
-                "uptime_seconds": figures.uptime_seconds,
+                "cache_bytes": snapshot.cache().usage.bytes,
+                "cache_bytes_max": snapshot.bytes_max,
+                "memory_usage": snapshot.memory_ratio(),
+                "uptime_seconds": snapshot.uptime_seconds,
             })))
         }
         .boxed()
@@ -80,11 +80,11 @@ impl Action for ServiceStats {
 }
 
 impl Action for Clear {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &[],
-            takes: &[],
-            tells: &["blocks", "entries"],
+            required: &[],
+            optional: &[],
+            result_fields: &["blocks", "entries"],
         }
     }
 
@@ -93,8 +93,8 @@ impl Action for Clear {
             let cluster = &call.state.cluster;
             ultrakv_gateway_core::edge::audit_this();
             let report = cluster.purge(&call.caller.service, call.deadline).await?;
-            let told: Value = json!({"blocks": report.blocks, "entries": report.entries});
-            Ok(Reply::Data(told))
+            let result: Value = json!({"blocks": report.blocks, "entries": report.entries});
+            Ok(Reply::Data(result))
         }
         .boxed()
     }

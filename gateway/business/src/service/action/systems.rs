@@ -17,39 +17,39 @@ use ultrakv_config::Method;
 use ultrakv_gateway_core::outbound::Target;
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_gateway_inference::process::seconds;
-use ultrakv_gateway_inference::stats::{Figures, Standing, float};
+use ultrakv_gateway_inference::stats::{ReadinessStatus, StatsSnapshot, float};
 
 use super::forward::{HEADERS, UpstreamRequest, forward};
 use super::{Action, ActionSignature, Call, Reply};
 use crate::forward::Defaults;
 use crate::service::journal::JournalEntry;
-use crate::service::language::said;
-use crate::service::pass::{InternalRequest, json_of, pass, told};
+use crate::service::language::localized;
+use crate::service::pass::{InternalRequest, call_internal, json_of, problem_response};
 use crate::service::prepare::HEALTH;
 use crate::service::routes::healthy;
-use crate::service::{Endpoint, RouteMatch, Service, lasting};
+use crate::service::{Endpoint, RouteMatch, Service, intern};
 
 /// `systems`: every other service, or one, with its health and its operations.
 pub(super) struct Systems;
 
-/// `route`: asks a system at one of its paths.
+/// The `route` action: calls a system at one of its paths.
 pub(super) struct Route;
 
-/// `operate`: asks a system for one of its operations, by name.
+/// The `operate` action: calls one of a system's operations by name.
 pub(super) struct Operate;
 
 /// The `passages` action: lists recent requests between services and their outcomes.
 pub(super) struct RecentRequests;
 
-/// `recall`: tells what was kept of a system to those who may read that system.
+/// The `recall` action: returns stored data of a system to callers that may read that system.
 pub(super) struct Recall;
 
 impl Action for Systems {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &[],
-            takes: &["system"],
-            tells: &[
+            required: &[],
+            optional: &["system"],
+            result_fields: &[
                 "systems",
                 "system",
                 "operations",
@@ -67,21 +67,24 @@ impl Action for Systems {
                 system: Option<String>,
             }
             let Parameters { system } = call.parameters()?;
-            let asked: Vec<&Arc<Service>> = match &system {
+            let selected: Vec<&Arc<Service>> = match &system {
                 Some(name) => vec![find(&call, name, "system")?],
                 None => others(&call).collect(),
             };
-            let standing = Figures::gather(&call.state.stats).await.standing();
-            let looks = asked.iter().map(|service| look(&call, service, standing));
-            let systems: Map<String, Value> = join_all(looks).await.into_iter().collect();
-            let are = |word: &str| systems.values().filter(|it| it["status"] == word).count();
-            let operations: Map<String, Value> = asked
+            let readiness = StatsSnapshot::gather(&call.state.stats).await.standing();
+            let descriptions = selected
+                .iter()
+                .map(|service| describe_system(&call, service, readiness));
+            let systems: Map<String, Value> = join_all(descriptions).await.into_iter().collect();
+            let count_with =
+                |status: &str| systems.values().filter(|it| it["status"] == status).count();
+            let operations: Map<String, Value> = selected
                 .iter()
                 .map(|service| (service.name.to_owned(), operations(service).into()))
                 .collect();
             Ok(Reply::Data(json!({
-                "healthy": are("healthy"),
-                "offline": are("offline"),
+                "healthy": count_with("healthy"),
+                "offline": count_with("offline"),
                 "total": systems.len(),
                 "system": system.and_then(|name| systems.get(&name).cloned()),
                 "operations": operations,
@@ -93,11 +96,11 @@ impl Action for Systems {
 }
 
 impl Action for Route {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["system", "endpoint"],
-            takes: &["method", "data", "source"],
-            tells: &[
+            required: &["system", "endpoint"],
+            optional: &["method", "data", "source"],
+            result_fields: &[
                 "status_code",
                 "status",
                 "ok",
@@ -118,42 +121,42 @@ impl Action for Route {
                 data: Option<Map<String, Value>>,
                 source: Option<String>,
             }
-            let asked: Parameters = call.parameters()?;
-            let method = asked.method.as_deref().unwrap_or("GET");
+            let parameters: Parameters = call.parameters()?;
+            let method = parameters.method.as_deref().unwrap_or("GET");
             let method = Method::from_name(method).ok_or_else(|| {
-                let told = "`method` must be GET, POST, PUT, PATCH or DELETE";
-                Problem::bad_request("field_invalid", told).param("method")
+                let body = "`method` must be GET, POST, PUT, PATCH or DELETE";
+                Problem::bad_request("field_invalid", body).param("method")
             })?;
-            let data = asked.data.unwrap_or_default();
-            if let Some(target) = elsewhere(&call, &asked.system) {
+            let data = parameters.data.unwrap_or_default();
+            if let Some(target) = external_target(&call, &parameters.system) {
                 let what = format!("{} {}", method.name(), target.name());
                 let upstream = UpstreamRequest {
                     target,
                     method,
-                    path: asked.endpoint,
+                    path: parameters.endpoint,
                     fields: data,
                     headers: &HEADERS,
                     defaults: Defaults::default(),
                 };
                 return Ok(Reply::Data(
-                    sent_out(&call, upstream, asked.source, what).await,
+                    call_external(&call, upstream, parameters.source, what).await,
                 ));
             }
-            let service = find(&call, &asked.system, "target_system")?;
-            if method == Method::Get && HEALTH.contains(&&*asked.endpoint) {
+            let service = find(&call, &parameters.system, "target_system")?;
+            if method == Method::Get && HEALTH.contains(&&*parameters.endpoint) {
                 let health = healthy(Arc::clone(service), State(call.state.clone()));
-                let health = health.map(|(status, Json(told))| (status, told));
-                let passage = (
+                let health = health.map(|(status, Json(body))| (status, body));
+                let entry = (
                     service.name,
-                    asked.source,
-                    format!("GET {}", asked.endpoint),
+                    parameters.source,
+                    format!("GET {}", parameters.endpoint),
                 );
-                return Ok(Reply::Data(noted(&call, passage, health).await));
+                return Ok(Reply::Data(record_call(&call, entry, health).await));
             }
-            let passed = service.endpoint(method, &asked.endpoint, data)?;
-            let what = format!("{} {}", method.name(), passed.way.path());
+            let request = service.endpoint(method, &parameters.endpoint, data)?;
+            let what = format!("{} {}", method.name(), request.matched.path());
             Ok(Reply::Data(
-                passed_on(&call, passed, asked.source, what).await,
+                call_service(&call, request, parameters.source, what).await,
             ))
         }
         .boxed()
@@ -161,11 +164,11 @@ impl Action for Route {
 }
 
 impl Action for Operate {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["system", "operation"],
-            takes: &["data", "source"],
-            tells: Route.terms().tells,
+            required: &["system", "operation"],
+            optional: &["data", "source"],
+            result_fields: Route.signature().result_fields,
         }
     }
 
@@ -178,23 +181,23 @@ impl Action for Operate {
                 data: Option<Map<String, Value>>,
                 source: Option<String>,
             }
-            let asked: Parameters = call.parameters()?;
-            let service = find(&call, &asked.system, "target_system")?;
-            let data = asked.data.unwrap_or_default();
-            let passed = operation(service, &asked.operation, data)?;
-            let answer = passed_on(&call, passed, asked.source, asked.operation);
-            Ok(Reply::Data(answer.await))
+            let parameters: Parameters = call.parameters()?;
+            let service = find(&call, &parameters.system, "target_system")?;
+            let data = parameters.data.unwrap_or_default();
+            let request = operation(service, &parameters.operation, data)?;
+            let response = call_service(&call, request, parameters.source, parameters.operation);
+            Ok(Reply::Data(response.await))
         }
         .boxed()
     }
 }
 
 impl Action for RecentRequests {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &[],
-            takes: &["source", "target", "status"],
-            tells: &[
+            required: &[],
+            optional: &["source", "target", "status"],
+            result_fields: &[
                 "requests",
                 "total_requests",
                 "failed_requests",
@@ -215,20 +218,20 @@ impl Action for RecentRequests {
             let wanted: Parameters = call.parameters()?;
             let is = |wanted: &Option<String>, it: &str| wanted.as_deref().is_none_or(|w| w == it);
             let journal = call.state.catalogue.journal();
-            let last = journal.last(|passage| {
-                check_reader(&call, passage.target_system).is_ok()
-                    && is(&wanted.source, &passage.source_system)
-                    && is(&wanted.target, passage.target_system)
-                    && is(&wanted.status, passage.status)
+            let last = journal.last(|entry| {
+                check_reader(&call, entry.target_system).is_ok()
+                    && is(&wanted.source, &entry.source_system)
+                    && is(&wanted.target, entry.target_system)
+                    && is(&wanted.status, entry.status)
             });
-            let sums = journal.sums();
-            let mean = sums.seconds / float(sums.total_requests.max(1));
+            let totals = journal.totals();
+            let mean = totals.seconds / float(totals.total_requests.max(1));
             Ok(Reply::Data(json!({
                 "requests": last,
-                "total_requests": sums.total_requests,
-                "failed_requests": sums.failed_requests,
+                "total_requests": totals.total_requests,
+                "failed_requests": totals.failed_requests,
                 "mean_seconds": mean,
-                "requests_by_system": sums.requests_by_system,
+                "requests_by_system": totals.requests_by_system,
             })))
         }
         .boxed()
@@ -236,11 +239,11 @@ impl Action for RecentRequests {
 }
 
 impl Action for Recall {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["system", "data"],
-            takes: &[],
-            tells: &["data"],
+            required: &["system", "data"],
+            optional: &[],
+            result_fields: &["data"],
         }
     }
 
@@ -259,7 +262,8 @@ impl Action for Recall {
     }
 }
 
-/// What a service was asked and answered is that service's, whoever passed it on. Servers of others have no scopes.
+/// Checks that the caller may read a service: its requests and responses belong to it, whichever service forwarded them. External
+/// servers have no scopes.
 fn check_reader(call: &Call, system: &str) -> Result<(), Problem> {
     match call.state.catalogue.find(system) {
         Some(service) => call
@@ -269,45 +273,47 @@ fn check_reader(call: &Call, system: &str) -> Result<(), Problem> {
     }
 }
 
-/// Asks, notes it, and tells what came of it.
-async fn passed_on(
+/// Calls a service of this node, records the call in the journal, and returns its outcome.
+async fn call_service(
     call: &Call,
-    passed: InternalRequest<'_>,
+    request: InternalRequest<'_>,
     source: Option<String>,
     operation: String,
 ) -> Value {
-    let to = passed.way.service();
-    noted(call, (to, source, operation), pass(call, passed)).await
+    let to = request.matched.service();
+    record_call(call, (to, source, operation), call_internal(call, request)).await
 }
 
-/// The same for a system that lives elsewhere.
-async fn sent_out(
+/// Calls an external system, records the call in the journal, and returns its outcome.
+async fn call_external(
     call: &Call,
     upstream: UpstreamRequest<'_>,
     source: Option<String>,
     operation: String,
 ) -> Value {
-    let to = lasting(upstream.target.name());
-    let answer = async {
-        let answered = async { json_of(forward(call, upstream).await?).await };
-        answered.await.unwrap_or_else(|problem| told(call, problem))
+    let to = intern(upstream.target.name());
+    let response = async {
+        let result = async { json_of(forward(call, upstream).await?).await };
+        result
+            .await
+            .unwrap_or_else(|problem| problem_response(call, problem))
     };
-    noted(call, (to, source, operation), answer).await
+    record_call(call, (to, source, operation), response).await
 }
 
-/// Waits for an answer, notes how it went, and tells it.
-async fn noted(
+/// Awaits a response, records it in the journal, and returns the outcome as JSON.
+async fn record_call(
     call: &Call,
     (target_system, source, operation): (&'static str, Option<String>, String),
-    answer: impl Future<Output = (StatusCode, Value)>,
+    pending: impl Future<Output = (StatusCode, Value)>,
 ) -> Value {
     let stopwatch = call.state.clock.stopwatch();
-    let (status, response) = answer.await;
+    let (status, response) = pending.await;
     let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
     let (ok, processing_time) = (status.is_success(), seconds(elapsed_us));
     let detail = response.get("detail").and_then(Value::as_str);
     let error = (!ok).then(|| detail.unwrap_or("failed").to_owned());
-    call.state.catalogue.journal().note(JournalEntry {
+    call.state.catalogue.journal().record(JournalEntry {
         id: call.id.clone(),
         source_system: source.unwrap_or_else(|| call.service.name.clone()),
         target_system,
@@ -327,14 +333,14 @@ async fn noted(
     })
 }
 
-/// The target of that name, where no service has it and its settings let callers name it.
-fn elsewhere(call: &Call, name: &str) -> Option<Target> {
+/// Returns the external target with this name, unless a service has the name or the settings forbid callers to select it.
+fn external_target(call: &Call, name: &str) -> Option<Target> {
     let target = call.state.outbound.system(name).ok()?;
     let is_here = call.state.catalogue.find(name).is_some();
     (!is_here).then(|| target.clone())
 }
 
-/// The services that are no part of the one that asks.
+/// Returns all services except the calling one.
 fn others(call: &Call) -> impl Iterator<Item = &Arc<Service>> {
     let own = &call.service.name;
     call.state
@@ -358,38 +364,42 @@ fn find<'a>(call: &'a Call, name: &str, param: &'static str) -> Result<&'a Arc<S
         })
 }
 
-/// One system as it is told of.
-async fn look(call: &Call, service: &Service, standing: Standing) -> (String, Value) {
+/// Checks one system's health, and returns its name and description.
+async fn describe_system(
+    call: &Call,
+    service: &Service,
+    readiness: ReadinessStatus,
+) -> (String, Value) {
     let stopwatch = call.state.clock.stopwatch();
-    let figures = call.state.processor.services().stats(service.name).await;
+    let stats = call.state.processor.services().stats(service.name).await;
     let elapsed_us = u64::try_from(stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX);
-    let (status, error) = match (figures, standing) {
+    let (status, error) = match (stats, readiness) {
         (None, _) => ("offline", Some("the service's actor does not respond")),
-        (Some(_), Standing::Ready) => ("healthy", None),
-        (Some(_), Standing::Degraded) => (
+        (Some(_), ReadinessStatus::Ready) => ("healthy", None),
+        (Some(_), ReadinessStatus::Degraded) => (
             "warning",
             Some("the node cannot store entries at the moment"),
         ),
-        (Some(_), Standing::Draining) => ("warning", Some("the node is shutting down")),
-        (Some(_), Standing::NotReady) => ("unhealthy", Some("the node is not ready")),
+        (Some(_), ReadinessStatus::Draining) => ("warning", Some("the node is shutting down")),
+        (Some(_), ReadinessStatus::NotReady) => ("unhealthy", Some("the node is not ready")),
     };
     let profile = &service.profile;
     let settings = &call.state.settings;
     let port = settings.services.get(service.name).and_then(|it| it.port);
-    let door = port.map(|port| SocketAddr::new(settings.service_doors.host, port));
-    let told = json!({
-        "name": said(&profile.title, call.tongue),
+    let address = port.map(|port| SocketAddr::new(settings.service_doors.host, port));
+    let body = json!({
+        "name": localized(&profile.title, call.language),
         "type": service.name,
         "status": status,
-        "endpoint": door.map(|door| format!("http://{door}")),
-        "description": said(&profile.summary, call.tongue),
+        "endpoint": address.map(|address| format!("http://{address}")),
+        "description": localized(&profile.summary, call.language),
         "version": env!("CARGO_PKG_VERSION"),
         "capabilities": operations(service),
         "response_time": seconds(elapsed_us),
         "error_message": error,
         "last_check": call.now,
     });
-    (service.name.to_owned(), told)
+    (service.name.to_owned(), body)
 }
 
 /// The operations of a system: its routes, each named by the words of its path, and by its method too where that is not enough.
@@ -401,9 +411,9 @@ fn named(service: &Service) -> Vec<(String, &Endpoint)> {
     let mut named: Vec<(String, &Endpoint)> = Vec::new();
     for served in service.operations() {
         let path = served.route.route.paths.first().map_or("", String::as_str);
-        let words = path.split('/').filter(|part| !part.starts_with('{'));
-        let words: Vec<&str> = words.filter(|part| !part.is_empty()).collect();
-        let name = words.join("_").replace('-', "_");
+        let segments = path.split('/').filter(|part| !part.starts_with('{'));
+        let segments: Vec<&str> = segments.filter(|part| !part.is_empty()).collect();
+        let name = segments.join("_").replace('-', "_");
         let method = served.method().name().to_ascii_lowercase();
         let name = match named.iter().any(|(other, _)| *other == name) {
             true => format!("{method}_{name}"),
@@ -414,7 +424,7 @@ fn named(service: &Service) -> Vec<(String, &Endpoint)> {
     named
 }
 
-/// What an operation asks, with the parameters of its path taken out of the data.
+/// Builds the request for an operation, taking its path parameters out of the data.
 pub(super) fn operation<'a>(
     service: &'a Service,
     operation: &str,
@@ -444,7 +454,7 @@ pub(super) fn operation<'a>(
         ),
     });
     Ok(InternalRequest {
-        way: RouteMatch {
+        matched: RouteMatch {
             parameters: parameters.collect::<Result<_, _>>()?,
             served,
         },

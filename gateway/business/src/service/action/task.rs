@@ -11,30 +11,30 @@ use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
 use crate::placeholder::stored_warnings;
 use crate::task::document::DOCUMENT;
 use crate::task::export::EXPORT;
-use crate::task::{Card, TaskError, Tasks, Wanted};
+use crate::task::{TaskError, TaskFilter, TaskRecord, Tasks};
 use crate::workflow::WORKFLOW;
 
-/// Tasks that a search looks through: the newest.
+/// The number of newest tasks that a search scans.
 const SEARCHED_MAX: usize = 200;
-/// The first page where none is asked for.
+/// The default page size.
 const LIMIT_DEFAULT: usize = 20;
 
-/// The action.
+/// The `task` action.
 pub(super) struct Task;
 
 /// The operation on tasks that a route performs.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Operation {
-    /// Tells a task.
+    /// Returns a task.
     Read,
-    /// Tells a page of tasks, or those whose text has certain words.
+    /// Returns a page of tasks, or those whose text contains certain words.
     List,
     /// Cancels a task that is open, deletes one that has ended.
     End,
-    /// Answers with the file that a task made.
+    /// Returns the file that a task produced.
     Download,
-    /// Tells what all tasks came to.
+    /// Returns the totals over all tasks.
     Totals,
     /// Lets new tasks begin.
     Start,
@@ -42,7 +42,7 @@ enum Operation {
     Stop,
 }
 
-/// What `with` says.
+/// The `with` parameters.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     r#do: Operation,
@@ -61,10 +61,10 @@ struct Parameters {
 }
 
 impl Action for Task {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["do"],
-            takes: &[
+            required: &["do"],
+            optional: &[
                 "id",
                 "kind",
                 "area",
@@ -75,11 +75,11 @@ impl Action for Task {
                 "content",
                 "words",
             ],
-            tells: &[],
+            result_fields: &[],
         }
     }
 
-    fn form(&self, with: &Value) -> ReplyKind {
+    fn reply_kind(&self, with: &Value) -> ReplyKind {
         if with["do"] == "download" {
             ReplyKind::File
         } else {
@@ -96,24 +96,24 @@ impl Action for Task {
     }
 }
 
-/// The inner outcome is a response that cannot be made.
+/// Performs the operation. The inner error is a failure to build the response.
 async fn perform(
     call: &Call,
     parameters: &Parameters,
 ) -> Result<Result<Reply, Problem>, TaskError> {
     let (tasks, service, deadline) = (&call.state.tasks, &call.caller.service, call.deadline);
     let id = || view::id(parameters.id.as_deref());
-    let words = &parameters.words;
-    let told = match parameters.r#do {
+    let status_names = &parameters.words;
+    let result = match parameters.r#do {
         Operation::Read => {
-            let card = tasks.card(service, id()?, deadline).await?;
-            let mut told = view::task(&card, words, call.tongue);
+            let record = tasks.card(service, id()?, deadline).await?;
+            let mut result = view::task(&record, status_names, call.language);
             if parameters.content
-                && let Some(told) = told.as_object_mut()
+                && let Some(result) = result.as_object_mut()
             {
-                told.insert("content".to_owned(), content(tasks, call, &card).await?);
+                result.insert("content".to_owned(), content(tasks, call, &record).await?);
             }
-            told
+            result
         }
         Operation::List => list(call, parameters).await?,
         Operation::End => {
@@ -123,23 +123,23 @@ async fn perform(
                 cancelled => Some(cancelled?),
             };
             let was_open = cancelled.is_some();
-            let card = match cancelled {
-                Some(card) => card,
+            let record = match cancelled {
+                Some(record) => record,
                 None => tasks.delete(service, id, deadline).await?,
             };
-            let mut told = view::task(&card, words, call.tongue);
-            if let Some(told) = told.as_object_mut() {
-                told.insert("was_open".to_owned(), json!(was_open));
+            let mut result = view::task(&record, status_names, call.language);
+            if let Some(result) = result.as_object_mut() {
+                result.insert("was_open".to_owned(), json!(was_open));
             }
-            told
+            result
         }
         Operation::Download => {
-            let card = tasks.card(service, id()?, deadline).await?;
-            let file = card.files.last().ok_or(TaskError::FileMissing)?;
+            let record = tasks.card(service, id()?, deadline).await?;
+            let file = record.files.last().ok_or(TaskError::FileMissing)?;
             let bytes = tasks.file(service, file, deadline).await?;
-            let warnings = stored_warnings(&card.result, call.tongue);
-            let told = view::attachment(&file.name, &file.media_type, bytes, &warnings);
-            return Ok(told.map(Reply::Whole));
+            let warnings = stored_warnings(&record.result, call.language);
+            let result = view::attachment(&file.name, &file.media_type, bytes, &warnings);
+            return Ok(result.map(Reply::Whole));
         }
         Operation::Totals => totals(call).await?,
         Operation::Start | Operation::Stop => {
@@ -148,12 +148,12 @@ async fn perform(
             json!({ "is_running": !is_halted })
         }
     };
-    Ok(Ok(Reply::Data(told)))
+    Ok(Ok(Reply::Data(result)))
 }
 
 /// The text of a task's first file, where it is text.
-async fn content(tasks: &Tasks, call: &Call, card: &Card) -> Result<Value, TaskError> {
-    let file = card.files.first();
+async fn content(tasks: &Tasks, call: &Call, record: &TaskRecord) -> Result<Value, TaskError> {
+    let file = record.files.first();
     let Some(file) = file.filter(|file| file.media_type.starts_with("text/")) else {
         return Ok(Value::Null);
     };
@@ -168,7 +168,7 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
     let page = parameters.page.unwrap_or(1).max(1);
     let kinds = [DOCUMENT, EXPORT, WORKFLOW];
     let kind = parameters.kind.as_deref();
-    let mut wanted = Wanted {
+    let mut wanted = TaskFilter {
         kind: kind.and_then(|kind| kinds.into_iter().find(|known| *known == kind)),
         area: parameters.area.clone(),
         is_completed: parameters.completed,
@@ -178,7 +178,7 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
     let (tasks, service) = (&call.state.tasks, &call.caller.service);
     let Some(text) = &parameters.search else {
         let found = tasks.list(service, &wanted, call.deadline).await?;
-        return Ok(told_page(
+        return Ok(page_json(
             call,
             &found.cards,
             (found.total, page, limit),
@@ -190,16 +190,16 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
     while wanted.skip < SEARCHED_MAX && matching.len() < limit {
         let found = tasks.list(service, &wanted, call.deadline).await?;
         let is_last = found.cards.len() < wanted.limit;
-        let matches = found.cards.into_iter().filter(|card| {
-            let asked = card
+        let matches = found.cards.into_iter().filter(|record| {
+            let about_values = record
                 .about
                 .as_object()
                 .into_iter()
                 .flat_map(|about| about.values());
-            let written = ["title", "excerpt"].map(|name| card.result.get(name));
-            let texts = asked.chain(written.into_iter().flatten());
-            let said = lower(&Vec::from_iter(texts.filter_map(Value::as_str)).join(" "));
-            words.split_whitespace().all(|word| said.contains(word))
+            let written = ["title", "excerpt"].map(|name| record.result.get(name));
+            let texts = about_values.chain(written.into_iter().flatten());
+            let haystack = lower(&Vec::from_iter(texts.filter_map(Value::as_str)).join(" "));
+            words.split_whitespace().all(|word| haystack.contains(word))
         });
         matching.extend(matches);
         wanted.skip += wanted.limit;
@@ -209,7 +209,7 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
     }
     matching.truncate(limit);
     let total = matching.len();
-    Ok(told_page(
+    Ok(page_json(
         call,
         &matching,
         (total, 1, limit),
@@ -217,18 +217,18 @@ async fn list(call: &Call, parameters: &Parameters) -> Result<Value, TaskError> 
     ))
 }
 
-fn told_page(
+fn page_json(
     call: &Call,
-    cards: &[Card],
+    records: &[TaskRecord],
     (total, page, limit): (usize, usize, usize),
-    words: &view::StatusNames,
+    status_names: &view::StatusNames,
 ) -> Value {
-    let told: Vec<Value> = cards
+    let views: Vec<Value> = records
         .iter()
-        .map(|card| view::task(card, words, call.tongue))
+        .map(|record| view::task(record, status_names, call.language))
         .collect();
     json!({
-        "tasks": told,
+        "tasks": views,
         "total": total,
         "page": page,
         "limit": limit,

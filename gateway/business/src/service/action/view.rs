@@ -10,12 +10,12 @@ use bytes::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_services::analysis::Tongue;
+use ultrakv_services::analysis::OutputLanguage;
 use ultrakv_services::export::{Format, ascii_file_name};
 
 use crate::placeholder::stored_warnings;
 use crate::service::WARNING;
-use crate::task::{Card, Fault, FileCard, TaskError, TaskId};
+use crate::task::{Fault, FileRecord, TaskError, TaskId, TaskRecord};
 
 /// What is percent-encoded in a warning header, besides all that is not ASCII.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -23,45 +23,53 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 /// A service's own names for task states, such as `running: processing`.
 pub(super) type StatusNames = BTreeMap<String, String>;
 
-/// A task.
-pub(super) fn task(card: &Card, words: &StatusNames, tongue: Tongue) -> Value {
-    let status = card.status.name();
-    let documents: Vec<Value> = card.files.iter().map(|file| document(card, file)).collect();
-    let main = card.files.last();
+/// Returns the JSON view of a task.
+pub(super) fn task(
+    record: &TaskRecord,
+    status_names: &StatusNames,
+    language: OutputLanguage,
+) -> Value {
+    let status = record.status.name();
+    let documents: Vec<Value> = record
+        .files
+        .iter()
+        .map(|file| document(record, file))
+        .collect();
+    let main = record.files.last();
     json!({
-        "task_id": card.id,
-        "kind": card.kind,
-        "status": words.get(status).map_or(status, String::as_str),
-        "progress": card.progress,
-        "priority": card.priority,
-        "business_area": Some(&card.area).filter(|area| !area.is_empty()),
-        "about": card.about,
-        "title": card.about.get("title"),
-        "created_at": instant(card.created_ms),
-        "started_at": card.began_ms.map(instant),
-        "completed_at": card.ended_ms.map(instant),
-        "processing_time": card.busy_ms().map(seconds),
-        "attempt": card.attempt,
-        "node": card.node(),
-        "result": card.result,
-        "warnings": stored_warnings(&card.result, tongue),
+        "task_id": record.id,
+        "kind": record.kind,
+        "status": status_names.get(status).map_or(status, String::as_str),
+        "progress": record.progress,
+        "priority": record.priority,
+        "business_area": Some(&record.area).filter(|area| !area.is_empty()),
+        "about": record.about,
+        "title": record.about.get("title"),
+        "created_at": instant(record.created_ms),
+        "started_at": record.began_ms.map(instant),
+        "completed_at": record.ended_ms.map(instant),
+        "processing_time": record.busy_ms().map(seconds),
+        "attempt": record.attempt,
+        "node": record.node(),
+        "result": record.result,
+        "warnings": stored_warnings(&record.result, language),
         "documents": documents,
         "file_name": main.map(|file| &file.name),
-        "file_size": main.map(FileCard::bytes),
-        "error": error(card, tongue),
+        "file_size": main.map(FileRecord::bytes),
+        "error": error(record, language),
     })
 }
 
-/// Why a task failed.
-pub(super) fn error(card: &Card, tongue: Tongue) -> Option<Fault> {
-    card.error.clone().map(|fault| fault.said_in(tongue))
+/// Returns why a task failed, in the caller's language.
+pub(super) fn error(record: &TaskRecord, language: OutputLanguage) -> Option<Fault> {
+    record.error.clone().map(|fault| fault.localized(language))
 }
 
-/// A file of a task.
-fn document(card: &Card, file: &FileCard) -> Value {
+/// Returns the JSON view of a task's file.
+fn document(record: &TaskRecord, file: &FileRecord) -> Value {
     let ending = file.name.rsplit('.').next().unwrap_or_default();
     json!({
-        "id": card.id,
+        "id": record.id,
         "type": Format::parse(ending).map_or(ending, |format| format.name()),
         "name": file.name,
         "size": file.bytes(),
@@ -69,7 +77,7 @@ fn document(card: &Card, file: &FileCard) -> Value {
     })
 }
 
-/// Wall-clock milliseconds as RFC 3339 writes them.
+/// Formats Unix milliseconds as RFC 3339.
 pub(super) fn instant(unix_ms: u64) -> String {
     let instant = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(unix_ms));
     humantime::format_rfc3339_millis(instant.unwrap_or(SystemTime::UNIX_EPOCH)).to_string()
@@ -85,7 +93,7 @@ pub(super) fn id(text: Option<&str>) -> Result<TaskId, TaskError> {
     text.and_then(TaskId::parse).ok_or(TaskError::Missing)
 }
 
-/// A file, to be kept and never to be run in the page of a browser. Its name may be in any script, and is given in ASCII
+/// Returns a file as a download, which browsers never execute or display inline. Its name may be in any script, and is given in ASCII
 /// too, for clients such as curl. Each warning is a header.
 ///
 /// # Source
@@ -154,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn pictures_are_not_built_and_nonsense_is_wrong() {
+    fn image_formats_are_unimplemented_and_unknown_formats_are_invalid() {
         assert_eq!(
             format("PPTX").map_err(|problem| problem.status().as_u16()),
             Err(501)

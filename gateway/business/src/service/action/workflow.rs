@@ -7,43 +7,43 @@ use futures::future::BoxFuture;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use ultrakv_gateway_core::problem::Problem;
-use ultrakv_services::agents::Tongue;
+use ultrakv_services::agents::OutputLanguage;
 use ultrakv_services::workflow::{Definition, StepType, Workflow as Checked};
 
 use super::{Action, ActionSignature, Call, Reply, view};
 use crate::placeholder::stored_warnings;
-use crate::task::{Card, Fault, NewTask, TaskError, TaskId};
-use crate::workflow::{Kept, Order, WORKFLOW, check, run_of};
+use crate::task::{Fault, NewTask, TaskError, TaskId, TaskRecord};
+use crate::workflow::{Order, StoredWorkflow, WORKFLOW, check, run_of};
 
-/// Problems of a definition that are told at once.
-const PROBLEMS_TOLD_MAX: usize = 8;
+/// The maximum number of a definition's problems that one error reports.
+const PROBLEMS_REPORTED_MAX: usize = 8;
 
-/// The action.
+/// The `workflow` action.
 pub(super) struct Workflow;
 
 /// The operation on workflows that a route performs.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Operation {
-    /// Keeps a definition.
+    /// Stores a definition.
     Create,
-    /// Tells all that are kept.
+    /// Returns all stored workflows.
     List,
-    /// Tells one.
+    /// Returns one workflow.
     Read,
-    /// Deletes one; what runs of it is cancelled.
+    /// Deletes a workflow and cancels its runs.
     Delete,
     /// Runs one.
     Execute,
-    /// Has its runs rest.
+    /// Pauses a workflow's runs.
     Pause,
-    /// Has its runs go on.
+    /// Resumes a workflow's runs.
     Resume,
-    /// Tells its last run.
+    /// Returns a workflow's last run.
     Status,
 }
 
-/// What `with` says.
+/// The `with` parameters.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     r#do: Operation,
@@ -54,24 +54,24 @@ struct Parameters {
 }
 
 impl Action for Workflow {
-    fn terms(&self) -> ActionSignature {
+    fn signature(&self) -> ActionSignature {
         ActionSignature {
-            needs: &["do"],
-            takes: &["id", "definition", "inputs", "area"],
-            tells: &[],
+            required: &["do"],
+            optional: &["id", "definition", "inputs", "area"],
+            result_fields: &[],
         }
     }
 
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>> {
         async move {
             let parameters: Parameters = call.parameters()?;
-            let told = match parameters.r#do {
+            let result = match parameters.r#do {
                 Operation::Create => {
                     create(&call, parameters.definition.unwrap_or_default()).await?
                 }
                 _ => perform(&call, parameters).await?,
             };
-            Ok(Reply::Data(told))
+            Ok(Reply::Data(result))
         }
         .boxed()
     }
@@ -85,13 +85,17 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
                 .param(error.path().to_string())
         })?;
     let checked = Checked::new(definition).map_err(|problems| {
-        let told = problems.0.iter().take(PROBLEMS_TOLD_MAX).map(|problem| {
-            let kind = problem.kind;
-            Fault::new(kind.code(), &*problem.detail, kind.hint()).said_in(call.tongue)
-        });
-        let told: Vec<Fault> = told.collect();
-        let details: Vec<&str> = told.iter().map(|fault| fault.detail.as_str()).collect();
-        let hint = told.first().map(|fault| fault.hint.clone());
+        let faults = problems
+            .0
+            .iter()
+            .take(PROBLEMS_REPORTED_MAX)
+            .map(|problem| {
+                let kind = problem.kind;
+                Fault::new(kind.code(), &*problem.detail, kind.hint()).localized(call.language)
+            });
+        let faults: Vec<Fault> = faults.collect();
+        let details: Vec<&str> = faults.iter().map(|fault| fault.detail.as_str()).collect();
+        let hint = faults.first().map(|fault| fault.hint.clone());
         let problem = Problem::bad_request("workflow_invalid", details.join("; "))
             .hint(hint.unwrap_or_default());
         match problems.0.first().and_then(|problem| problem.step.as_ref()) {
@@ -102,77 +106,84 @@ async fn create(call: &Call, definition: Value) -> Result<Value, Problem> {
     check(checked.definition())
         .map_err(|(step, fault)| Problem::from(fault).param(format!("steps.{step}")))?;
     let definition = checked.definition().clone();
-    let shelf = call.state.workflows();
-    let added = shelf.add(&call.caller.service, definition, call.deadline);
-    Ok(told(call, &added.await?, None))
+    let store = call.state.workflows();
+    let added = store.add(&call.caller.service, definition, call.deadline);
+    Ok(workflow_json(call, &added.await?, None))
 }
 
 async fn perform(call: &Call, parameters: Parameters) -> Result<Value, TaskError> {
-    let (tasks, shelf) = (&call.state.tasks, call.state.workflows());
+    let (tasks, store) = (&call.state.tasks, call.state.workflows());
     let (service, deadline) = (&call.caller.service, call.deadline);
     if let Operation::List = parameters.r#do {
         let area = parameters.area.as_deref();
-        let all = shelf.list(service, deadline).await?;
+        let all = store.list(service, deadline).await?;
         let wanted = all
             .iter()
-            .filter(|kept| area.is_none_or(|area| kept.definition.business_area == area));
-        let all: Vec<Value> = wanted.map(|kept| told(call, kept, None)).collect();
+            .filter(|stored| area.is_none_or(|area| stored.definition.business_area == area));
+        let all: Vec<Value> = wanted
+            .map(|stored| workflow_json(call, stored, None))
+            .collect();
         return Ok(json!({ "total": all.len(), "workflows": all }));
     }
     let id = parameters.id.as_deref().and_then(TaskId::parse);
-    let kept = shelf
+    let stored = store
         .get(service, id.ok_or(TaskError::WorkflowMissing)?, deadline)
         .await?;
     match parameters.r#do {
-        Operation::Execute => execute(call, &kept, parameters.inputs.unwrap_or_default()).await,
+        Operation::Execute => execute(call, &stored, parameters.inputs.unwrap_or_default()).await,
         Operation::Pause => {
-            let card = for_each_run(call, &kept, |run| tasks.pause(service, run, deadline));
-            Ok(told(call, &kept, Some(&card.await?)))
+            let record = for_each_run(call, &stored, |run| tasks.pause(service, run, deadline));
+            Ok(workflow_json(call, &stored, Some(&record.await?)))
         }
         Operation::Resume => {
-            let card = for_each_run(call, &kept, |run| tasks.resume(service, run, deadline));
-            Ok(told(call, &kept, Some(&card.await?)))
+            let record = for_each_run(call, &stored, |run| tasks.resume(service, run, deadline));
+            Ok(workflow_json(call, &stored, Some(&record.await?)))
         }
         Operation::Delete => {
-            cancel_runs(call, &kept).await?;
-            shelf.delete(service, kept.id, deadline).await?;
+            cancel_runs(call, &stored).await?;
+            store.delete(service, stored.id, deadline).await?;
             // One may have begun in between.
-            cancel_runs(call, &kept).await?;
-            Ok(told(call, &kept, None))
+            cancel_runs(call, &stored).await?;
+            Ok(workflow_json(call, &stored, None))
         }
         Operation::Status => {
-            let card = match kept.last_run {
+            let record = match stored.last_run {
                 Some(run) => Some(tasks.card(service, run, deadline).await?),
                 None => None,
             };
-            let mut told = told(call, &kept, card.as_ref());
-            if let (Some(card), Some(told)) = (&card, told.as_object_mut()) {
-                let steps = steps(call, card).await?;
-                told.insert("warnings".to_owned(), json!(warnings(call, &kept, &steps)));
-                told.insert("steps".to_owned(), steps);
+            let mut result = workflow_json(call, &stored, record.as_ref());
+            if let (Some(record), Some(result)) = (&record, result.as_object_mut()) {
+                let steps = steps(call, record).await?;
+                result.insert(
+                    "warnings".to_owned(),
+                    json!(warnings(call, &stored, &steps)),
+                );
+                result.insert("steps".to_owned(), steps);
             }
-            Ok(told)
+            Ok(result)
         }
-        Operation::Create | Operation::List | Operation::Read => Ok(told(call, &kept, None)),
+        Operation::Create | Operation::List | Operation::Read => {
+            Ok(workflow_json(call, &stored, None))
+        }
     }
 }
 
-/// Does something to every run of a workflow that has not ended. Answers the newest to which it could be done, or else why it cannot be done
-/// to the last run.
-async fn for_each_run<F: Future<Output = Result<Card, TaskError>>>(
+/// Applies `change` to every unfinished run of a workflow. Returns the newest run for which it succeeded, or else the reason why it
+/// failed.
+async fn for_each_run<F: Future<Output = Result<TaskRecord, TaskError>>>(
     call: &Call,
-    kept: &Kept,
+    stored: &StoredWorkflow,
     change: impl Fn(TaskId) -> F,
-) -> Result<Card, TaskError> {
+) -> Result<TaskRecord, TaskError> {
     let (tasks, service) = (&call.state.tasks, &call.caller.service);
     let open = tasks.unfinished(service, WORKFLOW, call.deadline).await?;
-    let own = |card: &&Card| card.about.get("workflow_id") == Some(&json!(kept.id));
-    let open = open.iter().filter(own).map(|card| card.id);
-    let runs: BTreeSet<TaskId> = open.chain(kept.last_run).collect();
+    let own = |record: &&TaskRecord| record.about.get("workflow_id") == Some(&json!(stored.id));
+    let open = open.iter().filter(own).map(|record| record.id);
+    let runs: BTreeSet<TaskId> = open.chain(stored.last_run).collect();
     let mut done = Err(TaskError::Missing);
     for run in runs {
         match change(run).await {
-            Ok(card) => done = Ok(card),
+            Ok(record) => done = Ok(record),
             Err(why @ (TaskError::Over | TaskError::NotPaused | TaskError::Missing)) => {
                 done = done.or(Err(why));
             }
@@ -182,97 +193,107 @@ async fn for_each_run<F: Future<Output = Result<Card, TaskError>>>(
     done
 }
 
-async fn cancel_runs(call: &Call, kept: &Kept) -> Result<(), TaskError> {
+async fn cancel_runs(call: &Call, stored: &StoredWorkflow) -> Result<(), TaskError> {
     let (tasks, service) = (&call.state.tasks, &call.caller.service);
-    match for_each_run(call, kept, |run| tasks.cancel(service, run, call.deadline)).await {
+    match for_each_run(call, stored, |run| {
+        tasks.cancel(service, run, call.deadline)
+    })
+    .await
+    {
         Ok(_) | Err(TaskError::Over | TaskError::Missing) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-async fn execute(call: &Call, kept: &Kept, inputs: Map<String, Value>) -> Result<Value, TaskError> {
+async fn execute(
+    call: &Call,
+    stored: &StoredWorkflow,
+    inputs: Map<String, Value>,
+) -> Result<Value, TaskError> {
     let (tasks, service, deadline) = (&call.state.tasks, &call.caller.service, call.deadline);
-    let workflow = Checked::new(kept.definition.clone()).map_err(|_| TaskError::Unreadable)?;
+    let workflow = Checked::new(stored.definition.clone()).map_err(|_| TaskError::Unreadable)?;
     let order = Order {
         workflow,
         inputs,
         system: call.service.system.clone(),
-        in_spanish: call.tongue == Tongue::Spanish,
+        in_spanish: call.language == OutputLanguage::Spanish,
         payer: call.caller.payer(),
     };
     let input = serde_json::to_vec(&order).map_err(|_| TaskError::Unreadable)?;
     let new = NewTask {
         kind: WORKFLOW,
         input: input.into(),
-        about: json!({ "title": kept.definition.name, "workflow_id": kept.id }),
-        area: kept.definition.business_area.clone(),
+        about: json!({ "title": stored.definition.name, "workflow_id": stored.id }),
+        area: stored.definition.business_area.clone(),
         priority: 3,
         is_once: false,
     };
-    let card = tasks.create(service, new, deadline).await?;
-    let shelf = call.state.workflows();
-    let noted = shelf.note_run(service, (kept.id, card.id), deadline).await;
-    if let Err(TaskError::WorkflowMissing) = noted {
-        // It was deleted meanwhile, and nobody could stop this run any more.
-        cancel_runs(call, kept).await?;
+    let record = tasks.create(service, new, deadline).await?;
+    let store = call.state.workflows();
+    let recorded = store
+        .note_run(service, (stored.id, record.id), deadline)
+        .await;
+    if let Err(TaskError::WorkflowMissing) = recorded {
+        // The workflow was deleted in the meantime, so nothing else could cancel this run.
+        cancel_runs(call, stored).await?;
     }
-    noted.map(|()| told(call, kept, Some(&card)))
+    recorded.map(|()| workflow_json(call, stored, Some(&record)))
 }
 
-/// A workflow and its last run.
-fn told(call: &Call, kept: &Kept, run: Option<&Card>) -> Value {
-    let status = run.map_or("created", |card| card.status.name());
+/// Returns the JSON view of a workflow and its last run.
+fn workflow_json(call: &Call, stored: &StoredWorkflow, run: Option<&TaskRecord>) -> Value {
+    let status = run.map_or("created", |record| record.status.name());
     json!({
-        "workflow_id": kept.id,
-        "name": kept.definition.name,
-        "description": kept.definition.description,
-        "business_area": kept.definition.business_area,
-        "definition": kept.definition,
-        "created_at": view::instant(kept.created_ms),
-        "runs": kept.runs,
+        "workflow_id": stored.id,
+        "name": stored.definition.name,
+        "description": stored.definition.description,
+        "business_area": stored.definition.business_area,
+        "definition": stored.definition,
+        "created_at": view::instant(stored.created_ms),
+        "runs": stored.runs,
         "status": status,
-        "execution_id": run.map(|card| card.id).or(kept.last_run),
-        "progress": run.map(|card| card.progress),
-        "started_at": run.and_then(|card| card.began_ms).map(view::instant),
-        "completed_at": run.and_then(|card| card.ended_ms).map(view::instant),
-        "attempt": run.map(|card| card.attempt),
-        "node": run.and_then(Card::node),
-        "error": run.and_then(|card| view::error(card, call.tongue)),
+        "execution_id": run.map(|record| record.id).or(stored.last_run),
+        "progress": run.map(|record| record.progress),
+        "started_at": run.and_then(|record| record.began_ms).map(view::instant),
+        "completed_at": run.and_then(|record| record.ended_ms).map(view::instant),
+        "attempt": run.map(|record| record.attempt),
+        "node": run.and_then(TaskRecord::node),
+        "error": run.and_then(|record| view::error(record, call.language)),
     })
 }
 
 /// The distinct warnings of the steps that generate text. The outputs of other steps come from other servers.
-fn warnings<'a>(call: &Call, kept: &Kept, steps: &'a Value) -> BTreeSet<&'a str> {
+fn warnings<'a>(call: &Call, stored: &StoredWorkflow, steps: &'a Value) -> BTreeSet<&'a str> {
     let generating = [StepType::Task, StepType::DocumentGeneration].map(StepType::name);
-    let defined = kept.definition.steps.iter();
+    let defined = stored.definition.steps.iter();
     defined
         .filter(|step| generating.contains(&step.step_type.as_str()))
         .filter_map(|step| steps.get(&step.name)?.get("output"))
-        .flat_map(|output| stored_warnings(output, call.tongue))
+        .flat_map(|output| stored_warnings(output, call.language))
         .collect()
 }
 
 /// What is known of each step of a run, as it was last saved.
-async fn steps(call: &Call, card: &Card) -> Result<Value, TaskError> {
+async fn steps(call: &Call, record: &TaskRecord) -> Result<Value, TaskError> {
     let saved = call
         .state
         .tasks
-        .saved(&call.caller.service, card, call.deadline);
+        .saved(&call.caller.service, record, call.deadline);
     let Some(saved) = saved.await? else {
         return Ok(json!({}));
     };
     let run = run_of(&saved)?;
-    let steps = run.records().iter().map(|(name, record)| {
-        let told = json!({
-            "runs": record.runs,
-            "skips": record.skips,
-            "failures": record.failures,
-            "started_at": record.began_ms.map(view::instant),
-            "completed_at": record.ended_ms.map(view::instant),
-            "error": record.error,
+    let steps = run.records().iter().map(|(name, step_record)| {
+        let step = json!({
+            "runs": step_record.runs,
+            "skips": step_record.skips,
+            "failures": step_record.failures,
+            "started_at": step_record.began_ms.map(view::instant),
+            "completed_at": step_record.ended_ms.map(view::instant),
+            "error": step_record.error,
             "output": run.outputs().get(name),
         });
-        (name.clone(), told)
+        (name.clone(), step)
     });
     Ok(Value::Object(steps.collect()))
 }

@@ -6,10 +6,10 @@ use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, JwkSet, PublicK
 use jsonwebtoken::{Algorithm, DecodingKey, Header};
 use thiserror::Error;
 
-/// The most bytes of a document of keys.
+/// The maximum size of a key document, in bytes.
 pub(super) const BYTES_MAX: usize = 1 << 20;
 
-/// Why another house's tokens cannot be checked.
+/// An error in the configuration or the keys of the external JWT issuer.
 #[derive(Debug, Error)]
 pub enum KeysError {
     /// The file could not be read.
@@ -17,16 +17,16 @@ pub enum KeysError {
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error message.
         reason: String,
     },
-    /// There is no public key in it.
+    /// The source has no usable public key.
     #[error("auth.jwt_keys has no usable public key: {0}")]
     NoKey(String),
-    /// An address of keys that anybody on the way could change.
+    /// The keys' URL is remote and has no TLS, so they could be altered in transit.
     #[error("auth.jwt_keys is a remote URL without TLS")]
     Plain,
-    /// A word of `auth.jwt_scopes` is no meaning.
+    /// An entry of `auth.jwt_scopes` is not a valid mapping.
     #[error("auth.jwt_scopes has {0:?}, which is not WORD=SERVICE:VERB")]
     Meaning(String),
 }
@@ -43,7 +43,7 @@ impl KeysError {
         }
     }
 
-    /// What the operator can do.
+    /// A suggested fix for the operator.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -82,8 +82,8 @@ impl KeySet {
             of_pem(bytes)
         };
         if keys.is_empty() {
-            let told = "it has no RSA, ECDSA or EdDSA signing key";
-            return Err(KeysError::NoKey(told.to_owned()));
+            let reason = "it has no RSA, ECDSA or EdDSA signing key";
+            return Err(KeysError::NoKey(reason.to_owned()));
         }
         Ok(Self(keys))
     }
@@ -101,7 +101,7 @@ impl KeySet {
     }
 }
 
-/// Every algorithm of a key is a key of its own, so that a check knows exactly one.
+/// Converts a JWK to one key per algorithm, so that each verification allows exactly one algorithm.
 fn of_jwk(jwk: &Jwk) -> Vec<Key> {
     use Algorithm::{ES256, ES384, EdDSA, PS256, PS384, PS512, RS256, RS384, RS512};
     if matches!(jwk.common.public_key_use, Some(PublicKeyUse::Encryption)) {
@@ -115,7 +115,7 @@ fn of_jwk(jwk: &Jwk) -> Vec<Key> {
             _ => &[],
         },
         AlgorithmParameters::OctetKeyPair(_) => &[EdDSA],
-        // A shared secret has no place among public keys.
+        // Shared secrets are not accepted as public keys.
         _ => &[],
     };
     let stated = jwk.common.key_algorithm;

@@ -14,24 +14,24 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::keys::{BYTES_MAX, KeySet, KeysError};
-use crate::followed::Followed;
+use crate::reloadable::Reloadable;
 
-/// Between two looks at keys that nobody misses.
+/// The interval of the periodic key refresh.
 const FETCH_EVERY: Duration = Duration::from_secs(600);
 /// The pause after a fetch that failed or that a token caused; shorter in tests.
 pub(super) const PAUSE: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 10_000 });
-/// How long one question may take.
-const FETCH_WITHIN: Duration = Duration::from_secs(10);
+/// The timeout of one fetch.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a request waits for a fetch; in tests, longer than the busiest machine takes.
 const WAIT_MAX: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 3 });
 
-/// The keys, wherever they come from.
+/// The source of an issuer's keys: a file or a URL.
 pub(super) enum Source {
-    File(Arc<Followed<KeySet>>),
+    File(Arc<Reloadable<KeySet>>),
     Address(Arc<Fetched>),
 }
 
-/// Keys from an address.
+/// Keys fetched from a JWKS URL.
 pub(super) struct Fetched {
     address: reqwest::Url,
     client: reqwest::Client,
@@ -42,10 +42,10 @@ pub(super) struct Fetched {
 }
 
 impl Source {
-    /// Keys at an `https://` address, or in a file.
+    /// Creates a source from an `https://` URL or a file path.
     ///
     /// # Errors
-    /// [`KeysError`]; an address that does not answer yet is none.
+    /// [`KeysError`]. A URL that is not yet reachable is not an error.
     pub(super) fn new(text: &str) -> Result<Self, KeysError> {
         if !text.contains("://") {
             let path = PathBuf::from(text);
@@ -60,7 +60,7 @@ impl Source {
                 })?;
                 KeySet::parse(text.as_bytes())
             };
-            return Followed::new("auth.jwt_keys", files, read).map(Self::File);
+            return Reloadable::new("auth.jwt_keys", files, read).map(Self::File);
         }
         let refused = |error: &dyn fmt::Display| KeysError::NoKey(error.to_string());
         let address = reqwest::Url::parse(text).map_err(|error| refused(&error))?;
@@ -73,13 +73,13 @@ impl Source {
         }
         let mut client = reqwest::Client::builder()
             .http1_only()
-            .timeout(FETCH_WITHIN)
+            .timeout(FETCH_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none());
         if is_here {
             client = client.no_proxy();
         }
         if address.scheme() != "https" {
-            // Nobody needs the system's certificates then, which small images lack.
+            // Plain HTTP needs no system certificates, which small images lack.
             client = client.tls_certs_only([]);
         }
         let client = client.build().map_err(|error| refused(&error))?;
@@ -92,7 +92,7 @@ impl Source {
         })))
     }
 
-    /// The keys as they are now; none before they were fetched once.
+    /// The current keys; empty before the first successful fetch.
     pub(super) fn now(&self) -> Arc<KeySet> {
         match self {
             Self::File(file) => file.now(),
@@ -100,14 +100,14 @@ impl Source {
         }
     }
 
-    /// Says that a key is missed.
-    pub(super) fn ask(&self) {
+    /// Requests a fetch, because a key is missing.
+    pub(super) fn request_refresh(&self) {
         if let Self::Address(fetched) = self {
             fetched.missed.notify_one();
         }
     }
 
-    /// Unless the keys suffice, asks for a fetch and waits for it. Returns at once while fetching is paused.
+    /// Requests a fetch and waits for it, unless the keys suffice. Returns at once while fetching is paused.
     pub(super) async fn refresh_unless(&self, suffice: impl Fn(&KeySet) -> bool) {
         let Self::Address(fetched) = self else { return };
         let mut paused = fetched.paused.subscribe();
@@ -118,7 +118,7 @@ impl Source {
                 if is_paused || suffice(&self.now()) {
                     return;
                 }
-                self.ask();
+                self.request_refresh();
                 if paused.changed().await.is_err() {
                     return;
                 }
@@ -128,7 +128,7 @@ impl Source {
         let _ = tokio::time::timeout(WAIT_MAX, refreshed).await;
     }
 
-    /// Keeps the keys as they are where they come from, until it is told to stop.
+    /// Keeps the keys up to date with their source, until `stop` is cancelled.
     pub(super) fn follow(&self, stop: CancellationToken) {
         match self {
             Self::File(file) => file.follow(stop),
@@ -145,7 +145,7 @@ impl Fetched {
     async fn run(&self) {
         let mut pauses = false;
         loop {
-            // This fetch serves every token that has asked so far.
+            // This fetch serves all refresh requests so far.
             let _ = self.missed.notified().now_or_never();
             match self.fetch().await {
                 Ok(keys) => self.keys.store(Arc::new(keys)),
@@ -159,19 +159,19 @@ impl Fetched {
                 tokio::time::sleep(PAUSE).await;
                 self.paused.send_replace(false);
             }
-            // A key that was missed meanwhile, or nobody for a while.
+            // Wait for a refresh request or the next periodic refresh.
             let missed = tokio::time::timeout(FETCH_EVERY, self.missed.notified());
             pauses = missed.await.is_ok();
         }
     }
 
     async fn fetch(&self) -> Result<KeySet, String> {
-        let asked = self.client.get(self.address.clone()).send().await;
-        let mut answer = asked
+        let result = self.client.get(self.address.clone()).send().await;
+        let mut response = result
             .and_then(reqwest::Response::error_for_status)
             .map_err(|error| error.to_string())?;
         let mut bytes = Vec::new();
-        while let Some(piece) = answer.chunk().await.map_err(|error| error.to_string())? {
+        while let Some(piece) = response.chunk().await.map_err(|error| error.to_string())? {
             if bytes.len() + piece.len() > BYTES_MAX {
                 return Err(format!("the key set is larger than {BYTES_MAX} bytes"));
             }

@@ -74,7 +74,7 @@ fn with(name: &str, value: Value) -> Value {
 }
 
 #[test]
-fn a_token_of_the_issuer_allows_what_its_words_mean_here() {
+fn issuer_token_grants_its_mapped_scopes() {
     let fixture = Fixture::new();
     let subject = fixture.check(&fixture.sign(&claims())).expect("accepted");
     assert_eq!(subject.name, "ana");
@@ -148,7 +148,7 @@ fn a_token_whose_rate_cannot_be_read_is_refused_and_not_let_in_without_one() {
 }
 
 #[test]
-fn a_token_for_another_time_house_or_reader_is_refused() {
+fn token_with_wrong_time_issuer_or_audience_is_refused() {
     let fixture = Fixture::new();
     let old = with("exp", json!(now() - 600));
     assert_eq!(fixture.check(&fixture.sign(&old)), Err("token_expired"));
@@ -173,7 +173,7 @@ fn a_token_for_another_time_house_or_reader_is_refused() {
 }
 
 #[test]
-fn a_forged_token_is_refused_whatever_its_header_says() {
+fn forged_token_is_refused_regardless_of_its_header() {
     let fixture = Fixture::new();
     let part = |value: &Value| BASE64_URL_SAFE_NO_PAD.encode(value.to_string());
     let unsigned = |algorithm: &str| {
@@ -187,12 +187,12 @@ fn a_forged_token_is_refused_whatever_its_header_says() {
             "{algorithm}"
         );
     }
-    let stranger = KeyPair::generate().expect("a key");
+    let other_key = KeyPair::generate().expect("a key");
     assert_eq!(
-        fixture.check(&sign(&stranger, &claims())),
+        fixture.check(&sign(&other_key, &claims())),
         Err("jwt_refused")
     );
-    // The public key, which everybody has, taken for a shared secret.
+    // Algorithm confusion: the public key used as an HMAC secret.
     let public = fixture.key.public_key_pem();
     let secret = EncodingKey::from_secret(public.as_bytes()).expect("a secret");
     let mixed = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims(), &secret);
@@ -205,7 +205,7 @@ fn a_forged_token_is_refused_whatever_its_header_says() {
 }
 
 #[test]
-fn shared_secrets_and_what_is_no_key_are_no_keys() {
+fn shared_secrets_and_malformed_keys_are_rejected() {
     let code = |text: &str| {
         KeySet::parse(text.as_bytes())
             .err()
@@ -221,5 +221,5 @@ fn shared_secrets_and_what_is_no_key_are_no_keys() {
     ] {
         assert_eq!(code(text), Some("jwt_keys_empty"), "{text}");
     }
-    assert!(meanings("editors").is_err() && meanings("editors=bul").is_err());
+    assert!(scope_map("editors").is_err() && scope_map("editors=bul").is_err());
 }

@@ -46,10 +46,10 @@ fn signed(method: &str, target: &str, body: &str) -> HeaderMap {
 }
 
 fn check(headers: &HeaderMap, method: Method, target: &'static str) -> bool {
-    let shown = SignatureFields::read(headers).expect("well formed");
+    let fields = SignatureFields::read(headers).expect("well formed");
     let signers = signers();
-    let signer = signers.find(shown.name).expect("a known signer");
-    signer.signed(&method, &Uri::from_static(target), &shown)
+    let signer = signers.find(fields.name).expect("a known signer");
+    signer.signed(&method, &Uri::from_static(target), &fields)
 }
 
 #[test]
@@ -75,13 +75,13 @@ fn a_signature_is_good_for_one_request_and_no_other() {
 #[test]
 fn a_request_is_late_a_minute_after_it_was_signed() {
     let headers = signed("GET", "/", "");
-    let shown = SignatureFields::read(&headers).expect("well formed");
-    let late = [939, 940, 1_000, 1_060, 1_061].map(|now| shown.is_late(now));
+    let fields = SignatureFields::read(&headers).expect("well formed");
+    let late = [939, 940, 1_000, 1_060, 1_061].map(|now| fields.is_late(now));
     assert_eq!(late, [true, false, false, false, true]);
 }
 
 #[test]
-fn headers_without_their_form_are_told_by_name() {
+fn malformed_headers_are_reported_by_name() {
     let refused = |name: HeaderName, value: &'static str| {
         let mut headers = signed("GET", "/", "");
         headers.insert(name, HeaderValue::from_static(value));
@@ -119,7 +119,7 @@ async fn a_body_that_was_not_signed_ends_with_an_error() {
 
 #[test]
 fn a_wrong_file_is_refused_with_its_line_and_without_its_secrets() {
-    for (line, says) in [
+    for (line, expected) in [
         (format!("robot {SECRET}"), "three fields"),
         (format!("robot bul {SECRET}"), "not a list of scopes"),
         ("robot bul:read hidden".to_owned(), "fewer than 32"),
@@ -129,9 +129,12 @@ fn a_wrong_file_is_refused_with_its_line_and_without_its_secrets() {
         ),
     ] {
         let error = Signers::parse(&format!("# one\n{line}")).expect_err(&line);
-        let told = error.to_string();
-        assert!(told.contains(says), "{told}");
-        assert!(!told.contains("hidden") && !told.contains(SECRET), "{told}");
+        let message = error.to_string();
+        assert!(message.contains(expected), "{message}");
+        assert!(
+            !message.contains("hidden") && !message.contains(SECRET),
+            "{message}"
+        );
     }
     assert!(!format!("{:?}", signers()).contains(SECRET));
 }

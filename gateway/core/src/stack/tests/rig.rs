@@ -20,15 +20,15 @@ use ultrakv_cluster::{Allowance, ClientKey};
 use ultrakv_config::{LimitSettings, Rate};
 
 use crate::auth::tokens::Tokens;
-use crate::auth::{Access, Caller, Door};
+use crate::auth::{Access, Caller, ListenerKind};
 use crate::extract;
 use crate::limits::Limits;
 use crate::limits::rate::{Counting, RateGate};
-use crate::server::{BoundDoor, DoorPlan, OpenDoor};
+use crate::server::{BoundListener, ListenerPlan, RunningListener};
 use crate::stack::Stack;
 
 /// Longer than anything here takes; a test that reaches it has failed.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct RigPlan {
     pub(super) body_bytes_max: u64,
@@ -37,7 +37,7 @@ pub(super) struct RigPlan {
     pub(super) header_timeout: Duration,
     pub(super) request_timeout: Duration,
     pub(super) tokens: Option<&'static str>,
-    /// Requests that a client may make before it is told to come back.
+    /// Requests that a client may make before it is rate limited.
     pub(super) requests_max: u32,
 }
 
@@ -55,27 +55,27 @@ impl Default for RigPlan {
     }
 }
 
-/// A door that serves the tests' routes.
+/// A listener that serves the test routes.
 pub(super) struct Rig {
-    door: Arc<OpenDoor>,
+    listener: Arc<RunningListener>,
     waiting: mpsc::UnboundedReceiver<&'static str>,
     release: watch::Sender<bool>,
 }
 
-/// What the route `/wait` needs: whom to tell and what to wait for.
+/// The state of the `/wait` route: a channel for its events, and the signal that releases it.
 #[derive(Clone)]
 struct Gate {
-    told: mpsc::UnboundedSender<&'static str>,
+    events: mpsc::UnboundedSender<&'static str>,
     release: watch::Receiver<bool>,
 }
 
-/// Tells the test when a handler ends without having answered.
+/// Notifies the test when a handler is dropped before it responds.
 struct Abandoned(Option<mpsc::UnboundedSender<&'static str>>);
 
 impl Drop for Abandoned {
     fn drop(&mut self) {
-        if let Some(told) = self.0.take() {
-            let _ = told.send("abandoned");
+        if let Some(events) = self.0.take() {
+            let _ = events.send("abandoned");
         }
     }
 }
@@ -87,9 +87,9 @@ struct Echo {
 }
 
 /// Counts each client's requests and never forgets one.
-struct Once(Mutex<BTreeMap<[u8; 16], u32>>, u32);
+struct FixedQuota(Mutex<BTreeMap<[u8; 16], u32>>, u32);
 
-impl Counting for Once {
+impl Counting for FixedQuota {
     fn count<'a>(&'a self, client: &'a ClientKey, _rate: Rate) -> BoxFuture<'a, Allowance> {
         let mut clients = self.0.lock();
         let used = clients.entry(client.0).or_default();
@@ -125,8 +125,8 @@ async fn who(caller: Caller) -> String {
 }
 
 async fn wait(Extension(mut gate): Extension<Gate>) -> &'static str {
-    let mut abandoned = Abandoned(Some(gate.told.clone()));
-    gate.told.send("waiting").expect("the test listens");
+    let mut abandoned = Abandoned(Some(gate.events.clone()));
+    gate.events.send("waiting").expect("the test listens");
     gate.release
         .wait_for(|released| *released)
         .await
@@ -141,7 +141,7 @@ async fn panics() -> &'static str {
 
 impl Rig {
     pub(super) fn start(plan: RigPlan) -> Self {
-        let (told, waiting) = mpsc::unbounded_channel();
+        let (events, waiting) = mpsc::unbounded_channel();
         let (release, released) = watch::channel(false);
         let routes = Router::new()
             .route("/echo", post(echo))
@@ -150,7 +150,7 @@ impl Rig {
             .route("/panic", get(panics))
             .route("/health", get(async || "healthy"))
             .layer(Extension(Gate {
-                told,
+                events,
                 release: released,
             }));
         let clock = Clock::machine();
@@ -164,16 +164,20 @@ impl Rig {
         let tokens = plan
             .tokens
             .map(|file| Tokens::parse(file, &services).expect("well formed"));
-        let counting = Arc::new(Once(Mutex::default(), plan.requests_max));
+        let counting = Arc::new(FixedQuota(Mutex::default(), plan.requests_max));
         let stack = Stack {
-            door: Door::Http,
-            rates: RateGate::new(Door::Http, &ultrakv_config::Settings::default(), counting),
+            door: ListenerKind::Http,
+            rates: RateGate::new(
+                ListenerKind::Http,
+                &ultrakv_config::Settings::default(),
+                counting,
+            ),
             access: Access::by_tokens(services, tokens),
-            limits: Limits::new(Door::Http, clock.clone(), &settings),
+            limits: Limits::new(ListenerKind::Http, clock.clone(), &settings),
             clock: clock.clone(),
         };
         let paths = ["/echo", "/who", "/wait"].map(str::to_owned).to_vec();
-        let bound = BoundDoor::bind(DoorPlan {
+        let bound = BoundListener::bind(ListenerPlan {
             name: "http",
             bind: SocketAddr::from(([127, 0, 0, 1], 0)),
             tls: None,
@@ -182,19 +186,19 @@ impl Rig {
             request_timeout: plan.request_timeout,
             connections: crate::server::OpenConnections::default(),
         });
-        let door = bound
-            .and_then(BoundDoor::listen)
+        let listener = bound
+            .and_then(BoundListener::listen)
             .expect("a free port")
             .open(stack.around(routes, paths), clock);
         Self {
-            door: Arc::new(door),
+            listener: Arc::new(listener),
             waiting,
             release,
         }
     }
 
     pub(super) fn address(&self) -> SocketAddr {
-        self.door.address()
+        self.listener.address()
     }
 
     pub(super) async fn connect(&self) -> Connection {
@@ -209,37 +213,37 @@ impl Rig {
 
     /// Waits until a request is inside `/wait`.
     pub(super) async fn waiting(&mut self) {
-        self.told("waiting").await;
+        self.expect_event("waiting").await;
     }
 
-    /// Waits until a request inside `/wait` ended without an answer.
+    /// Waits until a request inside `/wait` has ended without a response.
     pub(super) async fn abandoned(&mut self) {
-        self.told("abandoned").await;
+        self.expect_event("abandoned").await;
     }
 
-    async fn told(&mut self, expected: &str) {
-        let told = tokio::time::timeout(PATIENCE, self.waiting.recv()).await;
-        assert_eq!(told.expect("in time"), Some(expected));
+    async fn expect_event(&mut self, expected: &str) {
+        let event = tokio::time::timeout(TIMEOUT, self.waiting.recv()).await;
+        assert_eq!(event.expect("in time"), Some(expected));
     }
 
-    /// Lets the requests inside `/wait` answer.
+    /// Lets the requests inside `/wait` respond.
     pub(super) fn release(&self) {
         self.release.send_replace(true);
     }
 
     pub(super) fn close(&self, grace: Duration) -> JoinHandle<bool> {
-        let door = Arc::clone(&self.door);
-        tokio::spawn(async move { door.close(grace).await })
+        let listener = Arc::clone(&self.listener);
+        tokio::spawn(async move { listener.close(grace).await })
     }
 
-    /// Waits until the door accepts nobody any more.
+    /// Waits until the listener refuses connections.
     pub(super) async fn assert_refuses(&self) {
         let refused = async {
             while TcpStream::connect(self.address()).await.is_ok() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, refused)
+        tokio::time::timeout(TIMEOUT, refused)
             .await
             .expect("the door closes");
     }
@@ -260,17 +264,17 @@ impl Connection {
         self.stream.write_all(bytes).await.expect("the door reads");
     }
 
-    pub(super) async fn ask(&mut self, request: &str) -> Answer {
-        self.send(request).await;
-        self.answer().await
+    pub(super) async fn request(&mut self, text: &str) -> RawResponse {
+        self.send(text).await;
+        self.response().await
     }
 
-    /// One whole answer, by its content-length.
-    pub(super) async fn answer(&mut self) -> Answer {
+    /// Reads one complete response, delimited by its content-length.
+    pub(super) async fn response(&mut self) -> RawResponse {
         loop {
-            if let Some((answer, length)) = Answer::parse(&self.received) {
+            if let Some((response, length)) = RawResponse::parse(&self.received) {
                 self.received.drain(..length);
-                return answer;
+                return response;
             }
             assert!(
                 self.read().await > 0,
@@ -280,33 +284,33 @@ impl Connection {
         }
     }
 
-    /// Waits for the end of the connection and asserts that nothing was said before it.
+    /// Waits for the connection to close and asserts that no response was sent before.
     pub(super) async fn assert_closed(&mut self) {
         while self.read().await > 0 {}
-        // An HTTP/2 connection opens with the server's settings; they are no answer.
-        let said = String::from_utf8_lossy(&self.received);
-        assert!(!said.contains("HTTP/1.1"), "{said}");
+        // An HTTP/2 connection opens with the server's settings, which are not a response.
+        let received = String::from_utf8_lossy(&self.received);
+        assert!(!received.contains("HTTP/1.1"), "{received}");
     }
 
     async fn read(&mut self) -> usize {
         let read = self.stream.read_buf(&mut self.received);
-        let read = tokio::time::timeout(PATIENCE, read)
+        let read = tokio::time::timeout(TIMEOUT, read)
             .await
             .expect("something happens in time");
-        // A reset is an end as well.
+        // A reset counts as a close.
         read.unwrap_or(0)
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct RawResponse {
     pub(super) status: u16,
     headers: Vec<(String, String)>,
     body: Vec<u8>,
 }
 
-impl Answer {
-    /// The first whole answer in `bytes`, and how many bytes it takes.
+impl RawResponse {
+    /// Parses the first complete response in `bytes`, and returns it with its length in bytes.
     fn parse(bytes: &[u8]) -> Option<(Self, usize)> {
         let head_end = bytes.windows(4).position(|window| window == b"\r\n\r\n")? + 4;
         let head = std::str::from_utf8(&bytes[..head_end]).expect("heads are ASCII");
@@ -316,18 +320,18 @@ impl Answer {
             let (name, value) = line.split_once(':')?;
             Some((name.to_ascii_lowercase(), value.trim().to_owned()))
         };
-        let mut answer = Self {
+        let mut response = Self {
             status,
             headers: lines.filter_map(header).collect(),
             body: Vec::new(),
         };
-        let length = answer
+        let length = response
             .header("content-length")
             .expect("a length")
             .parse()
             .unwrap_or(0);
-        answer.body = bytes.get(head_end..head_end + length)?.to_vec();
-        Some((answer, head_end + length))
+        response.body = bytes.get(head_end..head_end + length)?.to_vec();
+        Some((response, head_end + length))
     }
 
     pub(super) fn header(&self, name: &str) -> Option<&str> {

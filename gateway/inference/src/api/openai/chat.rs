@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::{Document, RawJson, parse_json};
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
@@ -23,7 +23,7 @@ use crate::api::events::{EventWriter, ServerSentEvent, json_event};
 use crate::api::fields::Fields;
 use crate::process::{ProcessEvent, Processor};
 
-/// What this route calls the prompt.
+/// The name of this route's prompt field, for errors.
 const PROMPT: &str = "messages";
 
 /// A chat completion request. Parameters that are not listed are accepted only at their neutral value, and rejected otherwise.
@@ -141,7 +141,7 @@ pub(crate) struct AssistantMessage {
 pub(super) async fn create(
     State(processor): State<Processor>,
     caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     headers: HeaderMap,
     RawJson(body): RawJson,
 ) -> Result<Response, Problem> {
@@ -168,7 +168,7 @@ pub(super) async fn create(
             object: Route::Chat.object(true),
             include_usage: parameters.include_usage,
         };
-        return events::answer(stream, Writer(chunks), &headers).await;
+        return events::respond(stream, Writer(chunks), &headers).await;
     }
     let outcome = stream.whole().await;
     let outcome = outcome.map_err(|error| error.problem(PROMPT))?;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::{Document, RawJson, parse_json};
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
@@ -28,7 +28,7 @@ use crate::api::events::{ServerSentEvent, json_event};
 use crate::api::fields::Fields;
 use crate::process::{ProcessError, ProcessEvent, ProcessStream, Processor, Prompt};
 
-/// What this route calls the prompt.
+/// The name of this route's prompt field, for errors.
 const PROMPT: &str = "prompt";
 
 /// A completion request. Parameters that are not listed are accepted only at their neutral value, and rejected otherwise.
@@ -132,7 +132,7 @@ pub(crate) struct CompletionChoice {
 pub(super) async fn create(
     State(processor): State<Processor>,
     caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     headers: HeaderMap,
     RawJson(body): RawJson,
 ) -> Result<Response, Problem> {
@@ -186,7 +186,7 @@ pub(super) async fn create(
     Ok(Json(completion).into_response())
 }
 
-/// What the prompts of one request have in common. They run one after the other, so each reuses the blocks of those before it.
+/// The state shared by the prompts of one request. They run one after the other, so each reuses the blocks of those before it.
 struct Batch {
     processor: Processor,
     caller: Caller,

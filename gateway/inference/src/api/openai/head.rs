@@ -8,7 +8,7 @@ use super::usage::Usage;
 use crate::api::events::json_event;
 use crate::process::Processor;
 
-/// The repeated part of an answer.
+/// The fields repeated in a response and in each of its chunks.
 #[derive(Debug, Clone)]
 pub(super) struct Head {
     pub(super) id: String,
@@ -17,13 +17,13 @@ pub(super) struct Head {
     pub(super) system_fingerprint: String,
 }
 
-/// Writes an answer's chunks.
+/// Writes the chunks of a streamed response.
 #[derive(Debug)]
 pub(super) struct Chunks {
     pub(super) head: Head,
     /// The chunks' `object`.
     pub(super) object: &'static str,
-    /// Whether the stream ends with a chunk of usage figures.
+    /// Whether the stream ends with a usage chunk.
     pub(super) include_usage: bool,
 }
 
@@ -50,7 +50,7 @@ impl Chunks {
         self.chunk(&json!([choice]), None)
     }
 
-    /// What follows the last choice.
+    /// Returns the events after the last choice: the usage chunk, if requested, and `[DONE]`.
     pub(super) fn end(&self, usage: &Usage) -> Vec<Event> {
         let usage = self
             .include_usage

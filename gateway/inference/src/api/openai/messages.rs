@@ -17,11 +17,11 @@ const NAME_CHARS_MAX: usize = 64;
 /// Takes the conversation out of a request.
 ///
 /// # Errors
-/// 400 naming the place inside the conversation that is wrong.
+/// 400 naming the path of the invalid field.
 pub(super) fn read(fields: &mut Fields) -> Result<Vec<ChatMessage>, Problem> {
     let value = fields.required("messages")?;
     let Value::Array(items) = value else {
-        return Err(fields.wrong("messages", "a list of messages", &value));
+        return Err(fields.invalid("messages", "a list of messages", &value));
     };
     if items.is_empty() || items.len() > MESSAGES_MAX {
         let detail = format!(
@@ -46,7 +46,7 @@ fn message(index: usize, item: Value) -> Result<ChatMessage, Problem> {
     let content = content(&mut fields)?;
     let name = fields.label("name", NAME_CHARS_MAX)?;
     if role == ChatRole::Assistant {
-        // What clients send back of our own answers; anything in them would be lost on the model.
+        // Clients echo these fields from our own responses. The model would ignore any content in them.
         for name in [
             "refusal",
             "audio",
@@ -57,8 +57,8 @@ fn message(index: usize, item: Value) -> Result<ChatMessage, Problem> {
             if let Some(value) = fields.take(name)
                 && !value.as_array().is_some_and(Vec::is_empty)
             {
-                let place = fields.place(name);
-                return Err(unsupported(place, "this model accepts only text"));
+                let path = fields.field_path(name);
+                return Err(unsupported(path, "this model accepts only text"));
             }
         }
     }
@@ -78,10 +78,10 @@ fn role(fields: &mut Fields) -> Result<ChatRole, Problem> {
         Some("user") => Ok(ChatRole::User),
         Some("assistant") => Ok(ChatRole::Assistant),
         Some("tool" | "function") => Err(unsupported(
-            fields.place("role"),
+            fields.field_path("role"),
             "this model does not accept tool results",
         )),
-        _ => Err(fields.wrong("role", "system, developer, user or assistant", &value)),
+        _ => Err(fields.invalid("role", "system, developer, user or assistant", &value)),
     }
 }
 
@@ -91,35 +91,35 @@ fn content(fields: &mut Fields) -> Result<String, Problem> {
     let parts = match value {
         Value::String(text) => return Ok(text),
         Value::Array(parts) if !parts.is_empty() => parts,
-        other => return Err(fields.wrong("content", "a string or a list of text parts", &other)),
+        other => return Err(fields.invalid("content", "a string or a list of text parts", &other)),
     };
     let mut texts = Vec::new();
     for (index, part) in parts.into_iter().enumerate() {
-        let place = fields.place(&format!("content[{index}]."));
-        let mut part = Fields::nested(part, place)?;
+        let path = fields.field_path(&format!("content[{index}]."));
+        let mut part = Fields::nested(part, path)?;
         match part.required("type")? {
             Value::String(kind) if kind == "text" => {}
             Value::String(_) => {
                 return Err(unsupported(
-                    part.place("type"),
+                    part.field_path("type"),
                     "only parts of type text are accepted",
                 ));
             }
-            other => return Err(part.wrong("type", "\"text\"", &other)),
+            other => return Err(part.invalid("type", "\"text\"", &other)),
         }
         match part.required("text")? {
             Value::String(piece) => texts.push(piece),
-            other => return Err(part.wrong("text", "a string", &other)),
+            other => return Err(part.invalid("text", "a string", &other)),
         }
         part.end(&["type", "text"])?;
     }
     Ok(texts.join("\n"))
 }
 
-fn unsupported(place: String, why: &str) -> Problem {
-    Problem::bad_request("unsupported_parameter", format!("`{place}`: {why}"))
+fn unsupported(path: String, why: &str) -> Problem {
+    Problem::bad_request("unsupported_parameter", format!("`{path}`: {why}"))
         .hint("send text only")
-        .param(place)
+        .param(path)
 }
 
 #[cfg(test)]
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_text_is_refused_by_its_place() {
+    fn non_text_content_is_refused_with_its_path() {
         let image = json!([{"type": "image_url", "image_url": {"url": "x"}}]);
         let rows = [
             (json!("hello"), "messages"),

@@ -26,7 +26,7 @@ use utoipa_axum::routes;
 
 use crate::process::Processor;
 
-/// The routes of this door.
+/// Returns the routes of this API.
 pub fn router<S>() -> OpenApiRouter<S>
 where
     S: Clone + Send + Sync + 'static,
@@ -43,7 +43,7 @@ where
 /// Refuses a model that is not served.
 ///
 /// # Errors
-/// 404 with the name that is.
+/// 404 with the name of the served model.
 fn check_model(processor: &Processor, model: &str) -> Result<(), Problem> {
     let served = &processor.model().name;
     if model == served || processor.servers().is_some_and(|it| it.lists(model)) {

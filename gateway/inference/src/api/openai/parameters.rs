@@ -10,7 +10,9 @@ use ultrakv_gateway_core::problem::Problem;
 use crate::api::fields::Fields;
 use crate::api::request_head::cache_control;
 use crate::backend::Filters;
-use crate::process::{Door, Extension, KeepHints, Priority, ProcessRequest, Prompt, Sampling};
+use crate::process::{
+    Extension, InferenceApi, KeepHints, Priority, ProcessRequest, Prompt, Sampling,
+};
 
 /// Stop texts in a request, as in the protocol.
 const STOP_COUNT_MAX: usize = 4;
@@ -20,7 +22,7 @@ const STOP_CHARS_MAX: usize = 256;
 const SALT_CHARS_MAX: usize = 255;
 /// Characters of an opaque label such as `user`.
 const LABEL_CHARS_MAX: usize = 512;
-/// The largest `max_tokens`; the model's context ends an answer earlier.
+/// The largest `max_tokens`; the model's context length ends a response earlier.
 const TOKENS_MAX: u32 = 1_000_000;
 const TEMPERATURE_MAX: f64 = 2.0;
 const PENALTY_MAX: f64 = 2.0;
@@ -53,9 +55,9 @@ impl Route {
     ) -> ProcessRequest {
         ProcessRequest {
             door: if self == Self::Chat {
-                Door::Chat
+                InferenceApi::Chat
             } else {
-                Door::Completion
+                InferenceApi::Completion
             },
             prompt,
             sampling,
@@ -68,19 +70,19 @@ impl Route {
     }
 }
 
-/// What both routes are told.
+/// The parameters common to both routes.
 #[derive(Debug, PartialEq)]
 pub(super) struct Parameters {
-    /// The model asked for.
+    /// The requested model.
     pub(super) model: String,
     /// How to sample.
     pub(super) sampling: Sampling,
     filters: Filters,
     /// Whether to stream.
     pub(super) stream: bool,
-    /// Whether the stream ends with a chunk of usage figures.
+    /// Whether the stream ends with a usage chunk.
     pub(super) include_usage: bool,
-    /// The caller's own separation (vLLM's extension).
+    /// Separates this caller's cache from that of other callers (a vLLM extension).
     pub(super) cache_salt: Option<String>,
 }
 
@@ -123,7 +125,7 @@ const fn completion(name: &'static str, only: &'static str, accepted: fn(&Value)
     }
 }
 
-/// What clients send by habit. `null` is always accepted and not repeated here.
+/// Parameters that clients send by default. `null` is always accepted and not repeated here.
 const NO_OPS: [NoOp; 28] = [
     both("n", "1", is_one),
     both("logit_bias", "null or {}", is_empty),
@@ -179,7 +181,7 @@ const NO_OPS: [NoOp; 28] = [
     completion("suffix", "null", |_| false),
 ];
 
-/// What is honoured, for suggestions.
+/// The names of the supported parameters, for suggestions.
 const HONOURED: [&str; 16] = [
     "top_k",
     "presence_penalty",
@@ -242,7 +244,7 @@ impl Parameters {
 pub(super) fn model(fields: &mut Fields) -> Result<String, Problem> {
     match fields.required("model")? {
         Value::String(model) => Ok(model),
-        other => Err(fields.wrong("model", "a string", &other)),
+        other => Err(fields.invalid("model", "a string", &other)),
     }
 }
 
@@ -257,7 +259,7 @@ fn filters(fields: &mut Fields) -> Result<Filters, Problem> {
         Some(value) => {
             let count = value.as_u64().and_then(|count| u32::try_from(count).ok());
             count.ok_or_else(|| {
-                fields.wrong("top_k", "a whole number, or -1 for all tokens", &value)
+                fields.invalid("top_k", "a whole number, or -1 for all tokens", &value)
             })?
         }
     };
@@ -273,11 +275,11 @@ fn filters(fields: &mut Fields) -> Result<Filters, Problem> {
 fn tokens_max(fields: &mut Fields, route: Route) -> Result<Option<u32>, Problem> {
     /// The protocol's own default for completions; chats end with the context.
     const COMPLETION_TOKENS_DEFAULT: u32 = 16;
-    let old = fields.whole("max_tokens", 1, TOKENS_MAX)?;
+    let old = fields.integer("max_tokens", 1, TOKENS_MAX)?;
     if route == Route::Completion {
         return Ok(Some(old.unwrap_or(COMPLETION_TOKENS_DEFAULT)));
     }
-    let new = fields.whole("max_completion_tokens", 1, TOKENS_MAX)?;
+    let new = fields.integer("max_completion_tokens", 1, TOKENS_MAX)?;
     match (old, new) {
         (Some(old), Some(new)) if old != new => Err(Problem::bad_request(
             "field_invalid",
@@ -289,7 +291,7 @@ fn tokens_max(fields: &mut Fields, route: Route) -> Result<Option<u32>, Problem>
     }
 }
 
-/// `stream_options`, of which only `include_usage` says something to us.
+/// Reads `stream_options` and returns `include_usage`, the only option with an effect.
 fn stream_options(fields: &mut Fields, stream: bool) -> Result<bool, Problem> {
     let Some(value) = fields.take("stream_options") else {
         return Ok(false);
@@ -304,7 +306,7 @@ fn stream_options(fields: &mut Fields, stream: bool) -> Result<bool, Problem> {
     }
     let mut options = Fields::nested(value, "stream_options.".to_owned())?;
     let include_usage = options.flag("include_usage")?.unwrap_or(false);
-    // Obfuscation pads chunks against traffic analysis; only its absence is what we do.
+    // Obfuscation pads chunks against traffic analysis. It is not implemented, so only `false` is accepted.
     if let Some(value) = options.take("include_obfuscation")
         && !is_false(&value)
     {
@@ -317,7 +319,7 @@ fn stream_options(fields: &mut Fields, stream: bool) -> Result<bool, Problem> {
     Ok(include_usage)
 }
 
-/// Takes every known no-op and refuses it at any value that would mean something.
+/// Takes every known no-op parameter, and refuses it unless it has a neutral value.
 fn refuse_meaningful(fields: &mut Fields, route: Route) -> Result<(), Problem> {
     for no_op in no_ops(route) {
         if let Some(value) = fields.take(no_op.name)
@@ -329,7 +331,7 @@ fn refuse_meaningful(fields: &mut Fields, route: Route) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Refuses whatever is left, `null` or not: it is not ours.
+/// Refuses any remaining field as unknown, even if it is `null`.
 fn refuse_unknown(fields: &Fields, route: Route) -> Result<(), Problem> {
     let Some((name, _)) = fields.rest() else {
         return Ok(());
@@ -421,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_send_by_habit_is_accepted_where_it_means_nothing() {
+    fn unsupported_parameters_are_accepted_at_neutral_values() {
         let accepted = json!({
             "n": 1, "presence_penalty": 0, "frequency_penalty": 0.0, "logit_bias": {},
             "user": "someone", "store": true, "metadata": {"a": "b"}, "service_tier": "priority",
@@ -445,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_mean_something_is_refused_by_name() {
+    fn non_neutral_values_are_refused_by_name() {
         let rows = [
             (Route::Chat, json!({"n": 2}), "n"),
             (Route::Chat, json!({"logprobs": true}), "logprobs"),
@@ -534,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misspelt_parameter_is_told_the_nearest_one() {
+    fn misspelt_parameter_gets_the_closest_name() {
         let body = read(json!({"model": "m", "temperatur": 0}), Route::Chat).unwrap_err();
         assert!(body.openai_body().error.message.contains("`temperature`"));
     }

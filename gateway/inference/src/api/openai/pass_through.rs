@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::RawJson;
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -46,7 +46,7 @@ macro_rules! route {
         async fn $name(
             State(processor): State<Processor>,
             caller: Caller,
-            AnswerBy(deadline): AnswerBy,
+            ResponseDeadline(deadline): ResponseDeadline,
             headers: HeaderMap,
             RawJson(body): RawJson,
         ) -> Result<Response, Problem> {
@@ -95,7 +95,7 @@ async fn pass(
                 .hint("use `stream`")
                 .param("background"));
         }
-        // vLLM would take this for the response's id, which could be that of another service's.
+        // vLLM would use this as the response's id, which could collide with a response of another service.
         raw.fields.remove("request_id");
         let ids = ids.insert(Ids::new(processor, caller)?);
         if let Some(previous) = raw.get::<String>(PREVIOUS) {
@@ -127,7 +127,7 @@ async fn pass(
 async fn retrieve(
     State(processor): State<Processor>,
     caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, Problem> {
@@ -176,7 +176,7 @@ impl Ids {
         }
     }
 
-    /// The server of a response, and the id that it has there.
+    /// Verifies a sealed id, and returns the response's server and its id on that server.
     fn open<'a>(
         &self,
         processor: &Processor,
@@ -188,14 +188,14 @@ impl Ids {
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
         // Digests are compared in constant time.
-        let is_its = |server: &String| {
+        let matches_id = |server: &String| {
             blake3::hash(self.sealed(server, id).as_bytes()) == blake3::hash(sealed.as_bytes())
         };
         let server = processor
             .require_servers()?
             .names()
             .into_iter()
-            .find(is_its);
+            .find(matches_id);
         server
             .filter(|_| is_plain)
             .map(|server| (server, id))

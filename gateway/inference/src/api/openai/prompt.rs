@@ -22,7 +22,7 @@ pub(super) fn read(fields: &mut Fields) -> Result<Vec<Prompt>, Problem> {
     prompts.flatten().ok_or_else(|| {
         let expected =
             format!("a string, a list of token ids, or a list of up to {PROMPTS_MAX} of these");
-        fields.wrong("prompt", &expected, &value)
+        fields.invalid("prompt", &expected, &value)
     })
 }
 
@@ -34,7 +34,7 @@ fn one_prompt(value: &Value) -> Option<Prompt> {
     }
 }
 
-/// Token ids; whether the model has such tokens is for the model to say.
+/// Parses token ids. The model checks later that they are in its vocabulary.
 fn token_ids(items: &[Value]) -> Option<Vec<u32>> {
     let ids = items
         .iter()

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 use ultrakv_actors::clock::Deadline;
 use ultrakv_gateway_core::auth::Caller;
-use ultrakv_gateway_core::edge::Elsewhere;
+use ultrakv_gateway_core::edge::FromUpstream;
 use ultrakv_gateway_core::extract::parse_json;
 use ultrakv_gateway_core::problem::Problem;
 
@@ -30,7 +30,7 @@ use crate::process::{
     Sampling,
 };
 
-/// The most of a prompt that the estimate of its cost looks at; the rest is mostly images.
+/// The maximum number of prompt bytes used to estimate a request's cost; the rest is mostly images.
 const PROMPT_BYTES_MAX: usize = 512 << 10;
 /// The response header that names the server, and the reason for choosing it.
 const ROUTE: &str = "x-ultrakv-route";
@@ -111,7 +111,7 @@ pub(super) async fn open(
         let ProcessEvent::Delta(text) = &event else {
             break Ok(event);
         };
-        // A stream that has chunks before its rejection gets that as an event.
+        // If a stream has chunks before its rejection, the rejection is sent as an event.
         let records = Relayed::parse(text).take(if is_stream { 1 } else { usize::MAX });
         match records.last() {
             Some(Relayed::Rejection(rejection)) => break Err(rejection),
@@ -132,7 +132,7 @@ impl Opened {
         self.stream.placement.as_ref().map(|it| it.server.clone())
     }
 
-    /// `whole` makes the body of a response that is not streamed.
+    /// Builds the HTTP response. `whole` builds the body of a response that is not streamed.
     pub(super) fn respond<W: EventWriter>(
         self,
         mut writer: W,
@@ -178,7 +178,7 @@ impl<'de> Visitor<'de> for RawFields {
     }
 }
 
-/// The request, and the client's salt.
+/// Parses the request, and returns it with the client's cache salt.
 pub(super) fn read(
     processor: &Processor,
     api: Api,
@@ -206,7 +206,7 @@ pub(super) fn read(
     Ok((request, parameters::cache_salt(&mut fields)?))
 }
 
-/// As much of the sampling as decides whether the response is reproducible, and how long it may be.
+/// Extracts the sampling parameters that decide whether the response is reproducible, and how long it may be.
 fn sampling(request: &RawRequest) -> Sampling {
     // vLLM's disaggregated prefill responds with block handles that are valid once.
     let is_repeatable = request
@@ -240,7 +240,7 @@ pub(super) fn rejected(rejection: Rejection) -> Response {
     (
         status,
         retry_after,
-        axum::Extension(Elsewhere),
+        axum::Extension(FromUpstream),
         Json(error_body(rejection)),
     )
         .into_response()
@@ -322,7 +322,7 @@ impl Writer {
         }
     }
 
-    /// The event of a chunk; none for a usage chunk that the client did not ask for.
+    /// Returns the event for a chunk; `None` for a usage chunk that the client did not request.
     fn chunk(&self, chunk: Value) -> Option<Event> {
         let Value::Object(mut chunk) = chunk else {
             return None;

@@ -8,12 +8,12 @@ use serde_json::Value;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::edge::RequestId;
 use ultrakv_gateway_core::extract::{Document, Json};
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::{Problem, ProblemBody};
 use utoipa::ToSchema;
 
-use super::answer::{ProcessAnswer, RequestIds};
 use super::request::{Parsed, ProcessBody, parse_fields};
+use super::response::{ProcessResponseBody, RequestIds};
 use super::{PROMPT, limits};
 use crate::api::fields::Fields;
 use crate::api::request_head::cache_control;
@@ -41,7 +41,8 @@ pub(crate) struct BatchBody {
 
 /// The results, in request order.
 #[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct BatchAnswer {
+#[schema(as = BatchAnswer)]
+pub(crate) struct BatchResponse {
     /// One for each request.
     results: Vec<BatchResult>,
     /// Requests that succeeded.
@@ -60,7 +61,7 @@ pub(crate) struct BatchResult {
     /// Whether the request succeeded.
     success: bool,
     /// The response, on success.
-    answer: Option<ProcessAnswer>,
+    answer: Option<ProcessResponseBody>,
     /// The problem, on failure.
     error: Option<ProblemBody>,
 }
@@ -75,12 +76,12 @@ pub(crate) struct BatchResult {
     path = "/api/v1/kv-cache/process/batch",
     tag = "process",
     request_body = BatchBody,
-    responses((status = 200, description = "The result of each request.", body = BatchAnswer)),
+    responses((status = 200, description = "The result of each request.", body = BatchResponse)),
 )]
 pub(crate) async fn process_batch(
     State(processor): State<Processor>,
     caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     request_id: RequestId,
     headers: HeaderMap,
     Json(Document(body)): Json<Document>,
@@ -95,7 +96,7 @@ pub(crate) async fn process_batch(
         let fields = Fields::nested(item, format!("requests[{index}]."));
         let parsed =
             fields.and_then(|fields| parse_fields(fields, cache, limits(processor.limits())));
-        match parsed.and_then(whole) {
+        match parsed.and_then(require_standalone) {
             Ok(request) => {
                 results.push(Err(request.session_id.clone()));
                 requests.push(request);
@@ -111,7 +112,7 @@ pub(crate) async fn process_batch(
         let outcome = match result {
             Ok(problem) => Err(problem),
             Err(session_id) => {
-                let asked = RequestIds {
+                let ids = RequestIds {
                     request_id: request_id.as_str().to_owned(),
                     session_id,
                 };
@@ -119,7 +120,7 @@ pub(crate) async fn process_batch(
                 let outcome = outcome.ok_or_else(|| Problem::internal("batch_unfinished"));
                 outcome.and_then(|outcome| {
                     let outcome = outcome.map_err(|error| error.problem(PROMPT))?;
-                    Ok(ProcessAnswer::new(&outcome, &asked, &processor))
+                    Ok(ProcessResponseBody::new(&outcome, &ids, &processor))
                 })
             }
         };
@@ -134,14 +135,14 @@ pub(crate) async fn process_batch(
     let succeeded = results.iter().filter(|result| result.success).count();
     let elapsed = stopwatch.elapsed();
     metrics::histogram!(BATCH_SECONDS).record(elapsed);
-    let answer = BatchAnswer {
+    let response = BatchResponse {
         succeeded,
         failed: results.len() - succeeded,
         results,
         latency_ms: ms(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)),
     };
     let no_store = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
-    Ok((no_store, axum::Json(answer)).into_response())
+    Ok((no_store, axum::Json(response)).into_response())
 }
 
 /// The requests of a batch, as they were sent.
@@ -152,18 +153,18 @@ fn read(body: Value) -> Result<Vec<Value>, Problem> {
         Value::Array(items) if (1..=REQUESTS_MAX).contains(&items.len()) => items,
         other => {
             let expected = format!("a list of 1 to {REQUESTS_MAX} requests");
-            return Err(fields.wrong("requests", &expected, &other));
+            return Err(fields.invalid("requests", &expected, &other));
         }
     };
     fields.end(&["requests"])?;
     Ok(items)
 }
 
-/// A request that wants its answer whole, and alone.
-fn whole(parsed: Parsed) -> Result<ProcessRequest, Problem> {
+/// Rejects a request that streams or continues a conversation, which a batch does not support.
+fn require_standalone(parsed: Parsed) -> Result<ProcessRequest, Problem> {
     if parsed.stream == Some(true) || parsed.continues {
-        let told = "a request in a batch cannot stream or continue a conversation";
-        return Err(Problem::bad_request("field_invalid", told)
+        let detail = "a request in a batch cannot stream or continue a conversation";
+        return Err(Problem::bad_request("field_invalid", detail)
             .hint("send it alone to /api/v1/kv-cache/process"));
     }
     Ok(parsed.request)

@@ -2,9 +2,9 @@
 //!
 //! As the original system documents, this route caches every response, whatever its sampling parameters.
 
-mod answer;
 mod batch;
 mod request;
+mod response;
 
 use axum::extract::{FromRef, State};
 use axum::http::{HeaderMap, HeaderValue, header};
@@ -14,22 +14,22 @@ use serde::Serialize;
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::edge::RequestId;
 use ultrakv_gateway_core::extract::{Document, Json};
-use ultrakv_gateway_core::limits::AnswerBy;
+use ultrakv_gateway_core::limits::ResponseDeadline;
 use ultrakv_gateway_core::problem::Problem;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::events;
 use crate::api::events::{EventWriter, ServerSentEvent, json_event};
-use crate::api::process::answer::{ProcessAnswer, RequestIds};
 use crate::api::process::request::{ProcessBody, RequestLimits, parse};
+use crate::api::process::response::{ProcessResponseBody, RequestIds};
 use crate::api::request_head::{accepted, cache_control};
 use crate::process::{ProcessEvent, ProcessLimits, Processor};
 
-/// What this door calls the prompt.
+/// The name of this route's prompt field, for errors.
 const PROMPT: &str = "text";
 
-/// The routes of this door.
+/// Returns the `process` routes.
 pub fn router<S>() -> OpenApiRouter<S>
 where
     S: Clone + Send + Sync + 'static,
@@ -40,7 +40,7 @@ where
         .routes(routes!(batch::process_batch))
 }
 
-/// A piece of a streamed answer: the data of a `token` event.
+/// A piece of a streamed response: the data of a `token` event.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct TokenEvent {
     /// More of the generated text.
@@ -67,7 +67,7 @@ pub(crate) struct TokenEvent {
     request_body = ProcessBody,
     responses(
         (status = 200, description = "The generated text.", content(
-            (ProcessAnswer = "application/json"),
+            (ProcessResponseBody = "application/json"),
             (ServerSentEvent = "text/event-stream"),
         )),
         (status = 406, description = "The client accepts neither JSON nor server-sent events.", content_type = "application/problem+json",
@@ -81,14 +81,14 @@ pub(crate) struct TokenEvent {
 async fn process(
     State(processor): State<Processor>,
     caller: Caller,
-    AnswerBy(deadline): AnswerBy,
+    ResponseDeadline(deadline): ResponseDeadline,
     request_id: RequestId,
     headers: HeaderMap,
     Json(Document(body)): Json<Document>,
 ) -> Result<Response, Problem> {
     let accepted = accepted(&headers)?;
     let parsed = parse(body, cache_control(&headers), limits(processor.limits()))?;
-    let asked = RequestIds {
+    let ids = RequestIds {
         request_id: request_id.as_str().to_owned(),
         session_id: parsed.request.session_id.clone(),
     };
@@ -100,16 +100,16 @@ async fn process(
     };
     let stream = stream.map_err(|error| error.problem(PROMPT))?;
     if streams {
-        let writer = Writer { asked, processor };
-        return events::answer(stream, writer, &headers).await;
+        let writer = Writer { ids, processor };
+        return events::respond(stream, writer, &headers).await;
     }
     let outcome = stream
         .whole()
         .await
         .map_err(|error| error.problem(PROMPT))?;
-    let answer = ProcessAnswer::new(&outcome, &asked, &processor);
+    let response = ProcessResponseBody::new(&outcome, &ids, &processor);
     let no_store = [(header::CACHE_CONTROL, HeaderValue::from_static("no-store"))];
-    Ok((no_store, axum::Json(answer)).into_response())
+    Ok((no_store, axum::Json(response)).into_response())
 }
 
 fn limits(limits: ProcessLimits) -> RequestLimits {
@@ -120,9 +120,9 @@ fn limits(limits: ProcessLimits) -> RequestLimits {
     }
 }
 
-/// Writes the events of this door.
+/// Writes the events of the `process` route.
 struct Writer {
-    asked: RequestIds,
+    ids: RequestIds,
     processor: Processor,
 }
 
@@ -135,14 +135,14 @@ impl EventWriter for Writer {
                 json_event(Event::default().event("token"), &TokenEvent { text })
             }
             ProcessEvent::Done(outcome) => {
-                let answer = ProcessAnswer::new(&outcome, &self.asked, &self.processor);
-                json_event(Event::default().event("done"), &answer)
+                let response = ProcessResponseBody::new(&outcome, &self.ids, &self.processor);
+                json_event(Event::default().event("done"), &response)
             }
         }]
     }
 
     fn fail(&mut self, problem: &Problem) -> Vec<Event> {
-        let body = problem.body(Some(&self.asked.request_id));
+        let body = problem.body(Some(&self.ids.request_id));
         vec![json_event(Event::default().event("error"), &body)]
     }
 }

@@ -10,7 +10,8 @@ use utoipa::ToSchema;
 
 use crate::api::fields::Fields;
 use crate::process::{
-    CacheControl, Door, KeepHints, NEXT_USE_MS_MAX, Priority, ProcessRequest, Prompt, Sampling,
+    CacheControl, InferenceApi, KeepHints, NEXT_USE_MS_MAX, Priority, ProcessRequest, Prompt,
+    Sampling,
 };
 
 /// Characters a session's name may have, as documented.
@@ -113,14 +114,14 @@ pub(crate) struct ProcessBody {
     next_use_ms: Option<u32>,
 }
 
-/// A request that was read, and how it wants its answer.
+/// A parsed request, with its delivery options.
 #[derive(Debug)]
 pub(crate) struct Parsed {
-    /// What the path is asked.
+    /// The request for the pipeline.
     pub(crate) request: ProcessRequest,
-    /// `stream`, where it was said.
+    /// The `stream` field, if it was given.
     pub(crate) stream: Option<bool>,
-    /// Whether it goes on with its session's conversation.
+    /// Whether the request continues its session's conversation.
     pub(crate) continues: bool,
 }
 
@@ -136,7 +137,7 @@ pub(crate) fn parse(
     parse_fields(Fields::of(body)?, cache, limits)
 }
 
-/// Reads a request that may stand inside another body.
+/// Reads a request that may be nested in another body.
 ///
 /// # Errors
 /// As [`parse`].
@@ -146,7 +147,7 @@ pub(crate) fn parse_fields(
     limits: RequestLimits,
 ) -> Result<Parsed, Problem> {
     let text = text(&mut fields, limits.text_chars_max)?;
-    let max_length = fields.whole("max_length", 1, limits.max_length_max)?;
+    let max_length = fields.integer("max_length", 1, limits.max_length_max)?;
     let temperature = fields.number("temperature", 0.0, TEMPERATURE_MAX)?;
     let sampling = Sampling {
         tokens_max: Some(max_length.unwrap_or(limits.max_length_default)),
@@ -156,7 +157,7 @@ pub(crate) fn parse_fields(
         stop: fields.stop(STOP_COUNT_MAX, STOP_CHARS_MAX)?,
     };
     let request = ProcessRequest {
-        door: Door::Process,
+        door: InferenceApi::Process,
         prompt: Prompt::Text(text),
         sampling,
         session_id: fields.label("session_id", SESSION_CHARS_MAX)?,
@@ -168,10 +169,10 @@ pub(crate) fn parse_fields(
     let stream = fields.flag("stream")?;
     let continues = fields.flag("continues")?.unwrap_or(false);
     if continues && (request.session_id.is_none() || cache == CacheControl::NoStore) {
-        let told = "`continues` needs a `session_id`, and a `Cache-Control` that allows storing the conversation";
-        return Err(Problem::bad_request("field_invalid", told)
+        let detail = "`continues` needs a `session_id`, and a `Cache-Control` that allows storing the conversation";
+        return Err(Problem::bad_request("field_invalid", detail)
             .hint("set session_id, and do not send Cache-Control: no-store")
-            .param(fields.place("continues")));
+            .param(fields.field_path("continues")));
     }
     fields.end(&FIELDS)?;
     Ok(Parsed {
@@ -184,37 +185,37 @@ pub(crate) fn parse_fields(
 fn text(fields: &mut Fields, chars_max: u32) -> Result<String, Problem> {
     let value = fields.required("text")?;
     let Value::String(text) = value else {
-        return Err(fields.wrong("text", "a string", &value));
+        return Err(fields.invalid("text", "a string", &value));
     };
-    let place = fields.place("text");
+    let path = fields.field_path("text");
     let chars = text.chars().count();
     if chars == 0 {
         return Err(
-            Problem::bad_request("field_invalid", format!("`{place}` is empty"))
+            Problem::bad_request("field_invalid", format!("`{path}` is empty"))
                 .hint("send at least one character")
-                .param(place),
+                .param(path),
         );
     }
     if u32::try_from(chars).is_ok_and(|chars| chars <= chars_max) {
         return Ok(text);
     }
-    let detail = format!("`{place}` has {chars} characters; at most {chars_max} are allowed");
+    let detail = format!("`{path}` has {chars} characters; at most {chars_max} are allowed");
     Err(Problem::bad_request("field_invalid", detail)
         .hint("send less text; input is never truncated")
-        .param(place))
+        .param(path))
 }
 
 fn hints(fields: &mut Fields) -> Result<KeepHints, Problem> {
     let pin = match fields.text("pin")?.as_deref() {
         None | Some("none") => false,
         Some("soft") => true,
-        Some(other) => return Err(fields.wrong("pin", "`soft` or `none`", &other.into())),
+        Some(other) => return Err(fields.invalid("pin", "`soft` or `none`", &other.into())),
     };
     Ok(KeepHints {
         pin,
-        ttl_ms: fields.whole("ttl_ms", 1, u32::MAX)?.map(u64::from),
+        ttl_ms: fields.integer("ttl_ms", 1, u32::MAX)?.map(u64::from),
         next_use_ms: fields
-            .whole("next_use_ms", 1, NEXT_USE_MS_MAX)?
+            .integer("next_use_ms", 1, NEXT_USE_MS_MAX)?
             .map(u64::from),
     })
 }
@@ -230,7 +231,7 @@ fn priority(fields: &mut Fields) -> Result<Priority, Problem> {
     };
     priority.ok_or_else(|| {
         let names = Priority::ALL.map(Priority::name).join(", ");
-        fields.wrong("priority", &format!("one of {names}, or 1 to 5"), &value)
+        fields.invalid("priority", &format!("one of {names}, or 1 to 5"), &value)
     })
 }
 

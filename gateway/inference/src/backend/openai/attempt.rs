@@ -1,4 +1,4 @@
-//! One request to one model server, and the probe that tells a failing server from a failing request.
+//! One request to one model server, and the probe that distinguishes a failing server from a failing request.
 
 use axum::http::{HeaderValue, Method, header};
 use bytes::Bytes;
@@ -188,7 +188,7 @@ impl Attempt {
         })
     }
 
-    /// The object, unless it reports a failure.
+    /// Returns the object, unless it reports a failure.
     fn checked(&self, object: Option<Value>) -> Result<Value, AttemptError> {
         let object = object.ok_or(AttemptError::Broken)?;
         if let Some(rejection) = Rejection::inside(&object) {
@@ -266,7 +266,7 @@ async fn pass_through(
     Err(AttemptError::Broken)
 }
 
-/// The models that a server lists, which may be none; `None` if it does not answer.
+/// Fetches the models that a server lists, which may be none. Returns `None` if it does not respond.
 pub(super) async fn list_models(target: &Target) -> Option<Vec<ModelCard>> {
     let path = path(target, "models");
     let list = tokio::time::timeout(PROBE_TIME, target.peek(&path)).await;
@@ -302,7 +302,7 @@ fn models(target: &Target) -> Call {
     Call::new(Method::GET, path(target, "models"), Deadline::NEVER)
 }
 
-/// Many configure a server's URL with the protocol's version, as its clients do.
+/// Returns the path of a route. `/v1` is omitted if the server's configured URL already ends with it, as is common.
 pub(super) fn path(target: &Target, route: &str) -> String {
     if target.ends_with("/v1") {
         format!("/{route}")

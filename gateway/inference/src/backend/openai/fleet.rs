@@ -16,21 +16,21 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::attempt::list_models;
 use super::router::{Address, Load};
 use crate::backend::ModelCard;
-use crate::process::Answer;
+use crate::process::ModelOutput;
 
 /// The most servers of one host name, and the most that operators may add or drain.
 pub(super) const SERVERS_MAX: usize = 256;
-/// Addresses outlast so many lookups without a result. After that they may be another machine's.
+/// Addresses are kept through this many failed lookups. After that they may belong to another machine.
 const FAILED_LOOKUPS_MAX: u32 = 3;
 
-/// What an operator decided about a server.
+/// An operator's override for a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Override {
     pub(super) added: bool,
     pub(super) draining: bool,
 }
 
-/// By the server's name.
+/// The overrides, by server name.
 pub(super) type Overrides = BTreeMap<String, Override>;
 
 /// A model server, as one node sees it.
@@ -48,13 +48,13 @@ pub struct ServerReport {
     pub models: Vec<String>,
     /// Requests in progress, from all nodes.
     pub active: u32,
-    /// An estimate of the uncached tokens of those that wait for their first token.
+    /// The estimated uncached tokens of the requests that are waiting for their first token.
     pub pending_tokens: u64,
-    /// The requests of this node that it completed.
+    /// The requests from this node that the server completed.
     pub requests: u64,
     /// Their prompt tokens.
     pub prompt_tokens: u64,
-    /// Those that it reported as cached.
+    /// The prompt tokens that the server reported as cached.
     pub cached_tokens: u64,
 }
 
@@ -65,9 +65,9 @@ pub(super) struct Server {
     pub(super) target: Target,
     pub(super) is_prefill: bool,
     is_draining: AtomicBool,
-    /// Whether it did not answer the last request for its models.
-    is_silent: AtomicBool,
-    /// Empty until it has listed them.
+    /// Whether the last request for its model list got no response.
+    is_unresponsive: AtomicBool,
+    /// The server's models; empty until it has listed them.
     pub(super) models: Mutex<Vec<ModelCard>>,
     counts: Mutex<ServerReport>,
 }
@@ -83,7 +83,7 @@ impl Server {
             target,
             is_prefill,
             is_draining: AtomicBool::new(false),
-            is_silent: AtomicBool::new(false),
+            is_unresponsive: AtomicBool::new(false),
             models: Mutex::default(),
             counts: Mutex::default(),
         })
@@ -97,8 +97,8 @@ impl Server {
         self.is_draining.load(Ordering::Relaxed)
     }
 
-    pub(super) fn count(&self, answer: &Answer, reason: &'static str) {
-        let [prompt, cached] = [answer.prompt_tokens, answer.reused_tokens].map(u64::from);
+    pub(super) fn count(&self, output: &ModelOutput, reason: &'static str) {
+        let [prompt, cached] = [output.prompt_tokens, output.reused_tokens].map(u64::from);
         let mut counts = self.counts.lock();
         counts.requests += 1;
         counts.prompt_tokens += prompt;
@@ -110,7 +110,7 @@ impl Server {
         }
     }
 
-    pub(super) fn show(&self, load: Load) {
+    pub(super) fn publish_load(&self, load: Load) {
         let pending = u32::try_from(load.pending / 4).unwrap_or(u32::MAX);
         metrics::gauge!("ultrakv_model_server_active", "server" => self.name.clone())
             .set(load.active);
@@ -121,7 +121,7 @@ impl Server {
     pub(super) fn report(&self, load: Load) -> ServerReport {
         let state = match self.target.circuit() {
             _ if self.is_draining() => "draining",
-            Circuit::Closed if !self.is_silent.load(Ordering::Relaxed) => "up",
+            Circuit::Closed if !self.is_unresponsive.load(Ordering::Relaxed) => "up",
             _ => "down",
         };
         let models = self
@@ -231,11 +231,11 @@ impl Fleet {
         }
         let present = Arc::new(servers.values().cloned().collect());
         let before = self.servers.swap(present);
-        let gone = before.iter().filter(|it| !servers.contains_key(&it.name));
-        gone.for_each(|server| server.show(Load::default()));
+        let removed = before.iter().filter(|it| !servers.contains_key(&it.name));
+        removed.for_each(|server| server.publish_load(Load::default()));
     }
 
-    /// Looks the host names up.
+    /// Resolves the host names.
     pub(super) async fn resolve(&self) {
         let resolve = async |group: &Group| {
             let mut found = group.server.target.addresses().await;
@@ -250,11 +250,13 @@ impl Fleet {
         join_all(self.groups.iter().map(resolve)).await;
     }
 
-    /// Asks the servers for their models. One that lists none keeps its last list.
+    /// Fetches each server's model list. A server that lists none keeps its last list.
     pub(super) async fn list_models(&self) {
         let list = async |server: Arc<Server>| {
             let models = list_models(&server.target).await;
-            server.is_silent.store(models.is_none(), Ordering::Relaxed);
+            server
+                .is_unresponsive
+                .store(models.is_none(), Ordering::Relaxed);
             if let Some(models) = models.filter(|models| !models.is_empty()) {
                 *server.models.lock() = models;
             }
@@ -262,14 +264,15 @@ impl Fleet {
         join_all(self.servers.load_full().to_vec().into_iter().map(list)).await;
     }
 
-    /// Opens the circuit of a target with several addresses while all of theirs are open, which its metric and report then show.
-    pub(super) fn judge_targets(&self) {
+    /// Opens the circuit of a target with several addresses while the circuits of all its addresses are open, so that its metric
+    /// and report show the outage.
+    pub(super) fn update_target_circuits(&self) {
         for Group {
             server, addresses, ..
         } in &self.groups
         {
             if addresses.lock().len() > 1 {
-                let servers = self.called(&server.name);
+                let servers = self.by_name(&server.name);
                 server.target.judge(
                     servers
                         .iter()
@@ -302,8 +305,8 @@ impl Fleet {
         names
     }
 
-    /// The server with one of [`Self::names`], or else all of its target.
-    pub(super) fn called(&self, name: &str) -> Vec<Arc<Server>> {
+    /// Returns the server with this name from [`Self::names`], or else all servers of the name's target.
+    pub(super) fn by_name(&self, name: &str) -> Vec<Arc<Server>> {
         let mut servers = self.servers.load().to_vec();
         match servers.iter().any(|it| it.name == name) {
             true => servers.retain(|it| it.name == name),

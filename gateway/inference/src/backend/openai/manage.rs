@@ -53,7 +53,7 @@ impl Servers {
         self.fleet.resolve().await;
         self.fleet.apply(&self.overrides.lock().await.1);
         let present = self.fleet.servers.load_full();
-        // The next server at such an address is another one.
+        // Forget a drained server that has disappeared: a later server at its address is a different one.
         for drained in before.iter().filter(|it| it.is_draining()) {
             if present.iter().all(|it| it.name != drained.name) {
                 let forget = |overrides: &mut Overrides| {
@@ -80,7 +80,7 @@ impl Servers {
             *overrides = stored;
         }
         drop(overrides);
-        self.fleet.judge_targets();
+        self.fleet.update_target_circuits();
         let (servers, has_lookups) = (
             self.fleet.servers.load_full(),
             !cluster.model_lookups().is_empty(),
@@ -92,13 +92,13 @@ impl Servers {
         let running: Vec<u64> = running.map(|it| it.address.server).collect();
         let loads = self.routing.with(|router, now_ms| {
             if has_lookups || servers.iter().any(|server| server.is_prefill) {
-                router.note_connectors();
+                router.assume_shared_cache();
             }
             router.retain(|server| running.contains(&server));
             router.loads(now_ms)
         });
         for server in servers.iter() {
-            server.show(
+            server.publish_load(
                 loads
                     .get(&server.address.server)
                     .copied()
@@ -215,7 +215,7 @@ fn domain(cluster: &ClusterHandle) -> Result<Domain, EntryError> {
         .ok_or(RequestError::Stopped)?)
 }
 
-/// The condition for replacing the stored overrides, and those.
+/// Reads the stored overrides, and returns them with the condition for replacing them.
 async fn read(
     cluster: &ClusterHandle,
     deadline: Deadline,

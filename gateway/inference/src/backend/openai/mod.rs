@@ -42,9 +42,9 @@ pub(crate) use self::request::{Api, RawRequest};
 use self::router::Choice;
 pub(crate) use self::wire::Rejection;
 use super::ModelCard;
-use crate::process::{Answer, Finish, ProcessError, Prompt, Sampling};
+use crate::process::{Finish, ModelOutput, ProcessError, Prompt, Sampling};
 
-/// How often all servers are asked: enough to outlive a restart behind a load balancer, too few to be a storm.
+/// How many times all servers are tried: enough to outlast a restart behind a load balancer, too few to cause a retry storm.
 const ROUNDS_MAX: u32 = 3;
 /// The pause before the second round; it doubles before the third.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
@@ -57,7 +57,7 @@ pub struct Servers {
     card: ModelCard,
     salted: bool,
     fleet: Fleet,
-    /// As last read from the cluster, with their version.
+    /// The overrides as last read from the cluster, with their version.
     overrides: tokio::sync::Mutex<(OnlyIf, Overrides)>,
     routing: Arc<Routing>,
 }
@@ -74,7 +74,7 @@ pub(crate) struct Placement {
 pub(crate) struct UpstreamRequest<'a> {
     pub(crate) prompt: &'a Prompt,
     pub(crate) sampling: &'a Sampling,
-    /// A name for who may share prefixes with whom, which tells nothing else.
+    /// An opaque salt that determines which requests may share prefixes, and reveals nothing else.
     pub(crate) salt: &'a str,
     /// The client's own request, if it is relayed. Then `prompt` and `sampling` only guide retries.
     pub(crate) relayed: Option<&'a RawRequest>,
@@ -82,10 +82,10 @@ pub(crate) struct UpstreamRequest<'a> {
 
 /// Progress of a request to the model servers.
 pub(crate) enum UpstreamEvent<'a> {
-    /// A server was given it, and may be reading it.
+    /// The request was sent to a server, which may be processing it.
     Sent(Placement),
-    /// That one did not answer, or broke off.
-    Unanswered,
+    /// That server did not respond, or its response broke off.
+    Failed,
     /// The next chunk of the response, with the new text of its first choice.
     Chunk(&'a Value, &'a str),
 }
@@ -93,16 +93,16 @@ pub(crate) enum UpstreamEvent<'a> {
 /// A server's response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Completed {
-    /// For a relayed request, its text is the whole response as JSON.
-    pub(crate) answer: Answer,
+    /// The output. For a relayed request, its text is the whole response as JSON.
+    pub(crate) output: ModelOutput,
     /// Whether every choice ended normally, so that the response may be cached.
     pub(crate) is_cacheable: bool,
 }
 
 impl Completed {
-    /// What a prefiller computed is not a hit, although the decoder loaded it.
+    /// Caps the reused tokens at the prefiller's: what a prefiller computed is not a hit, although the decoder loaded it.
     fn after(mut self, prefiller_reused: Option<u32>) -> Self {
-        let reused = &mut self.answer.reused_tokens;
+        let reused = &mut self.output.reused_tokens;
         *reused = prefiller_reused.map_or(*reused, |tokens| tokens.min(*reused));
         self
     }
@@ -143,7 +143,7 @@ impl Servers {
         }))
     }
 
-    /// What doors may say about the model.
+    /// Returns the model's public metadata.
     #[must_use]
     pub const fn card(&self) -> &ModelCard {
         &self.card
@@ -164,7 +164,7 @@ impl Servers {
         self.fleet.names()
     }
 
-    /// Reads a route of the server of this name.
+    /// Sends a GET request for a route to the server with this name.
     pub(crate) async fn get(
         &self,
         name: &str,
@@ -172,7 +172,7 @@ impl Servers {
         deadline: Deadline,
     ) -> Result<Value, Failure> {
         let mut failure = Failure::Error(ProcessError::ServersAway);
-        for server in self.fleet.called(name) {
+        for server in self.fleet.by_name(name) {
             let call = Call::new(Method::GET, path(&server.target, route), deadline);
             match server.target.call_once(&call.judged_by_caller()).await {
                 Ok(reply) if reply.status.is_success() => {
@@ -187,7 +187,7 @@ impl Servers {
     }
 
     /// Gets a response from one of the servers, and reports progress meanwhile. Dropping the future ends the generation.
-    pub(crate) async fn answer(
+    pub(crate) async fn generate(
         &self,
         request: UpstreamRequest<'_>,
         mut report: impl FnMut(UpstreamEvent<'_>) + Send,
@@ -230,8 +230,8 @@ impl Servers {
                     Ok(completed) => return completed.map(|it| it.after(prefilled)),
                     Err(error) => error,
                 };
-                report(UpstreamEvent::Unanswered);
-                let rejection = judge(&server.target, error, || {
+                report(UpstreamEvent::Failed);
+                let rejection = record_failure(&server.target, error, || {
                     probed.insert(server.address.server)
                 })
                 .await?;
@@ -263,13 +263,13 @@ impl Servers {
             xxh3_64(salt.unwrap_or_default().as_bytes()),
         );
         let servers = match &raw.server {
-            Some(name) => self.fleet.called(name),
+            Some(name) => self.fleet.by_name(name),
             None => self.fleet.candidates(&model, model == self.card.name),
         };
         (Prefixes::new(seed, raw.prompt_parts()), servers)
     }
 
-    /// Has a prefiller store the prompt, if the decoders lack much of it. Returns its cached tokens.
+    /// Has a prefiller compute and store the prompt, if the decoders lack much of it. Returns the prefiller's cached tokens.
     async fn prefill(
         &self,
         (raw, salt): (&RawRequest, Option<&str>),
@@ -294,8 +294,8 @@ impl Servers {
                 }
             };
             match ticket.run(&attempt, &mut Progress::default(), report).await {
-                Ok(completed) => return Some(completed.ok()?.answer.reused_tokens),
-                Err(error) => judge(&server.target, error, || true).await.ok()?,
+                Ok(completed) => return Some(completed.ok()?.output.reused_tokens),
+                Err(error) => record_failure(&server.target, error, || true).await.ok()?,
             };
         }
     }
@@ -373,10 +373,10 @@ impl Ticket<'_> {
             routing.with(|router, _| router.computed(number, prompt));
         }
         Ok(
-            completed(response, attempt.is_relayed).inspect(|Completed { answer, .. }| {
-                self.server.count(answer, reason);
-                let cached = prompt.bytes * u64::from(answer.reused_tokens);
-                if let Some(cached) = cached.checked_div(answer.prompt_tokens.into()) {
+            completed(response, attempt.is_relayed).inspect(|Completed { output, .. }| {
+                self.server.count(output, reason);
+                let cached = prompt.bytes * u64::from(output.reused_tokens);
+                if let Some(cached) = cached.checked_div(output.prompt_tokens.into()) {
                     routing.with(|router, _| router.check(number, cached));
                 }
             }),
@@ -391,7 +391,7 @@ impl Drop for Ticket<'_> {
 }
 
 /// Reports a failed attempt to the circuit breaker, at most once for a request. Fails if no other server would do better.
-async fn judge(
+async fn record_failure(
     target: &Target,
     error: AttemptError,
     is_first: impl FnOnce() -> bool,
@@ -484,7 +484,7 @@ fn completed(
             && !text.is_empty()
             && !reasons.is_empty()
             && reasons.iter().all(is_normal),
-        answer: Answer {
+        output: ModelOutput {
             text,
             prompt_tokens,
             completion_tokens: first(&["/completion_tokens", "/output_tokens"]),

@@ -1,6 +1,6 @@
 //! Shares the router's events and load between nodes, so that all route alike.
 //!
-//! Each node keeps one request open to every other, which is answered as soon as something changes there.
+//! Each node keeps one request open to every other, a long poll that completes as soon as something changes there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::router::{Event, Loads, Router};
 
-/// A request is answered after this time even if nothing changed.
-const QUIET: Duration = Duration::from_secs(1);
-/// A peer that does not answer within this time causes no load.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// For so long after its start, a node asks for all that the others have heard, including its own last run.
-const NEW_FOR: Duration = Duration::from_secs(30);
-/// At most 2 MiB.
+/// A long poll completes after this time even if nothing changed.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The load of a peer that does not respond within this time is ignored.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// For this long after its start, a node requests the peers' whole event logs, which include the events of its own previous run.
+const HISTORY_PERIOD: Duration = Duration::from_secs(30);
+/// Events per update, which makes an update at most 2 MiB.
 const PAGE_EVENTS: usize = 256;
 
-/// How much of a peer's run has been read.
+/// A position in the event log of one run of a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Cursor {
     boot: u64,
@@ -61,19 +61,19 @@ impl Routing {
         }
     }
 
-    /// Calls the router with the time in milliseconds, for what does not concern other nodes.
+    /// Calls the router with the time in milliseconds, without notifying other nodes.
     pub(super) fn with<T>(&self, call: impl FnOnce(&mut Router, u64) -> T) -> T {
         call(&mut self.router.lock(), self.clock.now().0)
     }
 
-    /// The same, and then updates the other nodes.
+    /// Calls the router like `with`, and then notifies the other nodes.
     pub(super) fn change<T>(&self, call: impl FnOnce(&mut Router, u64) -> T) -> T {
         let result = self.with(call);
         self.changes.send_modify(|changes| *changes += 1);
         result
     }
 
-    /// Answers a peer's request. `boot` identifies this run.
+    /// Serves a peer's long poll. `boot` identifies this run.
     pub(super) async fn serve(self: Arc<Self>, boot: u64, request: Bytes) -> Bytes {
         let mut cursor: Cursor = rmp_serde::from_slice(&request).unwrap_or_default();
         if cursor.boot != boot {
@@ -81,7 +81,7 @@ impl Routing {
         }
         let mut changes = self.changes.subscribe();
         let changed = changes.wait_for(|changes| Some(*changes) != cursor.changes);
-        drop(tokio::time::timeout(QUIET, changed).await);
+        drop(tokio::time::timeout(POLL_TIMEOUT, changed).await);
         cursor.changes = Some(*changes.borrow());
         let update = self.with(|router, now_ms| update(router, cursor, now_ms));
         rmp_serde::to_vec(&update).unwrap_or_default().into()
@@ -95,15 +95,15 @@ impl Routing {
         };
         loop {
             let request = rmp_serde::to_vec(&cursor).unwrap_or_default().into();
-            let deadline = cluster.clock().deadline(ANSWER_WITHIN);
-            let response = cluster.ask_router(peer, request, deadline).await;
+            let deadline = cluster.clock().deadline(RESPONSE_TIMEOUT);
+            let response = cluster.call_router(peer, request, deadline).await;
             let update = response.and_then(|it| rmp_serde::from_slice::<Update>(&it).ok());
             let Some(update) = update else {
                 self.with(|router, _| router.peers.remove(&id));
                 if !cluster.peers().contains(&peer) {
                     return;
                 }
-                tokio::time::sleep(QUIET).await;
+                tokio::time::sleep(POLL_TIMEOUT).await;
                 continue;
             };
             cursor = update.cursor;
@@ -114,7 +114,7 @@ impl Routing {
                     .for_each(|event| router.apply(event, false));
                 router.peers.insert(id, update.loads);
                 if update.has_connectors {
-                    router.note_connectors();
+                    router.assume_shared_cache();
                 }
                 router.peers.len()
             });
@@ -137,11 +137,11 @@ impl Routing {
                     tasks.spawn(Arc::clone(self).follow(
                         cluster.clone(),
                         peer,
-                        started.elapsed() < NEW_FOR,
+                        started.elapsed() < HISTORY_PERIOD,
                     ))
                 });
             }
-            tokio::time::sleep(QUIET).await;
+            tokio::time::sleep(POLL_TIMEOUT).await;
         }
     }
 }

@@ -8,11 +8,11 @@ use std::sync::LazyLock;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// About 64 tokens of English.
+/// The minimum step between digests: about 64 tokens of English.
 const STEP_BYTES_MIN: u64 = 256;
-/// A step is at least this part of the text before it, so that a prompt of any length has few digests.
+/// A step is at least the preceding length divided by this, so that a prompt of any length has few digests.
 const STEP_DIVISOR: u64 = 64;
-/// So much Base64 is taken for a part of an image or a recording, and for one token.
+/// A run of this much Base64 is assumed to be image or audio data, and counts as one token.
 const MEDIA_BYTES: usize = 1_024;
 
 /// Where each step ends.
@@ -72,17 +72,17 @@ struct Use {
     host: u64,
 }
 
-/// What a cache has of a prompt.
+/// The part of a prompt that a cache has.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Match {
-    /// The steps that it was given at some time, and their bytes.
+    /// The number of leading steps that the cache was given at some time; `given` is their length in bytes.
     pub(super) steps: usize,
     pub(super) given: u64,
     /// The bytes that it probably still holds.
     pub(super) held: u64,
-    /// The machine that computed those.
+    /// The machine that computed the held bytes.
     pub(super) host: u64,
-    /// If much was given: a position well inside of it, and its age. A response shows whether that was still held.
+    /// If much of the prompt was given: a position well inside that part, and its age. The response shows whether it was still cached.
     pub(super) check: Option<(u64, u64)>,
 }
 
@@ -90,7 +90,7 @@ pub(super) struct Match {
 #[derive(Debug)]
 pub(super) struct Cache {
     young: BTreeMap<u64, Use>,
-    /// Forgotten when `young` is full again.
+    /// The previous generation, dropped when `young` is full again.
     old: BTreeMap<u64, Use>,
     digests_max: usize,
     written: u64,
@@ -168,7 +168,8 @@ impl Cache {
         is_hit == (age >= self.capacity)
     }
 
-    /// A hit proves a capacity. A miss can have other causes, so it corrects it only by a step.
+    /// Adjusts the estimated capacity. A hit proves a lower bound. A miss can have other causes, so it lowers the estimate by one
+    /// step only.
     pub(super) fn learn(&mut self, age: u64, is_hit: bool) {
         if self.is_unexpected(age, is_hit) {
             self.capacity = match is_hit {
@@ -198,7 +199,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn seeds_and_images_tell_prompts_apart_and_an_image_weighs_little() {
+    fn seeds_and_images_distinguish_prompts_and_an_image_counts_few_bytes() {
         let with = |seed, image: &str| Prefixes::new(seed, [image.repeat(1 << 18).as_str()]);
         assert_eq!(with(0, "AAA/").bytes, 4_096);
         assert_ne!(with(0, "AAA/").digests[0], with(0, "AAB/").digests[0]);

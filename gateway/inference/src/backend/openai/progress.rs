@@ -67,7 +67,7 @@ impl Progress {
         Ok(())
     }
 
-    /// Makes a chunk of another server look like the next of the first.
+    /// Rewrites a chunk from another server so that it continues the first server's response.
     fn continue_in(&self, chunk: &mut Value, text: &str) {
         for pointer in TEXT_POINTERS {
             if let Some(field) = chunk.pointer_mut(pointer).filter(|field| field.is_string()) {

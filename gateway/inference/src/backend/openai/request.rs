@@ -51,7 +51,7 @@ impl Api {
 #[derive(Clone, Debug)]
 pub(crate) struct RawRequest {
     pub(crate) api: Api,
-    /// The only server that can answer, because it has the response that this request continues.
+    /// The only server that can serve this request, because it stores the response that the request continues.
     pub(crate) server: Option<String>,
     pub(crate) fields: BTreeMap<String, Box<RawValue>>,
 }
@@ -114,7 +114,7 @@ impl RawRequest {
         request
     }
 
-    /// A field, if it is present and has this type. The server judges the others.
+    /// Returns a field, if it is present and has this type. Validation is left to the server.
     pub(crate) fn get<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         serde_json::from_str(self.fields.get(name)?.get()).ok()
     }
@@ -123,7 +123,7 @@ impl RawRequest {
         self.get("stream") == Some(true)
     }
 
-    /// Hashes the fields that are about delivery.
+    /// Hashes the fields that only affect delivery: `stream` and `stream_options`.
     pub(crate) fn hash_delivery(&self, hasher: &mut blake3::Hasher) {
         let options = self
             .fields
@@ -152,7 +152,8 @@ impl RawRequest {
         body.to_string().into_bytes()
     }
 
-    /// The request that makes a server compute the prompt and store it for another; `None` if the client hands over by itself.
+    /// Returns the request that makes a server compute the prompt and store it for another; `None` if that does not apply, as when
+    /// the client arranges the transfer itself.
     pub(super) fn for_prefill(&self) -> Option<Self> {
         if self.api == Api::Embeddings
             || self.server.is_some()
@@ -190,7 +191,7 @@ impl RawRequest {
             .filter_map(|name| Some(self.fields.get(name)?.get()))
     }
 
-    /// Hashes every field that is not about delivery.
+    /// Hashes every field except `stream` and `stream_options`.
     pub(crate) fn hash(&self, hasher: &mut blake3::Hasher) {
         for (name, value) in &self.fields {
             if !matches!(name.as_str(), "stream" | "stream_options") {
@@ -201,7 +202,7 @@ impl RawRequest {
         }
     }
 
-    /// The bytes to send. The node's salt replaces the client's, and a stream asks for its usage, which quotas need.
+    /// Returns the bytes to send. The node's salt replaces the client's, and a stream requests its usage, which quotas need.
     pub(super) fn body(&self, salt: Option<&str>) -> Vec<u8> {
         let salt = salt.and_then(|salt| to_raw_value(salt).ok());
         let mut options: serde_json::Map<String, Value> =
@@ -243,7 +244,7 @@ mod tests {
     use crate::backend::ChatRole;
 
     #[test]
-    fn a_built_request_has_what_was_asked_and_no_more() {
+    fn built_request_has_only_the_requested_fields() {
         let body = |prompt, sampling, salt| -> Value {
             serde_json::from_slice(&RawRequest::of("m", &prompt, sampling).body(salt)).unwrap()
         };

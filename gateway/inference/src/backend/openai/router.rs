@@ -1,6 +1,6 @@
 //! Chooses the server with the earliest predicted first token. A pure state machine: the time is an argument.
 //!
-//! What it knows of caches and speeds follows from [`Event`]s, which nodes exchange. Load is exchanged as it stands.
+//! Its estimates of caches and speeds are derived from [`Event`]s, which nodes exchange. Load is exchanged as current values.
 
 #[cfg(test)]
 mod tests;
@@ -16,7 +16,7 @@ use super::prefix::{Cache, Match, Prefixes};
 const WORK_WEIGHT: f64 = 3.0;
 /// When every server has a queue, the delay reaches many more requests. This weight is added then, and fades with each idle server.
 const SATURATION_WEIGHT: f64 = 16.0;
-/// Loading from the shared cache, in percent of computing: on the machine that computed the prefix, and on another.
+/// The cost of loading from the shared cache, in percent of computing: on the machine that computed the prefix, and on another.
 const LOAD_PERCENT: (u64, u64) = (5, 15);
 /// The prefill speed until one is measured: 10 000 tokens a second.
 const BYTES_PER_MS: f64 = 40.0;
@@ -65,16 +65,16 @@ pub(super) struct Load {
     pub(super) active: u32,
 }
 
-/// By server.
+/// The load of each server, by server.
 pub(super) type Loads = BTreeMap<u64, Load>;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Choice {
     /// The position among the candidates.
     pub(super) index: usize,
-    /// The bytes that no cache holds for it.
+    /// The prompt bytes that neither the server's cache nor the shared cache holds.
     pub(super) uncached: u64,
-    /// The bytes to compute there, and the equivalent of those to load.
+    /// The bytes that the server must compute, plus the equivalent cost of those it must load.
     work: u64,
     pub(super) reason: &'static str,
     address: Address,
@@ -146,7 +146,7 @@ impl Router {
     }
 
     /// Assumes that the servers share a cache, until their responses show otherwise.
-    pub(super) const fn note_connectors(&mut self) {
+    pub(super) const fn assume_shared_cache(&mut self) {
         if !self.has_connectors {
             (self.has_connectors, self.shared.capacity) = (true, u64::MAX);
         }
@@ -178,7 +178,7 @@ impl Router {
         loads
     }
 
-    /// The milliseconds that these servers take for a byte.
+    /// Returns the average prefill time of these servers, in milliseconds per byte.
     fn pace<'a>(servers: impl Iterator<Item = &'a Server>) -> f64 {
         let add = |(ms, bytes), it: &Server| (ms + it.timed_ms, bytes + it.timed_bytes);
         let (ms, bytes) = servers.fold((1.0, BYTES_PER_MS), add);
@@ -379,7 +379,7 @@ impl Router {
 
 /// The bytes that a server would compute, or the equivalent of loading them, and the reason to choose it.
 fn work(bytes: u64, own: &Match, shared: &Match, host: u64) -> (u64, &'static str) {
-    // What seems evicted counts a little, so that a capacity that was estimated too low gets corrected.
+    // A prefix that seems evicted still counts a little, so that an underestimated capacity gets corrected.
     let cached = own.held + own.given.saturating_sub(own.held) / 4;
     let percent = if shared.host == host {
         LOAD_PERCENT.0

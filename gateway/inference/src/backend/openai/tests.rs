@@ -18,36 +18,36 @@ use ultrakv_config::{OutboundSettings, TargetSettings};
 
 use super::*;
 
-/// What the next request gets, whichever server it goes to.
+/// The scripted response to the next request, whichever server gets it.
 #[derive(Clone, Copy)]
-enum Act {
-    /// These pieces, and what they cost.
-    Say(&'static [&'static str]),
-    /// This, and when it has been heard the connection ends.
+enum Action {
+    /// Streams these pieces, followed by the usage.
+    Stream(&'static [&'static str]),
+    /// Streams this text, and drops the connection once the caller has received it.
     BreakOff(&'static str),
-    /// The same in one object, as a server that does not stream.
+    /// Returns this text in one JSON object, like a server that does not stream.
     Whole(&'static str),
-    /// A refusal.
+    /// Returns an error with this status and message.
     Refuse(u16, &'static str),
 }
 
-/// What servers will do, and what they were asked.
+/// The scripted responses of the servers, and the requests that they received.
 #[derive(Clone)]
 struct Script {
-    /// Bytes of text that the present caller has been given.
-    heard: watch::Sender<usize>,
-    acts: Arc<Mutex<VecDeque<Act>>>,
-    asked: Arc<Mutex<Vec<(usize, Value)>>>,
+    /// Bytes of text that the current caller has received.
+    received: watch::Sender<usize>,
+    actions: Arc<Mutex<VecDeque<Action>>>,
+    requests: Arc<Mutex<Vec<(usize, Value)>>>,
 }
 
 impl Script {
-    fn play(&self, acts: &[Act]) {
-        self.asked.lock().clear();
-        *self.acts.lock() = acts.iter().copied().collect();
+    fn play(&self, actions: &[Action]) {
+        self.requests.lock().clear();
+        *self.actions.lock() = actions.iter().copied().collect();
     }
 
-    fn asked(&self) -> usize {
-        self.asked.lock().len()
+    fn requests(&self) -> usize {
+        self.requests.lock().len()
     }
 }
 
@@ -55,43 +55,43 @@ fn usage() -> Value {
     json!({"prompt_tokens": 9, "completion_tokens": 2, "prompt_tokens_details": {"cached_tokens": 4}})
 }
 
-fn answer(script: &Script, act: Act) -> Response {
+fn respond(script: &Script, action: Action) -> Response {
     let event = |value: &Value| Ok(Bytes::from(format!("data: {value}\n\n")));
-    let say = |pieces: &[&str]| -> Vec<Result<Bytes, std::io::Error>> {
+    let chunks_of_text = |pieces: &[&str]| -> Vec<Result<Bytes, std::io::Error>> {
         let piece = |text: &&str| event(&json!({"choices": [{"text": text}]}));
         pieces.iter().map(piece).collect()
     };
     let events = |body| ([("content-type", "text/event-stream")], body).into_response();
-    match act {
-        Act::Say(pieces) => {
-            let mut said = say(pieces);
-            said.push(event(
+    match action {
+        Action::Stream(pieces) => {
+            let mut streamed = chunks_of_text(pieces);
+            streamed.push(event(
                 &json!({"choices": [{"text": "", "finish_reason": "length"}]}),
             ));
-            said.push(event(&json!({"choices": [], "usage": usage()})));
-            said.push(Ok(Bytes::from_static(b"data: [DONE]\n\n")));
-            events(Body::from_stream(stream::iter(said)))
+            streamed.push(event(&json!({"choices": [], "usage": usage()})));
+            streamed.push(Ok(Bytes::from_static(b"data: [DONE]\n\n")));
+            events(Body::from_stream(stream::iter(streamed)))
         }
-        Act::BreakOff(text) => {
-            let mut heard = script.heard.subscribe();
+        Action::BreakOff(text) => {
+            let mut received = script.received.subscribe();
             let end = async move {
-                let _heard = heard.wait_for(|heard| *heard >= text.len()).await;
+                let _received = received.wait_for(|received| *received >= text.len()).await;
                 Err(std::io::Error::other("told to"))
             };
-            let said = if text.is_empty() {
+            let streamed = if text.is_empty() {
                 Vec::new()
             } else {
-                say(&[text])
+                chunks_of_text(&[text])
             };
             events(Body::from_stream(
-                stream::iter(said).chain(stream::once(end)),
+                stream::iter(streamed).chain(stream::once(end)),
             ))
         }
-        Act::Whole(text) => {
+        Action::Whole(text) => {
             let choice = json!({"text": text, "finish_reason": "stop"});
             axum::Json(json!({"choices": [choice], "usage": usage()})).into_response()
         }
-        Act::Refuse(status, message) => {
+        Action::Refuse(status, message) => {
             let status = StatusCode::from_u16(status).unwrap();
             (status, axum::Json(json!({"error": {"message": message}}))).into_response()
         }
@@ -103,9 +103,12 @@ async fn serve(number: usize, script: Script) -> TargetSettings {
     let url = format!("http://{}", listener.local_addr().unwrap());
     let completions = async move |State(script): State<Script>,
                                   axum::Json(body): axum::Json<Value>| {
-        script.asked.lock().push((number, body));
-        let act = script.acts.lock().pop_front();
-        answer(&script, act.unwrap_or(Act::Refuse(503, "nothing to say")))
+        script.requests.lock().push((number, body));
+        let action = script.actions.lock().pop_front();
+        respond(
+            &script,
+            action.unwrap_or(Action::Refuse(503, "nothing to say")),
+        )
     };
     let router = Router::new().route("/v1/completions", post(completions));
     tokio::spawn(async move { axum::serve(listener, router.with_state(script)).await });
@@ -118,9 +121,9 @@ async fn serve(number: usize, script: Script) -> TargetSettings {
 /// Two servers of one model.
 async fn servers(salted: bool) -> (Servers, Script) {
     let script = Script {
-        heard: watch::Sender::new(0),
-        acts: Arc::default(),
-        asked: Arc::default(),
+        received: watch::Sender::new(0),
+        actions: Arc::default(),
+        requests: Arc::default(),
     };
     let mut outbound = OutboundSettings::default();
     for (number, name) in ["left", "right"].into_iter().enumerate() {
@@ -141,11 +144,11 @@ async fn servers(salted: bool) -> (Servers, Script) {
 const GREEDY: f64 = 0.0;
 const FREE: f64 = 1.0;
 
-/// An answer, and the text that was handed out on the way.
-async fn ask(
+/// Sends a request, and returns its result and the text that was streamed.
+async fn generate(
     (servers, script): (&Servers, &Script),
     temperature: f64,
-) -> (Result<Answer, ProcessError>, String) {
+) -> (Result<ModelOutput, ProcessError>, String) {
     let sampling = Sampling {
         tokens_max: Some(2),
         temperature,
@@ -154,72 +157,78 @@ async fn ask(
         stop: Vec::new(),
     };
     let prompt = Prompt::Text("hello".to_owned());
-    let asked = UpstreamRequest {
+    let request = UpstreamRequest {
         prompt: &prompt,
         sampling: &sampling,
         salt: "salt",
         relayed: None,
     };
-    let mut said = String::new();
-    script.heard.send_replace(0);
-    let answer = servers.answer(asked, |heard| {
-        if let UpstreamEvent::Chunk(_, text) = heard {
-            said.push_str(text);
-            script.heard.send_replace(said.len());
+    let mut streamed = String::new();
+    script.received.send_replace(0);
+    let result = servers.generate(request, |event| {
+        if let UpstreamEvent::Chunk(_, text) = event {
+            streamed.push_str(text);
+            script.received.send_replace(streamed.len());
         }
     });
-    let answer = answer
+    let result = result
         .await
-        .map(|completed| completed.answer)
+        .map(|completed| completed.output)
         .map_err(|failure| match failure {
             Failure::Rejected(rejection) => ProcessError::Refused {
                 reason: rejection.message(),
             },
             Failure::Error(error) => error,
         });
-    (answer, said)
+    (result, streamed)
 }
 
 #[tokio::test]
-async fn an_answer_carries_the_servers_text_and_figures() {
+async fn output_has_the_servers_text_and_usage() {
     let (servers, script) = servers(true).await;
-    script.play(&[Act::Say(&["one ", "two"]), Act::Whole("one two")]);
+    script.play(&[Action::Stream(&["one ", "two"]), Action::Whole("one two")]);
     for finish in [Finish::Length, Finish::Stop] {
-        let (answer, said) = ask((&servers, &script), FREE).await;
-        let expected = Answer {
+        let (result, streamed) = generate((&servers, &script), FREE).await;
+        let expected = ModelOutput {
             text: "one two".to_owned(),
             prompt_tokens: 9,
             completion_tokens: 2,
             finish,
             reused_tokens: 4,
         };
-        assert_eq!((answer, said.as_str()), (Ok(expected), "one two"));
+        assert_eq!((result, streamed.as_str()), (Ok(expected), "one two"));
     }
-    let asked = script.asked.lock().clone();
-    assert_eq!(asked[0].0, asked[1].0, "equal prompts go to one server");
-    assert_eq!(asked[0].1["cache_salt"], "salt");
-    assert_eq!(asked[0].1["model"], "m");
+    let requests = script.requests.lock().clone();
+    assert_eq!(
+        requests[0].0, requests[1].0,
+        "equal prompts go to one server"
+    );
+    assert_eq!(requests[0].1["cache_salt"], "salt");
+    assert_eq!(requests[0].1["model"], "m");
 }
 
 #[tokio::test]
-async fn a_server_that_takes_no_salt_is_told_none() {
+async fn salt_is_not_sent_when_disabled() {
     let (servers, script) = servers(false).await;
-    script.play(&[Act::Say(&["one"])]);
-    ask((&servers, &script), FREE).await.0.expect("an answer");
-    assert_eq!(script.asked.lock()[0].1.get("cache_salt"), None);
+    script.play(&[Action::Stream(&["one"])]);
+    generate((&servers, &script), FREE)
+        .await
+        .0
+        .expect("an answer");
+    assert_eq!(script.requests.lock()[0].1.get("cache_salt"), None);
 }
 
 #[tokio::test]
-async fn another_server_answers_when_one_is_away_and_is_asked_first_from_then_on() {
+async fn request_fails_over_and_the_working_server_is_then_tried_first() {
     let (servers, script) = servers(true).await;
-    let away = Act::Refuse(503, "starting");
-    let yes = Act::Say(&["yes"]);
-    script.play(&[away, Act::BreakOff(""), yes, yes]);
+    let unavailable = Action::Refuse(503, "starting");
+    let yes = Action::Stream(&["yes"]);
+    script.play(&[unavailable, Action::BreakOff(""), yes, yes]);
     for _ in 0..2 {
-        assert_eq!(ask((&servers, &script), FREE).await.1, "yes");
+        assert_eq!(generate((&servers, &script), FREE).await.1, "yes");
     }
     let order: Vec<usize> = script
-        .asked
+        .requests
         .lock()
         .iter()
         .map(|(number, _)| *number)
@@ -229,50 +238,53 @@ async fn another_server_answers_when_one_is_away_and_is_asked_first_from_then_on
 }
 
 #[tokio::test]
-async fn a_broken_answer_goes_on_elsewhere_only_where_it_must_be_the_same() {
+async fn broken_response_resumes_elsewhere_only_if_reproducible() {
     let (servers, script) = servers(true).await;
-    let broken = Act::BreakOff("one t");
-    script.play(&[broken, Act::Say(&["on", "e two", " three"])]);
-    let (answer, said) = ask((&servers, &script), GREEDY).await;
-    assert_eq!(said, "one two three");
-    assert_eq!(answer.expect("an answer").text, said);
+    let broken = Action::BreakOff("one t");
+    script.play(&[broken, Action::Stream(&["on", "e two", " three"])]);
+    let (result, streamed) = generate((&servers, &script), GREEDY).await;
+    assert_eq!(streamed, "one two three");
+    assert_eq!(result.expect("an answer").text, streamed);
 
-    script.play(&[broken, Act::Say(&["one two"])]);
+    script.play(&[broken, Action::Stream(&["one two"])]);
     assert_eq!(
-        ask((&servers, &script), FREE).await.0,
+        generate((&servers, &script), FREE).await.0,
         Err(ProcessError::Lost)
     );
-    assert_eq!(script.asked(), 1, "chance would say something else");
+    assert_eq!(script.requests(), 1, "chance would say something else");
 
-    script.play(&[broken, Act::Say(&["one more"])]);
-    let (answer, said) = ask((&servers, &script), GREEDY).await;
-    assert_eq!((answer, said.as_str()), (Err(ProcessError::Lost), "one t"));
-
-    script.play(&[broken, Act::Say(&["one"])]);
+    script.play(&[broken, Action::Stream(&["one more"])]);
+    let (result, streamed) = generate((&servers, &script), GREEDY).await;
     assert_eq!(
-        ask((&servers, &script), GREEDY).await.0,
+        (result, streamed.as_str()),
+        (Err(ProcessError::Lost), "one t")
+    );
+
+    script.play(&[broken, Action::Stream(&["one"])]);
+    assert_eq!(
+        generate((&servers, &script), GREEDY).await.0,
         Err(ProcessError::Lost),
         "it ends too early"
     );
 }
 
 #[tokio::test]
-async fn what_is_wrong_with_a_request_is_told_in_the_servers_words_and_asked_once() {
+async fn invalid_request_returns_the_servers_message_without_a_retry() {
     let (servers, script) = servers(true).await;
-    script.play(&[Act::Refuse(400, "at most 5 tokens")]);
+    script.play(&[Action::Refuse(400, "at most 5 tokens")]);
     let reason = "at most 5 tokens".to_owned();
-    let refused = ask((&servers, &script), FREE).await.0;
+    let refused = generate((&servers, &script), FREE).await.0;
     assert_eq!(refused, Err(ProcessError::Refused { reason }));
-    assert_eq!(script.asked(), 1);
+    assert_eq!(script.requests(), 1);
 }
 
 #[tokio::test]
-async fn when_all_are_away_the_caller_is_told_so() {
+async fn request_fails_when_all_servers_are_unavailable() {
     let (servers, script) = servers(true).await;
     script.play(&[]);
     assert_eq!(
-        ask((&servers, &script), FREE).await.0,
+        generate((&servers, &script), FREE).await.0,
         Err(ProcessError::ServersAway)
     );
-    assert_eq!(script.asked(), 6, "two servers, three rounds");
+    assert_eq!(script.requests(), 6, "two servers, three rounds");
 }

@@ -1,4 +1,4 @@
-//! Test doubles: a model with four-token blocks that pauses where a test asks, and a store that fails on demand.
+//! Test doubles: a model with four-token blocks that pauses on demand, and a store that fails on demand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -24,7 +24,7 @@ const WIDTH: usize = 4;
 const CONTEXT_TOKENS: usize = 64;
 const BLOCK_BYTES: usize = 64;
 
-/// Where a test holds a generation.
+/// A gate at which a test pauses generations.
 #[derive(Debug, Default)]
 pub(super) struct Turnstile {
     closed: Mutex<bool>,
@@ -163,7 +163,7 @@ struct FakeGeneration {
     tokens: Vec<u32>,
 }
 
-/// The "K/V" of a block is what it was computed from, so that a wrong block cannot pass for a right one.
+/// Derives a block's fake K/V from the tokens up to its end, so that a wrong block is detected.
 fn payload(tokens: &[u32], index: usize) -> Vec<u8> {
     let digest = |part: u8| {
         let mut hash = blake3::Hasher::new();
@@ -245,24 +245,24 @@ impl Generation for FakeGeneration {
 
 type Table<K, V> = Arc<Mutex<BTreeMap<(EffectiveDomain, K), V>>>;
 
-/// A store of services `a`, `b`, and `left` and `right` that share.
+/// A store with the isolated services `a` and `b`, and the services `left` and `right`, which share a domain.
 #[derive(Debug, Default)]
 pub(super) struct FakeStore {
     pub(super) blocks: Table<BlockKey, CachedBlock>,
     pub(super) entries: Table<Vec<u8>, Bytes>,
     pub(super) kept: Table<Vec<u8>, (Bytes, u64)>,
-    pub(super) in_doubt: AtomicBool,
+    pub(super) is_unavailable: AtomicBool,
     pub(super) full: AtomicBool,
     pub(super) puts_offered: Arc<AtomicUsize>,
-    /// Tokens that were taken out of quotas.
-    pub(super) tokens_paid: AtomicU64,
-    /// Seconds until a quota has something again; 0 while it has.
+    /// Tokens that were charged to quotas.
+    pub(super) tokens_charged: AtomicU64,
+    /// Seconds until the quota has tokens again; 0 while it has some.
     pub(super) quota_empty_s: AtomicU64,
 }
 
 impl FakeStore {
-    fn doubt(&self) -> Result<(), CacheUnavailable> {
-        if self.in_doubt.load(Ordering::SeqCst) {
+    fn check_available(&self) -> Result<(), CacheUnavailable> {
+        if self.is_unavailable.load(Ordering::SeqCst) {
             Err(CacheUnavailable("told_to"))
         } else {
             Ok(())
@@ -270,7 +270,7 @@ impl FakeStore {
     }
 
     /// Makes every stored block claim another layout, as an older node's might.
-    pub(super) fn spoil(&self) {
+    pub(super) fn corrupt_layouts(&self) {
         for block in self.blocks.lock().values_mut() {
             block.header.layout.dtype = Dtype::F16;
         }
@@ -313,7 +313,7 @@ impl Store for FakeStore {
         _rate: Rate,
         tokens: u32,
     ) -> BoxFuture<'static, Option<Duration>> {
-        self.tokens_paid
+        self.tokens_charged
             .fetch_add(u64::from(tokens), Ordering::SeqCst);
         let seconds = self.quota_empty_s.load(Ordering::SeqCst);
         let wait = (seconds > 0).then(|| Duration::from_secs(seconds));
@@ -330,7 +330,7 @@ impl Store for FakeStore {
         let found = chain
             .iter()
             .map_while(|at| blocks.get(&(domain.effective, at.key)).cloned());
-        let found = self.doubt().map(|()| found.collect());
+        let found = self.check_available().map(|()| found.collect());
         async move { found }.boxed()
     }
 
@@ -343,8 +343,8 @@ impl Store for FakeStore {
     ) -> BoxFuture<'static, Result<bool, CacheUnavailable>> {
         self.puts_offered.fetch_add(1, Ordering::SeqCst);
         assert_eq!(block.payload.len(), BLOCK_BYTES);
-        if let Err(doubt) = self.doubt() {
-            return async move { Err(doubt) }.boxed();
+        if let Err(error) = self.check_available() {
+            return async move { Err(error) }.boxed();
         }
         if self.full.load(Ordering::SeqCst) {
             return async { Ok(false) }.boxed();
@@ -366,7 +366,7 @@ impl Store for FakeStore {
         _deadline: Deadline,
     ) -> BoxFuture<'static, Result<Option<Bytes>, CacheUnavailable>> {
         let found = self.entries.lock().get(&(domain.effective, key)).cloned();
-        let found = self.doubt().map(|()| found);
+        let found = self.check_available().map(|()| found);
         async move { found }.boxed()
     }
 
@@ -377,7 +377,7 @@ impl Store for FakeStore {
         _deadline: Deadline,
     ) -> BoxFuture<'static, Result<Option<(Bytes, u64)>, EntryError>> {
         let found = self.kept.lock().get(&(domain.effective, key)).cloned();
-        let found = self.doubt().map(|()| found);
+        let found = self.check_available().map(|()| found);
         async move { found.map_err(|_| EntryError::Unavailable) }.boxed()
     }
 
@@ -406,7 +406,7 @@ impl Store for FakeStore {
         entry: NewEntry,
         _deadline: Deadline,
     ) -> BoxFuture<'static, Result<(), CacheUnavailable>> {
-        let stored = self.doubt();
+        let stored = self.check_available();
         if stored.is_ok() {
             self.entries
                 .lock()

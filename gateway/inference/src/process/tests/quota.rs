@@ -12,7 +12,7 @@ use ultrakv_gateway_core::outbound::Outbound;
 use super::*;
 use crate::backend::Servers;
 
-fn frugal() -> Caller {
+fn caller_with_quota() -> Caller {
     let scopes = Scopes::among(["a:write", "rate:500tokens/day"]).unwrap();
     Caller {
         scopes: scopes.into(),
@@ -21,63 +21,71 @@ fn frugal() -> Caller {
 }
 
 #[tokio::test]
-async fn a_quota_of_tokens_pays_for_what_is_computed_and_for_nothing_else() {
+async fn token_quota_is_charged_only_for_computed_tokens() {
     let rig = rig().await;
-    let caller = frugal();
-    let ask = async |request: ProcessRequest| {
+    let caller = caller_with_quota();
+    let run = async |request: ProcessRequest| {
         let deadline = rig.clock.deadline(WITHIN);
         rig.processor.run(&caller, request, deadline).await
     };
-    let paid = || rig.store.tokens_paid.load(Ordering::SeqCst);
-    ask(request(TEXT)).await.unwrap();
-    eventually(|| paid() == 21 + 6).await;
-    assert_eq!(ask(request(TEXT)).await.unwrap().cache, CacheUse::Response);
-    ask(fresh(TEXT)).await.unwrap();
-    eventually(|| paid() == 27 + 1 + 6).await;
+    let charged = || rig.store.tokens_charged.load(Ordering::SeqCst);
+    run(request(TEXT)).await.unwrap();
+    eventually(|| charged() == 21 + 6).await;
+    assert_eq!(run(request(TEXT)).await.unwrap().cache, CacheUse::Response);
+    run(fresh(TEXT)).await.unwrap();
+    eventually(|| charged() == 27 + 1 + 6).await;
 
     rig.store.quota_empty_s.store(7, Ordering::SeqCst);
-    let found = ask(request(TEXT)).await.unwrap();
+    let found = run(request(TEXT)).await.unwrap();
     assert_eq!(
         found.cache,
         CacheUse::Response,
         "what is found costs nothing"
     );
-    let refused = ask(request("another text")).await.unwrap_err();
-    let room_in = Duration::from_secs(7);
-    assert_eq!(refused, ProcessError::QuotaUsedUp { room_in });
-    rig.answer("a", request("another text")).await;
-    assert_eq!(paid(), 34, "others have no quota");
+    let refused = run(request("another text")).await.unwrap_err();
+    let retry_after = Duration::from_secs(7);
+    assert_eq!(
+        refused,
+        ProcessError::QuotaUsedUp {
+            room_in: retry_after
+        }
+    );
+    rig.run_ok("a", request("another text")).await;
+    assert_eq!(charged(), 34, "others have no quota");
     assert_eq!(rig.processor.stats().errors, 1);
 }
 
 #[tokio::test]
-async fn whoever_leaves_pays_for_what_was_computed_until_then() {
+async fn caller_that_leaves_is_charged_for_the_tokens_computed_so_far() {
     let rig = rig().await;
-    let caller = frugal();
+    let caller = caller_with_quota();
     let deadline = rig.clock.deadline(WITHIN);
     let opened = rig.processor.open(&caller, request(TEXT), deadline).await;
     let mut stream = opened.unwrap();
     assert!(matches!(stream.next().await, Ok(ProcessEvent::Delta(_))));
     drop(stream);
-    eventually(|| rig.store.tokens_paid.load(Ordering::SeqCst) > 21).await;
+    eventually(|| rig.store.tokens_charged.load(Ordering::SeqCst) > 21).await;
 }
 
 #[tokio::test]
-async fn whoever_leaves_in_the_middle_of_its_prompt_pays_for_the_part_that_was_read() {
+async fn caller_that_leaves_during_prefill_is_charged_for_the_computed_part() {
     let rig = rig().await;
     rig.model.turnstile.close();
     let deadline = rig.clock.deadline(WITHIN);
-    let opened = rig.processor.open(&frugal(), request(TEXT), deadline).await;
+    let opened = rig
+        .processor
+        .open(&caller_with_quota(), request(TEXT), deadline)
+        .await;
     rig.held(1).await;
     drop(opened.unwrap());
     rig.model.turnstile.open();
     eventually(|| rig.processor.stats().generations_cancelled == 1).await;
     let chunk = u64::from(BLOCK_TOKENS);
-    eventually(|| rig.store.tokens_paid.load(Ordering::SeqCst) == chunk).await;
+    eventually(|| rig.store.tokens_charged.load(Ordering::SeqCst) == chunk).await;
 }
 
-/// The same path over a server at this address, which answers in the model's place.
-fn asking(rig: &Rig, address: SocketAddr) -> Processor {
+/// Returns the same pipeline with a model server at this address instead of the in-process model.
+fn with_server(rig: &Rig, address: SocketAddr) -> Processor {
     let mut outbound = OutboundSettings::default();
     let target = TargetSettings {
         url: Some(format!("http://{address}").parse().unwrap()),
@@ -90,7 +98,7 @@ fn asking(rig: &Rig, address: SocketAddr) -> Processor {
         ..ModelSettings::default()
     };
     let servers = Servers::new(&settings, &outbound).unwrap().unwrap();
-    Processor::over(
+    Processor::from_parts(
         Arc::<FakeStore>::clone(&rig.store),
         Model::Servers(Arc::new(servers)),
         (rig.admission.clone(), Services::default()),
@@ -99,24 +107,28 @@ fn asking(rig: &Rig, address: SocketAddr) -> Processor {
 }
 
 #[tokio::test]
-async fn whoever_leaves_a_server_before_its_first_word_pays_for_the_prompt_that_it_reads() {
+async fn caller_that_leaves_before_the_servers_first_token_is_charged_for_the_prompt() {
     let rig = rig().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let processor = asking(&rig, address);
+    let processor = with_server(&rig, address);
     let deadline = rig.clock.deadline(WITHIN);
-    let paid = || rig.store.tokens_paid.load(Ordering::SeqCst);
+    let charged = || rig.store.tokens_charged.load(Ordering::SeqCst);
 
-    let opened = processor.open(&frugal(), request(TEXT), deadline).await;
+    let opened = processor
+        .open(&caller_with_quota(), request(TEXT), deadline)
+        .await;
     let (mut socket, _) = listener.accept().await.unwrap();
     assert!(socket.read(&mut [0; 1_024]).await.unwrap() > 0);
-    assert_eq!(paid(), 0);
+    assert_eq!(charged(), 0);
     drop(opened.unwrap());
-    // Four bytes are taken for a token.
-    eventually(|| paid() == 21 / 4).await;
+    // The estimate is four bytes per token.
+    eventually(|| charged() == 21 / 4).await;
 
     drop((socket, listener));
-    let away = processor.run(&frugal(), request(TEXT), deadline).await;
-    assert_eq!(away.unwrap_err(), ProcessError::ServersAway);
-    assert_eq!(paid(), 21 / 4, "nobody has read it");
+    let unavailable = processor
+        .run(&caller_with_quota(), request(TEXT), deadline)
+        .await;
+    assert_eq!(unavailable.unwrap_err(), ProcessError::ServersAway);
+    assert_eq!(charged(), 21 / 4, "nobody has read it");
 }

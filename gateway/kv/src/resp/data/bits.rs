@@ -18,7 +18,7 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
                 Some(at_least(0, offset, invalid)?).filter(|it| u32::try_from(*it).is_ok());
             let offset = offset.ok_or_else(|| Reply::error(invalid))?;
             let mask = 0x80_u8 >> (offset % 8);
-            let new = match new.first().map(|word| &**word) {
+            let new = match new.first().map(|arg| &**arg) {
                 None => None,
                 Some(b"0") => Some(0),
                 Some(b"1") => Some(mask),

@@ -61,12 +61,12 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
             }
             Ok(Reply::flag(is_copied))
         }
-        ("memory", [word, key, ..]) if keyword(word) == "usage" => {
+        ("memory", [arg, key, ..]) if keyword(arg) == "usage" => {
             let overhead = usize::try_from(ENTRY_OVERHEAD_BYTES).unwrap_or(0) + key.len();
             let bytes = snapshot.value(key).map(|it| it.data.encode().len());
             Ok(bytes.map_or(Reply::Null, |bytes| Reply::count(overhead + bytes)))
         }
-        ("memory", [word, ..]) => Err(unknown_subcommand(name, word)),
+        ("memory", [arg, ..]) => Err(unknown_subcommand(name, arg)),
         _ => Err(syntax()),
     }
 }
@@ -79,8 +79,8 @@ pub(in crate::resp) fn target(command: &Command, current: u8) -> Outcome<(Name, 
         _ => return Err(syntax()),
     };
     let (mut index, mut replaces) = (current, false);
-    while let Some(word) = options.next() {
-        match keyword(word).as_str() {
+    while let Some(arg) = options.next() {
+        match keyword(arg).as_str() {
             "replace" => replaces = true,
             "db" => index = database(options.next().ok_or_else(syntax)?)?,
             _ => return Err(syntax()),
@@ -110,7 +110,7 @@ impl Snapshot {
         }
     }
 
-    /// Returns whether that changed anything.
+    /// Sets or removes the expiry time. Returns whether that changed anything.
     pub(super) fn set_expiry(&mut self, key: &Bytes, expires: Option<i64>) -> Outcome<bool> {
         if self
             .value(key)
@@ -125,13 +125,13 @@ impl Snapshot {
 
     fn expire(&mut self, name: &str, key: &Bytes, time: &[u8], flags: &[Bytes]) -> Outcome {
         let (mut nx, mut xx, mut gt, mut lt) = (false, false, false, false);
-        for word in flags {
-            match keyword(word).as_str() {
+        for arg in flags {
+            match keyword(arg).as_str() {
                 "nx" => nx = true,
                 "xx" => xx = true,
                 "gt" => gt = true,
                 "lt" => lt = true,
-                _ => return Err(Reply::error(format!("Unsupported option {}", shown(word)))),
+                _ => return Err(Reply::error(format!("Unsupported option {}", shown(arg)))),
             }
         }
         if (nx && (xx || gt || lt)) || (gt && lt) {

@@ -105,9 +105,9 @@ fn edit(list: &mut List, name: &str, arguments: &[Bytes]) -> Outcome {
     Ok(Reply::count(list.len()))
 }
 
-fn is_left(word: &str) -> Outcome<bool> {
-    match word {
-        "left" | "right" => Ok(word == "left"),
+fn is_left(arg: &str) -> Outcome<bool> {
+    match arg {
+        "left" | "right" => Ok(arg == "left"),
         _ => Err(syntax()),
     }
 }
@@ -127,7 +127,7 @@ fn pop(list: &mut List, is_left: bool, count: usize) -> Vec<Bytes> {
     std::iter::from_fn(one).take(count).collect()
 }
 
-/// Each list comes with whether its left end is meant.
+/// Moves one element between lists. Each key is paired with whether to use its left end.
 fn transfer(snapshot: &mut Snapshot, from: (&Bytes, bool), to: (&Bytes, bool)) -> Outcome {
     let source = snapshot.get::<List>(from.0)?;
     let Some(element) = if from.1 {
@@ -150,10 +150,10 @@ fn transfer(snapshot: &mut Snapshot, from: (&Bytes, bool), to: (&Bytes, bool)) -
 fn find(list: &List, element: &Bytes, options: &[Bytes]) -> Outcome {
     let (mut rank, mut count, mut compared) = (1, None, 0);
     for option in options.chunks(2) {
-        let [word, value] = option else {
+        let [arg, value] = option else {
             return Err(syntax());
         };
-        match keyword(word).as_str() {
+        match keyword(arg).as_str() {
             "rank" => rank = number(value)?,
             "count" => count = Some(at_least(0, value, "COUNT can't be negative")?),
             "maxlen" => compared = at_least(0, value, "MAXLEN can't be negative")?,

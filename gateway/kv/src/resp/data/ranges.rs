@@ -17,7 +17,7 @@ enum By {
     Member,
 }
 
-/// What `ZRANGE` and its older forms select.
+/// The members that `ZRANGE` or one of its older forms selects.
 pub(super) struct Selection {
     /// The ranks, in ascending order.
     pub(super) ranks: Range<usize>,
@@ -37,8 +37,8 @@ impl Selection {
         let is_general = matches!(name, "zrange" | "zrangestore");
         let (mut is_reversed, mut has_scores, mut limit) = (name.starts_with("zrev"), false, None);
         let mut options = options.iter();
-        while let Some(word) = options.next() {
-            match keyword(word).as_str() {
+        while let Some(arg) = options.next() {
+            match keyword(arg).as_str() {
                 "withscores" if name != "zrangestore" => has_scores = true,
                 "rev" if is_general && !is_reversed => is_reversed = true,
                 "byscore" if is_general && by == By::Rank => by = By::Score,
@@ -69,7 +69,7 @@ impl Selection {
         })
     }
 
-    /// The members and their scores, in the order that was asked for.
+    /// Returns the selected members and their scores, in the requested order.
     pub(super) fn of<'a>(&self, members: &'a SortedSet) -> Vec<(&'a Bytes, &'a f64)> {
         let mut found = Vec::from_iter(members.get_range(self.ranks.clone()).into_iter().flatten());
         if self.is_reversed {

@@ -12,7 +12,7 @@ use crate::resp::snapshot::{Snapshot, wrong_type};
 use crate::resp::value::{Data, SortedSet, sort};
 use crate::resp::{Outcome, Reply};
 
-/// The most members that one union, intersection or difference looks at.
+/// The maximum number of input members for one union, intersection or difference.
 const COMBINED_MAX: usize = 4 << 20;
 
 pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outcome {
@@ -49,10 +49,9 @@ pub(in crate::resp) fn read(snapshot: &mut Snapshot, command: &Command) -> Outco
             });
             match options {
                 [] => Ok(rank.unwrap_or(Reply::Null)),
-                [word] if keyword(word) == "withscore" => Ok(rank
-                    .map_or(Reply::NullArray, |rank| {
-                        Reply::Array(vec![rank, score(member)])
-                    })),
+                [arg] if keyword(arg) == "withscore" => Ok(rank.map_or(Reply::NullArray, |rank| {
+                    Reply::Array(vec![rank, score(member)])
+                })),
                 [_] => Err(syntax()),
                 _ => Err(arity(name)),
             }
@@ -151,7 +150,7 @@ fn pop(members: &mut SortedSet, is_min: bool, count: usize) -> Vec<[Reply; 2]> {
     members.drain(length - count..).rev().map(pair).collect()
 }
 
-/// `ZMPOP`.
+/// Runs `ZMPOP`.
 fn pop_first(snapshot: &mut Snapshot, arguments: &[Bytes]) -> Outcome {
     let (keys, end, count) = multi_pop(arguments)?;
     if !matches!(end.as_str(), "min" | "max") {
@@ -176,8 +175,8 @@ fn pop_first(snapshot: &mut Snapshot, arguments: &[Bytes]) -> Outcome {
 fn add(members: &mut SortedSet, mut arguments: &[Bytes]) -> Outcome {
     const FLAGS: [&str; 6] = ["nx", "xx", "gt", "lt", "ch", "incr"];
     let mut given = Vec::new();
-    while let Some((word, rest)) = arguments.split_first()
-        && let Some(flag) = FLAGS.into_iter().find(|it| *it == keyword(word))
+    while let Some((arg, rest)) = arguments.split_first()
+        && let Some(flag) = FLAGS.into_iter().find(|it| *it == keyword(arg))
     {
         given.push(flag);
         arguments = rest;
@@ -229,7 +228,7 @@ struct Combination {
 }
 
 impl Combination {
-    fn parse(name: &str, keys: usize, mut words: &[Bytes]) -> Outcome<Self> {
+    fn parse(name: &str, keys: usize, mut args: &[Bytes]) -> Outcome<Self> {
         let mut options = Self {
             weights: vec![1.0; keys],
             aggregate: |one, other| one + other,
@@ -237,21 +236,21 @@ impl Combination {
             limit: usize::MAX,
         };
         if name == "zintercard" {
-            options.limit = limit(std::mem::take(&mut words))?;
+            options.limit = limit(std::mem::take(&mut args))?;
         }
         let has_weights = !name.starts_with("zdiff");
-        while let Some(word) = words.split_off_first() {
-            match keyword(word).as_str() {
+        while let Some(arg) = args.split_off_first() {
+            match keyword(arg).as_str() {
                 "withscores" if !name.ends_with("store") => options.has_scores = true,
                 "weights" if has_weights => {
-                    let weights = words.split_off(..keys).ok_or_else(syntax)?;
+                    let weights = args.split_off(..keys).ok_or_else(syntax)?;
                     let weights: Option<_> = weights.iter().map(|it| parse_float(it)).collect();
                     options.weights =
                         weights.ok_or_else(|| Reply::error("weight value is not a float"))?;
                 }
                 "aggregate" if has_weights => {
                     options.aggregate =
-                        match words.split_off_first().map(|it| keyword(it)).as_deref() {
+                        match args.split_off_first().map(|it| keyword(it)).as_deref() {
                             Some("sum") => |one, other| one + other,
                             Some("min") => f64::min,
                             Some("max") => f64::max,

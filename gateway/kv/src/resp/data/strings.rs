@@ -98,7 +98,7 @@ impl Snapshot {
         self.write(self.name(key), Some(value))
     }
 
-    /// Returns whether the condition held.
+    /// Sets the string if the condition holds, and returns whether it did.
     fn set(&mut self, key: &Bytes, bytes: &Bytes, options: Options<'_>) -> Outcome<bool> {
         let old = self.value(key);
         let holds = match options.condition {

@@ -11,16 +11,16 @@ const DEPTH_MAX: usize = 64;
 /// The longest status or error.
 const LINE_BYTES_MAX: usize = 4 << 10;
 
-pub(super) fn to_words(values: &[Value]) -> Outcome<Vec<Bytes>> {
+pub(super) fn to_args(values: &[Value]) -> Outcome<Vec<Bytes>> {
     if values.is_empty() {
         return Err(Reply::error(
             "Please specify at least one argument for this call",
         ));
     }
     let mut left = MEMORY_BYTES_MAX;
-    let word = |value: &Value| match value {
+    let to_arg = |value: &Value| match value {
         Value::String(text) => {
-            // One string can be given many times.
+            // One string can be passed many times, so the total is limited.
             left = left
                 .checked_sub(text.as_bytes().len())
                 .ok_or_else(super::stopped)?;
@@ -32,10 +32,10 @@ pub(super) fn to_words(values: &[Value]) -> Outcome<Vec<Bytes>> {
             "Command arguments must be strings or integers",
         )),
     };
-    values.iter().map(word).collect()
+    values.iter().map(to_arg).collect()
 }
 
-/// Creating strings whose hashes collide takes quadratic time, hence `is_stopped`.
+/// Converts a reply to a Lua value. Polls `is_stopped`, because creating strings whose hashes collide takes quadratic time.
 pub(super) fn to_lua(
     lua: &Lua,
     reply: Reply,
@@ -66,7 +66,7 @@ pub(super) fn to_lua(
     }
 }
 
-/// None if the reply would exceed the limit on memory, which tables that share their elements can.
+/// Converts a Lua value to a reply. Returns `None` if it would exceed the memory limit, which can happen when tables share elements.
 pub(super) fn to_reply(value: &Value) -> Option<Reply> {
     Converter {
         left: MEMORY_BYTES_MAX,

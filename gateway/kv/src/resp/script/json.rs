@@ -5,7 +5,7 @@ use std::fmt;
 use mlua::{Lua, Value};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-/// The value, or nil and the error.
+/// Returns the decoded value, or nil and the error message.
 pub(super) fn decode(
     lua: &Lua,
     text: &[u8],

@@ -18,30 +18,30 @@ use crate::resp::{Outcome, Reply};
 
 const SANDBOX: &str = include_str!("sandbox.lua");
 
-/// One instruction can copy a string of the largest size.
+/// Instructions between two deadline checks. It is small because one instruction can copy a string of the largest size.
 const INSTRUCTIONS_PER_CHECK: u32 = 100;
 
 pub(super) struct Job {
     pub(super) source: Bytes,
     /// `KEYS`, then `ARGV`.
-    pub(super) words: Vec<Bytes>,
+    pub(super) args: Vec<Bytes>,
     pub(super) key_count: usize,
     pub(super) clock: Clock,
     pub(super) deadline: Deadline,
-    /// Each command that is sent gets one answer, unless the transaction has ended.
+    /// Sends the script's commands. Each gets one reply, unless the transaction has ended.
     pub(super) calls: Sender<Vec<Bytes>>,
-    pub(super) answers: Receiver<Reply>,
+    pub(super) replies: Receiver<Reply>,
 }
 
-/// The words of a first line such as `#!lua flags=no-writes`, and the rest.
+/// Splits a script into a first line such as `#!lua flags=no-writes`, and the rest.
 fn split_header(source: &[u8]) -> (&[u8], &[u8]) {
     let end = memchr::memchr(b'\n', source).filter(|_| source.starts_with(b"#!lua"));
     source.split_at(end.unwrap_or(0))
 }
 
 pub(super) fn declares_no_writes(source: &[u8]) -> bool {
-    let mut words = split_header(source).0.split(|byte| b" =,\r".contains(byte));
-    words.any(|word| word == b"no-writes")
+    let mut flags = split_header(source).0.split(|byte| b" =,\r".contains(byte));
+    flags.any(|flag| flag == b"no-writes")
 }
 
 fn interpreter() -> mlua::Result<Lua> {
@@ -91,19 +91,19 @@ impl Job {
     }
 
     fn call(self, lua: &Lua, script: Function) -> mlua::Result<(String, Value)> {
-        let (clock, deadline, calls, answers) =
-            (self.clock, self.deadline, self.calls, self.answers);
+        let (clock, deadline, calls, replies) =
+            (self.clock, self.deadline, self.calls, self.replies);
         let is_abandoned = Rc::new(Cell::new(false));
         let abandoned = Rc::clone(&is_abandoned);
         let is_stopped = move || is_abandoned.get() || deadline.passed(clock.now());
         let native = lua.create_table()?;
         let check = is_stopped.clone();
-        let call = move |lua: &Lua, words: Variadic<Value>| {
-            let reply = match convert::to_words(&words) {
-                Ok(words) => calls
-                    .blocking_send(words)
+        let call = move |lua: &Lua, args: Variadic<Value>| {
+            let reply = match convert::to_args(&args) {
+                Ok(args) => calls
+                    .blocking_send(args)
                     .ok()
-                    .and_then(|()| answers.recv().ok()),
+                    .and_then(|()| replies.recv().ok()),
                 Err(error) => Some(error),
             };
             abandoned.set(reply.is_none());
@@ -119,9 +119,8 @@ impl Job {
         let decode = move |lua: &Lua, text: LuaString| json::decode(lua, &text.as_bytes(), &check);
         native.set("decode", lua.create_function(decode)?)?;
         add_pure_functions(lua, &native)?;
-        let strings =
-            |words| convert::to_lua(lua, Reply::Array(Reply::strings(words)), &is_stopped);
-        let (keys, arguments) = self.words.split_at(self.key_count);
+        let strings = |args| convert::to_lua(lua, Reply::Array(Reply::strings(args)), &is_stopped);
+        let (keys, arguments) = self.args.split_at(self.key_count);
         let (keys, arguments) = (strings(keys)?, strings(arguments)?);
         let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_CHECK);
         lua.set_hook(triggers, move |_, _| {

@@ -6,9 +6,9 @@ use mlua::{Error, Lua, LuaString, MultiValue, Value};
 use super::lua::stop;
 
 const CAPTURES_MAX: usize = 32;
-/// Each capture and each repetition takes a level.
+/// The recursion limit. Each capture and each repetition takes a level.
 const DEPTH_MAX: usize = 200;
-/// Bytes that are compared between two looks at the clock.
+/// Bytes compared between two deadline checks.
 const STEPS_PER_CHECK: usize = 1 << 16;
 
 #[derive(Clone, Copy)]
@@ -29,7 +29,7 @@ struct Matcher<'a> {
 /// Where a match ends, if there is one.
 type Matched = mlua::Result<Option<usize>>;
 
-/// `string.find`, from an offset that counts from zero.
+/// Implements `string.find`, from a zero-based offset.
 pub(super) fn search(
     lua: &Lua,
     (text, pattern, from, is_plain): (LuaString, LuaString, usize, bool),
@@ -84,7 +84,7 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Leaves the captures as they were, unless it matches.
+    /// Matches `pattern` at `at`. The captures are unchanged unless it matches.
     fn run(&mut self, at: usize, pattern: &[u8]) -> Matched {
         if self.depth >= DEPTH_MAX {
             return Err(Error::runtime("pattern too complex"));
@@ -122,8 +122,8 @@ impl Matcher<'_> {
                     self.repeated(at, *digit)?.zip(Some(rest))
                 }
                 _ => match split_class(pattern)? {
-                    (class, [how @ (b'*' | b'+' | b'-' | b'?'), rest @ ..]) => {
-                        return self.repetition(at, (class, *how), rest);
+                    (class, [quantifier @ (b'*' | b'+' | b'-' | b'?'), rest @ ..]) => {
+                        return self.repetition(at, (class, *quantifier), rest);
                     }
                     (class, rest) => self.accepts(class, at)?.then_some((at + 1, rest)),
                 },
@@ -140,9 +140,9 @@ impl Matcher<'_> {
         Ok(self.text.get(at).is_some_and(|byte| is_in(class, *byte)))
     }
 
-    fn repetition(&mut self, at: usize, (class, how): (&[u8], u8), rest: &[u8]) -> Matched {
+    fn repetition(&mut self, at: usize, (class, quantifier): (&[u8], u8), rest: &[u8]) -> Matched {
         let mut count = 0;
-        if how == b'-' {
+        if quantifier == b'-' {
             loop {
                 let end = self.run(at + count, rest)?;
                 if end.is_some() || !self.accepts(class, at + count)? {
@@ -151,10 +151,10 @@ impl Matcher<'_> {
                 count += 1;
             }
         }
-        while (how != b'?' || count == 0) && self.accepts(class, at + count)? {
+        while (quantifier != b'?' || count == 0) && self.accepts(class, at + count)? {
             count += 1;
         }
-        for count in (usize::from(how == b'+')..=count).rev() {
+        for count in (usize::from(quantifier == b'+')..=count).rev() {
             if let Some(end) = self.run(at + count, rest)? {
                 return Ok(Some(end));
             }
@@ -193,7 +193,7 @@ impl Matcher<'_> {
         Ok(end)
     }
 
-    /// `%1` to `%9`.
+    /// Matches a back-reference, `%1` to `%9`.
     fn repeated(&mut self, at: usize, digit: u8) -> Matched {
         let index = usize::from(digit.wrapping_sub(b'1'));
         let Some(&Capture::Closed(start, end)) = self.captures.get(index) else {
@@ -204,7 +204,7 @@ impl Matcher<'_> {
         Ok((self.text.get(at..after) == self.text.get(start..end)).then_some(after))
     }
 
-    /// `%b`.
+    /// Matches a balanced pair, `%b`.
     fn balanced(&mut self, at: usize, open: u8, close: u8) -> Matched {
         let Some(rest) = self.text.get(at..).and_then(|it| it.strip_prefix(&[open])) else {
             return Ok(None);
@@ -266,7 +266,7 @@ fn is_member(mut members: &[u8], byte: u8) -> bool {
     }
 }
 
-/// A class such as `%d`; a capital letter names its complement, and any other character itself.
+/// Whether a byte is in a class such as `%d`. A capital letter names the complement, and any other character matches itself.
 fn is_named(name: u8, byte: u8) -> bool {
     let is_in = match name.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

@@ -7,38 +7,38 @@ use serde::Serialize;
 
 use super::super::Findings;
 use super::super::cluster::DemoCluster;
-use super::reuse::{Reuse, Said};
+use super::reuse::{CacheSample, Reuse};
 use super::survey::Call;
 use crate::exit::{Failure, Status};
 use crate::{format, output};
 
-/// Complaints that a failure repeats; the report has all.
-const TOLD_MAX: usize = 20;
+/// The maximum number of failed checks in the error message; the report lists all.
+const MESSAGES_MAX: usize = 20;
 
-/// Everything that was found.
+/// The results of the services scenario.
 #[derive(Debug, Serialize)]
 pub(in crate::command::demo) struct Report {
-    /// Grows when a field changes its meaning.
+    /// The format version, incremented when a field changes its meaning.
     version: u32,
-    /// Whether everything was as it must be.
+    /// Whether all checks passed.
     right: bool,
-    /// What was not.
+    /// The messages of the failed checks.
     complaints: Vec<String>,
     /// The nodes, in the order of their start.
     nodes: Vec<NodeLine>,
-    /// What the cache saved each service that writes.
+    /// What the cache saved each service that generates text.
     reuses: Vec<Reuse>,
-    /// Paths that were asked for, each once.
+    /// The number of paths called, each once.
     paths: usize,
-    /// Those that answered that they are not built yet, as their documentation says.
+    /// The number of paths that returned "not implemented", as documented.
     paths_not_built: usize,
-    /// Every one of them.
+    /// The result of each call.
     calls: Vec<Call>,
-    /// From the first process to the last answer.
+    /// The time from the start of the first process to the last response.
     seconds: f64,
 }
 
-/// One node, and where its services are.
+/// One node and the addresses of its services.
 #[derive(Debug, Serialize)]
 struct NodeLine {
     name: String,
@@ -64,15 +64,15 @@ impl Report {
                 services: node.announced.services.clone(),
             })
             .collect();
-        let mut complaints: Vec<String> = reuses.iter().flat_map(Reuse::complaints).collect();
+        let mut complaints: Vec<String> = reuses.iter().flat_map(Reuse::failed_checks).collect();
         complaints.extend(calls.iter().filter_map(|call| call.amiss.clone()));
-        let doors = nodes
+        let listeners = nodes
             .first()
             .into_iter()
             .flat_map(|node| node.services.keys());
-        for door in doors {
-            if !calls.iter().any(|call| call.door == *door) {
-                complaints.push(format!("{door} documents no routes"));
+        for listener in listeners {
+            if !calls.iter().any(|call| call.door == *listener) {
+                complaints.push(format!("{listener} documents no routes"));
             }
         }
         Self {
@@ -88,11 +88,14 @@ impl Report {
         }
     }
 
-    /// A row a route: its shortest path, how many lead there, and what was answered.
+    /// Returns one row per route: its shortest path, its number of paths, and the response status.
     fn routes(&self) -> Vec<Vec<String>> {
         let mut routes: Vec<(&Call, usize)> = Vec::new();
         for call in &self.calls {
-            match routes.iter_mut().find(|(first, _)| first.is_like(call)) {
+            match routes
+                .iter_mut()
+                .find(|(first, _)| first.has_same_route_and_status(call))
+            {
                 None => routes.push((call, 1)),
                 Some((first, paths)) => {
                     *paths += 1;
@@ -122,9 +125,9 @@ impl Report {
     }
 
     fn savings(&self) -> Vec<Vec<String>> {
-        let hit = |said: &Said| {
-            let found = if said.cache_hit { "hit" } else { "miss" };
-            format!("{found}, {}", format::milliseconds(said.milliseconds))
+        let hit = |sample: &CacheSample| {
+            let found = if sample.cache_hit { "hit" } else { "miss" };
+            format!("{found}, {}", format::milliseconds(sample.milliseconds))
         };
         let row = |reuse: &Reuse| {
             vec![
@@ -138,15 +141,15 @@ impl Report {
         self.reuses.iter().map(row).collect()
     }
 
-    fn doors(&self) -> Vec<Vec<String>> {
+    fn listener_rows(&self) -> Vec<Vec<String>> {
         let first = self.nodes.first().into_iter();
         let services = first.flat_map(|node| node.services.keys());
         let row = |service: &String| {
-            let doors = self.nodes.iter().map(|node| {
-                let door = node.services.get(service);
-                door.map_or_else(String::new, |door| format!("http://{door}"))
+            let urls = self.nodes.iter().map(|node| {
+                let address = node.services.get(service);
+                address.map_or_else(String::new, |address| format!("http://{address}"))
             });
-            std::iter::once(service.clone()).chain(doors).collect()
+            std::iter::once(service.clone()).chain(urls).collect()
         };
         services.map(row).collect()
     }
@@ -166,9 +169,9 @@ impl Findings for Report {
         output::data("")?;
         let names = self.nodes.iter().map(|node| node.name.as_str());
         let names: Vec<&str> = std::iter::once("listeners").chain(names).collect();
-        output::print_records(&names, &self.doors(), usize::MAX)?;
+        output::print_records(&names, &self.listener_rows(), usize::MAX)?;
         output::data("")?;
-        output::print_figures(&SAVINGS, &self.savings())?;
+        output::print_number_table(&SAVINGS, &self.savings())?;
         output::data("")?;
         let (paths, amiss) = (
             self.paths,
@@ -190,14 +193,14 @@ impl Findings for Report {
         if self.right {
             return Ok(());
         }
-        let told: Vec<&str> = self
+        let messages: Vec<&str> = self
             .complaints
             .iter()
-            .take(TOLD_MAX)
+            .take(MESSAGES_MAX)
             .map(String::as_str)
             .collect();
         let count = self.complaints.len();
-        let message = format!("{count} checks failed:\n  {}", told.join("\n  "));
+        let message = format!("{count} checks failed:\n  {}", messages.join("\n  "));
         Err(Failure::new(Status::Failed, message))
     }
 }

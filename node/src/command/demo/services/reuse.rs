@@ -8,80 +8,83 @@ use serde_json::{Value, json};
 
 use super::super::outcome::median_ms;
 use super::super::script::Progress;
-use super::doors::{Doors, Request};
+use super::client::{Request, ServiceClient};
 use crate::exit::{Failure, Status};
 
-/// What the first request is about, and the other one.
+/// The subjects of the first request and of the different one.
 const SUBJECTS: [&str; 2] = ["Letters from the river", "A market for cheese"];
-/// How often the same is asked again; the middle of the times counts, since a busy machine lets any one wait.
-const AGAIN: usize = 3;
-/// Between two looks at a task, and how many there are at most.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-const LOOKS_MAX: usize = 6_000;
-/// How often something new is asked until the cache helps: a busy cluster gives a look-up up, and then a node computes.
+/// How often the request is repeated. The median time counts, since a busy machine can delay any single request.
+const REPEATS: usize = 3;
+/// The interval between two polls of a task, and the maximum number of polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLLS_MAX: usize = 6_000;
+/// How many new subjects are tried until one hits the cache: on a busy cluster a lookup is abandoned, and the node computes instead.
 const SUBJECTS_MAX: usize = 4;
 
-/// How a service is asked to write, and where its answer tells of the cache.
+/// How to make a service generate text, and where its response reports cache use.
 struct Writer {
     service: &'static str,
     path: &'static str,
-    /// The body of a request about something.
+    /// Builds the request body for a subject.
     body: fn(&str) -> Value,
-    /// What `cache_hit` and `reused_tokens` lie in.
-    places: [&'static str; 2],
+    /// JSON pointers to the objects that contain `cache_hit` and `reused_tokens`.
+    pointers: [&'static str; 2],
 }
 
 const WRITERS: [Writer; 4] = [
     Writer {
         service: "content_redundancy",
         path: "/api/v1/ai/summary",
-        body: |about| json!({"content": about}),
-        places: ["/data", "/data"],
+        body: |subject| json!({"content": subject}),
+        pointers: ["/data", "/data"],
     },
     Writer {
         service: "bul",
         path: "/documents/generate",
-        body: |about| json!({"query": about}),
-        places: ["/result", "/result"],
+        body: |subject| json!({"query": subject}),
+        pointers: ["/result", "/result"],
     },
     Writer {
         service: "gamma_app",
         path: "/api/v1/content/generate",
-        body: |about| json!({"content_type": "blog_post", "topic": about}),
-        places: ["", "/metadata"],
+        body: |subject| json!({"content_type": "blog_post", "topic": subject}),
+        pointers: ["", "/metadata"],
     },
     Writer {
         service: "business_agents",
         path: "/business-agents/agents/marketing_001/capabilities/campaign_planning/execute",
-        body: |about| json!({"inputs": {"product": about, "target_audience": "offices"}}),
-        places: ["", ""],
+        body: |subject| json!({"inputs": {"product": subject, "target_audience": "offices"}}),
+        pointers: ["", ""],
     },
 ];
 
-/// What the cache saved a service. Times are from the request to its whole answer; of a task, those of the work itself.
+/// What the cache saved a service. Times run from the request to the end of its response; for a task, they are its processing time.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Reuse {
     pub(super) service: String,
-    /// A request that nobody had sent before.
-    pub(super) first: Said,
-    /// The same at the same node: the middle of some.
-    pub(super) again: Said,
-    /// The same at another node.
-    pub(super) elsewhere: Said,
-    /// Another request: its reused tokens are what all prompts of the service begin with.
-    pub(super) other: Said,
+    /// A request that was not sent before.
+    pub(super) first: CacheSample,
+    /// The same request at the same node: the median of several repeats.
+    pub(super) again: CacheSample,
+    /// The same request at another node.
+    pub(super) elsewhere: CacheSample,
+    /// A different request: its reused tokens are the prefix that all prompts of the service share.
+    pub(super) other: CacheSample,
 }
 
-/// What an answer says of the cache.
+/// The cache use and latency of one response.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-pub(super) struct Said {
+pub(super) struct CacheSample {
     pub(super) cache_hit: bool,
     pub(super) reused_tokens: u64,
     pub(super) milliseconds: f64,
 }
 
-/// Asks every service that writes.
-pub(super) async fn run(doors: &Doors, progress: &impl Progress) -> Result<Vec<Reuse>, Failure> {
+/// Measures every service that generates text.
+pub(super) async fn run(
+    client: &ServiceClient,
+    progress: &impl Progress,
+) -> Result<Vec<Reuse>, Failure> {
     let [subject, other] = SUBJECTS;
     let mut reuses = Vec::new();
     for (number, writer) in WRITERS.iter().enumerate() {
@@ -89,34 +92,39 @@ pub(super) async fn run(doors: &Doors, progress: &impl Progress) -> Result<Vec<R
         progress.step(&format!(
             "sending {service} the same request twice, then a different one"
         ));
-        let first = writer.ask(doors, 0, subject).await?;
-        progress.answered();
+        let first = writer.measure(client, 0, subject).await?;
+        progress.request_done();
         let mut again = Vec::new();
-        for _ in 0..AGAIN {
-            again.push(writer.ask(doors, 0, subject).await?);
-            progress.answered();
+        for _ in 0..REPEATS {
+            again.push(writer.measure(client, 0, subject).await?);
+            progress.request_done();
         }
-        let elsewhere = 1 + number % doors.len().saturating_sub(1).max(1);
+        let elsewhere = 1 + number % client.len().saturating_sub(1).max(1);
         reuses.push(Reuse {
             service: service.to_owned(),
             first,
-            again: middle(&again),
-            elsewhere: writer.ask_elsewhere(doors, elsewhere, subject).await?,
-            other: writer.ask_other(doors, other).await?,
+            again: median(&again),
+            elsewhere: writer.measure_elsewhere(client, elsewhere, subject).await?,
+            other: writer.measure_other(client, other).await?,
         });
     }
     Ok(reuses)
 }
 
 impl Writer {
-    async fn ask(&self, doors: &Doors, at: usize, about: &str) -> Result<Said, Failure> {
-        let request = Request::post(self.path, (self.body)(about));
-        let answer = doors.ask((at, self.service), &request).await?;
-        let milliseconds = answer.elapsed.as_secs_f64() * 1_000.0;
-        match answer.body.get("task_id").and_then(Value::as_str) {
-            None => self.read(&answer.body, milliseconds),
+    async fn measure(
+        &self,
+        client: &ServiceClient,
+        at: usize,
+        subject: &str,
+    ) -> Result<CacheSample, Failure> {
+        let request = Request::post(self.path, (self.body)(subject));
+        let response = client.send((at, self.service), &request).await?;
+        let milliseconds = response.elapsed.as_secs_f64() * 1_000.0;
+        match response.body.get("task_id").and_then(Value::as_str) {
+            None => self.read(&response.body, milliseconds),
             Some(task) => {
-                let done = self.ended(doors, at, task).await?;
+                let done = self.wait_for_task(client, at, task).await?;
                 let seconds = done.pointer("/result/processing_time");
                 let seconds = seconds.and_then(Value::as_f64);
                 self.read(
@@ -127,83 +135,102 @@ impl Writer {
         }
     }
 
-    /// The same at another node as at the first. A node that did not find it has now written it, so that only something new shows more.
-    async fn ask_elsewhere(&self, doors: &Doors, at: usize, about: &str) -> Result<Said, Failure> {
-        let mut said = self.ask(doors, at, about).await?;
+    /// Sends the first node's request to another node. After a miss that node has cached the response itself, so each further
+    /// attempt uses a new subject.
+    async fn measure_elsewhere(
+        &self,
+        client: &ServiceClient,
+        at: usize,
+        subject: &str,
+    ) -> Result<CacheSample, Failure> {
+        let mut sample = self.measure(client, at, subject).await?;
         for number in 1..SUBJECTS_MAX {
-            if said.cache_hit {
+            if sample.cache_hit {
                 break;
             }
-            let about = format!("{number}. {about}");
-            self.ask(doors, 0, &about).await?;
-            said = self.ask(doors, at, &about).await?;
+            let subject = format!("{number}. {subject}");
+            self.measure(client, 0, &subject).await?;
+            sample = self.measure(client, at, &subject).await?;
         }
-        Ok(said)
+        Ok(sample)
     }
 
-    /// Something that shares with what was asked before only what all prompts begin with.
-    async fn ask_other(&self, doors: &Doors, about: &str) -> Result<Said, Failure> {
-        let mut said = self.ask(doors, 0, about).await?;
+    /// Sends a request that shares only the service's prompt prefix with earlier requests.
+    async fn measure_other(
+        &self,
+        client: &ServiceClient,
+        subject: &str,
+    ) -> Result<CacheSample, Failure> {
+        let mut sample = self.measure(client, 0, subject).await?;
         for number in 1..SUBJECTS_MAX {
-            if said.reused_tokens > 0 {
+            if sample.reused_tokens > 0 {
                 break;
             }
-            said = self.ask(doors, 0, &format!("{number}. {about}")).await?;
+            sample = self
+                .measure(client, 0, &format!("{number}. {subject}"))
+                .await?;
         }
-        Ok(said)
+        Ok(sample)
     }
 
-    /// A task that has ended.
-    async fn ended(&self, doors: &Doors, at: usize, task: &str) -> Result<Value, Failure> {
-        let look = Request::get(&format!("/tasks/{task}/status"));
-        for _ in 0..LOOKS_MAX {
-            let answer = doors.ask((at, self.service), &look).await?;
-            if answer.body.get("result").is_some_and(Value::is_object) {
-                return Ok(answer.body);
+    /// Polls a task until it has ended, and returns its status.
+    async fn wait_for_task(
+        &self,
+        client: &ServiceClient,
+        at: usize,
+        task: &str,
+    ) -> Result<Value, Failure> {
+        let poll = Request::get(&format!("/tasks/{task}/status"));
+        for _ in 0..POLLS_MAX {
+            let response = client.send((at, self.service), &poll).await?;
+            if response.body.get("result").is_some_and(Value::is_object) {
+                return Ok(response.body);
             }
-            if answer
+            if response
                 .body
                 .get("error")
                 .is_none_or(|error| !error.is_null())
             {
-                return Err(self.odd(&answer.body));
+                return Err(self.unexpected_response(&response.body));
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(self.odd(&json!({"task": task, "is": "still running"})))
+        Err(self.unexpected_response(&json!({"task": task, "is": "still running"})))
     }
 
-    fn read(&self, answer: &Value, milliseconds: f64) -> Result<Said, Failure> {
-        let [hit, reused] = self.places;
-        let hit = answer.pointer(&format!("{hit}/cache_hit"));
-        let reused = answer.pointer(&format!("{reused}/reused_tokens"));
+    fn read(&self, response: &Value, milliseconds: f64) -> Result<CacheSample, Failure> {
+        let [hit, reused] = self.pointers;
+        let hit = response.pointer(&format!("{hit}/cache_hit"));
+        let reused = response.pointer(&format!("{reused}/reused_tokens"));
         match (hit.and_then(Value::as_bool), reused.and_then(Value::as_u64)) {
-            (Some(cache_hit), Some(reused_tokens)) => Ok(Said {
+            (Some(cache_hit), Some(reused_tokens)) => Ok(CacheSample {
                 cache_hit,
                 reused_tokens,
                 milliseconds,
             }),
-            _ => Err(self.odd(answer)),
+            _ => Err(self.unexpected_response(response)),
         }
     }
 
-    fn odd(&self, answer: &Value) -> Failure {
-        let told = format!("{} returned no cache information: {answer}", self.service);
-        Failure::new(Status::Failed, told)
+    fn unexpected_response(&self, response: &Value) -> Failure {
+        let message = format!("{} returned no cache information: {response}", self.service);
+        Failure::new(Status::Failed, message)
     }
 }
 
-/// The middle of the times; a hit when most were.
-fn middle(said: &[Said]) -> Said {
-    let times: Vec<Duration> = said
+/// Combines samples: the median time, and a hit if most were hits.
+fn median(samples: &[CacheSample]) -> CacheSample {
+    let times: Vec<Duration> = samples
         .iter()
-        .map(|said| Duration::try_from_secs_f64(said.milliseconds / 1_000.0).unwrap_or_default())
+        .map(|samples| {
+            Duration::try_from_secs_f64(samples.milliseconds / 1_000.0).unwrap_or_default()
+        })
         .collect();
-    Said {
-        cache_hit: 2 * said.iter().filter(|said| said.cache_hit).count() > said.len(),
-        reused_tokens: said
+    CacheSample {
+        cache_hit: 2 * samples.iter().filter(|samples| samples.cache_hit).count() > samples.len(),
+        reused_tokens: samples
             .iter()
-            .map(|said| said.reused_tokens)
+            .map(|samples| samples.reused_tokens)
             .min()
             .unwrap_or(0),
         milliseconds: median_ms(&times),
@@ -211,8 +238,8 @@ fn middle(said: &[Said]) -> Said {
 }
 
 impl Reuse {
-    /// What is not as it must be, in sentences.
-    pub(super) fn complaints(&self) -> Vec<String> {
+    /// Returns a message for each failed check.
+    pub(super) fn failed_checks(&self) -> Vec<String> {
         let Self {
             service,
             first,
@@ -221,7 +248,7 @@ impl Reuse {
             other,
         } = self;
         let is_faster = again.milliseconds < first.milliseconds;
-        let told = [
+        let check = [
             (first.cache_hit, "hit the cache on its first request"),
             (!again.cache_hit, "missed the cache on the repeated request"),
             (!is_faster, "was not faster the second time"),
@@ -234,8 +261,10 @@ impl Reuse {
                 "reused no tokens for a different request",
             ),
         ];
-        let amiss = told.into_iter().filter(|(is_amiss, _)| *is_amiss);
-        amiss.map(|(_, told)| format!("{service} {told}")).collect()
+        let failed = check.into_iter().filter(|(has_failed, _)| *has_failed);
+        failed
+            .map(|(_, check)| format!("{service} {check}"))
+            .collect()
     }
 }
 
@@ -243,8 +272,8 @@ impl Reuse {
 mod tests {
     use super::*;
 
-    fn said(cache_hit: bool, reused_tokens: u64, milliseconds: f64) -> Said {
-        Said {
+    fn sample(cache_hit: bool, reused_tokens: u64, milliseconds: f64) -> CacheSample {
+        CacheSample {
             cache_hit,
             reused_tokens,
             milliseconds,
@@ -252,22 +281,26 @@ mod tests {
     }
 
     #[test]
-    fn a_service_profits_when_it_is_faster_and_says_so() {
+    fn service_passes_when_it_is_faster_and_reports_hits() {
         let good = Reuse {
             service: "bul".to_owned(),
-            first: said(false, 0, 90.0),
-            again: middle(&[said(true, 9, 5.0), said(true, 8, 99.0), said(true, 9, 4.0)]),
-            elsewhere: said(true, 9, 7.0),
-            other: said(true, 8, 60.0),
+            first: sample(false, 0, 90.0),
+            again: median(&[
+                sample(true, 9, 5.0),
+                sample(true, 8, 99.0),
+                sample(true, 9, 4.0),
+            ]),
+            elsewhere: sample(true, 9, 7.0),
+            other: sample(true, 8, 60.0),
         };
-        assert_eq!(good.again, said(true, 8, 5.0));
-        assert_eq!(good.complaints(), [""; 0]);
+        assert_eq!(good.again, sample(true, 8, 5.0));
+        assert_eq!(good.failed_checks(), [""; 0]);
         let bad = Reuse {
-            again: said(false, 0, 90.0),
-            other: said(false, 0, 60.0),
+            again: sample(false, 0, 90.0),
+            other: sample(false, 0, 60.0),
             ..good
         };
-        let complaints = bad.complaints();
-        assert_eq!(complaints.len(), 3, "{complaints:?}");
+        let failed_checks = bad.failed_checks();
+        assert_eq!(failed_checks.len(), 3, "{failed_checks:?}");
     }
 }

@@ -9,28 +9,28 @@ use reqwest::{Method, StatusCode};
 use serde_json::{Map, Value};
 use ultrakv_config::ports;
 
-use super::doors::Request;
+use super::client::Request;
 
-/// A text where any will do: long enough to be analysed.
+/// The default value of string fields: long enough to be analysed.
 const TEXT: &str = "The archive of the long river keeps every letter that was ever sent along it, and nobody has read them all.";
 
-/// One thing that a door can be asked.
+/// One operation of a listener.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Route {
-    /// How.
+    /// The HTTP method.
     pub(super) method: Method,
-    /// Where, with the names of its parameters in braces.
+    /// The path, with the names of its parameters in braces.
     pub(super) path: String,
-    /// Who answers: the door's service, or one whose routes it has too.
+    /// The service that handles the route: the listener's own, or another whose routes it also serves.
     pub(super) service: String,
-    /// What it does.
+    /// The operation's OpenAPI summary.
     pub(super) summary: String,
     parameters: Vec<Parameter>,
     body: Option<Value>,
     statuses: Vec<String>,
 }
 
-/// A parameter of a path or a query, with a good value.
+/// A path or query parameter, with a valid value.
 #[derive(Debug, Clone, PartialEq)]
 struct Parameter {
     name: String,
@@ -38,33 +38,33 @@ struct Parameter {
     value: String,
 }
 
-/// What earlier requests made, by service and by the name of the parameter that asks for it.
+/// The ids of resources that earlier requests created, by service and parameter name.
 #[derive(Debug, Default)]
-pub(super) struct Made(BTreeMap<(String, String), Vec<String>>);
+pub(super) struct CreatedIds(BTreeMap<(String, String), Vec<String>>);
 
-/// Everything that the door of a service describes, in an order in which each finds what it needs.
-pub(super) fn routes(door: &str, document: &Value) -> Vec<Route> {
+/// Returns all routes in a listener's OpenAPI document, ordered so that each finds the resources it needs.
+pub(super) fn routes(listener: &str, document: &Value) -> Vec<Route> {
     let mut routes = Vec::new();
     for (path, item) in fields(document.get("paths")) {
         for (method, operation) in fields(Some(item)) {
             let method = Method::from_bytes(method.to_ascii_uppercase().as_bytes());
             if let Ok(method) = method {
-                routes.push(Route::new(door, document, (method, path, operation)));
+                routes.push(Route::new(listener, document, (method, path, operation)));
             }
         }
     }
-    routes.sort_by(|one, other| (one.turn(), &one.path).cmp(&(other.turn(), &other.path)));
+    routes.sort_by(|one, other| (one.rank(), &one.path).cmp(&(other.rank(), &other.path)));
     routes
 }
 
 impl Route {
     fn new(
-        door: &str,
+        listener: &str,
         document: &Value,
         (method, path, operation): (Method, &str, &Value),
     ) -> Self {
-        let text = |place: &str| {
-            let found = operation.pointer(place).and_then(Value::as_str);
+        let text = |pointer: &str| {
+            let found = operation.pointer(pointer).and_then(Value::as_str);
             found.unwrap_or_default().to_owned()
         };
         let tag = text("/tags/0");
@@ -75,23 +75,23 @@ impl Route {
         Self {
             method,
             path: path.to_owned(),
-            service: if is_service { tag } else { door.to_owned() },
+            service: if is_service { tag } else { listener.to_owned() },
             summary: text("/summary"),
             parameters: parameters
                 .filter_map(|parameter| Parameter::new(document, parameter))
                 .collect(),
-            body: body.map(|schema| good(document, schema)),
+            body: body.map(|schema| valid_value(document, schema)),
             statuses: fields(operation.get("responses"))
                 .map(|(status, _)| status.to_owned())
                 .collect(),
         }
     }
 
-    /// What makes something comes before what asks for it. Tasks are stopped only when all have ended, and nobody is told of them before;
-    /// what deletes or forgets is last.
-    fn turn(&self) -> u8 {
+    /// The route's position in the call order. Creation comes before use. Task processing is stopped only when all tasks have
+    /// ended, and webhooks are not registered before that; deleting and clearing come last.
+    fn rank(&self) -> u8 {
         let is_post = self.method == Method::POST;
-        match self.last_word() {
+        match self.last_segment() {
             _ if self.method == Method::DELETE => 5,
             "stop" => 3,
             "start" | "webhooks" => 4,
@@ -102,17 +102,17 @@ impl Route {
         }
     }
 
-    fn last_word(&self) -> &str {
+    fn last_segment(&self) -> &str {
         self.path.rsplit('/').next().unwrap_or_default()
     }
 
-    /// Whether the door documents that this may be answered.
+    /// Whether the route documents this response status.
     pub(super) fn documents(&self, status: StatusCode) -> bool {
         self.statuses.iter().any(|known| known == status.as_str())
     }
 
-    /// A good request. What is deleted is taken from what was made: nobody can ask for it again.
-    pub(super) fn request(&self, made: &mut Made) -> Request {
+    /// Builds a valid request. A deleted id is removed from `created`, so that no later request uses it.
+    pub(super) fn request(&self, created: &mut CreatedIds) -> Request {
         let mut path = self.path.clone();
         let mut query = Vec::new();
         for Parameter {
@@ -122,8 +122,8 @@ impl Route {
         } in &self.parameters
         {
             if *in_path {
-                let made = made.name(self, name);
-                let value = made.as_ref().unwrap_or(value);
+                let created = created.name(self, name);
+                let value = created.as_ref().unwrap_or(value);
                 path = path.replace(&format!("{{{name}}}"), value);
             } else {
                 query.push((name.clone(), value.clone()));
@@ -139,10 +139,10 @@ impl Route {
 }
 
 impl Parameter {
-    /// A parameter that must be there; others are left out.
+    /// Returns a required parameter, or `None` for an optional one.
     fn new(document: &Value, parameter: &Value) -> Option<Self> {
         let is_required = parameter.get("required").and_then(Value::as_bool);
-        let value = match good(document, parameter.get("schema")?) {
+        let value = match valid_value(document, parameter.get("schema")?) {
             Value::String(text) => text,
             other => other.to_string(),
         };
@@ -155,15 +155,15 @@ impl Parameter {
     }
 }
 
-impl Made {
-    /// Remembers the names that the answer of a route tells: `task_id`, or the `id` of what the path's last word is called.
-    pub(super) fn note(&mut self, route: &Route, answer: &Value) {
+impl CreatedIds {
+    /// Records the ids in a route's response: fields such as `task_id`, or `id`, which is named after the path's last segment.
+    pub(super) fn record(&mut self, route: &Route, response: &Value) {
         if route.method != Method::POST {
             return;
         }
-        for (name, value) in fields(Some(answer)).chain(fields(answer.get("data"))) {
+        for (name, value) in fields(Some(response)).chain(fields(response.get("data"))) {
             let name = match name {
-                "id" => format!("{}_id", route.last_word()),
+                "id" => format!("{}_id", route.last_segment()),
                 name if name.ends_with("_id") => name.to_owned(),
                 _ => continue,
             };
@@ -177,10 +177,10 @@ impl Made {
         }
     }
 
-    /// The newest name for a parameter of this route.
+    /// Returns the newest id for a parameter of this route.
     fn name(&mut self, route: &Route, parameter: &str) -> Option<String> {
-        let place = (route.service.clone(), parameter.to_owned());
-        let known = self.0.get_mut(&place)?;
+        let key = (route.service.clone(), parameter.to_owned());
+        let known = self.0.get_mut(&key)?;
         if route.method == Method::DELETE {
             known.pop()
         } else {
@@ -189,14 +189,14 @@ impl Made {
     }
 }
 
-/// The fields of an object; of anything else, none.
+/// Returns the fields of an object, or none for any other value.
 fn fields(value: Option<&Value>) -> impl Iterator<Item = (&str, &Value)> {
     let fields = value.and_then(Value::as_object).into_iter().flatten();
     fields.map(|(name, field)| (name.as_str(), field))
 }
 
-/// A value that keeps a schema.
-fn good(document: &Value, schema: &Value) -> Value {
+/// Returns a value that is valid for a schema.
+fn valid_value(document: &Value, schema: &Value) -> Value {
     let schema = resolved(document, schema);
     if let Some(example) = example(schema) {
         return example.clone();
@@ -207,12 +207,14 @@ fn good(document: &Value, schema: &Value) -> Value {
     match schema.get("type").and_then(Value::as_str) {
         Some("object") => Value::Object(object(document, schema)),
         Some("array") => {
-            let item = schema.get("items").map(|items| good(document, items));
+            let item = schema
+                .get("items")
+                .map(|items| valid_value(document, items));
             Value::Array(item.into_iter().collect())
         }
         Some("integer" | "number") => {
-            let plainest = schema.get("default").or_else(|| schema.get("minimum"));
-            plainest.cloned().unwrap_or_else(|| 1.into())
+            let simplest = schema.get("default").or_else(|| schema.get("minimum"));
+            simplest.cloned().unwrap_or_else(|| 1.into())
         }
         Some("boolean") => Value::Bool(false),
         _ => {
@@ -224,14 +226,14 @@ fn good(document: &Value, schema: &Value) -> Value {
     }
 }
 
-/// An object with the fields that it must have, and those that have an example.
+/// Returns an object with the required fields and those that have an example.
 fn object(document: &Value, schema: &Value) -> Map<String, Value> {
     let required = schema.get("required").and_then(Value::as_array);
     let is_required = |name: &str| required.is_some_and(|all| all.iter().any(|it| it == name));
     let wanted = fields(schema.get("properties"))
         .filter(|(name, field)| is_required(name) || example(resolved(document, field)).is_some());
     wanted
-        .map(|(name, field)| (name.to_owned(), good(document, field)))
+        .map(|(name, field)| (name.to_owned(), valid_value(document, field)))
         .collect()
 }
 
@@ -255,13 +257,13 @@ mod tests {
     use super::*;
 
     fn document() -> Value {
-        let made = json!({"202": {}, "400": {}});
+        let created = json!({"202": {}, "400": {}});
         let id = json!([{"name": "task_id", "in": "path", "required": true, "schema": {"type": "string", "minLength": 1}}]);
         let order = json!({"$ref": "#/components/schemas/Order"});
         let body = json!({"content": {"application/json": {"schema": order}}});
         json!({
             "paths": {
-                "/tasks": {"post": {"tags": ["bul"], "summary": "Makes one.", "requestBody": body, "responses": made}},
+                "/tasks": {"post": {"tags": ["bul"], "summary": "Makes one.", "requestBody": body, "responses": created}},
                 "/tasks/{task_id}": {
                     "delete": {"tags": ["bul"], "parameters": id},
                     "get": {"tags": ["bul"], "parameters": id},
@@ -289,9 +291,9 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_something_is_asked_first_and_what_ends_it_last() {
+    fn creating_routes_come_first_and_deleting_routes_last() {
         let routes = routes("bul", &document());
-        let asked = routes
+        let order = routes
             .iter()
             .map(|route| format!("{} {}", route.method, route.path));
         let expected = [
@@ -302,7 +304,7 @@ mod tests {
             "POST /processor/start",
             "DELETE /tasks/{task_id}",
         ];
-        assert_eq!(asked.collect::<Vec<_>>(), expected);
+        assert_eq!(order.collect::<Vec<_>>(), expected);
     }
 
     #[test]
@@ -311,26 +313,26 @@ mod tests {
         let [create, search, read, .., delete] = &routes[..] else {
             panic!("{routes:?}");
         };
-        let mut made = Made::default();
+        let mut created = CreatedIds::default();
         let order =
             json!({"kind": "memo", "parts": ["one"], "data": {}, "count": 3, "hint": "soft"});
-        assert_eq!(create.request(&mut made).body, Some(order));
+        assert_eq!(create.request(&mut created).body, Some(order));
         assert!(create.documents(StatusCode::ACCEPTED) && !create.documents(StatusCode::OK));
-        let found = search.request(&mut made);
+        let found = search.request(&mut created);
         assert_eq!(found.query, [("q".to_owned(), "The archive".to_owned())]);
         assert_eq!((&*search.service, &*read.service), ("export_ia", "bul"));
 
         for id in ["a", "b", "b"] {
-            made.note(
+            created.record(
                 create,
                 &json!({"data": {"task_id": id}, "status": "queued"}),
             );
         }
-        assert_eq!(read.request(&mut made).path, "/tasks/b");
-        assert_eq!(delete.request(&mut made).path, "/tasks/b");
-        assert_eq!(delete.request(&mut made).path, "/tasks/a");
-        made.note(create, &json!({"id": "c"}));
-        let place = ("bul".to_owned(), "tasks_id".to_owned());
-        assert_eq!(made.0[&place], ["c"]);
+        assert_eq!(read.request(&mut created).path, "/tasks/b");
+        assert_eq!(delete.request(&mut created).path, "/tasks/b");
+        assert_eq!(delete.request(&mut created).path, "/tasks/a");
+        created.record(create, &json!({"id": "c"}));
+        let key = ("bul".to_owned(), "tasks_id".to_owned());
+        assert_eq!(created.0[&key], ["c"]);
     }
 }

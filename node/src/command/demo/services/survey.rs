@@ -6,81 +6,86 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::super::script::Progress;
-use super::doors::{Answer, Doors, Request};
-use super::route::{Made, Route, routes};
+use super::client::{Request, ServiceClient, ServiceResponse};
+use super::route::{CreatedIds, Route, routes};
 use crate::exit::Failure;
 
-/// The code of what is documented and not built.
+/// The error code of a route that is documented but not implemented.
 const NOT_BUILT: &str = "not_built";
-/// The code of what has ended before it could be paused or go on, and how often it is begun again.
-const OVER: &str = "task_over";
-const BEGUN_MAX: usize = 20;
+/// The error code of a task that ended before it could be paused or resumed, and how often such a task is restarted.
+const TASK_OVER: &str = "task_over";
+const RESTARTS_MAX: usize = 20;
 
-/// One path, and what it answered.
+/// The result of calling one path.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Call {
-    /// The service at whose door it was asked.
+    /// The service whose listener was called.
     pub(super) door: String,
-    /// The service that answered there.
+    /// The service that handled the request.
     pub(super) service: String,
     pub(super) method: String,
-    /// As the door documents it.
+    /// The path as the listener documents it.
     pub(super) path: String,
     pub(super) summary: String,
     pub(super) node: String,
     pub(super) status: u16,
-    /// Whether it answered that it is not built yet.
+    /// Whether the response was "not implemented".
     pub(super) not_built: bool,
     pub(super) milliseconds: f64,
-    /// What it answered where that is neither a documented success nor "not built yet".
+    /// Describes the response if it was neither a documented success nor "not implemented".
     pub(super) amiss: Option<String>,
 }
 
-/// Asks for everything.
-pub(super) async fn run(doors: &Doors, progress: &impl Progress) -> Result<Vec<Call>, Failure> {
-    let (mut made, mut calls) = (Made::default(), Vec::new());
-    let mut nodes = (0..doors.len()).cycle();
-    for door in doors.services() {
-        progress.step(&format!("calling every documented route of {door}"));
-        let document = doors.ask((0, door), &Request::get("/openapi.json")).await?;
-        let mut begun: Vec<Request> = Vec::new();
-        for route in routes(door, &document.body) {
+/// Calls every documented route.
+pub(super) async fn run(
+    client: &ServiceClient,
+    progress: &impl Progress,
+) -> Result<Vec<Call>, Failure> {
+    let (mut created, mut calls) = (CreatedIds::default(), Vec::new());
+    let mut nodes = (0..client.len()).cycle();
+    for listener in client.services() {
+        progress.step(&format!("calling every documented route of {listener}"));
+        let document = client
+            .send((0, listener), &Request::get("/openapi.json"))
+            .await?;
+        let mut preceding: Vec<Request> = Vec::new();
+        for route in routes(listener, &document.body) {
             let at = nodes.next().unwrap_or_default();
-            let request = route.request(&mut made);
-            begun.retain(|earlier| earlier.is_beside(&request));
-            let mut answer = doors.ask((at, door), &request).await?;
-            for _ in 0..BEGUN_MAX {
-                if begun.is_empty() || answer.code() != Some(OVER) {
+            let request = route.request(&mut created);
+            preceding.retain(|earlier| earlier.has_same_resource(&request));
+            let mut response = client.send((at, listener), &request).await?;
+            for _ in 0..RESTARTS_MAX {
+                if preceding.is_empty() || response.code() != Some(TASK_OVER) {
                     break;
                 }
-                for earlier in &begun {
-                    doors.ask((at, door), earlier).await?;
+                for earlier in &preceding {
+                    client.send((at, listener), earlier).await?;
                 }
-                answer = doors.ask((at, door), &request).await?;
+                response = client.send((at, listener), &request).await?;
             }
-            begun.push(request);
-            progress.answered();
-            made.note(&route, &answer.body);
-            calls.push(Call::new(&route, (door, doors.node(at)), &answer));
+            preceding.push(request);
+            progress.request_done();
+            created.record(&route, &response.body);
+            calls.push(Call::new(&route, (listener, client.node(at)), &response));
         }
     }
     Ok(calls)
 }
 
 impl Call {
-    fn new(route: &Route, (door, node): (&str, &str), answer: &Answer) -> Self {
-        let status = answer.status;
-        let not_built = status == StatusCode::NOT_IMPLEMENTED && answer.code() == Some(NOT_BUILT);
-        let is_right = not_built || (status.is_success() && route.documents(status));
-        let detail = answer.body.get("detail").and_then(Value::as_str);
+    fn new(route: &Route, (listener, node): (&str, &str), response: &ServiceResponse) -> Self {
+        let status = response.status;
+        let not_built = status == StatusCode::NOT_IMPLEMENTED && response.code() == Some(NOT_BUILT);
+        let is_expected = not_built || (status.is_success() && route.documents(status));
+        let detail = response.body.get("detail").and_then(Value::as_str);
         let amiss = format!(
-            "{} {} of {door} returned {status}: {}",
+            "{} {} of {listener} returned {status}: {}",
             route.method,
             route.path,
             detail.unwrap_or("no detail")
         );
         Self {
-            door: door.to_owned(),
+            door: listener.to_owned(),
             service: route.service.clone(),
             method: route.method.to_string(),
             path: route.path.clone(),
@@ -88,13 +93,14 @@ impl Call {
             node: node.to_owned(),
             status: status.as_u16(),
             not_built,
-            milliseconds: answer.elapsed.as_secs_f64() * 1_000.0,
-            amiss: (!is_right).then_some(amiss),
+            milliseconds: response.elapsed.as_secs_f64() * 1_000.0,
+            amiss: (!is_expected).then_some(amiss),
         }
     }
 
-    /// Whether both lead to the same, and went alike: a route has several paths, and stands at the Integration System's door too.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
+    /// Whether both calls reached the same route with the same status. A route has several paths, and the Integration System's
+    /// listener serves it too.
+    pub(super) fn has_same_route_and_status(&self, other: &Self) -> bool {
         self.service == other.service
             && self.method == other.method
             && self.summary == other.summary

@@ -35,15 +35,15 @@ struct Signing {
 /// The state of the issuer's server.
 #[derive(Default)]
 struct IssuerState {
-    /// What it publishes; none while it fails.
+    /// The published keys; `None` makes the server fail.
     keys: Mutex<Option<Value>>,
-    asked: AtomicUsize,
+    fetches: AtomicUsize,
 }
 
-/// An issuer that answers.
+/// A running JWKS server.
 struct Issuer {
     address: SocketAddr,
-    desk: Arc<IssuerState>,
+    state: Arc<IssuerState>,
     server: JoinHandle<()>,
 }
 
@@ -53,7 +53,7 @@ impl Signing {
         Self { id, key }
     }
 
-    /// As a JWK. The raw key is an uncompressed point: a byte that says so, then both coordinates.
+    /// The public key as a JWK. The raw key is an uncompressed point: a tag byte, then both coordinates.
     fn published(&self) -> Value {
         let point = self.key.public_key_raw();
         let coordinate = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
@@ -75,19 +75,19 @@ impl Signing {
     }
 }
 
-async fn publish(State(desk): State<Arc<IssuerState>>) -> Response {
-    desk.asked.fetch_add(1, Ordering::SeqCst);
-    let keys = desk.keys.lock().clone();
-    let answer = match keys {
+async fn publish(State(state): State<Arc<IssuerState>>) -> Response {
+    state.fetches.fetch_add(1, Ordering::SeqCst);
+    let keys = state.keys.lock().clone();
+    let response = match keys {
         Some(keys) => axum::Json(json!({ "keys": keys })).into_response(),
         None => StatusCode::SERVICE_UNAVAILABLE.into_response(),
     };
     // No connection outlives its server.
-    ([(header::CONNECTION, "close")], answer).into_response()
+    ([(header::CONNECTION, "close")], response).into_response()
 }
 
-/// A port that nobody gets by chance while this is there, and who asks for it by its number does: an issuer that is gone comes back to it.
-fn place() -> (TcpSocket, SocketAddr) {
+/// Reserves a port, so that it is not assigned at random but can be bound explicitly. A stopped issuer restarts on it.
+fn reserve_port() -> (TcpSocket, SocketAddr) {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.set_reuseaddr(true).expect("an option");
     let any = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -100,40 +100,40 @@ impl Issuer {
     async fn open(address: SocketAddr, keys: &[&Signing]) -> Self {
         let listener = TcpListener::bind(address).await.expect("a port");
         let address = listener.local_addr().expect("its address");
-        let desk = Arc::new(IssuerState::default());
+        let state = Arc::new(IssuerState::default());
         let routes = Router::new().route("/jwks.json", get(publish));
-        let routes = routes.with_state(Arc::clone(&desk));
+        let routes = routes.with_state(Arc::clone(&state));
         let server = tokio::spawn(async move {
             axum::serve(listener, routes).await.expect("it serves");
         });
         let issuer = Self {
             address,
-            desk,
+            state,
             server,
         };
-        issuer.has(keys);
+        issuer.set_keys(keys);
         issuer
     }
 
-    fn has(&self, keys: &[&Signing]) {
+    fn set_keys(&self, keys: &[&Signing]) {
         let keys = keys.iter().map(|key| key.published());
-        *self.desk.keys.lock() = Some(keys.collect());
+        *self.state.keys.lock() = Some(keys.collect());
     }
 
-    /// Gone; nobody answers at its port.
-    async fn leave(self) {
+    /// Stops the server.
+    async fn stop(self) {
         self.server.abort();
         let ended = self.server.await;
         assert!(ended.is_err_and(|error| error.is_cancelled()));
     }
 
-    fn asked(&self) -> usize {
-        self.desk.asked.load(Ordering::SeqCst)
+    fn fetches(&self) -> usize {
+        self.state.fetches.load(Ordering::SeqCst)
     }
 }
 
-/// A door that believes whoever has the keys at this address.
-fn believer(issuer: &Issuer) -> Jwt {
+/// Builds a verifier that trusts this issuer.
+fn verifier(issuer: &Issuer) -> Jwt {
     let settings = AuthSettings {
         jwt_keys: Some(format!("http://{}/jwks.json", issuer.address)),
         jwt_issuer: Some("https://login.example".to_owned()),
@@ -148,50 +148,50 @@ fn code(jwt: &Jwt, token: &str) -> Option<&'static str> {
     jwt.read(token).err().map(|problem| problem.code())
 }
 
-/// Shows a token until it is taken, or refused with this code.
+/// Verifies a token repeatedly until it is accepted, or refused with the expected code.
 async fn until(jwt: &Jwt, key: &Signing, expected: Option<&str>) {
     let token = key.token();
-    let shown = async {
+    let reached = async {
         while code(jwt, &token) != expected {
             tokio::time::sleep(PAUSE / 10).await;
         }
     };
-    let shown = tokio::time::timeout(WITHIN, shown).await;
-    assert!(shown.is_ok(), "{:?}", code(jwt, &token));
+    let reached = tokio::time::timeout(WITHIN, reached).await;
+    assert!(reached.is_ok(), "{:?}", code(jwt, &token));
 }
 
 #[tokio::test]
-async fn keys_follow_their_issuer_and_outlive_his_absence() {
+async fn keys_follow_the_issuer_and_survive_its_outage() {
     let (first, second, third) = (Signing::new("a"), Signing::new("b"), Signing::new("c"));
-    let (_kept, address) = place();
+    let (_kept, address) = reserve_port();
     let issuer = Issuer::open(address, &[&first]).await;
-    let jwt = believer(&issuer);
+    let jwt = verifier(&issuer);
     assert_eq!(code(&jwt, &first.token()), Some("jwt_keys_missing"));
     let stop = CancellationToken::new();
     jwt.follow(stop.clone());
     until(&jwt, &first, None).await;
     assert_eq!(code(&jwt, &second.token()), Some("jwt_refused"));
 
-    // The issuer has another key: whoever shows a token of it has it fetched.
-    issuer.has(&[&second]);
+    // The issuer rotates its key. A token of the new key triggers a fetch.
+    issuer.set_keys(&[&second]);
     until(&jwt, &second, None).await;
     until(&jwt, &first, Some("jwt_refused")).await;
 
-    // It fails, and is asked in vain; what was fetched before holds.
-    *issuer.desk.keys.lock() = None;
-    let asked = issuer.asked();
-    let in_vain = async {
-        while issuer.asked() < asked + 2 {
+    // The issuer fails, and the keys fetched earlier stay in use.
+    *issuer.state.keys.lock() = None;
+    let fetches = issuer.fetches();
+    let failed_fetches = async {
+        while issuer.fetches() < fetches + 2 {
             assert_eq!(code(&jwt, &third.token()), Some("jwt_refused"));
             assert_eq!(code(&jwt, &second.token()), None);
             tokio::time::sleep(PAUSE / 10).await;
         }
     };
-    let in_vain = tokio::time::timeout(WITHIN, in_vain).await;
-    in_vain.expect("the issuer is asked again");
+    let failed_fetches = tokio::time::timeout(WITHIN, failed_fetches).await;
+    failed_fetches.expect("the issuer is asked again");
 
-    // It is gone, and comes back with a key that was made meanwhile.
-    issuer.leave().await;
+    // The issuer stops, and restarts with a new key.
+    issuer.stop().await;
     assert_eq!(code(&jwt, &second.token()), None);
     assert_eq!(code(&jwt, &third.token()), Some("jwt_refused"));
     let _issuer = Issuer::open(address, &[&second, &third]).await;
@@ -204,7 +204,7 @@ async fn keys_follow_their_issuer_and_outlive_his_absence() {
 async fn the_first_tokens_of_a_new_key_wait_for_one_fetch() {
     let (old, new) = (Signing::new("a"), Signing::new("b"));
     let issuer = Issuer::open(SocketAddr::from(([127, 0, 0, 1], 0)), &[&old]).await;
-    let jwt = believer(&issuer);
+    let jwt = verifier(&issuer);
     let stop = CancellationToken::new();
     jwt.follow(stop.clone());
     let check = async |key: &Signing| {
@@ -214,34 +214,34 @@ async fn the_first_tokens_of_a_new_key_wait_for_one_fetch() {
     };
     assert_eq!(check(&old).await, None);
 
-    issuer.has(&[&old, &new]);
+    issuer.set_keys(&[&old, &new]);
     let codes = futures::future::join_all((0..8).map(|_| check(&new))).await;
     assert_eq!(codes, [None; 8]);
-    assert_eq!(issuer.asked(), 2);
+    assert_eq!(issuer.fetches(), 2);
     assert_eq!(check(&Signing::new("z")).await, Some("jwt_refused"));
     stop.cancel();
 }
 
 #[tokio::test]
-async fn an_issuer_is_not_asked_for_every_forged_token() {
+async fn forged_tokens_do_not_each_cause_a_fetch() {
     let (own, forged) = (Signing::new("a"), Signing::new("z"));
     let issuer = Issuer::open(SocketAddr::from(([127, 0, 0, 1], 0)), &[&own]).await;
-    let jwt = believer(&issuer);
+    let jwt = verifier(&issuer);
     let stop = CancellationToken::new();
     jwt.follow(stop.clone());
     until(&jwt, &own, None).await;
 
     let clock = Clock::machine();
-    let (began, asked, token) = (clock.now(), issuer.asked(), forged.token());
+    let (began, fetches, token) = (clock.now(), issuer.fetches(), forged.token());
     let three = async {
-        while issuer.asked() < asked + 3 {
+        while issuer.fetches() < fetches + 3 {
             assert_eq!(code(&jwt, &token), Some("jwt_refused"));
             tokio::task::yield_now().await;
         }
     };
     let three = tokio::time::timeout(WITHIN, three).await;
     three.expect("the issuer is asked");
-    // Three questions have two whole pauses between them.
+    // Three fetches have two full pauses between them.
     let pauses = clock.now().since_ms(began);
     let two = u64::try_from(2 * PAUSE.as_millis()).expect("short");
     assert!(pauses >= two, "{pauses} ms");

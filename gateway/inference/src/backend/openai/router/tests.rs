@@ -116,7 +116,7 @@ fn a_hit_on_another_server_shows_a_shared_cache_and_lets_a_busy_server_shed() {
 #[test]
 fn a_shared_prefix_is_loaded_on_the_machine_that_computed_it() {
     let mut router = Router::default();
-    router.note_connectors();
+    router.assume_shared_cache();
     serve(&mut router, 1, &prompt(0..20), 0);
     for (hosts, index) in [([0, 1], 1), ([1, 0], 0)] {
         let others = [(2, hosts[0]), (3, hosts[1])].map(|(server, host)| Address { server, host });

@@ -1,0 +1,264 @@
+//! Capacity management: usage accounting, eviction, and returning memory to the operating system.
+
+use super::{Remains, Shard};
+use crate::arena::Extents;
+use crate::effect::{Effect, PutRefusal};
+use crate::entry::EntryId;
+use crate::event::{Pin, Shrink, Ticket};
+use crate::forest::BlockId;
+use crate::lease::AllocationId;
+use crate::policy::IncomingBlock;
+use crate::shard::orders::Order;
+use crate::shard::store::Denied;
+use crate::time::Now;
+
+/// The resources that a new block needs.
+pub(super) struct Need {
+    pub(super) bytes: u64,
+    pub(super) tokens: u64,
+    pub(super) blocks: u32,
+}
+
+/// The amounts that an eviction should free.
+#[derive(Clone, Copy)]
+pub(super) struct Goal {
+    pub(super) bytes: u64,
+    pub(super) tokens: u64,
+}
+
+impl Shard {
+    /// Whether `need` fits beside what is used.
+    pub(super) fn fits(&self, need: &Need) -> bool {
+        let with = |used: u64, more: u64| used.saturating_add(more);
+        with(self.usage.bytes, need.bytes) <= self.budget.bytes_max
+            && self
+                .budget
+                .tokens_max
+                .is_none_or(|max| with(self.usage.tokens, need.tokens) <= max)
+            && self
+                .usage
+                .blocks
+                .saturating_add(self.forest.ghosts())
+                .saturating_add(need.blocks)
+                <= self.budget.blocks_max
+    }
+
+    /// Evicts until `need` fits: blocks first, as long as the policy admits the incoming block over them, then cached entries. A
+    /// pinned block is always admitted, and the incoming block's parent is never evicted.
+    pub(super) fn make_space(
+        &mut self,
+        need: &Need,
+        (order, incoming): (Order, &IncomingBlock<'_>),
+        is_pinned: bool,
+    ) -> Result<(), Denied> {
+        while !self.fits(need) {
+            if let Some(victim) = self.victim(Some((order, incoming)), incoming.parent) {
+                if !is_pinned && !self.admits(order, incoming, victim) {
+                    return Err(Denied::NotAdmitted);
+                }
+                self.evict_victim(victim);
+                continue;
+            }
+            let lacks_bytes = self.usage.bytes.saturating_add(need.bytes) > self.budget.bytes_max;
+            if !lacks_bytes || self.evict_entry(None).is_none() {
+                return Err(Denied::Refused(PutRefusal::NoRoom));
+            }
+        }
+        Ok(())
+    }
+
+    /// Evicts the next victim and returns the bytes and tokens freed.
+    pub(super) fn evict_block(&mut self, excluded: Option<BlockId>) -> Option<(u64, u64)> {
+        let id = self.victim(None, excluded)?;
+        Some(self.evict_victim(id))
+    }
+
+    pub(super) fn evict_victim(&mut self, id: BlockId) -> (u64, u64) {
+        let (bytes, tokens) = (self.usage.bytes, self.usage.tokens);
+        self.drop_block(id, true);
+        self.counters.evicted += 1;
+        self.demoting.dropped += 1;
+        (bytes - self.usage.bytes, tokens - self.usage.tokens)
+    }
+
+    /// Evicts the least recently used cached entry and returns its bytes.
+    pub(super) fn evict_entry(&mut self, excluded: Option<EntryId>) -> Option<u64> {
+        let id = self.entries.victim(excluded)?;
+        self.counters.entries_evicted += 1;
+        Some(self.drop_entry(id))
+    }
+
+    /// Evicts until the goal is reached, or until blocks are found that are better shrunk. Those are leased for re-encoding, and
+    /// further eviction waits for the result.
+    pub(super) fn evict(
+        &mut self,
+        ticket: Ticket,
+        goal: Goal,
+        batch_max: u32,
+        shrink: Shrink,
+    ) -> Effect {
+        let (mut blocks, mut bytes, mut tokens) = (0, 0, 0);
+        let mut more = false;
+        let mut shrinkable = Vec::new();
+        if shrink.blocks_max > 0 {
+            self.shrink_cost = Some(shrink.cost_a_byte);
+        }
+        for victims in 0_u32.. {
+            let lacks_bytes = bytes < goal.bytes;
+            if !lacks_bytes && tokens >= goal.tokens {
+                break;
+            }
+            if victims == batch_max {
+                more = true;
+                break;
+            }
+            // The newest block may be the end of a chain that is still being written, whose rest would be lost with it.
+            let victim = self
+                .victim(None, self.newest)
+                .or_else(|| self.victim(None, None));
+            // Shrinking frees no tokens.
+            if let Some(victim) = victim.filter(|_| tokens >= goal.tokens) {
+                shrinkable = self.lend_to_shrink(victim, shrink.blocks_max);
+                if !shrinkable.is_empty() {
+                    break;
+                }
+            }
+            if let Some((freed_bytes, freed_tokens)) = victim.map(|id| self.demote(id)) {
+                blocks += 1;
+                bytes += freed_bytes;
+                tokens += freed_tokens;
+            } else if let Some(freed) = lacks_bytes.then(|| self.evict_entry(None)).flatten() {
+                bytes += freed;
+            } else {
+                break;
+            }
+        }
+        Effect::Evicted {
+            ticket,
+            blocks,
+            bytes,
+            tokens,
+            more,
+            shrinkable,
+        }
+    }
+
+    /// Removes a block from every table. Its history passes to its parent. Its pages are freed now, or when the last lease ends.
+    pub(super) fn drop_block(&mut self, id: BlockId, is_evicted: bool) {
+        self.newest.take_if(|newest| *newest == id);
+        self.demoting.runs.remove(&id.0);
+        let record = self.table.records[id.0];
+        let extents = self.table.extents(id, self.config.page_bytes);
+        let parent = self.forest.parent(id);
+        if self.config.tells_changes {
+            let (key, slot) = (*self.forest.key(id), record.slot);
+            self.changes.push(Effect::Vanished { key, slot });
+        }
+        self.notify_policies(id, |policy, forest| {
+            if is_evicted {
+                policy.evict(forest, id, parent);
+            } else {
+                policy.forget(forest, id, parent);
+            }
+        });
+        self.forest.remove(id);
+        self.table.clear(id);
+        self.payload_bytes -= record.header().payload_bytes;
+        self.timed_blocks -= u64::from(record.expires() < Now(u64::MAX));
+        if record.pin() == Pin::Hard {
+            self.usage.pin_bytes -= self.bytes_of(&extents);
+        }
+        if record.leases > 0 {
+            let allocation = AllocationId {
+                arena: record.arena,
+                first: record.first(),
+            };
+            let leases = u32::from(record.leases);
+            self.remains.insert(
+                allocation,
+                Remains {
+                    extents,
+                    tokens: record.tokens(),
+                    leases,
+                },
+            );
+        } else {
+            self.free(record.arena, &extents, record.tokens());
+        }
+        if let Some(region) = self.regions.get_mut(record.arena) {
+            region.blocks -= 1;
+            if region.is_purging && region.blocks == 0 {
+                region.is_purging = false;
+                region.is_retired = true;
+                self.purging -= 1;
+                self.retired.push(record.arena);
+            }
+        }
+    }
+
+    /// Frees the pages of one block.
+    pub(super) fn free(&mut self, arena: u16, extents: &Extents, tokens: u32) {
+        self.usage.bytes -= self.bytes_of(extents);
+        self.usage.tokens -= u64::from(tokens);
+        self.usage.blocks -= 1;
+        self.regions.free(arena, extents);
+        if let Some(region) = self.regions.get_mut(arena) {
+            region.tokens -= u64::from(tokens);
+        }
+        if self.regions[arena].is_retired {
+            self.retired.push(arena);
+        }
+    }
+
+    pub(super) fn drop_entry(&mut self, id: EntryId) -> u64 {
+        let bytes = self.entries.bytes_of(id);
+        self.entries.remove(id);
+        self.usage.bytes -= bytes;
+        self.usage.entry_bytes -= bytes;
+        bytes
+    }
+
+    /// Discards resident-free pages until used and resident pages together fit the budget. If those share operating system pages
+    /// with blocks, some of the blocks are evicted.
+    pub(super) fn discard_excess(&mut self, effects: &mut Vec<Effect>) {
+        while self.excess_bytes() > 0 {
+            let pages = self.pages(self.excess_bytes());
+            self.regions.discard(pages, |arena, pages| {
+                effects.push(Effect::Discard { arena, pages })
+            });
+            if self.excess_bytes() == 0
+                || self
+                    .evict_block(self.newest)
+                    .or_else(|| self.evict_block(None))
+                    .is_none()
+            {
+                break;
+            }
+        }
+    }
+
+    fn excess_bytes(&self) -> u64 {
+        let held = self.usage.bytes.saturating_add(self.resident_free_bytes());
+        held.saturating_sub(self.budget.bytes_max)
+    }
+
+    /// Closes the retired regions that are empty.
+    pub(super) fn close_retired(&mut self, effects: &mut Vec<Effect>) {
+        while let Some(slot) = self.retired.pop() {
+            let is_closable = self.regions.get_mut(slot).is_some_and(|region| {
+                region.arena.used_pages() == 0
+                    && !region.is_purging
+                    && (region.is_retired || region.arena.resident_free_pages() == 0)
+            });
+            if is_closable {
+                self.close_region(slot, effects);
+            }
+        }
+    }
+
+    pub(super) fn close_region(&mut self, slot: u16, effects: &mut Vec<Effect>) {
+        if let Some(arena) = self.regions.close(slot) {
+            effects.push(Effect::ArenaClosed { arena });
+        }
+    }
+}

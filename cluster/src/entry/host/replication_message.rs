@@ -1,0 +1,253 @@
+//! The wire format of replication messages (*notes*), which are batched into frames. A peer may send notes only in its own name.
+//!
+//! # Shape
+//! Kind `EntryNote`. The payload is the notes as MessagePack, concatenated; each is at most as large as a replica's whole write
+//! list (2 MiB) plus a few numbers.
+//!
+//! Version 2 has a fixed header: `0xc1`, 2, the number of notes (4 bytes), and the sender's and the recipient's boot id (16 bytes
+//! each), little endian. A note is `(slot, message)` with fields by position. Version 1 is sent while any member needs it: its header
+//! is `{notes}`, and a note has named fields and both incarnations.
+
+use std::io::Cursor;
+
+use bytes::Buf as _;
+use serde::{Deserialize, Serialize};
+use ultrakv_actors::BootId;
+use ultrakv_cache::SLOT_COUNT;
+use ultrakv_cluster_protocol::replica::Message;
+use ultrakv_cluster_transport::peer::PeerMessage;
+use ultrakv_wire::frame::{Kind, Limits, WireError};
+use ultrakv_wire::{Incarnation, NodeId};
+
+/// The limit on messages per frame.
+const MESSAGES_MAX: u32 = 16_384;
+
+/// The first bytes of a version 2 header. No MessagePack value begins with `0xc1`.
+const COMPACT: [u8; 2] = [0xc1, 2];
+
+/// The cluster version from which every member reads version 2.
+pub(super) const COMPACT_SINCE: u16 = 5;
+
+/// A message from one replica to another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ReplicationMessage {
+    /// The replicas' slot.
+    pub(super) slot: u16,
+    /// The sender.
+    pub(super) from: Incarnation,
+    /// The recipient. Any other incarnation must ignore the message.
+    pub(super) to: Incarnation,
+    /// The protocol message.
+    pub(super) message: Message,
+}
+
+impl ReplicationMessage {
+    pub(super) const fn is_append_or_ack(&self) -> bool {
+        matches!(self.message, Message::Append { .. } | Message::Ack { .. })
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Head {
+    notes: u32,
+}
+
+fn header_error(reason: String) -> WireError {
+    WireError::Header {
+        kind: Kind::EntryNote,
+        reason,
+    }
+}
+
+/// Packs notes of one sender for one recipient into as few frames as hold them.
+pub(super) fn pack(
+    messages: &[ReplicationMessage],
+    is_compact: bool,
+) -> Result<Vec<PeerMessage>, WireError> {
+    let payload_max = usize::try_from(Limits::SMALL.payload_bytes_max).unwrap_or(usize::MAX);
+    let Some(ReplicationMessage { from, to, .. }) = messages.first() else {
+        return Ok(Vec::new());
+    };
+    let (mut frames, mut payload, mut count) = (Vec::new(), Vec::with_capacity(256), 0_u32);
+    let seal = |payload: Vec<u8>, messages: u32| {
+        if !is_compact {
+            return PeerMessage::new(Kind::EntryNote, &Head { notes: messages }, payload.into());
+        }
+        let [from, to] = [from, to].map(|it| it.boot.to_u128().to_le_bytes());
+        let header = [&COMPACT[..], &messages.to_le_bytes(), &from, &to].concat();
+        Ok(PeerMessage {
+            kind: Kind::EntryNote,
+            header: header.into(),
+            payload: payload.into(),
+        })
+    };
+    for message in messages {
+        let start = payload.len();
+        let encoded = match is_compact {
+            true => rmp_serde::encode::write(&mut payload, &(message.slot, &message.message)),
+            false => rmp_serde::encode::write_named(&mut payload, message),
+        };
+        encoded.map_err(|error| header_error(error.to_string()))?;
+        if count > 0 && (payload.len() > payload_max || count == MESSAGES_MAX) {
+            let next = payload.split_off(start);
+            frames.push(seal(std::mem::replace(&mut payload, next), count)?);
+            count = 0;
+        }
+        count += 1;
+    }
+    frames.push(seal(payload, count)?);
+    Ok(frames)
+}
+
+/// Reads a compact header: the number of notes, and the sender's and the recipient's boot id.
+fn read_compact(header: &[u8]) -> Option<(u32, [BootId; 2])> {
+    let mut header = header.strip_prefix(&COMPACT)?;
+    let messages = header.try_get_u32_le().ok()?;
+    let mut boot = || header.try_get_u128_le().ok().map(BootId::from_u128);
+    Some((messages, [boot()?, boot()?]))
+}
+
+/// Unpacks a frame that `peer` sent to node `me`, and checks that every note is the peer's own.
+pub(super) fn unpack(
+    peer: NodeId,
+    me: NodeId,
+    frame: &PeerMessage,
+) -> Result<Vec<ReplicationMessage>, WireError> {
+    let (count, boots) = match read_compact(&frame.header) {
+        Some((count, boots)) => (count, Some(boots)),
+        None => (frame.header::<Head>()?.notes, None),
+    };
+    if count > MESSAGES_MAX {
+        return Err(header_error(format!(
+            "{count} replication messages in one frame"
+        )));
+    }
+    let mut from = rmp_serde::Deserializer::new(Cursor::new(&*frame.payload));
+    let mut messages = Vec::new();
+    for _ in 0..count {
+        let unpacked = match boots {
+            Some([sender, recipient]) => {
+                Deserialize::deserialize(&mut from).map(|(slot, message)| ReplicationMessage {
+                    slot,
+                    from: Incarnation {
+                        node: peer,
+                        boot: sender,
+                    },
+                    to: Incarnation {
+                        node: me,
+                        boot: recipient,
+                    },
+                    message,
+                })
+            }
+            None => ReplicationMessage::deserialize(&mut from),
+        };
+        let unpacked = unpacked.map_err(|error| header_error(error.to_string()))?;
+        if unpacked.from.node != peer || unpacked.slot >= SLOT_COUNT {
+            return Err(header_error(format!(
+                "a replication message for slot {} that claims to be from node {}",
+                unpacked.slot, unpacked.from.node
+            )));
+        }
+        messages.push(unpacked);
+    }
+    if from.get_ref().position() != u64::try_from(frame.payload.len()).unwrap_or(u64::MAX) {
+        return Err(header_error(
+            "trailing bytes after the last replication message".to_owned(),
+        ));
+    }
+    Ok(messages)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use proptest::prelude::*;
+    use ultrakv_cache::EntryClass;
+    use ultrakv_cluster_protocol::Epoch;
+    use ultrakv_cluster_protocol::replica::{CopyEntry, Key, Seq, Version};
+
+    use super::*;
+
+    const PEER: NodeId = NodeId::from_u128(7);
+    const ME: NodeId = NodeId::from_u128(8);
+
+    fn message(slot: u16, bytes: usize) -> ReplicationMessage {
+        let incarnation = |node| Incarnation {
+            node,
+            boot: BootId::from_u128(9),
+        };
+        let entry = CopyEntry {
+            key: Key {
+                domain: [3; 32],
+                name: Arc::from(&b"name"[..]),
+            },
+            value: vec![200; bytes].into(),
+            version: Version(5),
+            class: EntryClass::Kept,
+            ttl_ms: Some(u64::MAX),
+        };
+        ReplicationMessage {
+            slot,
+            from: incarnation(PEER),
+            to: incarnation(ME),
+            message: Message::Chunk {
+                epoch: Epoch(3),
+                ask: 4,
+                as_of: Seq(5),
+                entries: vec![entry],
+                is_last: false,
+            },
+        }
+    }
+
+    #[test]
+    fn messages_keep_their_golden_bytes() {
+        crate::golden::check::<Head>("entry.note.head", rmp_serde::to_vec_named);
+        crate::golden::check::<ReplicationMessage>("entry.note", rmp_serde::to_vec_named);
+        crate::golden::check::<Message>("entry.note.compact", rmp_serde::to_vec);
+        let frame = pack(&[message(1, 2)], true).unwrap().remove(0);
+        crate::golden::check_bytes("entry.note.frame", &[frame.header, frame.payload].concat());
+    }
+
+    #[test]
+    fn messages_round_trip_in_frames_that_fit_the_small_transport() {
+        let messages: Vec<_> = (0..9).map(|slot| message(slot, 1 << 20)).collect();
+        for is_compact in [false, true] {
+            let frames = pack(&messages, is_compact).unwrap();
+            assert_eq!(frames.len(), 3);
+            let frame_max = usize::try_from(Limits::SMALL.payload_bytes_max).unwrap();
+            assert!(frames.iter().all(|frame| frame.payload.len() <= frame_max));
+            let arrived = frames
+                .iter()
+                .flat_map(|frame| unpack(PEER, ME, frame).unwrap());
+            assert_eq!(arrived.collect::<Vec<_>>(), messages);
+            assert!(pack(&[], is_compact).unwrap().is_empty());
+        }
+    }
+
+    #[test]
+    fn message_with_a_forged_sender_or_invalid_slot_is_refused() {
+        let frame = pack(&[message(1, 1)], false).unwrap().remove(0);
+        assert!(unpack(PEER, ME, &frame).is_ok());
+        assert!(unpack(ME, ME, &frame).is_err());
+        let beyond = pack(&[message(SLOT_COUNT, 1)], true).unwrap().remove(0);
+        assert!(unpack(PEER, ME, &beyond).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn damaged_frames_are_refused_or_decoded_without_panic(
+            at in any::<prop::sample::Index>(), byte in any::<u8>(), cut in any::<bool>(), is_compact in any::<bool>(),
+        ) {
+            let whole = pack(&[message(1, 30), message(2, 300)], is_compact).unwrap().remove(0);
+            let mut payload = whole.payload.to_vec();
+            let index = at.index(payload.len());
+            if cut { payload.truncate(index) } else { payload[index] = byte }
+            let damaged = PeerMessage { payload: payload.into(), ..whole };
+            let read = unpack(PEER, ME, &damaged);
+            prop_assert!(!(cut && read.is_ok()));
+        }
+    }
+}

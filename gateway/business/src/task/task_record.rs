@@ -1,0 +1,233 @@
+//! The task record: a task's input, progress and result. No I/O.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use ultrakv_cluster::{Incarnation, NodeId};
+use ultrakv_gateway_core::edge::trace::OrderedBy;
+use ultrakv_gateway_core::problem::spanish;
+use ultrakv_services::analysis::OutputLanguage;
+
+use super::id::TaskId;
+
+/// The status of a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Status {
+    /// It is waiting for a runner.
+    Queued,
+    /// A runner is working on it.
+    Running,
+    /// It is paused until it is resumed.
+    Paused,
+    /// It succeeded.
+    Completed,
+    /// It failed permanently.
+    Failed,
+    /// It was cancelled.
+    Cancelled,
+}
+
+impl Status {
+    /// Its name.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Queued => "queued",
+            Self::Running => "running",
+            Self::Paused => "paused",
+            Self::Completed => "completed",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+
+    /// Whether the status is final.
+    #[must_use]
+    pub const fn has_ended(self) -> bool {
+        matches!(self, Self::Completed | Self::Failed | Self::Cancelled)
+    }
+}
+
+/// Why a task failed, for programs and for people.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fault {
+    /// A stable name.
+    pub code: Cow<'static, str>,
+    /// What happened.
+    pub detail: String,
+    /// What to do about it.
+    pub hint: String,
+    /// The seconds after which a waiting caller may retry, if known. It is not stored in the task record.
+    #[serde(skip)]
+    pub retry_after_s: Option<u32>,
+}
+
+impl Fault {
+    /// Creates a fault from a code, a detail and a hint.
+    #[must_use]
+    pub fn new(code: &'static str, detail: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self {
+            code: Cow::Borrowed(code),
+            detail: detail.into(),
+            hint: hint.into(),
+            retry_after_s: None,
+        }
+    }
+
+    /// Translates the fault into the caller's language.
+    #[must_use]
+    pub(crate) fn localized(mut self, language: OutputLanguage) -> Self {
+        if language == OutputLanguage::Spanish {
+            let texts = [self.detail.as_str(), &self.hint];
+            let translated = spanish::translate(&self.code, texts);
+            if let Some([detail, hint]) =
+                translated.or_else(|| spanish::translate("task_failed", texts))
+            {
+                (self.detail, self.hint) = (detail, hint);
+            }
+        }
+        self
+    }
+}
+
+/// Bytes attached to a task record: short text inline, anything else in separate entries.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Payload {
+    /// The text itself.
+    Text(String),
+    /// Chunks in entries whose names are `stem` and an index from 0.
+    Pieces {
+        stem: String,
+        count: u32,
+        bytes: u64,
+    },
+}
+
+impl Payload {
+    pub(crate) fn bytes(&self) -> u64 {
+        match self {
+            Self::Text(text) => u64::try_from(text.len()).unwrap_or(u64::MAX),
+            Self::Pieces { bytes, .. } => *bytes,
+        }
+    }
+}
+
+/// A file that a task made.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileRecord {
+    /// A safe name: it names no folder, device or option.
+    pub name: String,
+    /// Its media type.
+    pub media_type: String,
+    pub(crate) parcel: Payload,
+}
+
+impl FileRecord {
+    /// Its size.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.parcel.bytes()
+    }
+}
+
+/// The stored record of a task.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct TaskRecord {
+    /// Its id.
+    pub id: TaskId,
+    /// The kind of work.
+    pub kind: String,
+    /// Its status.
+    pub status: Status,
+    /// Its progress, 0..1; 1 only when it is completed.
+    pub progress: f64,
+    /// 1 goes first, 5 last.
+    pub priority: u8,
+    /// The area of business it is for; may be empty.
+    pub area: String,
+    /// The metadata that listings show, as given at creation.
+    pub about: Value,
+    /// When it was made, in Unix milliseconds, as all times here.
+    pub created_ms: u64,
+    /// When its first attempt began.
+    pub began_ms: Option<u64>,
+    /// When it ended.
+    pub ended_ms: Option<u64>,
+    /// Which attempt it is at; 0 before the first.
+    pub attempt: u32,
+    /// Its result; null until it has one.
+    pub result: Value,
+    /// The files that it made.
+    pub files: Vec<FileRecord>,
+    /// Why it failed.
+    pub error: Option<Fault>,
+    /// The incarnation that runs it, or ran it last.
+    pub(crate) runner: Option<Incarnation>,
+    /// How many nodes were lost while running it.
+    pub(crate) deaths: u32,
+    /// Whether it must not be begun a second time.
+    pub(crate) is_once: bool,
+    pub(crate) input: Payload,
+    /// The checkpoint saved by the current or last attempt, for the next one.
+    pub(crate) saved: Option<Payload>,
+    #[serde(default)]
+    pub(crate) ordered_by: OrderedBy,
+}
+
+impl TaskRecord {
+    /// A task that waits for its first attempt.
+    pub(crate) fn new(kind: &str, input: String) -> Self {
+        Self {
+            id: TaskId::draw(),
+            kind: kind.to_owned(),
+            status: Status::Queued,
+            progress: 0.0,
+            priority: 3,
+            area: String::new(),
+            about: Value::Null,
+            created_ms: 0,
+            began_ms: None,
+            ended_ms: None,
+            attempt: 0,
+            result: Value::Null,
+            files: Vec::new(),
+            error: None,
+            runner: None,
+            deaths: 0,
+            is_once: false,
+            input: Payload::Text(input),
+            saved: None,
+            ordered_by: OrderedBy::current(),
+        }
+    }
+
+    /// The node that runs it, or ran it last.
+    #[must_use]
+    pub fn node(&self) -> Option<NodeId> {
+        self.runner.map(|runner| runner.node)
+    }
+
+    /// Returns the milliseconds from its start to its end.
+    #[must_use]
+    pub fn busy_ms(&self) -> Option<u64> {
+        Some(self.ended_ms?.saturating_sub(self.began_ms?))
+    }
+
+    /// Returns its approximate size in the store, in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        /// Names, numbers, and what an entry is charged besides its value.
+        const OVERHEAD_BYTES: u64 = 1024;
+        let result = u64::try_from(self.result.to_string().len()).unwrap_or(u64::MAX);
+        let payloads = self.payloads().map(Payload::bytes).sum::<u64>();
+        OVERHEAD_BYTES + payloads + result
+    }
+
+    /// Returns all of its payloads: the input, the checkpoint and the files.
+    pub(crate) fn payloads(&self) -> impl Iterator<Item = &Payload> {
+        let files = self.files.iter().map(|file| &file.parcel);
+        std::iter::once(&self.input).chain(&self.saved).chain(files)
+    }
+}

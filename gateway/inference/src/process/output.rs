@@ -1,0 +1,83 @@
+//! The result of an inference request: the response, and how the cache contributed to it. Independent of any API's format.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+/// Why a generation ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Finish {
+    /// The model ended it, or one of the request's stop texts did.
+    Stop,
+    /// `tokens_max` or the model's context was reached.
+    Length,
+}
+
+impl Finish {
+    /// Returns its name, the same in every API.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Stop => "stop",
+            Self::Length => "length",
+        }
+    }
+}
+
+/// The output of a generation, independent of the request that receives it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ModelOutput {
+    /// The generated text.
+    pub text: String,
+    /// Tokens of the prompt.
+    pub prompt_tokens: u32,
+    /// Tokens generated.
+    pub completion_tokens: u32,
+    /// Why it ended.
+    pub finish: Finish,
+    /// Prompt tokens whose K/V was read from the cache when it was computed.
+    pub reused_tokens: u32,
+}
+
+/// What the cache contributed to a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CacheUse {
+    /// The whole response: it was cached, or an identical request was already computing it.
+    Response,
+    /// K/V of a prefix.
+    Prefix,
+    /// Nothing.
+    None,
+}
+
+impl CacheUse {
+    /// Returns its name, the same in every API.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Response => "response",
+            Self::Prefix => "prefix",
+            Self::None => "none",
+        }
+    }
+}
+
+/// A generation's output, and how this request obtained it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProcessOutcome {
+    /// The output.
+    pub answer: Arc<ModelOutput>,
+    /// What the cache contributed.
+    pub cache: CacheUse,
+    /// Whether an equal request that was already running computed it.
+    pub coalesced: bool,
+    /// Prompt tokens that this request did not have to compute.
+    pub reused_tokens: u32,
+    /// Prompt tokens that were computed for this request; with `reused_tokens` this is the prompt.
+    pub computed_tokens: u32,
+    /// From the request's arrival to its first text.
+    pub first_token_us: u64,
+    /// The time from the request's arrival to its complete response.
+    pub latency_us: u64,
+}

@@ -1,0 +1,301 @@
+//! The response bodies of the policy routes. Statistics keep the names that the policies give them.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+use ultrakv_actors::PolicyReport;
+use ultrakv_cache::{ArenaId, BlockStatus, EntryClass, Pin};
+use ultrakv_cluster::block::ChainPart;
+use ultrakv_cluster::{ClusterHandle, EntryFound};
+use ultrakv_config::Settings;
+use utoipa::ToSchema;
+
+/// Numbers by name.
+type Numbers = BTreeMap<&'static str, f64>;
+
+/// The services whose blocks are in each arena.
+pub(super) struct ArenaServices(BTreeMap<ArenaId, Vec<String>>);
+
+impl ArenaServices {
+    pub(super) fn of(cluster: &ClusterHandle) -> Self {
+        let mut arena_services: BTreeMap<ArenaId, Vec<String>> = BTreeMap::new();
+        for service in cluster.services() {
+            if let Ok(domain) = cluster.domain(&service, None) {
+                arena_services
+                    .entry(domain.arena)
+                    .or_default()
+                    .push(service);
+            }
+        }
+        Self(arena_services)
+    }
+
+    fn services(&self, arena: ArenaId) -> Vec<String> {
+        self.0.get(&arena).cloned().unwrap_or_default()
+    }
+}
+
+/// The eviction policy of this node.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = PolicyAnswer)]
+pub(super) struct PolicyResponse {
+    /// The node's name.
+    node: String,
+    /// The configured strategy.
+    #[schema(example = "adaptive")]
+    strategy: &'static str,
+    /// The active policy.
+    #[schema(example = "adaptive")]
+    policy: &'static str,
+    /// What it does, in a sentence.
+    summary: &'static str,
+    /// The policy's original source.
+    source: &'static str,
+    /// Each shard.
+    shards: Vec<ShardPolicyResponse>,
+}
+
+/// The policy of one shard.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ShardPolicyAnswer)]
+struct ShardPolicyResponse {
+    /// The shard's index.
+    shard: usize,
+    /// The shard's active policy.
+    policy: &'static str,
+    /// Readable blocks.
+    blocks: u64,
+    /// Used bytes.
+    used_bytes: u64,
+    /// The shard's part of the budget.
+    limit_bytes: u64,
+    /// Blocks evicted to free memory since the shard started.
+    blocks_evicted: u64,
+    /// Blocks that were re-encoded to a smaller size instead.
+    blocks_shrunk: u64,
+    /// Bytes that this freed.
+    shrunk_bytes: u64,
+    /// The policy's own statistics, under its own names.
+    #[schema(value_type = Object)]
+    figures: Numbers,
+    /// The classes into which the policy groups blocks.
+    classes: Vec<PolicyClassResponse>,
+    /// The blocks that would be evicted next if nothing changed, in eviction order.
+    next: Vec<BlockStatusResponse>,
+}
+
+/// A class into which a policy groups blocks.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = PolicyClassAnswer)]
+struct PolicyClassResponse {
+    /// The class's name, as used in explanations.
+    name: String,
+    /// The class's statistics.
+    #[schema(value_type = Object)]
+    figures: Numbers,
+}
+
+/// The eviction status of a block or an entry.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = StandingAnswer)]
+pub(super) struct BlockStatusResponse {
+    /// `block` or `entry`.
+    #[schema(example = "block")]
+    kind: &'static str,
+    /// A block's key, an entry's name.
+    key: String,
+    /// The services that own it; several in a share group.
+    services: Vec<String>,
+    /// Its class in the policy; `kept` or `cached` for an entry.
+    class: String,
+    /// Its score in the policy; the lowest is evicted first. Null for an entry.
+    score: Option<f64>,
+    /// The score's inputs under the policy's own names, such as uses, idle time and value.
+    #[schema(value_type = Object)]
+    because: Numbers,
+    /// Whether it can be evicted now.
+    can_go: bool,
+    /// Why it can or cannot be evicted.
+    reason: String,
+    /// Its size in bytes; for a block, the size of its pages.
+    bytes: u64,
+    /// Its remaining TTL in milliseconds; null if it has none.
+    ttl_ms: Option<u64>,
+    /// Fields that only blocks have.
+    #[serde(flatten)]
+    #[schema(value_type = BlockStandingResponse)]
+    block: Option<BlockStandingResponse>,
+    /// For a block that is explained: the nodes that hold its chain up to it. The first is this node, with all of them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub(super) chain: Vec<ChainPartResponse>,
+}
+
+/// The part of a chain that one node holds.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = ChainPartAnswer)]
+pub(super) struct ChainPartResponse {
+    /// The node's id.
+    node_id: String,
+    /// The node's name.
+    node: String,
+    /// How many of the chain's blocks it holds.
+    blocks: usize,
+}
+
+impl From<ChainPart> for ChainPartResponse {
+    fn from(part: ChainPart) -> Self {
+        Self {
+            node_id: part.node.to_string(),
+            node: part.name,
+            blocks: part.blocks,
+        }
+    }
+}
+
+/// Fields that only blocks have. They are absent for an entry, so the schema requires none of them.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = BlockStandingAnswer)]
+struct BlockStandingResponse {
+    /// The shard that holds it.
+    #[schema(required = false)]
+    shard: usize,
+    /// Its parent block, if that is on this node.
+    parent: Option<String>,
+    /// The number of blocks before it in its chain, as reported by the writer.
+    #[schema(required = false)]
+    depth: u16,
+    /// Its child blocks on this node.
+    #[schema(required = false)]
+    children: u32,
+    /// Readers that hold it.
+    #[schema(required = false)]
+    leases: u32,
+    /// `none`, `soft` or `hard`.
+    #[schema(example = "none", required = false)]
+    pin: &'static str,
+    /// Tokens it covers.
+    #[schema(required = false)]
+    tokens: u32,
+    /// The codec that it is stored with.
+    #[schema(example = "raw", required = false)]
+    codec: &'static str,
+    /// Whether it may be re-encoded to a smaller size under memory pressure.
+    #[schema(required = false)]
+    shrinks: bool,
+}
+
+impl PolicyResponse {
+    pub(super) fn new(
+        settings: &Settings,
+        arena_services: &ArenaServices,
+        reports: Vec<PolicyReport>,
+    ) -> Self {
+        let descriptor = reports.first().map(|report| report.policy.recipe());
+        Self {
+            node: settings.node.name.clone(),
+            strategy: settings.cache.strategy.name(),
+            policy: descriptor.map_or("", |descriptor| descriptor.name),
+            summary: descriptor.map_or("", |descriptor| descriptor.summary),
+            source: descriptor.map_or("", |descriptor| descriptor.source),
+            shards: reports
+                .into_iter()
+                .map(|report| ShardPolicyResponse::new(arena_services, report))
+                .collect(),
+        }
+    }
+}
+
+impl ShardPolicyResponse {
+    fn new(arena_services: &ArenaServices, policy_report: PolicyReport) -> Self {
+        let PolicyReport {
+            report,
+            policy,
+            figures: stats,
+            next,
+        } = policy_report;
+        let classes = stats.classes.into_iter().map(|class| PolicyClassResponse {
+            name: class.name,
+            figures: class.numbers.into_iter().collect(),
+        });
+        let status = |status| BlockStatusResponse::of_block(arena_services, report.shard, status);
+        Self {
+            shard: report.shard,
+            policy: policy.recipe().name,
+            blocks: report.blocks_visible,
+            used_bytes: report.usage.bytes,
+            limit_bytes: report.budget.bytes_max,
+            blocks_evicted: report.evicted,
+            blocks_shrunk: report.shrunk,
+            shrunk_bytes: report.shrunk_bytes,
+            figures: stats.numbers.into_iter().collect(),
+            classes: classes.collect(),
+            next: next.iter().map(status).collect(),
+        }
+    }
+}
+
+impl BlockStatusResponse {
+    pub(super) fn of_block(
+        arena_services: &ArenaServices,
+        shard: usize,
+        status: &BlockStatus,
+    ) -> Self {
+        let explanation = &status.explanation;
+        Self {
+            kind: "block",
+            key: status.key.to_string(),
+            services: arena_services.services(status.arena),
+            class: explanation.class.clone(),
+            score: Some(explanation.score),
+            because: explanation.because.iter().copied().collect(),
+            can_go: explanation.can_go,
+            reason: status.reason(),
+            bytes: status.bytes,
+            ttl_ms: status.ttl_ms,
+            block: Some(BlockStandingResponse {
+                shard,
+                parent: status.parent.map(|parent| parent.to_string()),
+                depth: status.depth,
+                children: status.children,
+                leases: status.leases,
+                pin: match status.pin {
+                    Pin::None => "none",
+                    Pin::Soft => "soft",
+                    Pin::Hard => "hard",
+                },
+                tokens: status.tokens,
+                codec: status.codec.name(),
+                shrinks: status.shrinks,
+            }),
+            chain: Vec::new(),
+        }
+    }
+
+    pub(super) fn of_entry(service: &str, name: String, entry: &EntryFound) -> Self {
+        let (class, reason) = match entry.class {
+            EntryClass::Kept => (
+                "kept",
+                "it is kept, so it is never evicted: it is removed only when it expires or is deleted",
+            ),
+            EntryClass::Cached => (
+                "cached",
+                "it is cached: it is evicted, least recently used first, when the entry quota is full, or when memory is short and no block can be evicted",
+            ),
+        };
+        Self {
+            kind: "entry",
+            key: name,
+            services: vec![service.to_owned()],
+            class: class.to_owned(),
+            score: None,
+            because: Numbers::new(),
+            can_go: entry.class == EntryClass::Cached,
+            reason: reason.to_owned(),
+            bytes: u64::try_from(entry.value.len()).unwrap_or(u64::MAX),
+            ttl_ms: entry.ttl_ms,
+            block: None,
+            chain: Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! The transfer queue of one direction: a stream, its ring of staging slots, and the jobs that wait for them.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::Gpu;
+use crate::driver::{Context, Failure, Kernel, Slot, Stream, narrow, wide};
+use crate::host::{self, Pin, Span};
+use crate::memory::Piece;
+use crate::step::{MOVES_MAX, Move, STEP_BYTES, Step, Tiles};
+use crate::worker::Track;
+
+/// Steps in flight on a stream: the host prepares one while the GPU works on the other.
+const SLOTS: usize = 2;
+/// Within the device, a kernel beats the copy engines for at least [`SMALL_PIECES_MIN`] pieces below this size (measured by vLLM on
+/// an H100). Copies over the bus never use one, because it would interrupt the engine's kernels.
+const SMALL_BYTES: u64 = 28 << 10;
+const SMALL_PIECES_MIN: usize = 16;
+/// The size of the kernel's `Move`.
+const MOVE_BYTES: usize = 24;
+/// A slot holds a table of moves, and then data.
+const TABLE_BYTES: usize = MOVES_MAX * MOVE_BYTES;
+const THREADS: u32 = 128;
+/// A block of the decoding kernel takes about this many numbers of a tile.
+const DECODE_NUMBERS: u64 = 2048;
+
+/// A transfer of at least one step.
+pub(crate) struct Job {
+    pub(crate) gpu: Gpu,
+    pub(crate) steps: VecDeque<Step>,
+    /// Owns the memory of the steps, and is called when the last has finished.
+    pub(crate) finish: Box<dyn FnOnce() + Send>,
+}
+
+/// Resources that a step holds until the GPU has finished it.
+#[derive(Default)]
+struct Queued {
+    /// Host memory that receives the slot's data when the step has finished.
+    staged_for: Vec<Span>,
+    _pins: Vec<Arc<Pin>>,
+}
+
+struct InFlightStep {
+    slot: Slot,
+    queued: Queued,
+    is_last: bool,
+}
+
+pub(crate) struct TransferQueue {
+    stream: Stream,
+    /// Device buffers. The stream runs steps in order, so they can all use the same ones.
+    table: u64,
+    plain: u64,
+    packed: u64,
+    may_pin: bool,
+    idle: Vec<Slot>,
+    in_flight: VecDeque<InFlightStep>,
+    jobs: VecDeque<Job>,
+}
+
+impl TransferQueue {
+    pub(crate) fn new(context: &mut Context, track: Track, pin: bool) -> Result<Self, Failure> {
+        let (staged, decoded) = match track {
+            Track::Up => (STEP_BYTES, STEP_BYTES),
+            Track::Down => (STEP_BYTES, 0),
+            Track::Within | Track::Calls => (0, 0),
+        };
+        let stream = context.stream()?;
+        let table = context.allocate(wide(TABLE_BYTES) + 2 * decoded)?;
+        let slots = (0..SLOTS).map(|_| context.slot(stream, TABLE_BYTES + narrow(staged), pin));
+        Ok(Self {
+            stream,
+            table,
+            plain: table + wide(TABLE_BYTES),
+            packed: table + wide(TABLE_BYTES) + decoded,
+            may_pin: pin,
+            idle: slots.collect::<Result<_, _>>()?,
+            in_flight: VecDeque::new(),
+            jobs: VecDeque::new(),
+        })
+    }
+
+    pub(crate) fn push(&mut self, job: Job) {
+        self.jobs.push_back(job);
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.jobs.is_empty()
+    }
+
+    /// Completes the oldest step, if the GPU has finished it.
+    pub(crate) fn finish_step(&mut self) -> Result<bool, Failure> {
+        let Some(step) = self.in_flight.front_mut() else {
+            return Ok(false);
+        };
+        if !step.slot.is_done()? {
+            return Ok(false);
+        }
+        let mut at = 0;
+        for span in &step.queued.staged_for {
+            span.write(step.slot.bytes(data(at, span.len))?);
+            at += span.len;
+        }
+        let is_last = step.is_last;
+        let freed = self.in_flight.pop_front();
+        self.idle.extend(freed.map(|step| step.slot));
+        if is_last && let Some(job) = self.jobs.pop_front() {
+            (job.finish)();
+        }
+        Ok(true)
+    }
+
+    /// Queues the next step, if there is one and a slot is free.
+    pub(crate) fn start_step(&mut self, context: &Context) -> Result<bool, Failure> {
+        if let Some(job) = self.jobs.iter_mut().find(|job| !job.steps.is_empty())
+            && let Some(mut slot) = self.idle.pop()
+            && let Some(step) = job.steps.pop_front()
+        {
+            let (is_last, gpu) = (job.steps.is_empty(), job.gpu.clone());
+            let queued = self.queue((context, &gpu), &mut slot, step)?;
+            let recorded = slot.record();
+            self.in_flight.push_back(InFlightStep {
+                slot,
+                queued,
+                is_last,
+            });
+            return recorded.map(|()| true);
+        }
+        Ok(false)
+    }
+
+    fn queue(
+        &self,
+        (context, gpu): (&Context, &Gpu),
+        slot: &mut Slot,
+        step: Step,
+    ) -> Result<Queued, Failure> {
+        let direct =
+            |copies: &[(Span, u64)]| self.may_pin.then(|| host::direct(copies, gpu, context))?;
+        let (mut staged_for, mut pins) = (Vec::new(), Vec::new());
+        let moves;
+        match step {
+            Step::Upload(copies) => {
+                (moves, pins) = match direct(&copies) {
+                    Some(direct) => direct,
+                    None => {
+                        stage(slot, copies.iter().map(|(span, _)| *span))?;
+                        (staged(slot, &copies)?, pins)
+                    }
+                };
+                context.copy(self.stream, &moves)?;
+            }
+            Step::Download(copies) => {
+                (moves, pins) = match direct(&copies) {
+                    Some(direct) => direct,
+                    None => {
+                        staged_for.extend(copies.iter().map(|(span, _)| *span));
+                        (staged(slot, &copies)?, pins)
+                    }
+                };
+                let reversed: Vec<_> = moves.into_iter().map(Move::reversed).collect();
+                context.copy(self.stream, &reversed)?;
+            }
+            Step::Copy(moves) => {
+                let moves = Moves::stage(slot, moves)?;
+                context.copy(self.stream, self.table_move(slot, &moves)?.as_slice())?;
+                self.run(context, &moves)?;
+            }
+            Step::Decode(tiles) => self.decode(context, slot, &tiles)?,
+        }
+        Ok(Queued {
+            staged_for,
+            _pins: pins,
+        })
+    }
+
+    fn decode(&self, context: &Context, slot: &mut Slot, tiles: &Tiles) -> Result<(), Failure> {
+        let rows = tiles.rows();
+        let encoded = tiles.encoded.iter().map(|(_, span)| *span);
+        let len = stage(slot, std::iter::once(Span::of(&rows)).chain(encoded))?;
+        let moves = Moves::stage(slot, self.scatter(&tiles.plain))?;
+        let mut uploads = vec![Move {
+            from: slot.lend(&data(0, len))?,
+            to: self.packed,
+            len: wide(len),
+        }];
+        uploads.extend(self.table_move(slot, &moves)?);
+        context.copy(self.stream, &uploads)?;
+        let [dtype, tokens, exact, dims] = tiles.shape;
+        let slices = (tokens * dims).div_ceil(DECODE_NUMBERS);
+        let [columns, slices] =
+            [wide(tiles.encoded.len()), slices].map(|it| u32::try_from(it).unwrap_or(1));
+        let kernel = Kernel::Decode([self.packed, self.plain, dtype, tokens, exact, dims]);
+        context.launch(self.stream, kernel, [columns, slices, THREADS])?;
+        self.run(context, &moves)
+    }
+
+    fn scatter(&self, to: &[Piece]) -> Vec<Move> {
+        let moves = to.iter().scan(self.plain, |end, piece| {
+            *end += piece.len;
+            Some(Move {
+                from: *end - piece.len,
+                to: piece.address,
+                len: piece.len,
+            })
+        });
+        moves.collect()
+    }
+
+    /// The upload of the kernel's table, if it has one.
+    fn table_move(&self, slot: &mut Slot, moves: &Moves) -> Result<Option<Move>, Failure> {
+        let len = moves.in_table * MOVE_BYTES;
+        let (from, to) = (slot.lend(&(0..len))?, self.table);
+        Ok((len > 0).then(|| Move {
+            from,
+            to,
+            len: wide(len),
+        }))
+    }
+
+    fn run(&self, context: &Context, moves: &Moves) -> Result<(), Failure> {
+        if moves.in_table > 0 {
+            let grid = [u32::try_from(moves.in_table).unwrap_or(0), 1, THREADS];
+            context.launch(self.stream, Kernel::MovePieces([self.table]), grid)?;
+        }
+        context.copy(self.stream, &moves.others)
+    }
+}
+
+/// Copies within the device, divided between the kernel and the copy engines.
+struct Moves {
+    in_table: usize,
+    others: Vec<Move>,
+}
+
+impl Moves {
+    /// Writes the kernel's share to the slot's table.
+    fn stage(slot: &mut Slot, mut moves: Vec<Move>) -> Result<Self, Failure> {
+        let small = moves.iter().filter(|each| each.len < SMALL_BYTES).count();
+        let in_table = match small {
+            ..SMALL_PIECES_MIN => 0,
+            _ => small.min(MOVES_MAX),
+        };
+        let table = slot.bytes(0..in_table * MOVE_BYTES)?.as_chunks_mut::<8>().0;
+        let mut rows = table.as_chunks_mut::<3>().0.iter_mut();
+        moves.retain(|each| {
+            let row = (each.len < SMALL_BYTES).then(|| rows.next()).flatten();
+            row.map(|row| *row = [each.from, each.to, each.len].map(u64::to_le_bytes))
+                .is_none()
+        });
+        Ok(Self {
+            in_table,
+            others: moves,
+        })
+    }
+}
+
+/// A range of a slot's data.
+const fn data(at: usize, len: usize) -> Range<usize> {
+    TABLE_BYTES + at..TABLE_BYTES + at + len
+}
+
+/// Fills a slot's data, and returns its length.
+fn stage(slot: &mut Slot, spans: impl Iterator<Item = Span>) -> Result<usize, Failure> {
+    let mut at = 0;
+    for span in spans {
+        span.read(slot.bytes(data(at, span.len))?);
+        at += span.len;
+    }
+    Ok(at)
+}
+
+/// Returns the host-to-device moves from a slot that holds the spans back to back.
+fn staged(slot: &mut Slot, copies: &[(Span, u64)]) -> Result<Vec<Move>, Failure> {
+    let mut at = 0;
+    let moves = copies.iter().map(|(span, to)| {
+        at += span.len;
+        Ok(Move {
+            from: slot.lend(&data(at - span.len, span.len))?,
+            to: *to,
+            len: wide(span.len),
+        })
+    });
+    moves.collect()
+}

@@ -1,0 +1,348 @@
+//! Advances a run's branches: selects and starts the next step, and handles forks and joins.
+
+use minijinja::context;
+use minijinja::value::{Serde, Value as Jinja};
+use serde_json::{Map, Value, json};
+
+use super::{EFFORT_MAX, RunFailure, Transition};
+use crate::workflow::check::{StepType, rounds};
+use crate::workflow::definition::{Condition, StepSource};
+use crate::workflow::expression::{self, ExpressionError, Sizes, json_bytes};
+use crate::workflow::run::{BRANCHES_MAX, EXECUTIONS_MAX, Effect, Frame, Run, Start, Status, Wait};
+
+impl Transition<'_> {
+    /// Advances every ready branch until it has to wait.
+    pub(super) fn advance(&mut self) -> Result<(), RunFailure> {
+        while self.run.status == Status::Running {
+            let now_ms = self.now_ms;
+            let ready = self.run.strands.iter().find(|(_, wait)| match wait.wait {
+                Wait::Turn => true,
+                Wait::Retry { at_ms, .. } => at_ms <= now_ms,
+                _ => false,
+            });
+            let Some((id, wait)) = ready.map(|(id, wait)| (*id, wait.wait.clone())) else {
+                return Ok(());
+            };
+            match wait {
+                Wait::Retry { step, attempt, .. } => self.attempt(id, &step, attempt)?,
+                _ => self.next(id)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Advances a ready branch by one action.
+    fn next(&mut self, id: u32) -> Result<(), RunFailure> {
+        let Some(branch) = self.run.strands.get_mut(&id) else {
+            return Ok(());
+        };
+        match branch.frames.last_mut() {
+            None => self.finish_branch(id),
+            Some(Frame::Queue(steps)) => match steps.pop_front() {
+                None => drop(branch.frames.pop()),
+                Some(step) => self.begin(id, &step)?,
+            },
+            Some(Frame::Close { step }) => {
+                let step = step.clone();
+                branch.frames.pop();
+                self.close(id, &step);
+            }
+            Some(Frame::Loop { step, .. }) => {
+                let step = step.clone();
+                self.round(id, &step)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes a finished branch, and joins its parent or completes the run.
+    fn finish_branch(&mut self, id: u32) {
+        let parent = self
+            .run
+            .strands
+            .remove(&id)
+            .and_then(|branch| branch.parent);
+        let Some(parent) = parent else {
+            self.run.status = Status::Completed;
+            self.effects.push(Effect::Ended {
+                status: Status::Completed,
+            });
+            return;
+        };
+        let joined = match self
+            .run
+            .strands
+            .get_mut(&parent)
+            .map(|branch| &mut branch.wait)
+        {
+            Some(Wait::Join { step, open }) => {
+                *open -= 1;
+                (*open == 0).then(|| step.clone())
+            }
+            _ => None,
+        };
+        if let Some(step) = joined {
+            self.close(parent, &step);
+        }
+    }
+
+    /// Begins a step.
+    fn begin(&mut self, id: u32, name: &str) -> Result<(), RunFailure> {
+        let Some((source, kind)) = self.run.workflow.step(name) else {
+            return Ok(());
+        };
+        let source = source.clone();
+        self.run.executions += 1;
+        if self.run.executions > EXECUTIONS_MAX {
+            let detail = format!("the run started more than {EXECUTIONS_MAX} steps");
+            return Err(RunFailure {
+                code: "run_too_long",
+                step: source.name,
+                detail,
+            });
+        }
+        let is_guarded = !matches!(kind, StepType::Condition | StepType::Loop);
+        if is_guarded && !self.all_hold(id, &source)? {
+            self.record(name).skips += 1;
+            self.follow(id, name);
+            return Ok(());
+        }
+        let now_ms = self.now_ms;
+        let record = self.record(name);
+        record.runs += 1;
+        record.began_ms = Some(now_ms);
+        match kind {
+            StepType::Condition => self.choose_next_step(id, &source)?,
+            StepType::Parallel => self.fork(id, &source)?,
+            StepType::Sequence => {
+                let within = source.parallel_steps.into();
+                self.push(
+                    id,
+                    [Frame::Close { step: source.name }, Frame::Queue(within)],
+                );
+            }
+            StepType::Loop => self.push(
+                id,
+                [Frame::Loop {
+                    step: source.name,
+                    round: 0,
+                }],
+            ),
+            _ => self.attempt(id, name, 1)?,
+        }
+        Ok(())
+    }
+
+    fn push<const N: usize>(&mut self, id: u32, frames: [Frame; N]) {
+        if let Some(branch) = self.run.strands.get_mut(&id) {
+            branch.frames.extend(frames);
+        }
+    }
+
+    fn choose_next_step(&mut self, id: u32, source: &StepSource) -> Result<(), RunFailure> {
+        for condition in &source.conditions {
+            if self.holds(id, source, condition)? {
+                let now_ms = self.now_ms;
+                self.record(&source.name).ended_ms = Some(now_ms);
+                match condition.next_step() {
+                    Some(next) => self.push(id, [Frame::Queue([next.to_owned()].into())]),
+                    None => self.follow(id, &source.name),
+                }
+                return Ok(());
+            }
+        }
+        self.close(id, &source.name);
+        Ok(())
+    }
+
+    fn fork(&mut self, id: u32, source: &StepSource) -> Result<(), RunFailure> {
+        let open = source.parallel_steps.len();
+        if self.run.strands.len() + open > BRANCHES_MAX {
+            let detail = format!("more than {BRANCHES_MAX} steps would run concurrently");
+            return Err(RunFailure {
+                code: "run_too_wide",
+                step: source.name.clone(),
+                detail,
+            });
+        }
+        if let Some(branch) = self.run.strands.get_mut(&id) {
+            branch.wait = Wait::Join {
+                step: source.name.clone(),
+                open,
+            };
+        }
+        for step in &source.parallel_steps {
+            self.spawn(Some(id), [step.clone()].into());
+        }
+        Ok(())
+    }
+
+    /// Starts a loop's next iteration, or ends the loop.
+    fn round(&mut self, id: u32, name: &str) -> Result<(), RunFailure> {
+        let Some((source, _)) = self.run.workflow.step(name) else {
+            return Ok(());
+        };
+        let source = source.clone();
+        let rounds_max = rounds(&source).unwrap_or(0);
+        let Some(Frame::Loop { round, .. }) = self
+            .run
+            .strands
+            .get(&id)
+            .and_then(|branch| branch.frames.last())
+        else {
+            return Ok(());
+        };
+        if *round < rounds_max && self.all_hold(id, &source)? {
+            if let Some(Frame::Loop { round, .. }) = self
+                .run
+                .strands
+                .get_mut(&id)
+                .and_then(|branch| branch.frames.last_mut())
+            {
+                *round += 1;
+            }
+            // An iteration counts as a started step, so that empty iterations count towards the limit too.
+            self.run.executions += 1;
+            self.push(id, [Frame::Queue(source.parallel_steps.into())]);
+        } else {
+            if let Some(branch) = self.run.strands.get_mut(&id) {
+                branch.frames.pop();
+            }
+            self.close(id, name);
+        }
+        Ok(())
+    }
+
+    /// Starts an attempt of a step.
+    fn attempt(&mut self, id: u32, name: &str, attempt: u32) -> Result<(), RunFailure> {
+        let Some((source, step_type)) = self.run.workflow.step(name) else {
+            return Ok(());
+        };
+        let source = source.clone();
+        let parameters = Value::Object(source.parameters.clone());
+        let effort = |sizes: &_| expression::effort_of_all(&parameters, sizes);
+        let scope = self.scope(id, &source, effort)?;
+        let parameters = expression::resolve(&self.environment, &parameters, &scope);
+        let parameters = parameters.map_err(|error| expression_failure(&source, &error))?;
+        let ticket = self.run.next_ticket;
+        self.run.next_ticket += 1;
+        let deadline_ms = self.now_ms.saturating_add(source.timeout * 1000);
+        if let Some(branch) = self.run.strands.get_mut(&id) {
+            branch.wait = Wait::Step {
+                step: source.name.clone(),
+                ticket,
+                attempt,
+                deadline_ms,
+            };
+        }
+        let Value::Object(parameters) = parameters else {
+            return Ok(());
+        };
+        self.effects.push(Effect::Start(Box::new(Start {
+            ticket,
+            step: source.name,
+            step_type,
+            agent_type: source.agent_type,
+            parameters,
+            attempt,
+            deadline_ms,
+        })));
+        Ok(())
+    }
+
+    fn all_hold(&mut self, id: u32, source: &StepSource) -> Result<bool, RunFailure> {
+        for condition in &source.conditions {
+            if !self.holds(id, source, condition)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn holds(
+        &mut self,
+        id: u32,
+        source: &StepSource,
+        condition: &Condition,
+    ) -> Result<bool, RunFailure> {
+        let effort = |sizes: &_| expression::effort(condition.expression(), sizes);
+        let scope = self.scope(id, source, effort)?;
+        let holds = expression::holds(&self.environment, condition.expression(), &scope);
+        holds.map_err(|error| expression_failure(source, &error))
+    }
+
+    /// Returns the scope of a branch's expressions: the variables, `steps.NAME.output`, `workflow`, and `loop.index` of the
+    /// innermost loop. The index counts from 1 within an iteration, and is the number of completed iterations between two.
+    ///
+    /// It charges `effort` to this event's budget, and fails if that is exceeded.
+    fn scope(
+        &mut self,
+        id: u32,
+        source: &StepSource,
+        effort: impl FnOnce(&Sizes) -> usize,
+    ) -> Result<Jinja, RunFailure> {
+        let run = &*self.run;
+        let (base, sizes) = self.scope.get_or_insert_with(|| (base(run), sizes(run)));
+        self.effort = self.effort.saturating_add(effort(sizes));
+        if self.effort > EFFORT_MAX {
+            return Err(RunFailure {
+                code: "expressions_too_costly",
+                step: source.name.clone(),
+                detail: "the expressions are too many or too long for the size of their values"
+                    .to_owned(),
+            });
+        }
+        Ok(context! { loop => context! { index => round_of(run, id) }, ..base.clone() })
+    }
+}
+
+fn sizes(run: &Run) -> Sizes {
+    let variables = run.variables.iter();
+    let variables = variables.map(|(name, value)| (name.clone(), json_bytes(value)));
+    let outputs = run.outputs.iter();
+    let outputs = outputs.map(|(step, output)| (format!("steps.{step}"), json_bytes(output)));
+    // Last, so that a variable of the same name does not override it.
+    let all = [("steps".to_owned(), run.outputs_bytes)];
+    variables.chain(outputs).chain(all).collect()
+}
+
+fn base(run: &Run) -> Jinja {
+    let outputs = run
+        .outputs
+        .iter()
+        .map(|(step, output)| (step.clone(), json!({ "output": output })));
+    let steps: Map<String, Value> = outputs.collect();
+    let mut scope = run.variables.clone();
+    let definition = run.workflow.definition();
+    scope.insert(
+        "workflow".to_owned(),
+        json!({ "name": definition.name, "business_area": definition.business_area }),
+    );
+    scope.insert("steps".to_owned(), Value::Object(steps));
+    Jinja::from(Serde(scope))
+}
+
+/// The iteration of the innermost loop that encloses a branch or its ancestors.
+fn round_of(run: &Run, id: u32) -> Option<u64> {
+    let mut branch = run.strands.get(&id);
+    while let Some(inner) = branch {
+        let mut frames = inner.frames.iter().rev();
+        let round = frames.find_map(|frame| match frame {
+            Frame::Loop { round, .. } => Some(*round),
+            _ => None,
+        });
+        if round.is_some() {
+            return round;
+        }
+        branch = inner.parent.and_then(|parent| run.strands.get(&parent));
+    }
+    None
+}
+
+fn expression_failure(source: &StepSource, error: &ExpressionError) -> RunFailure {
+    RunFailure {
+        code: "expression_failed",
+        step: source.name.clone(),
+        detail: error.to_string(),
+    }
+}
