@@ -33,6 +33,27 @@ impl Replica {
         self.stream(world.now, effects);
     }
 
+    /// Sends the commit point to the followers that have every write and have not confirmed it. A tick does that later anyway; call
+    /// this when the message can share a frame with others.
+    pub fn send_commit_point(&mut self, now: Now, effects: &mut Vec<Effect>) {
+        let (epoch, committed) = (self.epoch(), self.list.committed());
+        // A later write carries the commit point itself.
+        let (Role::Owner(owner), true) = (&mut self.role, self.list.is_empty()) else {
+            return;
+        };
+        for (to, peer) in &mut owner.peers {
+            if peer.is_synced && peer.committed < committed {
+                append(
+                    (to, peer),
+                    (epoch, committed),
+                    std::iter::empty(),
+                    now,
+                    effects,
+                );
+            }
+        }
+    }
+
     fn commit(&mut self, world: &mut World<'_>, effects: &mut Vec<Effect>) {
         let Role::Owner(owner) = &mut self.role else {
             return;

@@ -7,6 +7,7 @@ pub(super) mod count;
 pub(super) mod direct;
 mod disk;
 pub(super) mod export;
+mod moves;
 mod purge;
 pub(super) mod scan;
 #[cfg(test)]
@@ -25,23 +26,23 @@ use ultrakv_actors::{
 use ultrakv_cache::{EntryBox, Now};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    CopyEntry, Effect, Event, Key, Message, Ownership, PeerCapacities, PlanAction, Replica,
-    Request, SlotResponse, SlotTarget, World, is_giving_up, is_moving, next_action, urgency,
+    CopyEntry, Effect, Event, Key, Message, Ownership, PeerCapacities, Replica, Request,
+    SlotResponse, SlotTarget, World, is_giving_up, urgency,
 };
 use ultrakv_wire::Incarnation;
 
+use self::moves::Moves;
 use super::Shared;
 use super::pace::Pace;
 use super::replicas::Replicas;
 use super::replication_message::{self, ReplicationMessage};
 use super::replies::PendingReplies;
-use super::round_robin::{first_step, next_slots};
-use super::slot_states::{LiveMembers, SlotState};
+use super::round_robin::next_slots;
+use super::slot_states::LiveMembers;
 use super::store::BoxStore;
 use super::sweep::Sweep;
 use super::telemetry::{PROPOSALS, ReplicaMetrics, label};
 use super::tenure::SlotTenure;
-use crate::entry::ticks;
 
 /// Slot updates applied per shard step, so that a failover does not stall block reads. A replica that becomes owner notifies all
 /// others, which takes some microseconds, and a node failure updates thousands of slots.
@@ -53,26 +54,11 @@ const MESSAGES_MAX: usize = 256;
 /// Replicas ticked per step. A tick takes about a microsecond, and the others are ticked in later steps.
 const TICKS_MAX: usize = 512;
 
-/// Slots advanced towards the plan per step.
-const STEPS_MAX: usize = 64;
-
-/// The limit on one shard's joining slots, including those that have their copy and wait for Raft to commit. Each costs its owner a
-/// little, plus the writes that arrive meanwhile.
-const JOINING_MAX: usize = 128;
-
-/// The interval at which joining replicas are ticked while owners defer half of them. They are ticked together, or each would wake
-/// two nodes for a request that is not served yet.
-const JOINERS_EVERY_MS: u64 = 50;
-
 /// Boxes with expired entries that are checked per step.
 const DUE_MAX: usize = 1_024;
 
 /// The interval between cleanups of pending replies whose callers have gone.
 const CLEANUP_MS: u64 = 250;
-
-/// The initial delay before restarting a copy that was abandoned for lack of capacity. It doubles with each failure.
-const REJOIN_MS: u64 = 200;
-const REJOIN_DOUBLINGS_MAX: u32 = 7;
 
 /// A message to the shard extension.
 pub(super) enum ExtensionMsg {
@@ -95,13 +81,6 @@ pub(super) enum ExtensionMsg {
     Close(oneshot::Sender<()>),
 }
 
-/// When a slot may be copied again.
-#[derive(Debug, Default)]
-struct CopyBackoff {
-    failures: u32,
-    retry_at: Now,
-}
-
 /// The replicas in one incarnation of a shard.
 pub(super) struct EntryShard {
     shared: Arc<Shared>,
@@ -117,24 +96,9 @@ pub(super) struct EntryShard {
     /// Replicas that need ticks, and where the last step stopped.
     needs_tick: BTreeSet<u16>,
     ticked: Option<u16>,
-    /// Slots that this shard owns and that do not match the plan.
-    moving: BTreeSet<u16>,
-    /// Slots that are to be copied to this shard, and the one that started last.
-    arriving: BTreeSet<u16>,
-    begun: Option<u16>,
-    /// Slots for which the plan requires another action of this shard, and where the last step stopped.
-    unsettled: BTreeSet<u16>,
-    stepped: Option<u16>,
-    joining: BTreeSet<u16>,
-    /// The joining slots whose copy is not complete yet.
-    copying: BTreeSet<u16>,
-    /// The copying slots that their owners have deferred.
-    deferred: BTreeSet<u16>,
-    /// When joining replicas were last ticked, and whether they are in the current tick.
-    joiners_at: Now,
-    may_tick_joiners: bool,
-    backoff: BTreeMap<u16, CopyBackoff>,
-    claimed_at: BTreeMap<u16, Now>,
+    /// Owned slots whose commit point has advanced since it was last sent.
+    newly_committed: Vec<u16>,
+    moves: Moves,
     pace: Pace,
     /// The bytes that the prepared entries of all slots will be charged.
     reserved_bytes: u64,
@@ -168,19 +132,8 @@ impl EntryShard {
             pending_replies: PendingReplies::default(),
             needs_tick: BTreeSet::new(),
             ticked: None,
-            moving: BTreeSet::new(),
-            arriving: BTreeSet::new(),
-            // Nodes that join the same slots start at different ones, because adding one node to a slot aborts the other's copy.
-            begun: Some(first_step(shared.plan.me)),
-            unsettled: BTreeSet::new(),
-            stepped: None,
-            joining: BTreeSet::new(),
-            copying: BTreeSet::new(),
-            deferred: BTreeSet::new(),
-            joiners_at: Now::default(),
-            may_tick_joiners: true,
-            backoff: BTreeMap::new(),
-            claimed_at: BTreeMap::new(),
+            newly_committed: Vec::new(),
+            moves: Moves::new(shared.plan.me),
             pace: Pace::default(),
             reserved_bytes: 0,
             peer_capacities: PeerCapacities::default(),
@@ -219,7 +172,7 @@ impl EntryShard {
             };
             self.apply_slot_update(slot, world);
         }
-        self.pace.set_remaining(self.moving.len());
+        self.pace.set_remaining(self.moves.moving.len());
     }
 
     /// Applies a slot's latest state, if it has a pending update.
@@ -240,125 +193,6 @@ impl EntryShard {
         self.classify_slot(&state);
     }
 
-    fn is_listed(&self) -> bool {
-        self.live_members.lives.get(&self.shard) == Some(&self.me.boot)
-    }
-
-    fn wanted(&self, state: &SlotState) -> PlanAction {
-        let replica = self.replicas.get(state.slot);
-        let known = replica.and_then(Replica::ownership);
-        let newest = known.filter(|known| known.epoch > state.ownership.epoch);
-        let ownership = newest.unwrap_or(&state.ownership);
-        if self.could_restore(state, ownership) {
-            return PlanAction::Claim;
-        }
-        let is_listed = self.is_listed();
-        next_action(
-            ownership,
-            &state.wish,
-            self.me,
-            is_listed,
-            &self.live_members.alive,
-        )
-    }
-
-    /// Records whether an owned slot is moving, and whether the plan requires an action of this shard for it.
-    fn classify_slot(&mut self, state: &SlotState) {
-        let is_moving = is_moving(&state.ownership, &state.wish, self.me);
-        mark(&mut self.moving, state.slot, is_moving);
-        let wanted = self.wanted(state);
-        mark(&mut self.arriving, state.slot, wanted == PlanAction::Join);
-        let needs_action = match wanted {
-            PlanAction::Nothing => false,
-            // For a slot that is already joining, the required action may have changed meanwhile.
-            PlanAction::Join | PlanAction::Leave => self.joining.contains(&state.slot),
-            PlanAction::Claim | PlanAction::HandOver(_) | PlanAction::Dismiss(_) => true,
-        };
-        mark(&mut self.unsettled, state.slot, needs_action);
-        if !needs_action && wanted != PlanAction::Join {
-            self.settled(state.slot);
-        }
-    }
-
-    fn settled(&mut self, slot: u16) {
-        self.arriving.remove(&slot);
-        self.unsettled.remove(&slot);
-        self.claimed_at.remove(&slot);
-        if !self.joining.contains(&slot) {
-            self.backoff.remove(&slot);
-        }
-    }
-
-    /// Advances a limited number of slots towards the plan.
-    fn step(&mut self, world: &mut ExtensionContext<'_>) {
-        let is_beat = ticks::is_beat(self.shared.links.clock.unix());
-        for slot in next_slots(&self.unsettled, &mut self.stepped, STEPS_MAX) {
-            self.apply_slot_update(slot, world);
-            let Some(state) = self.shared.slot_states.get(slot) else {
-                continue;
-            };
-            match self.wanted(&state) {
-                PlanAction::Nothing => self.settled(slot),
-                PlanAction::Claim => self.claim(&state, world),
-                PlanAction::Join => {
-                    self.unsettled.remove(&slot);
-                    self.arriving.insert(slot);
-                    self.join(slot, world);
-                }
-                PlanAction::Leave => {
-                    if self.joining.contains(&slot) {
-                        self.feed(slot, Event::Leave, world);
-                    }
-                    self.settled(slot);
-                }
-                PlanAction::HandOver(to) => {
-                    let replica = self.replicas.get(slot);
-                    let can = replica.is_some_and(|replica| replica.can_hand_over(to));
-                    let is_leaving = is_giving_up(&state.wish, self.me.node);
-                    if can && (is_leaving || self.pace.may_hand_over(world.now, is_beat)) {
-                        self.feed(slot, Event::HandOver { to }, world);
-                    }
-                }
-                PlanAction::Dismiss(member) => self.feed(slot, Event::Dismiss { member }, world),
-            }
-        }
-    }
-
-    /// Starts as many joins as the limits allow, in slot order, so that slots that are committed together are adjacent.
-    fn begin_joins(&mut self, world: &mut ExtensionContext<'_>) {
-        if !self.may_tick_joiners {
-            return;
-        }
-        let copying_max = self.shared.joins_max().saturating_sub(self.copying.len());
-        let capacity = JOINING_MAX.saturating_sub(self.joining.len());
-        let capacity = capacity.min(copying_max).min(STEPS_MAX);
-        for slot in next_slots(&self.arriving, &mut self.begun, capacity) {
-            if let Some(state) = self.shared.slot_states.get(slot) {
-                match self.wanted(&state) {
-                    PlanAction::Join => self.join(slot, world),
-                    _ => self.classify_slot(&state),
-                }
-            }
-        }
-    }
-
-    fn join(&mut self, slot: u16, world: &mut ExtensionContext<'_>) {
-        if self.joining.contains(&slot) {
-            // A replica that was told to leave after its copy was complete is still joining, and is now wanted again.
-            self.feed(slot, Event::Join, world);
-            return;
-        }
-        let is_due = self
-            .backoff
-            .get(&slot)
-            .is_none_or(|backoff| backoff.retry_at <= world.now);
-        let has_capacity =
-            self.copying.len() < self.shared.joins_max() && self.joining.len() < JOINING_MAX;
-        if is_due && has_capacity {
-            self.feed(slot, Event::Join, world);
-        }
-    }
-
     /// Passes one event to a slot's replica and carries out its effects. Creates the replica if it does not exist.
     fn feed(&mut self, slot: u16, event: Event, world: &mut ExtensionContext<'_>) {
         self.apply_slot_update(slot, world);
@@ -376,6 +210,7 @@ impl EntryShard {
         let Some(replica) = self.replicas.get_mut(slot) else {
             return;
         };
+        let committed = replica.committed();
         let bytes = |replica: &Replica| u64::try_from(replica.prepared_bytes()).unwrap_or(u64::MAX);
         self.reserved_bytes = self.reserved_bytes.saturating_sub(bytes(replica));
         let mut store = BoxStore {
@@ -417,33 +252,15 @@ impl EntryShard {
         );
         self.reserved_bytes = self.reserved_bytes.saturating_add(bytes(replica));
         mark(&mut self.needs_tick, slot, replica.is_restless());
+        self.moves.track_joining(slot, replica, world.now);
+        if replica.committed() > committed && replica.is_restless() {
+            self.newly_committed.push(slot);
+        }
         self.replicas.changed(slot);
-        self.track_joining(slot, world.now);
         for effect in effects.drain(..) {
             self.apply_effect(slot, effect, world);
         }
         self.effects = effects;
-    }
-
-    /// Records whether a slot is being copied, and starts a backoff if its copy was abandoned.
-    fn track_joining(&mut self, slot: u16, now: Now) {
-        let Some(replica) = self.replicas.get(slot) else {
-            return;
-        };
-        mark(&mut self.copying, slot, replica.is_copying());
-        mark(&mut self.deferred, slot, replica.is_put_off());
-        if replica.is_joining() {
-            self.joining.insert(slot);
-        } else if self.joining.remove(&slot) {
-            if replica.is_member() {
-                self.backoff.remove(&slot);
-                return;
-            }
-            let backoff = self.backoff.entry(slot).or_default();
-            let doublings = backoff.failures.min(REJOIN_DOUBLINGS_MAX);
-            backoff.failures += 1;
-            backoff.retry_at = now.add_ms(REJOIN_MS << doublings);
-        }
     }
 
     fn apply_effect(&mut self, slot: u16, effect: Effect, world: &mut ExtensionContext<'_>) {
@@ -524,30 +341,29 @@ impl EntryShard {
         }
     }
 
-    /// Returns whether a request for a chunk of a copy is deferred: because a job's rate limit is used up, or because it would
-    /// start a copy that only moves a slot while clients are active. The joining replica retries.
-    fn is_deferred(&mut self, slot: u16, message: &Message, now: Now) -> bool {
-        let Message::CopyAsk { after, .. } = message else {
-            return false;
-        };
-        if self.shared.links.throttle.wait_ms(now) > 0 {
-            return true;
-        }
-        if after.is_some() {
-            return false;
-        }
-        let state = self.shared.slot_states.get(slot);
-        let is_move =
-            state.is_some_and(|state| state.ownership.in_sync.len() >= state.wish.ready.len());
-        is_move && !self.pace.may_begin(now)
-    }
-
     /// Returns a slot's ownership according to its replica, if that is newer than this node's slot state.
     fn newer_ownership(&self, slot: u16) -> Option<(u16, Ownership)> {
         let newest = self.replicas.get(slot)?.ownership()?;
         let known = self.shared.slot_states.get(slot);
         let is_newer = known.is_none_or(|known| known.ownership.epoch < newest.epoch);
         is_newer.then(|| (slot, newest.clone()))
+    }
+
+    /// Adds recent commit points to frames that are sent anyway. The replicas then need no tick and no frame of their own for it.
+    fn add_commit_points(&mut self, world: &mut ExtensionContext<'_>) {
+        if self.outbox.is_empty() || self.logging.is_closed {
+            return;
+        }
+        let mut effects = std::mem::take(&mut self.effects);
+        while let Some(slot) = self.newly_committed.pop() {
+            if let Some(replica) = self.replicas.get_mut(slot) {
+                replica.send_commit_point(world.now, &mut effects);
+            }
+            for effect in effects.drain(..) {
+                self.apply_effect(slot, effect, world);
+            }
+        }
+        self.effects = effects;
     }
 
     /// Sends the step's outgoing messages, in one frame per peer where they fit.
@@ -572,14 +388,7 @@ impl EntryShard {
     fn tick_replicas(&mut self, world: &mut ExtensionContext<'_>) {
         let due = world.entries.due_boxes(world.now, DUE_MAX);
         let mut slots = next_slots(&self.needs_tick, &mut self.ticked, TICKS_MAX);
-        let are_few_deferred = 2 * self.deferred.len() <= self.copying.len();
-        self.may_tick_joiners =
-            are_few_deferred || world.now.since_ms(self.joiners_at) >= JOINERS_EVERY_MS;
-        if self.may_tick_joiners {
-            self.joiners_at = world.now;
-        } else {
-            slots.retain(|slot| !self.joining.contains(slot));
-        }
+        self.moves.pace_joiners(&mut slots, world.now);
         slots.extend(due.into_iter().map(|at| at.0));
         slots.sort_unstable();
         slots.dedup();
@@ -628,8 +437,9 @@ impl ShardExtension for EntryShard {
             self.feed(slot, Event::Requests(requests), world);
         }
         self.logging.required.clear();
+        self.add_commit_points(world);
         self.follow_log(world);
-        self.step(world);
+        self.advance_moves(world);
         self.begin_joins(world);
         self.sweep(world);
         self.send();
@@ -637,22 +447,22 @@ impl ShardExtension for EntryShard {
 
     fn tick(&mut self, world: &mut ExtensionContext<'_>) {
         self.apply_updates(world);
+        self.newly_committed.clear();
         self.tick_replicas(world);
-        self.step(world);
+        self.advance_moves(world);
         self.begin_joins(world);
         self.sweep(world);
         if world.now.since_ms(self.cleaned_at) >= CLEANUP_MS {
             self.cleaned_at = world.now;
             self.pending_replies.drop_closed();
             self.meters
-                .publish(self.replicas.count(), self.joining.len());
+                .publish(self.replicas.count(), self.moves.joining.len());
         }
         self.send();
     }
 
     fn is_restless(&self) -> bool {
-        let sets = [&self.needs_tick, &self.unsettled, &self.arriving];
-        sets.iter().any(|set| !set.is_empty()) || !self.sweeps.is_empty()
+        !self.needs_tick.is_empty() || self.moves.is_pending() || !self.sweeps.is_empty()
     }
 
     fn goes_on(&self) -> bool {

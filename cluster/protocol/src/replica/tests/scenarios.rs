@@ -49,6 +49,34 @@ fn write_is_acknowledged_and_visible_only_when_every_member_has_it() {
 }
 
 #[test]
+fn commit_point_sent_early_leaves_nothing_for_a_tick() {
+    let mut cluster = founded(3, 3);
+    let (now, mut effects) = (cluster.now, Vec::new());
+    cluster.request(0, key(1), put(5, OnlyIf::Always, None));
+    cluster.nodes[0]
+        .replica
+        .send_commit_point(now, &mut effects);
+    assert_eq!(effects, [], "the write is not committed yet");
+    while !cluster.wire.is_empty() {
+        cluster.deliver(0, false);
+    }
+    assert!(cluster.nodes[0].replica.is_restless());
+    cluster.nodes[0]
+        .replica
+        .send_commit_point(now, &mut effects);
+    for effect in effects {
+        if let Effect::Send { to, message } = effect {
+            cluster.wire.push((cluster.nodes[0].me, to, message));
+        }
+    }
+    while !cluster.wire.is_empty() {
+        cluster.deliver(0, false);
+    }
+    assert!(!cluster.nodes[0].replica.is_restless());
+    cluster.check_agreement();
+}
+
+#[test]
 fn conditions_are_decided_against_writes_before_them() {
     let mut cluster = founded(2, 2);
     let first = cluster.request(0, key(1), put(1, OnlyIf::Absent, None));

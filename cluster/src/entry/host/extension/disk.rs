@@ -123,7 +123,7 @@ impl EntryShard {
     pub(super) fn claim(&mut self, state: &SlotState, world: &mut ExtensionContext<'_>) {
         let (slot, epoch) = (state.slot, state.ownership.epoch);
         let retry_ms = self.shared.plan.timing.propose_ms;
-        let last_claim = self.claimed_at.get(&slot);
+        let last_claim = self.moves.claimed_at.get(&slot);
         if last_claim.is_some_and(|at| world.now.since_ms(*at) < retry_ms) {
             return;
         }
@@ -131,7 +131,7 @@ impl EntryShard {
         if self.shared.log.get().is_some_and(|log| !log.reserve(next)) {
             return;
         }
-        self.claimed_at.insert(slot, world.now);
+        self.moves.claimed_at.insert(slot, world.now);
         let view = self.shared.view.load_full();
         if view.may_restore(slot, self.me.node) {
             self.feed(slot, Event::Ownership(state.ownership.clone()), world);

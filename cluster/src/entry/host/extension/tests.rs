@@ -9,7 +9,7 @@ use ultrakv_cluster_protocol::replica::{Delay, Key, OnlyIf, Op, Proposal, Urgenc
 
 use ultrakv_wire::NodeId;
 
-use super::super::{EntryHost, HostLinks, HostPlan, Proposer, TenureCheck};
+use super::super::{EntryHost, HostLinks, HostPlan, Proposer, SlotState, TenureCheck};
 use super::*;
 use crate::entry::EntryAck;
 use crate::network::dispatch::NoPeers;
