@@ -69,7 +69,7 @@ pub(crate) fn read(name: &str, text: &str, layer: Layer, collector: &mut Collect
                     column,
                 },
                 given: None,
-                reason: plain_reason(&error),
+                reason: plain_reason(&error, LEVELS_MAX),
                 hint: None,
             });
         }
@@ -119,13 +119,13 @@ fn parse(text: &str, levels_max: usize) -> Result<Option<Spanned<Node>>, serde_s
 }
 
 /// Returns the parser's message without its "at line, column" suffix, which the origin already gives.
-pub(crate) fn plain_reason(error: &serde_saphyr::Error) -> String {
+pub(crate) fn plain_reason(error: &serde_saphyr::Error, levels_max: usize) -> String {
     let text = error.without_snippet().to_string();
     let text = text.lines().next().unwrap_or("is not YAML");
     let text = text.split(" at line ").next().unwrap_or(text);
     let text = text.strip_prefix("error: ").unwrap_or(text);
     if text.contains("Depth { depth") {
-        return format!("is nested more than {LEVELS_MAX} levels deep");
+        return format!("is nested more than {levels_max} levels deep");
     }
     // The parser's message quotes the invalid input, however long.
     let text = shown(text.trim_end_matches([':', ',', '.', ' ']));

@@ -218,7 +218,8 @@ impl Consensus {
     }
 }
 
-/// Converts a count to a gauge value, saturating at `u32::MAX`.
+/// Converts a count to a gauge value. It is exact up to 2^53.
 fn lossy(number: u64) -> f64 {
-    f64::from(u32::try_from(number).unwrap_or(u32::MAX))
+    let half = |half: u64| f64::from(u32::try_from(half).unwrap_or(u32::MAX));
+    half(number >> 32) * 4_294_967_296.0 + half(number & u64::from(u32::MAX))
 }

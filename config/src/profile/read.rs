@@ -235,7 +235,12 @@ fn parse_problem(file: &str, error: &serde_saphyr::Error) -> Problem {
                 ..problem(file, error.location(), field, reason)
             }
         }
-        _ => problem(file, error.location(), "", plain_reason(error)),
+        _ => problem(
+            file,
+            error.location(),
+            "",
+            plain_reason(error, PROFILE_LEVELS_MAX),
+        ),
     }
 }
 

@@ -67,6 +67,15 @@ impl Tasks {
         let opened = self.open(service, &task, deadline).await;
         // After any other error, a runner may be working on the task that already had this id.
         if matches!(opened, Err(TaskError::Full)) {
+            let stored = self.card(service, id, deadline).await?;
+            // A task that has ended needs no room in the index, and its record must stay.
+            if stored.status.has_ended() {
+                self.inner
+                    .records
+                    .discard(service, &task.input, deadline)
+                    .await;
+                return Ok(stored);
+            }
             self.erase(service, &task, deadline).await;
         }
         opened.map(|()| task)

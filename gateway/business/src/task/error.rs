@@ -135,7 +135,9 @@ impl From<Fault> for Problem {
         let status = match &*fault.code {
             "busy" | "queue_too_long" | "quota_used_up" => StatusCode::TOO_MANY_REQUESTS,
             "deadline" => StatusCode::GATEWAY_TIMEOUT,
-            "stopped" | "deadline_unreachable" => StatusCode::SERVICE_UNAVAILABLE,
+            "stopped" | "deadline_unreachable" | "model_unreachable" => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             "computation_lost" | "generation_failed" | "export_failed" | "task_broke_off" => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
@@ -183,6 +185,7 @@ mod tests {
         };
         check("queue_too_long", Some(7), 429, Some("7"));
         check("deadline_unreachable", Some(2), 503, Some("2"));
+        check("model_unreachable", None, 503, Some("1"));
         check("busy", None, 429, Some("1"));
         check("generation_failed", None, 500, None);
     }

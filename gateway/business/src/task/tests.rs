@@ -381,10 +381,11 @@ async fn unacknowledged_end_is_counted_once_and_leaves_the_index() {
 #[tokio::test]
 async fn full_index_refuses_tasks_and_a_purge_ends_running_ones() {
     let fixture = fixture().await;
-    for _ in 0..OPEN_MAX {
+    let mut ended = fixture.record(fixture.create("work", false).await).await;
+    for _ in 1..OPEN_MAX {
         fixture.create("work", false).await;
     }
-    let new = NewTask {
+    let new = || NewTask {
         kind: "steered",
         input: Bytes::new(),
         about: json!(null),
@@ -392,8 +393,15 @@ async fn full_index_refuses_tasks_and_a_purge_ends_running_ones() {
         priority: 1,
         is_once: false,
     };
-    let refused = fixture.left.create(SERVICE, new, fixture.deadline()).await;
+    let (tasks, deadline) = (&fixture.left, fixture.deadline());
+    let refused = tasks.create(SERVICE, new(), deadline).await;
     assert_eq!(refused.expect_err("it is full"), TaskError::Full);
+    (ended.id, ended.status) = (TaskId::draw(), Status::Completed);
+    let stored = tasks.put_new(SERVICE, &ended, deadline).await;
+    stored.expect("it is stored");
+    let repeated = tasks.create_as(SERVICE, ended.id, new(), deadline).await;
+    repeated.expect("an ended task needs no room");
+    assert_eq!(fixture.record(ended.id).await.status, Status::Completed);
     let cluster = &fixture.left.inner.records.cluster();
     cluster
         .purge(SERVICE, fixture.deadline())

@@ -278,11 +278,12 @@ const fn permanent(fault: Fault) -> StepFailure {
 /// Converts a fault into a step failure. Input that the model or a format rejects is permanent; overload and interruptions may be
 /// retried.
 fn refused(fault: Fault) -> StepFailure {
-    const TRANSIENT: [&str; 8] = [
+    const TRANSIENT: [&str; 9] = [
         "busy",
         "quota_used_up",
         "deadline",
         "deadline_unreachable",
+        "model_unreachable",
         "stopped",
         "computation_lost",
         "generation_failed",
