@@ -1,5 +1,5 @@
 //! The workspace's structural rules as tests: allowed dependencies, the crates that may use each framework, crates without I/O, module
-//! comments, sizes and dead files. They read manifests and sources as text.
+//! comments, sizes, dead files and vocabulary. They read manifests and sources as text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -169,6 +169,44 @@ const PURE: &[Pure] = &[
         // A ZIP package is written through `std::io`'s traits, into memory.
         banned: &["std::io::stdin", "std::io::stdout", "std::io::stderr"],
     },
+];
+
+/// Nonstandard words, their replacements, and the most uses that the code may have. The remaining uses are mostly released or
+/// serialized names. Words that also have a standard meaning (word, turn, lane, card, look, question) are left to review.
+const NONSTANDARD_WORDS: &[(&str, &str, usize)] = &[
+    ("answer answers answered unanswered", "response, reply", 284),
+    ("ask asks asked asker", "request", 170),
+    ("told tell tells said say says", "message, report", 46),
+    ("hear hears heard news", "receive, update", 6),
+    ("life lives", "incarnation", 185),
+    ("door doors", "listener", 116),
+    ("room rooms", "capacity, permit", 127),
+    ("place places", "index, address, permit", 112),
+    ("parcel parcels", "message", 8),
+    ("note notes", "message, record", 50),
+    ("figures", "stats", 41),
+    ("standing standings", "status, rank", 48),
+    ("wish wishes", "target, option", 35),
+    ("facts", "info, attributes", 36),
+    ("chance", "rng, probability", 35),
+    ("strand strands", "branch", 32),
+    ("leeway", "contract id", 18),
+    ("recipe", "descriptor", 18),
+    ("proof proofs", "credential", 18),
+    ("guest guests", "extension", 14),
+    ("rung rungs", "codec level", 17),
+    ("blow blows", "fault", 19),
+    ("seat seats", "member, endpoint", 14),
+    ("patience", "timeout, backoff", 6),
+    ("stranger strangers", "unauthenticated peer", 6),
+    ("tongue tongues", "language", 6),
+    ("shelf shelves", "store", 6),
+    ("steward director directed", "rebalancer, reconciler", 4),
+    ("roll", "live members", 4),
+    ("newcomer heir landing", "candidate, parent, outcome", 3),
+    ("desk board courier", "handler, index, worker", 1),
+    ("purse purses", "local bucket", 0),
+    ("house household upbringing", "workspace, fixture", 0),
 ];
 
 const BANNED: &[&str] = &[
@@ -463,6 +501,38 @@ fn nothing_is_left_open_or_silenced() {
         "left open or silenced (use #[expect(.., reason = ..)])",
         &found,
     );
+}
+
+#[test]
+fn nonstandard_words_do_not_spread() {
+    let mut uses: BTreeMap<String, usize> = BTreeMap::new();
+    for path in files("rs") {
+        let text = fs::read_to_string(&path).expect("the source is readable");
+        let code = text.lines().filter_map(|line| line.split("//").next());
+        for part in code.flat_map(|line| line.split('"').step_by(2)) {
+            let (mut spaced, mut previous) = (String::new(), ' ');
+            for letter in part.chars() {
+                if previous.is_ascii_lowercase() && letter.is_ascii_uppercase() {
+                    spaced.push(' ');
+                }
+                spaced.push(letter.to_ascii_lowercase());
+                previous = letter;
+            }
+            for word in spaced.split(|letter: char| !letter.is_ascii_lowercase()) {
+                *uses.entry(word.to_owned()).or_default() += 1;
+            }
+        }
+    }
+    let mut found = Vec::new();
+    for (words, replacements, uses_max) in NONSTANDARD_WORDS {
+        let count: usize = words.split(' ').filter_map(|word| uses.get(word)).sum();
+        if count > *uses_max {
+            found.push(format!(
+                "{words}: {count} uses, not {uses_max}; write {replacements}"
+            ));
+        }
+    }
+    assert_none("new uses of nonstandard words in names", &found);
 }
 
 #[test]

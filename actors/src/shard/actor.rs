@@ -363,11 +363,8 @@ fn evict(state: &mut ShardState, step: EvictionStep) -> EvictionOutcome {
     let report = state.report();
     state.meters.publish(report);
     // Compact only in the first step of a round, so that blocks that could not be moved wait for the next tick.
-    if !step.is_continuation
-        && outcome.candidates.is_empty()
-        && !outcome.more
-        && report.scattered > 0
-    {
+    let is_done = outcome.candidates.is_empty() && !outcome.more;
+    if !step.is_continuation && is_done && report.scattered > 0 {
         outcome.candidates = scattered(state);
     }
     outcome

@@ -38,7 +38,7 @@ pub(super) const KEYS: &[Key] = &[
         "cluster.bulk_bind",
         Kind::Address,
         cluster.bulk_bind,
-        "Address for block transfers between nodes (TCP, mutual TLS)."
+        "Address for blocks and entries between nodes (TCP, mutual TLS)."
     ),
     setting!(
         "cluster.advertise",
