@@ -72,12 +72,12 @@ Examples:
   ultrakv token create ci --scope default:write  create a token for a client"
 )]
 pub(crate) struct Arguments {
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub(crate) command: Command,
 }
 
-/// What to do.
+/// The command to run.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Start a node and serve until SIGTERM or Ctrl-C.
@@ -316,7 +316,7 @@ pub(crate) struct ClientArguments {
     /// A file whose first line is the token (or `service token`).
     #[arg(long, value_name = "FILE", env = "ULTRAKV_TOKEN_FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Whom to believe.
+    /// The certificate authorities to trust.
     #[command(flatten)]
     pub(crate) trust: TrustArguments,
     /// Timeout for the response.

@@ -55,3 +55,10 @@ def test_a_local_cluster_has_the_given_settings_and_leaves_nothing(binary, tmp_p
         finally:
             process.terminate()
     assert process.returncode == 0 and not list((tmp_path / "temporary").iterdir())
+
+
+def test_a_local_cluster_refuses_the_folder_of_one_node(binary, tmp_path):
+    command = [binary, "start", "--nodes", "3", "--set", f"persistence.path={tmp_path / 'cache'}"]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert ended.returncode == 2 and "persistence.path" in ended.stderr
+    assert not list(tmp_path.iterdir())

@@ -8,6 +8,10 @@ use super::ClientArguments;
 
 /// `ultrakv bench`.
 #[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  ultrakv bench
+  ultrakv bench --url http://10.0.0.7:7800 --model Qwen/Qwen3-8B --tokens 8192")]
 pub(crate) struct BenchArguments {
     /// The node to measure, or any member of the cluster.
     #[command(flatten)]

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 
 use super::{Output, TrustArguments};
 
-/// How to reach the admin door of a running node.
+/// How to reach the admin listener of a running node.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct AdminArguments {
@@ -23,7 +23,7 @@ pub(crate) struct AdminArguments {
     /// A file with the admin token: `admin TOKEN` on any line, or the token alone on the first.
     #[arg(long, value_name = "FILE", env = "ULTRAKV_TOKEN_FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// Whom to believe.
+    /// The certificate authorities to trust.
     #[command(flatten)]
     pub(crate) trust: TrustArguments,
     /// Timeout for each response.
@@ -80,7 +80,7 @@ pub(crate) struct ClusterJobsArguments {
     pub(crate) reach: AdminArguments,
 }
 
-/// What commands that begin a job share.
+/// Options shared by the commands that start a job.
 #[derive(Debug, Args)]
 pub(crate) struct JobOptions {
     /// Bytes per second that each node may send, such as `20MiB`. Default: `cluster.move_bytes_per_second`.

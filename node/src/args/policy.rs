@@ -149,7 +149,7 @@ pub(crate) struct ExplainArguments {
     /// A block's key (64 hexadecimal digits), or the name of a block or an entry.
     #[arg(value_name = "KEY")]
     pub(crate) key: String,
-    /// The service that owns the name. Default: `default`.
+    /// The service of the named block or entry. Default: `default`.
     #[arg(long, value_name = "NAME")]
     pub(crate) service: Option<String>,
     /// The salt that separates names inside the service.
@@ -163,7 +163,7 @@ pub(crate) struct ExplainArguments {
     pub(crate) reach: AdminArguments,
 }
 
-/// What a name stands for.
+/// The kind of item that a name refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ExplainKind {
     /// Keys and values of some tokens, or an opaque block.

@@ -15,7 +15,7 @@ pub(crate) enum StorageCommand {
     ForceNewCluster(StorageArguments),
 }
 
-/// What every `ultrakv storage` command takes.
+/// Options of every `ultrakv storage` command.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-/// What counts at an `https://` door.
+/// Options for verifying an `https://` listener.
 #[derive(Debug, Default, Args)]
 pub(crate) struct TrustArguments {
     /// PEM file of the CAs to trust for HTTPS. Default: the system's.

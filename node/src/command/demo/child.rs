@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::File;
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
@@ -38,11 +39,14 @@ const INHERITED_VARIABLES: [&str; 8] = [
     "SYSTEMROOT",
 ];
 /// The first settings of every node, which later ones replace.
-const SETTINGS: [&str; 7] = [
+const SETTINGS: [&str; 4] = [
     "http.bind=127.0.0.1:0",
     "admin.bind=127.0.0.1:0",
     "cluster.bind=127.0.0.1:0",
     "cluster.bulk_bind=127.0.0.1:0",
+];
+/// Settings of every node, unless the user sets them.
+pub(super) const DEFAULTS: [&str; 3] = [
     "log.level=info",
     "log.format=text",
     "limits.drain_timeout=1s",
@@ -96,7 +100,12 @@ impl DemoNode {
         let (announce, log) = (file("json"), file("log"));
         let cannot = |error: std::io::Error| Failure::caused("starting a demo node", &error);
         let mut command = Command::new(std::env::current_exe().map_err(cannot)?);
+        let defaults = DEFAULTS.iter().filter(|_| files.is_none());
+        let fixed = SETTINGS.iter().chain(defaults).copied();
+        let all = fixed.chain(settings.iter().map(String::as_str));
         command
+            // Ctrl-C reaches only the parent, which stops the nodes in order.
+            .process_group(0)
             .args(["start", "--stop-with-stdin"])
             .arg("--announce")
             .arg(&announce)
@@ -105,12 +114,7 @@ impl DemoNode {
             .arg("--data")
             .arg(file("data"))
             .args(["--set", &format!("node.name={name}")])
-            .args(SETTINGS.iter().flat_map(|setting| ["--set", *setting]))
-            .args(
-                settings
-                    .iter()
-                    .flat_map(|setting| ["--set", setting.as_str()]),
-            );
+            .args(all.flat_map(|setting| ["--set", setting]));
         if let Some(model) = model {
             command.arg("--model").arg(model);
         }

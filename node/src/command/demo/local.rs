@@ -4,8 +4,9 @@ use std::ffi::OsString;
 use std::net::SocketAddr;
 
 use ultrakv_actors::clock::Clock;
-use ultrakv_config::Settings;
+use ultrakv_config::{Loaded, Origin};
 
+use super::child::DEFAULTS;
 use super::cluster::{DemoCluster, LONG_TIMEOUTS};
 use crate::args::SettingsArguments;
 use crate::exit::{Failure, Status};
@@ -15,14 +16,40 @@ use crate::{output, settings};
 /// The distance between the ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
 
+/// Settings that name a file or an address of one node.
+const SINGLE_NODE_KEYS: [&str; 11] = [
+    "persistence.path",
+    "audit.file",
+    "binary.socket",
+    "binary.advertise",
+    "resp.advertise",
+    "service_doors.open",
+    "cluster.address",
+    "cluster.bind",
+    "cluster.bulk_bind",
+    "cluster.advertise",
+    "cluster.bulk_advertise",
+];
+
+fn is_set(loaded: &Loaded, key: &str) -> bool {
+    let origin = loaded.origins.get(key);
+    origin.is_some_and(|origin| *origin != Origin::Default)
+}
+
 /// Runs the nodes until SIGTERM or Ctrl-C.
 pub(crate) fn run(arguments: &SettingsArguments, count: u16) -> Result<(), Failure> {
     let loaded = settings::load(arguments)?;
+    if let Some(key) = SINGLE_NODE_KEYS.iter().find(|key| is_set(&loaded, key)) {
+        let message = format!("{key}: cannot be shared by the nodes of --nodes");
+        return Err(
+            Failure::new(Status::Usage, message).hint("remove it, or start each node by itself")
+        );
+    }
     crate::command::block_on(async {
         let mut interrupts = Interrupts::listen()?;
         let mut cluster = DemoCluster::new(&Clock::machine(), None)?;
         tokio::select! {
-            started = start(&mut cluster, arguments, &loaded.settings, count) => started?,
+            started = start(&mut cluster, arguments, &loaded, count) => started?,
             _ = interrupts.next() => return Ok(()),
         }
         let folder = cluster.folder().display();
@@ -37,9 +64,10 @@ pub(crate) fn run(arguments: &SettingsArguments, count: u16) -> Result<(), Failu
 async fn start(
     cluster: &mut DemoCluster,
     arguments: &SettingsArguments,
-    settings: &Settings,
+    loaded: &Loaded,
     count: u16,
 ) -> Result<(), Failure> {
+    let settings = &loaded.settings;
     let sources = settings::sources(arguments)?;
     let mut files: Vec<OsString> = Vec::new();
     for (flag, paths) in [
@@ -53,8 +81,18 @@ async fn start(
         ("admin.bind", Some(settings.admin.bind)),
         ("resp.bind", settings.resp.bind),
     ];
+    let is_unset = |setting: &&str| {
+        setting
+            .split_once('=')
+            .is_some_and(|(key, _)| !is_set(loaded, key))
+    };
+    let mut defaults = Vec::from_iter(DEFAULTS.into_iter().filter(is_unset));
+    // The timeouts must fit each other.
+    if LONG_TIMEOUTS.iter().all(is_unset) {
+        defaults.extend(LONG_TIMEOUTS);
+    }
     for index in 0..count {
-        let mut own = Vec::from(LONG_TIMEOUTS.map(str::to_owned));
+        let mut own = Vec::from_iter(defaults.iter().map(|&it| it.to_owned()));
         own.extend(
             sources
                 .flags
