@@ -239,8 +239,10 @@ impl Reconciler {
             for peer in transports.quic.peers() {
                 if is_removed(peer.node) {
                     transports.quic.forget(peer.node);
-                    transports.bulk.forget(peer.node);
                 }
+            }
+            for (node, _) in view.members().iter().filter(|(node, _)| is_removed(*node)) {
+                transports.bulk.forget(node);
             }
             if self
                 .resolving

@@ -38,7 +38,7 @@ struct Arguments {
     /// Questions that are measured.
     #[arg(long, default_value_t = 20_000)]
     questions: u64,
-    /// Records that the writer tells a second; 0 for as many as it can.
+    /// Records that the writer reports per second; 0 for as many as it can.
     #[arg(long, default_value_t = 400_000)]
     written_per_second: u64,
 }

@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import os
 import random
+import re
 import socket
 import subprocess
 import time
@@ -51,6 +52,23 @@ def test_random_commands_get_the_replies_of_a_real_server(port, reference, seed,
 @pytest.mark.parametrize(("seed", "protocol", "tag"), [(4, 2, ""), (5, 3, "{t}")])
 def test_random_commands_on_collections_get_the_replies_of_a_real_server(port, reference, seed, protocol, tag):
     resplib.compare(port, reference, seed, protocol, 250, tag, resplib.random_collection_command)
+
+
+def test_every_command_survives_extreme_arguments(binary):
+    numbers = [0, 1, -1, 2, 3, 7, 2**31, 2**32, 2**63 - 1, -(2**63), 2**64, "nan", "inf", "-inf", "1e308", "(1", "[a", "-", "+"]
+    options = "NX XX GT CH INCR EX PXAT COUNT LIMIT RANK MAXLEN BYSCORE BYLEX REV WITHSCORES WITHVALUES WEIGHTS LEFT MIN BIT AND DB MATCH"
+    keys, draw = ["string", "hash", "list", "set", "sorted", "absent"], random.Random(1)
+    fill = [["FLUSHALL"], ["SELECT", 0], ["SET", "string", 5], ["HSET", "hash", 1, 2], ["RPUSH", "list", 1, 2], ["SADD", "set", 1, 2]]
+    with resplib.start_node(binary) as node, Raw(resplib.port(node)) as client:
+        # These change the connection's state.
+        names = sorted(set(re.findall(rb"\*\d+\r\n\$\d+\r\n([a-z_]+)\r\n:", client.call("COMMAND"))) - {b"quit", b"multi", b"hello"})
+        assert len(names) > 100
+        for name in names:
+            client.pipeline([*fill, ["ZADD", "sorted", 1, 1, 2, 2]])
+            for _ in range(40):
+                words = [draw.choice(draw.choice([numbers, numbers, keys, options.split(), [b""]])) for _ in range(draw.randrange(5))]
+                command = [name, draw.choice([*keys, 1]), *words]
+                assert client.call(*command), f"{command} closed the connection"
 
 
 def test_scan_keys_and_flush_agree_with_a_real_server(port, reference):

@@ -20,7 +20,7 @@ impl Shard {
         self.rebuild_policy()
     }
 
-    /// Rebuilds the shard's policy from all blocks that are not in a separate domain. Returns their number.
+    /// Rebuilds the shard's shared eviction policy from all blocks, except those of domains with a policy of their own. Returns their number.
     pub(super) fn rebuild_policy(&mut self) -> u64 {
         let mut next = self.config.policy.make(&self.config.policy_setup);
         let blocks =

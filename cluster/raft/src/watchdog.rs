@@ -29,7 +29,7 @@ enum State {
     },
 }
 
-/// Decides when a leader must stop sending.
+/// Silences a leader that no quorum acknowledges, so that its followers can elect another.
 #[derive(Debug)]
 pub(super) struct Watchdog {
     election_max_us: u64,

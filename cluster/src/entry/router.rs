@@ -52,6 +52,7 @@ const REDIRECTS_MAX: u32 = 4;
 /// Refusal codes which guarantee that nothing was applied.
 const BUSY: &str = "busy";
 const MALFORMED: &str = "entry_malformed";
+const NOT_SERVED: [&str; 3] = [MALFORMED, "lane_stopping", "node_starting"];
 
 /// Routes requests to every entry of the cluster. Clones share the same state.
 #[derive(Clone)]
@@ -494,7 +495,7 @@ impl Inner {
             Err(PeerError::Refused { refused, .. }) if refused.code == BUSY => {
                 Attempt::Retry(Cause::Busy)
             }
-            Err(PeerError::Refused { refused, .. }) if refused.code == MALFORMED => {
+            Err(PeerError::Refused { refused, .. }) if NOT_SERVED.contains(&&*refused.code) => {
                 Attempt::Retry(Cause::Unreachable)
             }
             Err(PeerError::Busy { .. }) => Attempt::Retry(Cause::Busy),

@@ -322,6 +322,10 @@ impl BulkTransport {
         let left = shared.clock.remaining(deadline);
         // A caller without a response by then sees its connection end.
         drop(timeout(left, shared.inbound.idle()).await);
+        // Closing a socket with unread input discards what the kernel has not sent yet.
+        if shared.links.read().values().any(Option::is_some) {
+            tokio::time::sleep(crate::quic::CLOSE_GRACE).await;
+        }
         shared.inbound.end();
     }
 }

@@ -162,6 +162,8 @@ struct Shared {
     request_budget: Arc<Semaphore>,
     introductions: Semaphore,
     inbound: serve::Inbound,
+    /// Where the transport was started. Connections run there whichever thread caused them, so that client load cannot delay Raft.
+    runtime: tokio::runtime::Handle,
 }
 
 impl Shared {
@@ -240,6 +242,7 @@ impl QuicTransport {
             request_budget: Arc::new(Semaphore::new(kibibytes.min(Semaphore::MAX_PERMITS))),
             introductions: Semaphore::new(INTRODUCTIONS_MAX),
             inbound: serve::Inbound::new(&limits),
+            runtime: tokio::runtime::Handle::current(),
             endpoint: endpoint.clone(),
             limits,
         });
@@ -350,7 +353,7 @@ impl QuicTransport {
 }
 
 /// Time for peers to receive the last responses and the connection close, even after the deadline.
-const CLOSE_GRACE: Duration = Duration::from_millis(100);
+pub(crate) const CLOSE_GRACE: Duration = Duration::from_millis(100);
 
 impl Caller for QuicTransport {
     fn call(

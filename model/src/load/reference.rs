@@ -60,7 +60,7 @@ impl ReferenceConfig {
         }
     }
 
-    /// A model of a few thousand parameters, for tests.
+    /// A model of some tens of thousands of parameters, for tests.
     #[must_use]
     pub fn tiny(seed: u64) -> Self {
         Self {

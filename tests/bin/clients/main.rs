@@ -29,10 +29,10 @@ use self::client::{Client, Plan, Subjects, TRY_WITHIN};
 use self::service::SERVICES;
 use self::stats::RequestStats;
 
-/// Lets clients of the business services ask for a while and prints one JSON object with the figures of each service.
+/// Runs clients of the business services for a while, and prints one JSON object with the statistics of each service.
 #[derive(Parser)]
 struct Arguments {
-    /// The files in which the nodes announced their doors.
+    /// The files in which the nodes announced their listeners.
     #[arg(required = true)]
     nodes: Vec<PathBuf>,
     /// A token file: every line that begins with one of the services is a client of it.

@@ -23,13 +23,13 @@ pub(crate) struct Arguments {
     /// Blocks that are listed all the time.
     #[arg(long, default_value_t = 1_000_000)]
     live: u64,
-    /// Records a second that all shards together tell, half of them additions.
+    /// Records per second that all shards together report, half of them additions.
     #[arg(long, default_value_t = 110_000)]
     pace: u64,
     /// How long that is measured.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// How long they then tell as fast as they can; 0 for not at all.
+    /// How long they then report as fast as they can; 0 for not at all.
     #[arg(long, default_value_t = 10)]
     most_seconds: u64,
     /// Members.

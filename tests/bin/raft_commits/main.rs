@@ -19,7 +19,7 @@ use clap::Parser;
 enum Arguments {
     /// Starts three members, has them agree, and prints one JSON object.
     Drive(drive::Arguments),
-    /// One member; told what to do by lines of JSON on its standard input.
+    /// Runs one member, which is controlled by lines of JSON on its standard input.
     Member(member::Arguments),
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct Arguments {
     /// Where its certificates are, and where it keeps its log.
     #[arg(long)]
     folder: PathBuf,
-    /// Shards that tell of blocks.
+    /// Shards that report blocks.
     #[arg(long)]
     shards: u16,
     /// A snapshot is made when this many bytes were logged.

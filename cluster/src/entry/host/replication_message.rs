@@ -1,12 +1,12 @@
-//! The wire format of replication messages (*notes*), which are batched into frames. A peer may send notes only in its own name.
+//! The wire format of replication messages, which are batched into frames. A peer may send them only in its own name.
 //!
 //! # Shape
-//! Kind `EntryNote`. The payload is the notes as MessagePack, concatenated; each is at most as large as a replica's whole write
+//! Kind `EntryNote`. The payload is the messages as MessagePack, concatenated; each is at most as large as a replica's whole write
 //! list (2 MiB) plus a few numbers.
 //!
-//! Version 2 has a fixed header: `0xc1`, 2, the number of notes (4 bytes), and the sender's and the recipient's boot id (16 bytes
-//! each), little endian. A note is `(slot, message)` with fields by position. Version 1 is sent while any member needs it: its header
-//! is `{notes}`, and a note has named fields and both incarnations.
+//! Version 2 has a fixed header: `0xc1`, 2, the number of messages (4 bytes), and the sender's and the recipient's boot id (16 bytes
+//! each), little endian. A message is `(slot, message)` with fields by position. Version 1 is sent while any member needs it: its header
+//! is `{notes}`, and a message has named fields and both incarnations.
 
 use std::io::Cursor;
 
@@ -59,7 +59,7 @@ fn header_error(reason: String) -> WireError {
     }
 }
 
-/// Packs notes of one sender for one recipient into as few frames as hold them.
+/// Packs messages of one sender for one recipient into as few frames as hold them.
 pub(super) fn pack(
     messages: &[ReplicationMessage],
     is_compact: bool,
@@ -99,7 +99,7 @@ pub(super) fn pack(
     Ok(frames)
 }
 
-/// Reads a compact header: the number of notes, and the sender's and the recipient's boot id.
+/// Reads a compact header: the number of messages, and the sender's and the recipient's boot id.
 fn read_compact(header: &[u8]) -> Option<(u32, [BootId; 2])> {
     let mut header = header.strip_prefix(&COMPACT)?;
     let messages = header.try_get_u32_le().ok()?;
@@ -107,7 +107,7 @@ fn read_compact(header: &[u8]) -> Option<(u32, [BootId; 2])> {
     Some((messages, [boot()?, boot()?]))
 }
 
-/// Unpacks a frame that `peer` sent to node `me`, and checks that every note is the peer's own.
+/// Unpacks a frame that `peer` sent to node `me`, and checks that every message in it is the peer's own.
 pub(super) fn unpack(
     peer: NodeId,
     me: NodeId,

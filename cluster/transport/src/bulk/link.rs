@@ -75,6 +75,8 @@ pub(super) struct Link {
     posts: Arc<Capacity>,
     calls: Arc<Capacity>,
     served: Arc<Capacity>,
+    /// For heartbeats and refusals, which full queues must not hold back.
+    control: Arc<Capacity>,
 }
 
 #[derive(Default)]
@@ -137,7 +139,9 @@ async fn connect(shared: Arc<Shared>, peer: NodeId, stop: watch::Receiver<bool>)
             shared.meters.connections_out.increment(1.0);
             run(Arc::clone(&shared), channel, peer, stop).await;
             shared.meters.connections_out.decrement(1.0);
-            return;
+            // A peer that ends every link at once must not cause a handshake for each message.
+            shared.links.write().entry(peer).or_insert(None);
+            sleep(shared.limits.backoff_min).await;
         }
         Ok(Some(_)) => sleep(UNSUPPORTED_DELAY).await,
         Ok(None) | Err(_) => sleep(shared.limits.backoff_max).await,
@@ -163,6 +167,7 @@ pub(super) async fn run(
         posts: Capacity::new(limits.posts_per_peer_max, limits.post_bytes_per_peer_max),
         calls: Capacity::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
         served: Capacity::new(limits.calls_per_peer_max, limits.call_bytes_per_peer_max),
+        control: Capacity::new(limits.calls_per_peer_max, usize::MAX),
     });
     let replaced = shared.links.write().insert(peer, Some(Arc::clone(&link)));
     if let Some(Some(replaced)) = replaced {
@@ -206,16 +211,24 @@ impl Link {
 
     /// Queues a one-way message. Returns false if it was dropped.
     pub(super) fn post(&self, shared: &Shared, message: &PeerMessage) -> bool {
-        let is_queued = self.queue_first(shared, ONE_WAY, message).is_some();
+        let is_queued = self
+            .queue_first(shared, &self.posts, ONE_WAY, message)
+            .is_some();
         if !is_queued {
             shared.meters.posts_dropped.increment(1);
         }
         is_queued
     }
 
-    fn queue_first(&self, shared: &Shared, id: u64, message: &PeerMessage) -> Option<()> {
+    fn queue_first(
+        &self,
+        shared: &Shared,
+        capacity: &Arc<Capacity>,
+        id: u64,
+        message: &PeerMessage,
+    ) -> Option<()> {
         let queued = Queued {
-            _permit: Arc::new(self.posts.take(message.len_bytes())?),
+            _permit: Arc::new(capacity.take(message.len_bytes())?),
             frame: encode(shared.me(), id, message).ok()?,
             _in_progress: None,
         };
@@ -357,7 +370,7 @@ impl Link {
                 }
                 None => {
                     let busy = refused("busy", "too many requests", "try again after a moment");
-                    self.queue_first(shared, id, &refusal(&busy));
+                    self.queue_first(shared, &self.control, id, &refusal(&busy));
                 }
             },
         }
@@ -395,7 +408,7 @@ impl Link {
         };
         // Intervals are counted instead of time, so that a pause of this process does not close the link.
         while self.missed_heartbeats.fetch_add(1, Ordering::Relaxed) < MISSED_HEARTBEATS_MAX {
-            self.queue_first(shared, ONE_WAY, &heartbeat);
+            self.queue_first(shared, &self.control, ONE_WAY, &heartbeat);
             sleep(shared.limits.silence / MISSED_HEARTBEATS_MAX).await;
         }
     }

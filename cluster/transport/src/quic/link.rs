@@ -177,7 +177,7 @@ impl Peer {
         };
         let (peer, shared, sender) = (Arc::clone(self), Arc::clone(shared), posts.clone());
         let last_address = slot.last_address;
-        tokio::spawn(async move {
+        shared.runtime.clone().spawn(async move {
             let dialled = dial(&shared, peer.node, last_address).await;
             peer.dialled(&shared, dialled, sender, queue);
             drop(done);

@@ -69,7 +69,7 @@ pub enum ProcessError {
     Unsuitable {
         /// The part of the request that is at fault.
         fault: Fault,
-        /// What is wrong with it.
+        /// Why the model does not accept that part of the request.
         reason: String,
     },
     /// The caller's service is not configured here.

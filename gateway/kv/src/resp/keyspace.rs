@@ -178,6 +178,7 @@ pub(super) async fn scan(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     let (next, names) = page(scope, options.cursor, options.count.min(PAGE_NAMES_MAX)).await?;
     let (store, mut found) = (scope.store(), Vec::new());
     for key in names {
+        tokio::task::consume_budget().await;
         let mut is_wanted = is_match(options.pattern, &key);
         if let Some(kind) = options.kind.as_ref().filter(|_| is_wanted) {
             let mut snapshot =

@@ -12,6 +12,7 @@ mod info;
 mod keyspace;
 mod memory;
 mod number;
+mod offload;
 mod options;
 mod reply;
 mod script;

@@ -13,7 +13,7 @@ use super::error::failed;
 use super::memory::Budget;
 use super::service::Policy;
 use super::value::{COLLECTION_BYTES_MAX, Collection, Data};
-use super::{Outcome, Reply};
+use super::{Outcome, Reply, offload};
 use crate::store::{Change, Content, Name, Parts, Step, Store};
 
 /// Keys that are read together, before their sizes are known and counted.
@@ -127,9 +127,15 @@ impl Snapshot {
             key.count(parts.length, &mut self.budget)?;
             return Box::pin(key.assemble(store, name, parts, &mut self.budget)).await;
         }
-        *data = Data::decode(&found.value);
+        *data = offload::run(found.value.len(), || Data::decode(&found.value)).await;
         let held_bytes = data.held_bytes();
         key.count(held_bytes, &mut self.budget)
+    }
+
+    /// The bytes that these keys hold.
+    pub(super) fn held_bytes(&self, names: &[Name]) -> usize {
+        let keys = names.iter().filter_map(|name| self.keys.get(name));
+        keys.map(|key| key.counted_bytes).sum()
     }
 
     /// The version of a key that was read; none if it was absent.
@@ -288,7 +294,7 @@ impl Key {
             self.value = None;
             return Ok(());
         };
-        value.data = Data::decode(&bytes);
+        value.data = offload::run(bytes.len(), || Data::decode(&bytes)).await;
         let held_bytes = value.data.held_bytes();
         self.count(held_bytes, budget)
     }

@@ -14,6 +14,7 @@ use super::command::{Access, Command, Keys};
 use super::data::keys::target;
 use super::error::{failed, unsupported};
 use super::memory::Budget;
+use super::offload;
 use super::options::database;
 use super::service::LOCKS;
 use super::snapshot::Snapshot;
@@ -118,7 +119,9 @@ pub(super) async fn run(
             replies.push(held.hold(reply)?);
         }
         let (hits, misses) = snapshot.lookups;
-        let (steps, _counted) = snapshot.steps(&store, scope.policy)?;
+        let bytes = snapshot.budget.bytes();
+        let (steps, _counted) =
+            offload::run(bytes, || snapshot.steps(&store, scope.policy)).await?;
         if store.commit(steps).await.map_err(failed)? {
             scope.service.hits.add(hits);
             scope.service.misses.add(misses);
@@ -163,7 +166,9 @@ pub(super) async fn execute(
         .run
         .ok_or_else(|| unsupported(command.name, "here"))?;
     let edits = snapshot.edits;
-    let reply = run(snapshot, command).unwrap_or_else(|error| error);
+    let bytes = snapshot.held_bytes(&names) + command.bytes();
+    let reply = offload::run(bytes, || run(snapshot, command)).await;
+    let reply = reply.unwrap_or_else(|error| error);
     if snapshot.edits > edits {
         let bytes = command.bytes() + command.argv.len() * ELEMENT_OVERHEAD_BYTES;
         snapshot.budget.add(bytes)?;
