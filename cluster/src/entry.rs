@@ -17,8 +17,6 @@ pub use router::{
     EntryAck, EntryCall, EntryChange, EntryError, EntryFound, EntryOptions, EntryRefusal,
     EntryReply, EntryRouter, EntrySlots, EntryStep, SlotOwner,
 };
-#[cfg(feature = "sabotage")]
-pub use ultrakv_cluster_protocol::replica::InjectedFaults;
 pub use ultrakv_cluster_protocol::replica::{
     COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, Change, CopyEntry, Delay, Effect, Event, Found, Full,
     GUARD_BYTES_MAX, GUARD_MARK, JOINERS_MAX, Key, Log, LogImage, LogRecord, Message,
@@ -27,10 +25,12 @@ pub use ultrakv_cluster_protocol::replica::{
     Refusal, Replica, Request, Seq, SlotResponse, SlotTarget, Step, Store, Stored, Tenure, Timing,
     Urgency, Value, Version, World, next_action,
 };
+#[cfg(feature = "sabotage")]
+pub use ultrakv_cluster_protocol::replica::{InjectedFaults, InjectedFaults as Sabotage};
 
 // Earlier names, which released programs use.
 pub use self::{
-    InjectedFaults as Sabotage, LiveMembers as Roll, PeerCapacities as Rooms, PlanAction as Wanted,
-    ProposalReason as Why, SlotResponse as Answer, SlotState as SlotWord, SlotTarget as Wish,
-    TenureCheck as Tenured, Urgency as Haste, next_action as wanted,
+    LiveMembers as Roll, PeerCapacities as Rooms, PlanAction as Wanted, ProposalReason as Why,
+    SlotResponse as Answer, SlotState as SlotWord, SlotTarget as Wish, TenureCheck as Tenured,
+    Urgency as Haste, next_action as wanted,
 };

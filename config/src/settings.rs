@@ -1,6 +1,6 @@
 //! The validated settings, in the units that their names end with.
 //!
-//! A [`Settings`] from [`crate::load`] needs no further checks, and [`crate::Loaded::origins`] records where each value came
+//! A [`Settings`] from [`crate::load()`] needs no further checks, and [`crate::Loaded::origins`] records where each value came
 //! from. [`Settings::default`] is a working node that listens on loopback only.
 
 use std::collections::BTreeMap;

@@ -58,6 +58,9 @@ pub struct Folder {
     _lock: File,
 }
 
+// Released programs may rely on it, and a panic cannot leave the map of descriptors inconsistent.
+impl std::panic::RefUnwindSafe for Folder {}
+
 impl Folder {
     /// Creates the folder if necessary, and locks it.
     ///

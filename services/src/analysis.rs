@@ -53,7 +53,7 @@ pub use work::Work;
 // Earlier names, which released programs use.
 pub use self::{OutputLanguage as Tongue, SIGNATURE_LEN as SIGNATURE_PLACES};
 
-/// The most steps that [`analyze`] or [`quality`] takes per byte of text: about ten passes, hash table probes, and lookups in six
+/// The most steps that [`analyze`] or [`quality()`] takes per byte of text: about ten passes, hash table probes, and lookups in six
 /// word lists.
 pub const STEPS_PER_BYTE_MAX: u64 = 64;
 

@@ -30,7 +30,7 @@ impl Shard {
     }
 
     /// Creates or updates a domain's account, ordering its blocks with the quota's policy. Returns whether blocks have left the
-    /// shard's policy, which must then be [rebuilt](Self::renew).
+    /// shard's policy, which must then be [rebuilt](Self::rebuild_policy).
     pub(super) fn update_account(&mut self, location: DomainLocation, quota: Quota) -> bool {
         let own = quota.policy.filter(|own| *own != self.config.policy);
         if let Some(account) = self.quotas.get_mut(location.arena)

@@ -46,7 +46,7 @@ pub use capacity::PeerCapacities;
 pub use commit::{COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, GROUPS_SINCE, Step};
 pub use environment::{Full, Page, Store, Tenure, World};
 #[cfg(feature = "sabotage")]
-pub use fault_injection::InjectedFaults;
+pub use fault_injection::{InjectedFaults, InjectedFaults as Sabotage};
 pub use guard::{GUARD_BYTES_MAX, GUARD_MARK, GUARDS_SINCE};
 pub use log::{Log, LogImage, LogRecord};
 pub use machine::{Replica, Timing};
@@ -63,7 +63,7 @@ pub use types::{
 
 // Earlier names, which released programs use.
 pub use self::{
-    InjectedFaults as Sabotage, PeerCapacities as Rooms, PlanAction as Wanted,
-    ProposalReason as Why, SlotResponse as Answer, SlotTarget as Wish, Urgency as Haste,
-    is_giving_up as is_going, next_action as wanted, urgency as haste,
+    PeerCapacities as Rooms, PlanAction as Wanted, ProposalReason as Why, SlotResponse as Answer,
+    SlotTarget as Wish, Urgency as Haste, is_giving_up as is_going, next_action as wanted,
+    urgency as haste,
 };

@@ -1,6 +1,6 @@
 //! The entry host: runs the replicas of this node's slots inside the node's shards.
 //!
-//! It connects the pure [`Replica`]s to the running node. It maps slots to shards, delivers ownership and plan changes, passes on
+//! It connects the pure [`Replica`](super::Replica)s to the running node. It maps slots to shards, delivers ownership and plan changes, passes on
 //! requests from this node and its peers, carries replication messages, and handles shard restarts.
 //!
 //! ```text

@@ -9,6 +9,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ClientKey;
 
+// The earlier name, which released programs use.
+pub use self::ClientTable as Crowd;
+
 /// Records per set, so that a lookup scans only a few cache lines.
 const WAYS: usize = 16;
 

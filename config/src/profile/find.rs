@@ -1,6 +1,6 @@
 //! Finds the built-in profiles and those in the operator's directory.
 //!
-//! Their settings have lower precedence than any that the operator gives. Only [`crate::load`] calls this module.
+//! Their settings have lower precedence than any that the operator gives. Only [`crate::load()`] calls this module.
 
 use std::path::{Path, PathBuf};
 

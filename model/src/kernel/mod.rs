@@ -1,5 +1,5 @@
 //! Numeric kernels with a fixed summation order for every shape: multiplication by packed weights ([`matrix`]), attention over
-//! blocks ([`attention`]), the MLP's gate ([`gate`]), and shared elementary functions ([`math`]).
+//! blocks ([`attention`]), the MLP's gate ([`mod@gate`]), and shared elementary functions ([`math`]).
 //!
 //! Invariant: an output depends only on its own inputs. It must not depend on the batch size, on how rows or columns are divided
 //! among threads, or on the CPU's vector instructions. Every sum is therefore either *sequential* (one accumulator per output,

@@ -31,7 +31,7 @@ pub struct PrefixRun {
 /// A holder of blocks in one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunHolder {
-    /// Index of the holder's incarnation in [`Prefix::incarnations`].
+    /// Index of the holder's incarnation in [`Prefix::lives`].
     pub life: usize,
     /// Bitmap of the segment's blocks that it holds in an accepted form. Bit 0 is the first block.
     pub held: u16,

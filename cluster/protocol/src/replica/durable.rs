@@ -19,7 +19,7 @@ use super::stream::append;
 use super::types::{Change, Key, Ownership, Record, Seq, Stored, Version};
 use crate::Epoch;
 
-/// A response that has waited this long for the disks becomes [`Answer::Unknown`].
+/// A response that has waited this long for the disks becomes [`SlotResponse::Unknown`].
 const HELD_MS_MAX: u64 = 10_000;
 
 /// A restored slot numbers its writes from the wall-clock time, but from this at most: half of the range. Versions then differ

@@ -58,7 +58,7 @@ impl InjectedFaults {
         false
     }
 
-    pub(super) const fn answer_early(self) -> bool {
+    pub(super) const fn respond_early(self) -> bool {
         false
     }
 
@@ -66,7 +66,7 @@ impl InjectedFaults {
         false
     }
 
-    pub(super) const fn boot_forgotten(self) -> bool {
+    pub(super) const fn boot_id_ignored(self) -> bool {
         false
     }
 }

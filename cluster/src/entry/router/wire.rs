@@ -2,7 +2,7 @@
 //!
 //! # Shape
 //! Kind `Entry`; header `{slot, wait_ms, disk}`; payload: the [`Request`] as MessagePack. The response has kind `Answer`; header
-//! `{slot}`; payload: the [`Answer`] as MessagePack.
+//! `{slot}`; payload: the [`SlotResponse`] as MessagePack.
 
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::{SLOT_COUNT, entry_slot};
