@@ -1,8 +1,8 @@
 """Real nodes for the tests, on the driver that tests/gpu/run selects."""
 
-import clientlib
 import gpulib
 import pytest
+from harness import testbed
 
 
 def pytest_configure(config):
@@ -16,7 +16,7 @@ def pytest_runtest_setup(item):
 
 @pytest.fixture(scope="session")
 def binary():
-    return clientlib.binary()
+    return testbed.binary()
 
 
 @pytest.fixture(scope="session")

@@ -6,9 +6,9 @@ import random
 import time
 from typing import NamedTuple
 
-import clientlib
 import gpulib
-from clientlib import KIB, MIB
+from harness import testbed
+from harness.testbed import KIB, MIB
 from ultrakv import GpuTensor
 
 # Layers, and the bytes of 16 tokens in each: Llama 3 8B, a rank of Llama 3 70B on eight GPUs, and DeepSeek-V3.
@@ -69,7 +69,7 @@ def measure(binary, model, count, spans_layers, strategy="adaptive"):
     layer_stride, page_stride = (page_bytes, layers * page_bytes) if spans_layers else (count * page_bytes, page_bytes)
     tensors = [GpuTensor(base.value + layer * layer_stride, page_bytes, page_stride) for layer in range(layers)]
     layout = {"dtype": "bfloat16", "layers": layers, "heads": page_bytes // 2048, "head_size": 32, "tokens": 16}
-    keys, pages = clientlib.chain(count), random.Random(1).sample(range(count), count)
+    keys, pages = testbed.chain(count), random.Random(1).sample(range(count), count)
     settings = {"cache": {"bytes_max": max(2 * size, 2048 * MIB), "strategy": strategy}}
     with gpulib.Node(binary, json.dumps(settings)) as node, node.client() as client, client.gpu_pages(RANK, tensors, count) as gpu:
         cache, moved = client.namespace(model, None if strategy == "adaptive" else layout, tokens=16), []

@@ -9,16 +9,14 @@ import struct
 import tempfile
 from unittest import mock
 
-import clientlib
-import disklib
-import lib
+from harness import common, persistence, testbed
 from ultrakv import Client, GpuTensor
 
 IS_SIMULATED = os.environ.get("ULTRAKV_GPU_DRIVER") != "real"
 COUNTS = ["memory", "calls", "kernels", "uploaded", "downloaded", "staged", "pageable"]
 
 
-class Node(lib.Node):
+class Node(common.Node):
     """A node whose test GPUs can be made to fail."""
 
     def __init__(self, *arguments, gpus=2, faults=(), **options):
@@ -55,7 +53,7 @@ class Node(lib.Node):
             path.unlink()
 
     def report(self):
-        return disklib.status(self)["gpu"]
+        return persistence.status(self)["gpu"]
 
     def total(self, figure):
         return sum(device[figure] for device in self.report()["devices"])
@@ -68,7 +66,7 @@ class Node(lib.Node):
         return {name: float(value) for name, value in (line.rsplit(" ", 1) for line in lines if line and not line.startswith("#"))}
 
     def client(self, **options):
-        return Client(clientlib.url(self), timeout=120, response_timeout=60, **options)
+        return Client(testbed.url(self), timeout=120, response_timeout=60, **options)
 
 
 def start(binary, gpus=2, faults=(), **cache):
@@ -107,7 +105,7 @@ class Memory:
         return [ctypes.c_uint64(tensor.address + page * tensor.page_stride) for tensor in self.layers]
 
     def write(self, page, block):
-        for address, part in zip(self._addresses(page), clientlib.split(block, self.PAGE_BYTES), strict=True):
+        for address, part in zip(self._addresses(page), testbed.split(block, self.PAGE_BYTES), strict=True):
             cuda("cuMemcpyHtoD_v2", address, bytes(part), ctypes.c_size_t(self.PAGE_BYTES))
         cuda("cuCtxSynchronize")
 
@@ -119,7 +117,7 @@ class Memory:
 
     def fill(self, keys):
         """Writes a block for each key, from page 0 on, and returns the blocks."""
-        blocks = [clientlib.payload(key, self.BLOCK_BYTES) for key in keys]
+        blocks = [testbed.payload(key, self.BLOCK_BYTES) for key in keys]
         for page, block in enumerate(blocks):
             self.write(page, block)
         return blocks

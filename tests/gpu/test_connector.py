@@ -3,12 +3,12 @@
 from types import SimpleNamespace as Object
 from unittest import mock
 
-import clientlib
 import fake_torch
 import fake_vllm
 import gpulib
 import pytest
-from clientlib import chain, wait_until
+from harness import testbed
+from harness.testbed import chain, wait_until
 from test_vllm_connector import matched, new_request, unsettled
 from ultrakv.vllm import UltraKVConnector, _copier, _worker
 
@@ -22,7 +22,7 @@ def slices_of_two_pages(monkeypatch):
 
 def start(node, device=0, **options):
     with mock.patch.object(fake_vllm, "Memory", lambda *_: fake_torch.Memory(device)):
-        return fake_vllm.Engine(clientlib.url(node), fake_torch.Memory.GEOMETRY, **options)
+        return fake_vllm.Engine(testbed.url(node), fake_torch.Memory.GEOMETRY, **options)
 
 
 def save(engine):
@@ -33,7 +33,7 @@ def save(engine):
     engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(pages), 0)
     fake_torch.pending.append(lambda: memory.fill(keys))
     engine.step({request.request_id: (request.num_tokens, pages)})
-    return keys, [clientlib.payload(key, memory.BLOCK_BYTES) for key in keys]
+    return keys, [testbed.payload(key, memory.BLOCK_BYTES) for key in keys]
 
 
 def begin_load(engine, keys, pages):

@@ -6,11 +6,10 @@ import pathlib
 import subprocess
 import sys
 
-import clientlib
 import gpulib
-import lib
 import pytest
-from disklib import Api, content
+from harness import common, testbed
+from harness.persistence import Api, content
 from ultrakv import UnavailableError
 
 pytestmark = pytest.mark.simulated
@@ -58,7 +57,7 @@ def test_an_engine_that_starts_later_finds_its_gpu_unused(binary, settings, faul
         assert all(Api(node).read(["block"]) for _ in range(3))
         node.inject("exclusive-0")
         environment = os.environ | node.machine() | {"PYTHONPATH": os.pathsep.join(sys.path)}
-        command = [sys.executable, pathlib.Path(__file__).with_name("dying_engine.py"), clientlib.url(node), "store"]
+        command = [sys.executable, pathlib.Path(__file__).with_name("dying_engine.py"), testbed.url(node), "store"]
         engine = subprocess.run(command, env=environment, input="", capture_output=True, text=True)
         # The engine has its context, so the node gets none.
         assert "gpu_ipc_unavailable" in engine.stderr and "DEVICE_UNAVAILABLE" in engine.stderr
@@ -87,9 +86,9 @@ def test_operators_see_the_selected_gpu(node):
     assert (device["ordinal"], device["limit_bytes"]) == (0, 256 << 20)
     assert node.api("health")["components"]["gpu"] == "healthy"
     Api(node).store(["seen"])
-    clientlib.wait_until(lambda: Api(node).read(["seen"]) and node.total("blocks") > device["blocks"], "the promotion")
+    testbed.wait_until(lambda: Api(node).read(["seen"]) and node.total("blocks") > device["blocks"], "the promotion")
     assert node.total("open") == node.total("pinned") == 1
     metrics = node.metrics()
     assert metrics['kv_cache_gpu_memory_bytes{gpu_id="0"}'] >= len(content("seen"))
     assert 0 < metrics['kv_cache_gpu_utilization_ratio{gpu_id="0"}'] < 1
-    assert "UltraKV test GPU" in lib.output(node.command[0], "stats", "--url", clientlib.url(node))
+    assert "UltraKV test GPU" in common.output(node.command[0], "stats", "--url", testbed.url(node))

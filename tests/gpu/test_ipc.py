@@ -11,14 +11,13 @@ import sys
 import threading
 from time import monotonic
 
-import clientlib
 import counting
 import gpulib
-import lib
 import numpy as np
 import pytest
-from clientlib import MIB, chain, wait_until
 from gpulib import Memory
+from harness import common, testbed
+from harness.testbed import MIB, chain, wait_until
 from ultrakv import RequestError, UltraKVError, UnavailableError
 from ultrakv._connection import LOAD, STORE, Chain
 
@@ -74,7 +73,7 @@ def test_pinned_memory_that_was_released_is_not_used_again(binary, memory):
             assert [memory.read(page) for page in range(8, 16)] == loaded(cache, keys) == blocks
             assert cache.store(chain(60), [bytes(MIB)] * 60)
             for size in (4 * MIB, 64 * MIB):
-                lib.output(binary, "budget", "--bytes", size, "--admin", node.admin)
+                common.output(binary, "budget", "--bytes", size, "--admin", node.admin)
             staged.append(node.counts()["staged"])
         # Chunks with holes are not pinned again.
         assert node.report()["status"] == "healthy" and staged[0] < staged[-1]
@@ -140,7 +139,7 @@ def test_a_block_of_another_length_is_not_loaded(client, memory):
 @pytest.mark.simulated
 @pytest.mark.parametrize("operation", ["load", "store"])
 def test_an_engine_that_dies_in_a_request_does_no_harm(node, client, memory, operation):
-    command = [sys.executable, pathlib.Path(__file__).with_name("dying_engine.py"), clientlib.url(node), operation]
+    command = [sys.executable, pathlib.Path(__file__).with_name("dying_engine.py"), testbed.url(node), operation]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as engine:
         assert engine.stdout.readline() == b"2\n"
@@ -152,7 +151,7 @@ def test_an_engine_that_dies_in_a_request_does_no_harm(node, client, memory, ope
     cache, keys = client.namespace(f"dying/{operation}"), [b"a", b"b", b"c", b"d"]
     with memory.export(client) as gpu:
         assert cache.load_pages(keys, gpu, range(4)) == 2
-    assert [memory.read(page) for page in range(2)] == [clientlib.payload(key, Memory.BLOCK_BYTES) for key in keys[:2]]
+    assert [memory.read(page) for page in range(2)] == [testbed.payload(key, Memory.BLOCK_BYTES) for key in keys[:2]]
     assert node.report()["status"] == "healthy"
 
 

@@ -3,12 +3,12 @@
 import itertools
 import json
 
-import disklib
 import gpulib
 import pytest
-from backuplib import backup
-from clientlib import MIB, chain, wait_until
-from disklib import BLOCK_BYTES, Api, content
+from harness import persistence
+from harness.backups import backup
+from harness.persistence import BLOCK_BYTES, Api, content
+from harness.testbed import MIB, chain, wait_until
 
 HOST_BLOCKS = 32
 numbers = itertools.count()
@@ -106,13 +106,13 @@ def test_a_backup_includes_blocks_that_only_a_gpu_holds(binary, small, tmp_path)
 
 def test_a_clean_stop_writes_blocks_that_only_a_gpu_holds_to_disk(binary, tmp_path):
     disk_blocks = 128
-    settings = disklib.settings(HOST_BLOCKS * BLOCK_BYTES, disk_blocks * BLOCK_BYTES, tmp_path / "disk")
+    settings = persistence.settings(HOST_BLOCKS * BLOCK_BYTES, disk_blocks * BLOCK_BYTES, tmp_path / "disk")
     settings["cache"] |= {"strategy": "lru", "device": "cuda:0"}
     with gpulib.Node(binary, json.dumps(settings)) as node:
-        names = promoted(disklib.loaded(node), 4)
+        names = promoted(persistence.loaded(node), 4)
         # These push them out of the host, and then off the disk.
         stored(node, 2 * HOST_BLOCKS + disk_blocks)
-        disklib.restart(node)
+        persistence.restart(node)
         assert are_intact(node, names)
 
 

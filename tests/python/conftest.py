@@ -1,44 +1,44 @@
 """Real nodes for the tests. `ULTRAKV_BIN` names the binary."""
 
-import clientlib
 import pytest
+from harness import testbed
 from ultrakv import Client
 
-pytest.register_assert_rewrite("misbehaving", "fake_vllm", "resplib")
+pytest.register_assert_rewrite("harness.misbehaving", "harness.resp", "fake_vllm")
 # Tests of results must not depend on the speed of a debug build on a busy machine.
 PATIENT = {"timeout": 120, "response_timeout": 60}
 
 
 @pytest.fixture(scope="session")
 def binary():
-    return clientlib.binary()
+    return testbed.binary()
 
 
 @pytest.fixture(scope="session")
 def node(binary):
     """A node that tests share. They use new keys, and do not stop it."""
-    with clientlib.start_node(binary) as node:
+    with testbed.start_node(binary) as node:
         yield node
 
 
 @pytest.fixture
 def own_node(binary):
-    with clientlib.start_node(binary) as node:
+    with testbed.start_node(binary) as node:
         yield node
 
 
 @pytest.fixture(scope="module")
 def guarded(binary, tmp_path_factory):
     """A node with the tokens of `misbehaving`."""
-    import misbehaving  # Not before its assertions are registered for rewriting.
+    from harness import misbehaving  # Not before its assertions are registered for rewriting.
 
-    with clientlib.start_node(binary, misbehaving.settings(tmp_path_factory.mktemp("guarded"))) as node:
+    with testbed.start_node(binary, misbehaving.settings(tmp_path_factory.mktemp("guarded"))) as node:
         yield node
 
 
 @pytest.fixture(scope="module")
 def cluster(binary):
-    with clientlib.start_cluster(binary, 3) as cluster:
+    with testbed.start_cluster(binary, 3) as cluster:
         yield cluster
 
 
@@ -48,7 +48,7 @@ def connect():
     clients = []
 
     def connect(target, *arguments, **options):
-        url = target if isinstance(target, str | list) else clientlib.url(target)
+        url = target if isinstance(target, str | list) else testbed.url(target)
         clients.append(Client(url, *arguments, **PATIENT | options))
         return clients[-1]
 

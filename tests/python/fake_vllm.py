@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from types import ModuleType
 from types import SimpleNamespace as Object
 
-import clientlib
 import numpy as np
 import vllm_calls
+from harness import testbed
 
 RECORDED, *STEPS = map(json.loads, vllm_calls.PATH.read_text().splitlines())
 tensor_group = Object(rank_in_group=0, world_size=1)
@@ -129,7 +129,7 @@ class Memory:
         return all(map(np.array_equal, self.layers(page), self.content(key)))
 
     def content(self, key):
-        pattern = np.frombuffer(clientlib.payload(key, self.geometry["page_bytes"]), np.uint8)
+        pattern = np.frombuffer(testbed.payload(key, self.geometry["page_bytes"]), np.uint8)
         return [pattern ^ np.uint8(layer) for layer in range(len(self.tensors))]
 
 

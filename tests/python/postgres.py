@@ -11,8 +11,7 @@ import tempfile
 import threading
 import uuid
 
-import clientlib
-import nodes
+from harness import nodes, testbed
 
 PASSWORD = "S3CRET-0123456789"
 
@@ -32,7 +31,7 @@ class Server:
         # The server refuses to run as root.
         self.user = "nobody" if os.geteuid() == 0 else None
         (self.port,) = nodes.free_ports(1)
-        self.certificate, key = clientlib.certificate(self.folder, "-addext", "basicConstraints=critical,CA:FALSE")
+        self.certificate, key = testbed.certificate(self.folder, "-addext", "basicConstraints=critical,CA:FALSE")
         (self.folder / "password").write_text(PASSWORD)
         for path in [self.folder, *self.folder.iterdir()] if self.user else []:
             shutil.chown(path, self.user)

@@ -2,11 +2,11 @@
 
 import subprocess
 
-import lib
 import programs
 import yaml
+from harness import common
 
-RULES = lib.ROOT / "deploy/prometheus/alerts.yml"
+RULES = common.ROOT / "deploy/prometheus/alerts.yml"
 # In promtool's notation, one sample a minute for 25 hours.
 N = 1500
 HEALTHY = {

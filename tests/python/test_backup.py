@@ -6,14 +6,12 @@ import json
 import stat
 import time
 
-import clientlib
-import disklib
-import nodes
 import numpy as np
 import pytest
-from backuplib import backup, equal, fill, run
-from clientlib import MIB, chain, payload, wait_until
-from disklib import Api
+from harness import nodes, persistence, testbed
+from harness.backups import backup, equal, fill, run
+from harness.persistence import Api
+from harness.testbed import MIB, chain, payload, wait_until
 from ultra_adaptive_kv_cache_engine import EngineError, UltraAdaptiveKVCacheEngine
 
 SERVICES = {"services": {"other": {}}}
@@ -22,7 +20,7 @@ SERVICES = {"services": {"other": {}}}
 @pytest.fixture
 def start(binary):
     with contextlib.ExitStack() as stack:
-        yield lambda **sections: stack.enter_context(clientlib.start_node(binary, SERVICES | sections))
+        yield lambda **sections: stack.enter_context(testbed.start_node(binary, SERVICES | sections))
 
 
 def admin(node, method, path, body=None):
@@ -105,12 +103,12 @@ def test_a_bad_archive_changes_nothing(binary, start, own_node, tmp_path):
 
 
 def test_blocks_on_disk_are_included_and_restored_keys_outlast_a_restart(binary, start, tmp_path):
-    source, target = (disklib.loaded(start(**disklib.settings(2 * MIB, 64 * MIB, tmp_path / name))) for name in "ab")
+    source, target = (persistence.loaded(start(**persistence.settings(2 * MIB, 64 * MIB, tmp_path / name))) for name in "ab")
     names = fill(source, 20)
-    disklib.restart(source)
+    persistence.restart(source)
     assert backup(binary, "create", tmp_path / "disk.ukvb", node=source)["contents"]["blocks"] == 20
     backup(binary, "restore", tmp_path / "disk.ukvb", node=target)
-    disklib.restart(target)
+    persistence.restart(target)
     assert equal(target, names)[0] == 20
 
 
@@ -183,7 +181,7 @@ def test_the_schedule_creates_and_prunes(binary, start, tmp_path):
 
 def test_python_persists_and_loads(own_node, tmp_path):
     names, path = fill(own_node, 2), tmp_path / "new/cache.pt"
-    engine = UltraAdaptiveKVCacheEngine(url=clientlib.url(own_node), admin_url=f"http://{own_node.admin}")
+    engine = UltraAdaptiveKVCacheEngine(url=testbed.url(own_node), admin_url=f"http://{own_node.admin}")
     engine.persist(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     engine.clear_cache()
@@ -195,7 +193,7 @@ def test_python_persists_and_loads(own_node, tmp_path):
 
 def test_a_cluster_is_read_and_written_whole_or_not_at_all(binary, own_node, tmp_path):
     path = tmp_path / "cluster.ukvb"
-    with nodes.Cluster(binary, 3, {"cluster": clientlib.PATIENT_CLUSTER}) as cluster:
+    with nodes.Cluster(binary, 3, {"cluster": testbed.PATIENT_CLUSTER}) as cluster:
         first, second, third = cluster.nodes
         names = fill(first, 60)
         backup(binary, "create", path, node=second)
@@ -203,7 +201,7 @@ def test_a_cluster_is_read_and_written_whole_or_not_at_all(binary, own_node, tmp
         assert equal(own_node, names) == (60, 60)
         backup(binary, "restore", path, node=third)
         wait_until(lambda: equal(first, names) == (60, 60), "the directory to list the restored blocks")
-        clientlib.kill(third)
+        testbed.kill(third)
         assert "backup_unavailable" in run(binary, "create", tmp_path / "partial.ukvb", node=first).stderr
     assert list(tmp_path.iterdir()) == [path]
 
@@ -213,9 +211,9 @@ def test_a_restore_into_a_cluster_keeps_each_chain_on_one_node(binary, own_node,
     for keys in chains:
         assert connect(own_node).namespace("m").store(keys, [payload(key, 4096) for key in keys]) == 101
     backup(binary, "create", path, node=own_node)
-    with nodes.Cluster(binary, 3, {"cluster": clientlib.PATIENT_CLUSTER}) as cluster:
+    with nodes.Cluster(binary, 3, {"cluster": testbed.PATIENT_CLUSTER}) as cluster:
         backup(binary, "restore", path, node=cluster.nodes[0])
         assert [connect(cluster.nodes[1]).namespace("m").lookup(keys) for keys in chains] == [101] * 6
-        wait_until(lambda: sum(clientlib.metric(node, "ultrakv_blocks") for node in cluster.nodes) == 606, "the metrics")
-        chains_held = [clientlib.metric(node, "ultrakv_blocks") / 101 for node in cluster.nodes]
+        wait_until(lambda: sum(testbed.metric(node, "ultrakv_blocks") for node in cluster.nodes) == 606, "the metrics")
+        chains_held = [testbed.metric(node, "ultrakv_blocks") / 101 for node in cluster.nodes]
         assert all(count % 1 == 0 for count in chains_held) and max(chains_held) < 6, chains_held

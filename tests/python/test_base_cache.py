@@ -4,16 +4,15 @@ import asyncio
 import http.client
 import uuid
 
-import clientlib
-import lib
 import pytest
+from harness import common, testbed
 from ultra_adaptive_kv_cache_engine import BaseKVCache, EngineError, KVCacheConfig
 
 TOKENS = 64
 
 
 def cache_of(kind, node, **limits):
-    return kind(KVCacheConfig(**limits), url=clientlib.url(node), admin_url=f"http://{node.admin}")
+    return kind(KVCacheConfig(**limits), url=testbed.url(node), admin_url=f"http://{node.admin}")
 
 
 def send(address, method, path, body=None):
@@ -45,7 +44,7 @@ def test_the_chosen_blocks_are_evicted_and_no_more(own_node, sign, kept):
 
 
 def test_requests_evict_the_end_of_their_prefix(binary):
-    with clientlib.start_node(binary, {"cache": {"devices": 1}}) as node:
+    with testbed.start_node(binary, {"cache": {"devices": 1}}) as node:
         cache, text = cache_of(BaseKVCache, node, max_tokens=2 * TOKENS), f"{uuid.uuid4()} " * 8
         cache.process_request_sync({"text": text + "a", "max_length": 1})
         assert cache.get_stats()["cache"]["tokens"] == 2 * TOKENS
@@ -75,22 +74,22 @@ def test_no_choice_a_wrong_one_and_a_pinned_block_evict_nothing(own_node):
 
 @pytest.mark.parametrize(("keys", "code"), [([], "batch_size"), (["0" * 64] * 257, "batch_size"), (["b1"], "field_invalid")])
 def test_the_route_refuses_bad_keys(node, keys, code):
-    status, problem = lib.post(node.admin, "/v1/policy/evict", {"keys": keys})
+    status, problem = common.post(node.admin, "/v1/policy/evict", {"keys": keys})
     assert (status, problem["code"]) == (400, code)
 
 
 def test_the_admin_listener_is_taken_from_the_environment_only_with_the_node(node, monkeypatch):
-    monkeypatch.setenv("ULTRAKV_URL", clientlib.url(node))
-    for cache in (BaseKVCache(), BaseKVCache(url=clientlib.url(node))):
+    monkeypatch.setenv("ULTRAKV_URL", testbed.url(node))
+    for cache in (BaseKVCache(), BaseKVCache(url=testbed.url(node))):
         with pytest.raises(EngineError, match="admin_url_missing"):
             cache.candidates()
     monkeypatch.setenv("ULTRAKV_ADMIN_URL", node.admin)
     assert isinstance(BaseKVCache().candidates(), list)
     with pytest.raises(EngineError, match="admin_url_missing"):
-        BaseKVCache(url=clientlib.url(node)).candidates()
+        BaseKVCache(url=testbed.url(node)).candidates()
 
 
 def test_a_failed_eviction_keeps_the_response(node):
-    cache = BaseKVCache(KVCacheConfig(max_tokens=TOKENS), url=clientlib.url(node))
+    cache = BaseKVCache(KVCacheConfig(max_tokens=TOKENS), url=testbed.url(node))
     with pytest.warns(UserWarning, match="nothing was evicted.*admin_url_missing"):
         assert "result" in cache.process_request_sync({"text": "Once upon a time", "max_length": 2})

@@ -4,10 +4,10 @@ import json
 import re
 import subprocess
 
-import clientlib
 import pytest
 import redis
-from misbehaving import TOKENS
+from harness import testbed
+from harness.misbehaving import TOKENS
 
 SMALL = ["--tokens", "64", "--prompts", "3", "--timeout", "60s", "-o", "json"]
 
@@ -19,14 +19,14 @@ def bench(binary, url, *flags):
 @pytest.mark.parametrize(("flags", "transport"), [([], "shared memory"), (["--tcp"], "TCP")])
 def test_a_node_is_measured_with_the_pages_of_a_model(binary, node, tmp_path, flags, transport):
     (tmp_path / "config.json").write_text('{"num_hidden_layers": 4, "num_attention_heads": 8, "num_key_value_heads": 2, "hidden_size": 64}')
-    report = json.loads(bench(binary, clientlib.url(node), "--model", tmp_path, *flags).stdout)
+    report = json.loads(bench(binary, testbed.url(node), "--model", tmp_path, *flags).stdout)
     assert (report["block_bytes"], report["blocks_per_prompt"], report["missed_blocks"]) == (4096, 4, 0)
     assert list(report["nodes"].values()) == [transport]
     assert report["load"]["gb_per_second"] * 1e9 == pytest.approx(report["load"]["tokens_per_second"] * 256)
 
 
 def test_errors_have_a_status_and_name_their_cause(binary, guarded, tmp_path):
-    url, token = clientlib.url(guarded), tmp_path / "token"
+    url, token = testbed.url(guarded), tmp_path / "token"
     token.write_text(TOKENS["alpha:read"])
     for arguments, status, cause in [
         ([url], 4, "token_missing"),

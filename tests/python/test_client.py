@@ -6,10 +6,10 @@ import pickle
 import struct
 from concurrent.futures import ThreadPoolExecutor
 
-import clientlib
 import numpy as np
 import pytest
-from clientlib import KIB, MIB, chain, payload, split
+from harness import testbed
+from harness.testbed import KIB, MIB, chain, payload, split
 from ultrakv import Client, Keys, Layout, RequestError
 from ultrakv._stream import Stream
 
@@ -149,10 +149,10 @@ def test_a_freed_buffer_is_released_by_the_node(own_node, connect):
     client, keys = connect(own_node), chain(1)
     cache, memory = client.namespace("m"), client.buffer(MIB)
     cache.store(keys, [memory])
-    assert clientlib.maps_client_memory(own_node)
+    assert testbed.maps_client_memory(own_node)
     del memory
     assert cache.lookup(keys) == 1
-    clientlib.wait_until(lambda: not clientlib.maps_client_memory(own_node), "the node to unmap the buffer")
+    testbed.wait_until(lambda: not testbed.maps_client_memory(own_node), "the node to unmap the buffer")
 
 
 def test_the_longest_chain(node, connect):
@@ -170,7 +170,7 @@ def test_a_block_of_80_mib(client):
 
 
 def test_a_block_beyond_a_quarter_of_the_budget_is_refused_with_the_limit(binary, connect):
-    with clientlib.start_node(binary, {"cache": {"bytes_max": 64 * MIB}}) as node:
+    with testbed.start_node(binary, {"cache": {"bytes_max": 64 * MIB}}) as node:
         cache = connect(node).namespace("m")
         with pytest.raises(RequestError, match=str(16 * MIB)) as refusal:
             cache.store(chain(1), [bytes(16 * MIB + 1)])
@@ -231,7 +231,7 @@ def test_blocks_expire_and_take_hints(client):
     with pytest.raises(RequestError):
         cache.expect(keys, next_use=601)
     cache.store(keys, [b"brief"], start=1, ttl=0.05)
-    clientlib.wait_until(lambda: cache.lookup(keys) == 1, "the block to expire")
+    testbed.wait_until(lambda: cache.lookup(keys) == 1, "the block to expire")
 
 
 def test_a_lossy_contract_applies_only_with_a_layout(binary, connect):
@@ -246,7 +246,7 @@ def test_a_lossy_contract_applies_only_with_a_layout(binary, connect):
         assert cache.store(keys, blocks) == cache.load(keys, found) == 2
         return np.linalg.norm((found - blocks).astype(np.float32)) / np.linalg.norm(blocks.astype(np.float32))
 
-    with clientlib.start_node(binary, settings) as node:
+    with testbed.start_node(binary, settings) as node:
         assert 0 < error("lossy", layout) < 0.1
         assert 0 < error("lossy", layout, "tcp") < 0.1
         assert error("lossy", None) == error("exact", layout) == error("exact", layout, "tcp") == 0
@@ -290,9 +290,9 @@ def test_a_forked_child_and_its_parent_share_a_client(client):
 
 
 def test_the_example_in_the_book(node):
-    section = (clientlib.PACKAGE.parent / "docs" / "engines.md").read_text().split("## The client\n")[1]
+    section = (testbed.PACKAGE.parent / "docs" / "engines.md").read_text().split("## The client\n")[1]
     names = {}
-    exec(section.split("```")[1].removeprefix("python").replace("http://127.0.0.1:7800", clientlib.url(node)), names)
+    exec(section.split("```")[1].removeprefix("python").replace("http://127.0.0.1:7800", testbed.url(node)), names)
     assert bytes(names["memory"]) == b"a" * 4096 + b"b" * 4096
 
 

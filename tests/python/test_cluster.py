@@ -4,10 +4,9 @@ import json
 import socket
 from types import SimpleNamespace
 
-import clientlib
-import nodes
 import pytest
-from clientlib import KIB, MIB, chain, payload, split
+from harness import nodes, testbed
+from harness.testbed import KIB, MIB, chain, payload, split
 from ultrakv import Client, Keys, RequestError, _cluster
 from ultrakv._connection import Connection
 
@@ -29,33 +28,33 @@ def loaded(cache, keys, size=64):
 
 def test_a_socket_on_a_shared_volume_is_used_from_another_address(binary, tmp_path, monkeypatch):
     monkeypatch.setattr(_cluster, "ipaddress", SimpleNamespace(ip_address=lambda _: SimpleNamespace(is_loopback=False)))
-    with clientlib.start_node(binary, {"binary": {"socket": str(tmp_path / "node")}}, http="127.0.0.2:0") as node:
-        with Client(clientlib.url(node), transport="local") as client:
+    with testbed.start_node(binary, {"binary": {"socket": str(tmp_path / "node")}}, http="127.0.0.2:0") as node:
+        with Client(testbed.url(node), transport="local") as client:
             stored_chain(client.namespace("volume"), 1)
         tmp_path.chmod(0o1777)
         monkeypatch.setattr(_cluster, "_listening_user", lambda _: 54321)
-        with Client(clientlib.url(node), transport="local") as client, pytest.raises(RequestError, match="local_unavailable"):
+        with Client(testbed.url(node), transport="local") as client, pytest.raises(RequestError, match="local_unavailable"):
             stored_chain(client.namespace("volume"), 1)
 
 
 def test_the_node_of_this_machine_is_found_through_any_other(binary, tmp_path, monkeypatch):
     monkeypatch.setattr(_cluster, "_is_this_machine", lambda _: False)
     sockets = {number: {"binary": {"socket": str(tmp_path / str(number))}} for number in range(2)}
-    with nodes.Cluster(binary, 2, {"cluster": clientlib.PATIENT_CLUSTER}, overrides=sockets) as cluster:
+    with nodes.Cluster(binary, 2, {"cluster": testbed.PATIENT_CLUSTER}, overrides=sockets) as cluster:
         seed, neighbour = cluster.nodes
         # The path that the seed names leads to this machine's node.
         (tmp_path / "0").unlink()
         (tmp_path / "0").symlink_to(tmp_path / "1")
 
         def is_stored_through_shared_memory():
-            with Client(clientlib.url(seed)) as client:
+            with Client(testbed.url(seed)) as client:
                 buffer = client.buffer(KIB)
                 assert client.namespace("volume").store(chain(1), [buffer]) == 1
-                assert not clientlib.maps_client_memory(seed)
-                return clientlib.maps_client_memory(neighbour)
+                assert not testbed.maps_client_memory(seed)
+                return testbed.maps_client_memory(neighbour)
 
         # Members learn each other's addresses and loads in the background.
-        clientlib.wait_until(is_stored_through_shared_memory, "a store on the neighbour")
+        testbed.wait_until(is_stored_through_shared_memory, "a store on the neighbour")
 
 
 @pytest.fixture
@@ -119,17 +118,17 @@ def test_explain_names_the_holders_of_a_chain_and_of_its_head(binary, connect):
         (leaf, *_) = admin(node, "/v1/policy")["shards"][0]["next"]
         return [part["blocks"] for part in admin(node, f"/v1/policy/explain?key={leaf['key']}")["chain"]]
 
-    with clientlib.start_cluster(binary, 3) as cluster:
+    with testbed.start_cluster(binary, 3) as cluster:
         cache, head = connect(cluster.nodes[0], transport="tcp").namespace("m"), chain(20)
         for _ in range(24):
             stored_chain(cache, 40, 16 * KIB, head)
         for node in cluster.nodes:
-            clientlib.wait_until(lambda node=node: holdings(node) == [60, 20, 20], "the directory to list the heads")
+            testbed.wait_until(lambda node=node: holdings(node) == [60, 20, 20], "the directory to list the heads")
 
 
 def test_a_transfer_in_parts_sends_the_keys_once_to_the_node_it_asks_and_once_to_the_holder(cluster, connect, loads):
     def keys_received():
-        return {name: clientlib.metric(node, "ultrakv_binary_keys_total") for name, node in nodes_by_id.items()}
+        return {name: testbed.metric(node, "ultrakv_binary_keys_total") for name, node in nodes_by_id.items()}
 
     nodes_by_id, plain = by_id(cluster), stored_chain(connect(cluster.nodes[0]).namespace("m"))
     for asked, node in nodes_by_id.items():
@@ -149,7 +148,7 @@ def test_version_1_and_version_2_see_each_other_at_once(cluster, connect, monkey
 
 def test_a_client_stores_on_its_own_machine_and_a_chain_larger_than_a_node_spans_several(binary, connect, loads):
     remote = {number: {"binary": {"local": False}} for number in (0, 2)}
-    with clientlib.start_cluster(binary, 3, {"cache": {"bytes_max": 32 * MIB}}, overrides=remote) as cluster:
+    with testbed.start_cluster(binary, 3, {"cache": {"bytes_max": 32 * MIB}}, overrides=remote) as cluster:
         cache = connect(cluster.nodes[0]).namespace("m")
         assert loaded(cache, stored_chain(cache, 1)) == 1
         assert [by_id(cluster)[name] for name in loads] == [cluster.nodes[1]]
@@ -158,16 +157,16 @@ def test_a_client_stores_on_its_own_machine_and_a_chain_larger_than_a_node_spans
 
 
 def test_with_two_copies_a_load_survives_the_death_of_its_node(binary, connect, monkeypatch):
-    with clientlib.start_cluster(binary, 3, {"cluster": {"block_copies": 2}}) as cluster:
+    with testbed.start_cluster(binary, 3, {"cluster": {"block_copies": 2}}) as cluster:
         cache, nodes_by_id, load = connect(cluster.nodes[0]).namespace("m"), by_id(cluster), Connection.load
         keys = Keys(stored_chain(cache))
-        clientlib.wait_until(lambda: sum(clientlib.metric(node, "ultrakv_blocks") for node in cluster.nodes) == 2 * LONG, "the copies")
-        assert sorted(clientlib.metric(node, "ultrakv_blocks") for node in cluster.nodes) == [0, LONG, LONG]
+        testbed.wait_until(lambda: sum(testbed.metric(node, "ultrakv_blocks") for node in cluster.nodes) == 2 * LONG, "the copies")
+        assert sorted(testbed.metric(node, "ultrakv_blocks") for node in cluster.nodes) == [0, LONG, LONG]
         assert loaded(cache, keys[:10]) == 10
 
         def kill_first(connection, *arguments):
             if all(node.alive() for node in cluster.nodes):
-                clientlib.kill(nodes_by_id[connection.node])
+                testbed.kill(nodes_by_id[connection.node])
             load(connection, *arguments)
 
         monkeypatch.setattr(Connection, "load", kill_first)
@@ -188,14 +187,14 @@ def test_a_big_block_is_read_through_every_node(cluster, connect):
 
 
 def test_behind_a_port_mapping_the_node_in_the_url_relays(cluster, connect, loads, monkeypatch):
-    link = nodes.Link(clientlib.address(cluster.nodes[0])[1], 1e12)
+    link = nodes.Link(testbed.address(cluster.nodes[0])[1], 1e12)
     refused = allow_only(monkeypatch, [link.port])
     with link.listener:
         cache = connect(f"http://127.0.0.1:{link.port}", transport="tcp").namespace("m")
         for _ in range(12):
             assert loaded(cache, stored_chain(cache, 40, 64 * KIB), 64 * KIB) == 40
     assert len(loads) == 1
-    assert refused and clientlib.address(cluster.nodes[0])[1] not in refused
+    assert refused and testbed.address(cluster.nodes[0])[1] not in refused
 
 
 def test_clients_go_on_when_the_node_in_their_url_is_killed(cluster, connect, loads):
@@ -205,9 +204,9 @@ def test_clients_go_on_when_the_node_in_their_url_is_killed(cluster, connect, lo
     victim = by_id(cluster)[loads.pop()]
     cache = connect(victim).namespace("m")
     assert loaded(cache, keys) == LONG
-    clientlib.kill(victim)
+    testbed.kill(victim)
     assert loaded(cache, keys) == 0
 
-    listed = connect([clientlib.url(node) for node in (victim, *cluster.nodes)]).namespace("m")
+    listed = connect([testbed.url(node) for node in (victim, *cluster.nodes)]).namespace("m")
     blocks = [payload(key, 64) for key in keys]
-    clientlib.wait_until(lambda: listed.store(keys, blocks) == loaded(cache, keys) == LONG, "the survivors to take the chain")
+    testbed.wait_until(lambda: listed.store(keys, blocks) == loaded(cache, keys) == LONG, "the survivors to take the chain")

@@ -6,11 +6,11 @@ import http.client
 import socket
 import uuid
 
-import clientlib
 import postgres
 import programs
 import pytest
-from clientlib import metric, wait_until
+from harness import testbed
+from harness.testbed import metric, wait_until
 
 REQUESTS = "SELECT coalesce(sum(requests), 0) AS requests, (SELECT count(*) FROM ultrakv_audit) AS audit FROM ultrakv_usage"
 
@@ -31,7 +31,7 @@ def start(binary, tmp_path):
     def start(url):
         variables = tmp_path / f"{uuid.uuid4()}.env"
         variables.write_text(f"DATABASE_URL={url}\n")
-        node = clientlib.start_node(binary, {"log": {"level": "debug"}}, arguments=["--env-file", variables])
+        node = testbed.start_node(binary, {"log": {"level": "debug"}}, arguments=["--env-file", variables])
         started.append(node)
         return node
 
@@ -138,7 +138,7 @@ def test_a_newer_schema_is_left_alone(server, start):
     ],
 )
 def test_sslmode(server, start, tmp_path, host, options, error):
-    url, other = server.new_database(), clientlib.certificate(tmp_path)[0]
+    url, other = server.new_database(), testbed.certificate(tmp_path)[0]
     node = start(f"{url.replace('127.0.0.1', host)}?hostaddr=127.0.0.1&{options.format(own=server.certificate, other=other)}")
     if error:
         logs(node, error)

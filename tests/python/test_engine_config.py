@@ -4,13 +4,13 @@ import asyncio
 import uuid
 import warnings
 
-import clientlib
 import pytest
+from harness import testbed
 from ultra_adaptive_kv_cache_engine import CacheStrategy, EngineError, KVCacheConfig, UltraAdaptiveKVCacheEngine
 
 
 def engine_of(node, config=None, **options):
-    return UltraAdaptiveKVCacheEngine(config, url=clientlib.url(node), **options)
+    return UltraAdaptiveKVCacheEngine(config, url=testbed.url(node), **options)
 
 
 def new_request():
@@ -40,7 +40,7 @@ def test_fields_that_are_not_in_effect_are_reported_once_with_their_setting(node
 
 def test_a_node_that_was_started_with_the_config_does_not_differ(binary):
     config = KVCacheConfig(max_tokens=4099, max_memory_mb=257, block_size=32, use_quantization=True, quantization_bits=8, prefetch_size=4)
-    with clientlib.start_node(binary, {"kv_cache": config.settings()}) as node:
+    with testbed.start_node(binary, {"kv_cache": config.settings()}) as node:
         assert engine_of(node, config).validate_configuration()["warnings"] == []
 
 

@@ -4,10 +4,9 @@ import contextlib
 import socket
 import threading
 
-import clientlib
-import nodes
 import pytest
-from clientlib import KIB, MIB, chain, payload
+from harness import nodes, testbed
+from harness.testbed import KIB, MIB, chain, payload
 from ultrakv import RequestError, UnavailableError
 
 
@@ -15,11 +14,11 @@ def test_a_dead_node_is_a_miss_and_a_restarted_one_is_used_again(binary, own_nod
     client, keys = connect(own_node), chain(1)
     cache, unaware, memory = client.namespace("m"), connect(own_node).namespace("m"), client.buffer(1)
     assert cache.store(keys, [memory]) == unaware.lookup(keys) == 1
-    clientlib.kill(own_node)
+    testbed.kill(own_node)
     assert cache.load(keys, [memory]) == cache.lookup(keys) == 0
     with pytest.raises(UnavailableError, match="unreachable"):
         cache.store(keys, [b"a"])
-    with clientlib.start_node(binary, http=own_node.http):
+    with testbed.start_node(binary, http=own_node.http):
         assert unaware.store(keys, [b"b"]) == cache.load(keys, [memory]) == 1
     assert memory == b"b" and client.is_shared(memory)
 
@@ -27,13 +26,13 @@ def test_a_dead_node_is_a_miss_and_a_restarted_one_is_used_again(binary, own_nod
 def test_a_paused_node_is_a_miss_and_is_remembered(own_node, connect):
     cache, keys = connect(own_node, timeout=3600, response_timeout=3600).namespace("m"), chain(1)
     cache.store(keys, [b"a"])
-    with clientlib.paused(own_node):
+    with testbed.paused(own_node):
         assert cache.lookup(keys, timeout=0.2) == 0
         # These would wait for an hour if they tried the node again.
         assert cache.lookup_async(keys).result(60) == cache.load_async(keys, [bytearray(1)]).result(60) == 0
         with pytest.raises(UnavailableError, match="timeout"):
             cache.store_async(keys, [b"a"]).result(60)
-    clientlib.wait_until(lambda: cache.lookup(keys), "the client to use the node again")
+    testbed.wait_until(lambda: cache.lookup(keys), "the client to use the node again")
 
 
 def test_a_late_write_cannot_reach_a_buffer_after_a_timeout(own_node, connect, monkeypatch):
@@ -46,13 +45,13 @@ def test_a_late_write_cannot_reach_a_buffer_after_a_timeout(own_node, connect, m
     # The load goes out without a LOCATE. A second mapping shows what the node sees.
     monkeypatch.setattr(client, "_located_at", float("inf"))
     with open(memory.obj.fd, "r+b", buffering=0, closefd=False) as shared:
-        with clientlib.paused(own_node):
+        with testbed.paused(own_node):
             assert cache.load(keys, [target], timeout=0.2) == 0
             target[:] = b"r" * MIB
         # The node may or may not get to the write, so it is also made here.
         shared.seek(100)
         shared.write(block)
-    clientlib.wait_until(lambda: cache.lookup(keys), "the client to use the node again")
+    testbed.wait_until(lambda: cache.lookup(keys), "the client to use the node again")
     assert bytes(memory) == b"n" * 100 + b"r" * MIB + b"n" * (2 * MIB - 100)
     assert not client.is_shared(target) and client.is_shared(memory[2 * MIB :])
 
@@ -71,11 +70,11 @@ def test_an_abandoned_store_never_stores_a_reused_buffer(own_node, connect, monk
     monkeypatch.setattr(client, "_located_at", float("inf"))
     (connection,) = client._cluster._seeds[0].idle
     with connection.stream.socket.dup():
-        with clientlib.paused(own_node):
+        with testbed.paused(own_node):
             with pytest.raises(UnavailableError, match="timeout"):
                 cache.store(keys, [memory], timeout=0.5)
             memory[:] = b"r" * MIB
-        clientlib.wait_until(lambda: not clientlib.maps_client_memory(own_node), "the node to end the connection")
+        testbed.wait_until(lambda: not testbed.maps_client_memory(own_node), "the node to end the connection")
     assert connect(own_node).namespace("m").lookup(keys) == 0
 
 
@@ -92,7 +91,7 @@ def test_a_flipped_bit_on_the_network_is_detected(node, connect, monkeypatch, di
             target.shutdown(socket.SHUT_WR)
 
     monkeypatch.setattr(nodes.Link, "carry", staticmethod(carry))
-    link = nodes.Link(clientlib.address(node)[1], 1)
+    link = nodes.Link(testbed.address(node)[1], 1)
     direct, damaged = connect(node).namespace("m"), connect(f"http://127.0.0.1:{link.port}", transport="tcp").namespace("m")
     keys = chain(3)
     blocks = [payload(key, 64 * KIB) for key in keys]

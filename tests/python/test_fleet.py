@@ -8,11 +8,10 @@ import subprocess
 import uuid
 from threading import Event
 
-import clientlib
-import lib
 import openai
 import pytest
-from clientlib import wait_until
+from harness import common, testbed
+from harness.testbed import wait_until
 from model_server import ModelServer, Reply, chunk, stream, whole
 
 
@@ -36,7 +35,7 @@ def settings(prefill=(), **servers):
 
 def client_of(node, service="default"):
     headers = {"x-ultrakv-service": service}
-    return openai.OpenAI(base_url=f"{clientlib.url(node)}/v1", api_key="none", max_retries=0, default_headers=headers)
+    return openai.OpenAI(base_url=f"{testbed.url(node)}/v1", api_key="none", max_retries=0, default_headers=headers)
 
 
 def refused(code):
@@ -70,18 +69,18 @@ def admin(node, method="GET", name=None, body=None):
 
 
 def test_prompts_spread_and_return_to_their_prefix(binary, serve):
-    with clientlib.start_node(binary, settings(a=serve(), b=serve())) as node:
+    with testbed.start_node(binary, settings(a=serve(), b=serve())) as node:
         first = {text: route(node, text) for text in (document() for _ in range(30))}
         assert set(first.values()) == {"a; reason=load", "b; reason=load"}
         assert all(route(node, f"{text} And then?") == header.replace("load", "prefix") for text, header in first.items())
         assert sum(server["requests"] for server in json.loads(node.get("/v1/overview", "admin")[1])["servers"]) == 60
-        assert clientlib.metric(node, "ultrakv_model_server_tokens_total") == 60 * 11
-        assert "server a | up | 0 active" in lib.output(binary, "monitor", "--admin", f"http://{node.admin}", "--count", 1, "--verbose")
+        assert testbed.metric(node, "ultrakv_model_server_tokens_total") == 60 * 11
+        assert "server a | up | 0 active" in common.output(binary, "monitor", "--admin", f"http://{node.admin}", "--count", 1, "--verbose")
 
 
 def test_models_are_learned_from_the_servers(binary, serve):
     a, b = serve("m"), serve("second")
-    with clientlib.start_node(binary, settings(a=a, b=b)) as node:
+    with testbed.start_node(binary, settings(a=a, b=b)) as node:
         assert [model.id for model in client_of(node).models.list()] == ["m", "second"]
         assert {(model, server_of(node, document(), model=model)) for model in ["m", "second"] * 8} == {("m", "a"), ("second", "b")}
         with refused("model_not_found"):
@@ -93,7 +92,7 @@ def test_models_are_learned_from_the_servers(binary, serve):
 
 def test_a_server_is_added_drained_and_removed(binary, serve):
     name = f"a@127.0.0.1:{serve('m').server_port}"
-    with clientlib.start_node(binary, settings(a=serve("m"))) as node:
+    with testbed.start_node(binary, settings(a=serve("m"))) as node:
         for invalid in ("a@127.0.0.2:1", "b@127.0.0.1:1", "a@localhost:1", "b"):
             assert admin(node, "PUT", invalid, {}) == "model_server_invalid"
         assert admin(node, "PUT", name, {})[name]["models"] == ["m"]
@@ -121,7 +120,7 @@ exec unshare --mount sh -c 'mount --bind {hosts} /etc/hosts && exec "$@"' sh {bi
 """)
     wrapper.chmod(0o755)
     target = {"url": f"http://engines.test:{port}", "networks": ["127.0.0.0/8"]}
-    with clientlib.start_node(wrapper, {"outbound": {"targets": {"all": target}}, "model": {"name": "m", "servers": ["all"]}}) as node:
+    with testbed.start_node(wrapper, {"outbound": {"targets": {"all": target}}, "model": {"name": "m", "servers": ["all"]}}) as node:
         names = [f"all@127.0.0.{host}:{port}" for host in (2, 3)]
         assert {server_of(node, document()) for _ in range(30)} == set(names)
         admin(node, "PUT", names[0], {"draining": True})
@@ -137,7 +136,7 @@ def test_a_stored_response_is_continued_on_its_server_and_only_by_its_service(bi
     events = [{"type": "response.created", "response": response}, {"type": "response.completed", "response": response}]
     for server in servers.values():
         server.play(events, Reply(response | {"id": "resp_2", "previous_response_id": "resp_1"}))
-    with clientlib.start_node(binary, settings(**servers)) as node:
+    with testbed.start_node(binary, settings(**servers)) as node:
         responses = client_of(node).responses
         raw = responses.with_raw_response.create(model="m", input="hello", stream=True, extra_body={"request_id": "resp_9"})
         holder, (first,) = raw.headers["x-ultrakv-route"][0], {event.response.id for event in raw.parse()}
@@ -161,7 +160,7 @@ def test_messages_and_embeddings_pass_through_and_fail_over(binary, serve):
     usage = {"input_tokens": 3, "cache_read_input_tokens": 16}
     events = [{"type": "message_start", "message": {"usage": usage}}, {"type": "content_block_delta", "delta": {"text": "hi"}}]
     message = {"model": "m", "messages": [], "max_tokens": 9, "temperature": 0, "stream": True}
-    with clientlib.start_node(binary, settings(a=server)) as node:
+    with testbed.start_node(binary, settings(a=server)) as node:
         server.play([{"type": "error", "error": {"message": "overloaded"}}], [*events, {"type": "message_stop"}], events)
         for last in ("message_stop", "error"):
             status, text = send(node.http, "POST", "/v1/messages", message)
@@ -177,7 +176,7 @@ def test_messages_and_embeddings_pass_through_and_fail_over(binary, serve):
 def test_a_prefiller_computes_long_prompts_first_and_is_not_needed(binary, serve):
     prefiller, decoder = serve(), serve()
     prefiller.play(stream({"content": "x"}), Reply({}, 503))
-    with clientlib.start_node(binary, settings(prefill=["p"], p=prefiller, d=decoder)) as node:
+    with testbed.start_node(binary, settings(prefill=["p"], p=prefiller, d=decoder)) as node:
         text = document()
         assert route(node, text, max_completion_tokens=50) == "d; reason=prefilled"
         first, second = json.loads(prefiller.bodies[0]), json.loads(decoder.bodies[0])
@@ -201,7 +200,7 @@ def test_gateways_share_prefixes_load_and_draining_and_a_restarted_one_catches_u
     def active(node):
         return sum(server["active"] for server in admin(node).values())
 
-    with clientlib.start_cluster(binary, 3, settings(**servers)) as cluster:
+    with testbed.start_cluster(binary, 3, settings(**servers)) as cluster:
         first, second, third = cluster.nodes
         places = {text: server_of(third, text) for text in (document() for _ in range(8))}
         # Load travels with the events before it, so it shows that those have arrived.
@@ -209,7 +208,7 @@ def test_gateways_share_prefixes_load_and_draining_and_a_restarted_one_catches_u
             server.play(held())
         with client_of(third).chat.completions.create(model="m", messages=[], stream=True):
             wait_until(lambda: active(first) == active(second) == 1, "the shared load")
-            clientlib.kill(third)
+            testbed.kill(third)
         wait_until(lambda: active(first) == 0, "a dead node's load to go")
         for server in servers.values():
             server.play(held())

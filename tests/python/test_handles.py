@@ -5,10 +5,10 @@ import struct
 import subprocess
 import sys
 
-import clientlib
 import pytest
-from clientlib import MIB, chain, payload, split
-from misbehaving import LOCATE, MODEL, STORE, TOKENS, Raw, checksum, frame, request
+from harness import testbed
+from harness.misbehaving import LOCATE, MODEL, STORE, TOKENS, Raw, checksum, frame, request
+from harness.testbed import MIB, chain, payload, split
 from ultrakv import Keys
 
 HELD = 0x8000
@@ -71,7 +71,7 @@ def test_a_handle_ends_after_64_newer_ones_or_with_its_connection(guarded, raw):
     with Raw(guarded, version=2) as owner:
         oldest, *newer = (locate(owner, chain(1), keep=True)[0] for _ in range(HANDLES_MAX + 1))
         assert is_refused(raw, (oldest, 1)) and not is_refused(raw, (newer[0], 1))
-    clientlib.wait_until(lambda: is_refused(raw, (newer[-1], 1)), "the handle to end")
+    testbed.wait_until(lambda: is_refused(raw, (newer[-1], 1)), "the handle to end")
 
 
 @pytest.mark.parametrize("call", ["lookup", "load", "store"])
@@ -81,14 +81,14 @@ def test_the_client_sends_the_keys_again_when_its_handle_has_ended(node, client,
     assert cache.store(keys[:1], [first]) == cache.lookup(keys) == 1
     for _ in range(HANDLES_MAX):
         cache.lookup(Keys(chain(1)))
-    before = clientlib.metric(node, "ultrakv_binary_keys_total")
+    before = testbed.metric(node, "ultrakv_binary_keys_total")
     if call == "lookup":
         assert cache.lookup(keys) == 1
     elif call == "load":
         assert cache.load(keys, [found := bytearray(4 * MIB)]) == 1 and found == first
     else:
         assert cache.store(keys, [second], 1) == 1
-    assert clientlib.metric(node, "ultrakv_binary_keys_total") > before
+    assert testbed.metric(node, "ultrakv_binary_keys_total") > before
 
 
 # Its child outlives it, until the input ends.
@@ -104,12 +104,12 @@ sys.stdin.read()
 
 
 def test_the_handles_of_a_dead_client_are_freed(own_node):
-    command = [sys.executable, "-c", DYING, clientlib.url(own_node)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=clientlib.PACKAGE) as client:
+    command = [sys.executable, "-c", DYING, testbed.url(own_node)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, cwd=testbed.PACKAGE) as client:
         assert client.stdout.readline()
-        assert clientlib.metric(own_node, "ultrakv_binary_handles") == 3
+        assert testbed.metric(own_node, "ultrakv_binary_handles") == 3
         client.kill()
-        clientlib.wait_until(lambda: clientlib.metric(own_node, "ultrakv_binary_handles") == 0, "the handles to be freed")
+        testbed.wait_until(lambda: testbed.metric(own_node, "ultrakv_binary_handles") == 0, "the handles to be freed")
 
 
 @pytest.mark.parametrize("transport", ["tcp", "local"])

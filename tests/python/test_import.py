@@ -5,25 +5,24 @@ import os
 import subprocess
 from urllib.parse import quote
 
-import clientlib
 import programs
 import pytest
 import redis
-import resplib
-from disklib import Api
+from harness import resp, testbed
+from harness.persistence import Api
 
 
 @pytest.fixture
 def source():
-    if not resplib.program("server"):
+    if not resp.program("server"):
         programs.missing("redis-server")
-    with resplib.reference() as port, redis.Redis("127.0.0.1", port, db=2, protocol=2) as client:
+    with resp.reference() as port, redis.Redis("127.0.0.1", port, db=2, protocol=2) as client:
         client.config_set("requirepass", "s3cret")
         yield client, f"redis://:s3cret@127.0.0.1:{port}/2"
 
 
 def run(binary, node, url, *flags):
-    command = [binary, "import", "--url", clientlib.url(node), "--timeout", "60s", "-o", "json", *flags]
+    command = [binary, "import", "--url", testbed.url(node), "--timeout", "60s", "-o", "json", *flags]
     return subprocess.run(command, env=os.environ | {"REDIS_URL": url}, capture_output=True, text=True)
 
 
@@ -58,7 +57,7 @@ def test_collections_are_copied_into_the_named_database(binary, source):
     client.sadd("set", 1, "a")
     client.zadd("zset", {"low": float("-inf"), "third": 1 / 3})
     client.expire("set", 1000)
-    with resplib.start_node(binary) as node, redis.Redis("127.0.0.1", resplib.port(node), db=5, protocol=2) as ours:
+    with resp.start_node(binary) as node, redis.Redis("127.0.0.1", resp.port(node), db=5, protocol=2) as ours:
         assert run(binary, node, url, "--database", "5").returncode == 0
         assert contents(ours) == contents(client) and 0 < ours.ttl("set") <= 1000
 

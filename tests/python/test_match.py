@@ -2,12 +2,10 @@
 
 import json
 
-import clientlib
-import disklib
-import lib
 import pytest
-from clientlib import KIB, MIB, chain, payload, split, wait_until
-from misbehaving import LOAD, Raw, frame, request
+from harness import common, persistence, testbed
+from harness.misbehaving import LOAD, Raw, frame, request
+from harness.testbed import KIB, MIB, chain, payload, split, wait_until
 from prometheus_client.parser import text_string_to_metric_families
 from ultrakv import Layout, Match, RequestError
 
@@ -50,22 +48,22 @@ def test_the_node_refuses_segments_outside_the_region(guarded, connect, segments
 def test_a_prefetch_brings_a_chain_and_its_last_window_up_from_disk(binary, connect, tmp_path, transport):
     keys = chain(40)
     blocks = [payload(key, 16 * KIB) for key in keys]
-    with clientlib.start_node(binary, disklib.settings(64 * MIB, 256 * MIB, tmp_path)) as node:
-        cache = connect(disklib.loaded(node)).namespace("prefetch")
+    with testbed.start_node(binary, persistence.settings(64 * MIB, 256 * MIB, tmp_path)) as node:
+        cache = connect(persistence.loaded(node)).namespace("prefetch")
         cache.store(keys, blocks)
         for end in (20, 40):
             cache.attachment("window").store(keys[:end], blocks[:2], end - 2)
-        disklib.restart(node)
+        persistence.restart(node)
         cache = connect(node, transport=transport).namespace("prefetch")
         assert cache.match(keys, ["window"], prefetch=True).blocks == 40
         wait_until(lambda: json.loads(node.get("/api/v1/kv-cache/stats")[1])["cache"]["blocks"] == 42, "the prefetch")
-        read = disklib.report(node)["read_bytes"]
+        read = persistence.report(node)["read_bytes"]
         assert cache.load(keys, found := split(bytearray(40 * 16 * KIB), 16 * KIB)) == 40 and found == blocks
-        assert disklib.report(node)["read_bytes"] == read
+        assert persistence.report(node)["read_bytes"] == read
 
 
 def test_a_prefetch_brings_a_chain_to_the_node_on_this_machine(binary, connect):
-    with clientlib.start_cluster(binary, 2, overrides={1: {"binary": {"local": False}}}) as cluster:
+    with testbed.start_cluster(binary, 2, overrides={1: {"binary": {"local": False}}}) as cluster:
         near, far = cluster.nodes
 
         def blocks(node):
@@ -84,7 +82,7 @@ def test_lookups_are_counted_for_a_bounded_number_of_models(binary, own_node, co
     cache = client.namespace('org/"model"\n', tokens=16)
     cache.store(keys[:3], [b"x"] * 3)
     assert cache.lookup(keys) == cache.match(keys).blocks == 3
-    shown = lib.output(binary, "stats", "--url", clientlib.url(own_node))
+    shown = common.output(binary, "stats", "--url", testbed.url(own_node))
     assert shown.index("org/_model__: hit tokens") < shown.index("15 952") < shown.index("total requests")
     for number in range(70):
         client.namespace(str(number), tokens=1).lookup(keys[:1])

@@ -11,36 +11,34 @@ import sys
 import termios
 from fcntl import ioctl
 
-import clientlib
-import doctorlib
-import lib
 import pytest
+from harness import common, diagnosis, testbed
 
-CLI = [sys.executable, str(lib.ROOT / "bulk/core/ultra_adaptive_kv_cache_cli.py")]
-
-
-def environment(node: lib.Node) -> dict[str, str]:
-    return {**os.environ, "ULTRAKV_BIN": str(node.command[0]), "ULTRAKV_URL": clientlib.url(node), "ULTRAKV_ADMIN_URL": node.admin}
+CLI = [sys.executable, str(common.ROOT / "bulk/core/ultra_adaptive_kv_cache_cli.py")]
 
 
-def cli(node: lib.Node, *arguments: str) -> str:
+def environment(node: common.Node) -> dict[str, str]:
+    return {**os.environ, "ULTRAKV_BIN": str(node.command[0]), "ULTRAKV_URL": testbed.url(node), "ULTRAKV_ADMIN_URL": node.admin}
+
+
+def cli(node: common.Node, *arguments: str) -> str:
     return subprocess.check_output([*CLI, *arguments], env=environment(node), text=True)
 
 
 def test_doctor_tells_new_prefixes_from_lost_blocks_and_accepts_a_cold_cache(binary: str) -> None:
-    with clientlib.start_node(binary, {"cache": doctorlib.SMALL | {"strategy": "lru"}}) as node:
-        assert doctorlib.problems(node) == []
-        doctorlib.use(node, range(200))
-        assert doctorlib.problems(node) == ["hits_low_new_prefixes"]
-        doctorlib.use(node, range(200))
-        assert doctorlib.problems(node) == ["hits_low_memory"]
-    with clientlib.start_node(binary) as node:
-        doctorlib.use(node, range(200))
+    with testbed.start_node(binary, {"cache": diagnosis.SMALL | {"strategy": "lru"}}) as node:
+        assert diagnosis.problems(node) == []
+        diagnosis.use(node, range(200))
+        assert diagnosis.problems(node) == ["hits_low_new_prefixes"]
+        diagnosis.use(node, range(200))
+        assert diagnosis.problems(node) == ["hits_low_memory"]
+    with testbed.start_node(binary) as node:
+        diagnosis.use(node, range(200))
         assert "problems: 0" in cli(node, "doctor")
 
 
-def test_without_a_terminal_the_monitor_prints_lines(own_node: lib.Node) -> None:
-    doctorlib.use(own_node, [1, 1, 1, 1])
+def test_without_a_terminal_the_monitor_prints_lines(own_node: common.Node) -> None:
+    diagnosis.use(own_node, [1, 1, 1, 1])
     assert json.loads(cli(own_node, "stats", "--json"))["cache"]["blocks"] == 1
     first, node, second, _ = cli(own_node, "monitor", "--dashboard", "--refresh", "0.1", "--verbose", "--count", "2").splitlines()
     assert ("block hits 75.0 %" in first, "16384 slots" in node, "block hits -" in second) == (True, True, True)
@@ -52,7 +50,7 @@ def test_without_a_terminal_the_monitor_prints_lines(own_node: lib.Node) -> None
 
 
 @pytest.mark.parametrize("ending", [b"q", b"\x03", signal.SIGTERM])
-def test_the_dashboard_restores_the_terminal(node: lib.Node, ending: bytes | int) -> None:
+def test_the_dashboard_restores_the_terminal(node: common.Node, ending: bytes | int) -> None:
     screen, terminal = pty.openpty()
     ioctl(terminal, termios.TIOCSWINSZ, struct.pack("4H", 24, 80, 0, 0))
     modes = termios.tcgetattr(terminal)

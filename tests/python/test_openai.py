@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier, Event
 from types import SimpleNamespace
 
-import clientlib
 import openai
 import pytest
+from harness import testbed
 from langchain_openai import ChatOpenAI, OpenAI
 from model_server import USAGE, ModelServer, Reply, chunk, stream, whole
 
@@ -32,7 +32,7 @@ def server():
 
 def start_proxy(binary, server, timeout="30s", **settings):
     settings |= {"outbound": {"targets": {"up": {"url": server.url, "timeout": timeout}}}, "model": {"name": "m", "servers": ["up"]}}
-    return clientlib.start_node(binary, settings)
+    return testbed.start_node(binary, settings)
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +42,7 @@ def proxy(binary, server):
 
 
 def base_url(node):
-    return clientlib.url(node) + "/v1"
+    return testbed.url(node) + "/v1"
 
 
 def client_of(node):
@@ -56,7 +56,7 @@ def chat_of(node):
 
 
 def post(node, path, body):
-    request = urllib.request.Request(clientlib.url(node) + path, body, {"content-type": "application/json"})
+    request = urllib.request.Request(testbed.url(node) + path, body, {"content-type": "application/json"})
     try:
         with urllib.request.urlopen(request) as response:
             return response.status, json.load(response)
@@ -268,7 +268,7 @@ def test_the_embedded_engine_applies_filters_and_ignores_labels(node):
 
 
 def test_a_body_with_too_many_parts_is_refused_before_it_has_arrived(node):
-    with socket.create_connection(clientlib.address(node), timeout=60) as connection:
+    with socket.create_connection(testbed.address(node), timeout=60) as connection:
         head = (
             f"POST /v1/chat/completions HTTP/1.1\r\nhost: {node.http}\r\ncontent-type: application/json\r\ncontent-length: 30000000\r\n\r\n"
         )

@@ -5,9 +5,8 @@ import shutil
 import subprocess
 import sys
 
-import clientlib
-import lib
 import pytest
+from harness import common, testbed
 
 PIP = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--no-cache-dir"]
 OFFLINE = ["--no-index", "--no-deps", "--no-build-isolation"]
@@ -15,13 +14,13 @@ OFFLINE = ["--no-index", "--no-deps", "--no-build-isolation"]
 
 def test_a_wheel_built_from_a_git_url_has_both_packages(tmp_path):
     repository, site = tmp_path / "repository", tmp_path / "site"
-    shutil.copytree(clientlib.PACKAGE, repository / "python", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(testbed.PACKAGE, repository / "python", ignore=shutil.ignore_patterns("__pycache__"))
     git = ["git", "-C", repository, "-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]
     for command in (["init"], ["add", "."], ["commit", "--message=Test"]):
-        lib.output(*git, *command)
-    lib.output(*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, f"git+file://{repository}#subdirectory=python")
+        common.output(*git, *command)
+    common.output(*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, f"git+file://{repository}#subdirectory=python")
     (wheel,) = tmp_path.glob("ultra_adaptive_kv_cache_engine-*-py3-none-any.whl")
-    lib.output(*PIP, "install", *OFFLINE, "--target", site, wheel)
+    common.output(*PIP, "install", *OFFLINE, "--target", site, wheel)
     script = "import ultra_adaptive_kv_cache_engine, ultrakv; print(ultrakv.__file__)"
     imported = subprocess.check_output([sys.executable, "-c", script], env=os.environ | {"PYTHONPATH": str(site)}, text=True)
     assert imported.startswith(str(site))
@@ -32,9 +31,9 @@ def test_a_wheel_built_from_a_git_url_has_both_packages(tmp_path):
 @pytest.mark.parametrize("has_node", [False, True])
 def test_the_wheels_named_ultrakv_have_the_client_and_one_has_the_node(binary, tmp_path, has_node):
     environment = os.environ | {"WHEEL_BINARY": str(binary) if has_node else ""}
-    subprocess.run([*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, lib.ROOT], env=environment, check=True)
+    subprocess.run([*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, common.ROOT], env=environment, check=True)
     version = subprocess.check_output([binary, "--version"], text=True).split()[1]
     (wheel,) = tmp_path.glob(f"ultrakv-{version}-py3-none-{'manylinux_2_*' if has_node else 'any'}.whl")
-    lib.output(*PIP, "install", *OFFLINE, "--target", tmp_path / "site", wheel)
+    common.output(*PIP, "install", *OFFLINE, "--target", tmp_path / "site", wheel)
     assert all((tmp_path / "site" / name / "py.typed").exists() for name in ("ultrakv", "ultra_adaptive_kv_cache_engine"))
     assert os.access(tmp_path / "site/bin/ultrakv", os.X_OK) == has_node

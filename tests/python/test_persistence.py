@@ -6,14 +6,11 @@ import pathlib
 import struct
 import tempfile
 
-import clientlib
-import disklib
-import lib
-import nodes
 import pytest
 import xxhash
-from clientlib import MIB, chain, wait_until
-from disklib import BLOCK_BYTES, Api, content, report
+from harness import common, nodes, persistence, testbed
+from harness.persistence import BLOCK_BYTES, Api, content, report
+from harness.testbed import MIB, chain, wait_until
 from ultrakv import Layout
 
 MEMORY_BYTES, DISK_BYTES = 2 * MIB, 64 * MIB
@@ -32,14 +29,14 @@ def folder():
 @pytest.fixture
 def start(binary, folder):
     """Starts nodes on the folder, with these sections replaced."""
-    settings = disklib.settings(MEMORY_BYTES, DISK_BYTES, folder) | SERVICES
+    settings = persistence.settings(MEMORY_BYTES, DISK_BYTES, folder) | SERVICES
     with contextlib.ExitStack() as stack:
-        yield lambda **sections: stack.enter_context(clientlib.start_node(binary, settings | sections))
+        yield lambda **sections: stack.enter_context(testbed.start_node(binary, settings | sections))
 
 
 @pytest.fixture
 def node(start):
-    return disklib.loaded(start())
+    return persistence.loaded(start())
 
 
 def numbered(count, prefix="block"):
@@ -65,8 +62,8 @@ def load(cache, keys):
 
 
 def crash(node):
-    clientlib.kill(node)
-    disklib.start(node)
+    testbed.kill(node)
+    persistence.start(node)
 
 
 def metric(node, name):
@@ -86,7 +83,7 @@ def test_a_chain_of_four_times_the_memory_is_loaded_before_and_after_a_restart(n
     assert cache.store(keys, blocks) == cache.lookup(keys) == len(keys)
     assert load(cache, keys) == blocks
     assert report(node)["dropped"] == 0
-    disklib.restart(node)
+    persistence.restart(node)
     assert load(connect(node, transport=transport).namespace("m"), keys) == blocks
 
 
@@ -106,7 +103,7 @@ def test_http_finds_four_times_the_memory_before_and_after_a_restart(node):
         assert report(node)["dropped"] == 0
 
     check()
-    disklib.restart(node)
+    persistence.restart(node)
     check()
     wait_until(lambda: metric(node, "hits_total"), "the metric")
 
@@ -115,7 +112,7 @@ def test_the_original_keys_keep_the_engines_prefix(binary, folder):
     settings = {
         "kv_cache": {"enable_persistence": True, "persistence_path": str(folder), "block_size": 16},
         "process": {"response_cache": False},
-        "limits": disklib.LIMITS,
+        "limits": persistence.LIMITS,
     }
 
     def generate():
@@ -123,20 +120,20 @@ def test_the_original_keys_keep_the_engines_prefix(binary, folder):
         assert status == 200, body
         return body["metadata"]["reused_tokens"], body["result"]
 
-    with clientlib.start_node(binary, settings) as node:
-        disklib.loaded(node)
+    with testbed.start_node(binary, settings) as node:
+        persistence.loaded(node)
         _, text = generate()
         wait_until(lambda: generate() == (64, text), "the prefix to be stored")
-        disklib.restart(node)
+        persistence.restart(node)
         assert generate() == (64, text)
 
 
 def test_the_original_variables_make_files_that_only_their_owner_reads(binary, folder, monkeypatch):
     monkeypatch.setenv("KV_CACHE_ENABLE_PERSISTENCE", "true")
     monkeypatch.setenv("KV_CACHE_PERSISTENCE_PATH", str(folder))
-    with clientlib.start_node(binary) as node:
-        names = stored(disklib.loaded(node), 4)
-        disklib.restart(node)
+    with testbed.start_node(binary) as node:
+        names = stored(persistence.loaded(node), 4)
+        persistence.restart(node)
         assert found(node, names) == names
         assert health(node) == "healthy"
     assert folder.stat().st_mode & 0o777 == 0o700
@@ -156,7 +153,7 @@ def test_deleted_expired_and_purged_blocks_stay_gone(node):
     names, purged = stored(node, 12), stored(node, 8, "purged")
     deleted, promoted, kept = names[:4], names[4:8], names[8:]
     Api(node).store(["expired"], "&ttl_ms=3000")
-    disklib.restart(node)
+    persistence.restart(node)
     assert found(node, promoted) == promoted
     for name in deleted + promoted:
         assert json.loads(Api(node).block("DELETE", name)[1]) == {"removed": True}
@@ -168,7 +165,7 @@ def test_deleted_expired_and_purged_blocks_stay_gone(node):
 
     assert Api(node).block("PUT", f"{deleted[0]}?tokens=1", b"other bytes")[0] == 201
     Api(node, "purged").store(purged[:1])
-    disklib.restart(node)
+    persistence.restart(node)
     assert Api(node).read(deleted) == {deleted[0]: b"other bytes"}
     assert found(node, purged, "purged") == purged[:1]
 
@@ -178,7 +175,7 @@ def test_compressed_blocks_stay_compressed_on_disk(node, connect):
     keys = chain(32)
     blocks = [content(key).translate(b"\x3c\x3d\x3e\x3f" * 64) for key in keys]
     assert connect(node, service="packed").namespace("m", layout).store(keys, blocks) == len(keys)
-    disklib.restart(node)
+    persistence.restart(node)
     assert 0 < report(node)["used_bytes"] < len(keys) * BLOCK_BYTES
     assert load(connect(node, service="packed").namespace("m", layout), keys) == blocks
 
@@ -194,10 +191,10 @@ def flip(at):
 )
 def test_damage_is_a_counted_miss(node, folder, suffix, damage, left):
     names = stored(node, 8)
-    disklib.stop(node)
+    persistence.stop(node)
     (path,) = folder.glob(f"*.{suffix}")
     path.write_bytes(damage(path.read_bytes()))
-    disklib.start(node)
+    persistence.start(node)
     assert len(found(node, names)) == left
     wait_until(lambda: metric(node, "damaged_blocks_total"), "the metric")
 
@@ -220,12 +217,12 @@ def test_a_newer_format_stops_the_start_and_is_left_alone(start, folder):
 
 
 def test_a_cluster_keeps_its_blocks_through_an_absence_a_restart_and_a_drain(binary):
-    settings = disklib.settings(MEMORY_BYTES, DISK_BYTES) | SERVICES | {"cluster": clientlib.PATIENT_CLUSTER}
+    settings = persistence.settings(MEMORY_BYTES, DISK_BYTES) | SERVICES | {"cluster": testbed.PATIENT_CLUSTER}
     # Otherwise reading a block could copy it to another node.
     settings["cache"]["prefetch"] = False
     with nodes.Cluster(binary, 3, settings) as cluster:
-        first, second, holder = map(disklib.loaded, cluster.nodes)
-        holder_id = disklib.status(holder)["cluster"]["node_id"]
+        first, second, holder = map(persistence.loaded, cluster.nodes)
+        holder_id = persistence.status(holder)["cluster"]["node_id"]
 
         def expect(members):
             for node in members:
@@ -233,13 +230,13 @@ def test_a_cluster_keeps_its_blocks_through_an_absence_a_restart_and_a_drain(bin
                 assert found(node, deleted) == []
 
         def is_down():
-            members = disklib.status(first)["cluster"]["members"]
+            members = persistence.status(first)["cluster"]["members"]
             return any(member["node_id"] == holder_id and member["state"] == "down" for member in members)
 
         def is_purged():
             # The purge is committed at once, but its response waits for the member that is down.
             Api(first, "purged").call("POST", CLEAR, headers={"x-request-timeout": "1"})
-            services = disklib.status(first)["cluster"]["services"]
+            services = persistence.status(first)["cluster"]["services"]
             return any(service["name"] == "purged" and service["generation"] > generation for service in services)
 
         # Stored first, so that they are evicted to disk.
@@ -248,30 +245,31 @@ def test_a_cluster_keeps_its_blocks_through_an_absence_a_restart_and_a_drain(bin
         expect(cluster.nodes)
         assert all(report(node)["hits"] for node in cluster.nodes)
 
-        disklib.stop(holder)
+        persistence.stop(holder)
         wait_until(is_down, "the holder to be declared down")
         deleted = sorted(set(kept) - set(found(first, kept)))[:8]
         assert len(deleted) == 8
         kept = [name for name in kept if name not in deleted]
         for name in deleted:
             wait_until(lambda name=name: Api(first).block("DELETE", name)[0] == 200, "the deletion")
-        generation = next(service["generation"] for service in disklib.status(first)["cluster"]["services"] if service["name"] == "purged")
+        services = persistence.status(first)["cluster"]["services"]
+        generation = next(service["generation"] for service in services if service["name"] == "purged")
         wait_until(is_purged, "the purge")
-        disklib.start(holder)
+        persistence.start(holder)
         cluster.settle()
         expect([holder, first])
         assert found(holder, purged, "purged") == []
 
-        disklib.restart(*cluster.nodes)
+        persistence.restart(*cluster.nodes)
         cluster.settle()
         expect([second])
         assert found(second, purged, "purged") == []
 
         # The restart empties the holder's memory.
-        disklib.restart(holder)
+        persistence.restart(holder)
         cluster.settle()
-        status, job = lib.post(first.admin, f"/v1/nodes/{holder_id}/drain", {})
+        status, job = common.post(first.admin, f"/v1/nodes/{holder_id}/drain", {})
         assert status == 202, job
         wait_until(lambda: json.loads(first.get(f"/v1/cluster/jobs/{job['id']}", "admin")[1])["state"] == "done", "the drain", 300)
-        clientlib.kill(holder)
+        testbed.kill(holder)
         expect([first])

@@ -9,49 +9,47 @@ import socket
 import subprocess
 import time
 
-import clientlib
-import misbehaving
 import programs
 import pytest
 import redis
-import resplib
-from clientlib import MIB
-from misbehaving import TOKENS
-from resplib import Raw, encode
+from harness import misbehaving, resp, testbed
+from harness.misbehaving import TOKENS
+from harness.resp import Raw, encode
+from harness.testbed import MIB
 
 OK = b"+OK\r\n"
 
 
 def program(name):
-    return resplib.program(name) or programs.missing(f"redis-{name}")
+    return resp.program(name) or programs.missing(f"redis-{name}")
 
 
 @pytest.fixture(scope="module")
 def served(binary):
-    with resplib.start_node(binary) as node:
+    with resp.start_node(binary) as node:
         yield node
 
 
 @pytest.fixture
 def port(served):
-    return resplib.port(served)
+    return resp.port(served)
 
 
 @pytest.fixture(scope="module")
 def reference():
     program("server")
-    with resplib.reference() as port:
+    with resp.reference() as port:
         yield port
 
 
 @pytest.mark.parametrize(("seed", "protocol", "tag"), [(1, 2, "{t}"), (2, 3, "{t}"), (3, 2, "")])
 def test_random_commands_get_the_replies_of_a_real_server(port, reference, seed, protocol, tag):
-    resplib.compare(port, reference, seed, protocol, 120, tag)
+    resp.compare(port, reference, seed, protocol, 120, tag)
 
 
 @pytest.mark.parametrize(("seed", "protocol", "tag"), [(4, 2, ""), (5, 3, "{t}")])
 def test_random_commands_on_collections_get_the_replies_of_a_real_server(port, reference, seed, protocol, tag):
-    resplib.compare(port, reference, seed, protocol, 250, tag, resplib.random_collection_command)
+    resp.compare(port, reference, seed, protocol, 250, tag, resp.random_collection_command)
 
 
 def test_every_command_survives_extreme_arguments(binary):
@@ -59,7 +57,7 @@ def test_every_command_survives_extreme_arguments(binary):
     options = "NX XX GT CH INCR EX PXAT COUNT LIMIT RANK MAXLEN BYSCORE BYLEX REV WITHSCORES WITHVALUES WEIGHTS LEFT MIN BIT AND DB MATCH"
     keys, draw = ["string", "hash", "list", "set", "sorted", "absent"], random.Random(1)
     fill = [["FLUSHALL"], ["SELECT", 0], ["SET", "string", 5], ["HSET", "hash", 1, 2], ["RPUSH", "list", 1, 2], ["SADD", "set", 1, 2]]
-    with resplib.start_node(binary) as node, Raw(resplib.port(node)) as client:
+    with resp.start_node(binary) as node, Raw(resp.port(node)) as client:
         # These change the connection's state.
         names = sorted(set(re.findall(rb"\*\d+\r\n\$\d+\r\n([a-z_]+)\r\n:", client.call("COMMAND"))) - {b"quit", b"multi", b"hello"})
         assert len(names) > 100
@@ -179,9 +177,9 @@ def test_a_pipeline_finishes_however_it_is_split_and_read(port, seed):
 
 def test_pipelines_over_the_rate_are_delayed_and_not_refused(binary):
     rate, clients, each = 2_000, 2, 3_000
-    with resplib.start_node(binary, {"limits": {"block_rate": f"{rate}/1s"}}) as node:
+    with resp.start_node(binary, {"limits": {"block_rate": f"{rate}/1s"}}) as node:
         def count(_):
-            with Raw(resplib.port(node)) as client:
+            with Raw(resp.port(node)) as client:
                 return client.pipeline([["EXISTS", "absent"]] * each)
 
         began = time.monotonic()
@@ -193,8 +191,8 @@ def test_pipelines_over_the_rate_are_delayed_and_not_refused(binary):
 
 @pytest.mark.parametrize("in_transaction", [False, True])
 def test_stalled_clients_do_not_keep_the_memory_from_others(binary, in_transaction):
-    with resplib.start_node(binary, {"limits": {"header_timeout": "10m"}}) as node, contextlib.ExitStack() as stack:
-        other, *stalled = (stack.enter_context(Raw(resplib.port(node))) for _ in range(601))
+    with resp.start_node(binary, {"limits": {"header_timeout": "10m"}}) as node, contextlib.ExitStack() as stack:
+        other, *stalled = (stack.enter_context(Raw(resp.port(node))) for _ in range(601))
         value = bytes(1_000_000)
         assert other.call("SET", "large", value) == OK
         for client in stalled:
@@ -207,16 +205,16 @@ def test_stalled_clients_do_not_keep_the_memory_from_others(binary, in_transacti
 
 def test_the_listener_needs_credentials_beyond_loopback(binary):
     with pytest.raises(SystemExit, match="exposed_without_token"):
-        clientlib.start_node(binary, {"resp": {"bind": "0.0.0.0:0"}})
+        testbed.start_node(binary, {"resp": {"bind": "0.0.0.0:0"}})
 
 
 def test_tokens_scopes_and_rates_over_tls(binary, tmp_path):
-    cert, key = clientlib.certificate(tmp_path)
+    cert, key = testbed.certificate(tmp_path)
     settings = misbehaving.settings(tmp_path) | {"http": {"tls_cert": cert, "tls_key": key}}
     settings["services"]["beta"] = {"rate": "20/day"}
-    with resplib.start_node(binary, settings) as node:
+    with resp.start_node(binary, settings) as node:
         def connect(token):
-            return redis.Redis("127.0.0.1", resplib.port(node), password=token, ssl=True, ssl_ca_certs=cert, retry=None)
+            return redis.Redis("127.0.0.1", resp.port(node), password=token, ssl=True, ssl_ca_certs=cert, retry=None)
 
         for wrong in (None, "not-a-token-0123456789"):
             with pytest.raises(redis.AuthenticationError):
@@ -234,7 +232,7 @@ def test_tokens_scopes_and_rates_over_tls(binary, tmp_path):
 
 
 def test_blocks_have_the_exact_replies_that_lmcache_reads(binary):
-    with resplib.start_node(binary, resplib.BLOCKS) as node, Raw(resplib.port(node)) as client:
+    with resp.start_node(binary, resp.BLOCKS) as node, Raw(resp.port(node)) as client:
         for size in (10, 5 * MIB + 1):
             key, value = f"chunk-{size}", os.urandom(size)
             commands = [["EXISTS", key], ["GET", key], ["SET", key, value], ["SET", key, bytes(size)], ["EXISTS", key], ["GET", key]]

@@ -4,26 +4,24 @@ import concurrent.futures
 import os
 import random
 
-import clientlib
-import disklib
 import pytest
 import redis
-import resplib
-from backuplib import backup
-from clientlib import MIB
-from disklib import Api
-from resplib import Raw
+from harness import persistence, resp, testbed
+from harness.backups import backup
+from harness.persistence import Api
+from harness.resp import Raw
+from harness.testbed import MIB
 
 TRANSFER = "redis.call('decrby', KEYS[1], 3); redis.call('incrby', KEYS[2], 3)"
 
 
 def connect(node, **options):
-    return redis.Redis("127.0.0.1", resplib.port(node), retry=None, socket_timeout=120, **options)
+    return redis.Redis("127.0.0.1", resp.port(node), retry=None, socket_timeout=120, **options)
 
 
 @pytest.fixture(scope="module")
 def served(binary):
-    with resplib.start_node(binary, {"services": {"other": {}}}) as node:
+    with resp.start_node(binary, {"services": {"other": {}}}) as node:
         yield node
 
 
@@ -36,7 +34,7 @@ def client(served):
 
 @pytest.fixture(scope="module")
 def members(binary):
-    with clientlib.start_cluster(binary, 3, resplib.SETTINGS) as cluster:
+    with testbed.start_cluster(binary, 3, resp.SETTINGS) as cluster:
         yield cluster.nodes
 
 
@@ -85,7 +83,7 @@ def test_the_policy_decides_whether_a_full_cache_evicts(binary):
         return all(client.set(f"{prefix}{index}", bytes(20_000), **options) for index in range(600))
 
     settings = {"cache": {"entry_bytes_max": 4 * MIB}, "services": {"default": {"resp_values": "volatile-lru"}}}
-    with resplib.start_node(binary, settings) as node, connect(node) as client:
+    with resp.start_node(binary, settings) as node, connect(node) as client:
         assert client.set("lasting", 1) and fill("volatile", ex=1000)
         assert client.exists("lasting", "volatile599") == 2 and client.dbsize() < 300
         assert client.set("large", bytes(MIB + 1))
@@ -100,12 +98,12 @@ def test_collections_and_large_values_survive_a_kill_and_a_restore(binary, tmp_p
         with connect(node, db=1) as client:
             return client.hgetall("hash"), client.zscore("zset", "member"), client.get("large")
 
-    value, settings = os.urandom(2 * MIB), disklib.settings(64 * MIB, 64 * MIB, tmp_path / "data")
+    value, settings = os.urandom(2 * MIB), persistence.settings(64 * MIB, 64 * MIB, tmp_path / "data")
     expected = ({b"field": b"1"}, 0.1, value)
-    with resplib.start_node(binary, settings | {"services": {"default": {"ack": "disk"}}}) as node, resplib.start_node(binary) as fresh:
+    with resp.start_node(binary, settings | {"services": {"default": {"ack": "disk"}}}) as node, resp.start_node(binary) as fresh:
         connect(node, db=1).pipeline().hset("hash", "field", 1).zadd("zset", {"member": 0.1}).set("large", value).execute()
-        clientlib.kill(node)
-        disklib.start(node)
+        testbed.kill(node)
+        persistence.start(node)
         assert contents(node) == expected
         backup(binary, "create", tmp_path / "all.ukvb", node=node)
         backup(binary, "restore", tmp_path / "all.ukvb", node=fresh)
@@ -131,7 +129,7 @@ def test_transfers_through_all_nodes_are_never_seen_in_part(members):
 
 def test_plain_and_cluster_clients_see_each_key_once(members):
     keys = sorted(b"listed-%d" % index for index in range(100))
-    with redis.RedisCluster("127.0.0.1", resplib.port(members[0])) as routed, connect(members[1]) as plain:
+    with redis.RedisCluster("127.0.0.1", resp.port(members[0])) as routed, connect(members[1]) as plain:
         plain.mset(dict.fromkeys(keys, 1))
         assert sorted(routed.scan_iter("listed-*", 100)) == sorted(plain.scan_iter("listed-*", 100)) == keys
         assert routed.dbsize(target_nodes=routed.PRIMARIES) == plain.dbsize()
@@ -148,7 +146,7 @@ def test_plain_and_cluster_clients_see_each_key_once(members):
     "return {bit.band(-1, 0xff), bit.lshift(1, 31), bit.tohex(255), string.format('%5.1f', 2.25), tostring(10 / 4)}",
 ])
 def test_scripts_get_the_replies_of_a_real_server(served, script):
-    with resplib.reference() as reference, Raw(reference) as theirs, Raw(resplib.port(served)) as ours:
+    with resp.reference() as reference, Raw(reference) as theirs, Raw(resp.port(served)) as ours:
         assert ours.call("EVAL", script, 1, "key", 41) == theirs.call("EVAL", script, 1, "key", 41)
 
 

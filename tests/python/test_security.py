@@ -2,11 +2,10 @@
 
 import ssl
 
-import clientlib
-import misbehaving
 import pytest
-from clientlib import MIB, chain, payload
-from misbehaving import TOKENS
+from harness import misbehaving, testbed
+from harness.misbehaving import TOKENS
+from harness.testbed import MIB, chain, payload
 from ultrakv import AuthenticationError, UnavailableError
 
 
@@ -29,7 +28,7 @@ def test_a_read_only_token_loads_and_does_not_store(guarded, connect, transport)
 
 
 def test_beyond_the_rate_a_lookup_misses_and_a_store_raises(binary, connect):
-    with clientlib.start_node(binary, {"limits": {"block_rate": "8/day"}}) as node:
+    with testbed.start_node(binary, {"limits": {"block_rate": "8/day"}}) as node:
         cache, keys = connect(node).namespace("m"), chain(1)
         assert cache.store(keys, [b"a"]) == 1
         assert 0 < sum(cache.lookup(keys) for _ in range(8)) < 8
@@ -39,8 +38,8 @@ def test_beyond_the_rate_a_lookup_misses_and_a_store_raises(binary, connect):
 
 
 def test_tls(binary, connect, tmp_path):
-    cert, key = clientlib.certificate(tmp_path)
-    with clientlib.start_node(binary, {"http": {"tls_cert": cert, "tls_key": key}}) as node:
+    cert, key = testbed.certificate(tmp_path)
+    with testbed.start_node(binary, {"http": {"tls_cert": cert, "tls_key": key}}) as node:
         url, keys = f"https://{node.http}", chain(3)
         blocks = [payload(key, size) for key, size in zip(keys, (10, 5 * MIB + 1, 20_000), strict=True)]
         assert connect(url, transport="tcp", ca=cert).namespace("m").store(keys, blocks) == 3
@@ -52,7 +51,7 @@ def test_tls(binary, connect, tmp_path):
             connect(url).namespace("m").lookup(keys)
         cache = connect(url, transport="tcp", ca=cert).namespace("m")
         assert cache.lookup(keys) == 3
-        with clientlib.paused(node):
+        with testbed.paused(node):
             assert cache.load(keys, found, timeout=0.2) == 0
 
 

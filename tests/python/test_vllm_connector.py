@@ -4,11 +4,11 @@ import contextlib
 import math
 from types import SimpleNamespace as Object
 
-import clientlib
 import fake_vllm
 import pytest
-from clientlib import chain
 from fake_vllm import Engine, FullAttentionSpec, MambaSpec, SlidingWindowSpec
+from harness import testbed
+from harness.testbed import chain
 from ultrakv import RequestError
 from ultrakv._connection import Connection
 from ultrakv.vllm import _copier
@@ -47,16 +47,16 @@ def test_the_recorded_calls_get_the_same_results_and_the_right_pages(binary, mon
             assert all(map(memory.holds, pages[: requests[name].num_computed_tokens // size], requests[name].block_hashes)), name
 
     with contextlib.ExitStack() as stack:
-        node = stack.enter_context(clientlib.start_node(binary))
-        engine = stack.enter_context(Engine(clientlib.url(node), geometry))
+        node = stack.enter_context(testbed.start_node(binary))
+        engine = stack.enter_context(Engine(testbed.url(node), geometry))
         (worker,), (memory,) = engine.workers, engine.memories
         results = {}
         for method, recorded, expected in (call for step in fake_vllm.STEPS for call in step):
             connector, arguments = engine.scheduler, []
             match method:
                 case "lose_cache":
-                    clientlib.kill(node)
-                    node = stack.enter_context(clientlib.start_node(binary, http=node.http))
+                    testbed.kill(node)
+                    node = stack.enter_context(testbed.start_node(binary, http=node.http))
                     continue
                 case "reset_prefix_cache":
                     assert engine.manager.reset_prefix_cache()
@@ -130,10 +130,10 @@ def test_each_shard_is_stored_once_and_loaded_by_its_ranks(node, monkeypatch, ge
     keys, pages, saves, save = chain(7), [15, 3, 9, 1, 8, 0, 12], [], _copier.Copier.store
     monkeypatch.setattr(_copier, "_CHUNK_BYTES", 2 * 768)
     monkeypatch.setattr(_copier.Copier, "store", lambda *arguments: saves.append(1) or save(*arguments))
-    with Engine(clientlib.url(node), geometry, ranks, replicas) as engine:
+    with Engine(testbed.url(node), geometry, ranks, replicas) as engine:
         compute(engine, keys, replicas)
         assert len(saves) == ranks // replicas and not engine.pool.held()
-    with Engine(clientlib.url(node), geometry, ranks, replicas) as engine:
+    with Engine(testbed.url(node), geometry, ranks, replicas) as engine:
         assert not load(engine, keys, pages)[1]
         for rank, memory in enumerate(engine.memories):
             assert all(memory.holds(page, key + bytes([rank // replicas])) for page, key in zip(pages, keys, strict=True))
@@ -144,12 +144,12 @@ def test_a_transfer_of_many_chunks_locates_once_and_sends_each_key_once(node, mo
     keys, located, locate = chain(12), [], Connection.locate
     monkeypatch.setattr(_copier, "_CHUNK_BYTES", 1)
     monkeypatch.setattr(Connection, "locate", lambda *arguments: located.append(1) or locate(*arguments))
-    with Engine(clientlib.url(node), BY_LAYER) as engine:
-        before = clientlib.metric(node, "ultrakv_binary_keys_total")
+    with Engine(testbed.url(node), BY_LAYER) as engine:
+        before = testbed.metric(node, "ultrakv_binary_keys_total")
         compute(engine, keys)
         assert not load(engine, keys, list(range(12)))[1]
     # The save, the scheduler's lookup and the load.
-    assert (len(located), clientlib.metric(node, "ultrakv_binary_keys_total") - before) == (3, 3 * 12)
+    assert (len(located), testbed.metric(node, "ultrakv_binary_keys_total") - before) == (3, 3 * 12)
 
 
 @pytest.mark.parametrize(
@@ -166,7 +166,7 @@ def test_a_transfer_of_many_chunks_locates_once_and_sends_each_key_once(node, mo
 )
 def test_a_different_engine_shares_no_blocks(node, monkeypatch, section, field, value):
     monkeypatch.setattr(_copier, "_CHUNK_BYTES", 1)
-    keys, url = chain(2), clientlib.url(node)
+    keys, url = chain(2), testbed.url(node)
     with Engine(url, BY_LAYER) as engine, Engine(url, BY_LAYER, change=lambda c: setattr(vars(c).get(section, c), field, value)) as other:
         compute(engine, keys)
         assert (matched(engine, new_request(keys)), matched(other, new_request(keys))) == (8, 0)
@@ -182,7 +182,7 @@ def media_config(**fields):
 
 @pytest.mark.parametrize(("rope", "shared"), [("longrope", 0), ("default", 8)])
 def test_the_context_length_separates_only_longrope_engines(node, rope, shared):
-    keys, url, hf_config = chain(2), clientlib.url(node), Object(to_json_string=lambda: f'{{"rope_type": "{rope}"}}')
+    keys, url, hf_config = chain(2), testbed.url(node), Object(to_json_string=lambda: f'{{"rope_type": "{rope}"}}')
     short, long = (changed_model(hf_config=hf_config, max_model_len=length) for length in (4096, 8192))
     with Engine(url, BY_LAYER, change=short) as engine, Engine(url, BY_LAYER, change=long) as other:
         compute(engine, keys)
@@ -191,7 +191,7 @@ def test_the_context_length_separates_only_longrope_engines(node, rope, shared):
 
 @pytest.mark.parametrize("fields", [{"mm_processor_kwargs": {"max_pixels": 1024}}, {"video_pruning_rate": 0.5}])
 def test_engines_that_process_media_differently_share_no_blocks(node, fields):
-    keys, url = chain(2), clientlib.url(node)
+    keys, url = chain(2), testbed.url(node)
     default, changed = (changed_model(multimodal_config=media) for media in (media_config(), media_config(**fields)))
     with Engine(url, BY_LAYER, change=default) as engine, Engine(url, BY_LAYER, change=changed) as other:
         compute(engine, keys)
@@ -204,7 +204,7 @@ def test_media_are_cached_only_when_vllm_hashes_their_contents(node, cache_gb, p
         config.model_config.multimodal_config = media_config(mm_processor_cache_gb=cache_gb)
         config.cache_config.enable_prefix_caching = prefix_caching
 
-    with Engine(clientlib.url(node), BY_LAYER, change=change) as engine:
+    with Engine(testbed.url(node), BY_LAYER, change=change) as engine:
         compute(engine, saved_with_media := chain(2), mm_features=["image"])
         compute(engine, keys := chain(2))
         assert matched(engine, new_request(keys)) == 8
@@ -212,18 +212,18 @@ def test_media_are_cached_only_when_vllm_hashes_their_contents(node, cache_gb, p
 
 
 def test_the_last_token_is_left_to_compute(node):
-    with Engine(clientlib.url(node), BY_LAYER) as engine:
+    with Engine(testbed.url(node), BY_LAYER) as engine:
         compute(engine, keys := chain(3))
         assert matched(engine, new_request(keys, extra_tokens=0)) == 8
 
 
 def test_a_timed_out_load_is_recomputed_and_its_staging_is_replaced(own_node, monkeypatch):
     keys, original = chain(2), Connection.load
-    with Engine(clientlib.url(own_node), BY_LAYER) as engine, contextlib.ExitStack() as pause:
+    with Engine(testbed.url(own_node), BY_LAYER) as engine, contextlib.ExitStack() as pause:
         compute(engine, keys)
 
         def load_from_a_paused_node(connection, *arguments):
-            pause.enter_context(clientlib.paused(own_node))
+            pause.enter_context(testbed.paused(own_node))
             connection.stream.deadline = 0
             original(connection, *arguments)
 
@@ -234,18 +234,18 @@ def test_a_timed_out_load_is_recomputed_and_its_staging_is_replaced(own_node, mo
         assert failed == {8, 9}
         assert engine.workers[0]._worker._shard.copier._stagings.queue[-1].is_detached()
         client = engine.workers[0]._client
-        clientlib.wait_until(lambda: client._cluster.local_node(math.inf), "the node")
+        testbed.wait_until(lambda: client._cluster.local_node(math.inf), "the node")
         assert matched(engine, request) == 0
         assert not load(engine, keys, [10, 11])[1]
         assert engine.memories[0].holds(11, keys[1] + b"\0")
 
 
 def test_a_paused_node_blocks_no_step_and_saves_hold_a_bounded_number_of_pages(own_node):
-    with Engine(clientlib.url(own_node), BY_LAYER) as engine:
+    with Engine(testbed.url(own_node), BY_LAYER) as engine:
         first, second = chain(9), chain(2)
         assert matched(engine, new_request(first)) == 0
         engine.step()
-        with clientlib.paused(own_node):
+        with testbed.paused(own_node):
             assert engine.scheduler.get_num_new_matched_tokens(new_request(first), 0) == (None, False)
             compute(engine, first, call=unsettled)
             compute(engine, second, first_page=11, call=unsettled)
@@ -257,16 +257,16 @@ def test_a_paused_node_blocks_no_step_and_saves_hold_a_bounded_number_of_pages(o
 
 
 def test_a_dead_node_costs_only_a_recompute(own_node):
-    with Engine(clientlib.url(own_node), BY_LAYER) as engine:
+    with Engine(testbed.url(own_node), BY_LAYER) as engine:
         compute(engine, keys := chain(2))
-        assert load(engine, keys, [8, 9], before=lambda: clientlib.kill(own_node))[1] == {8, 9}
+        assert load(engine, keys, [8, 9], before=lambda: testbed.kill(own_node))[1] == {8, 9}
         assert matched(engine, new_request(keys)) == 0
         compute(engine, keys)
         assert not engine.pool.held()
 
 
 def test_pages_of_earlier_weights_are_not_saved_under_the_new_ones(node):
-    with Engine(clientlib.url(node), BY_LAYER) as engine:
+    with Engine(testbed.url(node), BY_LAYER) as engine:
         compute(engine, (keys := chain(4))[:2])
         engine.config.model_config.model = __file__
         engine.runners[0].reload_weights()
@@ -280,15 +280,15 @@ def test_pages_of_earlier_weights_are_not_saved_under_the_new_ones(node):
 
 
 def test_a_reset_succeeds_during_a_save_which_keeps_its_pages(own_node):
-    with Engine(clientlib.url(own_node), BY_LAYER) as engine:
-        with clientlib.paused(own_node):
+    with Engine(testbed.url(own_node), BY_LAYER) as engine:
+        with testbed.paused(own_node):
             compute(engine, keys := chain(2), call=unsettled)
             assert engine.manager.reset_prefix_cache() and engine.pool.held() == [1, 2]
         assert matched(engine, new_request(keys)) == 8 and not engine.pool.held()
 
 
 def test_nothing_is_saved_behind_a_synchronous_load_of_another_connector(node):
-    with Engine(clientlib.url(node), BY_LAYER) as engine:
+    with Engine(testbed.url(node), BY_LAYER) as engine:
         request = new_request((keys := chain(4))[:3])
         engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([1, 2, 3, 4]), 0)
         request.num_computed_tokens = 8
@@ -299,7 +299,7 @@ def test_nothing_is_saved_behind_a_synchronous_load_of_another_connector(node):
 
 def test_a_hit_needs_its_window_and_state_and_loads_only_those(own_node):
     keys, tables = chain(4), [[1, 2, 3, 4], [5, 6, 7, 8], [0, 0, 0, 9]]
-    with Engine(clientlib.url(own_node), BY_LAYER, specs=[FullAttentionSpec, SlidingWindowSpec, MambaSpec]) as engine:
+    with Engine(testbed.url(own_node), BY_LAYER, specs=[FullAttentionSpec, SlidingWindowSpec, MambaSpec]) as engine:
         request, (memory,) = new_request(keys), engine.memories
         engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks(*tables), 0)
         for page in range(16):
@@ -312,7 +312,7 @@ def test_a_hit_needs_its_window_and_state_and_loads_only_those(own_node):
             assert matched(engine, longer, 4) == 12
             engine.scheduler.update_state_after_alloc(longer, fake_vllm.blocks([1, 10, 11, 12], [0, 0, 13, 14], [0, 0, 0, 15]), 12)
             if fails:
-                clientlib.kill(own_node)
+                testbed.kill(own_node)
             assert engine.step() == ({longer.request_id} if fails else set())
             assert all(map(memory.holds, [0, *range(10, 16)], [bytes([page]) for page in (0, 2, 3, 4, 7, 8, 9)]))
 
@@ -323,13 +323,13 @@ def test_with_eagle_the_last_matched_block_is_recomputed(node):
         config.speculative_config = Object(method="mtp", draft_model_config=config.model_config, **eagle)
         config.parallel_config.pipeline_parallel_size = 1
 
-    with Engine(clientlib.url(node), BY_LAYER, change=speculate) as engine:
+    with Engine(testbed.url(node), BY_LAYER, change=speculate) as engine:
         compute(engine, keys := chain(3))
         assert [matched(engine, new_request(keys + chain(more), extra)) for more, extra in ((0, 0), (0, 1), (2, 1))] == [8, 8, 8]
 
 
 def test_a_request_waits_for_a_load_of_its_prefix(node):
-    with Engine(clientlib.url(node), BY_LAYER) as engine:
+    with Engine(testbed.url(node), BY_LAYER) as engine:
         compute(engine, keys := chain(3))
         second, results = new_request(keys), []
         load(engine, keys[:2], [8, 9], lambda: results.append(settled(engine.scheduler, "get_num_new_matched_tokens", second, 0)))
@@ -337,13 +337,13 @@ def test_a_request_waits_for_a_load_of_its_prefix(node):
 
 
 def test_a_hand_over_is_stored_when_its_step_ends(node):
-    with Engine(clientlib.url(node), BY_LAYER) as engine:
+    with Engine(testbed.url(node), BY_LAYER) as engine:
         compute(engine, keys := chain(3), call=unsettled, kv_transfer_params={"do_remote_decode": True})
         assert not engine.pool.held() and matched(engine, new_request(keys)) == 12
 
 
 def test_the_early_chunks_of_a_hand_over_are_saved_beyond_the_limit_on_held_pages(own_node):
-    with Engine(clientlib.url(own_node), BY_LAYER) as engine, clientlib.paused(own_node):
+    with Engine(testbed.url(own_node), BY_LAYER) as engine, testbed.paused(own_node):
         compute(engine, chain(9), call=unsettled)
         request = new_request(chain(3), kv_transfer_params={"do_remote_decode": True})
         engine.scheduler.update_state_after_alloc(request, fake_vllm.blocks([11, 12]), 0)
@@ -352,18 +352,18 @@ def test_the_early_chunks_of_a_hand_over_are_saved_beyond_the_limit_on_held_page
 
 
 def test_a_request_can_opt_out_or_set_a_ttl(node):
-    with Engine(clientlib.url(node), BY_LAYER) as engine:
+    with Engine(testbed.url(node), BY_LAYER) as engine:
         for parameters, cached in (({"ultrakv_save": False}, 0), ({"ultrakv_ttl": "soon"}, 0), ({"ultrakv_ttl": 600}, 8)):
             compute(engine, keys := chain(2), kv_transfer_params=parameters)
             assert matched(engine, new_request(keys)) == cached
         compute(engine, keys := chain(2), kv_transfer_params={"ultrakv_ttl": 0.05})
-        clientlib.wait_until(lambda: matched(engine, new_request(keys)) == 0, "the blocks to expire")
+        testbed.wait_until(lambda: matched(engine, new_request(keys)) == 0, "the blocks to expire")
 
 
 @pytest.mark.parametrize("geometry", [BY_LAYER, BY_PAGE, UNEVEN])
 @pytest.mark.parametrize("options", [{}, {"transport": "tcp"}, {"declare_layout": True}])
 def test_shared_pages_are_filled_without_staging_unless_they_have_a_layout(node, connect, monkeypatch, geometry, options):
-    with Engine(clientlib.url(node), geometry, allocate=connect(node).buffer, **options) as engine:
+    with Engine(testbed.url(node), geometry, allocate=connect(node).buffer, **options) as engine:
         compute(engine, keys := chain(3))
         if "declare_layout" not in options:
             monkeypatch.delattr(Pages, "copy")

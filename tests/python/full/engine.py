@@ -10,9 +10,10 @@ from types import SimpleNamespace
 
 import cloudpickle
 import small_models
-import vllmlib
+from harness import vllm_servers
 
-os.environ |= {name: value for name, value in vllmlib.ENVIRONMENT.items() if name != "VLLM_CPU_KVCACHE_SPACE"} | {"OMP_NUM_THREADS": "1"}
+os.environ |= {name: value for name, value in vllm_servers.ENVIRONMENT.items() if name != "VLLM_CPU_KVCACHE_SPACE"}
+os.environ["OMP_NUM_THREADS"] = "1"
 CONTEXT = multiprocessing.get_context("forkserver")
 CONTEXT.set_forkserver_preload(["vllm.entrypoints.llm", "vllm.v1.worker.cpu_worker", "vllm.v1.worker.cpu_model_runner"])
 

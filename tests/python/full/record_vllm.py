@@ -6,14 +6,13 @@ import sys
 import tempfile
 
 HERE = pathlib.Path(__file__).resolve().parent
-sys.path += [str(HERE.parent), str(HERE.parents[1] / "show")]
+sys.path.append(str(HERE.parent))
 
-import clientlib  # noqa: E402
 import engine  # noqa: E402
 import small_models  # noqa: E402
 import vllm  # noqa: E402
 import vllm_calls  # noqa: E402
-import vllmlib  # noqa: E402
+from harness import testbed, vllm_servers  # noqa: E402
 from ultrakv.vllm import UltraKVConnector  # noqa: E402
 
 lines, requests, fields, faults = [], {}, {}, []
@@ -94,12 +93,12 @@ def recording(method):
 def main():
     for method in ARGUMENTS:
         setattr(Recorder, method, recording(method))
-    binary = clientlib.binary()
-    started = [clientlib.start_node(binary)]
+    binary = testbed.binary()
+    started = [testbed.start_node(binary)]
 
     def lose_cache():
-        clientlib.kill(started[0])
-        started.append(clientlib.start_node(binary, http=started[0].http))
+        testbed.kill(started[0])
+        started.append(testbed.start_node(binary, http=started[0].http))
 
     def reset():
         assert llm.reset_prefix_cache()
@@ -107,7 +106,7 @@ def main():
 
     folder = tempfile.TemporaryDirectory()
     try:
-        connector = vllmlib.connector(clientlib.url(started[0]), "Recorder", "__main__")
+        connector = vllm_servers.connector(testbed.url(started[0]), "Recorder", "__main__")
         engine.start(small_models.write_model("llama", folder.name), connector, **engine.CROWDED)
         llm = engine.current.llm
         engine.generate(llm, engine.PROMPTS)

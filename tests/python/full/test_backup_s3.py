@@ -3,11 +3,10 @@
 import os
 import urllib.request
 
-import clientlib
-import nodes
 import programs
 import pytest
-from backuplib import backup, equal, fill, run
+from harness import nodes, testbed
+from harness.backups import backup, equal, fill, run
 
 
 @pytest.fixture
@@ -21,7 +20,7 @@ def s3(tmp_path):
     command += [f"-{name}={port}" for name, port in zip(names, ports, strict=True)]
     endpoint = f"http://127.0.0.1:{ports[0]}"
     keys = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "test-secret"}
-    with clientlib.process(command, ports[0], cwd=tmp_path, env={"PATH": os.environ["PATH"], **keys}):
+    with testbed.process(command, ports[0], cwd=tmp_path, env={"PATH": os.environ["PATH"], **keys}):
         bucket = urllib.request.Request(f"http://127.0.0.1:{ports[3]}/buckets/backups/", method="POST")
         urllib.request.build_opener(urllib.request.ProxyHandler({})).open(bucket, timeout=60).close()
         yield {"AWS_ENDPOINT": endpoint, "AWS_ALLOW_HTTP": "true", **keys}
@@ -36,6 +35,6 @@ def test_every_command_works_on_s3(binary, own_node, s3):
     assert "backup_not_found" in run(binary, "verify", old["name"], env=s3).stderr
     assert backup(binary, "verify", new["name"], env=s3) == new
     assert "backup_storage" in run(binary, "list", folder, env=s3 | {"AWS_SECRET_ACCESS_KEY": "wrong"}).stderr
-    with clientlib.start_node(binary) as fresh:
+    with testbed.start_node(binary) as fresh:
         backup(binary, "restore", new["name"], node=fresh, env=s3)
         assert equal(fresh, names) == (2_200, 2_200)

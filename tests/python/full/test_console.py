@@ -2,11 +2,9 @@
 
 import pathlib
 
-import browser
-import clientlib
-import disklib
 import programs
 import pytest
+from harness import browser, persistence, testbed
 
 MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>"
 # Few fields can hold markup, so the browser adds it to every string of the real responses, and to a job and a finding.
@@ -30,16 +28,16 @@ def chromium():
 
 def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str, connect) -> None:
     service = "<img src><script>x</script>"
-    started = clientlib.start_node(binary, {"services": {"sales": {}}}, arguments=["--set", f"services.{service}.weight=1"])
+    started = testbed.start_node(binary, {"services": {"sales": {}}}, arguments=["--set", f"services.{service}.weight=1"])
     with started as node, browser.visit(f"http://{node.admin}/") as page:
         page.await_text(service)
         assert "16,384" in page.evaluate("document.getElementById('nodes').innerText")
-        api = disklib.Api(node, "sales")
+        api = persistence.Api(node, "sales")
         api.store(["a", "b"])
         page.await_text("sales\t32.0 KiB")
-        clientlib.wait_until(lambda: api.read(["a", "b"]) and "100.0 %" in page.text(), "the hit rate")
+        testbed.wait_until(lambda: api.read(["a", "b"]) and "100.0 %" in page.text(), "the hit rate")
         assert page.evaluate("document.querySelectorAll('#charts path[d*=L]').length") > 0
-        cache, keys = connect(node).namespace("org/model", tokens=16), clientlib.chain(4)
+        cache, keys = connect(node).namespace("org/model", tokens=16), testbed.chain(4)
         assert cache.store(keys[:1], [b"block"]) == cache.lookup(keys)
         page.await_text("25.0 %\t16\t48")
         page.evaluate(WITH_MARKUP)
@@ -53,7 +51,7 @@ def test_the_console_is_live_offline_and_shows_markup_as_text(binary: str, conne
         assert page.events("Log.entryAdded") + page.events("Runtime.exceptionThrown") == []
         # The page's policy refuses markup even from a script.
         assert page.evaluate("try { document.body.innerHTML = '<b>' } catch (error) { error.name }") == "TypeError"
-        clientlib.kill(node)
+        testbed.kill(node)
         page.await_text("No data")
 
 
@@ -62,10 +60,10 @@ def test_the_console_shows_nothing_without_the_admin_token(binary: str, tmp_path
     tokens.write_text(f"admin {TOKEN}\ndefault token-of-default-0123456789\n")
     tokens.chmod(0o600)
     settings = {"node": {"name": "private-name"}, "auth": {"token_file": str(tokens)}}
-    with clientlib.start_node(binary, settings) as node, browser.visit(f"http://{node.admin}/") as page:
+    with testbed.start_node(binary, settings) as node, browser.visit(f"http://{node.admin}/") as page:
         page.await_text("is not saved")
         page.submit("token-of-default-0123456789")
-        clientlib.wait_until(lambda: "is not saved" not in page.text() and "Open the console" in page.text(), "the refusal")
+        testbed.wait_until(lambda: "is not saved" not in page.text() and "Open the console" in page.text(), "the refusal")
         assert "private-name" not in page.evaluate("document.documentElement.outerHTML")
         page.submit(TOKEN)
         page.await_text("private-name")

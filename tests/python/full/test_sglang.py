@@ -4,9 +4,9 @@ import itertools
 import sys
 from types import SimpleNamespace
 
-import clientlib
 import pytest
 import torch
+from harness import testbed
 from sglang.srt import runtime_context
 from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, HiCacheStorageExtraInfo, PoolHitPolicy, PoolName, PoolTransfer
@@ -36,7 +36,7 @@ def start(node):
     backends = []
 
     def start(layout="page_first", tp_rank=0, **options):
-        extra = BACKEND | {"url": clientlib.url(node), "timeout": 60, "lookup_timeout": 60} | options
+        extra = BACKEND | {"url": testbed.url(node), "timeout": 60, "lookup_timeout": 60} | options
         config = HiCacheStorageConfig(tp_rank, 2, 0, 1, 0, 1, False, False, layout == "page_first", "model", extra_config=extra)
         pool = host_pool(layout)
         backends.append(StorageBackendFactory.create_backend("dynamic", config, pool))
@@ -92,9 +92,9 @@ def test_the_older_interface_works_and_ranks_and_layouts_stay_apart(start):
 
 
 def test_a_dead_cache_is_a_miss(start, own_node):
-    (backend, _), keys = start(url=clientlib.url(own_node), interface_v1=1, timeout=2, lookup_timeout=2), new_keys(1)
+    (backend, _), keys = start(url=testbed.url(own_node), interface_v1=1, timeout=2, lookup_timeout=2), new_keys(1)
     assert backend.batch_set_v1(keys, indices(0)) == [True]
-    clientlib.kill(own_node)
+    testbed.kill(own_node)
     assert backend.batch_exists(keys) == 0
     assert backend.batch_get_v1(keys, indices(0)) == backend.batch_set_v1(keys, indices(0)) == [False]
 

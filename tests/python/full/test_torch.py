@@ -2,11 +2,11 @@
 
 from types import SimpleNamespace
 
-import clientlib
 import pytest
 import torch
 import transformers
-from clientlib import chain
+from harness import testbed
+from harness.testbed import chain
 from ultrakv import RequestError
 from ultrakv.transformers import PrefixCache
 
@@ -46,7 +46,7 @@ def test_a_restored_dynamic_cache_gives_the_same_tokens(own_node, connect, dtype
     assert prefix.restore(expected).get_seq_length() == 64
     assert PrefixCache(connect(own_node), model, "tiny@2", block_tokens=16).restore(prompt).get_seq_length() == 0
 
-    clientlib.kill(own_node)
+    testbed.kill(own_node)
     assert prefix.restore(prompt).get_seq_length() == prefix.save(expected, computed) == 0
 
 

@@ -3,11 +3,10 @@
 import os
 import signal
 
-import clientlib
 import engine
 import pytest
-import vllmlib
 from engine import Engine, generate, prompt, scheduler, write_model
+from harness import testbed, vllm_servers
 
 PROMPTS = [prompt(1, 300)]
 
@@ -24,7 +23,7 @@ def alone(model):
 
 
 def connector(node, **options):
-    return vllmlib.connector(clientlib.url(node), **{"lookup_timeout": 30} | options)
+    return vllm_servers.connector(testbed.url(node), **{"lookup_timeout": 30} | options)
 
 
 def signal_before_the_load(llm, pids, number):
@@ -51,7 +50,7 @@ def test_the_same_tokens_with_preemption_after_a_restart_and_with_a_paused_node(
         second.reset()
         second.run(lambda llm: signal_before_the_load(llm, [pid], signal.SIGSTOP))
         runs.append(second.generate(engine.PROMPTS))
-        clientlib.kill(own_node)
+        testbed.kill(own_node)
         assert second.run(lambda llm: scheduler(llm).kv_cache_manager.usage) == 0
     for run in runs:
         assert run.tokens == expected.tokens and run.logprobs == pytest.approx(expected.logprobs, abs=1e-2)
@@ -86,7 +85,7 @@ def test_concurrent_requests_load_their_prefix_once_and_a_failed_load_is_recompu
 def test_sleep_and_a_reset_succeed_while_a_save_is_stuck(own_node, model, alone):
     with Engine(model, connector(own_node, lookup_timeout=1)) as served:
         served.generate([prompt(2, 100)])
-        with clientlib.paused(own_node):
+        with testbed.paused(own_node):
             served.generate([prompt(3, 20)], tokens=50, drain=False)
             assert served.run(lambda llm: scheduler(llm).connector.has_pending_push_work())
             served.run(lambda llm: (llm.sleep(), llm.wake_up()))
@@ -95,7 +94,7 @@ def test_sleep_and_a_reset_succeed_while_a_save_is_stuck(own_node, model, alone)
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_beside_another_connector(own_node, model, alone, order):
-    children = [connector(own_node), vllmlib.connector("", "Other", "other_connector")][::order]
+    children = [connector(own_node), vllm_servers.connector("", "Other", "other_connector")][::order]
     both = {"kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"connectors": children}}
     expected, pid = alone.generate(PROMPTS).tokens, own_node.process.pid
     with Engine(model, both, disable_log_stats=False) as served:
@@ -144,7 +143,7 @@ def events_config():
 
 def test_a_service_that_compresses_gets_declared_blocks_and_the_same_tokens(binary, model):
     settings = {"cache": {"strategy": "compressed"}}
-    with clientlib.start_node(binary, settings) as node, Engine(model, connector(node)) as served:
+    with testbed.start_node(binary, settings) as node, Engine(model, connector(node)) as served:
         expected = served.generate(PROMPTS)
         served.reset()
         result = served.generate(PROMPTS)

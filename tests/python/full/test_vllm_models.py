@@ -1,9 +1,8 @@
 """Each family of models gives the tokens of an engine without a connector, from a second engine that loads most of the prompt."""
 
-import clientlib
 import pytest
-import vllmlib
 from engine import Engine, generate, prompt, scheduler, write_model
+from harness import testbed, vllm_servers
 from small_models import write_eagle
 
 # A block of every family ends one token before this does, so a wrong convolution state shows too.
@@ -28,7 +27,7 @@ def test_a_second_engine_loads_the_prompt_and_gives_the_same_tokens(cluster, tmp
     with Engine(model, **options) as alone:
         expected, pages = alone.generate([PROMPT]), alone.run(capacity)
     for node, cached in zip(cluster.nodes, (0, 576), strict=False):
-        with Engine(model, vllmlib.connector(clientlib.url(node), lookup_timeout=30), **options) as engine:
+        with Engine(model, vllm_servers.connector(testbed.url(node), lookup_timeout=30), **options) as engine:
             result = engine.generate([PROMPT])
             assert (result.tokens, result.cached, engine.run(capacity)) == (expected.tokens, [cached], pages)
 
@@ -38,7 +37,7 @@ def test_windows_and_states_are_stored_where_prompts_end_and_part(own_node, tmp_
     model, prompts = write_model(family, tmp_path), [prompt(1, 384) + prompt(seed, 193) for seed in (2, 3, 4)]
     with Engine(model) as alone:
         expected = [alone.generate([one], cache_salt=str(at)).tokens for at, one in enumerate(prompts)]
-    with Engine(model, vllmlib.connector(clientlib.url(own_node), lookup_timeout=30)) as engine:
+    with Engine(model, vllm_servers.connector(testbed.url(own_node), lookup_timeout=30)) as engine:
         for one, tokens, cached in zip(prompts, expected, (0, 0, 384), strict=True):
             engine.reset()
             result = engine.generate([one])
@@ -67,14 +66,14 @@ def test_latent_pages_arrive_with_the_same_bytes(node, tmp_path):
 
     model, results = write_model("deepseek_v3", tmp_path), []
     for _ in range(2):
-        with Engine(model, vllmlib.connector(clientlib.url(node), lookup_timeout=30), max_num_batched_tokens=1024) as engine:
+        with Engine(model, vllm_servers.connector(testbed.url(node), lookup_timeout=30), max_num_batched_tokens=1024) as engine:
             results += engine.run(pages_of_the_prompt)
     assert results[::2] == [[0], [576]] and any(results[1][0][0]) and results[1] == results[3]
 
 
 def test_a_state_model_without_prefix_caching_is_refused_with_the_remedy(node, tmp_path):
     with pytest.raises(ValueError, match="--enable-prefix-caching"):
-        Engine(write_model("lfm2", tmp_path), vllmlib.connector(clientlib.url(node)), enable_prefix_caching=False)
+        Engine(write_model("lfm2", tmp_path), vllm_servers.connector(testbed.url(node)), enable_prefix_caching=False)
 
 
 @pytest.mark.parametrize(("family", "pages"), [("gemma3_text", 48), ("granitemoehybrid", 13)])
@@ -90,7 +89,7 @@ def test_conversations_that_are_preempted_keep_their_tokens(own_node, tmp_path, 
     model, options = write_model(family, tmp_path), {"max_model_len": 448, "max_num_batched_tokens": 64, "disable_log_stats": False}
     with Engine(model, **options) as alone:
         expected, *_ = alone.run(converse)
-    connector = vllmlib.connector(clientlib.url(own_node), lookup_timeout=30)
+    connector = vllm_servers.connector(testbed.url(own_node), lookup_timeout=30)
     with Engine(model, connector, num_gpu_blocks_override=pages, async_scheduling=True, **options) as engine:
         texts, cached, preemptions = engine.run(converse)
     assert texts == expected
@@ -108,7 +107,7 @@ def test_with_a_draft_model_or_a_pipeline(node, tmp_path, setup):
         else:
             options["pipeline_parallel_size"] = 2
     for cached in (0, hit):
-        with Engine(model, vllmlib.connector(clientlib.url(node), lookup_timeout=30), **options) as engine:
+        with Engine(model, vllm_servers.connector(testbed.url(node), lookup_timeout=30), **options) as engine:
             if setup == "pipeline":  # A later stage allocates its input during the warm-up, which an eager CPU engine skips.
                 engine.run(lambda llm: llm.collective_rpc(lambda worker: worker.model_runner.profile_run()))
             result = engine.generate([PROMPT])

@@ -4,11 +4,10 @@ import functools
 import os
 import shutil
 
-import clientlib
 import pytest
 import small_models
-import vllmlib
 from engine import Engine, prompt, write_model
+from harness import testbed, vllm_servers
 
 PROMPTS = [prompt(1, 300)]
 
@@ -26,7 +25,7 @@ def models(tmp_path_factory):
 
 @pytest.fixture
 def connector(own_node):
-    return vllmlib.connector(clientlib.url(own_node), lookup_timeout=30)
+    return vllm_servers.connector(testbed.url(own_node), lookup_timeout=30)
 
 
 def outcome(engine, **options):
@@ -93,11 +92,11 @@ def test_weights_of_unknown_origin_neither_load_nor_save(models, connector, own_
 
     with Engine(models[0][0], connector) as engine:
         engine.generate(PROMPTS)
-        moved = clientlib.metric(own_node, "ultrakv_binary_bytes_total")
+        moved = testbed.metric(own_node, "ultrakv_binary_bytes_total")
         engine.run(apply)
         engine.reset()
         assert engine.generate([*PROMPTS, prompt(2, 300)]).cached == [0, 0]
-        assert clientlib.metric(own_node, "ultrakv_binary_bytes_total") == moved > 0
+        assert testbed.metric(own_node, "ultrakv_binary_bytes_total") == moved > 0
 
 
 def test_an_adapter_is_named_by_the_files_that_vllm_has_read(models, connector, tmp_path):

@@ -7,13 +7,11 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
-import clientlib
-import lib
-import nodes
 import programs
 import yaml
+from harness import common, nodes, testbed
 
-DEPLOY = lib.ROOT / "deploy"
+DEPLOY = common.ROOT / "deploy"
 TOKENS = {"*:write": "client-token-0123456789", "admin:read": "metrics-token-0123456789"}
 
 
@@ -43,7 +41,7 @@ def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path, con
 
     (tmp_path / "tokens").write_text("".join(f"{scope} {token}\n" for scope, token in TOKENS.items()))
     (tmp_path / "token").write_text(TOKENS["admin:read"])
-    settings = {"cluster": clientlib.PATIENT_CLUSTER, "auth": {"token_file": str(tmp_path / "tokens")}}
+    settings = {"cluster": testbed.PATIENT_CLUSTER, "auth": {"token_file": str(tmp_path / "tokens")}}
     settings |= {"persistence": {"enabled": True}, "backup": {"enabled": True, "target": str(tmp_path / "backups")}}
     with nodes.Cluster(binary, 3, settings, bearer("admin:read")) as cluster:
         config = yaml.safe_load((DEPLOY / "prometheus/prometheus.yml").read_text())
@@ -55,12 +53,12 @@ def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path, con
         (tmp_path / "prometheus.yml").write_text(yaml.safe_dump(config))
         (port,) = nodes.free_ports(1)
         command = [program, "--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address=127.0.0.1:{port}"]
-        with clientlib.process(command, port, cwd=tmp_path):
+        with testbed.process(command, port, cwd=tmp_path):
             cache = connect(cluster.nodes[0], TOKENS["*:write"]).namespace("engine")
             deadline = time.monotonic() + 180
             while queries or query(port, "sum(up)") != ["3"]:
                 assert time.monotonic() < deadline, f"no data for {queries or 'some nodes'}"
-                cache.store(keys := clientlib.chain(1), [b"block"])
+                cache.store(keys := testbed.chain(1), [b"block"])
                 cache.lookup(keys)
                 # A miss, a prefix hit and a response hit.
                 prefix = f"{time.time()} " + "word " * 30

@@ -3,7 +3,7 @@
 import http.client
 import socket
 
-import clientlib
+from harness import testbed
 
 WAITING_MAX, EXCESS = 16_384, 100
 
@@ -11,9 +11,9 @@ WAITING_MAX, EXCESS = 16_384, 100
 def test_the_queue_is_bounded(binary):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"postgresql://owner@127.0.0.1:{silent.getsockname()[1]}/app"
-        with clientlib.start_node(binary, {"database": {"url": url}}) as node:
+        with testbed.start_node(binary, {"database": {"url": url}}) as node:
             connection = http.client.HTTPConnection(node.admin, timeout=120)
             for _ in range(WAITING_MAX + EXCESS):
                 connection.request("DELETE", "/v1/pins")
                 connection.getresponse().read()
-            assert clientlib.metric(node, "ultrakv_database_lost_total") == EXCESS
+            assert testbed.metric(node, "ultrakv_database_lost_total") == EXCESS

@@ -13,21 +13,19 @@ import re
 import shutil
 import subprocess
 
-import clientlib
-import lib
-import nodes
 import programs
 import pytest
 import yaml
+from harness import common, nodes, testbed
 
-CHART = lib.ROOT / "deploy/helm"
+CHART = common.ROOT / "deploy/helm"
 TOKEN = "a-token-of-the-tests-0001"
 EVERYTHING = ["businessServices=true", "serviceMonitor.enabled=true", "gpu.count=1", "gpu.runtimeClassName=nvidia"]
 
 
 def helm(*arguments, values=()):
     program = programs.required("helm")
-    return lib.output(program, *arguments, CHART, *(f"--set={value}" for value in values))
+    return common.output(program, *arguments, CHART, *(f"--set={value}" for value in values))
 
 
 def render(*values):
@@ -50,7 +48,7 @@ class Pods:
         self.spec = objects["StatefulSet", "kv"]["spec"]["template"]["spec"]
         self.network = f"127.{random.randrange(1, 255)}.{random.randrange(255)}."
         self.path = f"{pathlib.Path(binary).resolve().parent}:{os.environ['PATH']}"
-        lib.output(binary, "certs", "init", "--out", folder / "ca", "--cluster", "helm")
+        common.output(binary, "certs", "init", "--out", folder / "ca", "--cluster", "helm")
         self.files = {
             "kv": objects["ConfigMap", "kv"]["data"],
             "ultrakv-ca": {file.name: file.read_text() for file in (folder / "ca").iterdir()},
@@ -103,7 +101,7 @@ class Pods:
         for kind in ("startupProbe", "livenessProbe", "readinessProbe"):
             probe = container[kind]["httpGet"]
             request = self.host(ordinal), ports[probe["port"]], "GET", probe["path"]
-            clientlib.wait_until(lambda request=request: call(*request)[0] == 200, kind, 300)
+            testbed.wait_until(lambda request=request: call(*request)[0] == 200, kind, 300)
 
     def await_members(self, count):
         """Returns the ids by name once the slots have settled on this many members."""
@@ -116,7 +114,7 @@ class Pods:
 
         for ordinal in range(count):
             self.await_probes(ordinal)
-        return clientlib.wait_until(members, "the slots to settle", 600)
+        return testbed.wait_until(members, "the slots to settle", 600)
 
 
 @pytest.mark.parametrize("values", [[], EVERYTHING, ["gpu.shared=true"]])
@@ -164,7 +162,7 @@ def api_server(tmp_path, monkeypatch):
     """A Kubernetes API server without nodes, which `helm` then uses."""
     if not (shutil.which("kube-apiserver") and shutil.which("etcd")):
         programs.missing("kube-apiserver or etcd")
-    (client, peer, port), (cert, key) = nodes.free_ports(3), clientlib.certificate(tmp_path)
+    (client, peer, port), (cert, key) = nodes.free_ports(3), testbed.certificate(tmp_path)
     store, url = f"http://127.0.0.1:{client}", f"https://127.0.0.1:{port}"
     (tmp_path / "tokens").write_text(f"{TOKEN},test,test,system:masters\n")
     etcd = f"etcd --data-dir={tmp_path}/etcd --listen-client-urls={store} --advertise-client-urls={store}"
@@ -175,9 +173,9 @@ def api_server(tmp_path, monkeypatch):
     for name, value in {"HELM_KUBEAPISERVER": url, "HELM_KUBETOKEN": TOKEN, "HELM_KUBECAFILE": cert, "KUBECONFIG": os.devnull}.items():
         monkeypatch.setenv(name, value)
     server += " --service-cluster-ip-range=10.0.0.0/24"
-    with clientlib.process(etcd.split(), client), clientlib.process(server.split(), port, 120):
+    with testbed.process(etcd.split(), client), testbed.process(server.split(), port, 120):
         install = ["helm", "install", "--dry-run=server", "probe", CHART]
-        clientlib.wait_until(lambda: subprocess.run(install, capture_output=True).returncode == 0, "the API server", 120)
+        testbed.wait_until(lambda: subprocess.run(install, capture_output=True).returncode == 0, "the API server", 120)
         yield
 
 
@@ -187,7 +185,7 @@ def test_an_upgrade_accepts_another_storage_size_and_says_how_to_resize(api_serv
 
 
 def test_three_pods_form_a_cluster_and_a_replaced_pod_is_the_same_member(binary, tmp_path):
-    timeouts = [f"settings.cluster.{key}={value}" for key, value in clientlib.PATIENT_CLUSTER.items()]
+    timeouts = [f"settings.cluster.{key}={value}" for key, value in testbed.PATIENT_CLUSTER.items()]
     pods = Pods(binary, tmp_path, render(*timeouts))
     with pods.run(1), pods.run(2):
         with pods.run(0):
@@ -213,4 +211,4 @@ def test_one_pod_starts_with_every_option(binary, tmp_path):
         tokens = tmp_path / "kv-0/tokens/tokens"
         tokens.unlink()
         tokens.write_text(f"*:write,admin:write other-{TOKEN}\n")
-        clientlib.wait_until(lambda: call(pods.host(0), 7800, "GET", "/v1/models")[0] == 401, "the removed token to be refused")
+        testbed.wait_until(lambda: call(pods.host(0), 7800, "GET", "/v1/models")[0] == 401, "the removed token to be refused")

@@ -4,10 +4,9 @@ import asyncio
 import os
 import subprocess
 
-import clientlib
 import pytest
 import redis
-import resplib
+from harness import resp, testbed
 
 # Otherwise LiteLLM downloads its price list.
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
@@ -16,11 +15,11 @@ os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
 @pytest.fixture(scope="module", params=[1, 3])
 def port(request, binary):
     if request.param == 1:
-        with resplib.start_node(binary) as node:
-            yield resplib.port(node)
+        with resp.start_node(binary) as node:
+            yield resp.port(node)
     else:
-        with clientlib.start_cluster(binary, 3, resplib.SETTINGS) as cluster:
-            yield resplib.port(cluster.nodes[-1])
+        with testbed.start_cluster(binary, 3, resp.SETTINGS) as cluster:
+            yield resp.port(cluster.nodes[-1])
 
 
 @pytest.fixture
@@ -149,4 +148,4 @@ def test_langchain(url, database):
 @pytest.mark.parametrize("option", ["--scan", "--bigkeys", "--memkeys"])
 def test_the_command_line_client(url, port, option):
     redis.from_url(url).hset("the-key", "field", 1)
-    assert "the-key" in subprocess.check_output([resplib.program("cli"), "-p", str(port), "-n", "1", option], text=True)
+    assert "the-key" in subprocess.check_output([resp.program("cli"), "-p", str(port), "-n", "1", option], text=True)

@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 
-import lib
+from harness import common
 
 ALONE = "SHOW_SSRF_ALONE"
 THIS_MACHINE, PUBLIC = "127.0.0.1", "1.1.1.1"
@@ -110,7 +110,7 @@ def awaited(look):
 
 def route(node, target, path):
     """How the Integration System passes a request on: (status, code)."""
-    status, told = lib.post(node.doors["integration_system"], "/api/v1/gateway/route", {"target_system": target, "endpoint": path})
+    status, told = common.post(node.doors["integration_system"], "/api/v1/gateway/route", {"target_system": target, "endpoint": path})
     if status == 200:
         status, told = told["status_code"], told["response"]
     return status, told.get("code")
@@ -121,10 +121,10 @@ def step(kind, node, target, path):
     door = node.doors["business_agents"]
     parameters = {"target": target, "path": path, **({"message": "Let me in."} if kind == "notification" else {})}
     steps = [{"name": "try", "step_type": kind, "parameters": parameters}]
-    status, made = lib.post(door, "/business-agents/workflows", {"name": kind, "steps": steps})
+    status, made = common.post(door, "/business-agents/workflows", {"name": kind, "steps": steps})
     assert status == 201, made
     place = f"/business-agents/workflows/{made['workflow_id']}"
-    status, run = lib.post(door, f"{place}/execute", {})
+    status, run = common.post(door, f"{place}/execute", {})
     assert status == 202, run
 
     def ended():
@@ -139,7 +139,7 @@ def step(kind, node, target, path):
 def webhook(node):
     """How telling of a task that has ended goes: (nothing, code)."""
     content = {"title": "A letter", "sections": [{"heading": "", "content": "Let me in."}]}
-    status, task = lib.post(node.doors["export_ia"], "/api/v1/export", {"content": content, "format": "txt"})
+    status, task = common.post(node.doors["export_ia"], "/api/v1/export", {"content": content, "format": "txt"})
     assert status == 202, task
 
     def failed():
@@ -164,7 +164,7 @@ def attempts(binary, folder):
     settings = {
         "limits": {"rates": False},
         "service_doors": {"open": True},
-        "services": {**lib.SERVICES, "export_ia": {"port": 0, **({"webhook": "hooks"} if hidden else {})}},
+        "services": {**common.SERVICES, "export_ia": {"port": 0, **({"webhook": "hooks"} if hidden else {})}},
         "outbound": {"targets": {
             "shop": {"url": f"http://{THIS_MACHINE}:{shop.place[1]}/api", "system": True},
             "moved": {"url": f"http://{THIS_MACHINE}:{moved.place[1]}", "system": True},
@@ -180,7 +180,7 @@ def attempts(binary, folder):
         *[(f"a name that is {address}", name, "/", "target_forbidden") for name, address in NAMES.items() if name in hidden],
     ]
     ways = {"route": route, "api_call": functools.partial(step, "api_call"), "notification": functools.partial(step, "notification")}
-    with lib.Node(binary, json.dumps(settings)) as node:
+    with common.Node(binary, json.dumps(settings)) as node:
         # Whoever may be called is: the others are not refused because nothing works.
         assert route(node, "shop", "/fine") == (200, None)
         for way, call in ways.items():

@@ -9,8 +9,7 @@ import socket
 import subprocess
 import tempfile
 
-import clientlib
-import nodes
+from harness import nodes, testbed
 
 SETTINGS = {"resp": {"bind": "127.0.0.1:0"}}
 BLOCKS = {"services": {"default": {"resp_values": "blocks"}}}
@@ -21,7 +20,7 @@ FUTURE_SECONDS = 4_000_000_000
 
 
 def start_node(binary, settings=None):
-    return clientlib.start_node(binary, SETTINGS | (settings or {}))
+    return testbed.start_node(binary, SETTINGS | (settings or {}))
 
 
 def port(node) -> int:

@@ -12,10 +12,8 @@ import shutil
 import subprocess
 import tempfile
 
-import clientlib
-import disklib
-import lib
-from clientlib import KIB, MIB, wait_until
+from harness import common, persistence, testbed
+from harness.testbed import KIB, MIB, wait_until
 
 SERVICE = "orders"
 NAMES = [f"order-{number}" for number in range(24)]
@@ -31,7 +29,7 @@ class Model:
 
     @staticmethod
     def call(node, method, name, value=None):
-        with contextlib.closing(disklib.Api(node, SERVICE)) as api:
+        with contextlib.closing(persistence.Api(node, SERVICE)) as api:
             return api.entry(method, name, value)
 
     def write(self, node, name, value):
@@ -144,7 +142,7 @@ class Site:
         path.write_bytes(data)
         yield
         if node.process.returncode == 1:
-            assert disklib.storage(node, "salvage")["lost"] == []
+            assert persistence.storage(node, "salvage")["lost"] == []
 
     def step(self, mistake):
         for _ in range(3):
@@ -165,15 +163,15 @@ class Site:
                 if all(self.model.read(node, name) for name in self.dice.sample(list(self.model.allowed), 8)):
                     self.model.change(node)
             self.halt([node for node in victims if node.alive()])
-        disklib.start(*victims)
+        persistence.start(*victims)
         self.model.verify(self.dice.choice(victims))
 
     def halt(self, victims):
         if self.dice.random() < 0.5:
-            disklib.stop(*victims)
+            persistence.stop(*victims)
         else:
             for node in victims:
-                clientlib.kill(node)
+                testbed.kill(node)
 
     def run(self, steps):
         """Makes each mistake once, in a random order, before it makes any again."""
@@ -211,12 +209,12 @@ def try_start(node):
 @contextlib.contextmanager
 def deployment(binary, count):
     """A standalone node, or the members of a cluster."""
-    settings = disklib.settings(64 * MIB, 64 * MIB) | {"services": {SERVICE: {}}}
+    settings = persistence.settings(64 * MIB, 64 * MIB) | {"services": {SERVICE: {}}}
     if count > 1:
-        with clientlib.start_cluster(binary, count, settings) as cluster:
+        with testbed.start_cluster(binary, count, settings) as cluster:
             yield cluster.nodes
     else:
-        with tempfile.TemporaryDirectory() as data, lib.Node(binary, json.dumps(settings), ["--data", data]) as node:
+        with tempfile.TemporaryDirectory() as data, common.Node(binary, json.dumps(settings), ["--data", data]) as node:
             yield [node]
 
 
@@ -224,6 +222,6 @@ def run(binary, count, steps, seed):
     """Returns how often each mistake was refused, and how often a node started with it."""
     with deployment(binary, 2 if count == 1 else 1) as strangers:
         wait_until(lambda: Model(random.Random(seed)).write(strangers[0], NAMES[0], b"another node's"), "a write")
-        disklib.stop(*strangers)
+        persistence.stop(*strangers)
         with deployment(binary, count) as members:
             return Site(members, strangers[0], seed).run(steps)

@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from typing import IO, Any
 
-from clientlib import wait_until
+from harness.testbed import wait_until
 
 CHROMIUM = shutil.which("chromium")
 MISSING = "Chromium is not installed: apt-get install chromium"

@@ -12,11 +12,10 @@ import subprocess
 import sys
 import time
 
-import lib
-import nodes
+from harness import common, nodes
 
 KIB, MIB = 1 << 10, 1 << 20
-PACKAGE = lib.ROOT / "python"
+PACKAGE = common.ROOT / "python"
 sys.path.insert(0, str(PACKAGE))
 # Nodes on few shared cores must not take a busy neighbour for dead.
 PATIENT_CLUSTER = {"heartbeat_ms": 250, "election_ms_min": 800, "election_ms_max": 2000}
@@ -26,11 +25,11 @@ def binary():
     """ULTRAKV_BIN, or else a release build. Clears the ULTRAKV_ variables, which a node would take for settings."""
     os.environ.pop("DATABASE_URL", None)
     variables = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("ULTRAKV_")}
-    return variables.get("ULTRAKV_BIN") or lib.build() / "ultrakv"
+    return variables.get("ULTRAKV_BIN") or common.build() / "ultrakv"
 
 
 def start_node(binary, settings=None, **options):
-    return lib.Node(binary, json.dumps(settings or {}), **options)
+    return common.Node(binary, json.dumps(settings or {}), **options)
 
 
 def start_cluster(binary, count, settings=None, **options):
@@ -112,11 +111,6 @@ def maps_client_memory(node):
     return "memfd:ultrakv-buffer" in pathlib.Path(f"/proc/{node.process.pid}/maps").read_text()
 
 
-def peak_resident_bytes(node):
-    lines = pathlib.Path(f"/proc/{node.process.pid}/status").read_text().splitlines()
-    return next(int(line.split()[1]) * KIB for line in lines if line.startswith("VmHWM:"))
-
-
 def cpu_seconds(pid):
     """Reads the clock that `clock_getcpuclockid` would return; /proc counts in steps of 10 ms."""
     return time.clock_gettime(~pid << 3 | 2)
@@ -140,7 +134,7 @@ def certificate(folder, *options):
     """The files of a self-signed certificate for 127.0.0.1 and of its key. Needs `openssl`."""
     cert, key = pathlib.Path(folder, "cert.pem"), pathlib.Path(folder, "key.pem")
     request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
-    lib.output("openssl", *request.split(), *options, "-out", cert, "-keyout", key)
+    common.output("openssl", *request.split(), *options, "-out", cert, "-keyout", key)
     return str(cert), str(key)
 
 

@@ -5,14 +5,14 @@ import subprocess
 from collections.abc import Iterable
 from typing import Any
 
-import lib
-from disklib import BLOCK_BYTES, Api, content
+from harness import common
+from harness.persistence import BLOCK_BYTES, Api, content
 
 # A cache of 64 blocks.
 SMALL = {"bytes_max": 64 * BLOCK_BYTES, "device": "cpu"}
 
 
-def diagnose(node: lib.Node) -> Any:
+def diagnose(node: common.Node) -> Any:
     """The report of `ultrakv doctor`, after checking its exit status."""
     ended = subprocess.run([node.command[0], "doctor", "--admin", node.admin, "--json"], capture_output=True, text=True)
     assert ended.stdout, ended.stderr
@@ -21,11 +21,11 @@ def diagnose(node: lib.Node) -> Any:
     return report
 
 
-def problems(node: lib.Node) -> list[str]:
+def problems(node: common.Node) -> list[str]:
     return [finding["code"] for finding in diagnose(node)["findings"] if finding["is_problem"]]
 
 
-def use(node: lib.Node, keys: Iterable[int], query: str = "") -> None:
+def use(node: common.Node, keys: Iterable[int], query: str = "") -> None:
     """Reads each block, and writes it if it is missing, as an engine does."""
     api = Api(node)
     for key in keys:

@@ -15,10 +15,11 @@ import subprocess
 import sys
 import threading
 
-import clientlib
 import xxhash
-from clientlib import MIB, chain, payload
 from ultrakv import AuthenticationError, Client
+
+from harness import testbed
+from harness.testbed import MIB, chain, payload
 
 HELLO, REGISTER, UNREGISTER, LOCATE, LOAD, STORE, BLOCK, ERROR = 1, 2, 3, 4, 5, 6, 128, 255
 TOKENS = {"alpha": "token-of-alpha-0123456789", "beta": "token-of-beta-0123456789", "alpha:read": "reader-of-alpha-0123456789"}
@@ -61,7 +62,7 @@ class Raw(contextlib.AbstractContextManager):
             self.socket = socket.socket(socket.AF_UNIX)
             self.socket.connect("\0" + name[1:] if name.startswith("@") else name)
         else:
-            self.socket = socket.create_connection(clientlib.address(node))
+            self.socket = socket.create_connection(testbed.address(node))
         self.socket.settimeout(60)
         self.reader = self.socket.makefile("rb")
         self.send = self.socket.sendall
@@ -125,7 +126,7 @@ def repeating(action):
 
 @contextlib.contextmanager
 def beta(node, tokens=None):
-    with Client(clientlib.url(node), TOKENS["beta"]) as client:
+    with Client(testbed.url(node), TOKENS["beta"]) as client:
         yield client.namespace(MODEL, tokens=tokens)
 
 
@@ -157,8 +158,8 @@ while True:
 
 @contextlib.contextmanager
 def is_killed_during_a_shared_load(node):
-    command = [sys.executable, "-c", KILLED, clientlib.url(node), TOKENS["beta"]]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=clientlib.PACKAGE) as client:
+    command = [sys.executable, "-c", KILLED, testbed.url(node), TOKENS["beta"]]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=testbed.PACKAGE) as client:
         try:
             assert client.stdout.readline() == b"1\n"
         finally:
@@ -250,13 +251,13 @@ def rewrites_its_buffer(node):
 @contextlib.contextmanager
 def names_another_service(node):
     keys, found = chain(2), bytearray(6)
-    with Client(clientlib.url(node), TOKENS["alpha"]) as client, beta(node) as foreign:
+    with Client(testbed.url(node), TOKENS["alpha"]) as client, beta(node) as foreign:
         own = client.namespace(MODEL)
         assert own.store(keys[:1], [b"secret"]) == 1
         assert foreign.lookup(keys) == 0 and foreign.load(keys, [found]) == 0 and found == bytes(6)
         assert foreign.store(keys, [b"forged", b"forged"]) == 2
         assert own.lookup(keys) == 1 and own.load(keys, [found]) == 1 and found == b"secret"
-    with Client(clientlib.url(node), TOKENS["beta"], service="alpha") as client:
+    with Client(testbed.url(node), TOKENS["beta"], service="alpha") as client:
         try:
             client.namespace(MODEL).lookup(keys)
         except AuthenticationError as error:
@@ -319,5 +320,5 @@ def well_behaved_round(client):
     blocks = [payload(key, MIB) for key in keys]
     assert cache.store(keys, blocks) == 4
     memory = client.buffer(4 * MIB)
-    assert cache.load(keys, clientlib.split(memory, MIB)) == 4
+    assert cache.load(keys, testbed.split(memory, MIB)) == 4
     assert bytes(memory) == b"".join(blocks)

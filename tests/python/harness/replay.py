@@ -12,14 +12,14 @@ import pathlib
 import random
 import tempfile
 
-import lib
+from harness import common
 
 PROCESS = "/api/v1/kv-cache/process"
 # Short blocks, so that two cores compute enough of them for a policy to learn from. The built-in model reads a character as a token.
 BLOCK_TOKENS = 16
 # Of a prompt: a dozen runs, on any of the nodes.
 BLOCKS_MAX = 40
-MODEL = json.loads((lib.ROOT / "model" / "builtin" / "config.json").read_text())
+MODEL = json.loads((common.ROOT / "model" / "builtin" / "config.json").read_text())
 # Keys and values, in numbers of two bytes.
 BLOCK_BYTES = MODEL["num_hidden_layers"] * MODEL["num_key_value_heads"] * MODEL["head_dim"] * 2 * 2 * BLOCK_TOKENS
 LETTERS = "abcdefghijklmnopqrstuvwxyz ,."
@@ -32,7 +32,7 @@ Answer = collections.namedtuple("Answer", "first_ms reused_tokens text")
 def parser(description, requests, room):
     """The arguments that every replay takes."""
     arguments = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("trace", type=pathlib.Path, nargs="?", help=f"{lib.TRACE}; generated conversations without it")
+    arguments.add_argument("trace", type=pathlib.Path, nargs="?", help=f"{common.TRACE}; generated conversations without it")
     arguments.add_argument("--nodes", type=int, default=3)
     arguments.add_argument("--requests", type=int, default=requests, help="about so many, of whole conversations")
     arguments.add_argument("--room", type=float, default=room, help="of the cluster, as a part of what all different blocks take raw")
@@ -45,8 +45,8 @@ class Replay:
     """The requests that the arguments ask for, and the memory that a node has for them."""
 
     def __init__(self, arguments):
-        self.binary = arguments.binary or lib.build() / "ultrakv"
-        with tempfile.TemporaryDirectory() as folder, lib.trace_or_made(self.binary, arguments.trace, pathlib.Path(folder)).open() as lines:
+        self.binary = arguments.binary or common.build() / "ultrakv"
+        with tempfile.TemporaryDirectory() as folder, common.trace_or_made(self.binary, arguments.trace, pathlib.Path(folder)).open() as lines:
             read = [json.loads(line).get("hash_ids") for line in lines]
         self.chains = sampled([chain for chain in read if chain], arguments.requests, arguments.seed)
         self.blocks = sum(map(len, self.chains))
@@ -68,7 +68,7 @@ class Replay:
         def ask(number, chain):
             # One more character, since the last token is always computed.
             body = {"text": "".join(map(text, chain)) + "?", "max_length": 2, "temperature": 1, "seed": number, "stream": True}
-            ms, events = lib.first_event_ms(cluster.nodes[number % len(cluster.nodes)].http, PROCESS, body)
+            ms, events = common.first_event_ms(cluster.nodes[number % len(cluster.nodes)].http, PROCESS, body)
             done = next(event for event in map(json.loads, reversed(events)) if "result" in event)
             return Answer(ms, done["metadata"]["reused_tokens"], done["result"])
 

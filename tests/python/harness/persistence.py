@@ -8,8 +8,8 @@ import re
 import struct
 import subprocess
 
-import clientlib
-from clientlib import KIB, wait_until
+from harness import testbed
+from harness.testbed import KIB, wait_until
 
 BLOCK_BYTES = 16 * KIB
 STOP_SECONDS = 300
@@ -83,7 +83,7 @@ def drop_page_cache(folder):
 
 
 def content(name):
-    return clientlib.payload(name, BLOCK_BYTES)
+    return testbed.payload(name, BLOCK_BYTES)
 
 
 class Api(http.client.HTTPConnection):

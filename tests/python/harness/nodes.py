@@ -9,7 +9,7 @@ import tempfile
 import threading
 import time
 
-import lib
+from harness import common
 
 # A slow machine settles slowly: it is given up when nothing changes any more, or after all of this.
 STILL_SECONDS = 120
@@ -102,7 +102,7 @@ class Cluster:
             config = {**settings, **(overrides or {}).get(number, {}), "cluster": {**settings.get("cluster", {}), **lanes}}
             way = ["--found"] if seed is None else ["--join", seed]
             seed = seed or f"127.0.0.1:{control}"
-            started = lib.Node(binary, json.dumps(config), ["--certs", home, "--data", folder / f"data-{number}", *way])
+            started = common.Node(binary, json.dumps(config), ["--certs", home, "--data", folder / f"data-{number}", *way])
             self.nodes.append(started)
 
     def __enter__(self):

@@ -3,7 +3,7 @@
 import json
 import subprocess
 
-from disklib import Api, content
+from harness.persistence import Api, content
 
 
 def run(binary, *arguments, node=None, env=None):

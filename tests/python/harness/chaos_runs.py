@@ -9,7 +9,7 @@ import pathlib
 import subprocess
 import tempfile
 
-import lib
+from harness import common
 
 _built = None
 
@@ -18,7 +18,7 @@ def build():
     """Builds node and chaos once, and answers the chaos binary."""
     global _built
     if _built is None:
-        folder = lib.build()
+        folder = common.build()
         os.environ["ULTRAKV_BIN"] = str(folder / "ultrakv")
         _built = folder / "ultrakv-chaos"
     return _built
@@ -69,9 +69,9 @@ def heal(name, plan, seed):
     healed = [one["whole_ms"] for one in rounds] or [0]
     calls = sum(one["calls"] for one in rounds)
     planned = sum(count for *_, count in plan)
-    lib.verdict(
+    common.verdict(
         name,
-        f"{len(rounds)} of {planned} faults bit and healed (whole again after {lib.median(healed):.0f} ms, worst {max(healed)} ms); "
+        f"{len(rounds)} of {planned} faults bit and healed (whole again after {common.median(healed):.0f} ms, worst {max(healed)} ms); "
         f"{calls} calls explained, {sum(one['acknowledged'] for one in rounds)} acknowledged, {len(failures)} failures",
         "every fault bites and heals; 0 wrong bytes, 0 acknowledged lost, linearizable",
         not failures and len(rounds) == planned and calls > 0)

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import tempfile
 
-import lib
+from harness import common
 
 RECIPE = """
 cp config/templates/production.env.template .env
@@ -26,15 +26,15 @@ class Checkout:
         self.temporary = tempfile.TemporaryDirectory(prefix="ultrakv-show-")
         self.folder = pathlib.Path(self.temporary.name)
         if clone:
-            lib.output("git", "clone", "--quiet", lib.ROOT, self.folder)
+            common.output("git", "clone", "--quiet", common.ROOT, self.folder)
         else:
             for name in ("config/templates", "deploy", "docker", "scripts"):
-                shutil.copytree(lib.ROOT / name, self.folder / name, ignore=shutil.ignore_patterns("bin", "secrets", "tokens"))
+                shutil.copytree(common.ROOT / name, self.folder / name, ignore=shutil.ignore_patterns("bin", "secrets", "tokens"))
             for name in ("docker-compose.yml", ".dockerignore"):
-                shutil.copy(lib.ROOT / name, self.folder)
+                shutil.copy(common.ROOT / name, self.folder)
         (self.folder / "docker/bin").mkdir()
         shutil.copy(binary, self.folder / "docker/bin/ultrakv")
-        base, tools = (lib.output(lib.ROOT / "tests/base-image", *packages).strip() for packages in ([], ["nginx,prometheus"]))
+        base, tools = (common.output(common.ROOT / "tests/base-image", *packages).strip() for packages in ([], ["nginx,prometheus"]))
         # tests/it/docker.rs removes projects with such a name if their process was killed.
         project = f"ultrakv-test-{os.getpid()}-recipe"
         self.env = os.environ | dict.fromkeys(PORTS, "0") | {"COMPOSE_PROJECT_NAME": project, "ULTRAKV_IMAGE": f"{project}:prebuilt"}

@@ -1,7 +1,7 @@
 """What the measuring scripts share: a release build, a node of their own, plain requests, the last line.
 
-Only the standard library. A script prints `name: figure (target ...)` last and exits non-zero when the
-figure falls short, or when anything that it needs is missing.
+Only the standard library. A script prints `name: figure (target ...)` last and exits with 3 when the
+figure falls short. Any other failure, such as a crash or a missing program, has another non-zero code.
 """
 
 import contextlib
@@ -16,8 +16,9 @@ import sys
 import tempfile
 import time
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+ROOT = pathlib.Path(__file__).resolve().parents[3]
 READY_SECONDS = 60
+TARGET_MISSED = 3
 # Settings that give every business service a door on a free port, where `service_doors` are open.
 SERVICES = {path.stem: {"port": 0} for path in sorted((ROOT / "config" / "services").glob("*.yaml"))}
 # What scripts say of the trace that they take.
@@ -27,8 +28,11 @@ TRACE = "Mooncake's conversation trace: conversation_trace.jsonl of its reposito
 def build(*what):
     """Builds every release binary, or what is named to cargo; answers the folder in which they lie.
 
-    Always the whole workspace: cargo builds dependencies anew for every choice of packages.
+    Always the whole workspace: cargo builds dependencies anew for every choice of packages. `SHOW_BINARIES` names a folder of
+    binaries to use instead.
     """
+    if built := os.environ.get("SHOW_BINARIES"):
+        return pathlib.Path(built)
     arguments = ["cargo", "build", "--release", "--workspace", "--locked", "--quiet", *(what or ["--bins", "--features", "bench"])]
     subprocess.run(arguments, cwd=ROOT, check=True)
     target = os.environ.get("CARGO_TARGET_DIR", ROOT / "target")
@@ -102,9 +106,10 @@ class Node:
     def alive(self):
         return self.process.poll() is None
 
-    def resident_bytes(self):
+    def resident_bytes(self, field="VmRSS"):
+        """`VmHWM` is the peak."""
         for line in pathlib.Path(f"/proc/{self.process.pid}/status").read_text().splitlines():
-            if line.startswith("VmRSS:"):
+            if line.startswith(f"{field}:"):
                 return int(line.split()[1]) * 1024
         raise SystemExit("the kernel tells no resident size")
 
@@ -152,7 +157,7 @@ def first_event_ms(address, path, body, headers=None):
 def verdict(name, figure, target, holds):
     """Prints the last line and ends the script."""
     print(f"{name}: {figure} (target {target})", flush=True)
-    sys.exit(0 if holds else 1)
+    sys.exit(0 if holds else TARGET_MISSED)
 
 
 median = statistics.median

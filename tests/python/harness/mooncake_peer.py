@@ -14,9 +14,8 @@ import pathlib
 import sys
 import traceback
 
-import clientlib
-import lib
-from clientlib import MIB
+from harness import common, testbed
+from harness.testbed import MIB
 
 HOST, MASTER_PORT, METRICS_PORT, HOLDER_PORT = "127.0.0.1", 7000, 7001, 7002
 NO_SPACE = -200
@@ -33,7 +32,7 @@ class Peer:
     def start(self, name, listens, **flags):
         program = pathlib.Path(importlib.util.find_spec("mooncake").origin).with_name(name)
         program.chmod(program.stat().st_mode | 0o100)
-        server = self.stack.enter_context(clientlib.process([program, *(f"--{flag}={value}" for flag, value in flags.items())], listens))
+        server = self.stack.enter_context(testbed.process([program, *(f"--{flag}={value}" for flag, value in flags.items())], listens))
         self.stack.callback(server.kill)
         return server.pid
 
@@ -91,13 +90,13 @@ class Peer:
             self.write()
 
     def run_round(self, operation, seconds):
-        return clientlib.timed(getattr(self, operation), seconds)
+        return testbed.timed(getattr(self, operation), seconds)
 
 
 def serve():
-    if lib.output("ip", "link", "show", "up"):
+    if common.output("ip", "link", "show", "up"):
         raise SystemExit("Mooncake listens on every address; run it in a new network namespace")
-    lib.output("ip", "link", "set", "lo", "up")
+    common.output("ip", "link", "set", "lo", "up")
     # Mooncake's libraries and servers print to the standard output.
     results = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)

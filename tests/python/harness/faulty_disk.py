@@ -9,7 +9,7 @@ import struct
 import tempfile
 from collections.abc import Iterator
 
-import lib
+from harness import common
 
 DEVICE_BYTES = 128 << 20
 # From linux/ext4.h: fail all further I/O with EIO, and write nothing that was not synced.
@@ -22,7 +22,7 @@ class FaultyDisk:
         self.cache, self.filler = self.root / "cache", self.root / "filler"
 
     def mount(self) -> None:
-        lib.output("mount", "-o", "loop", self.image, self.root)
+        common.output("mount", "-o", "loop", self.image, self.root)
 
     def fill(self) -> None:
         """ENOSPC."""
@@ -58,7 +58,7 @@ class FaultyDisk:
 
     def repair(self) -> None:
         """Mounts it again, with free space. Call it while no node runs."""
-        lib.output("umount", self.root)
+        common.output("umount", self.root)
         self.mount()
         self.filler.unlink(missing_ok=True)
 
@@ -70,9 +70,9 @@ def mounted() -> Iterator[FaultyDisk]:
         disk.root.mkdir()
         disk.image.touch()
         os.truncate(disk.image, DEVICE_BYTES)
-        lib.output("mkfs.ext4", "-q", disk.image)
+        common.output("mkfs.ext4", "-q", disk.image)
         disk.mount()
         try:
             yield disk
         finally:
-            lib.output("umount", disk.root)
+            common.output("umount", disk.root)

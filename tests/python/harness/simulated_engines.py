@@ -16,9 +16,10 @@ import time
 
 import aiohttp
 import msgpack
-import nodes
 import zmq
 from aiohttp import web
+
+from harness import nodes
 
 # A block of a trace is sent as fewer words, each of one token.
 BLOCK_TOKENS, WORDS = 512, 64

@@ -7,9 +7,7 @@ import pathlib
 import random
 import sys
 
-import clientlib
-import lib
-import nodes
+from harness import common, nodes, testbed
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LMCACHE = pathlib.Path(sys.executable).with_name("lmcache")
@@ -30,7 +28,7 @@ ENVIRONMENT = {
     "OMP_WAIT_POLICY": "PASSIVE",
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     "TORCH_COMPILE_DISABLE": "1",
-    "PYTHONPATH": f"{clientlib.PACKAGE}:{lib.ROOT / 'tests' / 'show'}:{lib.ROOT / 'tests' / 'python' / 'full'}",
+    "PYTHONPATH": f"{testbed.PACKAGE}:{common.ROOT / 'tests' / 'python'}:{common.ROOT / 'tests' / 'python' / 'full'}",
 }
 
 
@@ -49,7 +47,7 @@ def prompt(seed, length):
 def server(logs, name, command, port):
     with (logs / f"{name}.log").open("w") as log:
         try:
-            with clientlib.process(command, port, 600, env=os.environ | ENVIRONMENT, stdout=log, stderr=log) as process:
+            with testbed.process(command, port, 600, env=os.environ | ENVIRONMENT, stdout=log, stderr=log) as process:
                 yield process
         except BaseException:
             print(pathlib.Path(log.name).read_text()[-4000:], file=sys.stderr)
@@ -77,7 +75,7 @@ def serve(logs, name, connector, more_flags=""):
 def complete(address, prompt, tokens=16):
     """The time to the first token in ms, the generated tokens, and how many of the prompt's were cached."""
     body = {"prompt": prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
-    first, lines = lib.first_event_ms(address, "/v1/completions", body | {"stream": True, "stream_options": {"include_usage": True}})
+    first, lines = common.first_event_ms(address, "/v1/completions", body | {"stream": True, "stream_options": {"include_usage": True}})
     events = [json.loads(line) for line in lines[:-1]]
     generated = [token for event in events for choice in event["choices"] for token in choice["token_ids"]]
     assert len(generated) == tokens, events
