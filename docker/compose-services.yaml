@@ -7,22 +7,20 @@
 #
 # ULTRAKV_TOKENS names the token file on the host; the user 10001 must be able to read it. integration-system founds the cluster
 # once bul reports that it belongs to no cluster, so the first start needs both. If its volume is lost, it joins bul's cluster.
+x-service: &service
+  extends: {file: node.yaml, service: business}
+  depends_on:
+    certs: {condition: service_completed_successfully}
+
 services:
   certs:
-    extends:
-      file: node.yaml
-      service: certs
+    extends: {file: node.yaml, service: certs}
     environment:
       CLUSTER: ${ULTRAKV_CLUSTER:-services}
       NODES: integration-system content-redundancy bul gamma-app business-agents export-ia
 
   integration-system:
-    extends:
-      file: node.yaml
-      service: business
-    depends_on: &after-certs
-      certs:
-        condition: service_completed_successfully
+    <<: *service
     environment:
       ULTRAKV_NODE__NAME: integration-system
       ULTRAKV_CLUSTER__CERTS: /certs/integration-system
@@ -34,88 +32,57 @@ services:
       - "127.0.0.1:${ULTRAKV_HTTP_PORT:-7800}:7800"
       - "127.0.0.1:${ULTRAKV_ADMIN_PORT:-7801}:7801"
       - "127.0.0.1:${ULTRAKV_PORT_8000:-8000}:8000"
-    volumes:
-      - integration-system:/var/lib/ultrakv
+    volumes: ["integration-system:/var/lib/ultrakv"]
 
   content-redundancy:
-    extends:
-      file: node.yaml
-      service: business
-    depends_on: *after-certs
+    <<: *service
     environment:
       ULTRAKV_NODE__NAME: content-redundancy
       ULTRAKV_CLUSTER__CERTS: /certs/content-redundancy
       ULTRAKV_CLUSTER__ADVERTISE: content-redundancy:7802
       ULTRAKV_CLUSTER__BULK_ADVERTISE: content-redundancy:7803
-      ULTRAKV_CLUSTER__JOIN: integration-system:7802,content-redundancy:7802,bul:7802
-    ports:
-      - "127.0.0.1:${ULTRAKV_PORT_8001:-8001}:8001"
-    volumes:
-      - content-redundancy:/var/lib/ultrakv
+    ports: ["127.0.0.1:${ULTRAKV_PORT_8001:-8001}:8001"]
+    volumes: ["content-redundancy:/var/lib/ultrakv"]
 
   bul:
-    extends:
-      file: node.yaml
-      service: business
-    depends_on: *after-certs
+    <<: *service
     environment:
       ULTRAKV_NODE__NAME: bul
       ULTRAKV_CLUSTER__CERTS: /certs/bul
       ULTRAKV_CLUSTER__ADVERTISE: bul:7802
       ULTRAKV_CLUSTER__BULK_ADVERTISE: bul:7803
-      ULTRAKV_CLUSTER__JOIN: integration-system:7802,content-redundancy:7802,bul:7802
-    ports:
-      - "127.0.0.1:${ULTRAKV_PORT_8002:-8002}:8002"
-    volumes:
-      - bul:/var/lib/ultrakv
+    ports: ["127.0.0.1:${ULTRAKV_PORT_8002:-8002}:8002"]
+    volumes: ["bul:/var/lib/ultrakv"]
 
   gamma-app:
-    extends:
-      file: node.yaml
-      service: business
-    depends_on: *after-certs
+    <<: *service
     environment:
       ULTRAKV_NODE__NAME: gamma-app
       ULTRAKV_CLUSTER__CERTS: /certs/gamma-app
       ULTRAKV_CLUSTER__ADVERTISE: gamma-app:7802
       ULTRAKV_CLUSTER__BULK_ADVERTISE: gamma-app:7803
-      ULTRAKV_CLUSTER__JOIN: integration-system:7802,content-redundancy:7802,bul:7802
-    ports:
-      - "127.0.0.1:${ULTRAKV_PORT_8003:-8003}:8003"
-    volumes:
-      - gamma-app:/var/lib/ultrakv
+    ports: ["127.0.0.1:${ULTRAKV_PORT_8003:-8003}:8003"]
+    volumes: ["gamma-app:/var/lib/ultrakv"]
 
   business-agents:
-    extends:
-      file: node.yaml
-      service: business
-    depends_on: *after-certs
+    <<: *service
     environment:
       ULTRAKV_NODE__NAME: business-agents
       ULTRAKV_CLUSTER__CERTS: /certs/business-agents
       ULTRAKV_CLUSTER__ADVERTISE: business-agents:7802
       ULTRAKV_CLUSTER__BULK_ADVERTISE: business-agents:7803
-      ULTRAKV_CLUSTER__JOIN: integration-system:7802,content-redundancy:7802,bul:7802
-    ports:
-      - "127.0.0.1:${ULTRAKV_PORT_8004:-8004}:8004"
-    volumes:
-      - business-agents:/var/lib/ultrakv
+    ports: ["127.0.0.1:${ULTRAKV_PORT_8004:-8004}:8004"]
+    volumes: ["business-agents:/var/lib/ultrakv"]
 
   export-ia:
-    extends:
-      file: node.yaml
-      service: business
-    depends_on: *after-certs
+    <<: *service
     environment:
       ULTRAKV_NODE__NAME: export-ia
       ULTRAKV_CLUSTER__CERTS: /certs/export-ia
       ULTRAKV_CLUSTER__ADVERTISE: export-ia:7802
       ULTRAKV_CLUSTER__BULK_ADVERTISE: export-ia:7803
-      ULTRAKV_CLUSTER__JOIN: integration-system:7802,content-redundancy:7802,bul:7802
-    ports:
-      - "127.0.0.1:${ULTRAKV_PORT_8005:-8005}:8005"
-    volumes:
-      - export-ia:/var/lib/ultrakv
+    ports: ["127.0.0.1:${ULTRAKV_PORT_8005:-8005}:8005"]
+    volumes: ["export-ia:/var/lib/ultrakv"]
 
 volumes:
   ca:

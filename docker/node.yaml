@@ -59,6 +59,7 @@ services:
       service: member
     environment:
       ULTRAKV_CACHE__BYTES_MAX: ${ULTRAKV_BYTES_MAX:-512MiB}
+      ULTRAKV_CLUSTER__JOIN: integration-system:7802,content-redundancy:7802,bul:7802
       ULTRAKV_SERVICE_DOORS__OPEN: "true"
       ULTRAKV_SERVICE_DOORS__HOST: 0.0.0.0
       # UltraKV at info, libraries at warn, and the cache outcome of each response.
