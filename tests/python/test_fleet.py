@@ -9,6 +9,7 @@ import uuid
 from threading import Event
 
 import openai
+import programs
 import pytest
 from harness import common, testbed
 from harness.testbed import wait_until
@@ -108,7 +109,7 @@ def test_a_server_is_added_drained_and_removed(binary, serve):
 
 def test_each_address_of_a_host_name_is_a_server(binary, serve, tmp_path):
     if not shutil.which("unshare") or subprocess.run(["unshare", "--mount", "true"]).returncode:
-        pytest.skip("needs a mount namespace for its own /etc/hosts")
+        programs.missing("an `unshare` that can make a mount namespace")
     port = serve(address=("127.0.0.2", 0)).server_port
     serve(address=("127.0.0.3", port))
     hosts, wrapper = tmp_path / "hosts", tmp_path / "ultrakv"

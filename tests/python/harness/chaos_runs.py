@@ -37,9 +37,9 @@ def chaos(*arguments):
 
 def play(plan, seed):
     """Plays (scenario, nodes, rounds) one after the other; answers (all rounds, all failures)."""
-    rounds, failures = [], []
+    rounds, failures, options = [], [], os.environ.get("SHOW_CHAOS_OPTIONS", "").split()
     for scenario, nodes, count in plan:
-        code, figures = chaos("run", scenario, "--nodes", nodes, "--rounds", count, "--seed", seed)
+        code, figures = chaos("run", scenario, "--nodes", nodes, "--rounds", count, "--seed", seed, *options)
         if figures is None:
             failures.append(f"{scenario} on {nodes} nodes told no figures (exit {code})")
             continue
