@@ -48,6 +48,16 @@ const CONTEXT_FINGERPRINT: &str = "UltraKV 2026-11 domain fingerprint v1";
 pub struct BlockKey([u8; 32]);
 
 impl BlockKey {
+    /// A uniformly distributed key for simulations and benchmarks. It costs far less than a digest, and anyone can predict it.
+    pub fn pseudorandom(seed: u64) -> Self {
+        let (mut bytes, mut rng) = ([0; 32], crate::policy::rng::SplitMix64::new(seed));
+        bytes
+            .as_chunks_mut()
+            .0
+            .fill_with(|| rng.next().to_le_bytes());
+        Self::from_bytes(bytes)
+    }
+
     /// The key with these bytes.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)

@@ -45,7 +45,6 @@ mod queues;
 mod registry;
 pub(crate) mod rng;
 mod s3_fifo;
-mod selector;
 mod sieve;
 
 pub use adaptive::Adaptive;
@@ -58,13 +57,13 @@ pub use lru::Lru;
 pub use mq::Mq;
 pub use registry::{PolicyDescriptor, PolicyKind, Setup};
 pub use s3_fifo::S3Fifo;
-pub use selector::Selector;
 pub use sieve::Sieve;
 
 // Earlier names, which released programs use.
 pub use self::{
-    BlockInfo as Facts, ClassStats as ClassFigures, IncomingBlock as Newcomer,
-    PolicyDescriptor as Recipe, PolicyStats as Figures, victim_excluding as victim_sparing,
+    Adaptive as Selector, BlockInfo as Facts, ClassStats as ClassFigures,
+    IncomingBlock as Newcomer, PolicyDescriptor as Recipe, PolicyStats as Figures,
+    victim_excluding as victim_sparing,
 };
 
 /// A block's eviction tier. No block of the second tier is evicted while one of the first can be.

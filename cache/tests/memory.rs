@@ -39,8 +39,6 @@ const LIMITS: &[(&str, u32, f64)] = &[
     ("gdsf", FULL_BLOCKS, 200.0),
     // Five ghosts per block.
     ("adaptive", 79_000, 336.0),
-    // Adaptive, LRU and LIRS together, plus a few MiB for their shadow caches.
-    ("selector", 79_000, 480.0),
 ];
 
 /// Block count for the other policies: just below a whole number of record chunks.
@@ -105,16 +103,7 @@ impl Shape {
 }
 
 fn key(number: usize) -> BlockKey {
-    // SplitMix64's finaliser spreads the number over all bytes; BLAKE3 would take most of the test's time.
-    let mut bytes = [0; 32];
-    let mut state = number as u64;
-    for part in bytes.chunks_exact_mut(8) {
-        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (state ^ state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        part.copy_from_slice(&(mixed ^ mixed >> 31).to_le_bytes());
-    }
-    BlockKey::from_bytes(bytes)
+    BlockKey::pseudorandom(number as u64)
 }
 
 /// Bytes per block: the worst from half full onwards, and at the end.
@@ -234,7 +223,7 @@ fn measure(policy: PolicyKind, shape: Shape, blocks: usize) -> Measured {
 fn a_block_costs_at_most_128_bytes() {
     let _guard = serialize();
     measure(PolicyKind::LRU, Shape::Single, 1);
-    let sieve = PolicyKind::named("sieve").expect("it is in the house");
+    let sieve = PolicyKind::named("sieve").expect("a built-in policy");
     let cases = [
         (PolicyKind::LRU, Shape::Conversations(64)),
         (PolicyKind::LRU, Shape::Runs),

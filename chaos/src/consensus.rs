@@ -166,6 +166,7 @@ impl<C: Clone> Consensus<C> {
 
     /// The highest index known to be committed.
     #[must_use]
+    #[deprecated = "nothing in UltraKV uses it"]
     pub const fn commit_index(&self) -> u64 {
         self.commit
     }

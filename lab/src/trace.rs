@@ -44,7 +44,7 @@ impl Trace {
     /// Adds a new block, and returns its number.
     pub fn add_block(&mut self) -> u32 {
         let number = u32::try_from(self.keys.len()).unwrap_or(u32::MAX);
-        self.keys.push(key_of(number));
+        self.keys.push(BlockKey::pseudorandom(number.into()));
         number
     }
 
@@ -81,17 +81,4 @@ impl Trace {
     pub fn capacity(&self, share: f64) -> usize {
         crate::replay::whole(crate::replay::ratio(self.unique_blocks(), 1) * share).max(1)
     }
-}
-
-/// Returns a uniformly distributed key, since the forest uses key bytes as a hash: SplitMix64 (Steele, Lea, Flood, 2014).
-fn key_of(number: u32) -> BlockKey {
-    let mut bytes = [0; 32];
-    let mut state = u64::from(number);
-    for part in bytes.chunks_exact_mut(8) {
-        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (state ^ state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        part.copy_from_slice(&(mixed ^ mixed >> 31).to_le_bytes());
-    }
-    BlockKey::from_bytes(bytes)
 }

@@ -17,7 +17,7 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{ArgMatches, Args, FromArgMatches, Parser, Subcommand, ValueEnum};
 use ultrakv_cluster::lane::tls::NODE_DAYS_DEFAULT;
 
 pub(crate) use backup::{BackupCommand, LocationArguments, TransferArguments};
@@ -252,14 +252,7 @@ pub(crate) struct ServicesArguments {
     #[command(flatten)]
     pub(crate) settings: SettingsArguments,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }
 
@@ -287,14 +280,7 @@ pub(crate) struct DemoArguments {
     #[arg(long)]
     pub(crate) keep: bool,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }
 
@@ -323,14 +309,7 @@ pub(crate) struct ClientArguments {
     #[arg(long, value_name = "TIME", env = "ULTRAKV_TIMEOUT", default_value = "5s", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }
 
@@ -379,14 +358,7 @@ pub(crate) struct ConfigArguments {
     #[command(flatten)]
     pub(crate) settings: SettingsArguments,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }
 
@@ -432,14 +404,7 @@ pub(crate) struct PlanArguments {
     #[arg(long, value_name = "NAME")]
     pub(crate) strategy: Option<String>,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }
 
@@ -473,14 +438,7 @@ pub(crate) struct CertsInitArguments {
     #[arg(long)]
     pub(crate) force: bool,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }
 
@@ -507,14 +465,7 @@ pub(crate) struct CertsNodeArguments {
     #[arg(long)]
     pub(crate) force: bool,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }
 
@@ -536,14 +487,7 @@ pub(crate) struct CertsRenewArguments {
     #[arg(long, value_name = "DAYS", default_value_t = NODE_DAYS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=3650))]
     pub(crate) days: u32,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }
 
@@ -557,6 +501,41 @@ pub(crate) enum Output {
     Json,
     /// The same object as YAML.
     Yaml,
+}
+
+// The flag that a command gets by flattening an `Output` field.
+#[derive(Args)]
+struct OutputFlag {
+    /// Output format.
+    #[arg(
+        short,
+        long,
+        alias = "format",
+        value_enum,
+        env = "ULTRAKV_OUTPUT",
+        default_value_t
+    )]
+    output: Output,
+}
+
+impl FromArgMatches for Output {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        OutputFlag::from_arg_matches(matches).map(|flag| flag.output)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|output| *self = output)
+    }
+}
+
+impl Args for Output {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        OutputFlag::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        OutputFlag::augment_args_for_update(command)
+    }
 }
 
 /// How settings are written.

@@ -91,7 +91,7 @@ pub(crate) fn sources(arguments: &SettingsArguments) -> Result<Sources, Failure>
         env_files: arguments.env_files.clone(),
         env,
         flags: flags(arguments)?,
-        policies: PolicyKind::all().map(|kind| kind.recipe().name).collect(),
+        policies: PolicyKind::names().collect(),
     })
 }
 

@@ -39,18 +39,6 @@ const AGAIN_AFTER: usize = 8;
 /// Runs, of which the median counts.
 const RUNS: usize = 3;
 
-fn key(number: u64) -> BlockKey {
-    let mut bytes = [0; 32];
-    let mut state = number;
-    for part in bytes.chunks_exact_mut(8) {
-        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (state ^ state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        part.copy_from_slice(&(mixed ^ mixed >> 31).to_le_bytes());
-    }
-    BlockKey::from_bytes(bytes)
-}
-
 /// The key of a block of a chain.
 fn key_of(chain: u64, depth: usize) -> BlockKey {
     let number = if depth < SHARED {
@@ -58,7 +46,7 @@ fn key_of(chain: u64, depth: usize) -> BlockKey {
     } else {
         chain * CHAIN as u64
     };
-    key(number.wrapping_add(depth as u64))
+    BlockKey::pseudorandom(number.wrapping_add(depth as u64))
 }
 
 struct FullCache {

@@ -152,6 +152,7 @@ const PURE: &[Pure] = &[
         folder: "services",
         dependencies: &[
             "caseless",
+            "chrono",
             "krilla",
             "md-5",
             "minijinja",

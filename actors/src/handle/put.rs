@@ -252,6 +252,7 @@ impl CacheHandle {
     ///
     /// # Errors
     /// If the shard did not reply.
+    #[deprecated = "nothing in UltraKV uses it"]
     pub async fn continue_after(
         &self,
         prefix: &[BlockAddress],

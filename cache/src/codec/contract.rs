@@ -11,10 +11,11 @@
 use super::element::{Bf16, Element, F16, F32};
 use super::frame::Frame;
 use super::isa::Isa;
-use super::probe::{Probes, SplitMix64, head_of};
+use super::probe::{Probes, head_of};
 use super::shape::Shape;
 use super::{Codec, Decoder, EncodeError, Encoded, Encoder, RawBlock};
 use crate::layout::Dtype;
+use crate::policy::rng::SplitMix64;
 
 /// Safety factor for the part of the error that keys cause. Probes only see attention weights shift within the block, while queries
 /// over a whole sequence also see them shift between blocks. The codec lab measures a factor of up to 1.9 for keys, and 1 for

@@ -5,34 +5,17 @@
 //! attention is, not on the vectors' norms.
 
 use super::shape::Tensor;
+use crate::policy::rng::SplitMix64;
 
 /// Weight of a probe's noise, relative to its target key.
 const NOISE: f32 = 2.0;
 /// Independent partial sums, so that the loop vectorizes.
 const LANES: usize = 16;
 
-/// A deterministic random number generator.
-///
-/// # Source
-/// Steele, Lea and Flood, Fast splittable pseudorandom number generators (OOPSLA 2014): SplitMix64.
-pub(super) struct SplitMix64(u64);
-
 impl SplitMix64 {
-    pub(super) const fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    const fn bits(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
     /// Returns an approximately standard normal sample: four uniform samples, summed, centred and scaled.
     fn normal(&mut self) -> f32 {
-        let [a, b, c, d, e, f, g, h] = self.bits().to_le_bytes();
+        let [a, b, c, d, e, f, g, h] = self.next().to_le_bytes();
         let sum: f32 = [[a, b], [c, d], [e, f], [g, h]]
             .into_iter()
             .map(|pair| f32::from(u16::from_le_bytes(pair)))
@@ -40,9 +23,9 @@ impl SplitMix64 {
         (sum * (1.0 / 65_535.0) - 2.0) * 1.732_050_8
     }
 
-    fn below(&mut self, count: usize) -> usize {
+    fn index(&mut self, count: usize) -> usize {
         let max = u64::try_from(count).unwrap_or(u64::MAX).max(1);
-        usize::try_from(self.bits() % max).unwrap_or(0)
+        usize::try_from(self.next() % max).unwrap_or(0)
     }
 }
 
@@ -90,7 +73,7 @@ impl Head<'_> {
 
     /// Generates a probe whose logits over this head's tokens have the standard deviation `deviation`.
     fn aim(&self, moments: &[(f32, f32)], deviation: f32, rng: &mut SplitMix64) -> Vec<f32> {
-        let token = rng.below(self.keys.len() / self.dims);
+        let token = rng.index(self.keys.len() / self.dims);
         let key = self
             .keys
             .chunks_exact(self.dims)

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::layout::{BlockKind, BlockLayout, Dtype};
+use crate::policy::rng::SplitMix64;
 
 const LOSSY: [Codec; 5] = [
     Codec::Int8,
@@ -14,26 +15,11 @@ const LOSSY: [Codec; 5] = [
     Codec::Archive,
 ];
 
-/// A small deterministic random number generator.
-struct SplitMix64(u64);
-
-impl SplitMix64 {
-    fn bits(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// Returns an approximately normal sample: the sum of twelve uniform samples, minus six.
-    #[expect(clippy::as_conversions, reason = "16 bits are exact in an f32")]
-    fn normal(&mut self) -> f32 {
-        (0..12)
-            .map(|_| (self.bits() & 0xffff) as f32 / 65536.0)
-            .sum::<f32>()
-            - 6.0
-    }
+/// Returns an approximately normal sample: the sum of twelve uniform samples, minus six.
+#[expect(clippy::as_conversions, reason = "16 bits are exact in an f32")]
+fn normal(rng: &mut SplitMix64) -> f32 {
+    let uniform = (0..12).map(|_| (rng.next() & 0xffff) as f32 / 65536.0);
+    uniform.sum::<f32>() - 6.0
 }
 
 fn layout(
@@ -70,14 +56,14 @@ fn load(dtype: Dtype, bytes: &[u8]) -> f32 {
 
 /// Generates a payload of the given scale with large means in some channels, like real keys.
 fn plain(layout: &BlockLayout, tokens: u32, scale: f32, seed: u64) -> Vec<u8> {
-    let mut rng = SplitMix64(seed);
+    let mut rng = SplitMix64::new(seed);
     let dims = usize::from(layout.head_size);
     let width = usize::try_from(layout.dtype.bytes()).unwrap();
     let count = usize::try_from(layout.payload_bytes(tokens).unwrap()).unwrap() / width;
     (0..count)
         .flat_map(|at| {
             let offset = if at % dims % 31 == 5 { 40.0 } else { 0.0 };
-            store(layout.dtype, (rng.normal() + offset) * scale)
+            store(layout.dtype, (normal(&mut rng) + offset) * scale)
         })
         .collect()
 }
@@ -140,10 +126,10 @@ proptest! {
     ) {
         let kind = if latent { BlockKind::Latent } else { BlockKind::Kv };
         let layout = layout(kind, dtype, shape);
-        let mut rng = SplitMix64(seed);
+        let mut rng = SplitMix64::new(seed);
         let bytes = usize::try_from(layout.payload_bytes(tokens).unwrap()).unwrap();
         let mask = if narrow { 0x03 } else { 0xff };
-        let plain: Vec<u8> = (0..bytes).map(|_| rng.bits().to_le_bytes()[0] & mask).collect();
+        let plain: Vec<u8> = (0..bytes).map(|_| rng.next().to_le_bytes()[0] & mask).collect();
         for codec in [Codec::Raw, Codec::Exponent, Codec::Planes] {
             let (encoded, payload, decoded) = round_trip(codec, &RawBlock::new(layout, tokens, &plain));
             prop_assert_eq!(&decoded, &plain);
@@ -318,7 +304,7 @@ fn numbers_that_do_not_fill_the_last_group_keep_their_exponents() {
 fn opaque_bytes_are_only_ever_compressed_without_loss() {
     let text = b"the same words again and again, ".repeat(40);
     let noise: Vec<u8> = (0..999_u64)
-        .map(|at| SplitMix64(at).bits().to_le_bytes()[0])
+        .map(|at| SplitMix64::new(at).next().to_le_bytes()[0])
         .collect();
     for codec in Codec::ALL {
         let (encoded, payload, decoded) =

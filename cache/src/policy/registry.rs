@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::policy::{Policy, adaptive, arc, gdsf, lfuda, lirs, lru, mq, s3_fifo, selector, sieve};
+use crate::policy::{Policy, adaptive, arc, gdsf, lfuda, lirs, lru, mq, s3_fifo, sieve};
 
 /// Parameters for creating a policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,8 +40,13 @@ static DESCRIPTORS: &[&PolicyDescriptor] = &[
     &mq::DESCRIPTOR,
     &gdsf::DESCRIPTOR,
     &adaptive::DESCRIPTOR,
-    &selector::DESCRIPTOR,
 ];
+
+/// Released settings name this policy.
+static SELECTOR: PolicyDescriptor = PolicyDescriptor {
+    name: "selector",
+    ..adaptive::DESCRIPTOR
+};
 
 /// The policy that a shard runs: a built-in one, or one from another crate.
 #[derive(Clone, Copy)]
@@ -60,7 +65,13 @@ impl PolicyKind {
 
     /// The policy with this name.
     pub fn named(name: &str) -> Option<Self> {
-        Self::all().find(|kind| kind.0.name == name)
+        let mut kinds = Self::all().chain([Self(&SELECTOR)]);
+        kinds.find(|kind| kind.0.name == name)
+    }
+
+    /// Every name that [`Self::named`] accepts.
+    pub fn names() -> impl Iterator<Item = &'static str> {
+        Self::all().map(|kind| kind.0.name).chain([SELECTOR.name])
     }
 
     /// All built-in policies.
@@ -126,6 +137,9 @@ mod tests {
             );
         }
         assert_eq!(PolicyKind::named("none"), None);
+        let selector = PolicyKind::named("selector").unwrap();
+        assert!(format!("{:?}", selector.make(&Setup::default())).starts_with("Adaptive"));
+        assert!(PolicyKind::names().any(|name| name == "selector"));
         let names: std::collections::BTreeSet<_> =
             PolicyKind::all().map(|kind| kind.recipe().name).collect();
         assert_eq!(names.len(), PolicyKind::all().count());

@@ -8,7 +8,6 @@ use super::*;
 use crate::forest::Inserted;
 use crate::key::BlockKey;
 
-mod choice;
 mod previews;
 
 const INFO: BlockInfo = BlockInfo {

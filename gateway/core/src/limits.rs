@@ -234,9 +234,9 @@ impl Limits {
         parts.extensions.insert(deadline);
         parts.extensions.insert(gate.clone());
         let received = Arc::new(AtomicBool::new(body.is_end_stream()));
-        let body = Body::new(WatchedBody {
-            body,
-            received: Arc::clone(&received),
+        let is_received = Arc::clone(&received);
+        let body = observed(body, move |_, has_ended| {
+            is_received.fetch_or(has_ended, Ordering::Release);
         });
         let future = pin!(next(Request::from_parts(parts, body)));
 
@@ -246,11 +246,10 @@ impl Limits {
             Err(_) if received.load(Ordering::Acquire) => Problem::deadline().into_response(),
             Err(_) => body_too_slow().into_response(),
         };
+        // The body holds the permit and the memory until it is sent.
         response.map(|body| {
-            Body::new(PermitBody {
-                body,
-                _permit: permit,
-                _memory: gate,
+            observed(body, move |_, _| {
+                let _held = (&permit, &gate);
             })
         })
     }
@@ -394,13 +393,17 @@ fn declared_length(headers: &HeaderMap) -> Option<u64> {
         .ok()
 }
 
-/// A request's body that remembers whether it arrived completely.
-struct WatchedBody {
-    body: Body,
-    received: Arc<AtomicBool>,
+/// Wraps a body. After each poll, `observer` gets the number of bytes that passed and whether the body has ended.
+fn observed(body: Body, observer: impl Fn(usize, bool) + Send + Unpin + 'static) -> Body {
+    Body::new(ObservedBody { body, observer })
 }
 
-impl HttpBody for WatchedBody {
+struct ObservedBody<F> {
+    body: Body,
+    observer: F,
+}
+
+impl<F: Fn(usize, bool) + Unpin> HttpBody for ObservedBody<F> {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -409,37 +412,13 @@ impl HttpBody for WatchedBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
-        if matches!(polled, Poll::Ready(None)) || self.body.is_end_stream() {
-            self.received.store(true, Ordering::Release);
-        }
+        let bytes = match &polled {
+            Poll::Ready(Some(Ok(frame))) => frame.data_ref().map_or(0, Bytes::len),
+            _ => 0,
+        };
+        let has_ended = matches!(polled, Poll::Ready(None)) || self.body.is_end_stream();
+        (self.observer)(bytes, has_ended);
         polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-/// A response body that holds its request's permit until it is sent.
-struct PermitBody {
-    body: Body,
-    _permit: Option<OwnedSemaphorePermit>,
-    _memory: BodyGate,
-}
-
-impl HttpBody for PermitBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(context)
     }
 
     fn is_end_stream(&self) -> bool {

@@ -154,7 +154,7 @@ async fn policy_set(
     Json(body): Json<PolicyBody>,
 ) -> Result<JsonResponse<PolicyChanged>, Problem> {
     let policy = PolicyKind::named(&body.policy).ok_or_else(|| {
-        let names = PolicyKind::all().map(|policy| policy.recipe().name);
+        let names = PolicyKind::names();
         no_such(
             "policy",
             "unknown_policy",

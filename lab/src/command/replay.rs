@@ -97,7 +97,7 @@ impl TraceForm {
 }
 
 fn policy_parser() -> impl TypedValueParser<Value = PolicyKind> {
-    let names = PolicyKind::all().map(|kind| kind.recipe().name);
+    let names = PolicyKind::names();
     PossibleValuesParser::new(names)
         .try_map(|name| PolicyKind::named(&name).ok_or("unknown policy"))
 }

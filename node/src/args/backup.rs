@@ -47,14 +47,7 @@ pub(crate) struct LocationArguments {
     #[arg(value_name = "LOCATION")]
     pub(crate) location: String,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }
 

@@ -30,14 +30,7 @@ pub(crate) struct AdminArguments {
     #[arg(long, value_name = "TIME", env = "ULTRAKV_TIMEOUT", default_value = "15s", value_parser = humantime::parse_duration)]
     pub(crate) timeout: Duration,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }
 
@@ -45,39 +38,15 @@ pub(crate) struct AdminArguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Print members, quorum and guarantees; exit 5 without a quorum.
-    Status(ClusterStatusArguments),
+    Status(AdminArguments),
     /// Print each member's current and target slots.
-    Layout(ClusterLayoutArguments),
+    Layout(AdminArguments),
     /// Redistribute slots in proportion to the members' capacities.
     Rebalance(RebalanceArguments),
     /// List running and finished jobs.
-    Jobs(ClusterJobsArguments),
+    Jobs(AdminArguments),
     /// Print a job, cancel it, throttle it, or wait for it.
     Job(JobArguments),
-}
-
-/// `ultrakv cluster status`.
-#[derive(Debug, Args)]
-pub(crate) struct ClusterStatusArguments {
-    /// How to reach the cluster.
-    #[command(flatten)]
-    pub(crate) reach: AdminArguments,
-}
-
-/// `ultrakv cluster layout`.
-#[derive(Debug, Args)]
-pub(crate) struct ClusterLayoutArguments {
-    /// How to reach the cluster.
-    #[command(flatten)]
-    pub(crate) reach: AdminArguments,
-}
-
-/// `ultrakv cluster jobs`.
-#[derive(Debug, Args)]
-pub(crate) struct ClusterJobsArguments {
-    /// How to reach the cluster.
-    #[command(flatten)]
-    pub(crate) reach: AdminArguments,
 }
 
 /// Options shared by the commands that start a job.

@@ -28,13 +28,6 @@ pub(crate) struct ModelPullArguments {
     #[arg(value_name = "ORG/NAME[@REVISION]")]
     pub(crate) name: ModelName,
     /// Output format.
-    #[arg(
-        short,
-        long,
-        alias = "format",
-        value_enum,
-        env = "ULTRAKV_OUTPUT",
-        default_value_t
-    )]
+    #[command(flatten)]
     pub(crate) output: Output,
 }

@@ -10,7 +10,7 @@ use super::AdminArguments;
 Examples:
   ultrakv policy                    each shard's policy and next victims
   ultrakv policy --next 100
-  ultrakv policy --classes          adaptive's block classes, or selector's candidates
+  ultrakv policy --classes          adaptive's block classes
   ultrakv policy -o json | jq '.shards[].figures'
   ultrakv policy --set lru          switch this node's policy until restart; evicts nothing
 

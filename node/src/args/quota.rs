@@ -9,19 +9,11 @@ use super::policy::size;
 #[derive(Debug, Subcommand)]
 pub(crate) enum QuotaCommand {
     /// Print each service's cluster-wide quota and its usage on the node at --admin.
-    List(QuotaListArguments),
+    List(AdminArguments),
     /// Set a service's quota, replacing the previous one.
     Set(QuotaSetArguments),
     /// Remove a service's quota. A quota in the settings applies again.
     Remove(QuotaRemoveArguments),
-}
-
-/// `ultrakv quota list`.
-#[derive(Debug, Args)]
-pub(crate) struct QuotaListArguments {
-    /// How to reach the cluster.
-    #[command(flatten)]
-    pub(crate) reach: AdminArguments,
 }
 
 /// `ultrakv quota set`.

@@ -28,6 +28,6 @@ pub(crate) struct StorageArguments {
     #[command(flatten)]
     pub(crate) settings: SettingsArguments,
     /// Output format.
-    #[arg(short, long, value_enum, env = "ULTRAKV_OUTPUT", default_value_t)]
+    #[command(flatten)]
     pub(crate) output: Output,
 }

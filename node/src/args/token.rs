@@ -14,7 +14,7 @@ pub(crate) enum TokenCommand {
     /// Create a token and print it. It cannot be shown again.
     Create(TokenCreateArguments),
     /// List the cluster's tokens: names, scopes and expiry times.
-    List(TokenListArguments),
+    List(AdminArguments),
     /// Print a line for `auth.user_file` that lets a user log in with a password.
     User(TokenUserArguments),
     /// Revoke a token, and wait until no node accepts it.
@@ -112,14 +112,6 @@ pub(crate) struct TokenUserArguments {
     /// Read the password from the first line of stdin.
     #[arg(long)]
     pub(crate) password_stdin: bool,
-}
-
-/// `ultrakv token list`.
-#[derive(Debug, Args)]
-pub(crate) struct TokenListArguments {
-    /// How to reach the cluster.
-    #[command(flatten)]
-    pub(crate) reach: AdminArguments,
 }
 
 /// `ultrakv token revoke`.

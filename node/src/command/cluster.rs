@@ -18,13 +18,13 @@ use crate::output;
 /// Runs a `cluster` subcommand.
 pub(super) async fn run(command: &ClusterCommand) -> Result<(), Failure> {
     match command {
-        ClusterCommand::Status(arguments) => status(&arguments.reach).await,
-        ClusterCommand::Layout(arguments) => {
-            let layout = layout(&client(&arguments.reach)?).await?;
-            print_layout(&layout, arguments.reach.output)
+        ClusterCommand::Status(admin) => status(admin).await,
+        ClusterCommand::Layout(admin) => {
+            let layout = layout(&client(admin)?).await?;
+            print_layout(&layout, admin.output)
         }
         ClusterCommand::Rebalance(arguments) => rebalance(arguments).await,
-        ClusterCommand::Jobs(arguments) => jobs(&arguments.reach).await,
+        ClusterCommand::Jobs(admin) => jobs(admin).await,
         ClusterCommand::Job(arguments) => job(arguments).await,
     }
 }

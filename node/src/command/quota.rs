@@ -14,9 +14,9 @@ const COLUMNS: &[&str] = &["services", "bytes", "of", "tokens", "of", "blocks"];
 /// Runs a `quota` subcommand; each prints the quotas and usage of all services.
 pub(super) async fn run(command: &QuotaCommand) -> Result<(), Failure> {
     match command {
-        QuotaCommand::List(arguments) => {
-            let report = client(&arguments.reach)?.get(QUOTAS).await?.into_result()?;
-            print(&report, arguments.reach.output)
+        QuotaCommand::List(admin) => {
+            let report = client(admin)?.get(QUOTAS).await?.into_result()?;
+            print(&report, admin.output)
         }
         QuotaCommand::Set(arguments) => {
             let body = json!({

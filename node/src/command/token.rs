@@ -43,10 +43,10 @@ struct TokenList {
 pub(super) async fn run(command: &TokenCommand) -> Result<(), Failure> {
     match command {
         TokenCommand::Create(arguments) => create(arguments).await,
-        TokenCommand::List(arguments) => {
-            let client = client(&arguments.reach)?;
+        TokenCommand::List(admin) => {
+            let client = client(admin)?;
             let listed: TokenList = client.get("/v1/tokens").await?.into_result()?;
-            output::result(arguments.reach.output, &listed, || {
+            output::result(admin.output, &listed, || {
                 let rows: Vec<Vec<String>> = listed.tokens.iter().map(row).collect();
                 let header = ["name", "id", "scopes", "expires"];
                 output::print_records(&header, &rows, usize::MAX)

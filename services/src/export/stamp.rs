@@ -1,5 +1,6 @@
 //! Formats a given timestamp for each output format.
 
+use chrono::{DateTime, Datelike, Timelike};
 use serde::{Serialize, Serializer};
 
 /// An instant, to the second, in UTC.
@@ -14,38 +15,21 @@ pub struct Stamp {
 }
 
 /// The last second of the year 9999, the last that these formats can write.
-const LAST_S: u64 = 253_402_300_799;
+const LAST_S: i64 = 253_402_300_799;
 
 impl Stamp {
     /// Converts Unix seconds, clamped to the end of the year 9999.
-    ///
-    /// # Source
-    /// H. Hinnant, *chrono-Compatible Low-Level Date Algorithms*, `civil_from_days`.
     pub(crate) fn of_unix_s(unix_s: u64) -> Self {
-        let unix_s = unix_s.min(LAST_S);
-        let (days, second_of_day) = (unix_s / 86_400, unix_s % 86_400);
-        // Days since 1 March of the year 0, so that the leap day ends a year.
-        let days = days + 719_468;
-        let (era, day_of_era) = (days / 146_097, days % 146_097);
-        let year_of_era =
-            (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-        let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-        let shifted = (5 * day_of_year + 2) / 153;
-        let day = day_of_year - (153 * shifted + 2) / 5 + 1;
-        let month = if shifted < 10 {
-            shifted + 3
-        } else {
-            shifted - 9
-        };
-        let year = year_of_era + era * 400 + u64::from(month <= 2);
-        let small = |part: u64| u8::try_from(part).unwrap_or(u8::MAX);
+        let unix_s = i64::try_from(unix_s).map_or(LAST_S, |unix_s| unix_s.min(LAST_S));
+        let time = DateTime::from_timestamp(unix_s, 0).unwrap_or_default();
+        let small = |part: u32| u8::try_from(part).unwrap_or(u8::MAX);
         Self {
-            year: u16::try_from(year).unwrap_or(u16::MAX),
-            month: small(month),
-            day: small(day),
-            hour: small(second_of_day / 3_600),
-            minute: small(second_of_day / 60 % 60),
-            second: small(second_of_day % 60),
+            year: u16::try_from(time.year()).unwrap_or(u16::MAX),
+            month: small(time.month()),
+            day: small(time.day()),
+            hour: small(time.hour()),
+            minute: small(time.minute()),
+            second: small(time.second()),
         }
     }
 
@@ -84,7 +68,7 @@ mod tests {
             (951_782_400, "2000-02-29T00:00:00Z"),
             (1_709_164_800, "2024-02-29T00:00:00Z"),
             (4_107_542_400, "2100-03-01T00:00:00Z"),
-            (LAST_S, "9999-12-31T23:59:59Z"),
+            (LAST_S.unsigned_abs(), "9999-12-31T23:59:59Z"),
             (u64::MAX, "9999-12-31T23:59:59Z"),
         ];
         for (unix_s, expected) in rows {

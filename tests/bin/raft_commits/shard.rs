@@ -65,16 +65,7 @@ pub(crate) struct Shard {
 
 /// Returns a pseudo-random key that is distributed like a digest.
 fn digest(shard: u64, block: u64) -> BlockKey {
-    let mut bytes = [0; 32];
-    let mut state = (shard << 48) ^ block.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    for part in bytes.chunks_exact_mut(8) {
-        state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut bits = state;
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        part.copy_from_slice(&(bits ^ (bits >> 31)).to_le_bytes());
-    }
-    BlockKey::from_bytes(bytes)
+    BlockKey::pseudorandom((shard << 48) ^ block.wrapping_mul(0x9E37_79B9_7F4A_7C15))
 }
 
 impl Shard {

@@ -3,22 +3,19 @@
 //! Usage is known only afterwards, so it is charged afterwards. A caller with an exhausted quota is refused until the overdraft
 //! has been refilled.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use hyper::body::{Frame, SizeHint};
 use tokio::runtime::Handle;
 use ultrakv_cluster::ClientKey;
 use ultrakv_config::Rate;
 
+use super::observed;
 use super::rate::{Counting, client};
 use crate::auth::{Caller, Measure};
 use crate::problem::Problem;
@@ -58,7 +55,11 @@ pub(crate) async fn meter_bytes(
             return problem.into_response();
         }
     };
-    let metered = |body, meter| Body::new(MeteredBody { body, meter });
+    let metered = |body, meter: Arc<ByteMeter>| {
+        observed(body, move |bytes, _| {
+            meter.add(u64::try_from(bytes).unwrap_or(u64::MAX))
+        })
+    };
     let request = request.map(|body| metered(body, Arc::clone(&meter)));
     next.run(request).await.map(|body| metered(body, meter))
 }
@@ -124,38 +125,5 @@ impl Drop for ByteMeter {
                 counting.charge(&client, rate, used).await;
             }
         });
-    }
-}
-
-/// A body whose bytes are counted as they pass.
-struct MeteredBody {
-    body: Body,
-    meter: Arc<ByteMeter>,
-}
-
-impl HttpBody for MeteredBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(context);
-        if let Poll::Ready(Some(Ok(frame))) = &polled
-            && let Some(data) = frame.data_ref()
-        {
-            let bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
-            self.meter.add(bytes);
-        }
-        polled
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }

@@ -19,7 +19,7 @@ use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
 use super::head::{Chunks, Head};
-use super::parameters::{Parameters, Route};
+use super::parameters::{Parameters, Route, request_schema};
 use super::relay::relay;
 use super::usage::Usage;
 use super::{check_model, prompt};
@@ -31,50 +31,17 @@ use crate::process::{ProcessError, ProcessEvent, ProcessStream, Processor, Promp
 /// The name of this route's prompt field, for errors.
 const PROMPT: &str = "prompt";
 
-/// A completion request. Parameters that are not listed are accepted only at their neutral value, and rejected otherwise.
-/// With `model.servers`, every parameter is passed to the server instead.
-#[derive(Debug, ToSchema)]
-#[expect(
-    dead_code,
-    reason = "this type documents the body; it is read field by field"
-)]
-pub(crate) struct CompletionRequest {
-    /// The model, as `/v1/models` names it.
-    model: String,
-    /// The text to continue, its token ids, or a list of up to 128 of either.
-    #[schema(value_type = String, example = "Once upon a time")]
-    prompt: Value,
-    /// The maximum number of tokens to generate.
-    #[schema(default = 16)]
-    max_tokens: Option<u32>,
-    /// Sampling temperature; 0 is greedy.
-    #[schema(minimum = 0.0, maximum = 2.0, default = 1.0)]
-    temperature: Option<f64>,
-    /// Nucleus mass, above 0 and at most 1.
-    #[schema(default = 1.0)]
-    top_p: Option<f64>,
-    /// Draws only among this many of the likeliest tokens; 0 or -1 for all.
-    #[schema(minimum = -1)]
-    top_k: Option<i32>,
-    /// Subtracted from the logit of every token that the response already has.
-    #[schema(minimum = -2.0, maximum = 2.0, default = 0.0)]
-    presence_penalty: Option<f64>,
-    /// Subtracted from a token's logit once for each time that the response has it.
-    #[schema(minimum = -2.0, maximum = 2.0, default = 0.0)]
-    frequency_penalty: Option<f64>,
-    /// Makes a sampled response reproducible, and therefore cacheable.
-    seed: Option<i64>,
-    /// A stop sequence, or a list of up to four.
-    #[schema(value_type = Option<Vec<String>>)]
-    stop: Option<Value>,
-    /// Whether to stream.
-    #[schema(default = false)]
-    stream: Option<bool>,
-    /// `include_usage`: whether the stream ends with a usage chunk.
-    #[schema(value_type = Option<Object>)]
-    stream_options: Option<Value>,
-    /// Separates this caller's cache from that of other callers of the same service.
-    cache_salt: Option<String>,
+request_schema! {
+    /// A completion request. Parameters that are not listed are accepted only at their neutral value, and rejected otherwise.
+    /// With `model.servers`, every parameter is passed to the server instead.
+    CompletionRequest {
+        /// The text to continue, its token ids, or a list of up to 128 of either.
+        #[schema(value_type = String, example = "Once upon a time")]
+        prompt: Value,
+        /// The maximum number of tokens to generate.
+        #[schema(default = 16)]
+        max_tokens: Option<u32>,
+    }
 }
 
 /// A completion.

@@ -14,6 +14,49 @@ use crate::process::{
     Extension, InferenceApi, KeepHints, Priority, ProcessRequest, Prompt, Sampling,
 };
 
+/// Declares the OpenAPI schema of a route's request: its own fields, and those that both routes share.
+macro_rules! request_schema {
+    ($(#[$doc:meta])* $name:ident { $($own:tt)* }) => {
+        $(#[$doc])*
+        #[derive(Debug, ToSchema)]
+        #[expect(dead_code, reason = "this type documents the body; it is read field by field")]
+        pub(crate) struct $name {
+            /// The model, as `/v1/models` names it.
+            model: String,
+            $($own)*
+            /// Sampling temperature; 0 is greedy.
+            #[schema(minimum = 0.0, maximum = 2.0, default = 1.0)]
+            temperature: Option<f64>,
+            /// Nucleus mass, above 0 and at most 1.
+            #[schema(default = 1.0)]
+            top_p: Option<f64>,
+            /// Draws only among this many of the likeliest tokens; 0 or -1 for all.
+            #[schema(minimum = -1)]
+            top_k: Option<i32>,
+            /// Subtracted from the logit of every token that the response already has.
+            #[schema(minimum = -2.0, maximum = 2.0, default = 0.0)]
+            presence_penalty: Option<f64>,
+            /// Subtracted from a token's logit once for each time that the response has it.
+            #[schema(minimum = -2.0, maximum = 2.0, default = 0.0)]
+            frequency_penalty: Option<f64>,
+            /// Makes a sampled response reproducible, and therefore cacheable.
+            seed: Option<i64>,
+            /// A stop sequence, or a list of up to four.
+            #[schema(value_type = Option<Vec<String>>)]
+            stop: Option<Value>,
+            /// Whether to stream.
+            #[schema(default = false)]
+            stream: Option<bool>,
+            /// `include_usage`: whether the stream ends with a usage chunk.
+            #[schema(value_type = Option<Object>)]
+            stream_options: Option<Value>,
+            /// Separates this caller's cache from that of other callers of the same service.
+            cache_salt: Option<String>,
+        }
+    };
+}
+pub(super) use request_schema;
+
 /// Stop texts in a request, as in the protocol.
 const STOP_COUNT_MAX: usize = 4;
 /// Characters of a stop text.
