@@ -73,7 +73,7 @@ impl TestCluster {
 
     fn bring_up(&mut self, nodes: usize) -> Result<()> {
         for _ in 0..nodes {
-            self.place()?;
+            self.prepare()?;
         }
         // A founding node that is given the other nodes plans the slots once, for all of them. It starts last, so that they are
         // reachable.
@@ -99,7 +99,7 @@ impl TestCluster {
     ///
     /// # Errors
     /// If one of them cannot be created.
-    pub fn place(&mut self) -> Result<usize> {
+    pub fn prepare(&mut self) -> Result<usize> {
         let at = self.nodes.len();
         let name = format!("n{}", at + 1);
         let endpoint = match self.options.seats.get(at) {
@@ -121,12 +121,21 @@ impl TestCluster {
         Ok(at)
     }
 
+    /// The earlier name of [`Self::prepare`].
+    ///
+    /// # Errors
+    /// As that method.
+    #[deprecated = "use `prepare`"]
+    pub fn place(&mut self) -> Result<usize> {
+        self.prepare()
+    }
+
     /// Adds a node and waits until it is ready. It receives its slots afterwards.
     ///
     /// # Errors
     /// If it does not start.
     pub fn add(&mut self) -> Result<usize> {
-        let at = self.place()?;
+        let at = self.prepare()?;
         let started = self.process_mut(at)?.start();
         self.with_logs(started)?;
         Ok(at)
@@ -137,7 +146,7 @@ impl TestCluster {
     /// # Errors
     /// If it does not start.
     pub fn add_waiting(&mut self) -> Result<usize> {
-        let at = self.place()?;
+        let at = self.prepare()?;
         let arguments = arguments(&self.options, self.process(at)?, false, &[]);
         let process = self.process_mut(at)?;
         process.configure(arguments);
@@ -187,7 +196,7 @@ impl TestCluster {
         let mut seeds = Vec::new();
         for (other, node) in self.nodes.iter().enumerate() {
             if other != at {
-                seeds.push(node.process.seat().cluster.to_string());
+                seeds.push(node.process.endpoint().cluster.to_string());
             }
         }
         let node = self.nodes.get(at).context("no such node")?;
@@ -206,7 +215,7 @@ impl TestCluster {
         let seeds: Vec<String> = self
             .nodes
             .iter()
-            .map(|node| node.process.seat().cluster.to_string())
+            .map(|node| node.process.endpoint().cluster.to_string())
             .collect();
         let mut all = arguments(&self.options, &process, false, &seeds);
         all.push("--set".to_owned());
@@ -315,7 +324,7 @@ impl TestCluster {
     /// If the request fails or the response is malformed.
     pub fn view(&self, at: usize) -> Result<View> {
         let client = self.process(at)?.admin();
-        View::read(&client.ask("GET", "/v1/cluster/status", &Value::Null)?)
+        View::read(&client.call_json("GET", "/v1/cluster/status", &Value::Null)?)
     }
 
     /// Returns the layout as this node reports it.
@@ -324,7 +333,7 @@ impl TestCluster {
     /// If the request fails or the response is malformed.
     pub fn layout(&self, at: usize) -> Result<Layout> {
         let client = self.process(at)?.admin();
-        Layout::read(&client.ask("GET", "/v1/cluster/layout", &Value::Null)?)
+        Layout::read(&client.call_json("GET", "/v1/cluster/layout", &Value::Null)?)
     }
 
     /// Returns the view of the first node that responds.
@@ -453,7 +462,7 @@ impl TestCluster {
         let other = others.context("nobody else runs")?;
         let (id, client) = (self.id(at)?, self.process(other)?.admin());
         let path = format!("/v1/nodes/{id}/drain");
-        let job = Job::read(&client.ask("POST", &path, &json!({ "leave": leave }))?)?;
+        let job = Job::read(&client.call_json("POST", &path, &json!({ "leave": leave }))?)?;
         self.wait_job(other, &job.id)
     }
 
@@ -484,10 +493,10 @@ impl TestCluster {
     /// # Errors
     /// If the request fails or the response is malformed.
     pub fn jobs(&self, at: usize) -> Result<Vec<Job>> {
-        let response = self
-            .process(at)?
-            .admin()
-            .ask("GET", "/v1/cluster/jobs", &Value::Null)?;
+        let response =
+            self.process(at)?
+                .admin()
+                .call_json("GET", "/v1/cluster/jobs", &Value::Null)?;
         view::list(&response, "jobs")?
             .iter()
             .map(Job::read)
@@ -502,7 +511,7 @@ impl TestCluster {
         let path = format!("/v1/nodes/{id}/forget");
         self.process(at)?
             .admin()
-            .ask("POST", &path, &json!({}))
+            .call_json("POST", &path, &json!({}))
             .map(drop)
     }
 

@@ -64,8 +64,14 @@ impl NodeEndpoint {
 
     /// The socket address of a port of this endpoint.
     #[must_use]
-    pub fn door(&self, port: u16) -> SocketAddr {
+    pub fn address(&self, port: u16) -> SocketAddr {
         (self.address, port).into()
+    }
+
+    /// The earlier name of [`Self::address`].
+    #[deprecated = "use `address`"]
+    pub fn door(&self, port: u16) -> SocketAddr {
+        self.address(port)
     }
 
     /// A command that runs `program` here.
@@ -118,7 +124,7 @@ mod tests {
         assert_eq!(addresses.len(), endpoints.len());
         let [one, two, ..] = &endpoints;
         assert!(one.address.is_loopback() && two.address.is_loopback());
-        assert_eq!(one.cluster, one.door(CLUSTER_PORT));
+        assert_eq!(one.cluster, one.address(CLUSTER_PORT));
         let prefix = ["ip", "netns", "exec", "space"].map(str::to_owned);
         let far = NodeEndpoint::at(one.address, prefix.to_vec());
         let command = far.command(Path::new("/bin/true"));
@@ -134,7 +140,7 @@ mod tests {
     #[test]
     fn a_taken_address_is_passed_over() {
         let taken = NodeEndpoint::loopback().unwrap();
-        let _listener = TcpListener::bind(taken.door(ADMIN_PORT)).unwrap();
+        let _listener = TcpListener::bind(taken.address(ADMIN_PORT)).unwrap();
         for _ in 0..600 {
             assert_ne!(loopback_address().unwrap(), taken.address);
         }

@@ -108,7 +108,7 @@ impl HttpClient {
     ///
     /// # Errors
     /// As [`HttpClient::json`], and if the request is refused.
-    pub fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
+    pub fn call_json(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
         let (status, parsed) = self.json(method, path, body)?;
         if !(200..300).contains(&status) {
             bail!(
@@ -117,6 +117,15 @@ impl HttpClient {
             );
         }
         Ok(parsed)
+    }
+
+    /// The earlier name of [`Self::call_json`].
+    ///
+    /// # Errors
+    /// As that method.
+    #[deprecated = "use `call_json`"]
+    pub fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
+        self.call_json(method, path, body)
     }
 
     fn head(&self, method: &str, path: &str, headers: &[(&str, &str)], length: usize) -> String {

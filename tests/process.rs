@@ -100,8 +100,14 @@ impl Process {
 
     /// Its network endpoint.
     #[must_use]
-    pub fn seat(&self) -> &NodeEndpoint {
+    pub fn endpoint(&self) -> &NodeEndpoint {
         &self.endpoint
+    }
+
+    /// The earlier name of [`Self::endpoint`].
+    #[deprecated = "use `endpoint`"]
+    pub fn seat(&self) -> &NodeEndpoint {
+        self.endpoint()
     }
 
     /// The folder of its files.
@@ -169,8 +175,8 @@ impl Process {
         let tokens = self.folder.join("tokens");
         command
             .arg("start")
-            .args(["--http", &self.endpoint.door(HTTP_PORT).to_string()])
-            .args(["--admin", &self.endpoint.door(ADMIN_PORT).to_string()])
+            .args(["--http", &self.endpoint.address(HTTP_PORT).to_string()])
+            .args(["--admin", &self.endpoint.address(ADMIN_PORT).to_string()])
             .arg("--set")
             .arg(format!("auth.token_file={}", tokens.display()))
             .args(&self.arguments)
@@ -224,7 +230,7 @@ impl Process {
     /// The address of one of its listeners.
     #[must_use]
     pub fn address(&self, port: u16) -> SocketAddr {
-        self.endpoint.door(port)
+        self.endpoint.address(port)
     }
 
     /// Returns a client for its main HTTP listener, with a valid token.

@@ -21,7 +21,7 @@
 //! depth is in its [`BlockInfo`]. Nothing else in a policy depends on seeing a whole chain.
 //!
 //! # Adding a policy
-//! Implement [`Policy`], describe it in a [`PolicyDescriptor`], and pass `PolicyKind::of(&RECIPE)` to the shard. See
+//! Implement [`Policy`], describe it in a [`PolicyDescriptor`], and pass `PolicyKind::of(&DESCRIPTOR)` to the shard. See
 //! `examples/own_policy.rs` and `docs/policies.md`.
 
 use std::fmt;

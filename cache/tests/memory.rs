@@ -258,7 +258,7 @@ fn a_block_costs_at_most_128_bytes() {
 fn policy_memory_in_a_full_shard_is_bounded() {
     let _guard = serialize();
     for policy in PolicyKind::all() {
-        let name = policy.recipe().name;
+        let name = policy.descriptor().name;
         let limit_row = LIMITS.iter().find(|(limit_row, ..)| *limit_row == name);
         let (blocks, bytes_max) = limit_row.map_or(
             (FULL_BLOCKS, BYTES_PER_BLOCK_MAX),

@@ -149,8 +149,8 @@ impl<M: Clone> Network<M> {
             return;
         }
         // All random values are always drawn, so that the sequence depends only on how often `send` was called.
-        let lost = self.rng.chance_ppm(self.shape.loss_ppm);
-        let twice = self.rng.chance_ppm(self.shape.duplicate_ppm);
+        let lost = self.rng.bernoulli_ppm(self.shape.loss_ppm);
+        let twice = self.rng.bernoulli_ppm(self.shape.duplicate_ppm);
         let (first, second) = (self.delay_us(), self.delay_us());
         if self.cuts.contains(&(from, to)) {
             self.counts.cut += 1;
@@ -280,7 +280,7 @@ impl<M: Clone> Network<M> {
         let long = self
             .rng
             .between(delay_us_max, tail_us_max.max(delay_us_max));
-        if self.rng.chance_ppm(self.shape.tail_ppm) {
+        if self.rng.bernoulli_ppm(self.shape.tail_ppm) {
             long
         } else {
             ordinary

@@ -42,9 +42,15 @@ impl Rng {
     }
 
     /// Returns true with a probability of `ppm` per million.
-    pub fn chance_ppm(&mut self, ppm: u32) -> bool {
+    pub fn bernoulli_ppm(&mut self, ppm: u32) -> bool {
         // Draws even when the result is certain, so that changing a probability does not shift the rest of the sequence.
         self.below(u64::from(PPM)) < u64::from(ppm)
+    }
+
+    /// The earlier name of [`Self::bernoulli_ppm`].
+    #[deprecated = "use `bernoulli_ppm`"]
+    pub fn chance_ppm(&mut self, ppm: u32) -> bool {
+        self.bernoulli_ppm(ppm)
     }
 
     /// One of `choices`.
@@ -81,7 +87,7 @@ mod tests {
         assert_eq!(rng.between(9, 4), 9);
         assert_eq!(rng.between(0, u64::MAX).min(1), 1);
         assert!(rng.pick::<u8>(&[]).is_none());
-        assert!(!rng.chance_ppm(0));
-        assert!(rng.chance_ppm(PPM));
+        assert!(!rng.bernoulli_ppm(0));
+        assert!(rng.bernoulli_ppm(PPM));
     }
 }

@@ -125,7 +125,7 @@ fn run_traced(seed: u64, plan: &Plan, trace: Trace) -> Report {
     coverage.add(CoverageEvent::Loss, counts.lost);
     coverage.add(CoverageEvent::Duplicate, counts.duplicated);
     coverage.add(CoverageEvent::Reorder, counts.overtaken);
-    coverage.note(CoverageEvent::Drift);
+    coverage.record(CoverageEvent::Drift);
     let overflow = (counts.overflowed > 0)
         .then(|| InvariantFailure::anywhere("the simulated network overflowed".to_owned()));
     let failure = world.failure.take().or(overflow);
@@ -151,7 +151,7 @@ fn run_traced(seed: u64, plan: &Plan, trace: Trace) -> Report {
 
 fn build(seed: u64, plan: &Plan, trace: Trace) -> World {
     let mut rng = Rng::new(seed);
-    let drawn = if rng.chance_ppm(600_000) { 3 } else { 5 };
+    let drawn = if rng.bernoulli_ppm(600_000) { 3 } else { 5 };
     let voters = plan.voters.unwrap_or(drawn);
     let learners = u8::try_from(rng.below(3)).unwrap_or(0);
     let founders = voters.saturating_add(learners);
@@ -163,14 +163,14 @@ fn build(seed: u64, plan: &Plan, trace: Trace) -> World {
     let mut timing = Timing::standard();
     timing.promise_us = timing.election_us_max;
     timing.promise_after_restart = plan.bug != Some(Bug::PromiseForgotten);
-    if rng.chance_ppm(300_000) {
+    if rng.bernoulli_ppm(300_000) {
         timing.quorum_loss_us = None;
     }
     let setup = Setup {
         slots: u16::try_from(rng.between(2, 4)).unwrap_or(2),
         voters,
         founders,
-        copies: if rng.chance_ppm(750_000) { 3 } else { 2 },
+        copies: if rng.bernoulli_ppm(750_000) { 3 } else { 2 },
         election_us_max: timing.election_us_max,
         bug: plan.bug,
         has_logs: plan

@@ -345,21 +345,17 @@ impl Reconciler {
             if let Some(boot) = incarnation
                 && me.shards.get(&shard) != Some(boot)
             {
-                commands.push(Command::ShardStart {
-                    life: shared.incarnation(),
-                    shard,
-                    boot: *boot,
-                });
+                commands.push(Command::shard_start(shared.incarnation(), shard, *boot));
             }
         }
         commands.extend(shared.missing_services(view));
         let is_registered = incarnations.iter().all(Option::is_some) && commands.is_empty();
         if is_registered && self.may_be_up(view, me) {
-            commands.push(Command::MemberState {
-                life: shared.incarnation(),
-                from: me.state,
-                to: MemberState::Up,
-            });
+            commands.push(Command::member_state(
+                shared.incarnation(),
+                me.state,
+                MemberState::Up,
+            ));
         }
         if commands.is_empty() {
             return true;

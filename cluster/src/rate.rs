@@ -185,7 +185,7 @@ impl Rates {
             }),
         };
         drop(meter);
-        PeerMessage::new(Kind::Answer, &draw, Bytes::new()).map_err(malformed)
+        PeerMessage::response(&draw, Bytes::new()).map_err(malformed)
     }
 
     /// Charges a client's past usage, and returns its allowance.

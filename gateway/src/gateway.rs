@@ -169,6 +169,14 @@ pub enum StartError {
 }
 
 impl StartError {
+    const fn bind(listener: ListenerKind, address: SocketAddr, source: io::Error) -> Self {
+        Self::Bind {
+            door: listener,
+            address,
+            source,
+        }
+    }
+
     /// The stable name of this kind of error.
     #[must_use]
     pub const fn code(&self) -> &'static str {
@@ -189,33 +197,12 @@ impl StartError {
     #[must_use]
     pub fn hint(&self) -> String {
         match self {
-            Self::Bind { door: listener, .. } | Self::Exposed { door: listener, .. } if listener.name() == RESP.name() => {
-                "set resp.bind to a free port on an address of this machine; any but loopback needs auth.token_file".to_owned()
-            }
-            Self::Bind { source, .. } if source.get_ref().is_some_and(|cause| cause.is::<LocalSocketError>()) => {
-                "set binary.socket to an unused path of at most 107 bytes, in a directory that this user can write to".to_owned()
-            }
-            Self::Bind { door: listener, source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
-                format!(
-                    "another process listens there, perhaps another node: stop it, or choose another port with {} \
-                     (port 0 takes a free one)",
-                    listener.port_key()
-                )
-            }
-            Self::Bind { door: listener, source, .. } if source.kind() == io::ErrorKind::PermissionDenied => {
-                let key = listener.port_key();
-                format!("ports below 1024 need privileges: choose another with {key}")
-            }
-            Self::Bind { door: listener, .. } => {
-                let key = listener.address_key();
-                format!("choose an address of this machine with {key}")
-            }
-            Self::Exposed { door: listener, .. } => {
-                let key = listener.address_key();
-                format!(
-                    "configure auth.token_file, or set {key} to a loopback address such as 127.0.0.1"
-                )
-            }
+            Self::Bind {
+                door: listener,
+                source,
+                ..
+            } => listener_hint(*listener, Some(source)),
+            Self::Exposed { door: listener, .. } => listener_hint(*listener, None),
             Self::Auth(error) => error.hint().to_owned(),
             Self::Audit { .. } => "set audit.file to a file that this user can write to".to_owned(),
             Self::Tls { source, .. } => source.hint().to_owned(),
@@ -365,7 +352,7 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
             settings.limits.proof_rate,
             seed,
         ))
-        .told(audit);
+        .with_audit(audit);
     let (http_limits, admin_limits) = (&settings.limits, admin_limits(&settings.limits));
     let certificates = Certificates::new(&settings, &cluster, http.tls(), admin.tls());
     let (http, admin) = (
@@ -619,6 +606,33 @@ fn admin_limits(http: &LimitSettings) -> LimitSettings {
     }
 }
 
+/// Returns advice for a listener that failed to bind with `error`, or else would be exposed.
+fn listener_hint(listener: ListenerKind, error: Option<&io::Error>) -> String {
+    if listener.name() == RESP.name() {
+        let hint = "set resp.bind to a free port on an address of this machine; any but loopback needs auth.token_file";
+        return hint.to_owned();
+    }
+    let cause = error.and_then(io::Error::get_ref);
+    if cause.is_some_and(|cause| cause.is::<LocalSocketError>()) {
+        let hint = "set binary.socket to an unused path of at most 107 bytes, in a directory that this user can write to";
+        return hint.to_owned();
+    }
+    let (port, address) = (listener.port_key(), listener.address_key());
+    match error.map(io::Error::kind) {
+        Some(io::ErrorKind::AddrInUse) => format!(
+            "another process listens there, perhaps another node: stop it, or choose another port with {port} \
+             (port 0 takes a free one)"
+        ),
+        Some(io::ErrorKind::PermissionDenied) => {
+            format!("ports below 1024 need privileges: choose another with {port}")
+        }
+        Some(_) => format!("choose an address of this machine with {address}"),
+        None => format!(
+            "configure auth.token_file, or set {address} to a loopback address such as 127.0.0.1"
+        ),
+    }
+}
+
 fn bind(
     listener: ListenerKind,
     listener_settings: &ListenerSettings,
@@ -649,11 +663,7 @@ fn bind(
         request_timeout: settings.request_timeout,
         connections,
     };
-    BoundListener::bind(plan).map_err(|source| StartError::Bind {
-        door: listener,
-        address,
-        source,
-    })
+    BoundListener::bind(plan).map_err(|source| StartError::bind(listener, address, source))
 }
 
 /// The Unix socket, unless it is switched off or the main listener would refuse its clients, which count as loopback.
@@ -667,19 +677,17 @@ fn bind_local(settings: &Settings, address: SocketAddr) -> Result<Option<LocalSo
             tracing::warn!(%error, "engines on this machine will use TCP");
             Ok(None)
         }
-        Err(error) => Err(StartError::Bind {
-            door: ListenerKind::Http,
+        Err(error) => Err(StartError::bind(
+            ListenerKind::Http,
             address,
-            source: io::Error::other(error),
-        }),
+            io::Error::other(error),
+        )),
     }
 }
 
 fn listen(listener: ListenerKind, bound: BoundListener) -> Result<ListeningSocket, StartError> {
     let address = bound.address();
-    bound.listen().map_err(|source| StartError::Bind {
-        door: listener,
-        address,
-        source,
-    })
+    bound
+        .listen()
+        .map_err(|source| StartError::bind(listener, address, source))
 }

@@ -45,7 +45,7 @@ pub struct Contender {
 impl From<PolicyKind> for Contender {
     fn from(kind: PolicyKind) -> Self {
         Self {
-            name: kind.recipe().name.to_owned(),
+            name: kind.descriptor().name.to_owned(),
             kind,
             stored: 1.0,
         }

@@ -100,10 +100,10 @@ fn apply_changes(directory: &Directory, shard: &mut Shard, changes: Vec<Change>)
 }
 
 fn add(address: &BlockAddress) -> Result<Change> {
-    Ok(Change::Add {
-        place: RecordLocation::of(address),
-        form: Form::new(Tier::Host, 0).context("invalid block form")?,
-    })
+    Ok(Change::added(
+        RecordLocation::of(address),
+        Form::new(Tier::Host, 0).context("invalid block form")?,
+    ))
 }
 
 fn shards(directory: &Directory) -> Result<Vec<Shard>> {
@@ -177,9 +177,11 @@ fn write(
         }
         let blocks = chain(number, 650);
         let mut changes = blocks.iter().map(add).collect::<Result<Vec<_>>>()?;
-        changes.extend(blocks.iter().map(|address| Change::Remove {
-            place: RecordLocation::of(address),
-        }));
+        changes.extend(
+            blocks
+                .iter()
+                .map(|address| Change::removed(RecordLocation::of(address))),
+        );
         written_records.fetch_add(
             apply_changes(directory, &mut shard, changes)?,
             Ordering::Relaxed,

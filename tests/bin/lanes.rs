@@ -2,7 +2,7 @@
 //!
 //! `ultrakv-lanes small` sends many small requests over QUIC and raw TCP; `ultrakv-lanes bulk` fetches blocks over the bulk
 //! transport, raw TCP and raw TLS. The raw baselines have no frames, checksums or deadlines, and use the same number of
-//! connections and the same TLS library. Each output line is a JSON object, which `tests/show/lane-speed` evaluates.
+//! connections and the same TLS library. Each output line is a JSON object, which `tests/show/transport-speed` evaluates.
 
 #![expect(
     clippy::print_stdout,

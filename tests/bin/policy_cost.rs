@@ -206,7 +206,7 @@ fn main() {
     for blocks in [10_000, 100_000, 1_000_000] {
         let (_, base) = medians(PolicyKind::LRU, blocks);
         for kind in PolicyKind::all() {
-            if names.is_empty() || names.iter().any(|name| name == kind.recipe().name) {
+            if names.is_empty() || names.iter().any(|name| name == kind.descriptor().name) {
                 let (hit, eviction) = medians(kind, blocks);
                 println!("{kind} {blocks} {hit:.1} {:.1}", eviction - base);
             }

@@ -152,14 +152,14 @@ pub(super) fn arguments(
     is_founder: bool,
     seeds: &[String],
 ) -> Vec<String> {
-    let endpoint = process.seat();
+    let endpoint = process.endpoint();
     let mut own = vec![
         format!("node.name={}", process.name()),
         format!("node.data={}", process.data().display()),
         format!("cluster.certs={}", process.folder().join("certs").display()),
         format!("service_doors.host={}", endpoint.address),
-        format!("cluster.bind={}", endpoint.door(CLUSTER_PORT)),
-        format!("cluster.bulk_bind={}", endpoint.door(BULK_PORT)),
+        format!("cluster.bind={}", endpoint.address(CLUSTER_PORT)),
+        format!("cluster.bulk_bind={}", endpoint.address(BULK_PORT)),
         format!("cluster.advertise={}", endpoint.cluster),
         format!("cluster.bulk_advertise={}", endpoint.bulk),
     ];

@@ -204,7 +204,7 @@ fn any_node_serves_any_request(cluster: &TestCluster) {
     put(&clients[0], &block("far"), &bytes);
     let exists = eventually("the block is told of at another node", || {
         let body = clients[2]
-            .ask(
+            .call_json(
                 "POST",
                 "/v1/kv/exists",
                 &json!({"keys": ["far", "farther"]}),
@@ -246,7 +246,7 @@ fn any_node_serves_any_request(cluster: &TestCluster) {
 fn assert_lease_works(client: &HttpClient, name: &str) {
     let request = json!({"keys": [name, "nowhere"], "lease_ms": 30_000});
     let body = client
-        .ask("POST", "/v1/kv/exists", &request)
+        .call_json("POST", "/v1/kv/exists", &request)
         .expect("an answer");
     assert_eq!(body["present"], json!([true, false]), "{body}");
     assert_eq!(body["prefix_blocks"], 1);
@@ -294,7 +294,7 @@ fn put_returns_once_its_ack_level_is_reached() {
         let other = &clients[(number + 1) % 3];
         eventually("it is found elsewhere", || {
             let request = json!({"keys": [name]});
-            let body = other.ask("POST", "/v1/kv/exists", &request).ok()?;
+            let body = other.call_json("POST", "/v1/kv/exists", &request).ok()?;
             (body["present"][0] == true).then_some(())
         });
     }

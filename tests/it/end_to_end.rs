@@ -584,7 +584,7 @@ fn the_demo_loses_a_node_gains_one_and_leaves_nothing_running() {
 }
 
 #[test]
-fn the_services_answer_all_that_they_document_and_profit_from_the_cache() {
+fn the_services_serve_all_that_they_document_and_profit_from_the_cache() {
     let _lock = crate::cluster::cluster_lock();
     let within = Duration::from_secs(980);
     let output = ultrakv(&["demo", "--services", "-o", "json"], &[], within).expect("it runs");

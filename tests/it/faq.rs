@@ -87,7 +87,7 @@ pub(crate) fn commands_with(needle: &str) -> Vec<String> {
 }
 
 #[test]
-fn both_languages_answer_every_question_with_the_same_commands() {
+fn both_languages_have_the_same_commands() {
     let [english, spanish] = PAGES.map(page);
     let questions = |page: &str| page.lines().filter(|line| line.starts_with("### ")).count();
     assert_eq!(questions(&english), QUESTIONS);

@@ -390,7 +390,7 @@ mod tests {
             };
             let name = strategy.policy();
             assert_eq!(
-                policy(&settings).unwrap().recipe().name,
+                policy(&settings).unwrap().descriptor().name,
                 name,
                 "{strategy:?}"
             );
@@ -400,7 +400,7 @@ mod tests {
             ..CacheSettings::default()
         };
         for kind in PolicyKind::all() {
-            assert_eq!(policy(&named(kind.recipe().name)), Ok(kind));
+            assert_eq!(policy(&named(kind.descriptor().name)), Ok(kind));
         }
         let unknown = policy(&named("oracle")).unwrap_err();
         assert_eq!(

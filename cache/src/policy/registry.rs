@@ -80,8 +80,14 @@ impl PolicyKind {
     }
 
     /// The policy's descriptor.
-    pub const fn recipe(self) -> &'static PolicyDescriptor {
+    pub const fn descriptor(self) -> &'static PolicyDescriptor {
         self.0
+    }
+
+    /// The earlier name of [`Self::descriptor`].
+    #[deprecated = "use `descriptor`"]
+    pub const fn recipe(self) -> &'static PolicyDescriptor {
+        self.descriptor()
     }
 
     /// Creates an empty instance of the policy.
@@ -128,7 +134,7 @@ mod tests {
                 summary,
                 source,
                 ..
-            } = kind.recipe();
+            } = kind.descriptor();
             assert_eq!(PolicyKind::named(name), Some(kind));
             assert!(summary.ends_with('.') && !source.is_empty(), "{name}");
             assert!(
@@ -140,8 +146,9 @@ mod tests {
         let selector = PolicyKind::named("selector").unwrap();
         assert!(format!("{:?}", selector.make(&Setup::default())).starts_with("Adaptive"));
         assert!(PolicyKind::names().any(|name| name == "selector"));
-        let names: std::collections::BTreeSet<_> =
-            PolicyKind::all().map(|kind| kind.recipe().name).collect();
+        let names: std::collections::BTreeSet<_> = PolicyKind::all()
+            .map(|kind| kind.descriptor().name)
+            .collect();
         assert_eq!(names.len(), PolicyKind::all().count());
     }
 }

@@ -82,11 +82,11 @@ impl Cluster {
         if !self.fed || self.members[usize::from(node)].role() != Role::Leader {
             return;
         }
-        if self.rng.chance_ppm(300_000) {
+        if self.rng.bernoulli_ppm(300_000) {
             self.proposed += 1;
             self.step(node, Input::Propose(self.proposed, self.proposed));
         }
-        if self.rng.chance_ppm(100_000) {
+        if self.rng.bernoulli_ppm(100_000) {
             self.step(node, Input::ConfirmLeadership(0));
         }
     }

@@ -37,7 +37,7 @@ impl Progress {
             .is_some_and(|word| word >> (at % 64) & 1 == 1)
     }
 
-    fn place(&mut self, at: usize) {
+    fn linearize(&mut self, at: usize) {
         if let Some(word) = self.placed.get_mut(at / 64) {
             *word |= 1 << (at % 64);
         }
@@ -45,7 +45,7 @@ impl Progress {
 
     fn with(&self, at: usize, value: Option<u64>, unseen: bool) -> Self {
         let mut next = self.clone();
-        next.place(at);
+        next.linearize(at);
         next.value = value;
         next.unseen = unseen;
         next
@@ -148,7 +148,7 @@ fn settle(calls: &[Call], progress: &mut Progress) {
             return;
         }
         for at in fitting {
-            progress.place(at);
+            progress.linearize(at);
         }
         progress.unseen = false;
     }

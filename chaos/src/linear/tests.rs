@@ -254,7 +254,7 @@ fn simulated(seed: u64, calls: usize, clients: u32) -> History {
         if history.calls().len() >= calls && busy.is_empty() {
             return history;
         }
-        let invokes = history.calls().len() < calls && rng.chance_ppm(400_000);
+        let invokes = history.calls().len() < calls && rng.bernoulli_ppm(400_000);
         if let (true, Some(&client)) = (invokes, rng.pick(&free)) {
             unique += 1;
             let op = match rng.below(8) {
@@ -273,12 +273,12 @@ fn simulated(seed: u64, calls: usize, clients: u32) -> History {
         } else if !open.is_empty() {
             let at = usize::try_from(rng.below(u64::try_from(open.len()).unwrap())).unwrap();
             let call = &mut open[at];
-            if call.result.is_none() && rng.chance_ppm(700_000) {
+            if call.result.is_none() && rng.bernoulli_ppm(700_000) {
                 call.result = Some(apply(&mut value, call.op));
             } else if let (Some(outcome), Some(_)) = (call.result, call.client) {
                 history.complete(call.id, outcome, now);
                 open.swap_remove(at);
-            } else if call.client.is_some() && rng.chance_ppm(300_000) {
+            } else if call.client.is_some() && rng.bernoulli_ppm(300_000) {
                 // The client gives up; the call stays and may take effect at any time.
                 call.client = None;
             }
@@ -345,7 +345,7 @@ fn agrees_with_trying_every_order_on_small_histories() {
         let reads: Vec<usize> = (0..7)
             .filter(|&at| history.calls()[at].op == READ)
             .collect();
-        if let (true, Some(&at)) = (rng.chance_ppm(666_000), rng.pick(&reads)) {
+        if let (true, Some(&at)) = (rng.bernoulli_ppm(666_000), rng.pick(&reads)) {
             history = with_altered_read(&history, at, rng.below(8));
         }
         let calls: Vec<Call> = history.calls().to_vec();

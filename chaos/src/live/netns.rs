@@ -44,9 +44,15 @@ pub struct Host {
 impl Host {
     /// Returns the endpoint of a node that runs on this host.
     #[must_use]
-    pub fn seat(&self) -> NodeEndpoint {
+    pub fn endpoint(&self) -> NodeEndpoint {
         let launcher = ["ip", "netns", "exec", &self.namespace];
         NodeEndpoint::at(self.address.into(), launcher.map(str::to_owned).to_vec())
+    }
+
+    /// The earlier name of [`Self::endpoint`].
+    #[deprecated = "use `endpoint`"]
+    pub fn seat(&self) -> NodeEndpoint {
+        self.endpoint()
     }
 
     /// A command that runs `program` on this host. `ip netns exec` replaces itself, so the child's pid is the program's.

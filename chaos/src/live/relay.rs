@@ -127,9 +127,9 @@ impl Shared {
         let wait = disorder
             .delay_us
             .saturating_add(rng.between(0, disorder.jitter_us));
-        let lost = rng.chance_ppm(disorder.loss_ppm);
-        let twice = rng.chance_ppm(disorder.duplicate_ppm);
-        let corrupt = rng.chance_ppm(disorder.corrupt_ppm);
+        let lost = rng.bernoulli_ppm(disorder.loss_ppm);
+        let twice = rng.bernoulli_ppm(disorder.duplicate_ppm);
+        let corrupt = rng.bernoulli_ppm(disorder.corrupt_ppm);
         let bits = u64::try_from(bytes.len()).unwrap_or(0) * 8;
         let bit = rng.below(bits);
         if corrupt

@@ -87,7 +87,7 @@ impl Testbed {
         let (mut relays, mut disks, mut options) = (Vec::new(), Vec::new(), options);
         for at in 0..endpoints {
             let mut endpoint = match &network {
-                Some(network) => network.host(at)?.seat(),
+                Some(network) => network.host(at)?.endpoint(),
                 None => NodeEndpoint::loopback()?,
             };
             if spec.relays {
@@ -181,8 +181,8 @@ impl Testbed {
 fn relayed(endpoint: &mut NodeEndpoint, seed: u64) -> Result<[Relay; 2]> {
     let address = loopback_address()?;
     let at = |port: u16| -> SocketAddr { (address, port).into() };
-    let datagrams = Relay::udp(at(CLUSTER_PORT), endpoint.door(CLUSTER_PORT), seed)?;
-    let streams = Relay::tcp(at(BULK_PORT), endpoint.door(BULK_PORT), !seed)?;
+    let datagrams = Relay::udp(at(CLUSTER_PORT), endpoint.address(CLUSTER_PORT), seed)?;
+    let streams = Relay::tcp(at(BULK_PORT), endpoint.address(BULK_PORT), !seed)?;
     endpoint.cluster = datagrams.address();
     endpoint.bulk = streams.address();
     Ok([datagrams, streams])
@@ -200,11 +200,11 @@ mod tests {
     fn relayed_endpoint_is_reached_only_through_its_relays() {
         let mut endpoint = NodeEndpoint::loopback().unwrap();
         let direct = endpoint.clone();
-        let receiver = UdpSocket::bind(endpoint.door(CLUSTER_PORT)).unwrap();
+        let receiver = UdpSocket::bind(endpoint.address(CLUSTER_PORT)).unwrap();
         receiver
             .set_read_timeout(Some(Duration::from_secs(60)))
             .unwrap();
-        let listener = TcpListener::bind(endpoint.door(BULK_PORT)).unwrap();
+        let listener = TcpListener::bind(endpoint.address(BULK_PORT)).unwrap();
         let relays = relayed(&mut endpoint, 7).unwrap();
         assert_ne!(
             (endpoint.cluster, endpoint.bulk),

@@ -55,20 +55,20 @@ impl World {
             SimAction::Heal => self.heal(),
             SimAction::Pause(node_index) => {
                 if self.process(node_index).is_some() {
-                    self.coverage.note(CoverageEvent::Pause);
+                    self.coverage.record(CoverageEvent::Pause);
                     self.stop(node_index);
                 }
             }
             SimAction::Resume(node_index) => self.resume(node_index),
             SimAction::Crash {
-                place: node_index,
+                node_index,
                 is_reboot,
             } => self.crash(node_index, is_reboot),
             SimAction::Start(node_index) => self.start(node_index),
             SimAction::LoseDisk(node_index) => self.lose_disk(node_index),
             SimAction::RestartShard(node_index) => {
                 if self.process(node_index).is_some() && self.may_lose(node_index) {
-                    self.coverage.note(CoverageEvent::ShardRestart);
+                    self.coverage.record(CoverageEvent::ShardRestart);
                     self.restart_shard(node_index);
                 }
             }
@@ -151,10 +151,10 @@ impl World {
         let ppm = self.scheduler.rates().bridge_restart_ppm;
         let rng = self.scheduler.rng();
         let (after_us, for_us) = (rng.between(700_000, 1_500_000), rng.between(5_000, 60_000));
-        if rng.chance_ppm(ppm) {
+        if rng.bernoulli_ppm(ppm) {
             let at = now.plus(after_us);
             let crash = SimAction::Crash {
-                place: middle,
+                node_index: middle,
                 is_reboot: false,
             };
             self.scheduler.schedule(at, crash);
@@ -167,7 +167,7 @@ impl World {
         if let Some((kind, before)) = self.cut.take()
             && self.net.counts().cut > before
         {
-            self.coverage.note(match kind {
+            self.coverage.record(match kind {
                 CutKind::OneWay | CutKind::Deaf => CoverageEvent::OneWay,
                 CutKind::Bridge => CoverageEvent::Bridge,
                 CutKind::Partition => CoverageEvent::Partition,
@@ -186,7 +186,7 @@ impl World {
         if is_reboot && let Some(host) = self.host_mut(node_index) {
             host.clock = host.clock.reboot(&mut rng);
         }
-        self.coverage.note(if is_reboot {
+        self.coverage.record(if is_reboot {
             CoverageEvent::Reboot
         } else {
             CoverageEvent::Crash
@@ -206,7 +206,7 @@ impl World {
             return;
         }
         self.retire(node_index);
-        self.coverage.note(CoverageEvent::DiskLost);
+        self.coverage.record(CoverageEvent::DiskLost);
         let at = self.net.now().plus(300_000);
         self.scheduler.schedule(at, SimAction::Join);
     }
@@ -229,7 +229,7 @@ impl World {
     /// Whether every slot keeps a live member without this node, whichever pending log entries commit. Most faults also wait until
     /// the previous one is repaired; the others only need one surviving member.
     fn may_lose(&mut self, node_index: NodeIndex) -> bool {
-        let may_overlap = self.scheduler.rng().chance_ppm(OVERLAP_PPM);
+        let may_overlap = self.scheduler.rng().bernoulli_ppm(OVERLAP_PPM);
         let keeps_all =
             |record: &Ownership| record.in_sync.iter().all(|it| self.is_shard_running(*it));
         let is_survivor = |member: &Incarnation| {
@@ -256,7 +256,7 @@ impl World {
     /// Sends an operator's command to the leader; without a leader it is dropped.
     pub(super) fn operate(&mut self, command: Command) {
         if let Some(leader) = self.leader() {
-            self.deliver(leader, None, Msg::Wish(Arc::new(command)));
+            self.deliver(leader, None, Msg::Command(Arc::new(command)));
         }
     }
 
@@ -311,7 +311,7 @@ impl World {
             let others = nodes.iter().filter(|node| !targets.contains(node)).copied();
             let others: Vec<NodeId> = others.collect();
             if let (Some(new), Some(last)) = (rng.pick(&others), targets.last_mut())
-                && rng.chance_ppm(400_000)
+                && rng.bernoulli_ppm(400_000)
             {
                 *last = *new;
             }
@@ -324,7 +324,7 @@ impl World {
         });
         let targets: Vec<Vec<NodeId>> = targets.collect();
         if !nodes.is_empty() {
-            self.coverage.note(CoverageEvent::Storm);
+            self.coverage.record(CoverageEvent::Storm);
             let plan = self.reference.plan();
             self.operate(table::stage(plan, &nodes, &targets));
         }
@@ -352,7 +352,7 @@ impl World {
             is_lost.then_some(incarnation_of(node, member))
         });
         if let Some(incarnation) = lost {
-            self.operate(Command::MemberLeave { life: incarnation });
+            self.operate(Command::member_leave(incarnation));
         }
     }
 

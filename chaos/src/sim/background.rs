@@ -129,10 +129,7 @@ impl Process {
         };
         let down = overdue.into_iter().filter_map(|incarnation| {
             let changed_index = table.member(incarnation.node)?.changed_index;
-            Some(Command::NodeDown {
-                life: incarnation,
-                changed_index,
-            })
+            Some(Command::node_down(incarnation, changed_index))
         });
         down.collect()
     }
@@ -165,9 +162,7 @@ impl Process {
                 && is_only(node);
             (is_drained || is_removed_by_bug).then_some(incarnation_of(node, member))
         });
-        incarnations
-            .map(|incarnation| Command::MemberLeave { life: incarnation })
-            .collect()
+        incarnations.map(Command::member_leave).collect()
     }
 
     /// Returns a new plan if the set of nodes that should hold slots has changed.

@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::coverage::{Coverage, CoverageEvent};
 use super::messages::{Msg, index_of};
 use super::twins;
-use crate::history::{CallId, History, Op as Asked, Outcome};
+use crate::history::{CallId, History, Op as HistoryOp, Outcome};
 use crate::network::{Network, NodeIndex};
 use crate::rng::Rng;
 
@@ -51,7 +51,7 @@ struct Pending {
     call: Option<CallId>,
     key: u32,
     op: Op,
-    history_op: Asked,
+    history_op: HistoryOp,
     ends_us: u64,
 }
 
@@ -141,8 +141,8 @@ impl Client {
             Msg::MayExpire { key } => {
                 context
                     .history
-                    .invoke(EXPIRY_CLIENT, key, Asked::Delete, context.net.now());
-                context.coverage.note(CoverageEvent::Expiry);
+                    .invoke(EXPIRY_CLIENT, key, HistoryOp::Delete, context.net.now());
+                context.coverage.record(CoverageEvent::Expiry);
             }
             _ => {}
         }
@@ -159,7 +159,7 @@ impl Client {
     pub(super) fn read_all(&mut self, slot: u16, context: &mut ClientContext<'_>) {
         let first = u32::from(slot) * SLOT_KEYS;
         for key in first..first + SLOT_KEYS {
-            self.begin(key, Op::Get, Asked::Read, context);
+            self.begin(key, Op::Get, HistoryOp::Read, context);
         }
     }
 
@@ -178,15 +178,15 @@ impl Client {
         }
     }
 
-    fn choose(&mut self, key: u32, context: &mut ClientContext<'_>) -> (Op, Option<Asked>) {
-        let is_read = self.rng.chance_ppm(self.profile.read_ppm);
+    fn choose(&mut self, key: u32, context: &mut ClientContext<'_>) -> (Op, Option<HistoryOp>) {
+        let is_read = self.rng.bernoulli_ppm(self.profile.read_ppm);
         let draw = self.rng.below(100);
         if is_read {
-            return (Op::Get, Some(Asked::Read));
+            return (Op::Get, Some(HistoryOp::Read));
         }
         let only_if = OnlyIf::Always;
         let (op, history_op) = match draw {
-            0..=14 => (Op::Delete { only_if }, Asked::Delete),
+            0..=14 => (Op::Delete { only_if }, HistoryOp::Delete),
             15..=24 if is_timed(key) => {
                 let ttl_ms = Some(self.rng.between(2_000, 3_000));
                 return (Op::Touch { ttl_ms, only_if }, None);
@@ -209,7 +209,7 @@ impl Client {
         only_if: OnlyIf,
         expected: Option<u64>,
         context: &mut ClientContext<'_>,
-    ) -> (Op, Asked) {
+    ) -> (Op, HistoryOp) {
         *context.values += 1;
         let value = *context.values;
         let ttl_ms = is_timed(key).then(|| self.rng.between(100, 2_000));
@@ -227,13 +227,13 @@ impl Client {
             only_if,
         };
         let history_op = match only_if {
-            OnlyIf::Always | OnlyIf::Present => Asked::Write(value),
-            OnlyIf::Absent | OnlyIf::Version(_) => Asked::CompareAndSet { expected, value },
+            OnlyIf::Always | OnlyIf::Present => HistoryOp::Write(value),
+            OnlyIf::Absent | OnlyIf::Version(_) => HistoryOp::CompareAndSet { expected, value },
         };
         (op, history_op)
     }
 
-    fn begin(&mut self, key: u32, op: Op, history_op: Asked, context: &mut ClientContext<'_>) {
+    fn begin(&mut self, key: u32, op: Op, history_op: HistoryOp, context: &mut ClientContext<'_>) {
         let now = context.net.now();
         let call = context
             .history
@@ -256,7 +256,7 @@ impl Client {
             call: None,
             key,
             op,
-            history_op: Asked::Delete,
+            history_op: HistoryOp::Delete,
             ends_us,
         };
         self.attempt(pending, context);
@@ -284,7 +284,8 @@ impl Client {
             context
                 .net
                 .send(self.node_index, to, Msg::Ops { slot, requests });
-            let has_long_timeout = self.rng.chance_ppm(LONG_TIMEOUT_PPM) && pending.op == Op::Get;
+            let has_long_timeout =
+                self.rng.bernoulli_ppm(LONG_TIMEOUT_PPM) && pending.op == Op::Get;
             let wait_us = if has_long_timeout {
                 LONG_TIMEOUT_US
             } else {
@@ -329,7 +330,7 @@ impl Client {
         let slot = slot_of(pending.key);
         match response {
             SlotResponse::Moved(record) => {
-                context.coverage.note(CoverageEvent::Moved);
+                context.coverage.record(CoverageEvent::Moved);
                 self.learn(slot, record);
                 self.attempt_again(pending, context);
             }
@@ -350,7 +351,7 @@ impl Client {
             SlotResponse::Refused(Refusal::Condition { .. }) => {
                 self.known.remove(&pending.key);
                 let outcome = match pending.history_op {
-                    Asked::CompareAndSet { .. } => Outcome::Conflict,
+                    HistoryOp::CompareAndSet { .. } => Outcome::Conflict,
                     _ => Outcome::Refused,
                 };
                 self.end(&pending, outcome, context);
@@ -364,10 +365,10 @@ impl Client {
             }
             SlotResponse::Done { version, .. } => {
                 let known = match pending.history_op {
-                    Asked::Write(value) | Asked::CompareAndSet { value, .. } => {
+                    HistoryOp::Write(value) | HistoryOp::CompareAndSet { value, .. } => {
                         Some((value, version))
                     }
-                    Asked::Read | Asked::Delete => None,
+                    HistoryOp::Read | HistoryOp::Delete => None,
                 };
                 if pending.call.is_some() {
                     self.known.insert(pending.key, known);
@@ -407,7 +408,7 @@ impl Client {
             context.net.timer(self.node_index, RETRY_US, again);
         }
         // Some clients keep their stale route, so that a deposed owner still receives requests.
-        if !self.rng.chance_ppm(self.profile.sticky_ppm) {
+        if !self.rng.bernoulli_ppm(self.profile.sticky_ppm) {
             self.look_up(slot, context);
         }
     }
@@ -416,10 +417,10 @@ impl Client {
         let Some(call) = pending.call else {
             return;
         };
-        let is_write = pending.history_op != Asked::Read;
+        let is_write = pending.history_op != HistoryOp::Read;
         match outcome {
-            Outcome::Unknown if is_write => context.coverage.note(CoverageEvent::UnknownWrite),
-            Outcome::Conflict => context.coverage.note(CoverageEvent::Conflict),
+            Outcome::Unknown if is_write => context.coverage.record(CoverageEvent::UnknownWrite),
+            Outcome::Conflict => context.coverage.record(CoverageEvent::Conflict),
             _ => {}
         }
         let code = match outcome {

@@ -22,8 +22,8 @@ pub(super) struct Clock {
 impl Clock {
     /// Creates a clock with a random offset and rate.
     pub(super) fn draw(rng: &mut Rng) -> Self {
-        let extreme = rng.chance_ppm(400_000);
-        let fast = rng.chance_ppm(500_000);
+        let extreme = rng.bernoulli_ppm(400_000);
+        let fast = rng.bernoulli_ppm(500_000);
         let any = rng.between(RATE_PPM_MIN, RATE_PPM_MAX);
         Self {
             offset_us: rng.below(1 << 40),

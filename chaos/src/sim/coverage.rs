@@ -127,8 +127,14 @@ pub struct Coverage(BTreeMap<CoverageEvent, u64>);
 
 impl Coverage {
     /// Counts one occurrence.
-    pub fn note(&mut self, event: CoverageEvent) {
+    pub fn record(&mut self, event: CoverageEvent) {
         self.add(event, 1);
+    }
+
+    /// The earlier name of [`Self::record`].
+    #[deprecated = "use `record`"]
+    pub fn note(&mut self, event: CoverageEvent) {
+        self.record(event)
     }
 
     /// Counts `times` occurrences.

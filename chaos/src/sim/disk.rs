@@ -43,7 +43,10 @@ impl SimulatedLog {
 
     /// The process ends. Of the unsynced records, none or a random prefix survives.
     pub(super) fn crash(&mut self, rng: &mut Rng) {
-        let count = self.unsynced.iter().take_while(|_| rng.chance_ppm(500_000));
+        let count = self
+            .unsynced
+            .iter()
+            .take_while(|_| rng.bernoulli_ppm(500_000));
         let count = count.count();
         self.write(count);
         self.image = self.on_disk.clone();
@@ -94,12 +97,12 @@ impl Process {
                 log.append(LogRecord::Discard(slot));
             }
         }
-        if !self.rng.chance_ppm(SYNC_PPM) {
+        if !self.rng.bernoulli_ppm(SYNC_PPM) {
             return;
         }
         log.synced = log.position;
         // With the bug, the records reach the disk only when the kernel writes them back.
-        if !self.setup.has(Bug::SyncSkipped) || self.rng.chance_ppm(10_000) {
+        if !self.setup.has(Bug::SyncSkipped) || self.rng.bernoulli_ppm(10_000) {
             log.write(usize::MAX);
         }
         for slot in 0..self.setup.slots {
@@ -134,12 +137,12 @@ impl Versions {
 impl World {
     /// Occasionally stops all nodes at once, even while they recover from the previous power cut. They restart one by one.
     pub(super) fn maybe_cut_power(&mut self) {
-        if !self.setup.has_logs || !self.scheduler.rng().chance_ppm(POWER_CUT_PPM) {
+        if !self.setup.has_logs || !self.scheduler.rng().bernoulli_ppm(POWER_CUT_PPM) {
             return;
         }
         let now = self.net.now();
         self.trace.line(now, None, || "power cut".to_owned());
-        self.coverage.note(CoverageEvent::PowerCut);
+        self.coverage.record(CoverageEvent::PowerCut);
         self.is_power_cut = true;
         for node_index in self.running() {
             self.end(node_index);

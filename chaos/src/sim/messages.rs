@@ -16,7 +16,7 @@ pub(super) enum Msg {
     /// Between members of the consensus.
     Raft(ConsensusMsg<Shared>),
     /// Asks the leader to propose a command.
-    Wish(Shared),
+    Command(Shared),
     TenureRequest(TenureRequest),
     Grant(TenureGrant),
     /// Between replicas of a slot.

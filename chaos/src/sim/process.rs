@@ -185,10 +185,10 @@ impl Process {
                 self.work
                     .push_back(Work::Raft(Input::Message(from, message)));
             }
-            (Msg::Wish(command), _) if self.leads() => self.propose(command, context),
+            (Msg::Command(command), _) if self.leads() => self.propose(command, context),
             (Msg::TenureRequest(tenure_request), _) => {
                 if let Some(granting) = &mut self.granting {
-                    granting.grantor.asked(tenure_request);
+                    granting.grantor.receive(tenure_request);
                     granting
                         .last_requests
                         .insert(tenure_request.holder, context.now_us);
@@ -235,7 +235,7 @@ impl Process {
         if self.leads() {
             self.work.push_back(Work::Raft(Input::Propose(command, 0)));
         } else if let Some(leader) = self.consensus.leader_hint() {
-            context.sends.push((leader, Msg::Wish(command)));
+            context.sends.push((leader, Msg::Command(command)));
         }
     }
 
@@ -252,7 +252,7 @@ impl Process {
             && let Some(leader) = self.consensus.leader_hint()
         {
             self.tenure_requested_us = Some(now_us);
-            let tenure_request = self.holder.ask(now_us, self.consensus.applied_index());
+            let tenure_request = self.holder.request(now_us, self.consensus.applied_index());
             context
                 .sends
                 .push((leader, Msg::TenureRequest(tenure_request)));

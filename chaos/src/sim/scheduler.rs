@@ -21,7 +21,7 @@ pub(super) enum SimAction {
     Pause(NodeIndex),
     Resume(NodeIndex),
     Crash {
-        place: NodeIndex,
+        node_index: NodeIndex,
         is_reboot: bool,
     },
     Start(NodeIndex),
@@ -106,13 +106,13 @@ impl FaultScheduler {
 
     /// Randomly decides whether to start a fault now, and draws it among the running nodes.
     pub(super) fn choose(&mut self, now: Us, running: &[NodeIndex]) -> Option<SimAction> {
-        if !self.rng.chance_ppm(self.rates.fault_ppm) {
+        if !self.rng.bernoulli_ppm(self.rates.fault_ppm) {
             return None;
         }
         let node_index = self.rng.pick(running).copied()?;
         let short_us = self.rng.between(30_000, 400_000);
         let long_us = self.rng.between(300_000, 2_500_000);
-        let end_us = if self.rng.chance_ppm(400_000) {
+        let end_us = if self.rng.bernoulli_ppm(400_000) {
             short_us
         } else {
             long_us
@@ -143,9 +143,9 @@ impl FaultScheduler {
             }
             48..=61 => {
                 self.schedule(end, SimAction::Start(node_index));
-                let is_reboot = self.rng.chance_ppm(400_000);
+                let is_reboot = self.rng.bernoulli_ppm(400_000);
                 SimAction::Crash {
-                    place: node_index,
+                    node_index,
                     is_reboot,
                 }
             }
@@ -161,7 +161,7 @@ impl FaultScheduler {
 
     fn shape(&mut self) -> LinkShape {
         let draw_ppm = |rng: &mut Rng, most| {
-            if rng.chance_ppm(500_000) {
+            if rng.bernoulli_ppm(500_000) {
                 u32::try_from(rng.below(most)).unwrap_or(0)
             } else {
                 0

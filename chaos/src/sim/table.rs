@@ -201,11 +201,7 @@ pub(super) fn start(incarnation: Incarnation, replaces: BootId) -> Command {
 
 pub(super) const fn start_shard(incarnation: Incarnation, boot: BootId) -> Command {
     let shard = SHARD;
-    Command::ShardStart {
-        life: incarnation,
-        shard,
-        boot,
-    }
+    Command::shard_start(incarnation, shard, boot)
 }
 
 pub(super) const fn set_log(incarnation: Incarnation) -> Command {
@@ -213,18 +209,11 @@ pub(super) const fn set_log(incarnation: Incarnation) -> Command {
         id: incarnation.boot,
         is_failing: false,
     });
-    Command::EntryLogSet {
-        life: incarnation,
-        state,
-    }
+    Command::entry_log_set(incarnation, state)
 }
 
 pub(super) fn become_state(node: NodeId, member: &MemberRecord, to: MemberState) -> Command {
-    Command::MemberState {
-        life: incarnation_of(node, member),
-        from: member.state,
-        to,
-    }
+    Command::member_state(incarnation_of(node, member), member.state, to)
 }
 
 /// Builds the command that stages the targets of the slots from 0 on. `nodes` are all nodes of the plan, even those without slots.

@@ -52,7 +52,7 @@ impl Trace {
         }
         let about = match message {
             Msg::Entry { slot, .. } | Msg::Ops { slot, .. } => Some(*slot),
-            Msg::Wish(_) => None,
+            Msg::Command(_) => None,
             _ => return,
         };
         self.line(at, about, || match from {

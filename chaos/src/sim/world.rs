@@ -382,7 +382,7 @@ impl World {
             self.send_all(node_index, context.sends);
             return;
         }
-        self.coverage.note(CoverageEvent::Stall);
+        self.coverage.record(CoverageEvent::Stall);
         self.sleeps += 1;
         let sleep = self.sleeps;
         if let Some(host) = self.host_mut(node_index) {
@@ -401,7 +401,7 @@ impl World {
             return Sleep::default();
         }
         let sleep_ppm = self.scheduler.rates().sleep_ppm;
-        if !self.rng.chance_ppm(sleep_ppm) {
+        if !self.rng.bernoulli_ppm(sleep_ppm) {
             return Sleep::default();
         }
         let for_us = self.rng.between(SLEEP_US_MIN, SLEEP_US_MAX);
@@ -462,7 +462,7 @@ impl World {
                 format!("node {node_index} answered a read without checking its tenure afterwards"),
             )),
             Observation::ParkedRead => {
-                self.coverage.note(CoverageEvent::ParkedRead);
+                self.coverage.record(CoverageEvent::ParkedRead);
                 Ok(())
             }
         }
@@ -502,7 +502,7 @@ impl World {
 
     /// Checks that all tenures from former leaders have expired when a new leader is elected.
     fn check_leader(&mut self, node_index: NodeIndex) -> Result<(), InvariantFailure> {
-        self.coverage.note(CoverageEvent::LeaderChange);
+        self.coverage.record(CoverageEvent::LeaderChange);
         let now = self.net.now();
         let Some(process) = self.process(node_index) else {
             return Ok(());
@@ -617,7 +617,7 @@ impl World {
             _ => None,
         };
         if let Some(event) = event {
-            self.coverage.note(event);
+            self.coverage.record(event);
         }
     }
 

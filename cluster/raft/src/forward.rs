@@ -46,12 +46,14 @@ enum ForwardRequest {
         is_passed_on: bool,
     },
     /// Return whether the receiver is in a cluster. Any node may receive this.
-    Standing,
+    #[serde(rename = "Standing")]
+    JoinStatus,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct ForwardHead {
-    ask: ForwardRequest,
+    #[serde(rename = "ask")]
+    request: ForwardRequest,
     /// How long the caller waits, in milliseconds.
     within_ms: u64,
 }
@@ -63,7 +65,8 @@ enum Reply {
     Outcomes,
     ReadPoint(u64),
     Joined(Box<Joined>),
-    Standing(JoinStatus),
+    #[serde(rename = "Standing")]
+    JoinStatus(JoinStatus),
     Failed(ControlError),
 }
 
@@ -299,18 +302,31 @@ impl Consensus {
     ///
     /// # Errors
     /// The node did not respond in time, or its response is invalid.
-    pub async fn standing(
+    pub async fn join_status(
         &self,
         node: NodeId,
         deadline: Deadline,
     ) -> Result<JoinStatus, ControlError> {
         match self
-            .forward(node, ForwardRequest::Standing, Bytes::new(), deadline)
+            .forward(node, ForwardRequest::JoinStatus, Bytes::new(), deadline)
             .await
         {
-            Ok((Reply::Standing(status), _)) => Ok(status),
+            Ok((Reply::JoinStatus(status), _)) => Ok(status),
             other => Err(failure(other)),
         }
+    }
+
+    /// The earlier name of [`Self::join_status`].
+    ///
+    /// # Errors
+    /// As that method.
+    #[deprecated = "use `join_status`"]
+    pub async fn standing(
+        &self,
+        node: NodeId,
+        deadline: Deadline,
+    ) -> Result<JoinStatus, ControlError> {
+        self.join_status(node, deadline).await
     }
 
     async fn propose_there(
@@ -346,7 +362,7 @@ impl Consensus {
     ) -> Result<(Reply, Bytes), ControlError> {
         let left = self.clock().remaining(deadline).as_millis();
         let head = ForwardHead {
-            ask: request,
+            request,
             within_ms: u64::try_from(left).unwrap_or(u64::MAX),
         };
         let message = PeerMessage::new(Kind::Forward, &head, payload);
@@ -417,7 +433,7 @@ impl Consensus {
         let head: ForwardHead = message.header().map_err(|error| unreadable(&error))?;
         let within_ms = head.within_ms.saturating_sub(RESPONSE_MARGIN_MS);
         let deadline = self.clock().deadline(Duration::from_millis(within_ms));
-        let (reply, payload) = match head.ask {
+        let (reply, payload) = match head.request {
             ForwardRequest::Propose => match rmp_serde::from_slice(&message.payload) {
                 Ok(commands) => match self.propose_here(commands, deadline).await {
                     Ok(outcomes) => match rmp_serde::to_vec(&outcomes) {
@@ -435,9 +451,10 @@ impl Consensus {
                     Bytes::new(),
                 )
             }
-            ForwardRequest::Standing => {
-                (Reply::Standing(self.own_membership_status()), Bytes::new())
-            }
+            ForwardRequest::JoinStatus => (
+                Reply::JoinStatus(self.own_membership_status()),
+                Bytes::new(),
+            ),
             ForwardRequest::Join {
                 about,
                 known,

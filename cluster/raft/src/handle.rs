@@ -337,11 +337,7 @@ impl Consensus {
             }
         }
         self.read_point(deadline).await?;
-        let up = Command::MemberState {
-            life: incarnation,
-            from: MemberState::Joining,
-            to: MemberState::Up,
-        };
+        let up = Command::member_state(incarnation, MemberState::Joining, MemberState::Up);
         let commands = vec![Command::Found(found), Command::MemberJoin(about), up];
         for outcome in self.propose(commands, deadline).await? {
             match outcome {
@@ -397,7 +393,7 @@ impl Consensus {
     /// Returns a non-member that addresses this node as a member under a former disk id. That means this node lost the disk and
     /// created a second cluster instead of rejoining the first. Both clusters serve, and neither sees the other's writes.
     #[must_use]
-    pub fn stranger(&self) -> Option<NodeId> {
+    pub fn foreign_node(&self) -> Option<NodeId> {
         let last_contact = *self.inner.foreign_peer.lock();
         // A leader sends such a message with every heartbeat, until its cluster has forgotten this node.
         let window_us = micros(self.inner.timing.election_max).saturating_mul(10);
@@ -405,6 +401,12 @@ impl Consensus {
         last_contact
             .filter(|(_, at_us)| is_recent(*at_us))
             .map(|(node, _)| node)
+    }
+
+    /// The earlier name of [`Self::foreign_node`].
+    #[deprecated = "use `foreign_node`"]
+    pub fn stranger(&self) -> Option<NodeId> {
+        self.foreign_node()
     }
 
     /// Subscribes to the index of the last log entry that is applied to the view.

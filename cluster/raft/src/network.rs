@@ -251,7 +251,7 @@ impl RaftNetwork<RaftTypes> for RaftClient {
     ) -> Result<VoteResponse<RaftId>, RpcError> {
         let head = VoteHead {
             to: self.target,
-            ask: rpc,
+            request: rpc,
         };
         let message = PeerMessage::new(Kind::RaftVote, &head, Bytes::new());
         let response = self

@@ -110,8 +110,8 @@ impl Inner {
         message: &PeerMessage,
     ) -> Result<PeerMessage, Refused> {
         let head: VoteHead = message.header().map_err(|error| unreadable(&error))?;
-        self.admit(head.to, &head.ask.vote, peer)?;
-        let candidate = head.ask.vote.leader_id().node_id;
+        self.admit(head.to, &head.request.vote, peer)?;
+        let candidate = head.request.vote.leader_id().node_id;
         // Held until openraft has decided, so that the next round sees every vote cast.
         let mut votes = self.votes.lock().await;
         if self.raft.server_metrics().borrow().vote.is_committed() {
@@ -124,7 +124,7 @@ impl Inner {
                 "stand again later",
             ));
         }
-        let done = self.raft.vote(head.ask).await;
+        let done = self.raft.vote(head.request).await;
         let done = done.map_err(|error| stopped(&error))?;
         if done.vote_granted {
             votes.record_grant(candidate, self.client_context.clock.boot_us());
@@ -142,7 +142,7 @@ impl Inner {
     ) {
         let installed = self.install(peer, &first, &mut *stream).await;
         let last = match installed {
-            Ok(vote) => PeerMessage::new(Kind::Answer, &vote, Bytes::new()),
+            Ok(vote) => PeerMessage::response(&vote, Bytes::new()),
             Err(refused) => {
                 tracing::warn!(%peer, %refused, "a received snapshot was rejected");
                 PeerMessage::new(Kind::Refusal, &refused, Bytes::new())

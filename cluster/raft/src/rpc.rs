@@ -47,7 +47,8 @@ enum EntryKind {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct VoteHead {
     pub(super) to: RaftId,
-    pub(super) ask: openraft::raft::VoteRequest<RaftId>,
+    #[serde(rename = "ask")]
+    pub(super) request: openraft::raft::VoteRequest<RaftId>,
 }
 
 /// Header of the first message of a snapshot stream. The file follows in pieces.
@@ -181,7 +182,7 @@ pub(super) fn encode_response(
     header: &impl Serialize,
     payload: Bytes,
 ) -> Result<PeerMessage, Refused> {
-    PeerMessage::new(Kind::Answer, header, payload).map_err(|error| unreadable(&error))
+    PeerMessage::response(header, payload).map_err(|error| unreadable(&error))
 }
 
 /// A refusal.

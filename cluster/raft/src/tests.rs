@@ -128,10 +128,10 @@ fn a_disk_is_measured_before_elections_rely_on_it() {
     let clock = Clock::machine();
     let log = LogStore::open(folder.path(), &Entropy::seeded(1), clock.clone()).unwrap();
     assert!(!log.probe(&clock, Duration::ZERO).unwrap());
-    assert!(log.flush_figures().count() > 0);
-    assert!(log.flush_figures().under_us(500) <= log.flush_figures().under_us(999));
+    assert!(log.flush_stats().count() > 0);
+    assert!(log.flush_stats().under_us(500) <= log.flush_stats().under_us(999));
     println!(
         "{:?}",
-        [500, 990, 999].map(|part| log.flush_figures().under_us(part))
+        [500, 990, 999].map(|part| log.flush_stats().under_us(part))
     );
 }

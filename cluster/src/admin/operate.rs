@@ -434,11 +434,11 @@ impl ClusterHandle {
         if !is_up {
             return true;
         }
-        let command = Command::MemberState {
-            life: reconciler.incarnation(),
-            from: MemberState::Up,
-            to: MemberState::Draining,
-        };
+        let command = Command::member_state(
+            reconciler.incarnation(),
+            MemberState::Up,
+            MemberState::Draining,
+        );
         let deadline = deadline.min(reconciler.clock.deadline(POLL_INTERVAL));
         let proposed = reconciler.consensus.propose(vec![command], deadline).await;
         if let Err(error) = &proposed {
@@ -529,7 +529,7 @@ impl ClusterHandle {
         };
         let boot = boot.ok_or(OperateError::UnknownNode(node))?;
         let incarnation = Incarnation { node, boot };
-        self.commit_command(Command::MemberLeave { life: incarnation }, deadline)
+        self.commit_command(Command::member_leave(incarnation), deadline)
             .await?;
         self.wait_until(|| !self.is_departed_voter(node), deadline)
             .await?;

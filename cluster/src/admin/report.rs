@@ -113,7 +113,7 @@ impl ClusterHandle {
             error: None,
         }];
         if let Some(mesh) = &self.inner.reconciler.mesh {
-            let response = mesh.ask_all(deadline).await;
+            let response = mesh.reports(deadline).await;
             let others = response
                 .into_iter()
                 .filter(|(node, _)| *node != self.node_id());

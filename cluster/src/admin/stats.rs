@@ -82,8 +82,6 @@ impl ClusterHandle {
     /// If the member is not connected, is too old to report statistics, or does not respond in time.
     pub async fn stats_of(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
         let mesh = self.inner.reconciler.mesh.as_ref();
-        mesh.ok_or(ReportError::Absent)?
-            .ask_stats(node, deadline)
-            .await
+        mesh.ok_or(ReportError::Absent)?.stats(node, deadline).await
     }
 }

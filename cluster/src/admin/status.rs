@@ -267,7 +267,7 @@ impl ClusterHandle {
 
     /// Returns a warning if this node has found a peer that belongs to a different cluster; otherwise an empty string.
     fn foreign_cluster_warning(&self) -> String {
-        let foreign_node = self.inner.reconciler.consensus.stranger();
+        let foreign_node = self.inner.reconciler.consensus.foreign_node();
         foreign_node.map_or_else(String::new, |node| {
             format!(
                 "{node} belongs to another cluster, which this node was in before it lost its disk; list members of that \

@@ -173,7 +173,7 @@ async fn read(
         [one] => one.clone(),
         several => Bytes::from(several.concat()),
     };
-    PeerMessage::new(Kind::Answer, &found, payload).map_err(refused)
+    PeerMessage::response(&found, payload).map_err(refused)
 }
 
 impl ClusterHandle {

@@ -142,7 +142,7 @@ impl ClusterHandle {
             });
             let nodes: BTreeSet<NodeId> = listed
                 .iter()
-                .map(|holder| holder.life.node)
+                .map(|holder| holder.node())
                 .chain([me])
                 .collect();
             nodes

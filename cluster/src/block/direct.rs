@@ -77,7 +77,7 @@ impl ClusterHandle {
             let holders = router
                 .other_holders(address)
                 .into_iter()
-                .map(|holder| holder.life.node);
+                .map(|holder| holder.node());
             let holder = holders
                 .filter(|node| router.is_available(*node))
                 .min_by_key(|node| router.parts.layout.standing(*node));

@@ -53,6 +53,16 @@ pub trait BlockLayout: fmt::Debug + Send + Sync + 'static {
     fn changes(&self) -> watch::Receiver<u64>;
 }
 
+impl dyn BlockLayout {
+    pub(super) fn is_up(&self, node: NodeId) -> bool {
+        self.standing(node) == NodeAvailability::Up
+    }
+
+    pub(super) fn is_down(&self, node: NodeId) -> bool {
+        self.standing(node) == NodeAvailability::Down
+    }
+}
+
 /// Maps domains to this node's arenas and back.
 pub trait BlockArenas: fmt::Debug + Send + Sync + 'static {
     /// Returns the arena of a domain's generation; `None` if this node does not have that generation yet, or any more.

@@ -325,7 +325,7 @@ impl BlockReports {
         }
         let mut corrections = self.corrections.lock();
         for _ in 0..CORRECTIONS_PER_BATCH {
-            if batch.room() == 0 {
+            if batch.remaining() == 0 {
                 break;
             }
             let Some(((boot, location), sequence)) = corrections.pop_first() else {
@@ -358,7 +358,7 @@ impl BlockReports {
         let boot = feed.boot;
         if let Some(outstanding) = &mut feed.outstanding {
             let records: usize = outstanding.sections.iter().map(Section::records).sum();
-            if outstanding.retry_at.is_none_or(|at| now < at) || records > batch.room() {
+            if outstanding.retry_at.is_none_or(|at| now < at) || records > batch.remaining() {
                 return;
             }
             outstanding.retry_at = None;
@@ -384,9 +384,9 @@ impl BlockReports {
             telemetry::count(telemetry::INVENTORIES, 1);
         }
         let mut capacity = batch
-            .room()
+            .remaining()
             .saturating_sub(sections.iter().map(Section::records).sum());
-        if batch.room() == 0 {
+        if batch.remaining() == 0 {
             return;
         }
         while sections.len() < SECTIONS_MAX
@@ -437,7 +437,7 @@ impl BlockReports {
                 continue;
             };
             // Use half of the free capacity, to leave space for the shard's own changes meanwhile.
-            let capacity = feed.reporter.room().div_ceil(2);
+            let capacity = feed.reporter.remaining().div_ceil(2);
             let Some(listing) = &mut feed.listing else {
                 continue;
             };

@@ -239,7 +239,7 @@ impl Fetcher {
             .holders
             .iter()
             .filter_map(|holder| {
-                let node = holder.life.node;
+                let node = holder.node();
                 let availability = self.layout.standing(node);
                 let score = xxh3_64_with_seed(want.address.run.as_bytes(), seed ^ low(node));
                 let rank = (availability, holder.form.tier(), score, node);
@@ -248,9 +248,9 @@ impl Fetcher {
             .collect();
         ranked.sort_unstable();
         let mut nodes: Vec<NodeId> = ranked.into_iter().map(|(_, _, _, node)| node).collect();
-        let written_to = want.written_to.filter(|node| {
-            !nodes.contains(node) && self.layout.standing(*node) != NodeAvailability::Down
-        });
+        let written_to = want
+            .written_to
+            .filter(|node| !nodes.contains(node) && !self.layout.is_down(*node));
         nodes.extend(written_to);
         // A node can be listed with a block in memory and on disk.
         let mut seen = BTreeSet::new();
@@ -285,7 +285,7 @@ impl Fetcher {
         let within = self.clock.remaining(deadline).as_millis();
         let request = BlockReadRequest {
             domain: tag,
-            places: pack_addresses(&addresses),
+            addresses: pack_addresses(&addresses),
             codecs: CODECS.to_vec(),
             bytes_max: self.options.frame_bytes_max,
             within_ms: u32::try_from(within).unwrap_or(u32::MAX),
@@ -333,7 +333,7 @@ fn low(node: NodeId) -> u64 {
 fn boots(holders: &[BlockHolder]) -> Vec<(NodeId, BootId)> {
     let holders = holders.iter();
     holders
-        .map(|holder| (holder.life.node, holder.life.boot))
+        .map(|holder| (holder.node(), holder.life.boot))
         .collect()
 }
 
@@ -539,9 +539,9 @@ impl FetchTask {
     /// deadline.
     fn abandon_down_holders(&mut self) {
         let layout = &self.fetcher.layout;
-        let dead = self.open.extract_if(.., |_, open| {
-            layout.standing(open.node) == NodeAvailability::Down
-        });
+        let dead = self
+            .open
+            .extract_if(.., |_, open| layout.is_down(open.node));
         let dead: Vec<_> = dead.map(|(_, open)| open.indices).collect();
         for indices in dead {
             self.clear_in_flight(&indices);
@@ -632,7 +632,7 @@ impl PendingBlock {
         while self.tries < TRIES_MAX {
             let node = self.candidates.pop_front()?;
             self.tries += 1;
-            if self.tries == 1 || layout.standing(node) != NodeAvailability::Down {
+            if self.tries == 1 || !layout.is_down(node) {
                 return Some(node);
             }
         }

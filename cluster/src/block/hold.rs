@@ -73,9 +73,9 @@ impl BlockRouter {
                 .iter()
                 .map(|holder| {
                     (
-                        availability(holder.life.node),
+                        availability(holder.node()),
                         holder.form.tier(),
-                        holder.life.node,
+                        holder.node(),
                     )
                 })
                 .min()
@@ -208,13 +208,13 @@ impl Inner {
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (index, address) in addresses.iter().enumerate() {
             let holders = self.other_holders(address).into_iter();
-            let mut nodes: Vec<NodeId> = holders.map(|holder| holder.life.node).collect();
+            let mut nodes: Vec<NodeId> = holders.map(|holder| holder.node()).collect();
             nodes.extend(self.writer.targets(address.slot()));
             nodes.extend(self.writer.recent_writes(&address.key));
             nodes.sort_unstable();
             nodes.dedup();
             nodes.retain(|node| {
-                let is_down = || self.parts.layout.standing(*node) == NodeAvailability::Down;
+                let is_down = || self.parts.layout.is_down(*node);
                 *node != self.parts.me && !is_down()
             });
             nodes.retain(|node| !also.contains(node));
@@ -261,7 +261,7 @@ impl Inner {
                     let request = ActionRequest {
                         domain: domain.tag,
                         act,
-                        places: pack_addresses(named),
+                        addresses: pack_addresses(named),
                         within_ms: u32::try_from(within).unwrap_or(u32::MAX),
                     };
                     let call = self.writer.call::<CodesResponse>(

@@ -61,7 +61,8 @@ pub(super) struct BlockReadRequest {
     /// The blocks' domain.
     pub(super) domain: DomainTag,
     /// The packed addresses of the blocks.
-    pub(super) places: Packed,
+    #[serde(rename = "places")]
+    pub(super) addresses: Packed,
     /// The codecs that the reader accepts.
     pub(super) codecs: Vec<u8>,
     /// The limit on the response's block bytes, unless a single block is larger.
@@ -83,7 +84,8 @@ pub(super) struct BlockReadResponse {
     /// A packed [`Found`] for each requested block.
     pub(super) found: Packed,
     /// The incarnations of the responder's shards.
-    pub(super) lives: Vec<ShardMark>,
+    #[serde(rename = "lives")]
+    pub(super) incarnations: Vec<ShardMark>,
 }
 
 /// The result of reading one block.
@@ -161,7 +163,8 @@ pub(super) struct ActionRequest {
     /// The action to apply.
     pub(super) act: BlockAction,
     /// The packed addresses of the blocks.
-    pub(super) places: Packed,
+    #[serde(rename = "places")]
+    pub(super) addresses: Packed,
     /// The sender's timeout, in milliseconds.
     pub(super) within_ms: u32,
 }

@@ -279,7 +279,7 @@ impl Inner {
     fn lost(&self, round: &mut Round, now: Now) -> BTreeSet<NodeId> {
         let after_ms = self.parts.options.repair_after_ms;
         let layout = &self.parts.layout;
-        let is_down = |node: &NodeId| layout.standing(*node) == NodeAvailability::Down;
+        let is_down = |node: &NodeId| layout.is_down(*node);
         round.down_since.retain(|node, _| is_down(node));
         let directory = (self.parts.directory)();
         for node in directory.nodes() {

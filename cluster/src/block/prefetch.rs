@@ -64,14 +64,14 @@ impl Inner {
         let me = self.parts.me;
         let directory = (self.parts.directory)();
         let holders = directory.holders(RecordLocation::of(address));
-        if holders.iter().any(|holder| holder.life.node == me) {
+        if holders.iter().any(|holder| holder.node() == me) {
             return PrefetchLocation::Here;
         }
         let readable = holders
             .iter()
             .filter(|holder| CODECS.contains(&holder.form.codec()));
         let rank = |node| (self.parts.layout.standing(node), node);
-        let best = readable.map(|holder| rank(holder.life.node)).min();
+        let best = readable.map(|holder| rank(holder.node())).min();
         let written_to = self.writer.recent_writes(&address.key).map(rank);
         let best = best.or(written_to);
         match best.filter(|(availability, _)| *availability != NodeAvailability::Down) {

@@ -41,7 +41,7 @@ pub enum ReportingMsg {
     /// A batch's outcome. Sent once per batch, and the batches in flight are limited.
     Settled {
         /// The incarnations of the batch's sections.
-        lives: Vec<BootId>,
+        incarnations: Vec<BootId>,
         /// The result of applying the batch, if it is known.
         applied: Option<Applied>,
     },
@@ -113,7 +113,7 @@ impl DirectoryReporting {
                 };
                 telemetry::count(telemetry::BATCHES_FAILED, u64::from(applied.is_none()));
                 let _ = myself.send_message(ReportingMsg::Settled {
-                    lives: incarnations,
+                    incarnations,
                     applied,
                 });
             });
@@ -196,7 +196,7 @@ impl Actor for DirectoryReporting {
                 self.cut(&myself, state);
             }
             ReportingMsg::Settled {
-                lives: incarnations,
+                incarnations,
                 applied,
             } => {
                 state.in_flight = state.in_flight.saturating_sub(1);

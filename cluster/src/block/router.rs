@@ -293,7 +293,7 @@ impl Inner {
         for run in found.runs() {
             let held = found.holders(run).iter().fold(0_u16, |held, holder| {
                 let node = found
-                    .lives()
+                    .incarnations()
                     .get(holder.life)
                     .map(|incarnation| incarnation.node);
                 let is_available = node.is_some_and(|node| self.is_available(node));
@@ -313,7 +313,7 @@ impl Inner {
                 || self
                     .other_holders(address)
                     .iter()
-                    .any(|holder| self.is_available(holder.life.node))
+                    .any(|holder| self.is_available(holder.node()))
         });
         blocks + known.count()
     }
@@ -324,11 +324,11 @@ impl Inner {
     }
 
     pub(super) fn is_writable(&self, node: NodeId) -> bool {
-        self.parts.layout.standing(node) == NodeAvailability::Up
+        self.parts.layout.is_up(node)
     }
 
     pub(super) fn is_available(&self, node: NodeId) -> bool {
-        node == self.parts.me || self.parts.layout.standing(node) != NodeAvailability::Down
+        node == self.parts.me || !self.parts.layout.is_down(node)
     }
 
     /// Returns the other nodes that hold a block, according to the directory.
@@ -336,7 +336,7 @@ impl Inner {
         let directory = (self.parts.directory)();
         let mut holders = directory.holders(RecordLocation::of(address));
         holders.retain(|holder| {
-            holder.life.node != self.parts.me && CODECS.contains(&holder.form.codec())
+            holder.node() != self.parts.me && CODECS.contains(&holder.form.codec())
         });
         holders
     }

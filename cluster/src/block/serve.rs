@@ -162,7 +162,7 @@ impl Inner {
 
     async fn read(&self, request: &PeerMessage) -> Result<PeerMessage, Refused> {
         let header: BlockReadRequest = request.header().map_err(unreadable)?;
-        let addresses = unpack_addresses(&header.places).map_err(|_| malformed_list())?;
+        let addresses = unpack_addresses(&header.addresses).map_err(|_| malformed_list())?;
         // Take the marks before querying the shards, so that a block that appears after this is in a later report.
         let incarnations = self.reports.marks();
         let arena = self.arenas.arena(header.domain);
@@ -208,9 +208,9 @@ impl Inner {
     ) -> Result<PeerMessage, Refused> {
         let response = BlockReadResponse {
             found: pack_found(found),
-            lives: incarnations,
+            incarnations,
         };
-        PeerMessage::new(Kind::Answer, &response, payload).map_err(unreadable)
+        PeerMessage::response(&response, payload).map_err(unreadable)
     }
 
     /// Concatenates the blocks' bytes. A single block is passed on without copying, and stays leased until it is sent. Several are
@@ -273,7 +273,7 @@ impl Inner {
 
     async fn act(&self, request: &PeerMessage) -> Result<PeerMessage, Refused> {
         let header: ActionRequest = request.header().map_err(unreadable)?;
-        let addresses = unpack_addresses(&header.places).map_err(|_| malformed_list())?;
+        let addresses = unpack_addresses(&header.addresses).map_err(|_| malformed_list())?;
         let deadline = self.deadline(header.within_ms);
         let Some(arena) = self.arenas.arena(header.domain) else {
             return codes_response(&vec![Code::Absent; addresses.len()]);
@@ -289,7 +289,7 @@ impl Inner {
             }
             let response = self.probe(&domain, &addresses, turnover, deadline).await;
             let response = response.map_err(|error| busy(&error.to_string()))?;
-            return PeerMessage::new(Kind::Answer, &response, Bytes::new()).map_err(unreadable);
+            return PeerMessage::response(&response, Bytes::new()).map_err(unreadable);
         }
         let done = act_here(&self.cache, &domain, header.act, &addresses, deadline).await;
         let codes = done.unwrap_or_else(|_| vec![Code::Unsure; addresses.len()]);
@@ -464,7 +464,7 @@ fn codes_response(codes: &[Code]) -> Result<PeerMessage, Refused> {
     let response = CodesResponse {
         codes: Code::pack(codes),
     };
-    PeerMessage::new(Kind::Answer, &response, Bytes::new()).map_err(unreadable)
+    PeerMessage::response(&response, Bytes::new()).map_err(unreadable)
 }
 
 /// A concatenated payload, which holds its memory permit until it has been sent.

@@ -135,7 +135,7 @@ impl Inner {
             return false;
         };
         for holder in self.other_holders(address) {
-            let node = holder.life.node;
+            let node = holder.node();
             // A node that holds the previous block is already known to be available.
             let is_up = || depth > 0 && survey.holds(node, depth - 1) || self.is_available(node);
             if !survey.was_probed(node, depth) && is_up() {
@@ -274,7 +274,7 @@ impl Inner {
                 stored_at,
                 turnover,
             },
-            places: pack_addresses(blocks),
+            addresses: pack_addresses(blocks),
             within_ms: u32::try_from(clock.remaining(deadline).as_millis()).unwrap_or(u32::MAX),
         };
         let call = self

@@ -365,7 +365,7 @@ impl Fixture {
         let holders = self.members[A]
             .directory
             .holders(RecordLocation::of(address));
-        holders.into_iter().map(|holder| holder.life.node).collect()
+        holders.into_iter().map(|holder| holder.node()).collect()
     }
 
     /// Waits until `condition` returns true, checking it after each directory change.
@@ -442,7 +442,7 @@ impl Fixture {
                     key: listing.key,
                 };
                 let holders = listing.holders.iter();
-                listed.extend(holders.map(|holder| (location, holder.life.node, holder.life.boot)));
+                listed.extend(holders.map(|holder| (location, holder.node(), holder.life.boot)));
             }
         }
         held == listed

@@ -47,7 +47,7 @@ pub(super) fn check(
     let is_whole = pieces.end().is_ok();
     VerifiedResponse {
         results: results.ok().filter(|_| is_whole).unwrap_or_else(unsure),
-        incarnations: header.lives.clone(),
+        incarnations: header.incarnations.clone(),
     }
 }
 

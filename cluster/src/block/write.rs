@@ -82,7 +82,7 @@ impl Writer {
     /// The nodes that should get a new block of a slot: its first targets that can be written to.
     pub(super) fn targets(&self, slot: u16) -> Vec<NodeId> {
         let mut targets = self.layout.targets(slot);
-        targets.retain(|node| self.layout.standing(*node) == NodeAvailability::Up);
+        targets.retain(|node| self.layout.is_up(*node));
         targets.truncate(self.options.copies.max(1));
         targets
     }
@@ -338,7 +338,7 @@ pub(super) async fn committed(
     loop {
         applied.borrow_and_update();
         let holders = directory().holders(RecordLocation::of(address));
-        let mut here = holders.iter().filter(|holder| holder.life.node == me);
+        let mut here = holders.iter().filter(|holder| holder.node() == me);
         if here.any(|holder| reports.is_present(holder.life.boot)) {
             return;
         }

@@ -159,7 +159,7 @@ impl ReconcilerShared {
             transports.ok_or("this node has no certificates to contact other nodes with")?;
         let node = transports.quic.introduce(address, deadline).await;
         let node = node.map_err(|error| error.to_string())?;
-        let status = self.consensus.standing(node, deadline).await;
+        let status = self.consensus.join_status(node, deadline).await;
         let status = status.map_err(|error| error.to_string())?;
         Ok((node, status))
     }

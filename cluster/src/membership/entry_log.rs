@@ -15,10 +15,7 @@ impl ReconcilerShared {
             ..state
         });
         let incarnation = self.incarnation();
-        let set = Command::EntryLogSet {
-            life: incarnation,
-            state,
-        };
+        let set = Command::entry_log_set(incarnation, state);
         let mut commands = Vec::new();
         if set.since() <= view.version() && view.entry_log(self.me) != state {
             commands.push(set);

@@ -159,11 +159,11 @@ mod tests {
         }));
         for number in [1, 2] {
             apply(join(number));
-            apply(Command::MemberState {
-                life: incarnation(number),
-                from: MemberState::Joining,
-                to: MemberState::Up,
-            });
+            apply(Command::member_state(
+                incarnation(number),
+                MemberState::Joining,
+                MemberState::Up,
+            ));
         }
         let plan: Arc<[NodeId]> = [2, 1].map(|number| incarnation(number).node).into();
         let view = apply(Command::SlotsStage(SlotsStage::new(
@@ -177,10 +177,10 @@ mod tests {
         };
         assert_eq!(targets(&view, SLOT), plan.to_vec());
         assert_eq!(ready(&view), plan.to_vec());
-        let view = apply(Command::NodeDown {
-            life: incarnation(2),
-            changed_index: view.members().get(plan[0]).unwrap().changed_index,
-        });
+        let view = apply(Command::node_down(
+            incarnation(2),
+            view.members().get(plan[0]).unwrap().changed_index,
+        ));
         assert_eq!(targets(&view, SLOT), plan.to_vec());
         assert_eq!(ready(&view), vec![plan[1]]);
         assert!(targets(&view, SLOT + 1).is_empty(), "it is in no plan");

@@ -69,7 +69,7 @@ pub(crate) async fn resolve(advertised: &str) -> Vec<SocketAddr> {
     match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(advertised)).await {
         Ok(Ok(found)) => found.collect(),
         Ok(Err(error)) => {
-            tracing::debug!(told = advertised, %error, "a member's address cannot be resolved");
+            tracing::debug!(advertised, %error, "a member's address cannot be resolved");
             Vec::new()
         }
         Err(_) => Vec::new(),

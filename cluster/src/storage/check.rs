@@ -59,7 +59,7 @@ pub(crate) fn load(
     } else if marker.read().is_some_and(|id| Some(id) != image.id(member)) {
         return Err(StorageError::Missing);
     } else if damage.repaired > 0 {
-        tracing::warn!(places = damage.repaired, "repaired the entry log");
+        tracing::warn!(repairs = damage.repaired, "repaired the entry log");
     }
     let is_named = member.is_some() || check_domains(plan, disk, &image, now)?;
     let id = image.id(member).filter(|_| is_named);

@@ -234,7 +234,7 @@ impl Mesh {
     }
 
     /// Requests the reports of this node and of all nodes of [`Mesh::set_peers`] concurrently, and returns them in id order.
-    pub async fn ask_all(&self, deadline: Deadline) -> Vec<(NodeId, Result<Bytes, ReportError>)> {
+    pub async fn reports(&self, deadline: Deadline) -> Vec<(NodeId, Result<Bytes, ReportError>)> {
         let me = self.shared.plan.node;
         let mut nodes: Vec<NodeId> = self.shared.peers.borrow().to_vec();
         nodes.push(me);
@@ -244,19 +244,34 @@ impl Mesh {
             let report = if node == me {
                 Ok((self.shared.plan.reporter)())
             } else {
-                self.ask(node, deadline).await
+                self.report(node, deadline).await
             };
             (node, report)
         });
         join_all(requests).await
     }
 
+    /// The earlier name of [`Self::reports`].
+    #[deprecated = "use `reports`"]
+    pub async fn ask_all(&self, deadline: Deadline) -> Vec<(NodeId, Result<Bytes, ReportError>)> {
+        self.reports(deadline).await
+    }
+
     /// Requests one node's report.
     ///
     /// # Errors
     /// If the node is not present or does not respond in time.
-    pub async fn ask(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
+    pub async fn report(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
         self.call(node, self.shared.group(node), deadline).await
+    }
+
+    /// The earlier name of [`Self::report`].
+    ///
+    /// # Errors
+    /// As that method.
+    #[deprecated = "use `report`"]
+    pub async fn ask(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
+        self.report(node, deadline).await
     }
 
     /// Serves other nodes' [`Mesh::ask_stats`] for as long as `reporter` exists.
@@ -268,9 +283,18 @@ impl Mesh {
     ///
     /// # Errors
     /// As [`Mesh::ask`]. A node that is too old to report statistics is absent.
-    pub async fn ask_stats(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
+    pub async fn stats(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
         self.call(node, self.shared.stats_group(node), deadline)
             .await
+    }
+
+    /// The earlier name of [`Self::stats`].
+    ///
+    /// # Errors
+    /// As that method.
+    #[deprecated = "use `stats`"]
+    pub async fn ask_stats(&self, node: NodeId, deadline: Deadline) -> Result<Bytes, ReportError> {
+        self.stats(node, deadline).await
     }
 
     async fn call(

@@ -155,7 +155,7 @@ impl Webhooks {
         let registry = Registry::new(cluster, node.clock());
         let environment = (node.clock().clone(), node.entropy().clone());
         // Without the audit log, because a stopping node waits until all handles of that log are dropped.
-        let access = access.clone().told(Audit::default());
+        let access = access.clone().with_audit(Audit::default());
         let clients = (outbound.clone(), access);
         let worker: Arc<dyn Work> =
             Arc::new(DeliveryWorker::new(clients, registry.clone(), environment));

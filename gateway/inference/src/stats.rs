@@ -173,12 +173,18 @@ impl StatsSnapshot {
 
     /// Whether every check holds.
     pub fn ready(&self) -> bool {
-        self.standing() == ReadinessStatus::Ready
+        self.readiness() == ReadinessStatus::Ready
     }
 
     /// Returns the node's readiness status.
-    pub fn standing(&self) -> ReadinessStatus {
+    pub fn readiness(&self) -> ReadinessStatus {
         ReadinessStatus::of(&self.checks, self.draining)
+    }
+
+    /// The earlier name of [`Self::readiness`].
+    #[deprecated = "use `readiness`"]
+    pub fn standing(&self) -> ReadinessStatus {
+        self.readiness()
     }
 
     /// Returns the statistics summed over all shards.

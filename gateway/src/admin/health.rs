@@ -169,7 +169,7 @@ async fn readyz(
     RawQuery(query): RawQuery,
 ) -> (StatusCode, Json<Readiness>) {
     let stats = StatsSnapshot::gather(&state.stats).await;
-    let readiness = stats.standing();
+    let readiness = stats.readiness();
     let ready = readiness == ReadinessStatus::Ready;
     let is_verbose =
         |part: &str| part == "verbose" || part.starts_with("verbose=") && part != "verbose=false";

@@ -74,7 +74,8 @@ pub(super) struct TestResponse {
     /// How many at once.
     concurrent: u32,
     /// Successful requests.
-    answered: u64,
+    #[serde(rename = "answered")]
+    succeeded: u64,
     /// Failed requests.
     errors: u64,
     /// The stable code of the first error.
@@ -225,7 +226,7 @@ impl Tally {
             success: self.errors == 0,
             iterations: body.iterations,
             concurrent: body.concurrent,
-            answered: self.succeeded,
+            succeeded: self.succeeded,
             errors: self.errors,
             first_error: self.first_error,
             response_hits: self.response_hits,

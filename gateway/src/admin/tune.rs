@@ -163,7 +163,7 @@ async fn policy_set(
         )
     })?;
     let blocks = state.cluster.set_policy(policy, deadline).await?;
-    let policy = policy.recipe().name;
+    let policy = policy.descriptor().name;
     tracing::info!(policy, blocks, "the eviction policy was changed");
     Ok(JsonResponse(PolicyChanged { policy, blocks }))
 }

@@ -46,6 +46,12 @@ pub(crate) fn settings() -> Settings {
     settings
 }
 
+/// Allows so many wrong credentials, at a rate so slow that the bucket does not refill during a test.
+pub(crate) fn limit_failed_attempts(settings: &mut Settings, requests: u32) {
+    let window = Duration::from_secs(86_400);
+    settings.limits.proof_rate = Rate { requests, window };
+}
+
 /// As [`settings`], plus the built-in services, each with its own listener on a free port.
 pub(crate) fn settings_with_services(profiles: Option<&Path>) -> Settings {
     let flag = |key: &str, value: &str| FlagValue {

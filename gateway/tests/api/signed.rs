@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use aws_lc_rs::{digest, hmac};
 use reqwest::{Method, RequestBuilder};
-use ultrakv_config::Rate;
 
-use crate::fixture::{Fixture, failure, send, settings};
+use crate::fixture::{Fixture, failure, limit_failed_attempts, send, settings};
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 const PATH: &str = "/v1/kv/entries/a?class=cached";
@@ -18,10 +17,7 @@ async fn fixture(forgeries_max: u32) -> Fixture {
     fs::write(&file, format!("robot left:write {SECRET}\n")).expect("written");
     let mut settings = settings();
     settings.auth.signer_file = Some(file);
-    settings.limits.proof_rate = Rate {
-        requests: forgeries_max,
-        window: Duration::from_secs(86_400),
-    };
+    limit_failed_attempts(&mut settings, forgeries_max);
     Fixture::open(settings).await
 }
 

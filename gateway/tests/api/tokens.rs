@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json as body};
-use ultrakv_config::{Rate, Settings};
+use ultrakv_config::Settings;
 
 use crate::fixture::{
-    Fixture, failure, json, retry_while_unavailable, send, settings, settings_with_services,
+    Fixture, failure, json, limit_failed_attempts, retry_while_unavailable, send, settings,
+    settings_with_services,
 };
 
 pub(crate) const ADMIN: &str = "admin-token-0123456789";
@@ -128,11 +129,7 @@ async fn invalid_token_request_is_refused_with_its_field() {
 #[tokio::test]
 async fn token_guessing_is_throttled_and_verified_tokens_keep_working() {
     let mut settings = settings();
-    // A rate so slow that the bucket does not refill during the test.
-    settings.limits.proof_rate = Rate {
-        requests: 3,
-        window: Duration::from_secs(86_400),
-    };
+    limit_failed_attempts(&mut settings, 3);
     let fixture = locked_with(settings).await;
     let sent = body!({"name": "ci", "scopes": ["default:read"]});
     let (_, made) = json(create(&fixture, &sent)).await;

@@ -194,7 +194,7 @@ async fn a_chain_longer_than_the_cache_keeps_its_head_under_every_policy() {
     for policy in ultrakv_cache::PolicyKind::all() {
         let mut settings = settings();
         (settings.cache.bytes_max, settings.cache.entry_bytes_max) = (2 << 20, 0);
-        settings.cache.policy = Some(policy.recipe().name.to_owned());
+        settings.cache.policy = Some(policy.descriptor().name.to_owned());
         let fixture = Fixture::open(settings).await;
         let names: Vec<String> = (0..300).map(|depth| depth.to_string()).collect();
         let (block, mut parent, mut body) = (payload(5, 16 << 10), "", Vec::new());

@@ -337,14 +337,14 @@ async fn a_webhook_ends_with_the_token_that_it_was_registered_with() {
         assert!(response.status().is_success(), "{}", response.status());
         response.json::<Value>().await.expect("JSON")
     };
-    let guest = body!({"name": "guest", "scopes": ["bul:write"]});
-    let (_, guest) = json(admin(Method::POST, "/v1/tokens").json(&guest)).await;
+    let partner = body!({"name": "guest", "scopes": ["bul:write"]});
+    let (_, partner) = json(admin(Method::POST, "/v1/tokens").json(&partner)).await;
     let (_, targets) = json(admin(Method::GET, "/v1/outbound")).await;
     let url = targets["targets"][0]["url"].as_str().expect("a URL");
     let wanted = body!({
         "url": format!("{url}/guest"), "events": ["task.completed"], "secret": "webhook-secret",
     });
-    let token = guest["token"].as_str().expect("a token");
+    let token = partner["token"].as_str().expect("a token");
     let made = bul(token, "/webhooks", &wanted).await;
     let (status, _) = json(admin(Method::DELETE, "/v1/tokens/guest")).await;
     assert_eq!(status, 200);

@@ -37,7 +37,7 @@ pub struct AttentionResult {
 
 impl Attention<'_> {
     /// Computes the attention of one query over all tokens.
-    pub fn answer(&self, query: &[f32]) -> AttentionResult {
+    pub fn attend(&self, query: &[f32]) -> AttentionResult {
         let scale = 1.0 / (self.dims as f32).sqrt();
         let logits: Vec<f32> = self
             .keys
@@ -59,6 +59,12 @@ impl Attention<'_> {
             weights,
             output,
         }
+    }
+
+    /// The earlier name of [`Self::attend`].
+    #[deprecated = "use `attend`"]
+    pub fn answer(&self, query: &[f32]) -> AttentionResult {
+        self.attend(query)
     }
 }
 
@@ -189,7 +195,7 @@ mod tests {
             values: &[1.0, 0.0, 0.0, 1.0],
             dims: 2,
         };
-        let result = attention.answer(&[2.0_f32.sqrt(), 0.0]);
+        let result = attention.attend(&[2.0_f32.sqrt(), 0.0]);
         let share = 2.0_f32.exp() / (2.0_f32.exp() + 1.0);
         assert!(
             (result.output[0] - share).abs() < 1e-6

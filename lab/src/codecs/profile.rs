@@ -263,7 +263,7 @@ fn queries(
         let weights = few.chunks_exact(dims).map(|aim| {
             let query: Vec<f32> = aim.iter().map(|x| x * gain).collect();
             attention
-                .answer(&query)
+                .attend(&query)
                 .weights
                 .into_iter()
                 .fold(0.0, f32::max)
@@ -313,7 +313,7 @@ mod tests {
             for head in 0..SHAPE.heads {
                 let attention = sample.head(head, &sample.keys, &sample.values);
                 for query in sample.queries_of(head) {
-                    let weights = attention.answer(query).weights;
+                    let weights = attention.attend(query).weights;
                     entropy -= weights
                         .iter()
                         .filter(|w| **w > 0.0)

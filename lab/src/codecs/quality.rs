@@ -49,7 +49,7 @@ pub fn exact_results(sample: &Sample) -> Vec<Vec<AttentionResult>> {
             let attention = sample.head(head, &sample.keys, &sample.values);
             sample
                 .queries_of(head)
-                .map(|query| attention.answer(query))
+                .map(|query| attention.attend(query))
                 .collect()
         })
         .collect()
@@ -121,7 +121,7 @@ pub fn compare(
             let attention = sample.head(head, keys, values);
             let mut comparison = Comparison::default();
             for (query, exact) in sample.queries_of(head).zip(exact) {
-                comparison.add(exact, &attention.answer(query));
+                comparison.add(exact, &attention.attend(query));
             }
             comparison
         })

@@ -1,4 +1,4 @@
-//! Reads a label, such as a sentiment, from a model's answer.
+//! Reads a label, such as a sentiment, from a model's response.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,21 @@ const LEAD_WORDS: &str = "the this it its it's text message review sentiment ton
 /// The label that an answer names, if it names exactly one, and neither negates nor questions it. `labels` maps each label to its
 /// other spellings.
 #[must_use]
-pub fn named_label<'a>(answer: &str, labels: &'a BTreeMap<String, Vec<String>>) -> Option<&'a str> {
-    let answer_words = spaced(answer);
+pub fn named_label<'a>(
+    response: &str,
+    labels: &'a BTreeMap<String, Vec<String>>,
+) -> Option<&'a str> {
+    let response_words = spaced(response);
     let mut named = labels.iter().filter_map(|(label, others)| {
         let spellings = others.iter().chain([label]);
-        let positions = spellings.filter_map(|spelling| answer_words.find(&spaced(spelling)));
+        let positions = spellings.filter_map(|spelling| response_words.find(&spaced(spelling)));
         Some((label.as_str(), positions.min()?))
     });
     let (label, position) = named.next()?;
-    let mut before = answer_words.get(..position)?.split(' ');
+    let mut before = response_words.get(..position)?.split(' ');
     let may_be_negated =
         before.any(|word| !word.is_empty() && !LEAD_WORDS.split(' ').any(|lead| lead == word));
-    (named.next().is_none() && !may_be_negated && !answer.contains('?')).then_some(label)
+    (named.next().is_none() && !may_be_negated && !response.contains('?')).then_some(label)
 }
 
 /// A text's words in plain lower case, each between spaces, so that only whole words match.
@@ -38,13 +41,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_answer_that_names_one_label_is_that_label() {
+    fn only_a_response_that_names_one_label_is_that_label() {
         let labels = BTreeMap::from([
             ("positive".to_owned(), vec!["positivo".to_owned()]),
             ("negative".to_owned(), Vec::new()),
             ("not_sure".to_owned(), Vec::new()),
         ]);
-        for (answer, expected) in [
+        for (response, expected) in [
             (" Negative\n", Some("negative")),
             ("The text is **positive**.", Some("positive")),
             ("Es POSITIVO.", Some("positive")),
@@ -61,7 +64,7 @@ mod tests {
             ("she had b", None),
             ("", None),
         ] {
-            assert_eq!(named_label(answer, &labels), expected, "{answer}");
+            assert_eq!(named_label(response, &labels), expected, "{response}");
         }
     }
 }

@@ -27,7 +27,8 @@ pub struct Signature {
     width_words: usize,
     seed: u64,
     shingles: usize,
-    places: Vec<u64>,
+    #[serde(rename = "places")]
+    minima: Vec<u64>,
 }
 
 impl Signature {
@@ -65,7 +66,7 @@ impl Signature {
             width_words: width.words(),
             seed,
             shingles: shingles.distinct(),
-            places: minima,
+            minima,
         }
     }
 
@@ -74,8 +75,8 @@ impl Signature {
     /// # Errors
     /// [`AnalysisError::OtherSignature`] where widths, seeds or lengths differ.
     pub fn similarity(&self, other: &Self) -> Result<Estimate, AnalysisError> {
-        if (self.width_words, self.seed, self.places.len())
-            != (other.width_words, other.seed, other.places.len())
+        if (self.width_words, self.seed, self.minima.len())
+            != (other.width_words, other.seed, other.minima.len())
         {
             return Err(AnalysisError::OtherSignature);
         }
@@ -85,12 +86,12 @@ impl Signature {
                 standard_error: 0.0,
             });
         }
-        let pairs = self.places.iter().zip(&other.places);
+        let pairs = self.minima.iter().zip(&other.minima);
         let agree = pairs.filter(|(mine, theirs)| mine == theirs).count();
-        let value = share(agree, self.places.len());
+        let value = share(agree, self.minima.len());
         Ok(Estimate {
             value,
-            standard_error: (value * (1.0 - value) / real(self.places.len().max(1))).sqrt(),
+            standard_error: (value * (1.0 - value) / real(self.minima.len().max(1))).sqrt(),
         })
     }
 }

@@ -237,7 +237,7 @@ pub struct Document {
     pub(crate) colour: Colour,
     pub(crate) sections: Vec<Section>,
     #[serde(skip)]
-    pub(crate) notes: ParseStats,
+    pub(crate) parse_stats: ParseStats,
 }
 
 impl Document {
@@ -286,7 +286,7 @@ impl Document {
             footer: short(&source.branding.footer, "the footer", TITLE_CHARACTERS_MAX)?,
             colour,
             sections,
-            notes: parse_stats,
+            parse_stats,
         })
     }
 

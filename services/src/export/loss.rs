@@ -11,7 +11,7 @@ const NAMED_MAX: usize = 8;
 /// affected items.
 #[must_use]
 pub fn warnings(document: &Document, format: Format, language: OutputLanguage) -> Vec<String> {
-    let stats = document.notes;
+    let stats = document.parse_stats;
     let count = |count: usize| (count > 0).then(|| count.to_string());
     let losses = [
         (

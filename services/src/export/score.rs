@@ -161,7 +161,7 @@ fn structure(document: &Document, sheet: &mut Sheet) {
         [0.0, 0.5 * part(empty), 0.0, 0.0],
     );
     sheet.penalize(
-        document.notes.levels_skipped > 0,
+        document.parse_stats.levels_skipped > 0,
         Fault::HeadingSkipsLevel,
         [0.2, 0.0, 0.2, 0.0],
     );
@@ -187,7 +187,7 @@ fn structure(document: &Document, sheet: &mut Sheet) {
     let wall = sections.iter().any(|section| is_wall(&section.blocks));
     sheet.penalize(wall, Fault::WallOfText, [0.2, 0.0, 0.0, 0.0]);
     sheet.penalize(
-        document.notes.html > 0,
+        document.parse_stats.html > 0,
         Fault::HtmlShownAsText,
         [0.2, 0.0, 0.0, 0.0],
     );
@@ -234,7 +234,7 @@ fn report(text: &str) -> Option<QualityReport> {
 }
 
 fn access(document: &Document, sheet: &mut Sheet) {
-    let stats = document.notes;
+    let stats = document.parse_stats;
     sheet.penalize(
         stats.pictures_undescribed > 0,
         Fault::PictureWithoutDescription,

@@ -219,8 +219,10 @@ pub struct Run {
     pub(super) outputs: BTreeMap<String, Value>,
     pub(super) outputs_bytes: usize,
     pub(super) records: BTreeMap<String, Record>,
-    pub(super) strands: BTreeMap<u32, Branch>,
-    pub(super) next_strand: u32,
+    #[serde(rename = "strands")]
+    pub(super) branches: BTreeMap<u32, Branch>,
+    #[serde(rename = "next_strand")]
+    pub(super) next_branch: u32,
     pub(super) next_ticket: u64,
     pub(super) executions: u32,
     pub(super) settled: usize,
@@ -245,8 +247,8 @@ impl Run {
             outputs: BTreeMap::new(),
             outputs_bytes: 0,
             records: BTreeMap::new(),
-            strands: BTreeMap::new(),
-            next_strand: 0,
+            branches: BTreeMap::new(),
+            next_branch: 0,
             next_ticket: 1,
             executions: 0,
             settled: 0,
@@ -306,7 +308,7 @@ impl Run {
     #[must_use]
     pub fn next_wake_ms(&self) -> Option<u64> {
         let waits = self
-            .strands
+            .branches
             .values()
             .filter_map(|branch| match &branch.wait {
                 Wait::Step { deadline_ms, .. } => Some(*deadline_ms),
@@ -320,7 +322,7 @@ impl Run {
     #[must_use]
     pub fn at_work(&self) -> Vec<(u64, &str)> {
         let waits = self
-            .strands
+            .branches
             .values()
             .filter_map(|branch| match &branch.wait {
                 Wait::Step { ticket, step, .. } => Some((*ticket, step.as_str())),
@@ -332,7 +334,7 @@ impl Run {
     /// The steps that are running or may still run.
     pub(super) fn remaining_steps(&self) -> BTreeSet<&str> {
         let mut found = BTreeSet::new();
-        for branch in self.strands.values() {
+        for branch in self.branches.values() {
             match &branch.wait {
                 Wait::Turn => {}
                 Wait::Step { step, .. } | Wait::Retry { step, .. } | Wait::Join { step, .. } => {

@@ -113,7 +113,7 @@ impl<'r> Transition<'r> {
             }
             Event::Cancel => self.end(Status::Cancelled),
             Event::Adopt => {
-                for branch in self.run.strands.values_mut() {
+                for branch in self.run.branches.values_mut() {
                     if let Wait::Step { step, attempt, .. } = &branch.wait {
                         branch.wait = Wait::Retry {
                             step: step.clone(),
@@ -141,12 +141,12 @@ impl<'r> Transition<'r> {
             frames: vec![Frame::Queue(steps)],
             wait: Wait::Turn,
         };
-        self.run.strands.insert(self.run.next_strand, branch);
-        self.run.next_strand += 1;
+        self.run.branches.insert(self.run.next_branch, branch);
+        self.run.next_branch += 1;
     }
 
     fn branch_of(&self, wanted: u64) -> Option<u32> {
-        let mut branches = self.run.strands.iter();
+        let mut branches = self.run.branches.iter();
         branches.find_map(|(id, branch)| {
             matches!(branch.wait, Wait::Step { ticket, .. } if ticket == wanted).then_some(*id)
         })
@@ -161,7 +161,7 @@ impl<'r> Transition<'r> {
             return Ok(());
         };
         let Some(Wait::Step { step, .. }) =
-            self.run.strands.get(&id).map(|branch| branch.wait.clone())
+            self.run.branches.get(&id).map(|branch| branch.wait.clone())
         else {
             return Ok(());
         };
@@ -199,7 +199,7 @@ impl<'r> Transition<'r> {
             .workflow
             .step(step)
             .map(|(source, _)| source.next_steps.clone());
-        if let Some(branch) = self.run.strands.get_mut(&id) {
+        if let Some(branch) = self.run.branches.get_mut(&id) {
             branch.wait = Wait::Turn;
             branch
                 .frames
@@ -216,7 +216,7 @@ impl<'r> Transition<'r> {
         may_retry: bool,
     ) -> Result<(), RunFailure> {
         let Some(Wait::Step { step, attempt, .. }) =
-            self.run.strands.get(&id).map(|branch| branch.wait.clone())
+            self.run.branches.get(&id).map(|branch| branch.wait.clone())
         else {
             return Ok(());
         };
@@ -231,7 +231,7 @@ impl<'r> Transition<'r> {
         record.error = Some(reason.clone());
         let wait_ms = (1000_u64 << (attempt - 1).min(16)).min(BACKOFF_MS_MAX);
         let at_ms = self.now_ms.saturating_add(wait_ms);
-        match self.run.strands.get_mut(&id) {
+        match self.run.branches.get_mut(&id) {
             Some(branch) if may_retry && attempt <= retries => {
                 branch.wait = Wait::Retry {
                     step,
@@ -256,7 +256,7 @@ impl<'r> Transition<'r> {
     fn time_out(&mut self) -> Result<(), RunFailure> {
         let late: Vec<(u32, u64)> = self
             .run
-            .strands
+            .branches
             .iter()
             .filter_map(|(id, branch)| match branch.wait {
                 Wait::Step {
@@ -294,7 +294,7 @@ impl<'r> Transition<'r> {
         self.effects
             .extend(running.into_iter().map(|ticket| Effect::Stop { ticket }));
         self.effects.push(Effect::Ended { status });
-        self.run.strands.clear();
+        self.run.branches.clear();
         self.run.status = status;
     }
 }

@@ -231,18 +231,18 @@ impl Member {
         }
         let mut commands = Vec::new();
         for (shard, simulated) in (0_u16..).zip(&self.shards) {
-            commands.push(Command::ShardStart {
-                life: self.incarnation,
+            commands.push(Command::shard_start(
+                self.incarnation,
                 shard,
-                boot: simulated.boot,
-            });
+                simulated.boot,
+            ));
         }
         if self.arguments_number != 1 {
-            commands.push(Command::MemberState {
-                life: self.incarnation,
-                from: MemberState::Joining,
-                to: MemberState::Up,
-            });
+            commands.push(Command::member_state(
+                self.incarnation,
+                MemberState::Joining,
+                MemberState::Up,
+            ));
         }
         for outcome in self.consensus.propose(commands, deadline).await? {
             ensure!(outcome.is_applied(), "{outcome:?}");

@@ -94,16 +94,16 @@ impl Shard {
     fn add(&mut self) -> Result<Change> {
         let block = self.next;
         self.next += 1;
-        Ok(Change::Add {
-            place: self.location(block),
-            form: Form::new(Tier::Host, 0).context("invalid block form")?,
-        })
+        Ok(Change::added(
+            self.location(block),
+            Form::new(Tier::Host, 0).context("invalid block form")?,
+        ))
     }
 
     fn remove(&mut self) -> Change {
         let location = self.location(self.oldest);
         self.oldest += 1;
-        Change::Remove { place: location }
+        Change::removed(location)
     }
 
     /// Proposes one report, retrying until its outcome is known. Returns the number of failed attempts.

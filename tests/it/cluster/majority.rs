@@ -4,7 +4,7 @@ use super::*;
 
 /// A single node can serve its own blocks; entries and metadata changes need a majority.
 #[test]
-fn without_a_majority_a_node_says_so_and_serves_blocks_alone() {
+fn without_a_majority_a_node_reports_it_and_serves_blocks_alone() {
     let _lock = cluster_lock();
     let options = Options::default().patient().set("cluster.block_copies=3");
     let mut cluster = TestCluster::start(3, options).expect("a cluster");
@@ -96,7 +96,7 @@ fn job_continues_when_its_leader_is_lost() {
     let admin = cluster.process(queried).expect("a node").admin();
     let path = format!("/v1/nodes/{drained_id}/drain");
     let job = admin
-        .ask("POST", &path, &json!({ "leave": false }))
+        .call_json("POST", &path, &json!({ "leave": false }))
         .expect("a job");
     let id = job["id"].as_str().expect("an id").to_owned();
     let node = cluster.process_mut(leader).expect("a node");

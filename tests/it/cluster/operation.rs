@@ -165,7 +165,7 @@ fn one_node_replaces_another_through_the_command_line() {
     ];
     for (old, way_out) in ways.into_iter().enumerate() {
         let new = cluster.add_waiting().expect("a node");
-        let seed = cluster.process(old).expect("a node").seat().cluster;
+        let seed = cluster.process(old).expect("a node").endpoint().cluster;
         let join = ["node", "join", &one, &two, &seed.to_string(), "--wait"];
         let job = Operator::at(&cluster, new).json(&join);
         assert_eq!(job["state"], "done", "{job}");

@@ -60,7 +60,7 @@ fn send(client: &HttpClient, text: &str, max_length: u32) -> TcpStream {
 /// Blocks that a node holds.
 fn blocks(cluster: &TestCluster, at: usize) -> u64 {
     let admin = cluster.process(at).expect("a node").admin();
-    let response = admin.ask("GET", "/v1/policy?next=0", &Value::Null);
+    let response = admin.call_json("GET", "/v1/policy?next=0", &Value::Null);
     let response = response.expect("an answer");
     let shards = response["shards"].as_array().expect("shards").iter();
     shards
@@ -71,7 +71,7 @@ fn blocks(cluster: &TestCluster, at: usize) -> u64 {
 /// Checks that a node's prefetch counter `counter` for arrived requests is above zero.
 fn ensure_counted(cluster: &TestCluster, at: usize, counter: &str) -> anyhow::Result<()> {
     let admin = cluster.process(at)?.admin();
-    let response = admin.ask("GET", "/v1/prefetch", &Value::Null)?;
+    let response = admin.call_json("GET", "/v1/prefetch", &Value::Null)?;
     anyhow::ensure!(
         response["arrival"][counter].as_u64() > Some(0),
         "{response}"

@@ -71,7 +71,9 @@ fn a_workflow_goes_on_where_its_killed_node_left_it(cluster: &mut TestCluster) {
         let workflow = json!({"name": "Long", "steps": [step(1), step(2), step(3), step(4)]});
         let client = agents(cluster, 0);
         let post = |path: &str, body: &Value| {
-            let result = cluster.wait(path, SETTLES_WITHIN, |_| client.ask("POST", path, body));
+            let result = cluster.wait(path, SETTLES_WITHIN, |_| {
+                client.call_json("POST", path, body)
+            });
             result.expect("an answer")
         };
         let stored = post("/workflows", &workflow);

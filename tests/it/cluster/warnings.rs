@@ -27,7 +27,9 @@ fn renew(cluster: &TestCluster, days: &str, warns: bool) {
     assert!(output.out.contains(cluster.id(0).expect("an id")));
     let admin = process.admin();
     eventually("the node uses the new certificate", || {
-        let ready = admin.ask("GET", "/readyz?verbose", &Value::Null).ok()?;
+        let ready = admin
+            .call_json("GET", "/readyz?verbose", &Value::Null)
+            .ok()?;
         let mut warnings = ready["warnings"].as_array()?.iter();
         let has_warning = warnings.any(|warning| warning["code"] == "certs_expiring");
         (has_warning == warns).then_some(())
@@ -62,7 +64,7 @@ async fn delayed_endpoint() -> NodeEndpoint {
     let mut endpoint = NodeEndpoint::loopback().expect("a seat");
     let relay = Arc::new(UdpSocket::bind("127.0.0.1:0").await.expect("a port"));
     endpoint.cluster = relay.local_addr().expect("an address");
-    let node: SocketAddr = endpoint.door(CLUSTER_PORT);
+    let node: SocketAddr = endpoint.address(CLUSTER_PORT);
     tokio::spawn(async move {
         let (mut buffer, mut peer) = (vec![0; 1 << 16], node);
         while let Ok((length, from)) = relay.recv_from(&mut buffer).await {
@@ -91,7 +93,7 @@ fn a_long_round_trip_is_logged_with_its_cure_by_the_leader_and_the_joining_node(
         ..Options::default().patient()
     };
     let mut cluster = TestCluster::start(1, options).expect("a cluster");
-    let joining = cluster.place().expect("a second node");
+    let joining = cluster.prepare().expect("a second node");
     let process = cluster.process_mut(joining).expect("a node");
     process.spawn().expect("started");
     for at in [0, joining] {

@@ -115,7 +115,7 @@ impl Decoder {
     }
 
     /// Returns the buffer to append the stream's next bytes to, with spare capacity for the expected frame.
-    pub fn room(&mut self) -> &mut BytesMut {
+    pub fn buffer_mut(&mut self) -> &mut BytesMut {
         let wanted = self
             .prelude
             .map_or(READ_AHEAD_BYTES, |prelude| prelude.frame_bytes());
@@ -123,6 +123,12 @@ impl Decoder {
         let missing = wanted.saturating_sub(self.buffer.len()).max(1);
         self.buffer.reserve(missing);
         &mut self.buffer
+    }
+
+    /// The earlier name of [`Self::buffer_mut`].
+    #[deprecated = "use `buffer_mut`"]
+    pub fn room(&mut self) -> &mut BytesMut {
+        self.buffer_mut()
     }
 
     /// Copies `bytes` into the buffer, unless the stream has failed.

@@ -1,6 +1,6 @@
 //! Frame kinds. The header type of each kind is defined by its user.
 
-/// A frame's type, which determines its header.
+/// A frame's type, which determines its header. The order of the variants gives their numbers on the wire, so add new ones last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
     /// The first frame of a connection that stays open for many requests.
@@ -57,24 +57,9 @@ impl Kind {
 
     /// The number on the wire; a number once given is never given to another kind.
     #[must_use]
+    #[expect(clippy::as_conversions, reason = "the discriminant of a small enum")]
     pub const fn number(self) -> u16 {
-        match self {
-            Self::Hello => 1,
-            Self::RaftAppend => 2,
-            Self::RaftVote => 3,
-            Self::RaftSnapshot => 4,
-            Self::Forward => 5,
-            Self::BlockRead => 6,
-            Self::BlockWrite => 7,
-            Self::Answer => 8,
-            Self::Refusal => 9,
-            Self::Tenure => 10,
-            Self::Entry => 11,
-            Self::EntryNote => 12,
-            Self::BlockAsk => 13,
-            Self::Mesh => 14,
-            Self::Rate => 15,
-        }
+        self as u16 + 1
     }
 
     /// The kind of a number, if this build knows it.

@@ -88,8 +88,8 @@ fn the_payload_is_never_copied() {
     assert_eq!(encoded.clone().into_pieces()[1].as_ptr(), at);
 
     let mut decoder = Decoder::new(LIMITS);
-    decoder.room().extend_from_slice(&encoded.to_vec());
-    let held = decoder.room().as_ptr();
+    decoder.buffer_mut().extend_from_slice(&encoded.to_vec());
+    let held = decoder.buffer_mut().as_ptr();
     let frame = decoder.next_frame().unwrap().unwrap();
     let offset = frame.payload.as_ptr().addr() - held.addr();
     assert!(
@@ -222,7 +222,7 @@ proptest! {
         node in any::<u128>(),
         request in any::<u64>(),
     ) {
-        let envelope = Envelope { kind: Kind::Answer, node: NodeId::from_u128(node), request };
+        let envelope = Envelope { kind: Kind::Entry, node: NodeId::from_u128(node), request };
         let stream: Vec<u8> = payloads
             .iter()
             .flat_map(|payload| {
@@ -234,7 +234,7 @@ proptest! {
         let (mut rest, mut seen) = (&stream[..], Vec::new());
         for cut in cuts.iter().cycle() {
             let (piece, after) = rest.split_at((*cut).min(rest.len()));
-            decoder.room().extend_from_slice(piece);
+            decoder.buffer_mut().extend_from_slice(piece);
             rest = after;
             while let Some(frame) = decoder.next_frame().unwrap() {
                 prop_assert_eq!(frame.envelope, envelope);
@@ -328,7 +328,7 @@ proptest! {
         let bound = 2 * LIMITS.frame_bytes_max().max(16 * 1024);
         let mut decoder = Decoder::new(LIMITS);
         for piece in bytes.chunks(1000) {
-            decoder.room().extend_from_slice(piece);
+            decoder.buffer_mut().extend_from_slice(piece);
             prop_assert!(decoder.capacity_bytes() <= bound);
             let frame = decoder.next_frame();
             prop_assert!(decoder.capacity_bytes() <= bound);

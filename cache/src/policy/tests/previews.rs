@@ -57,7 +57,7 @@ fn play(kind: PolicyKind, steps: &[Step]) {
                 let score = |id: BlockId| policy.explain(&forest, id).score;
                 let preview_score = preview.first().map(|id| score(*id));
                 let victim = policy.victim(&forest, None);
-                if kind.recipe().name == "adaptive" {
+                if kind.descriptor().name == "adaptive" {
                     // A sampling policy may pick any of the blocks with equal scores.
                     let score = victim.map(|id| policy.explain(&forest, id).score);
                     assert_eq!(preview_score, score, "{kind} at {number}");

@@ -275,7 +275,7 @@ impl Directory {
         };
         let (live, numbers) = (incarnations.live.clone(), (current.number, current.before));
         drop(incarnations);
-        for group in changes.chunk_by(|left, right| left.place().slot == right.place().slot) {
+        for group in changes.chunk_by(|left, right| left.location().slot == right.location().slot) {
             let Some(first) = group.first() else {
                 continue;
             };
@@ -283,8 +283,8 @@ impl Directory {
                 .iter()
                 .filter(|change| matches!(change, Change::Add { .. }))
                 .count();
-            let keys = group.iter().map(|change| change.place().key);
-            let Some(mut locked) = self.write(writer, first.place().slot, adds, keys) else {
+            let keys = group.iter().map(|change| change.location().key);
+            let Some(mut locked) = self.write(writer, first.location().slot, adds, keys) else {
                 continue;
             };
             for change in group {
@@ -443,13 +443,19 @@ impl Directory {
 
     /// Returns the shard incarnation with this boot id, and the sequence number of its last applied report.
     #[must_use]
-    pub fn life(&self, boot: BootId) -> Option<(DirectoryIncarnation, u64)> {
+    pub fn incarnation(&self, boot: BootId) -> Option<(DirectoryIncarnation, u64)> {
         let writer = self.writer.lock();
         let incarnations = self.incarnations.read();
         let number = incarnations.current(boot)?.number;
         incarnations
             .incarnation(number)
             .map(|incarnation| (incarnation, writer.sequence(number)))
+    }
+
+    /// The earlier name of [`Self::incarnation`].
+    #[deprecated = "use `incarnation`"]
+    pub fn life(&self, boot: BootId) -> Option<(DirectoryIncarnation, u64)> {
+        self.incarnation(boot)
     }
 }
 

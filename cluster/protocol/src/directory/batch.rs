@@ -43,15 +43,34 @@ pub enum Change {
 }
 
 impl Change {
+    /// Creates the change that adds a block in this form.
+    pub const fn added(location: RecordLocation, form: Form) -> Self {
+        Self::Add {
+            place: location,
+            form,
+        }
+    }
+
+    /// Creates the change that removes a block.
+    pub const fn removed(location: RecordLocation) -> Self {
+        Self::Remove { place: location }
+    }
+
     /// The location of the block that changed.
     #[must_use]
-    pub const fn place(&self) -> RecordLocation {
+    pub const fn location(&self) -> RecordLocation {
         match self {
             Self::Add {
                 place: location, ..
             }
             | Self::Remove { place: location } => *location,
         }
+    }
+
+    /// The earlier name of [`Self::location`].
+    #[deprecated = "use `location`"]
+    pub const fn place(&self) -> RecordLocation {
+        self.location()
     }
 }
 
@@ -196,8 +215,14 @@ impl BatchBuilder {
 
     /// Records that still fit.
     #[must_use]
-    pub const fn room(&self) -> usize {
+    pub const fn remaining(&self) -> usize {
         BATCH_RECORDS_MAX.saturating_sub(self.records.len() / RECORD_BYTES)
+    }
+
+    /// The earlier name of [`Self::remaining`].
+    #[deprecated = "use `remaining`"]
+    pub const fn room(&self) -> usize {
+        self.remaining()
     }
 
     /// Whether no section has been added.
@@ -208,7 +233,7 @@ impl BatchBuilder {
 
     /// Appends a section. Returns `false` and changes nothing if it does not fit.
     pub fn push(&mut self, section: &Section) -> bool {
-        let fits = section.records() <= self.room();
+        let fits = section.records() <= self.remaining();
         if fits {
             let (first, changes) = Record::of(section);
             self.records.extend_from_slice(&first.encode());
@@ -368,7 +393,7 @@ impl Record {
     }
 
     fn of_change(change: &Change) -> Self {
-        let location = change.place();
+        let location = change.location();
         let named = Self {
             slot: location.slot,
             first: location.key.to_u128(),
@@ -410,11 +435,8 @@ impl Record {
     fn change(&self) -> Option<Change> {
         let (location, form) = (self.location()?, Form::from_byte(self.form)?);
         match self.op {
-            OP_ADD => Some(Change::Add {
-                place: location,
-                form,
-            }),
-            OP_REMOVE => Some(Change::Remove { place: location }),
+            OP_ADD => Some(Change::added(location, form)),
+            OP_REMOVE => Some(Change::removed(location)),
             _ => None,
         }
     }

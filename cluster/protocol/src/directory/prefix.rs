@@ -31,7 +31,7 @@ pub struct PrefixRun {
 /// A holder of blocks in one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunHolder {
-    /// Index of the holder's incarnation in [`Prefix::lives`].
+    /// Index of the holder's incarnation in [`Prefix::incarnations`].
     pub life: usize,
     /// Bitmap of the segment's blocks that it holds in an accepted form. Bit 0 is the first block.
     pub held: u16,
@@ -72,8 +72,14 @@ impl Prefix {
 
     /// The incarnations that hold blocks of the prefix.
     #[must_use]
-    pub fn lives(&self) -> &[DirectoryIncarnation] {
+    pub fn incarnations(&self) -> &[DirectoryIncarnation] {
         &self.incarnations
+    }
+
+    /// The earlier name of [`Self::incarnations`].
+    #[deprecated = "use `incarnations`"]
+    pub fn lives(&self) -> &[DirectoryIncarnation] {
+        self.incarnations()
     }
 
     fn clear(&mut self) {
@@ -109,6 +115,13 @@ pub struct BlockHolder {
     pub life: DirectoryIncarnation,
     /// In which form it has the block.
     pub form: Form,
+}
+
+impl BlockHolder {
+    /// The node that has the block.
+    pub const fn node(&self) -> NodeId {
+        self.life.node
+    }
 }
 
 /// One block that a slot lists.

@@ -121,8 +121,14 @@ impl Reporter {
 
     /// How many more changes fit before one is dropped. An inventory adds no more than this at once.
     #[must_use]
-    pub fn room(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.waiting_max - self.waiting.len()
+    }
+
+    /// The earlier name of [`Self::remaining`].
+    #[deprecated = "use `remaining`"]
+    pub fn room(&self) -> usize {
+        self.remaining()
     }
 
     /// Changes that wait.
@@ -221,10 +227,10 @@ impl Reporter {
             .map(|(location, waiting)| change(*location, *waiting))
             .collect();
         for change in &changes {
-            self.waiting.remove(&change.place());
-            self.adds.remove(&change.place());
+            self.waiting.remove(&change.location());
+            self.adds.remove(&change.location());
         }
-        self.cursor = changes.last().map(Change::place).or(self.cursor);
+        self.cursor = changes.last().map(Change::location).or(self.cursor);
         changes
     }
 
@@ -255,11 +261,8 @@ impl Reporter {
 
 const fn change(location: RecordLocation, waiting: PendingChange) -> Change {
     match waiting {
-        PendingChange::Add { form, .. } => Change::Add {
-            place: location,
-            form,
-        },
-        PendingChange::Remove => Change::Remove { place: location },
+        PendingChange::Add { form, .. } => Change::added(location, form),
+        PendingChange::Remove => Change::removed(location),
     }
 }
 

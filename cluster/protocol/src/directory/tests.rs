@@ -38,10 +38,7 @@ fn incarnation(node: u128, shard: u16, boot: u128) -> DirectoryIncarnation {
 
 fn add(address: &BlockAddress, form: Form) -> Change {
     let location = RecordLocation::of(address);
-    Change::Add {
-        place: location,
-        form,
-    }
+    Change::added(location, form)
 }
 
 fn adds(chain: &[BlockAddress]) -> Vec<Change> {
@@ -50,9 +47,7 @@ fn adds(chain: &[BlockAddress]) -> Vec<Change> {
 
 fn removes(chain: &[BlockAddress]) -> Vec<Change> {
     let locations = chain.iter().map(RecordLocation::of);
-    locations
-        .map(|location| Change::Remove { place: location })
-        .collect()
+    locations.map(Change::removed).collect()
 }
 
 fn report(incarnation: DirectoryIncarnation, sequence: u64, changes: Vec<Change>) -> Section {
@@ -106,7 +101,7 @@ fn the_longest_prefix_stops_at_the_first_gap() {
 
     let mut found = Prefix::default();
     directory.longest_prefix(&chain, Accept::ALL, &mut found);
-    assert_eq!(found.lives(), [one, two]);
+    assert_eq!(found.incarnations(), [one, two]);
     let runs: Vec<_> = found
         .runs()
         .iter()
@@ -184,7 +179,7 @@ fn reports_are_applied_once_and_in_order() {
     );
     assert_eq!(prefix(&directory, &blocks), 0);
     assert_eq!(prefix(&directory, &blocks[1..]), 3);
-    assert_eq!(directory.life(boot), Some((one, 9)));
+    assert_eq!(directory.incarnation(boot), Some((one, 9)));
     settle(&directory);
     assert_eq!(
         (directory.stats().records, directory.stats().holders),

@@ -186,6 +186,54 @@ pub enum Command {
 }
 
 impl Command {
+    /// Creates [`Self::ShardStart`].
+    pub const fn shard_start(incarnation: Incarnation, shard: u16, boot: BootId) -> Self {
+        Self::ShardStart {
+            life: incarnation,
+            shard,
+            boot,
+        }
+    }
+
+    /// Creates [`Self::MemberState`].
+    pub const fn member_state(
+        incarnation: Incarnation,
+        from: MemberState,
+        to: MemberState,
+    ) -> Self {
+        Self::MemberState {
+            life: incarnation,
+            from,
+            to,
+        }
+    }
+
+    /// Creates [`Self::NodeDown`].
+    pub const fn node_down(incarnation: Incarnation, changed_index: u64) -> Self {
+        Self::NodeDown {
+            life: incarnation,
+            changed_index,
+        }
+    }
+
+    /// Creates [`Self::MemberLeave`].
+    pub const fn member_leave(incarnation: Incarnation) -> Self {
+        Self::MemberLeave { life: incarnation }
+    }
+
+    /// Creates [`Self::LeaseLost`].
+    pub const fn lease_lost(incarnation: Incarnation) -> Self {
+        Self::LeaseLost { life: incarnation }
+    }
+
+    /// Creates [`Self::EntryLogSet`].
+    pub const fn entry_log_set(incarnation: Incarnation, state: Option<EntryLogState>) -> Self {
+        Self::EntryLogSet {
+            life: incarnation,
+            state,
+        }
+    }
+
     /// The minimum cluster version that allows this command.
     #[must_use]
     pub const fn since(&self) -> u16 {

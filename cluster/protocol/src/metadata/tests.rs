@@ -65,11 +65,7 @@ fn start(node: u128, boot: u128, replaces: u128) -> Command {
 }
 
 fn transition(incarnation: Incarnation, from: MemberState, to: MemberState) -> Command {
-    Command::MemberState {
-        life: incarnation,
-        from,
-        to,
-    }
+    Command::member_state(incarnation, from, to)
 }
 
 fn alone(service: &str) -> Sharing {
@@ -132,10 +128,7 @@ impl Rig {
     fn mark_down(&mut self, incarnation: Incarnation) {
         let view = self.state.view();
         let changed_index = view.members().get(incarnation.node).unwrap().changed_index;
-        self.assert_applied(&Command::NodeDown {
-            life: incarnation,
-            changed_index,
-        });
+        self.assert_applied(&Command::node_down(incarnation, changed_index));
     }
 
     fn refused(&mut self, command: &Command) -> &'static str {
@@ -203,20 +196,18 @@ fn member_makes_only_valid_state_transitions() {
     ));
     assert_eq!(rig.refused(&transition(one, Up, Left)), "member_transition");
     assert_eq!(
-        rig.refused(&Command::MemberLeave { life: one }),
+        rig.refused(&Command::member_leave(one)),
         "member_transition"
     );
     rig.mark_down(one);
     rig.assert_applied(&transition(one, Down, Up));
     rig.assert_applied(&transition(one, Up, Draining));
-    rig.assert_applied(&Command::MemberLeave { life: one });
+    rig.assert_applied(&Command::member_leave(one));
     assert_eq!(rig.refused(&transition(one, Left, Up)), "unknown_member");
     assert_eq!(rig.refused(&start(1, 2, 1)), "unknown_member");
     rig.assert_applied(&transition(incarnation(2, 1), Up, Draining));
     assert_eq!(
-        rig.refused(&Command::MemberLeave {
-            life: incarnation(2, 1)
-        }),
+        rig.refused(&Command::member_leave(incarnation(2, 1))),
         "last_member"
     );
     rig.assert_applied(&Command::MemberJoin(join_request(1, 2)));
@@ -226,17 +217,9 @@ fn member_makes_only_valid_state_transitions() {
 fn new_incarnation_invalidates_the_old_one_its_shards_and_its_records() {
     let mut rig = Rig::of(1);
     let (shard_boot, shard) = (BootId::from_u128(70), 1);
-    rig.assert_applied(&Command::ShardStart {
-        life: incarnation(1, 1),
-        shard,
-        boot: shard_boot,
-    });
+    rig.assert_applied(&Command::shard_start(incarnation(1, 1), shard, shard_boot));
     assert_eq!(
-        rig.refused(&Command::ShardStart {
-            life: incarnation(1, 1),
-            shard: 2,
-            boot: shard_boot
-        }),
+        rig.refused(&Command::shard_start(incarnation(1, 1), 2, shard_boot)),
         "metadata_field"
     );
     let mut batch = BatchBuilder::new();
@@ -245,10 +228,7 @@ fn new_incarnation_invalidates_the_old_one_its_shards_and_its_records() {
         key: DirectoryKey::from_u128(5),
     };
     let form = Form::new(Tier::Device, 0).unwrap();
-    let changes = vec![Change::Add {
-        place: location,
-        form,
-    }];
+    let changes = vec![Change::added(location, form)];
     assert!(batch.push(&Section::Report {
         boot: shard_boot,
         sequence: 1,
@@ -281,15 +261,8 @@ fn new_incarnation_invalidates_the_old_one_its_shards_and_its_records() {
     );
     // Late commands of the old incarnation are refused.
     for late in [
-        Command::NodeDown {
-            life: incarnation(1, 1),
-            changed_index: 0,
-        },
-        Command::ShardStart {
-            life: incarnation(1, 1),
-            shard: 0,
-            boot: shard_boot,
-        },
+        Command::node_down(incarnation(1, 1), 0),
+        Command::shard_start(incarnation(1, 1), 0, shard_boot),
         transition(incarnation(1, 1), MemberState::Up, MemberState::Draining),
     ] {
         assert_eq!(rig.refused(&late), "other_life");
@@ -328,9 +301,7 @@ fn purge_waits_until_each_incarnation_confirms_loses_its_lease_or_ends() {
 
     rig.assert_applied(&confirm("a", 1, incarnation(1, 1)));
     rig.assert_applied(&start(2, 2, 1));
-    rig.assert_applied(&Command::LeaseLost {
-        life: incarnation(3, 1),
-    });
+    rig.assert_applied(&Command::lease_lost(incarnation(3, 1)));
     assert_eq!(rig.waiting(1), [incarnation(4, 1)]);
     // A second purge waits for every member again, including one that confirms only the first.
     let purge = Command::Purge {
@@ -353,9 +324,7 @@ fn purge_waits_until_each_incarnation_confirms_loses_its_lease_or_ends() {
     assert_eq!(early, Outcome::Stale(Present::Generation(2)));
     // A node that left may still serve until its lease ends.
     rig.mark_down(incarnation(4, 1));
-    rig.assert_applied(&Command::MemberLeave {
-        life: incarnation(4, 1),
-    });
+    rig.assert_applied(&Command::member_leave(incarnation(4, 1)));
     assert!(rig.waiting(2).contains(&incarnation(4, 1)));
 }
 

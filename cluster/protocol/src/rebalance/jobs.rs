@@ -171,11 +171,11 @@ impl Rebalancer {
         let before = commands.len();
         commands.extend(emptied.map(|(node, record)| {
             let boot = record.boot;
-            Command::MemberState {
-                life: Incarnation { node, boot },
-                from: MemberState::Draining,
-                to: MemberState::Up,
-            }
+            Command::member_state(
+                Incarnation { node, boot },
+                MemberState::Draining,
+                MemberState::Up,
+            )
         }));
         if commands.len() > before {
             return JobStatus::running(
@@ -245,12 +245,10 @@ fn leave_after_drain(view: &View, job: &Job, commands: &mut Vec<Command>) {
     let incarnation = Incarnation { node, boot };
     commands.push(match record.state {
         // It was down when its drain ended, and came back at the same moment. A member that is up cannot leave.
-        MemberState::Up => Command::MemberState {
-            life: incarnation,
-            from: MemberState::Up,
-            to: MemberState::Draining,
-        },
-        _ => Command::MemberLeave { life: incarnation },
+        MemberState::Up => {
+            Command::member_state(incarnation, MemberState::Up, MemberState::Draining)
+        }
+        _ => Command::member_leave(incarnation),
     });
 }
 
@@ -295,13 +293,7 @@ fn drain(
         node,
         boot: record.boot,
     };
-    let mut transition = |from, to| {
-        commands.push(Command::MemberState {
-            life: incarnation,
-            from,
-            to,
-        })
-    };
+    let mut transition = |from, to| commands.push(Command::member_state(incarnation, from, to));
     if job.state == JobState::Cancelling {
         if record.state == MemberState::Draining {
             transition(MemberState::Draining, MemberState::Up);

@@ -94,25 +94,18 @@ impl Rig {
 
     fn come_up(&mut self, number: u128, boot: u128) {
         let incarnation = incarnation(number, boot);
-        self.assert_applied(Command::ShardStart {
-            life: incarnation,
-            shard: 0,
-            boot: incarnation.boot,
-        });
-        self.assert_applied(Command::MemberState {
-            life: incarnation,
-            from: MemberState::Joining,
-            to: MemberState::Up,
-        });
+        self.assert_applied(Command::shard_start(incarnation, 0, incarnation.boot));
+        self.assert_applied(Command::member_state(
+            incarnation,
+            MemberState::Joining,
+            MemberState::Up,
+        ));
     }
 
     fn mark_down(&mut self, number: u128, boot: u128) {
         let view = self.state.view();
         let changed_index = view.members().get(node(number)).unwrap().changed_index;
-        self.assert_applied(Command::NodeDown {
-            life: incarnation(number, boot),
-            changed_index,
-        });
+        self.assert_applied(Command::node_down(incarnation(number, boot), changed_index));
     }
 
     /// Runs one decision and applies its commands. Returns their number.

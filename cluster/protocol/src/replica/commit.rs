@@ -118,10 +118,7 @@ impl Replica {
                 owner.park(at, ticket, Parked::Write(response));
             }
             (_, Some(_)) => return Err(Delay::Busy.into()),
-            (_, None) => effects.push(Effect::Answer {
-                ticket,
-                answer: response,
-            }),
+            (_, None) => effects.push(Effect::response(ticket, response)),
         }
         Ok(())
     }

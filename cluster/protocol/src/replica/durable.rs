@@ -403,10 +403,7 @@ impl Replica {
             for Held { ticket, .. } in durability.held.drain(..) {
                 durability.tickets.remove(&ticket);
                 let response = SlotResponse::Unknown;
-                effects.push(Effect::Answer {
-                    ticket,
-                    answer: response,
-                });
+                effects.push(Effect::response(ticket, response));
             }
             return;
         };
@@ -429,10 +426,7 @@ impl Replica {
                 // A joiner may be the cause, and a new epoch restarts its copy.
                 durability.confirmed = Epoch(0);
             }
-            effects.push(Effect::Answer {
-                ticket,
-                answer: response,
-            });
+            effects.push(Effect::response(ticket, response));
         }
         if !is_confirmed && !durability.held.is_empty() && !owner.has_proposed() {
             let proposal = Proposal {

@@ -155,6 +155,16 @@ pub enum Effect {
     Propose(Proposal),
 }
 
+impl Effect {
+    /// Creates the effect that responds to the request with this ticket.
+    pub const fn response(ticket: u64, response: SlotResponse) -> Self {
+        Self::Answer {
+            ticket,
+            answer: response,
+        }
+    }
+}
+
 /// A compare-and-set change of a slot, proposed to Raft. If the slot's epoch is still `epoch`, its members become `in_sync` and the
 /// epoch is incremented. Every member that it adds must be alive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -45,10 +45,7 @@ impl Replica {
     ) {
         let ticket = request.ticket;
         if let Some(response) = self.rejection(&request) {
-            effects.push(Effect::Answer {
-                ticket,
-                answer: response,
-            });
+            effects.push(Effect::response(ticket, response));
             return;
         }
         if request.op == Op::Get {
@@ -63,10 +60,7 @@ impl Replica {
         };
         match written {
             Ok(()) => {}
-            Err(Denied::Now(response)) => effects.push(Effect::Answer {
-                ticket,
-                answer: response,
-            }),
+            Err(Denied::Now(response)) => effects.push(Effect::response(ticket, response)),
             Err(Denied::Condition(refusal)) => {
                 self.refuse(ticket, &key, refusal, world, effects);
             }
@@ -138,10 +132,7 @@ impl Replica {
         };
         let response = SlotResponse::Done { version, existed };
         if is_sole || self.faults.respond_early() {
-            effects.push(Effect::Answer {
-                ticket,
-                answer: response,
-            });
+            effects.push(Effect::response(ticket, response));
         } else if let Role::Owner(owner) = &mut self.role {
             owner.park(number.seq(), ticket, Parked::Write(response));
         }
@@ -231,10 +222,7 @@ impl Replica {
             (_, None) if world.tenure.is_held() => SlotResponse::Refused(refusal),
             (_, None) => SlotResponse::Retry(Delay::NoTenure),
         };
-        effects.push(Effect::Answer {
-            ticket,
-            answer: response,
-        });
+        effects.push(Effect::response(ticket, response));
     }
 
     /// Deletes expired entries, as numbered writes.

@@ -264,10 +264,7 @@ impl Owner {
                 Parked::Write(_) => SlotResponse::Unknown,
                 Parked::Refusal(_) | Parked::Read(_) => SlotResponse::Moved(new.clone()),
             };
-            effects.push(Effect::Answer {
-                ticket,
-                answer: response,
-            });
+            effects.push(Effect::response(ticket, response));
         }
     }
 }

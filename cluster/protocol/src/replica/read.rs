@@ -36,10 +36,7 @@ impl Replica {
         } else {
             SlotResponse::Retry(Delay::NoTenure)
         };
-        effects.push(Effect::Answer {
-            ticket,
-            answer: response,
-        });
+        effects.push(Effect::response(ticket, response));
     }
 
     /// Reads an expired entry. Expiry becomes visible only through a numbered delete that every replica has. If the clock alone
@@ -67,10 +64,7 @@ impl Replica {
             (Role::Owner(owner), Some(at)) if owner.parked.len() < PARKED_MAX => {
                 owner.park(at, ticket, Parked::Read(key));
             }
-            _ => effects.push(Effect::Answer {
-                ticket,
-                answer: SlotResponse::Retry(delay),
-            }),
+            _ => effects.push(Effect::response(ticket, SlotResponse::Retry(delay))),
         }
     }
 }

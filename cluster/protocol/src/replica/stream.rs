@@ -83,10 +83,7 @@ impl Replica {
                     continue;
                 }
             };
-            effects.push(Effect::Answer {
-                ticket,
-                answer: response,
-            });
+            effects.push(Effect::response(ticket, response));
         }
     }
 

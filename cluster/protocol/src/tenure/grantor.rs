@@ -141,7 +141,7 @@ impl Grantor {
 
     /// Queues a request for the next round. A round in progress never serves it, because the round's *t0* must be after the
     /// request's arrival.
-    pub fn asked(&mut self, request: TenureRequest) {
+    pub fn receive(&mut self, request: TenureRequest) {
         let is_barred = self
             .states
             .get(&request.holder)
@@ -154,6 +154,12 @@ impl Grantor {
         if request.number > latest.number {
             *latest = request;
         }
+    }
+
+    /// The earlier name of [`Self::receive`].
+    #[deprecated = "use `receive`"]
+    pub fn asked(&mut self, request: TenureRequest) {
+        self.receive(request)
     }
 
     /// Begins a round if a request is waiting, no round is in progress and the last one is not too recent. The caller then confirms

@@ -36,7 +36,7 @@ impl Holder {
 
     /// Creates the next request. `now_us` must be read *before* the request is sent. One request every 100 ms keeps a tenure of 360
     /// ms alive through two lost responses. Everything applied up to `applied_index` must have reached the components that serve.
-    pub fn ask(&mut self, now_us: u64, applied_index: u64) -> TenureRequest {
+    pub fn request(&mut self, now_us: u64, applied_index: u64) -> TenureRequest {
         self.number += 1;
         if self.requests.len() >= REQUESTS_MAX {
             self.requests.pop_front();
@@ -47,6 +47,12 @@ impl Holder {
             number: self.number,
             applied_index,
         }
+    }
+
+    /// The earlier name of [`Self::request`].
+    #[deprecated = "use `request`"]
+    pub fn ask(&mut self, now_us: u64, applied_index: u64) -> TenureRequest {
+        self.request(now_us, applied_index)
     }
 
     /// Records a grant, which may be late or duplicated. Each counts from when its own request was sent, and the latest end wins.

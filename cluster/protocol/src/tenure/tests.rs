@@ -26,9 +26,9 @@ fn holder() -> Holder {
 #[test]
 fn tenure_counts_from_when_its_request_was_sent() {
     let mut holder = holder();
-    let request = holder.ask(1000 * MS, 0);
+    let request = holder.request(1000 * MS, 0);
     let mut grantor = Grantor::new(timing());
-    grantor.asked(request);
+    grantor.receive(request);
     let round = grantor.begin(50 * MS).unwrap();
     let grants = grantor.confirmed(round, |_| Some(0));
     assert_eq!(grants.len(), 1);
@@ -58,7 +58,7 @@ fn former_leader_has_a_shorter_timeout_until_it_renews() {
     );
 
     let mut grantor = Grantor::new(timing()).after(Some(node(2)));
-    grantor.asked(Holder::new(node(2), u64::MAX).ask(0, 0));
+    grantor.receive(Holder::new(node(2), u64::MAX).request(0, 0));
     let round = grantor.begin(1_000 * MS).unwrap();
     assert_eq!(grantor.confirmed(round, |_| Some(0)).len(), 1);
     assert_eq!(
@@ -73,9 +73,9 @@ fn former_leader_has_a_shorter_timeout_until_it_renews() {
 fn round_in_progress_serves_no_later_request() {
     let mut grantor = Grantor::new(timing());
     let mut holder = holder();
-    grantor.asked(Holder::new(node(2), u64::MAX).ask(0, 0));
+    grantor.receive(Holder::new(node(2), u64::MAX).request(0, 0));
     let round = grantor.begin(0).unwrap();
-    grantor.asked(holder.ask(1, 0));
+    grantor.receive(holder.request(1, 0));
     assert_eq!(grantor.begin(1), None);
     let grants = grantor.confirmed(round, |_| Some(0));
     assert_eq!(
@@ -99,7 +99,7 @@ fn late_duplicate_and_foreign_grants_are_harmless() {
         number: request.number,
         tenure_us: timing().tenure_us,
     };
-    let (first, second) = (holder.ask(0, 0), holder.ask(100 * MS, 0));
+    let (first, second) = (holder.request(0, 0), holder.request(100 * MS, 0));
     holder.granted(grant(second));
     holder.granted(grant(first));
     holder.granted(grant(second));
@@ -111,7 +111,7 @@ fn late_duplicate_and_foreign_grants_are_harmless() {
         },
         timing().tenure_us,
     );
-    restarted.ask(0, 0);
+    restarted.request(0, 0);
     restarted.granted(grant(first));
     assert_eq!(restarted.until_us(), None, "a grant to a former life");
     let unknown = TenureRequest {
@@ -129,7 +129,7 @@ fn late_duplicate_and_foreign_grants_are_harmless() {
         "never more than is configured"
     );
     for _ in 0..REQUESTS_MAX {
-        holder.ask(200 * MS, 0);
+        holder.request(200 * MS, 0);
     }
     let forgotten = holder.clone().until_us();
     holder.granted(grant(first));
@@ -147,13 +147,13 @@ fn granted_node_is_not_declared_down_and_down_node_is_not_granted() {
         [node(1)],
         "never asked"
     );
-    grantor.asked(holder.ask(0, 0));
+    grantor.receive(holder.request(0, 0));
     let round = grantor.begin(0).unwrap();
     assert_eq!(grantor.confirmed(round, |_| Some(0)).len(), 1);
     assert!(grantor.overdue([node(1)], 400 * MS - 1).is_empty());
     let held = grantor.declare_down(node(1), 400 * MS - 1);
     assert_eq!(held, Err(StillHeld { until_us: 400 * MS }));
-    grantor.asked(holder.ask(350 * MS, 0));
+    grantor.receive(holder.request(350 * MS, 0));
     let round = grantor.begin(400 * MS).unwrap();
     assert_eq!(grantor.overdue([node(1)], 400 * MS), [node(1)]);
     grantor.declare_down(node(1), 400 * MS).unwrap();
@@ -161,17 +161,17 @@ fn granted_node_is_not_declared_down_and_down_node_is_not_granted() {
         grantor.confirmed(round, |_| Some(0)).is_empty(),
         "not even under way"
     );
-    grantor.asked(holder.ask(370 * MS, 0));
+    grantor.receive(holder.request(370 * MS, 0));
     assert_eq!(grantor.begin(440 * MS), None, "barred");
     grantor.forget(|_| false);
-    grantor.asked(holder.ask(370 * MS, 0));
+    grantor.receive(holder.request(370 * MS, 0));
     assert_eq!(grantor.begin(440 * MS), None, "still barred");
     // Once that is decided, an incarnation that came back gets the same time to send a request as any other.
     grantor.decided(node(1));
     assert!(grantor.overdue([node(1)], 500 * MS).is_empty());
     assert!(grantor.overdue([node(1)], 899 * MS).is_empty());
     assert_eq!(grantor.overdue([node(1)], 900 * MS), [node(1)]);
-    grantor.asked(holder.ask(900 * MS, 0));
+    grantor.receive(holder.request(900 * MS, 0));
     let round = grantor.begin(900 * MS).unwrap();
     assert_eq!(grantor.confirmed(round, |_| Some(0)).len(), 1);
     assert!(grantor.overdue([node(1)], 1299 * MS).is_empty());
@@ -182,10 +182,10 @@ fn node_that_has_not_applied_its_coming_up_is_granted_nothing() {
     let mut grantor = Grantor::new(timing());
     let mut holder = holder();
     let came_up = |_| Some(7);
-    grantor.asked(holder.ask(0, 6));
+    grantor.receive(holder.request(0, 6));
     let round = grantor.begin(0).unwrap();
     assert!(grantor.confirmed(round, came_up).is_empty());
-    grantor.asked(holder.ask(20 * MS, 7));
+    grantor.receive(holder.request(20 * MS, 7));
     let round = grantor.begin(20 * MS).unwrap();
     assert_eq!(grantor.confirmed(round, came_up).len(), 1);
 }
@@ -194,7 +194,7 @@ fn node_that_has_not_applied_its_coming_up_is_granted_nothing() {
 fn overdue_nodes_are_ordered_by_their_last_grant() {
     let mut grantor = Grantor::new(timing());
     for (at_us, number) in [(0, 2), (20 * MS, 3), (40 * MS, 1)] {
-        grantor.asked(Holder::new(node(number), u64::MAX).ask(at_us, 0));
+        grantor.receive(Holder::new(node(number), u64::MAX).request(at_us, 0));
         let round = grantor.begin(at_us).unwrap();
         assert_eq!(grantor.confirmed(round, |_| Some(0)).len(), 1);
     }
@@ -205,10 +205,10 @@ fn overdue_nodes_are_ordered_by_their_last_grant() {
 #[test]
 fn only_nodes_alive_in_the_applied_state_are_granted() {
     let mut grantor = Grantor::new(timing());
-    grantor.asked(holder().ask(0, 0));
+    grantor.receive(holder().request(0, 0));
     let round = grantor.begin(0).unwrap();
     assert!(grantor.confirmed(round, |_| None).is_empty());
-    grantor.asked(holder().ask(0, 0));
+    grantor.receive(holder().request(0, 0));
     let round = grantor.begin(20 * MS).unwrap();
     grantor.unconfirmed(round);
     assert!(grantor.confirmed(round, |_| Some(0)).is_empty());
@@ -233,9 +233,9 @@ proptest! {
         let (mut now_us, mut bound_us) = (0, 0);
         for (wait_ms, request_ms, response_ms, is_twice) in steps {
             now_us += wait_ms * MS;
-            let request = holder.ask(local(now_us), 0);
+            let request = holder.request(local(now_us), 0);
             now_us += request_ms * MS;
-            grantor.asked(request);
+            grantor.receive(request);
             if let Some(round) = grantor.begin(now_us) {
                 let t0_us = now_us;
                 for grant in grantor.confirmed(round, |_| Some(0)) {

@@ -106,8 +106,14 @@ impl LogStore {
 
     /// Returns the flush latency histogram.
     #[must_use]
-    pub fn flush_figures(&self) -> FlushStats {
+    pub fn flush_stats(&self) -> FlushStats {
         self.writer.stats()
+    }
+
+    /// The earlier name of [`Self::flush_stats`].
+    #[deprecated = "use `flush_stats`"]
+    pub fn flush_figures(&self) -> FlushStats {
+        self.flush_stats()
     }
 
     /// Measures the disk, and warns when elections would suffer from it: p99.9 of a flush must stay under half of the
@@ -132,7 +138,7 @@ impl LogStore {
                 break;
             }
         }
-        let worst_us = self.flush_figures().under_us(999);
+        let worst_us = self.flush_stats().under_us(999);
         let is_fast_enough = u128::from(worst_us) < limit.as_micros();
         if !is_fast_enough {
             tracing::warn!(

@@ -222,10 +222,7 @@ impl Leadership {
         for incarnation in excusable(&view) {
             if self.excused.insert(incarnation) {
                 tracing::info!(node = %incarnation.node, "the node is no longer a member; purges no longer wait for it");
-                let proposal = propose(
-                    self.consensus.clone(),
-                    Command::LeaseLost { life: incarnation },
-                );
+                let proposal = propose(self.consensus.clone(), Command::lease_lost(incarnation));
                 let proposal = proposal.map(move |_| Proposed::Excused(incarnation));
                 self.proposals.push(proposal.boxed());
             }
@@ -236,7 +233,7 @@ impl Leadership {
     async fn round(&mut self, queue: &RequestQueue) -> bool {
         if let Some(waiting) = &*queue.waiting.lock() {
             for (request, _) in waiting.values() {
-                self.grantor.asked(*request);
+                self.grantor.receive(*request);
             }
         }
         let consensus = &self.consensus;
@@ -312,10 +309,7 @@ struct DownDeclaration {
 
 impl DownDeclaration {
     const fn command(self) -> Command {
-        Command::NodeDown {
-            life: self.incarnation,
-            changed_index: self.changed_index,
-        }
+        Command::node_down(self.incarnation, self.changed_index)
     }
 
     /// Whether an in-flight proposal of this declaration can no longer take effect.

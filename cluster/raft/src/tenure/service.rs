@@ -171,7 +171,7 @@ impl Tenures {
         let response = tokio::time::timeout(timeout, response).await;
         let response = response.ok().and_then(Result::ok);
         let response = response.ok_or_else(|| refused("tenure_not_granted", message))?;
-        PeerMessage::new(Kind::Answer, &response, Bytes::new())
+        PeerMessage::response(&response, Bytes::new())
             .map_err(|error| refused("tenure_unreadable", &error.to_string()))
     }
 
@@ -225,7 +225,7 @@ impl Shared {
     fn request(self: Arc<Self>, leader: NodeId) -> BoxFuture<'static, TenureExchange> {
         let sent_us = self.consensus.clock().boot_us();
         let delivered_index = *self.delivered_index.borrow();
-        let request = self.holder.lock().ask(sent_us, delivered_index);
+        let request = self.holder.lock().request(sent_us, delivered_index);
         let timeout = self.consensus.timing().election_max;
         Box::pin(async move {
             let response = if leader == self.plan.me.node {
@@ -291,11 +291,7 @@ impl Shared {
     /// Proposes to mark this incarnation up again: it is running and holds nothing.
     fn mark_up(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let up = Command::MemberState {
-                life: self.plan.me,
-                from: MemberState::Down,
-                to: MemberState::Up,
-            };
+            let up = Command::member_state(self.plan.me, MemberState::Down, MemberState::Up);
             let deadline = self.consensus.clock().deadline(self.plan.back_every);
             match self.consensus.propose(vec![up], deadline).await {
                 Ok(outcomes) => {

@@ -187,7 +187,7 @@ async fn purge_waits_for_down_node_until_it_is_removed() {
     };
     until("it is down", || state() == MemberState::Down).await;
     assert!(waits(), "it may serve what was purged");
-    assert!(propose(Command::MemberLeave { life: isolated }).await);
+    assert!(propose(Command::member_leave(isolated)).await);
     until("nobody waits for it", || !waits()).await;
     for node in nodes {
         cluster.stop(node).await;

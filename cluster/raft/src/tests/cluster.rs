@@ -158,7 +158,7 @@ async fn a_node_that_lost_its_disk_and_founded_a_second_cluster_learns_of_the_fi
     };
     let head = |to| VoteHead {
         to,
-        ask: openraft::raft::VoteRequest {
+        request: openraft::raft::VoteRequest {
             vote: Vote::new(7, leader),
             last_log_id: None,
         },
@@ -171,7 +171,7 @@ async fn a_node_that_lost_its_disk_and_founded_a_second_cluster_learns_of_the_fi
         let request = PeerMessage::new(Kind::RaftVote, &head(to), Bytes::new()).unwrap();
         let refused = one.consensus.serve(id(2), request).await.unwrap_err();
         assert_eq!(refused.code, "raft_other_member");
-        assert_eq!(one.consensus.stranger(), foreign_peer);
+        assert_eq!(one.consensus.foreign_node(), foreign_peer);
     }
     cluster.stop(one).await;
 }
@@ -267,7 +267,7 @@ async fn restarted_voter_withholds_its_vote_for_the_longest_timeout() {
     .await;
     let head = VoteHead {
         to: me,
-        ask: openraft::raft::VoteRequest {
+        request: openraft::raft::VoteRequest {
             vote: Vote::new(term + 7, two.consensus.id()),
             last_log_id: three.consensus.inner.raft.data_metrics().borrow().last_log,
         },

@@ -399,11 +399,7 @@ impl TestCluster {
             .await;
         let joined = joined.unwrap();
         assert!(joined.outcome.is_applied(), "{joined:?}");
-        let up = Command::MemberState {
-            life: node.incarnation,
-            from: MemberState::Joining,
-            to: MemberState::Up,
-        };
+        let up = Command::member_state(node.incarnation, MemberState::Joining, MemberState::Up);
         let outcomes = node.consensus.propose(vec![up], self.deadline()).await;
         assert!(outcomes.unwrap().iter().all(Outcome::is_applied));
     }

@@ -183,9 +183,7 @@ async fn dead_voter_is_replaced_by_a_learner_and_removed_after_leaving() {
         nodes[0].state_of(number) == Some(MemberState::Down)
     })
     .await;
-    let leave = Command::MemberLeave {
-        life: dead_incarnation,
-    };
+    let leave = Command::member_leave(dead_incarnation);
     let left = nodes[1].consensus.propose(vec![leave], cluster.deadline());
     assert!(left.await.unwrap()[0].is_applied());
     until("it is forgotten", || {

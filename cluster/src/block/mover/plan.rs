@@ -167,7 +167,7 @@ impl Inner {
     fn nodes_with(&self, plan: &Plan, block: &Listed) -> Vec<NodeId> {
         let mut nodes = self.receivers(&block.key);
         nodes.extend(plan.targets.get(&block.key).into_iter().flatten());
-        nodes.extend(self.holders(block).iter().map(|holder| holder.life.node));
+        nodes.extend(self.holders(block).iter().map(|holder| holder.node()));
         nodes
     }
 
@@ -195,11 +195,8 @@ impl Inner {
         let in_memory = holders
             .iter()
             .filter(|holder| !matches!(holder.form.tier(), Tier::Disk | Tier::Device));
-        let copiers: BTreeSet<NodeId> = in_memory
-            .map(|holder| holder.life.node)
-            .chain([me])
-            .collect();
-        let holders = holders.into_iter().map(|holder| holder.life.node);
+        let copiers: BTreeSet<NodeId> = in_memory.map(|holder| holder.node()).chain([me]).collect();
+        let holders = holders.into_iter().map(|holder| holder.node());
         let mut holders: BTreeSet<NodeId> =
             holders.filter(|node| !view.lost.contains(node)).collect();
         holders.insert(me);

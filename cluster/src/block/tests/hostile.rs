@@ -18,7 +18,7 @@ async fn noise_is_refused_and_breaks_nothing() {
     let service = service(&fixture, B);
     let request = BlockReadRequest {
         domain: DomainTag([1; 16]),
-        places: pack_addresses(&blocks),
+        addresses: pack_addresses(&blocks),
         codecs: vec![0],
         bytes_max: u64::MAX,
         within_ms: u32::MAX,
@@ -59,7 +59,7 @@ async fn more_names_than_a_frame_may_have_and_payloads_that_do_not_fit_are_refus
     let service = service(&fixture, B);
     let request = BlockReadRequest {
         domain: DomainTag([1; 16]),
-        places: pack_addresses(vec![&blocks[0]; NAMES_MAX + 1]),
+        addresses: pack_addresses(vec![&blocks[0]; NAMES_MAX + 1]),
         codecs: vec![0],
         bytes_max: 0,
         within_ms: 1_000,
@@ -91,7 +91,7 @@ async fn peer_at_its_request_limit_does_not_block_other_peers() {
     let service = service(&fixture, B);
     let request = BlockReadRequest {
         domain: DomainTag([1; 16]),
-        places: pack_addresses(&blocks),
+        addresses: pack_addresses(&blocks),
         codecs: vec![0],
         bytes_max: 1 << 20,
         within_ms: 10_000,

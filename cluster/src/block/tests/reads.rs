@@ -167,9 +167,7 @@ async fn read_waiting_for_the_local_limit_is_not_hedged() {
     let (fetcher, peer_limits) = fetcher(&fixture.members[A], PERMITS);
     let (domain, mut wants) = (fixture.domain(A, 1), wants(&fixture, &blocks));
     // Only B is listed for the first block, whose read takes the only in-flight permit.
-    wants[0]
-        .holders
-        .retain(|holder| holder.life.node == node(B));
+    wants[0].holders.retain(|holder| holder.node() == node(B));
     fixture.net.held.send_replace(true);
     let first = fetcher.fetch(&domain, &wants[..1], fixture.deadline(A));
     let second = async {

@@ -352,7 +352,7 @@ fn incarnation_dropped_by_the_directory_is_reopened_and_lists_everything() {
     assert_eq!(
         model
             .directory
-            .life(incarnation.boot)
+            .incarnation(incarnation.boot)
             .map(|(incarnation, _)| incarnation),
         Some(incarnation)
     );

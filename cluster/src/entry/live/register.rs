@@ -207,13 +207,21 @@ impl Register {
                 .iter()
                 .map(|member| member.node);
             let held: BTreeSet<NodeId> = members.clone().collect();
-            members.clone().next() == slot_state.wish.plan.first().copied()
-                && held == slot_state.wish.plan.iter().copied().collect()
+            let plan = &slot_state.wish.plan;
+            members.clone().next() == plan.first().copied()
+                && held == plan.iter().copied().collect()
         })
     }
 
     pub(super) fn slot_state(&self, slot: u16) -> SlotState {
         self.state.lock().slots[&slot].clone()
+    }
+
+    /// The incarnations of a node's shards.
+    pub(super) fn incarnations(&self, node: NodeId) -> Vec<Incarnation> {
+        let state = self.state.lock();
+        let all = state.incarnations.values().copied();
+        all.filter(|incarnation| incarnation.node == node).collect()
     }
 
     pub(super) fn slots(&self) -> Vec<u16> {

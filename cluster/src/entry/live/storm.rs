@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use super::history::{Done, Operation, check};
+use super::register::Register;
 use super::*;
 
 const NAMES: [&[u8]; 6] = [b"one", b"two", b"three", b"four", b"{five}a", b"{five}b"];
@@ -184,12 +185,11 @@ async fn nothing_acknowledged_is_lost_when_shards_die_under_load() {
             load.wait_for_progress(100).await;
             let member = &fixture.members[round % 3];
             let shard = format!("node/cache/shard-{}", round % 2);
-            let was = member.host.lives().borrow().clone();
+            let was = fixture.register.incarnations(member.id);
             assert!(member.node.kill(&shard));
-            let mut incarnations = member.host.lives();
-            incarnations.wait_for(|now| *now != was).await.unwrap();
-            // Wait until the register has seen the restart, since only then is the loss being repaired.
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            // The loss is repaired only once the register has seen the restart.
+            let restarted = |register: &Register| register.incarnations(member.id) != was;
+            fixture.register.until(restarted).await;
             fixture.until_settled().await;
         }
     })
@@ -207,7 +207,7 @@ async fn a_silent_member_is_removed_and_comes_back_and_a_silent_owner_is_replace
             member.tenure.set(false); // Its tenure expires before it is declared down.
             fixture.register.node_down(member.id);
             load.wait_for_progress(100).await; // The load continues without it.
-            tokio::time::sleep(Duration::from_millis(250)).await;
+            tokio::time::sleep(Duration::from_millis(250)).await; // The fault's duration.
             fixture.net.change(|faults| faults.cut.clear());
             fixture.register.node_up(member.id);
             member.tenure.set(true);

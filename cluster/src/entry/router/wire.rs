@@ -82,7 +82,7 @@ pub(super) fn encode_response(
     slot: u16,
     response: &SlotResponse,
 ) -> Result<PeerMessage, WireError> {
-    PeerMessage::new(Kind::Answer, &ResponseHead { slot }, packed(response)?)
+    PeerMessage::response(&ResponseHead { slot }, packed(response)?)
 }
 
 pub(super) fn decode_response(slot: u16, message: &PeerMessage) -> Result<SlotResponse, WireError> {

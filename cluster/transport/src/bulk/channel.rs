@@ -72,7 +72,7 @@ impl Channel {
         if self.decoder.pending_bytes() > 0 {
             return Ok(true);
         }
-        Ok(self.io.read_buf(self.decoder.room()).await? > 0)
+        Ok(self.io.read_buf(self.decoder.buffer_mut()).await? > 0)
     }
 
     /// Reads the next frame and, for a long one, its permit from the budget. Returns `None` if the peer closed the connection.
@@ -95,7 +95,7 @@ impl Channel {
             if let Some(budget) = budget.filter(|_| permit.is_none()) {
                 permit = self.acquire_budget(budget).await?;
             }
-            if self.io.read_buf(self.decoder.room()).await? == 0 {
+            if self.io.read_buf(self.decoder.buffer_mut()).await? == 0 {
                 self.decoder.finish()?;
                 return Ok(None);
             }

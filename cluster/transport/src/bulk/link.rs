@@ -342,7 +342,7 @@ impl Link {
             if count(decoder.expected_bytes().unwrap_or(0)) > frame_bytes_max {
                 return Err(invalid("wire_payload_too_large"));
             }
-            if reader.read_buf(decoder.room()).await? == 0 {
+            if reader.read_buf(decoder.buffer_mut()).await? == 0 {
                 return Ok(());
             }
             self.missed_heartbeats.store(0, Ordering::Relaxed);

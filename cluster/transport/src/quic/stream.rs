@@ -91,7 +91,7 @@ impl FrameReader {
             }
             if let Some(bytes) = self.decoder.expected_bytes() {
                 self.acquire_budget(bytes).await?;
-                self.decoder.room();
+                self.decoder.buffer_mut();
             }
             match self.recv.read_chunk(CHUNK_BYTES_MAX, true).await {
                 Ok(Some(chunk)) => self.decoder.push(&chunk.bytes),

@@ -352,7 +352,7 @@ async fn response(
         if let Some(frame) = decoder.next_frame().unwrap() {
             return Ok((frame.envelope.kind, frame.header().ok()));
         }
-        let read = timeout(WAIT, stream.read_buf(decoder.room()))
+        let read = timeout(WAIT, stream.read_buf(decoder.buffer_mut()))
             .await
             .unwrap();
         if read.map_err(|error| error.to_string())? == 0 {

@@ -149,7 +149,7 @@ impl Responder for ScriptedResponder {
         let instruction: Instruction = request.header().unwrap();
         assert!(!matches!(instruction, Instruction::Panic), "as it was told");
         async move {
-            let reply = |payload| Ok(PeerMessage::new(Kind::Answer, &peer, payload).unwrap());
+            let reply = |payload| Ok(PeerMessage::response(&peer, payload).unwrap());
             match instruction {
                 Instruction::Echo => reply(request.payload),
                 Instruction::Wait => {

@@ -242,25 +242,17 @@ async fn invalid_response_fails_the_call() {
         .0
         .lock()
         .insert(id(9), vec![bad_peer.local_addr().unwrap()]);
+    let response = |node, payload: &[u8]| frame(Cover::Whole, node, Kind::Answer, payload);
     let bad_frames = vec![
-        (
-            frame(Cover::Whole, 9, Kind::Answer, b"another request's"),
-            "peer_protocol",
-        ),
+        (response(9, b"another request's"), "peer_protocol"),
         (
             frame(Cover::Whole, 9, Kind::Entry, b"no answer"),
             "peer_protocol",
         ),
         (b"garbage".to_vec(), "peer_protocol"),
-        (
-            frame(Cover::Whole, 9, Kind::Answer, b"torn")[..30].to_vec(),
-            "peer_protocol",
-        ),
+        (response(9, b"torn")[..30].to_vec(), "peer_protocol"),
         (Vec::new(), "peer_lost"),
-        (
-            frame(Cover::Whole, 2, Kind::Answer, b"another node's"),
-            "peer_lost",
-        ),
+        (response(2, b"another node's"), "peer_lost"),
     ];
     let expected: Vec<_> = bad_frames.iter().map(|(_, code)| *code).collect();
     let responding = tokio::spawn(async move {

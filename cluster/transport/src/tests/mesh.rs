@@ -186,7 +186,7 @@ async fn members_in_other_processes_are_seen_report_are_lost_and_come_back() {
     let own = format!("{} of process {}", id(ME), std::process::id());
     let deadline = || parent.clock.deadline(Duration::from_secs(10));
     assert_eq!(
-        parent.mesh.ask_all(deadline()).await,
+        parent.mesh.reports(deadline()).await,
         [
             report(1, &first),
             (id(ME), Ok(own.into())),
@@ -198,14 +198,14 @@ async fn members_in_other_processes_are_seen_report_are_lost_and_come_back() {
     drop(third);
     until(&mut events, Presence::Lost(id(3))).await;
     assert_eq!(
-        parent.mesh.ask(id(3), deadline()).await,
+        parent.mesh.report(id(3), deadline()).await,
         Err(ReportError::Absent)
     );
     let third = Process::start(folders[&3].path(), address);
     parent.book.0.lock().insert(id(3), vec![third.1]);
     until(&mut events, Presence::Seen(id(3))).await;
     assert_eq!(
-        (id(3), parent.mesh.ask(id(3), deadline()).await),
+        (id(3), parent.mesh.report(id(3), deadline()).await),
         report(3, &third)
     );
 
@@ -218,11 +218,11 @@ async fn members_in_other_processes_are_seen_report_are_lost_and_come_back() {
     parent.mesh.start_alone().await;
     until(&mut events, Presence::Seen(id(3))).await;
     assert_eq!(
-        (id(3), parent.mesh.ask(id(3), deadline()).await),
+        (id(3), parent.mesh.report(id(3), deadline()).await),
         report(3, &third)
     );
     let again = async {
-        while parent.mesh.ask(id(1), deadline()).await != report(1, &first).1 {
+        while parent.mesh.report(id(1), deadline()).await != report(1, &first).1 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };

@@ -170,7 +170,7 @@ impl Tasks {
     ) -> Result<Bytes, TaskError> {
         self.inner
             .records
-            .unpack(service, &file.parcel, deadline)
+            .unpack(service, &file.payload, deadline)
             .await
     }
 

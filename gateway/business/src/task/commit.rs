@@ -221,7 +221,7 @@ impl Tasks {
             packed.push(FileRecord {
                 name: file.name,
                 media_type: file.media_type,
-                parcel: payload,
+                payload,
             });
         }
         Ok(packed)

@@ -172,7 +172,7 @@ impl Writer {
                 Err(error) => return Err(fault(&error)),
             }
         };
-        let text = outcome.answer.text.clone();
+        let text = outcome.text().to_owned();
         let mut metadata = self.metadata(order, &outcome);
         let (files, losses) = files(order, &text, self.clock.unix().seconds()).await?;
         if let (Some(metadata), Some(file)) = (metadata.as_object_mut(), files.last()) {
@@ -268,7 +268,7 @@ impl Writer {
     }
 
     fn metadata(&self, order: &Order, outcome: &ProcessOutcome) -> Value {
-        let output = &outcome.answer;
+        let output = outcome.output();
         json!({
             "title": order.title,
             "format": order.format,

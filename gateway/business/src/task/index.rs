@@ -46,7 +46,8 @@ pub(crate) struct Row {
 /// The heartbeat counter of one incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
-    pub(crate) life: Incarnation,
+    #[serde(rename = "life")]
+    pub(crate) incarnation: Incarnation,
     pub(crate) count: u64,
 }
 
@@ -135,7 +136,7 @@ impl TaskIndex {
 
     /// Increments an incarnation's heartbeat, if it has claims.
     pub(crate) fn beat(&mut self, me: Incarnation) {
-        if let Some(beat) = self.beats.iter_mut().find(|beat| beat.life == me) {
+        if let Some(beat) = self.beats.iter_mut().find(|beat| beat.incarnation == me) {
             beat.count += 1;
         }
     }
@@ -169,8 +170,11 @@ impl TaskIndex {
         }
         self.forget_idle();
         let has_claims = self.rows.iter().any(|row| row.claim == Some(me));
-        if has_claims && !self.beats.iter().any(|beat| beat.life == me) {
-            self.beats.push(Heartbeat { life: me, count: 0 });
+        if has_claims && !self.beats.iter().any(|beat| beat.incarnation == me) {
+            self.beats.push(Heartbeat {
+                incarnation: me,
+                count: 0,
+            });
         }
     }
 
@@ -199,7 +203,7 @@ impl TaskIndex {
     fn forget_idle(&mut self) {
         let rows = &self.rows;
         self.beats
-            .retain(|beat| rows.iter().any(|row| row.claim == Some(beat.life)));
+            .retain(|beat| rows.iter().any(|row| row.claim == Some(beat.incarnation)));
     }
 }
 

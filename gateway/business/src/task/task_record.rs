@@ -122,14 +122,15 @@ pub struct FileRecord {
     pub name: String,
     /// Its media type.
     pub media_type: String,
-    pub(crate) parcel: Payload,
+    #[serde(rename = "parcel")]
+    pub(crate) payload: Payload,
 }
 
 impl FileRecord {
     /// Its size.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.parcel.bytes()
+        self.payload.bytes()
     }
 }
 
@@ -227,7 +228,7 @@ impl TaskRecord {
 
     /// Returns all of its payloads: the input, the checkpoint and the files.
     pub(crate) fn payloads(&self) -> impl Iterator<Item = &Payload> {
-        let files = self.files.iter().map(|file| &file.parcel);
+        let files = self.files.iter().map(|file| &file.payload);
         std::iter::once(&self.input).chain(&self.saved).chain(files)
     }
 }

@@ -92,7 +92,10 @@ impl Watch {
 
     /// Whether an incarnation is considered dead.
     pub(crate) fn is_gone(&self, incarnation: Incarnation) -> bool {
-        let seen = self.seen.iter().find(|seen| seen.beat.life == incarnation);
+        let seen = self
+            .seen
+            .iter()
+            .find(|seen| seen.beat.incarnation == incarnation);
         seen.is_some_and(|seen| seen.silent >= MISSED_POLLS_MAX)
     }
 }

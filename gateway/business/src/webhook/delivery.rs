@@ -180,7 +180,9 @@ impl DeliveryWorker {
                 pause: Duration::ZERO,
             });
         };
-        let authorized = self.access.check_again(&found.proof, service, Verb::Write);
+        let authorized = self
+            .access
+            .check_again(&found.credential, service, Verb::Write);
         authorized.map_err(|problem| credential_rejected(&problem))?;
         let (target, path) = self.outbound.locate(&found.url).map_err(unsent)?;
         let target = target.apart(&id.to_string());

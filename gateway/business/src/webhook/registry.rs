@@ -40,7 +40,8 @@ pub(super) struct Registered {
     /// That caller.
     pub(super) by: String,
     /// That caller's credential; the webhook is valid only as long as the credential is.
-    pub(super) proof: CredentialRef,
+    #[serde(rename = "proof")]
+    pub(super) credential: CredentialRef,
     pub(super) url: String,
     pub(super) events: BTreeSet<TaskEvent>,
     pub(super) secret: String,

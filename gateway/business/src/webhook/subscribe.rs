@@ -107,7 +107,7 @@ pub(crate) async fn register(
         id: TaskId::draw(),
         owner: caller.service.clone(),
         by: caller.identity.to_string(),
-        proof: caller.proof.clone(),
+        credential: caller.proof.clone(),
         url: body.url,
         events: body.events.into_iter().collect(),
         secret: body.secret,

@@ -159,8 +159,14 @@ impl Access {
 
     /// Sets the audit log.
     #[must_use]
-    pub fn told(self, audit: Audit) -> Self {
+    pub fn with_audit(self, audit: Audit) -> Self {
         Self { audit, ..self }
+    }
+
+    /// The earlier name of [`Self::with_audit`].
+    #[deprecated = "use `with_audit`"]
+    pub fn told(self, audit: Audit) -> Self {
+        self.with_audit(audit)
     }
 
     /// Returns a listener's network policy.

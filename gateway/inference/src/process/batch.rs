@@ -74,7 +74,7 @@ fn shared(outcome: ProcessOutcome) -> ProcessOutcome {
     ProcessOutcome {
         cache: CacheUse::Response,
         coalesced: true,
-        reused_tokens: outcome.answer.prompt_tokens,
+        reused_tokens: outcome.output().prompt_tokens,
         computed_tokens: 0,
         ..outcome
     }

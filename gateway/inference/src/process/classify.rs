@@ -28,7 +28,7 @@ impl Processor {
     ) -> Result<(ProcessOutcome, Vec<f64>), ProcessError> {
         let stream = self.open_extended(caller, request, Extension::Score(texts), deadline);
         let outcome = stream.await?.whole().await?;
-        let scores = serde_json::from_str::<Vec<f64>>(&outcome.answer.text);
+        let scores = serde_json::from_str::<Vec<f64>>(outcome.text());
         let scores = scores.map_err(|error| ProcessError::Model {
             reason: format!("the scores are not numbers: {error}"),
         })?;
@@ -59,7 +59,7 @@ impl Processor {
         );
         let stream = self.open_extended(caller, request, Extension::Relay(raw), deadline);
         let mut outcome = stream.await?.whole().await?;
-        let response: Value = serde_json::from_str(&outcome.answer.text).unwrap_or_default();
+        let response: Value = serde_json::from_str(outcome.text()).unwrap_or_default();
         let content = response
             .pointer("/choices/0/message/content")
             .and_then(Value::as_str);

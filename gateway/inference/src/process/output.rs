@@ -81,3 +81,20 @@ pub struct ProcessOutcome {
     /// The time from the request's arrival to its complete response.
     pub latency_us: u64,
 }
+
+impl ProcessOutcome {
+    /// The generation's output.
+    pub fn output(&self) -> &ModelOutput {
+        &self.answer
+    }
+
+    /// The generated text.
+    pub fn text(&self) -> &str {
+        &self.output().text
+    }
+
+    /// Why generation ended, as the `OpenAI` protocol names it.
+    pub(crate) fn finish_reason(&self) -> &'static str {
+        self.output().finish.name()
+    }
+}

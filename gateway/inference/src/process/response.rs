@@ -18,7 +18,8 @@ const FORMAT_VERSION: u32 = 1;
 #[derive(Debug, Serialize, Deserialize)]
 struct Stored<A> {
     form: u32,
-    answer: A,
+    #[serde(rename = "answer")]
+    output: A,
 }
 
 /// The entry's key.
@@ -30,7 +31,7 @@ pub(super) fn entry_key(key: &RequestKey) -> Vec<u8> {
 pub(super) fn encode(output: &ModelOutput) -> Option<Bytes> {
     serde_json::to_vec(&Stored {
         form: FORMAT_VERSION,
-        answer: output,
+        output,
     })
     .ok()
     .map(Bytes::from)
@@ -39,7 +40,7 @@ pub(super) fn encode(output: &ModelOutput) -> Option<Bytes> {
 /// Decodes an entry's value. Returns `None` if it is malformed or of another version.
 pub(super) fn decode(value: &[u8]) -> Option<ModelOutput> {
     let stored: Stored<ModelOutput> = serde_json::from_slice(value).ok()?;
-    (stored.form == FORMAT_VERSION).then_some(stored.answer)
+    (stored.form == FORMAT_VERSION).then_some(stored.output)
 }
 
 #[cfg(test)]

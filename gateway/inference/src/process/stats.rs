@@ -168,7 +168,7 @@ impl Recorder {
                 totals.first_token_cold.record(outcome.first_token_us);
             }
         }
-        totals.counts.tokens_generated += u64::from(outcome.answer.completion_tokens);
+        totals.counts.tokens_generated += u64::from(outcome.output().completion_tokens);
     }
 
     /// Counts a failed request.

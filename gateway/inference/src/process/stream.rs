@@ -153,7 +153,7 @@ impl ProcessStream {
 
     async fn add(&mut self, outcome: ProcessOutcome) -> Result<ProcessOutcome, ProcessError> {
         if let Some(conversation) = self.conversation.take() {
-            conversation.add(&self.inner, &outcome.answer.text).await?;
+            conversation.add(&self.inner, outcome.text()).await?;
         }
         Ok(outcome)
     }
@@ -257,7 +257,7 @@ impl ProcessStream {
             cache: outcome.cache,
             reused: outcome.reused_tokens,
             computed: outcome.computed_tokens,
-            generated: outcome.answer.completion_tokens,
+            generated: outcome.output().completion_tokens,
         };
         self.inner.services.ended(&self.service, ended);
     }

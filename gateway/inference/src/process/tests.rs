@@ -159,10 +159,10 @@ async fn second_request_reuses_the_prefix_and_gives_the_same_output() {
         (warm.cache, warm.reused_tokens, warm.computed_tokens),
         (CacheUse::Prefix, reused, 1)
     );
-    assert_eq!(cold.answer.text, warm.answer.text);
-    assert_eq!(cold.answer.text.len(), 6);
+    assert_eq!(cold.text(), warm.text());
+    assert_eq!(cold.text().len(), 6);
 
-    let longer = format!("{TEXT}{}!", cold.answer.text);
+    let longer = format!("{TEXT}{}!", cold.text());
     let continued = rig.run_ok("a", fresh(&longer)).await;
     assert!(
         continued.reused_tokens > reused,
@@ -181,7 +181,7 @@ async fn cached_response_is_returned_without_computing() {
     let hit = rig.run_ok("a", request(TEXT)).await;
     assert_eq!((hit.cache, hit.coalesced), (CacheUse::Response, false));
     assert_eq!((hit.reused_tokens, hit.computed_tokens), (21, 0));
-    assert_eq!(hit.answer, cold.answer);
+    assert_eq!(hit.output(), cold.output());
     assert_eq!(rig.begun(), 1);
     let session = ProcessRequest {
         session_id: Some("s".to_owned()),
@@ -302,7 +302,7 @@ async fn equal_requests_at_the_same_time_are_computed_once_also_when_streamed() 
     assert!(!first.coalesced);
     for follower in followers {
         let follower = follower.await.unwrap().unwrap();
-        assert_eq!(follower.answer, first.answer);
+        assert_eq!(follower.output(), first.output());
         assert_eq!(
             (follower.cache, follower.computed_tokens),
             (CacheUse::Response, 0)
@@ -315,7 +315,7 @@ async fn equal_requests_at_the_same_time_are_computed_once_also_when_streamed() 
             ProcessEvent::Done(outcome) => break outcome,
         }
     };
-    assert_eq!((text, done.coalesced), (first.answer.text.clone(), true));
+    assert_eq!((text, done.coalesced), (first.text().to_owned(), true));
     assert_eq!(rig.begun(), 1);
     assert_eq!(rig.processor.stats().coalesced_requests, 6);
 }
@@ -452,8 +452,8 @@ async fn queued_request_rechecks_the_response_cache() {
     running.await.unwrap().unwrap();
     let found = waiting.await.unwrap().unwrap();
     assert_eq!(
-        (found.cache, found.answer),
-        (CacheUse::Response, known.answer)
+        (found.cache, found.output()),
+        (CacheUse::Response, known.output())
     );
     assert_eq!(rig.begun(), 2);
 }
@@ -465,7 +465,7 @@ async fn unavailable_cache_only_costs_a_computation() {
     rig.store.is_unavailable.store(true, Ordering::SeqCst);
     let degraded = rig.run_ok("a", request(TEXT)).await;
     assert_eq!(degraded.cache, CacheUse::None);
-    assert_eq!(degraded.answer, baseline.answer);
+    assert_eq!(degraded.output(), baseline.output());
     assert_eq!(rig.processor.stats().lookups_in_doubt, 3);
 }
 
@@ -486,8 +486,8 @@ async fn blocks_of_another_form_are_misses() {
     rig.store.corrupt_layouts();
     let recomputed = rig.run_ok("a", fresh(TEXT)).await;
     assert_eq!(
-        (recomputed.cache, &recomputed.answer),
-        (CacheUse::None, &cold.answer)
+        (recomputed.cache, recomputed.output()),
+        (CacheUse::None, cold.output())
     );
 }
 
@@ -591,17 +591,17 @@ async fn conversation_continues_its_history_and_computes_only_new_text() {
     };
     let first = send("s", TEXT).await.unwrap();
     let second = send("s", " and more").await.unwrap();
-    assert_eq!(second.answer.prompt_tokens, 21 + 6 + 9);
+    assert_eq!(second.output().prompt_tokens, 21 + 6 + 9);
     assert_eq!(
         second.reused_tokens, 24,
         "all whole blocks of what was said"
     );
     let alone = rig
-        .run_ok("a", fresh(&format!("{TEXT}{} and more", first.answer.text)))
+        .run_ok("a", fresh(&format!("{TEXT}{} and more", first.text())))
         .await;
-    assert_eq!(alone.answer.text, second.answer.text);
+    assert_eq!(alone.text(), second.text());
     let other = send("t", " and more").await.unwrap();
-    assert_eq!(other.answer.prompt_tokens, 9, "another conversation");
+    assert_eq!(other.output().prompt_tokens, 9, "another conversation");
 
     let request = ProcessRequest {
         session_id: Some("s".to_owned()),
@@ -640,11 +640,11 @@ async fn a_batch_computes_equal_requests_once_and_fails_each_for_itself() {
         .processor
         .run_all(&Caller::itself("a"), requests, deadline)
         .await;
-    let text = |index: usize| outcomes[index].as_ref().unwrap().answer.text.clone();
+    let text = |index: usize| outcomes[index].as_ref().unwrap().text().to_owned();
     assert_eq!(rig.begun(), 3);
     assert_eq!((text(3), text(5)), (text(0), text(0)));
-    assert_eq!(text(1), rig.run_ok("a", request("two")).await.answer.text);
-    assert_eq!(text(4), rig.run_ok("a", request("three")).await.answer.text);
+    assert_eq!(text(1), rig.run_ok("a", request("two")).await.text());
+    assert_eq!(text(4), rig.run_ok("a", request("three")).await.text());
     assert!(matches!(
         outcomes[2],
         Err(ProcessError::PromptTooLong { .. })

@@ -46,7 +46,7 @@ pub(super) struct StatsResponse {
     /// The cache settings in effect for the calling service.
     settings: SettingsResponse,
     /// Inference statistics.
-    process: ProcessFigures,
+    process: InferenceStatsResponse,
     /// Blocks and entries in detail.
     cache: CacheResponse,
     /// Memory in detail.
@@ -58,7 +58,8 @@ pub(super) struct StatsResponse {
 
 /// Inference statistics.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct ProcessFigures {
+#[schema(as = ProcessFigures)]
+pub(super) struct InferenceStatsResponse {
     /// Requests that continued from a cached prefix.
     prefix_hits: u64,
     /// Requests that shared the response of an identical request in progress.
@@ -252,7 +253,7 @@ impl StatsResponse {
             uptime_seconds: node_stats.uptime_seconds,
             service,
             settings,
-            process: ProcessFigures {
+            process: InferenceStatsResponse {
                 prefix_hits: process.prefix_hits,
                 coalesced_requests: process.coalesced_requests,
                 misses: process.misses,

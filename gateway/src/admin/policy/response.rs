@@ -77,7 +77,8 @@ struct ShardPolicyResponse {
     shrunk_bytes: u64,
     /// The policy's own statistics, under its own names.
     #[schema(value_type = Object)]
-    figures: Numbers,
+    #[serde(rename = "figures")]
+    stats: Numbers,
     /// The classes into which the policy groups blocks.
     classes: Vec<PolicyClassResponse>,
     /// The blocks that would be evicted next if nothing changed, in eviction order.
@@ -92,7 +93,8 @@ struct PolicyClassResponse {
     name: String,
     /// The class's statistics.
     #[schema(value_type = Object)]
-    figures: Numbers,
+    #[serde(rename = "figures")]
+    stats: Numbers,
 }
 
 /// The eviction status of a block or an entry.
@@ -123,8 +125,8 @@ pub(super) struct BlockStatusResponse {
     ttl_ms: Option<u64>,
     /// Fields that only blocks have.
     #[serde(flatten)]
-    #[schema(value_type = BlockStandingResponse)]
-    block: Option<BlockStandingResponse>,
+    #[schema(value_type = EvictionRankResponse)]
+    block: Option<EvictionRankResponse>,
     /// For a block that is explained: the nodes that hold its chain up to it. The first is this node, with all of them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
@@ -156,7 +158,7 @@ impl From<ChainPart> for ChainPartResponse {
 /// Fields that only blocks have. They are absent for an entry, so the schema requires none of them.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = BlockStandingAnswer)]
-struct BlockStandingResponse {
+struct EvictionRankResponse {
     /// The shard that holds it.
     #[schema(required = false)]
     shard: usize,
@@ -191,7 +193,7 @@ impl PolicyResponse {
         arena_services: &ArenaServices,
         reports: Vec<PolicyReport>,
     ) -> Self {
-        let descriptor = reports.first().map(|report| report.policy.recipe());
+        let descriptor = reports.first().map(|report| report.policy.descriptor());
         Self {
             node: settings.node.name.clone(),
             strategy: settings.cache.strategy.name(),
@@ -211,24 +213,24 @@ impl ShardPolicyResponse {
         let PolicyReport {
             report,
             policy,
-            figures: stats,
+            stats,
             next,
         } = policy_report;
         let classes = stats.classes.into_iter().map(|class| PolicyClassResponse {
             name: class.name,
-            figures: class.numbers.into_iter().collect(),
+            stats: class.numbers.into_iter().collect(),
         });
         let status = |status| BlockStatusResponse::of_block(arena_services, report.shard, status);
         Self {
             shard: report.shard,
-            policy: policy.recipe().name,
+            policy: policy.descriptor().name,
             blocks: report.blocks_visible,
             used_bytes: report.usage.bytes,
             limit_bytes: report.budget.bytes_max,
             blocks_evicted: report.evicted,
             blocks_shrunk: report.shrunk,
             shrunk_bytes: report.shrunk_bytes,
-            figures: stats.numbers.into_iter().collect(),
+            stats: stats.numbers.into_iter().collect(),
             classes: classes.collect(),
             next: next.iter().map(status).collect(),
         }
@@ -253,7 +255,7 @@ impl BlockStatusResponse {
             reason: status.reason(),
             bytes: status.bytes,
             ttl_ms: status.ttl_ms,
-            block: Some(BlockStandingResponse {
+            block: Some(EvictionRankResponse {
                 shard,
                 parent: status.parent.map(|parent| parent.to_string()),
                 depth: status.depth,

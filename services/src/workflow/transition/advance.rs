@@ -15,7 +15,7 @@ impl Transition<'_> {
     pub(super) fn advance(&mut self) -> Result<(), RunFailure> {
         while self.run.status == Status::Running {
             let now_ms = self.now_ms;
-            let ready = self.run.strands.iter().find(|(_, wait)| match wait.wait {
+            let ready = self.run.branches.iter().find(|(_, wait)| match wait.wait {
                 Wait::Turn => true,
                 Wait::Retry { at_ms, .. } => at_ms <= now_ms,
                 _ => false,
@@ -33,7 +33,7 @@ impl Transition<'_> {
 
     /// Advances a ready branch by one action.
     fn next(&mut self, id: u32) -> Result<(), RunFailure> {
-        let Some(branch) = self.run.strands.get_mut(&id) else {
+        let Some(branch) = self.run.branches.get_mut(&id) else {
             return Ok(());
         };
         match branch.frames.last_mut() {
@@ -59,7 +59,7 @@ impl Transition<'_> {
     fn finish_branch(&mut self, id: u32) {
         let parent = self
             .run
-            .strands
+            .branches
             .remove(&id)
             .and_then(|branch| branch.parent);
         let Some(parent) = parent else {
@@ -71,7 +71,7 @@ impl Transition<'_> {
         };
         let joined = match self
             .run
-            .strands
+            .branches
             .get_mut(&parent)
             .map(|branch| &mut branch.wait)
         {
@@ -134,7 +134,7 @@ impl Transition<'_> {
     }
 
     fn push<const N: usize>(&mut self, id: u32, frames: [Frame; N]) {
-        if let Some(branch) = self.run.strands.get_mut(&id) {
+        if let Some(branch) = self.run.branches.get_mut(&id) {
             branch.frames.extend(frames);
         }
     }
@@ -157,7 +157,7 @@ impl Transition<'_> {
 
     fn fork(&mut self, id: u32, source: &StepSource) -> Result<(), RunFailure> {
         let open = source.parallel_steps.len();
-        if self.run.strands.len() + open > BRANCHES_MAX {
+        if self.run.branches.len() + open > BRANCHES_MAX {
             let detail = format!("more than {BRANCHES_MAX} steps would run concurrently");
             return Err(RunFailure {
                 code: "run_too_wide",
@@ -165,7 +165,7 @@ impl Transition<'_> {
                 detail,
             });
         }
-        if let Some(branch) = self.run.strands.get_mut(&id) {
+        if let Some(branch) = self.run.branches.get_mut(&id) {
             branch.wait = Wait::Join {
                 step: source.name.clone(),
                 open,
@@ -186,7 +186,7 @@ impl Transition<'_> {
         let rounds_max = rounds(&source).unwrap_or(0);
         let Some(Frame::Loop { round, .. }) = self
             .run
-            .strands
+            .branches
             .get(&id)
             .and_then(|branch| branch.frames.last())
         else {
@@ -195,7 +195,7 @@ impl Transition<'_> {
         if *round < rounds_max && self.all_hold(id, &source)? {
             if let Some(Frame::Loop { round, .. }) = self
                 .run
-                .strands
+                .branches
                 .get_mut(&id)
                 .and_then(|branch| branch.frames.last_mut())
             {
@@ -205,7 +205,7 @@ impl Transition<'_> {
             self.run.executions += 1;
             self.push(id, [Frame::Queue(source.parallel_steps.into())]);
         } else {
-            if let Some(branch) = self.run.strands.get_mut(&id) {
+            if let Some(branch) = self.run.branches.get_mut(&id) {
                 branch.frames.pop();
             }
             self.close(id, name);
@@ -227,7 +227,7 @@ impl Transition<'_> {
         let ticket = self.run.next_ticket;
         self.run.next_ticket += 1;
         let deadline_ms = self.now_ms.saturating_add(source.timeout * 1000);
-        if let Some(branch) = self.run.strands.get_mut(&id) {
+        if let Some(branch) = self.run.branches.get_mut(&id) {
             branch.wait = Wait::Step {
                 step: source.name.clone(),
                 ticket,
@@ -324,7 +324,7 @@ fn base(run: &Run) -> Jinja {
 
 /// The iteration of the innermost loop that encloses a branch or its ancestors.
 fn round_of(run: &Run, id: u32) -> Option<u64> {
-    let mut branch = run.strands.get(&id);
+    let mut branch = run.branches.get(&id);
     while let Some(inner) = branch {
         let mut frames = inner.frames.iter().rev();
         let round = frames.find_map(|frame| match frame {
@@ -334,7 +334,7 @@ fn round_of(run: &Run, id: u32) -> Option<u64> {
         if round.is_some() {
             return round;
         }
-        branch = inner.parent.and_then(|parent| run.strands.get(&parent));
+        branch = inner.parent.and_then(|parent| run.branches.get(&parent));
     }
     None
 }

@@ -156,5 +156,5 @@ fn main() {
         p50.0 / p50.1,
         p99.0 / p99.1
     );
-    std::process::exit(i32::from(!holds));
+    std::process::exit(if holds { 0 } else { 3 });
 }

@@ -22,11 +22,8 @@ fn form() -> impl Strategy<Value = Form> {
 
 fn change() -> impl Strategy<Value = Change> {
     prop_oneof![
-        (location(), form()).prop_map(|(location, form)| Change::Add {
-            place: location,
-            form
-        }),
-        location().prop_map(|location| Change::Remove { place: location }),
+        (location(), form()).prop_map(|(location, form)| Change::added(location, form)),
+        location().prop_map(Change::removed),
     ]
 }
 
@@ -142,7 +139,7 @@ fn a_raft_entry_takes_a_thousand_changes_and_no_more_than_fit() {
         slot: 7,
         key: DirectoryKey::from_u128(1),
     };
-    let changes = vec![Change::Remove { place: location }; 1_000];
+    let changes = vec![Change::removed(location); 1_000];
     let report = Section::Report {
         boot: BootId::from_u128(5),
         sequence: 1,
@@ -153,15 +150,15 @@ fn a_raft_entry_takes_a_thousand_changes_and_no_more_than_fit() {
     assert!(
         !builder.push(&report),
         "{} records are left",
-        builder.room()
+        builder.remaining()
     );
-    let rest = vec![Change::Remove { place: location }; builder.room() - 1];
+    let rest = vec![Change::removed(location); builder.remaining() - 1];
     assert!(builder.push(&Section::Report {
         boot: BootId::from_u128(5),
         sequence: 2,
         changes: rest
     }));
-    assert_eq!(builder.room(), 0);
+    assert_eq!(builder.remaining(), 0);
     let bytes = builder.finish();
     assert!(bytes.len() <= BATCH_BYTES_MAX && bytes.len() + RECORD_BYTES > BATCH_BYTES_MAX);
     assert_eq!(decode(&bytes).unwrap().len(), 2);
@@ -173,7 +170,7 @@ fn every_error_has_its_own_name_and_a_hint() {
         slot: 7,
         key: DirectoryKey::from_u128(1),
     };
-    let change = Record::of_change(&Change::Remove { place: location }).encode();
+    let change = Record::of_change(&Change::removed(location)).encode();
     let boot = BootId::from_u128(5);
     let (mut report, _) = Record::of(&Section::Report {
         boot,

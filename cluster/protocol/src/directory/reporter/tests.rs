@@ -40,7 +40,7 @@ impl Listed {
                 assert_eq!(boot, BOOT);
                 assert!(!changes.is_empty());
                 for change in changes {
-                    self.before.remove(&change.place());
+                    self.before.remove(&change.location());
                     match change {
                         Change::Add {
                             place: location,
@@ -114,7 +114,7 @@ proptest! {
                 }
             }
             prop_assert!(reporter.waiting() <= waiting_max);
-            prop_assert_eq!(reporter.room(), waiting_max - reporter.waiting());
+            prop_assert_eq!(reporter.remaining(), waiting_max - reporter.waiting());
         }
         while let Some(section) = reporter.cut(7) {
             listed.take(section);
@@ -148,7 +148,7 @@ fn addition_and_its_removal_cancel_out() {
     else {
         panic!("a removal waits");
     };
-    assert_eq!(changes, [Change::Remove { place: location(1) }]);
+    assert_eq!(changes, [Change::removed(location(1))]);
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn no_change_waits_longer_than_one_round() {
         let Some(Section::Report { changes, .. }) = reporter.cut(4) else {
             panic!("changes wait");
         };
-        seen.extend(changes.iter().map(Change::place));
+        seen.extend(changes.iter().map(Change::location));
     }
     assert!(
         (0..9).all(|number| seen.contains(&location(number))),

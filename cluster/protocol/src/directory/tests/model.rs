@@ -166,9 +166,7 @@ impl Shard {
             }
             _ => {}
         }
-        let changes = vec![Change::Remove {
-            place: RecordLocation::of(&blocks[0]),
-        }];
+        let changes = vec![Change::removed(RecordLocation::of(&blocks[0]))];
         let sequence = if matches!(step, Step::Twice { .. }) {
             self.sequence
         } else {
@@ -186,13 +184,10 @@ impl Shard {
         self.before.remove(&location);
         if let Some(form) = form.and_then(Form::from_byte) {
             self.held.insert(location, form);
-            Change::Add {
-                place: location,
-                form,
-            }
+            Change::added(location, form)
         } else {
             self.held.remove(&location);
-            Change::Remove { place: location }
+            Change::removed(location)
         }
     }
 }
@@ -262,7 +257,7 @@ fn agrees(
                         .holders(run)
                         .iter()
                         .filter(|holder| holder.held >> bit & 1 == 1)
-                        .map(|holder| found.lives()[holder.life])
+                        .map(|holder| found.incarnations()[holder.life])
                         .collect();
                     let of_model = model.holders(RecordLocation::of(address));
                     let taken: BTreeSet<DirectoryIncarnation> = of_model

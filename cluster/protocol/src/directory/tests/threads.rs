@@ -11,7 +11,7 @@ fn read_until(directory: &Directory, stop: &AtomicBool, lookups: &AtomicU64) {
     let mut found = Prefix::default();
     while !stop.load(Ordering::Relaxed) {
         directory.longest_prefix(&always, Accept::ALL, &mut found);
-        assert_eq!((found.blocks(), found.lives()), (64, &[KEPT][..]));
+        assert_eq!((found.blocks(), found.incarnations()), (64, &[KEPT][..]));
         directory.longest_prefix(&sometimes, Accept::ALL, &mut found);
         let blocks = found.runs().iter().map(|run| run.blocks).sum::<usize>();
         assert_eq!(blocks, found.blocks());
@@ -22,7 +22,7 @@ fn read_until(directory: &Directory, stop: &AtomicBool, lookups: &AtomicU64) {
             assert!(
                 holders
                     .iter()
-                    .all(|holder| found.lives()[holder.life] == MOVING)
+                    .all(|holder| found.incarnations()[holder.life] == MOVING)
             );
         }
         lookups.fetch_add(1, Ordering::Relaxed);

@@ -31,14 +31,16 @@ fn batch(sections: &[Section]) -> Vec<u8> {
 /// The first report of a shard, with a block in each tier.
 fn report(boot: BootId) -> Section {
     let tiers = [Tier::Device, Tier::Host, Tier::Disk, Tier::Archive];
-    let adds = tiers.into_iter().zip(5..).map(|(tier, slot)| Change::Add {
-        place: RecordLocation { slot, ..LOCATION },
-        form: Form::new(tier, 2).unwrap(),
+    let adds = tiers.into_iter().zip(5..).map(|(tier, slot)| {
+        Change::added(
+            RecordLocation { slot, ..LOCATION },
+            Form::new(tier, 2).unwrap(),
+        )
     });
     Section::Report {
         boot,
         sequence: 1,
-        changes: adds.chain([Change::Remove { place: LOCATION }]).collect(),
+        changes: adds.chain([Change::removed(LOCATION)]).collect(),
     }
 }
 
@@ -87,11 +89,7 @@ fn a_snapshot_keeps_its_golden_bytes() {
             ..join_request(1, 1)
         }),
         transition(incarnation(1, 1), MemberState::Joining, MemberState::Up),
-        Command::ShardStart {
-            life: incarnation(1, 1),
-            shard: 0,
-            boot: member.boot,
-        },
+        Command::shard_start(incarnation(1, 1), 0, member.boot),
         Command::SlotsStage(SlotsStage::new(0, 0, &[targets])),
         Command::SlotClaim(SlotClaim {
             slot: 0,

@@ -15,20 +15,17 @@ fn set_log(incarnation: Incarnation, id: u128) -> Command {
         id: BootId::from_u128(id),
         is_failing: false,
     });
-    Command::EntryLogSet {
-        life: incarnation,
-        state,
-    }
+    Command::entry_log_set(incarnation, state)
 }
 
 /// Registers an incarnation's log and shard.
 fn register(rig: &mut Rig, node: u128, boot: u128, log: u128) {
     rig.assert_applied(&set_log(incarnation(node, boot), log));
-    rig.assert_applied(&Command::ShardStart {
-        life: incarnation(node, boot),
-        shard: 0,
-        boot: shard(node, boot).boot,
-    });
+    rig.assert_applied(&Command::shard_start(
+        incarnation(node, boot),
+        0,
+        shard(node, boot).boot,
+    ));
 }
 
 fn restart(rig: &mut Rig, node: u128, boot: u128, log: u128) {
@@ -107,9 +104,7 @@ fn without_the_last_log_a_current_one_restores_the_slot_and_an_outdated_one_does
         }
         if is_forgotten {
             rig.mark_down(incarnation(2, 1));
-            rig.assert_applied(&Command::MemberLeave {
-                life: incarnation(2, 1),
-            });
+            rig.assert_applied(&Command::member_leave(incarnation(2, 1)));
         } else {
             restart(&mut rig, 2, 2, 8);
             assert!(!restores(&mut rig, shard(2, 2)));

@@ -28,10 +28,7 @@ fn any_records() -> impl Strategy<Value = Command> {
             key: DirectoryKey::from_u128(key),
         };
         let form = Form::new(Tier::Device, 0).unwrap();
-        let changes = vec![Change::Add {
-            place: location,
-            form,
-        }];
+        let changes = vec![Change::added(location, form)];
         let boot = BootId::from_u128(boot);
         assert!(batch.push(&Section::Report {
             boot,
@@ -171,20 +168,16 @@ fn any_command() -> impl Strategy<Value = Command> {
         ))),
         (1..4_u128, 1..4_u128, 1..4_u128).prop_map(|(node, boot, old)| start(node, boot, old)),
         (any_incarnation(), 0..3_u16, 1..4_u128).prop_map(|(incarnation, shard, boot)| {
-            Command::ShardStart {
-                life: incarnation,
-                shard,
-                boot: BootId::from_u128(boot),
-            }
+            Command::shard_start(incarnation, shard, BootId::from_u128(boot))
         }),
         (any_incarnation(), any_state(), any_state())
             .prop_map(|(incarnation, from, to)| transition(incarnation, from, to)),
-        (any_incarnation(), 0..40_u64).prop_map(|(incarnation, changed_index)| Command::NodeDown {
-            life: incarnation,
+        (any_incarnation(), 0..40_u64).prop_map(|(incarnation, changed_index)| Command::node_down(
+            incarnation,
             changed_index
-        }),
-        any_incarnation().prop_map(|incarnation| Command::MemberLeave { life: incarnation }),
-        any_incarnation().prop_map(|incarnation| Command::LeaseLost { life: incarnation }),
+        )),
+        any_incarnation().prop_map(Command::member_leave),
+        any_incarnation().prop_map(Command::lease_lost),
         (0..3_u16, 0..3_u16).prop_map(|(from, to)| Command::VersionRaise { from, to }),
         Just(found()),
     ];

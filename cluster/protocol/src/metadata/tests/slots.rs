@@ -20,11 +20,7 @@ fn shard(id: u128, boot: u128, number: u16) -> Incarnation {
 }
 
 fn start_shard(id: u128, boot: u128, number: u16) -> Command {
-    Command::ShardStart {
-        life: incarnation(id, boot),
-        shard: number,
-        boot: shard(id, boot, number).boot,
-    }
+    Command::shard_start(incarnation(id, boot), number, shard(id, boot, number).boot)
 }
 
 fn list(ids: &[u128]) -> Arc<[NodeId]> {
@@ -136,10 +132,7 @@ fn a_node_that_is_down_leaves_the_sets_of_others_and_keeps_what_it_alone_holds()
     rig.set(&change(0, 1, &[one, two, three]), 2, &[one, two, three]);
     let before = rig.state.view();
     let changed_index = before.members().get(node(1)).unwrap().changed_index;
-    let down = Command::NodeDown {
-        life: incarnation(1, 1),
-        changed_index,
-    };
+    let down = Command::node_down(incarnation(1, 1), changed_index);
     rig.assert_applied(&down);
     assert_eq!(rig.apply(&down), Outcome::Applied(Done::Already));
     assert_eq!(rig.slot(0).in_sync, [two, three]);
@@ -190,11 +183,7 @@ fn a_shard_that_restarts_and_a_member_that_leaves_take_what_they_held_with_them(
     // Another shard of the node is a separate incarnation.
     rig.assert_applied(&start_shard(1, 1, 1));
     assert_eq!(rig.slot(0).epoch, Epoch(2));
-    let again = Command::ShardStart {
-        life: incarnation(1, 1),
-        shard: 0,
-        boot: BootId::from_u128(5),
-    };
+    let again = Command::shard_start(incarnation(1, 1), 0, BootId::from_u128(5));
     rig.assert_applied(&again);
     assert_eq!(rig.apply(&again), Outcome::Applied(Done::Already));
     assert_eq!(
@@ -206,9 +195,7 @@ fn a_shard_that_restarts_and_a_member_that_leaves_take_what_they_held_with_them(
         MemberState::Up,
         MemberState::Draining,
     ));
-    rig.assert_applied(&Command::MemberLeave {
-        life: incarnation(2, 1),
-    });
+    rig.assert_applied(&Command::member_leave(incarnation(2, 1)));
     let view = rig.state.view();
     assert!(view.slots().ownerless() == u32::from(SLOT_COUNT));
     // The first target left: the next one is the first that is alive.
@@ -399,11 +386,9 @@ fn command_of(step: &Step, view: &View, fresh_boot: u128) -> Option<Command> {
             let (_, record) = present(id)?;
             start(*id, fresh_boot, record.boot.to_u128())
         }
-        Step::Shard(id, shard) => Command::ShardStart {
-            life: present(id)?.0,
-            shard: *shard,
-            boot: BootId::from_u128(fresh_boot),
-        },
+        Step::Shard(id, shard) => {
+            Command::shard_start(present(id)?.0, *shard, BootId::from_u128(fresh_boot))
+        }
         Step::Transition(id, to) => {
             let (incarnation, record) = present(id)?;
             transition(incarnation, record.state, *to)
@@ -411,14 +396,9 @@ fn command_of(step: &Step, view: &View, fresh_boot: u128) -> Option<Command> {
         Step::Down(id, is_late) => {
             let (incarnation, record) = present(id)?;
             let changed_index = record.changed_index - u64::from(*is_late);
-            Command::NodeDown {
-                life: incarnation,
-                changed_index,
-            }
+            Command::node_down(incarnation, changed_index)
         }
-        Step::Leave(id) => Command::MemberLeave {
-            life: present(id)?.0,
-        },
+        Step::Leave(id) => Command::member_leave(present(id)?.0),
         Step::Join(id) => Command::MemberJoin(join_request(*id, fresh_boot)),
         Step::Stage(first, lists) => {
             let mut lists = lists.clone();

@@ -132,11 +132,7 @@ fn member_states_determine_their_shares() {
         node: NodeId::from_u128(id),
         boot: BootId::from_u128(id),
     };
-    let transition = |incarnation, from, to| Command::MemberState {
-        life: incarnation,
-        from,
-        to,
-    };
+    let transition = |incarnation, from, to| Command::member_state(incarnation, from, to);
     propose(
         &mut state,
         &[
@@ -145,10 +141,7 @@ fn member_states_determine_their_shares() {
             transition(incarnation(2), Up, Draining),
         ],
     );
-    let down = Command::NodeDown {
-        life: incarnation(3),
-        changed_index: 4,
-    };
+    let down = Command::node_down(incarnation(3), 4);
     propose(&mut state, &[down]);
     let nodes = plan_nodes(state.view().members()).into_iter();
     assert_eq!(
@@ -164,14 +157,14 @@ fn pending_moves_are_counted() {
         node: NodeId::from_u128(1),
         boot: BootId::from_u128(77),
     };
-    let start = Command::ShardStart {
-        life: Incarnation {
+    let start = Command::shard_start(
+        Incarnation {
             node: shard.node,
             boot: BootId::from_u128(1),
         },
-        shard: 0,
-        boot: shard.boot,
-    };
+        0,
+        shard.boot,
+    );
     propose(&mut state, &[start]);
     let view = state.view();
     let nodes = full(&view);

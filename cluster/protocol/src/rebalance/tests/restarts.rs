@@ -131,11 +131,11 @@ fn member_that_returns_as_its_drain_ends_still_leaves() {
         if starts_again {
             start_again(&mut rig, 44, 4);
         } else {
-            rig.assert_applied(Command::MemberState {
-                life: incarnation(4, 4),
-                from: MemberState::Down,
-                to: MemberState::Up,
-            });
+            rig.assert_applied(Command::member_state(
+                incarnation(4, 4),
+                MemberState::Down,
+                MemberState::Up,
+            ));
         }
         rig.run_until_idle();
         assert_eq!(state(&rig), MemberState::Left);

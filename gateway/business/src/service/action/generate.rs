@@ -193,7 +193,7 @@ fn pieces(
 impl ResultBuilder {
     /// Builds the result, from which the profile shapes the response.
     fn result(&self, outcome: &ProcessOutcome, choice: Option<&Choice>) -> Value {
-        let output = &outcome.answer;
+        let output = outcome.output();
         let label = choice.map(|choice| &choice.label);
         let scores = choice.and_then(|choice| choice.scores.as_ref());
         json!({

@@ -89,7 +89,7 @@ async fn classify_on_servers(
 ) -> Result<Option<(ProcessOutcome, Choice)>, ProcessError> {
     let processor = &call.state.processor;
     let named = |outcome: ProcessOutcome| {
-        let label = named_label(&outcome.answer.text, labels)?.to_owned();
+        let label = named_label(outcome.text(), labels)?.to_owned();
         Some((
             outcome,
             Choice {

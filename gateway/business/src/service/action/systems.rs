@@ -71,7 +71,7 @@ impl Action for Systems {
                 Some(name) => vec![find(&call, name, "system")?],
                 None => others(&call).collect(),
             };
-            let readiness = StatsSnapshot::gather(&call.state.stats).await.standing();
+            let readiness = StatsSnapshot::gather(&call.state.stats).await.readiness();
             let descriptions = selected
                 .iter()
                 .map(|service| describe_system(&call, service, readiness));

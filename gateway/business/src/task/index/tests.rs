@@ -261,7 +261,7 @@ proptest! {
                 prop_assert_eq!(new.attempt > old.attempt, new.claim != old.claim);
             }
             for beat in task_index.beats() {
-                prop_assert!(task_index.rows().iter().any(|row| row.claim == Some(beat.life)));
+                prop_assert!(task_index.rows().iter().any(|row| row.claim == Some(beat.incarnation)));
             }
         }
         // Only node 0 is left.

@@ -147,14 +147,14 @@ pub(super) async fn create(
     } = head;
     let message = AssistantMessage {
         role: "assistant",
-        content: outcome.answer.text.clone(),
+        content: outcome.text().to_owned(),
         refusal: None,
     };
     let choice = ChatChoice {
         index: 0,
         message,
         logprobs: None,
-        finish_reason: outcome.answer.finish.name(),
+        finish_reason: outcome.finish_reason(),
     };
     let completion = ChatCompletion {
         id,
@@ -190,7 +190,7 @@ impl EventWriter for Writer {
         match event {
             ProcessEvent::Delta(text) => vec![self.choice(&json!({"content": text}), None)],
             ProcessEvent::Done(outcome) => {
-                let mut events = vec![self.choice(&json!({}), Some(outcome.answer.finish.name()))];
+                let mut events = vec![self.choice(&json!({}), Some(outcome.finish_reason()))];
                 events.extend(self.0.end(&Usage::of(&outcome)));
                 events
             }

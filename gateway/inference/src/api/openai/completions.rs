@@ -136,9 +136,9 @@ pub(super) async fn create(
         usage.add(&outcome);
         choices.push(CompletionChoice {
             index,
-            text: outcome.answer.text.clone(),
+            text: outcome.text().to_owned(),
             logprobs: None,
-            finish_reason: outcome.answer.finish.name(),
+            finish_reason: outcome.finish_reason(),
         });
     }
     let completion = Completion {
@@ -254,7 +254,7 @@ impl Streaming {
             }
             ProcessEvent::Done(outcome) => {
                 self.usage.add(&outcome);
-                (String::new(), Some(outcome.answer.finish.name()))
+                (String::new(), Some(outcome.finish_reason()))
             }
         };
         let choice =

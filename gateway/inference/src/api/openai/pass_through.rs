@@ -111,7 +111,7 @@ async fn pass(
         is_rejected: false,
     };
     Ok(opened.respond(writer, |writer, outcome| {
-        let mut body = serde_json::from_str(&outcome.answer.text).unwrap_or_default();
+        let mut body = serde_json::from_str(outcome.text()).unwrap_or_default();
         writer.seal(&mut body);
         body
     }))

@@ -289,7 +289,7 @@ impl Writer {
     fn whole(&mut self, outcome: &ProcessOutcome) -> Value {
         self.is_shared |= outcome.cache == CacheUse::Response;
         let mut whole: Map<String, Value> =
-            serde_json::from_str(&outcome.answer.text).unwrap_or_default();
+            serde_json::from_str(outcome.text()).unwrap_or_default();
         fill(&mut whole, "usage", Map::new());
         self.complete(&mut whole, self.route.object(false));
         whole.into()

@@ -37,10 +37,10 @@ impl Usage {
         details.cached_tokens = details.cached_tokens.saturating_add(outcome.reused_tokens);
         self.prompt_tokens = self
             .prompt_tokens
-            .saturating_add(outcome.answer.prompt_tokens);
+            .saturating_add(outcome.output().prompt_tokens);
         self.completion_tokens = self
             .completion_tokens
-            .saturating_add(outcome.answer.completion_tokens);
+            .saturating_add(outcome.output().completion_tokens);
         self.total_tokens = self.prompt_tokens.saturating_add(self.completion_tokens);
     }
 }

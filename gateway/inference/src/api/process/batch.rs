@@ -61,7 +61,8 @@ pub(crate) struct BatchResult {
     /// Whether the request succeeded.
     success: bool,
     /// The response, on success.
-    answer: Option<ProcessResponseBody>,
+    #[serde(rename = "answer")]
+    response: Option<ProcessResponseBody>,
     /// The problem, on failure.
     error: Option<ProblemBody>,
 }
@@ -128,7 +129,7 @@ pub(crate) async fn process_batch(
             index,
             success: outcome.is_ok(),
             error: outcome.as_ref().err().map(|problem| problem.body(None)),
-            answer: outcome.ok(),
+            response: outcome.ok(),
         }
     });
     let results: Vec<BatchResult> = results.collect();

@@ -81,7 +81,7 @@ pub(super) struct RequestIds {
 impl ProcessResponseBody {
     /// Builds the response body from an outcome.
     pub(super) fn new(outcome: &ProcessOutcome, ids: &RequestIds, processor: &Processor) -> Self {
-        let output = &outcome.answer;
+        let output = outcome.output();
         let latency_ms = ms(outcome.latency_us);
         Self {
             result: output.text.clone(),
