@@ -29,7 +29,7 @@ static NEXT_ADDRESS: AtomicU32 = AtomicU32::new(0);
 /// The addresses, launcher and data folder of one test process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEndpoint {
-    /// Its IP address, which nothing else uses.
+    /// The endpoint's IP address, which nothing else uses.
     pub address: IpAddr,
     /// The command prefix before the program, such as `ip netns exec NAME`.
     pub launcher: Vec<String>,
@@ -37,7 +37,7 @@ pub struct NodeEndpoint {
     pub data: Option<PathBuf>,
     /// Its advertised address for cluster messages: its own, or that of a test relay.
     pub cluster: SocketAddr,
-    /// Its advertised address for block transfers.
+    /// The endpoint's advertised address for block transfers.
     pub bulk: SocketAddr,
 }
 

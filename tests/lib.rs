@@ -239,7 +239,7 @@ impl Node {
         Ok(kib.parse::<u64>()? * 1024)
     }
 
-    /// What the node has logged so far.
+    /// Returns the node's log so far.
     ///
     /// # Errors
     /// When the log cannot be read.

@@ -92,13 +92,13 @@ impl Process {
         self.arguments = arguments;
     }
 
-    /// Its name.
+    /// The process's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its network endpoint.
+    /// The process's network endpoint.
     #[must_use]
     pub fn endpoint(&self) -> &NodeEndpoint {
         &self.endpoint
@@ -128,7 +128,7 @@ impl Process {
         self.is_paused
     }
 
-    /// Its process id, while it runs.
+    /// The process's process id, while it runs.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
@@ -245,7 +245,7 @@ impl Process {
         self.client(ADMIN_PORT, Some(ADMIN_TOKEN))
     }
 
-    /// Its log, across all restarts.
+    /// The process's log, across all restarts.
     #[must_use]
     pub fn log(&self) -> String {
         fs::read_to_string(self.folder.join("node.log")).unwrap_or_default()

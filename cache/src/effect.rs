@@ -17,7 +17,7 @@ use crate::key::BlockKey;
 pub struct Lent {
     /// The lease. Release it when the last reader is done.
     pub lease: LeaseId,
-    /// Its header.
+    /// The block's header.
     pub header: BlockHeader,
     /// The arena its pages are in.
     pub arena: ArenaId,
@@ -30,13 +30,13 @@ pub struct Lent {
 /// A block leased for re-encoding in fewer bytes, because that loses less per freed byte than evicting a victim.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Shrinkable {
-    /// Its key.
+    /// The block's key.
     pub key: BlockKey,
     /// Whether the block has no known predecessor in its chain.
     pub is_first: bool,
     /// The quality contract under which it may be re-encoded.
     pub leeway: ContractId,
-    /// Its pages, leased during the re-encoding.
+    /// The block's pages, leased during the re-encoding.
     pub lent: Lent,
 }
 
@@ -55,7 +55,7 @@ pub struct Listed {
     pub depth: u16,
     /// The arena that holds it.
     pub arena: ArenaId,
-    /// Its pin.
+    /// The block's pin.
     pub pin: Pin,
     /// Remaining TTL in milliseconds, `None` for no limit.
     pub ttl_ms: Option<u64>,
@@ -92,7 +92,7 @@ pub enum PutRefusal {
     /// It was to be hard-pinned and that quota is full.
     #[error("the hard pin quota is used up")]
     PinQuota,
-    /// Its header contradicts itself.
+    /// The block's header is inconsistent.
     #[error("the header's length, token count and layout are inconsistent")]
     Malformed,
     /// The reservation is unknown, expired, or its domain was purged.

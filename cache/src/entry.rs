@@ -45,7 +45,7 @@ pub type EntryValue = Arc<[u8]>;
 /// A stored entry. It does not expire by itself: it stays until it is removed, or evicted if it is cached.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its bytes.
+    /// The entry's bytes.
     pub value: EntryValue,
     /// The version that the writer assigned to this write.
     pub version: u64,
@@ -56,7 +56,7 @@ pub struct Entry {
 }
 
 impl fmt::Debug for Entry {
-    /// Sizes only: entries are users' data.
+    /// Prints only sizes, because entries are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Entry")
             .field("value_bytes", &self.value.len())
@@ -77,7 +77,7 @@ pub struct EntryPage {
 }
 
 impl fmt::Debug for EntryPage {
-    /// Sizes only: entries are users' data.
+    /// Prints only sizes, because entries are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EntryPage")
             .field("entries", &self.entries.len())
@@ -313,7 +313,7 @@ impl Entries {
         }
     }
 
-    /// Undoes [`Self::occupy`].
+    /// Stops counting an entry's memory; the inverse of [`Self::occupy`].
     fn vacate(&mut self, id: EntryId) -> Option<StoredEntry> {
         let stored = self.records.get_mut(id.0)?.take()?;
         self.len -= 1;
@@ -477,7 +477,7 @@ impl Entries {
         domains.map_while(move |domain| Some(content?.listing.count(domain)))
     }
 
-    /// As [`crate::EntryTable::list`].
+    /// Lists entries, like [`crate::EntryTable::list`].
     pub(crate) fn list(
         &mut self,
         (at, domain): (EntryBox, &[u8]),

@@ -73,7 +73,7 @@ impl ContractId {
         }
     }
 
-    /// Its number, 0 for none.
+    /// The contract's number, 0 for none.
     pub const fn number(self) -> u8 {
         self.0
     }
@@ -93,7 +93,7 @@ pub struct Retain {
 /// A block that a writer wants to fill.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ReserveBlock {
-    /// Its key.
+    /// The block's key.
     pub key: BlockKey,
     /// The first block of its run; its own key if it is that block or stands alone.
     pub run: BlockKey,
@@ -103,9 +103,9 @@ pub struct ReserveBlock {
     pub depth: u32,
     /// The arena its pages come from.
     pub arena: ArenaId,
-    /// Its header; `payload_bytes` decides the pages.
+    /// The block's header. Its `payload_bytes` determines how many pages are reserved.
     pub header: BlockHeader,
-    /// Its retention once committed.
+    /// The block's retention once committed.
     pub retain: Retain,
     /// How long the reservation may stay open.
     pub term: Term,

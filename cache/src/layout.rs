@@ -56,7 +56,7 @@ impl fmt::Display for Dtype {
     }
 }
 
-/// What kind of tensor a block holds.
+/// The kind of tensor that a block holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum BlockKind {

@@ -23,7 +23,7 @@ pub(crate) struct AllocationId {
     pub(crate) first: u32,
 }
 
-/// What one lease holds.
+/// The blocks that one lease holds.
 #[derive(Debug)]
 pub(crate) enum Claims {
     One(Claim),

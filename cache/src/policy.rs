@@ -97,14 +97,14 @@ impl BlockInfo {
 /// A block that is not stored yet and needs another to be evicted.
 #[derive(Clone, Copy, Debug)]
 pub struct IncomingBlock<'a> {
-    /// Its key.
+    /// The block's key.
     pub key: &'a BlockKey,
-    /// Its parent, if present.
+    /// The block's parent, if present.
     pub parent: Option<BlockId>,
     /// Whether no prefix match can reach it: its declared parent is absent, and cannot be on another shard as the parent of a run's
     /// head can.
     pub is_orphan: bool,
-    /// Its size, depth and cost.
+    /// The block's size, depth and cost.
     pub facts: BlockInfo,
 }
 

@@ -108,7 +108,7 @@ impl ShardConfig {
 /// A shard's counters since its creation, and its current usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardStats {
-    /// What is used now.
+    /// The shard's current usage.
     pub usage: Usage,
     /// The limits that hold now.
     pub budget: Budget,

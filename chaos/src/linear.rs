@@ -28,7 +28,7 @@ const WINDOW_CALLS_MAX: usize = 24;
 /// The counts of a successful check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Checked {
-    /// Keys.
+    /// The number of keys checked.
     pub keys: usize,
     /// The calls that were checked, which excludes refused calls and reads without a response.
     pub calls: usize,
@@ -50,7 +50,7 @@ pub enum ViolationKind {
 pub struct Violation {
     /// The key.
     pub key: u32,
-    /// What is wrong.
+    /// The kind of violation.
     pub kind: ViolationKind,
     /// Calls that contradict each other, in the order of invocation.
     pub window: Vec<Call>,

@@ -23,7 +23,7 @@ impl Rng {
         Self::new(self.next_u64())
     }
 
-    /// Any 64 bits.
+    /// Returns 64 uniformly distributed bits.
     pub fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
@@ -53,7 +53,7 @@ impl Rng {
         self.bernoulli_ppm(ppm)
     }
 
-    /// One of `choices`.
+    /// Picks one of `choices` at random.
     pub fn pick<'a, T>(&mut self, choices: &'a [T]) -> Option<&'a T> {
         let bound = u64::try_from(choices.len()).unwrap_or(u64::MAX);
         let at = usize::try_from(self.below(bound)).unwrap_or(usize::MAX);

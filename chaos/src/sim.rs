@@ -77,7 +77,7 @@ pub struct Report {
     pub is_excused: bool,
     /// Whether it ended early, because too many calls overlapped for the history to be checked.
     pub is_undecided: bool,
-    /// What was exercised.
+    /// The faults and events that the run exercised.
     pub coverage: Coverage,
     /// The violation, if there was one.
     pub violation: Option<Violation>,
@@ -92,7 +92,7 @@ pub struct Violation {
     pub is_missing: bool,
     /// When, in simulated microseconds.
     pub at_us: u64,
-    /// What is wrong.
+    /// A description of the violation.
     pub what: String,
     /// The slot's preceding events; filled by [`replay`].
     pub trace: Vec<String>,

@@ -91,7 +91,7 @@ pub(crate) struct ReconcilerShared {
     pub(crate) stepping_aside: watch::Sender<bool>,
     /// What purges dropped here, by domain and the generation that followed.
     pub(crate) purged: Mutex<BTreeMap<(String, u64), Purged>>,
-    /// What purges have yet to free here.
+    /// The purged data that this node has yet to free.
     pub(crate) leftovers: Mutex<Leftovers>,
     /// What the last run saved in the disk tier.
     pub(crate) disk: FoundDisk,

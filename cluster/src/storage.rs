@@ -16,7 +16,7 @@ use ultrakv_actors::{BootId, Damage, Journal, hex_id};
 use ultrakv_cluster_protocol::replica::{Change, LogImage, LogRecord, Record};
 use ultrakv_config::Settings;
 
-/// Where a node keeps its data.
+/// The folders in which a node keeps its data.
 #[derive(Clone, Debug, Default)]
 pub struct Folders {
     data: Option<PathBuf>,

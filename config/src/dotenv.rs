@@ -12,7 +12,7 @@ pub(crate) struct Line {
     pub(crate) number: u64,
     /// Variable name.
     pub(crate) name: String,
-    /// Its value, without quotes.
+    /// The variable's value, without quotes.
     pub(crate) value: String,
 }
 

@@ -86,9 +86,9 @@ pub struct Plan {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Binds {
-    /// `cache.bytes_max`.
+    /// The byte budget, `cache.bytes_max`.
     Bytes,
-    /// `cache.tokens_max`.
+    /// The token budget, `cache.tokens_max`.
     Tokens,
 }
 

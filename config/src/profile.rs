@@ -20,9 +20,9 @@ pub(crate) use find::collect;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LocalizedText {
-    /// English.
+    /// The English text.
     pub en: String,
-    /// Spanish.
+    /// The Spanish text.
     pub es: String,
 }
 

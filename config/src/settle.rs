@@ -28,9 +28,9 @@ pub struct Loaded {
 /// Model dimensions from the `kv_cache` section; a loaded model uses its own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShapeHints {
-    /// `kv_cache.num_heads`.
+    /// The value of `kv_cache.num_heads`.
     pub kv_heads: Option<u16>,
-    /// `kv_cache.head_dim`.
+    /// The value of `kv_cache.head_dim`.
     pub head_size: Option<u16>,
 }
 

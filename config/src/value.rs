@@ -91,7 +91,7 @@ pub(crate) struct Refusal {
     pub(crate) code: &'static str,
     /// A sentence without its full stop.
     pub(crate) reason: String,
-    /// What to write instead.
+    /// Advice on what to write instead.
     pub(crate) hint: Option<String>,
 }
 

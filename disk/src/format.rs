@@ -92,7 +92,7 @@ pub(crate) fn seal(mut bytes: Vec<u8>, seed: u64) -> Vec<u8> {
     bytes
 }
 
-/// The bytes before a matching checksum.
+/// Verifies the trailing checksum, and returns the bytes before it.
 pub(crate) fn unseal(bytes: &[u8], seed: u64) -> Option<&[u8]> {
     let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
     (xxh3_64_with_seed(body, seed) == u64::from_le_bytes(*checksum)).then_some(body)
@@ -161,7 +161,7 @@ pub struct Record {
     pub domain: DomainTag,
     /// When it expires; `u64::MAX` for never.
     pub expires_unix_ms: u64,
-    /// Its codec, length and checksum.
+    /// The block's codec, length and checksum.
     pub header: BlockHeader,
 }
 

@@ -74,7 +74,7 @@ pub struct Report {
     pub queued_blocks: u64,
     /// Blocks read.
     pub hits: u64,
-    /// Their payload bytes.
+    /// The payload bytes of the blocks read.
     pub read_bytes: u64,
     /// Bytes written, including blocks kept from reclaimed segments.
     pub written_bytes: u64,

@@ -27,7 +27,7 @@ enum Holder {
 }
 
 struct Certificate {
-    /// Its label in the metrics.
+    /// The certificate's label in the metrics.
     name: &'static str,
     /// The setting that names its file.
     key: &'static str,

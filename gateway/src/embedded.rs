@@ -16,7 +16,7 @@ pub struct EmbeddedBackend {
     card: ModelCard,
     key_inputs: KeyInputs,
     entropy: Entropy,
-    /// For templates that call `strftime_now`.
+    /// The clock for chat templates that call `strftime_now`.
     clock: Clock,
 }
 

@@ -35,7 +35,7 @@ pub struct Overview {
 #[serde(default)]
 #[non_exhaustive]
 pub struct NodeOverview {
-    /// Its id.
+    /// The node's id.
     pub node_id: String,
     /// Its name and the start of its id, since names need not be unique.
     pub label: String,
@@ -60,7 +60,7 @@ pub struct NodeStats {
     pub boot_id: String,
     /// Time since it started.
     pub uptime_ms: u64,
-    /// Its counters.
+    /// The node's counters.
     pub counters: Counters,
     /// The lookups of engines, by service and model.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -70,7 +70,7 @@ pub struct NodeStats {
     pub servers: Vec<ServerReport>,
     /// The tiers that it has.
     pub tiers: Vec<TierUsage>,
-    /// Its GPUs.
+    /// The node's GPUs.
     pub gpus: Vec<GpuUsage>,
     /// Each service's usage of this node.
     pub services: Vec<ServiceUsage>,
@@ -166,7 +166,7 @@ pub struct ServiceUsage {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Finding {
-    /// Its stable code.
+    /// The finding's stable code.
     pub code: String,
     /// `caching`, `memory`, `hits`, `gpu`, `quorum`, `certificates`, `round_trips`, `disk` or `upstreams`.
     pub check: String,
@@ -174,9 +174,9 @@ pub struct Finding {
     pub is_problem: bool,
     /// The label of the node; none if it concerns the cluster.
     pub node: Option<String>,
-    /// What was found.
+    /// A description of the finding.
     pub detail: String,
-    /// What to change.
+    /// Advice on what to change.
     pub advice: String,
 }
 

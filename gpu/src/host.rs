@@ -27,7 +27,7 @@ static ARENAS: Mutex<BTreeMap<usize, Arc<Arena>>> = Mutex::new(BTreeMap::new());
 
 /// Memory that a download fills.
 pub trait Target: Send + 'static {
-    /// Its parts, in order.
+    /// The target's parts, in order.
     fn parts(&mut self) -> Vec<&mut [u8]>;
 }
 
@@ -80,7 +80,7 @@ impl Span {
         unsafe { from.copy_to_nonoverlapping(to.as_mut_ptr(), self.len.min(to.len())) };
     }
 
-    /// For a span from [`Self::of_mut`].
+    /// Copies `from` into a span that [`Self::of_mut`] made.
     pub(crate) fn write(self, from: &[u8]) {
         let to = ptr::with_exposed_provenance_mut::<u8>(self.address);
         // SAFETY: the job has the span to itself, and `from` is other memory.

@@ -94,7 +94,7 @@ pub struct SourceReport {
     pub wasted_bytes: u64,
 }
 
-/// Where requests found their blocks.
+/// The result of a replay: where requests found their blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Report {
     /// Blocks requested.

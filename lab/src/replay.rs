@@ -14,7 +14,7 @@ use crate::trace::Trace;
 // Earlier names, which released programs use.
 pub use self::Throughput as Pace;
 
-/// What to replay.
+/// The parameters of a replay.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The policies or strategies to compare.
@@ -178,7 +178,7 @@ pub struct Throughput {
 pub struct Table {
     /// The trace.
     pub trace: String,
-    /// Its requests.
+    /// The number of requests in the trace.
     pub requests: usize,
     /// Blocks requested.
     pub touches: usize,

@@ -25,7 +25,7 @@ pub struct Trace {
     pub name: String,
     /// Tokens of a block.
     pub block_tokens: u32,
-    /// Requests.
+    /// The trace's requests.
     pub requests: Vec<Request>,
     /// Key of each block; equal numbers mean equal prefixes.
     pub keys: Vec<BlockKey>,

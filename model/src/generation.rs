@@ -35,7 +35,7 @@ pub enum Finish {
     Length,
 }
 
-/// What one call of [`Generation::prefill`] did.
+/// The result of one call of [`Generation::prefill`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrefillStep {
     /// Computed one block-aligned chunk; there are more.
@@ -63,7 +63,7 @@ pub struct Step {
 pub struct SealedBlock {
     /// Which block of the sequence: it covers tokens `index * block_tokens` and on.
     pub index: usize,
-    /// Its keys and values.
+    /// The block's keys and values.
     ///
     /// # Shape
     /// `[layer][keys, values][head][token][head_size]`, little-endian, in the engine's `kv_dtype`. Exact.

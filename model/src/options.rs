@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use ultrakv_cache::Dtype;
 
-/// Where the model comes from.
+/// The source of a model's weights.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ModelSource {
     /// The small model inside the binary, which continues English text byte by byte.

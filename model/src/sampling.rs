@@ -10,7 +10,7 @@ use rand_chacha::ChaCha12Rng;
 
 use crate::options::{SamplingFilters, SamplingOptions};
 
-/// Which tokens may come next.
+/// A filter for the tokens that may be sampled next.
 pub(crate) trait Mask {
     /// Returns whether this token may come next.
     fn allows(&self, token: u32) -> bool;

@@ -30,9 +30,9 @@ pub(crate) struct NodeClient {
 /// A response with a JSON body.
 pub(crate) struct NodeResponse {
     url: String,
-    /// Its status.
+    /// The response's status.
     pub(crate) status: StatusCode,
-    /// Its body.
+    /// The response's body.
     pub(crate) body: Value,
 }
 

@@ -26,11 +26,11 @@ pub use self::OutputLanguage as Tongue;
 /// A business agent in the catalogue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Agent {
-    /// Its identifier in routes: `marketing_001`.
+    /// The agent's identifier in routes: `marketing_001`.
     pub id: &'static str,
-    /// Its name, in Spanish.
+    /// The agent's name, in Spanish.
     pub name_es: &'static str,
-    /// Its name, in English.
+    /// The agent's name, in English.
     pub name_en: &'static str,
     /// The area of business it works in.
     pub business_area: &'static str,
@@ -43,7 +43,7 @@ pub struct Agent {
 /// A task that an agent can perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Capability {
-    /// Its name in routes: `campaign_planning`.
+    /// The capability's name in routes: `campaign_planning`.
     pub name: &'static str,
     /// A description in Spanish.
     pub description_es: &'static str,
@@ -54,7 +54,7 @@ pub struct Capability {
     /// The task instruction for the model.
     #[serde(skip)]
     pub task: &'static str,
-    /// The section headings of the model's answer, in order.
+    /// The section headings of the model's response, in order.
     pub sections: &'static [&'static str],
     /// The agent it belongs to.
     #[serde(skip)]
@@ -64,7 +64,7 @@ pub struct Capability {
 /// An input of a capability.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Input {
-    /// Its name.
+    /// The input's name.
     pub name: &'static str,
     /// A description of the input.
     pub description: &'static str,

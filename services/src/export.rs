@@ -101,7 +101,7 @@ impl Format {
             })
     }
 
-    /// Its name in requests.
+    /// The format's name in requests.
     #[must_use]
     pub const fn name(self) -> &'static str {
         self.row().0
@@ -113,7 +113,7 @@ impl Format {
         self.row().1
     }
 
-    /// Its media type.
+    /// The format's media type.
     #[must_use]
     pub const fn media_type(self) -> &'static str {
         self.row().2
@@ -140,11 +140,11 @@ impl Format {
 /// A rendered document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct File {
-    /// Its bytes.
+    /// The file's bytes.
     pub bytes: Vec<u8>,
     /// A safe name: it names no folder, device or option.
     pub name: String,
-    /// Its media type.
+    /// The file's media type.
     pub media_type: &'static str,
 }
 

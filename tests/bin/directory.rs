@@ -26,13 +26,13 @@ use ultrakv_cluster::directory::{
     RecordLocation, Section, Tier, decode,
 };
 
-/// Fills a directory, asks it for long prefixes while a writer is at work, and prints one JSON object.
+/// Fills a directory, looks up long prefixes while a writer is active, and prints one JSON object.
 #[derive(Parser)]
 struct Arguments {
     /// Records in the directory.
     #[arg(long, default_value_t = 10_000_000)]
     records: u64,
-    /// Blocks of each chain that is asked for.
+    /// The number of blocks in each chain that is looked up.
     #[arg(long, default_value_t = 1_000)]
     chain: u64,
     /// Questions that are measured.

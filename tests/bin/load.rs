@@ -31,10 +31,10 @@ struct Arguments {
     /// Requests in flight at once.
     #[arg(long, default_value_t = 8)]
     clients: usize,
-    /// What `metadata.cache` of every answer must say: `response`, `prefix` or `none`.
+    /// The value that `metadata.cache` must have in every response: `response`, `prefix` or `none`.
     #[arg(long)]
     expect: Option<String>,
-    /// Sends `Cache-Control: no-cache`, so that the response cache does not answer.
+    /// Sends `Cache-Control: no-cache`, which bypasses the response cache.
     #[arg(long)]
     no_cache: bool,
 }

@@ -26,7 +26,7 @@ pub struct View {
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
+    /// The member's id.
     pub id: String,
     /// The boot id of its current incarnation.
     pub boot: String,
@@ -78,7 +78,7 @@ pub struct Layout {
 /// A job and its progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
-    /// Its id.
+    /// The job's id.
     pub id: String,
     /// `join`, `drain` or `rebalance`.
     pub kind: String,

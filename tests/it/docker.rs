@@ -122,7 +122,7 @@ fn is_left_behind(project: &str) -> bool {
 /// A compose project with its own image; both are removed on drop.
 struct Project {
     compose: Vec<String>,
-    /// Which of our compose files.
+    /// The name of the compose file.
     file: &'static str,
     name: String,
     image: String,

@@ -83,7 +83,7 @@ impl Kind {
         }
     }
 
-    /// Its name in logs and metrics.
+    /// The request kind's name in logs and metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
         self.row().1
@@ -183,11 +183,11 @@ pub struct Prefix {
 /// One block to load or store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Item {
-    /// Its position in the chain.
+    /// The block's position in the chain.
     pub index: u32,
     /// The registered region that has its bytes; 0 if they travel on the socket.
     pub region: u32,
-    /// Where they begin in the region.
+    /// The offset in the region at which the block's bytes begin.
     pub offset: u64,
     /// Its length or, for a load, the size of the buffer for it.
     pub length: u64,
@@ -289,7 +289,7 @@ impl<'a> Chain<'a> {
 }
 
 impl Item {
-    /// Its index, for slices.
+    /// The item's index as a `usize`.
     #[must_use]
     pub fn position(&self) -> usize {
         usize::try_from(self.index).unwrap_or(usize::MAX)
@@ -316,7 +316,7 @@ pub struct GpuPages {
     pub page_count: u32,
     /// The CUDA IPC handle of each allocation.
     pub handles: Vec<[u8; 64]>,
-    /// Where the pages are.
+    /// The GPU tensors that hold the pages.
     pub tensors: Vec<GpuTensor>,
 }
 
@@ -325,7 +325,7 @@ pub struct GpuPages {
 pub struct GpuTensor {
     /// The index of the allocation's handle; not checked.
     pub handle: usize,
-    /// Where page 0 begins in the allocation.
+    /// The offset of page 0 in the allocation.
     pub offset: u64,
     /// The length of a page.
     pub page_bytes: u64,

@@ -36,7 +36,7 @@ pub use kind::Kind;
 /// The version of the frame that this build writes, and the only one it reads.
 pub const VERSION: u16 = 1;
 
-/// What a frame begins with.
+/// The magic bytes with which every frame begins.
 const MAGIC: [u8; 4] = *b"UKVf";
 /// Length of the prelude before its own checksum.
 const CHECKED_PRELUDE_BYTES: usize = 40;

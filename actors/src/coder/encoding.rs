@@ -10,7 +10,7 @@ const TERMS_VERSION: u8 = 1;
 /// How blocks are stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Encoding {
-    /// Unencoded.
+    /// The block is stored without a codec.
     #[default]
     Raw,
     /// Compressed losslessly, if that saves space.

@@ -29,7 +29,7 @@ pub(super) fn system_page_bytes() -> usize {
 #[derive(Debug)]
 pub(super) struct Mapping {
     map: MmapRaw,
-    /// Where the memory begins in `map`.
+    /// The offset in `map` at which the usable memory begins.
     start: usize,
     size_bytes: u64,
     is_file: bool,

@@ -178,7 +178,7 @@ impl Claim {
         Ok(extents)
     }
 
-    /// As [`Self::extents`], for a GPU to fill.
+    /// Returns the same extents as [`Self::extents`], so that a GPU can fill them.
     pub(crate) fn lend(&mut self, len: u64) -> Result<Vec<Box<dyn AsMut<[u8]> + Send>>, TierError> {
         debug_assert!(self.exclusive, "only a writer fills pages");
         let mut parts = Vec::with_capacity(self.pages.len());

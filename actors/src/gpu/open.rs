@@ -12,7 +12,7 @@ use ultrakv_gpu::{Gpu, GpuInfo, Unavailable};
 pub struct GpuProblem {
     /// Stable, machine-readable code.
     pub code: &'static str,
-    /// What happened.
+    /// A description of the problem.
     pub detail: String,
     /// Suggested fix for the operator.
     pub hint: &'static str,

@@ -22,9 +22,9 @@ pub struct GpuReport {
 pub struct GpuShardReport {
     /// The GPU's number in this process.
     pub ordinal: u32,
-    /// Its UUID, as `nvidia-smi -L` prints it.
+    /// The GPU's UUID, as `nvidia-smi -L` prints it.
     pub uuid: String,
-    /// Its product name.
+    /// The GPU's product name.
     pub name: String,
     /// `ready` or `lost`.
     pub status: &'static str,
@@ -42,7 +42,7 @@ pub struct GpuShardReport {
     pub limit_bytes: u64,
     /// The bytes of its blocks, in whole pages.
     pub used_bytes: u64,
-    /// Its blocks.
+    /// The number of blocks on the GPU.
     pub blocks: u64,
     /// Blocks that were read from it.
     pub hits: u64,

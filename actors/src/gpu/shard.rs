@@ -25,7 +25,7 @@ const PROMOTIONS_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct GpuShard {
     pub(crate) gpu: SelectedGpu,
-    /// Its number in the directory.
+    /// The shard's number in the cluster's directory.
     pub(crate) part: usize,
     pub(crate) clock: Clock,
     arenas: Arc<Arenas>,

@@ -138,7 +138,7 @@ impl CacheHandle {
         Ok(leases)
     }
 
-    /// As [`CacheHandle::lend`], from host memory only.
+    /// Like [`CacheHandle::lend`], but reads only blocks in host memory.
     ///
     /// # Errors
     /// As [`CacheHandle::get`].

@@ -36,7 +36,7 @@ pub(crate) struct Gate {
     busy: Busy,
 }
 
-/// The counter of rejected callers.
+/// The counter of requests that were rejected because too many were in flight.
 struct Busy(Counter);
 
 /// The permit for one request to be in flight; released when its last clone is dropped.
@@ -55,7 +55,7 @@ struct Held {
 }
 
 impl Gate {
-    /// The gate of clients' requests.
+    /// Creates the gate that limits clients' concurrent requests.
     pub(crate) fn new(shard: usize, limits: &GateLimits) -> Self {
         let busy = counter!(telemetry::BUSY, "shard" => shard.to_string());
         Self::counting(busy, limits)

@@ -47,7 +47,7 @@ pub enum Stored {
     NotAdmitted,
 }
 
-/// A block was not stored.
+/// Why a block was not stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PutError {
     /// The shard refused the block.

@@ -19,7 +19,7 @@ const HASHES_MAX: u16 = 2048;
 pub struct WriteCounts {
     /// The number of such writes.
     pub total: u64,
-    /// Those that were not admitted.
+    /// Writes that the cache did not admit.
     pub rejected: u64,
     /// Those whose key was written for the first time; an estimate.
     pub first: u64,

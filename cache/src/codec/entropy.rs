@@ -29,7 +29,7 @@ use super::writer::PayloadWriter;
 const NARROW: u8 = 2;
 /// Maximum number of tokens whose keys share quantization steps.
 const SEGMENT_MAX: usize = 256;
-/// The symbol of the mean.
+/// The entropy coder's symbol for a value equal to the mean.
 const MIDDLE: u32 = 64;
 /// Largest mean, in steps, that an 8-bit code holds.
 const NARROW_MAX: f32 = 127.0;

@@ -186,7 +186,7 @@ fn escape(exponents: &[u8; GROUP], found: &[u8; GROUP], at: usize, escapes: &mut
     }
 }
 
-/// Appends a tensor.
+/// Encodes a tensor and appends it to the payload.
 pub(super) fn encode<E: Element>(
     isa: Isa,
     plain: &[u8],

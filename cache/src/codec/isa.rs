@@ -67,7 +67,7 @@ enum Kind {
 }
 
 impl Kind {
-    /// Narrowest first.
+    /// All instruction sets, narrowest first.
     const ALL: &'static [Self] = &[
         Self::Portable,
         #[cfg(target_arch = "x86_64")]

@@ -32,7 +32,7 @@ impl SplitMix64 {
 /// One head's keys and values.
 #[derive(Clone, Copy)]
 pub(super) struct Head<'a> {
-    /// `[token][dim]`.
+    /// The head's keys, laid out as `[token][dim]`.
     pub(super) keys: &'a [f32],
     /// `[token][dim]`. For a latent, the same as `keys`.
     pub(super) values: &'a [f32],
@@ -55,7 +55,7 @@ impl Head<'_> {
         weights.iter_mut().for_each(|weight| *weight /= total);
     }
 
-    /// The values' weighted sum.
+    /// Computes the sum of the value vectors, weighted by attention.
     fn mix(&self, weights: &[f32], output: &mut [f32]) {
         output.fill(0.0);
         for (weight, value) in weights.iter().zip(self.values.chunks_exact(self.dims)) {

@@ -83,7 +83,7 @@ impl<E: Element, R: TileCodec> Kernel for Decode<'_, '_, E, R> {
     }
 }
 
-/// Appends a tensor.
+/// Encodes a tensor and appends it to the payload.
 pub(super) fn encode<E: Element, R: TileCodec>(
     isa: Isa,
     tensor: &Tensor,

@@ -81,7 +81,7 @@ impl Group {
     }
 }
 
-/// One table.
+/// One of the hash tables into which the index is split.
 #[derive(Clone, Default)]
 struct Part {
     /// Empty, or a power of two in length.
@@ -187,7 +187,7 @@ impl Part {
     }
 }
 
-/// Key → vertex.
+/// A hash index from block keys to vertices.
 pub(crate) struct Index {
     parts: Vec<Part>,
     /// Part of each share.

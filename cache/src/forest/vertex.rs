@@ -2,7 +2,7 @@
 
 use crate::key::BlockKey;
 
-/// No vertex, no path.
+/// The sentinel for an absent vertex or path.
 pub(crate) const NONE: u32 = u32::MAX;
 
 /// Bit of `children` that marks a ghost.
@@ -17,7 +17,7 @@ pub(crate) struct Vertex {
     children_and_ghost: u32,
     /// The path it lies on, or [`NONE`].
     pub(crate) path: u32,
-    /// Its position on that path.
+    /// The vertex's position on its path.
     pub(crate) offset: u16,
     /// Blocks before it in its chain, present or not.
     pub(crate) depth: u16,

@@ -2,7 +2,7 @@
 
 use crate::slab::Slab;
 
-/// No neighbour.
+/// The sentinel for the end of a list.
 pub(crate) const END: u32 = u32::MAX;
 
 /// A record that can be linked into a list.

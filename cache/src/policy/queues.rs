@@ -100,12 +100,12 @@ impl Queues {
         }
     }
 
-    /// Members of a queue.
+    /// The number of blocks in a queue.
     pub(crate) fn len(&self, queue: u8) -> usize {
         self.lens[usize::from(queue)]
     }
 
-    /// Members of all queues.
+    /// The number of blocks in all queues.
     pub(crate) fn total(&self) -> usize {
         self.lens.iter().sum()
     }

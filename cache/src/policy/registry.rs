@@ -42,7 +42,7 @@ static DESCRIPTORS: &[&PolicyDescriptor] = &[
     &adaptive::DESCRIPTOR,
 ];
 
-/// Released settings name this policy.
+/// The alias `selector` of the adaptive policy.
 static SELECTOR: PolicyDescriptor = PolicyDescriptor {
     name: "selector",
     ..adaptive::DESCRIPTOR

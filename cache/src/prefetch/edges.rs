@@ -94,7 +94,7 @@ impl Edges {
         blocks
     }
 
-    /// Forgets a domain.
+    /// Removes everything that is recorded about a domain.
     pub(super) fn purge(&mut self, arena: ArenaId) {
         self.edges.retain(|(of, _), _| *of != arena);
         self.order.retain(|(of, _)| *of != arena);

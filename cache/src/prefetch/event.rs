@@ -21,7 +21,7 @@ pub enum BlockLocation {
     There {
         /// The link over which it would be fetched.
         link: LinkId,
-        /// Its size.
+        /// The block's size.
         bytes: u64,
     },
     /// No known location.
@@ -60,7 +60,7 @@ pub enum SessionHint {
         /// Milliseconds from the event.
         ms: u64,
     },
-    /// It has ended.
+    /// The session has ended.
     Over,
 }
 
@@ -159,7 +159,7 @@ pub enum PrefetchEvent {
 /// A block to fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
-    /// Its address.
+    /// The block's address.
     pub address: BlockAddress,
     /// The block before it in its chain, where that is known.
     pub parent: Option<BlockKey>,

@@ -50,7 +50,7 @@ impl Class {
     }
 }
 
-/// Where each bin begins, in milliseconds.
+/// The start of a histogram bin, in milliseconds.
 pub(super) fn bin_start_ms(bin: usize) -> u64 {
     let octave = 1_u64 << (bin / 2).min(62);
     // A half octave up is a factor of the square root of two: 181 / 128.

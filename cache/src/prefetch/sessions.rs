@@ -232,7 +232,7 @@ impl Sessions {
         None
     }
 
-    /// Forgets a domain.
+    /// Removes a domain's sessions.
     pub(super) fn purge(&mut self, arena: ArenaId) {
         let of = |(id, session): (&u64, &Session)| (session.arena == arena).then_some(*id);
         let purged: Vec<u64> = self.sessions.iter().filter_map(of).collect();

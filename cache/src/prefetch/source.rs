@@ -15,7 +15,7 @@ impl Source {
     /// Every source, in the order in which they are served.
     pub const ALL: [Self; 3] = [Self::Arrival, Self::ReadAhead, Self::Session];
 
-    /// Its name in metrics and reports.
+    /// The source's name in metrics and reports.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Arrival => "arrival",

@@ -36,7 +36,7 @@ const PROBE_AFTER_MS_MAX: u64 = 320_000;
 /// Once a probe is due, each prefetch of a closed source becomes the probe with a probability of one in this.
 const PROBE_ONE_IN: u32 = 4;
 
-/// What a source may fetch now.
+/// The throttle's decision on whether a prefetch source may fetch now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Grant {
     /// Up to this many bytes at risk.

@@ -18,10 +18,10 @@ use crate::quota::DomainUse;
 /// A waiting writer demotes up to this many times its own size, and at most the limit divided by this.
 const BATCH: u64 = 32;
 
-/// What happens to evicted blocks.
+/// Whether evicted blocks are dropped or moved to a slower tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Demotion {
-    /// They are dropped.
+    /// Evicted blocks are dropped.
     #[default]
     Off,
     /// Victims of [`crate::Event::Evict`] are demoted; those of a reservation are dropped.
@@ -35,7 +35,7 @@ pub enum Demotion {
 pub struct Demoted {
     /// The block's description.
     pub block: Listed,
-    /// Its pages.
+    /// The block's pages.
     pub lent: Lent,
 }
 

@@ -159,7 +159,7 @@ impl Shard {
         rival.is_none_or(|rival| policy.admits(forest, incoming, rival))
     }
 
-    /// Returns the next victim other than `excluded`. Only the incoming block's own policy is told about it.
+    /// Returns the next victim other than `excluded`. Only the incoming block's own policy is given that block.
     pub(super) fn victim(
         &mut self,
         incoming: Option<(Order, &IncomingBlock<'_>)>,

@@ -22,7 +22,7 @@ pub struct BlockStatus {
     pub children: u32,
     /// Number of open leases on it.
     pub leases: u32,
-    /// Its pin.
+    /// The block's pin.
     pub pin: Pin,
     /// Remaining TTL in milliseconds, `None` for no limit.
     pub ttl_ms: Option<u64>,

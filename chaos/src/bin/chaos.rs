@@ -39,7 +39,7 @@ enum Command {
     Run(RunArguments),
     /// Watch a cluster under load on a saturated machine; exit 1 if the leader, the members or a slot's owner changed.
     Calm {
-        /// Nodes.
+        /// The number of nodes.
         #[arg(long, default_value_t = 3)]
         nodes: usize,
         /// Duration in seconds.
@@ -73,7 +73,7 @@ enum Command {
 struct RunArguments {
     /// The scenario's name.
     scenario: String,
-    /// Nodes.
+    /// The number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
     nodes: u64,
     /// Rounds; by default, the scenario's own number.

@@ -139,7 +139,7 @@ pub enum Output<C> {
     Send(NodeIndex, ConsensusMsg<C>),
     /// The next committed command, in the order of their indices; indices of leaders' own entries are skipped.
     Committed {
-        /// Its index.
+        /// The log index.
         index: u64,
         /// The command.
         command: C,
@@ -175,7 +175,7 @@ pub enum ConsensusMsg<C> {
 /// A candidate's request for a vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VoteRequest {
-    /// Its term.
+    /// The candidate's term.
     pub term: u64,
     /// The index of its last log entry.
     pub last_index: u64,
@@ -186,7 +186,7 @@ pub struct VoteRequest {
 /// A leader's `AppendEntries` request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Append<C> {
-    /// Its term.
+    /// The leader's term.
     pub term: u64,
     /// The index of the entry before those sent.
     pub prev_index: u64,
@@ -203,7 +203,7 @@ pub struct Append<C> {
 /// A follower's response to an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Appended {
-    /// Its term.
+    /// The responder's term.
     pub term: u64,
     /// The index up to which its log matches the leader's; `None` if it lacks the entry before those sent.
     pub matched: Option<u64>,

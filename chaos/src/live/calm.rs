@@ -29,7 +29,7 @@ const CHANGES_SHOWN_MAX: usize = 20;
 /// The results of a false-failover test.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CalmReport {
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: usize,
     /// How long it was watched.
     pub seconds: u64,

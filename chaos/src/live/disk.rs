@@ -39,7 +39,7 @@ impl SmallDisk {
         Ok(Self { folder, bytes_max })
     }
 
-    /// Where it is mounted.
+    /// The disk's mount point.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder

@@ -268,7 +268,7 @@ fn fill(clients: &[HttpTraffic], record: &Recorder) -> Result<()> {
     Ok(())
 }
 
-/// What all clients share.
+/// The state that all clients of the load share.
 #[derive(Clone, Copy)]
 struct Client<'run> {
     clients: &'run [HttpTraffic],

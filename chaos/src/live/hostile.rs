@@ -48,7 +48,7 @@ const EXPIRED_MS: u64 = 3 * 86_400_000;
 /// The result of one case.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Row {
-    /// What was tried.
+    /// A description of the attempt.
     pub what: String,
     /// The observed response.
     pub told: String,

@@ -35,9 +35,9 @@ static RUNS: AtomicU32 = AtomicU32::new(0);
 /// One simulated host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host {
-    /// Its namespace, as `ip netns` names it.
+    /// The host's namespace, as `ip netns` names it.
     pub namespace: String,
-    /// Its address, which this process reaches too.
+    /// The host's address, which this process reaches too.
     pub address: Ipv4Addr,
 }
 
@@ -92,7 +92,7 @@ impl Host {
         self.fed(program, arguments, "")
     }
 
-    /// As [`Host::run`], with `input` on standard input.
+    /// Like [`Host::run`], but passes `input` on standard input.
     ///
     /// # Errors
     /// As [`Host::run`].

@@ -19,7 +19,7 @@ pub const CALLS_MAX: usize = 200_000;
 pub struct WrongBytes {
     /// The requested name.
     pub name: String,
-    /// What is wrong with them.
+    /// A description of how the bytes are wrong.
     pub what: String,
 }
 

@@ -47,9 +47,9 @@ pub struct Disorder {
 /// A relay's counters, in datagrams or stream chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Counts {
-    /// Forwarded.
+    /// The count of forwarded packets.
     pub passed: u64,
-    /// Delayed.
+    /// The count of delayed packets.
     pub delayed: u64,
     /// Sent after one that arrived later.
     pub reordered: u64,
@@ -105,7 +105,7 @@ fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// What both directions of all flows share.
+/// The relay's state, shared by both directions of all flows.
 struct Shared {
     disorder: parking_lot::Mutex<Disorder>,
     rng: parking_lot::Mutex<Rng>,
@@ -192,7 +192,7 @@ impl Relay {
         })
     }
 
-    /// Where it listens.
+    /// The address on which the relay listens.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address

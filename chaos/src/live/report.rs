@@ -14,7 +14,7 @@ pub use self::CheckCounts as Judged;
 /// One round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Round {
-    /// Its number, from 1.
+    /// The round's number, from 1.
     pub number: u32,
     /// The fault.
     pub blow: String,
@@ -68,11 +68,11 @@ impl From<Verdict> for CheckCounts {
 pub struct Report {
     /// The scenario.
     pub scenario: String,
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: usize,
     /// The random seed.
     pub seed: u64,
-    /// Its rounds.
+    /// The results of each round.
     pub rounds: Vec<Round>,
     /// The missed targets and the errors that ended the run; empty on success.
     pub failures: Vec<String>,

@@ -207,7 +207,7 @@ impl Counter {
     }
 }
 
-/// What the clients know about a counter.
+/// The clients' record of their operations on one Redis counter.
 #[derive(Default)]
 struct Tally {
     /// Increments that were sent and not refused.

@@ -52,9 +52,9 @@ const REREADER: u32 = 900;
 pub struct Setup {
     /// The scenario.
     pub scenario: &'static Scenario,
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: usize,
-    /// Rounds.
+    /// The number of rounds.
     pub rounds: u32,
     /// Decides names, contents, faults and their lengths.
     pub seed: u64,

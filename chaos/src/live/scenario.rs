@@ -55,7 +55,7 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    /// Its name in reports.
+    /// The fault's name in reports.
     #[must_use]
     pub fn name(self) -> String {
         let target_name = |target_name| match target_name {
@@ -94,7 +94,7 @@ pub struct LatencyTargets {
 /// A scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Scenario {
-    /// Its name.
+    /// The scenario's name.
     pub name: &'static str,
     /// A one-sentence description.
     pub shows: &'static str,
@@ -245,7 +245,7 @@ const MIXED: &[FaultKind] = &[
     FaultKind::Churn,
 ];
 
-/// One of each common kind.
+/// One fault of each common kind.
 const TOUR: &[FaultKind] = &[
     FaultKind::Kill(FaultTarget::Leader),
     FaultKind::Pause(FaultTarget::Owner),

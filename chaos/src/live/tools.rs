@@ -33,7 +33,7 @@ const DISK_BYTES: u64 = 1 << 20;
 
 /// The self-test of one fault tool.
 pub struct Tool {
-    /// Its name.
+    /// The tool's name.
     pub name: &'static str,
     /// Whether it needs root and the system's tools.
     pub privileged: bool,

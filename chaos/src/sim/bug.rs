@@ -48,7 +48,7 @@ impl Bug {
         Self::SyncSkipped,
     ];
 
-    /// Its name on the command line.
+    /// The bug's name on the command line.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -24,7 +24,7 @@ const CALM_US: u64 = 15_000_000;
 const RESPONSE_US: u64 = 12_000_000;
 /// The maximum number of read rounds that may fail because of stale routes before failures count against the cluster.
 const FINDS_MAX: usize = 5;
-/// Longer than any message delay.
+/// A period that is longer than any message delay, in microseconds.
 const QUIET_US: u64 = 2_000_000;
 /// The interval between two checks of a condition.
 const SLICE_US: u64 = 50_000;

@@ -36,7 +36,7 @@ pub(super) struct Host {
     /// The entry log, while no process has it.
     log: Option<SimulatedLog>,
     pub(super) process: Option<Process>,
-    /// It never comes back.
+    /// Whether the host has left for good.
     pub(super) is_retired: bool,
     pub(super) was_started: bool,
     pub(super) is_stopped: bool,

@@ -69,9 +69,9 @@ pub struct PlanNode {
 /// How many slots a node is to have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quota {
-    /// As owner.
+    /// The number of slots as owner.
     pub owned: u32,
-    /// As follower.
+    /// The number of slots as follower.
     pub following: u32,
 }
 
@@ -90,7 +90,7 @@ pub enum PlanError {
 }
 
 impl PlanError {
-    /// A stable name for machines.
+    /// The stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -99,7 +99,7 @@ impl PlanError {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

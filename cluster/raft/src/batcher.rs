@@ -36,9 +36,9 @@ pub(super) type ProposalResult = Result<Vec<Outcome>, ControlError>;
 /// The result of one proposed command.
 enum CommandResult {
     Done(Outcome),
-    /// It never reached the log.
+    /// The command never reached the Raft log.
     NotProposed(ControlError),
-    /// It may have reached the log.
+    /// The command may have reached the Raft log.
     Unknown,
 }
 
@@ -190,7 +190,7 @@ impl Ticket {
 }
 
 impl Queue {
-    /// Queues commands, all or none.
+    /// Queues all of the commands, or none of them.
     pub(super) fn push(&self, commands: Vec<Command>) -> Result<Ticket, ControlError> {
         let (sender, receiver) = oneshot::channel();
         let count = commands.len();

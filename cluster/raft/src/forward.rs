@@ -84,9 +84,9 @@ pub struct Joined {
 /// Whether a node is in a cluster, by its own report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinStatus {
-    /// Its store belongs to a cluster.
+    /// The node's Raft store belongs to a cluster.
     InOne,
-    /// Its store is new.
+    /// The node's Raft store is new.
     InNone,
     /// Its store is new, and it is configured to create a cluster.
     Founds,

@@ -92,7 +92,7 @@ impl SnapshotFile {
         Self { path }
     }
 
-    /// The file.
+    /// The path of the snapshot's file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path

@@ -127,7 +127,7 @@ impl BatchTooLarge {
         "raft_batch_too_large"
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         "propose the commands in smaller batches"
@@ -216,9 +216,9 @@ openraft::declare_raft_types!(
 pub type Entry = openraft::Entry<RaftTypes>;
 /// The id of a log entry.
 pub type LogId = openraft::LogId<RaftId>;
-/// What a member voted for.
+/// A member's vote in a Raft election.
 pub type Vote = openraft::Vote<RaftId>;
-/// What a snapshot covers.
+/// The metadata of a Raft snapshot: the part of the log that it covers.
 pub type SnapshotMeta = openraft::SnapshotMeta<RaftId, Addresses>;
 /// The voters and learners.
 pub type Membership = openraft::Membership<RaftId, Addresses>;

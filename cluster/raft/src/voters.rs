@@ -40,7 +40,7 @@ pub(super) struct LeaderView {
     pub(super) wanted: BTreeSet<RaftId>,
 }
 
-/// One change.
+/// One change to the set of voters or learners.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Sets the voters. Also completes a change that another leader began.

@@ -62,7 +62,7 @@ impl PurgeError {
     }
 }
 
-/// What a purge did.
+/// The result of a purge.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct PurgeReport {
     /// The service named in the request.

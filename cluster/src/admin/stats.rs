@@ -51,7 +51,7 @@ impl ClusterHandle {
         self.inner.traffic.written.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// What this node's clients read and wrote.
+    /// Returns the block reads and writes of this node's clients.
     #[must_use]
     pub fn block_traffic(&self) -> BlockTraffic {
         let traffic = &self.inner.traffic;

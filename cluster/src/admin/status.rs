@@ -63,14 +63,14 @@ pub struct ClusterStatus {
     pub services: Vec<ServiceStatus>,
     /// The cluster's guarantee when a node is lost.
     pub failover: Failover,
-    /// What survives a restart.
+    /// Which of the node's data survives a restart.
     pub persistence: Persistence,
 }
 
 /// One node of the cluster.
 #[derive(Clone, Debug, Serialize)]
 pub struct Member {
-    /// Its id.
+    /// The member's id.
     pub node_id: NodeId,
     /// Its current incarnation, or its last one if it is down.
     pub boot_id: BootId,
@@ -78,11 +78,11 @@ pub struct Member {
     pub name: String,
     /// The version of its binary.
     pub version: String,
-    /// Its Raft role.
+    /// The member's Raft role.
     pub role: Role,
-    /// Its membership state.
+    /// The member's membership state.
     pub state: MemberState,
-    /// Its storage capacity.
+    /// The member's storage capacity.
     pub capacity: MemberCapacity,
     /// Where other nodes reach it.
     pub addresses: Addresses,
@@ -164,7 +164,7 @@ impl Failover {
     }
 }
 
-/// What survives a restart of this node.
+/// Which of this node's data survives a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Persistence {
     /// Whether this node writes blocks and entries to disk.
@@ -200,7 +200,7 @@ pub struct Check {
     pub ok: bool,
     /// Whether a failure affects only entries and cluster changes, so that blocks can still be read and stored.
     pub entries_only: bool,
-    /// What was found.
+    /// A description of the check's result.
     pub detail: String,
 }
 

@@ -105,7 +105,7 @@ pub(super) enum Record {
     End { missed_blocks: u64 },
 }
 
-/// What an intact archive holds.
+/// A summary of the contents of an intact archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Summary {

@@ -43,7 +43,7 @@ pub enum BackupError {
 }
 
 impl BackupError {
-    /// A stable name for machines.
+    /// The stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl BackupError {
         }
     }
 
-    /// What the caller can do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

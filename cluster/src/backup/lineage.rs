@@ -72,7 +72,7 @@ impl<'a> Lineage<'a> {
         Ok(())
     }
 
-    /// Stores what is left.
+    /// Stores the blocks that are still pending.
     pub(super) async fn finish(&mut self) -> Result<(), BackupError> {
         self.end_branch().await?;
         self.path.clear();

@@ -16,7 +16,7 @@ use super::router::Inner;
 use super::survey::Survey;
 use crate::handle::ClusterHandle;
 
-/// Where a chain is.
+/// The nodes that hold a chain's blocks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ChainLocation {
@@ -32,7 +32,7 @@ pub struct ChainLocation {
 pub struct ChainPart {
     /// The node.
     pub node: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
     /// How many of the chain's blocks it holds.
     pub blocks: usize,
@@ -264,7 +264,7 @@ impl ChainWriter {
         Ok(self.counted(outcomes))
     }
 
-    /// Stores blocks as they are.
+    /// Stores blocks that are encoded already.
     pub(crate) async fn put_encoded(
         &mut self,
         run: &[BlockPut],

@@ -14,7 +14,7 @@ use ultrakv_wire::NodeId;
 /// A node's availability for block requests, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeAvailability {
-    /// Responsive.
+    /// The node is responding.
     Up,
     /// About to leave: used for reads, but not for writes.
     Draining,

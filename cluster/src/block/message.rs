@@ -176,7 +176,7 @@ pub(super) enum Code {
     Absent,
     /// The block was stored, or the action was applied.
     Done,
-    /// It was stored already.
+    /// The block was stored already.
     Known,
     /// The cache declined the block for now.
     NotAdmitted,

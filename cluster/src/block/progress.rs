@@ -15,7 +15,7 @@ pub struct Progress {
     pub total_blocks: u64,
     /// Blocks copied to other nodes since the node started.
     pub moved_blocks: u64,
-    /// Their bytes.
+    /// The bytes of the moved blocks.
     pub moved_bytes: u64,
     /// Blocks of the current or last round that could not be copied to their targets. They are retried.
     pub left_blocks: u64,

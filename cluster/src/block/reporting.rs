@@ -66,7 +66,7 @@ pub struct DirectoryReporting {
     pub clock: Clock,
     /// This node.
     pub node: NodeId,
-    /// Limits.
+    /// The limits of the block path.
     pub options: BlockOptions,
 }
 

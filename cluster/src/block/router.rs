@@ -41,13 +41,13 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct BlockParts {
     /// This node.
     pub me: NodeId,
-    /// Its cache.
+    /// The node's cache.
     pub cache: CacheHandle,
-    /// Its clock.
+    /// The node's clock.
     pub clock: Clock,
     /// Its shards' pending changes. This must be the watcher in the node's plan.
     pub reports: Arc<BlockReports>,
-    /// Its directory.
+    /// The node's directory.
     pub directory: DirectorySource,
     /// Commits batches of directory records.
     pub sink: Arc<dyn RecordSink>,
@@ -59,7 +59,7 @@ pub struct BlockParts {
     pub callers: Callers,
     /// The rate limit that jobs set on transfers.
     pub throttle: Arc<Throttle>,
-    /// Limits.
+    /// The limits of the block path.
     pub options: BlockOptions,
 }
 
@@ -259,7 +259,7 @@ impl BlockRouter {
 /// How the blocks of a request are related.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Order {
-    /// They are unrelated.
+    /// The blocks are unrelated to each other.
     Loose,
     /// They are a whole chain, from its root.
     Chain,

@@ -36,7 +36,7 @@ pub(crate) enum Origin {
 pub(crate) enum Phase {
     /// No attempt has been made yet.
     Starting,
-    /// The store is empty, and the node has not been told which cluster to join.
+    /// The Raft store is empty, and the node has no cluster to join yet.
     Waiting,
     /// The node is trying to enter the cluster.
     Entering {

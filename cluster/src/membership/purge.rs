@@ -16,7 +16,7 @@ const FREE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limit on purge results that are kept for their callers.
 const REPORTS_MAX: usize = 1_024;
 
-/// What a purge dropped on this node.
+/// The data that a purge dropped on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Purged {
     pub(crate) blocks: u64,

@@ -18,7 +18,7 @@ use crate::ClusterPlan;
 use crate::entry::EntryLog;
 use crate::start::consensus_folder;
 
-/// What [`salvage`] did.
+/// The result of [`salvage`].
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Salvaged {
@@ -34,7 +34,7 @@ pub struct Salvaged {
     pub original: Option<String>,
 }
 
-/// What [`discard`] did.
+/// The result of [`discard`].
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Discarded {
@@ -42,15 +42,15 @@ pub struct Discarded {
     pub original: Option<String>,
 }
 
-/// What [`force_new_cluster`] did.
+/// The result of [`force_new_cluster`].
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct NewCluster {
-    /// Its only member.
+    /// The new cluster's only member.
     pub node_id: NodeId,
     /// Slots of which that member has no current copy on disk. They start empty.
     pub slots_lost: usize,
-    /// Where the old Raft store is.
+    /// The path of the old Raft store.
     pub original: PathBuf,
 }
 

@@ -30,7 +30,7 @@ pub enum TransportError {
 }
 
 impl TransportError {
-    /// A stable name for machines.
+    /// The stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -39,7 +39,7 @@ impl TransportError {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

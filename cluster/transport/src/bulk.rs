@@ -162,7 +162,7 @@ pub struct EntryLink<'a> {
 }
 
 impl EntryLink<'_> {
-    /// As [`Caller::call`].
+    /// Sends a request over the link and returns the response, like [`Caller::call`].
     ///
     /// # Errors
     /// If the link is full or closes, the peer refuses the request, or the deadline passes.
@@ -179,7 +179,7 @@ impl EntryLink<'_> {
         response
     }
 
-    /// As [`Caller::post`].
+    /// Sends a one-way message over the link, like [`Caller::post`].
     pub fn post(&self, message: &PeerMessage) -> bool {
         self.link.post(self.shared, message)
     }

@@ -78,13 +78,13 @@ pub enum ReportError {
     /// The peer did not respond in time.
     #[error("the node did not answer in time")]
     Deadline,
-    /// Its session or its actor ended meanwhile.
+    /// The peer's session or actor ended before it responded.
     #[error("the node disconnected during the request")]
     Lost,
 }
 
 impl ReportError {
-    /// A stable name for machines.
+    /// The stable, machine-readable error code.
     #[must_use]
     pub const fn code(self) -> &'static str {
         match self {
@@ -94,7 +94,7 @@ impl ReportError {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(self) -> &'static str {
         match self {
@@ -127,7 +127,7 @@ struct MeshInstance {
 }
 
 impl Shared {
-    /// Where a node's own actor is found.
+    /// The name of the actor group in which a node's own actor is found.
     fn group(&self, node: NodeId) -> String {
         format!("ultrakv/{}/{node}", self.plan.cluster)
     }

@@ -28,7 +28,7 @@ pub struct PeerMessage {
 }
 
 impl PeerMessage {
-    /// Encodes a header.
+    /// Creates a message with a serialized header.
     ///
     /// # Errors
     /// When the header cannot be written as MessagePack.
@@ -135,7 +135,7 @@ impl PeerError {
         matches!(self, Self::Unreachable { .. } | Self::Busy { .. })
     }
 
-    /// A stable name for machines.
+    /// The stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -148,7 +148,7 @@ impl PeerError {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -166,11 +166,11 @@ impl PeerError {
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
 #[error("{message} ({code})")]
 pub struct Refused {
-    /// A stable name for machines.
+    /// The stable, machine-readable error code.
     pub code: String,
     /// A human-readable sentence.
     pub message: String,
-    /// What to do about it.
+    /// Advice on how to resolve the problem.
     pub hint: String,
 }
 

@@ -7,7 +7,7 @@ use super::{Key, Meaning};
 use crate::plain::Plain;
 use crate::value::{Kind, Value};
 
-/// Ten years.
+/// The upper limit of the settings in hours: ten years.
 const HOURS_MAX: u64 = 3_650 * 24;
 const TIME: Kind = Kind::Time {
     min_ms: 1_000,

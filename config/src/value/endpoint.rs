@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use super::{Refusal, Value, out_of_range, wrong_type};
 use crate::source::shown;
 
-/// The longest name that DNS carries.
+/// The length limit of a DNS name.
 const HOST_BYTES_MAX: usize = 253;
 /// The longest part of a name between two dots.
 const LABEL_BYTES_MAX: usize = 63;

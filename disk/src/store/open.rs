@@ -21,7 +21,7 @@ const FILE_BYTES_MAX: u64 = 256 << 20;
 const LOAD_ROWS: usize = 4_096;
 const STATE_DRAFT: &str = "state.new";
 
-/// The folder cannot be used.
+/// Why the disk tier's folder cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -30,10 +30,10 @@ pub enum OpenError {
     Newer {
         /// The name of the file.
         file: String,
-        /// Its version.
+        /// The format version that was found.
         found: u32,
     },
-    /// It cannot be read.
+    /// The folder or one of its files cannot be read.
     #[error(transparent)]
     Io(#[from] io::Error),
 }

@@ -28,7 +28,7 @@ enum Step {
     Flip(usize),
     Truncate(usize),
     Kill,
-    /// The bits say which unsynced sectors survive.
+    /// A power cut. The bits select the unsynced sectors that survive.
     PowerCut(u64),
 }
 

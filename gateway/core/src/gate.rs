@@ -18,7 +18,7 @@ use crate::problem::Problem;
 /// The credential that a client presents once per connection.
 #[derive(Clone)]
 pub struct Credential {
-    /// Its token.
+    /// The credential's token.
     pub token: Option<String>,
     /// The requested service, if the token allows several.
     pub service: Option<String>,

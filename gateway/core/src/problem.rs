@@ -67,7 +67,7 @@ pub struct ProblemBody {
     /// A stable error code for programs to match on.
     #[schema(example = "body_too_large")]
     pub code: &'static str,
-    /// What the caller can do about it.
+    /// Advice on how to resolve the problem.
     #[schema(example = "send a smaller body, or raise limits.body_bytes_max")]
     pub hint: String,
     /// The invalid request field, if there is a single one.

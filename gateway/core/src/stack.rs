@@ -26,7 +26,7 @@ use crate::limits::rate::RateGate;
 /// The middleware around the routes of one listener.
 #[derive(Debug, Clone)]
 pub struct Stack {
-    /// Which listener it is.
+    /// The listener that the stack serves.
     pub door: ListenerKind,
     /// Authentication and authorization.
     pub access: Access,
@@ -78,7 +78,7 @@ struct Steps {
 }
 
 impl Steps {
-    /// All steps after CORS.
+    /// Runs all of a request's checks that follow CORS.
     async fn check(&self, mut request: Request, next: Next) -> Response {
         // Our extractor limits bodies and returns our own error; axum's lower limit would apply first.
         DefaultBodyLimit::disable().apply(&mut request);

@@ -30,11 +30,11 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct ServiceStats {
     /// Finished inference requests.
     pub requests: u64,
-    /// Of these, served from the response cache.
+    /// Requests that were served from the response cache.
     pub response_hits: u64,
-    /// Of these, served with a cached prefix.
+    /// Requests that were served with a cached prefix.
     pub prefix_hits: u64,
-    /// Of these, failed.
+    /// Requests that failed.
     pub errors: u64,
     /// Prompt tokens that did not have to be computed.
     pub tokens_reused: u64,
@@ -46,9 +46,9 @@ pub struct ServiceStats {
     pub asked: u64,
     /// Of these, rejected because they were invalid or the service was busy.
     pub refused: u64,
-    /// Of these, failed with a server error.
+    /// Requests that failed with a server error.
     pub failed: u64,
-    /// Their total duration, in microseconds.
+    /// The requests' total duration, in microseconds.
     pub asked_us: u64,
     /// Successful responses by route.
     pub routes: BTreeMap<&'static str, u64>,

@@ -44,7 +44,7 @@ thread_local! {
     static RECEIVE_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; Checksum::CHUNK_BYTES]);
 }
 
-/// Where a block's bytes come from.
+/// The source of an uploaded block's bytes.
 pub(crate) trait Source: Send {
     /// Reads at least one byte into `buffer`, which is not empty, and returns how many.
     fn poll_read(
@@ -128,7 +128,7 @@ fn kib(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(1 << 10)).unwrap_or(u32::MAX)
 }
 
-/// Where the bytes go.
+/// The destination of an uploaded block's bytes.
 enum Sink {
     Pages(Box<BlockWriter>),
     /// A heap buffer, which can be longer than the bytes received.

@@ -52,7 +52,7 @@ struct BackupList {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = BackupAnswer)]
 struct BackupResponse {
-    /// Its name in `backup.target`.
+    /// The archive's name in `backup.target`.
     name: String,
     /// Its `created_unix_ms`, `services`, `tokens`, `entries`, `blocks`, `missed_blocks` and `bytes`.
     #[schema(value_type = Object)]

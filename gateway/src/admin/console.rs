@@ -12,7 +12,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
     OpenApiRouter::new().routes(routes!(console))
 }
 
-/// Returns the web console. The page holds no data, and asks for the admin token if the listener needs one.
+/// Returns the web console. The page holds no data, and prompts for the admin token if the listener needs one.
 #[utoipa::path(get, path = "/", tag = "metrics",
     responses((status = 200, description = "The console's page.", content_type = "text/html", body = String)))]
 async fn console() -> impl IntoResponse {

@@ -46,7 +46,7 @@ struct ProbeStatus {
     status: &'static str,
 }
 
-/// Readiness.
+/// The node's readiness.
 #[derive(Debug, Serialize, ToSchema)]
 struct Readiness {
     /// `ready`; `degraded` (no quorum, so blocks are served but entries are not); `draining` (still serving, but about to stop);
@@ -74,7 +74,7 @@ struct WarningResponse {
     origin: String,
     /// What does not happen, and what happens instead.
     message: String,
-    /// What to do about it.
+    /// Advice on how to resolve the problem.
     hint: Option<String>,
 }
 
@@ -85,7 +85,7 @@ struct VersionResponse {
     /// The name of the program.
     #[schema(example = "ultrakv")]
     name: &'static str,
-    /// Its version.
+    /// The program's version.
     #[schema(example = "0.1.0")]
     version: &'static str,
     /// The node's name.
@@ -128,11 +128,11 @@ struct StatusResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = ModelAnswer)]
 struct ModelResponse {
-    /// Its name.
+    /// The model's name.
     name: String,
     /// Its parameter count; null if external servers run the model.
     parameters: Option<u64>,
-    /// Its context length in tokens, if known.
+    /// The model's context length in tokens, if known.
     context_tokens: Option<usize>,
     /// Whether it is the seeded reference model, whose text has no meaning.
     reference: bool,

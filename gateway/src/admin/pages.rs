@@ -41,7 +41,7 @@ struct ShardPagesResponse {
     /// blocks.
     #[schema(example = 0.97)]
     occupancy: Option<f64>,
-    /// Blocks.
+    /// The number of blocks.
     blocks: u64,
     /// Blocks whose pages are not contiguous. Reads copy them until they are compacted.
     scattered_blocks: u64,

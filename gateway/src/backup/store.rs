@@ -53,17 +53,17 @@ enum Backend {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Archive {
-    /// Its name in the folder.
+    /// The archive's name in the folder.
     pub name: String,
     /// When it was begun.
     pub created_unix_ms: u64,
     /// Its service; none if it is of the whole cluster.
     pub service: Option<String>,
-    /// Its size in bytes.
+    /// The archive's size in bytes.
     pub bytes: u64,
 }
 
-/// Which archives pruning keeps.
+/// The rule for which archives are kept when a folder is pruned.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
     /// Archives younger than this are kept.

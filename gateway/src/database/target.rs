@@ -14,7 +14,7 @@ pub(super) struct Target {
     pub(super) trust: Trust,
 }
 
-/// What the server's certificate must satisfy.
+/// The checks that the database server's certificate must pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Trust {
     /// Nothing: the connection is only encrypted.

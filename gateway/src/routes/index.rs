@@ -19,7 +19,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 struct IndexResponse {
     /// Always `UltraKV`.
     name: &'static str,
-    /// What the server is.
+    /// A description of the server.
     description: &'static str,
     /// The node's version.
     version: &'static str,

@@ -28,7 +28,7 @@ struct LoginBody {
     /// A user name from the user file.
     #[schema(example = "ana", max_length = 1024)]
     username: String,
-    /// Their password.
+    /// The user's password.
     #[schema(format = Password, max_length = 1024)]
     password: String,
 }

@@ -186,7 +186,7 @@ impl Fixture {
         &self.cluster
     }
 
-    /// Its model.
+    /// The node's inference engine.
     pub(crate) const fn engine(&self) -> &Engine {
         &self.engine
     }

@@ -37,7 +37,7 @@ impl Host {
     }
 }
 
-/// Where a copy's host memory is from.
+/// The kind of host memory that a copy uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
     Allocated,

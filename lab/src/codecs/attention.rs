@@ -17,9 +17,9 @@ const LANES: usize = 16;
 /// One head's keys and values.
 #[derive(Clone, Copy)]
 pub struct Attention<'a> {
-    /// `[token][dim]`.
+    /// The keys, laid out as `[token][dim]`.
     pub keys: &'a [f32],
-    /// `[token][dim]`.
+    /// The values, laid out as `[token][dim]`.
     pub values: &'a [f32],
     /// Elements per token.
     pub dims: usize,

@@ -32,7 +32,7 @@ const AIM_NOISE: f32 = 2.0;
 /// Target mean weight of the heaviest token.
 const TOP_WEIGHT: f32 = 0.35;
 
-/// Which outliers keys have.
+/// A kind of synthetic model, which determines the outliers in its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {
@@ -99,9 +99,9 @@ impl SampleShape {
 pub struct Sample {
     /// The dimensions.
     pub shape: SampleShape,
-    /// `[head][token][dim]`.
+    /// The keys, laid out as `[head][token][dim]`.
     pub keys: Vec<f32>,
-    /// `[head][token][dim]`.
+    /// The values, laid out as `[head][token][dim]`.
     pub values: Vec<f32>,
     /// `[head][query][dim]`; each attends to all tokens.
     pub queries: Vec<f32>,

@@ -20,7 +20,7 @@ pub struct Speed {
     pub codec: &'static str,
     /// Encoding, including the payload's checksum and, for lossless codecs, that of the original.
     pub encode_gbs: f64,
-    /// Decoding.
+    /// The decoding speed, in GB/s.
     pub decode_gbs: f64,
     /// Verifying the payload's checksum, and then decoding.
     pub checked_gbs: f64,

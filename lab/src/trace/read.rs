@@ -52,7 +52,7 @@ pub enum TraceError {
     Malformed {
         /// Line number, from 1.
         line: usize,
-        /// What is wrong with it.
+        /// A description of the defect.
         what: String,
     },
     /// An id has two different parents, so the ids identify single blocks and not prefixes.

@@ -20,7 +20,7 @@ pub(crate) struct Rope {
 /// `modeling_rope_utils.py` of Transformers 5.23.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum RopeScaling {
-    /// None.
+    /// No scaling.
     Default,
     /// All frequencies divided.
     Linear { factor: f32 },

@@ -74,7 +74,7 @@ pub enum RestoreError {
     WrongSize {
         /// Index among the given blocks.
         index: usize,
-        /// Its size.
+        /// The block's size in bytes.
         bytes: usize,
         /// The size of this engine's blocks.
         expected: usize,

@@ -20,7 +20,7 @@ pub(crate) struct HeadBlocks<'a> {
     pub(crate) blocks: &'a [Box<[f32]>],
     /// Where this head's keys `[token][head_size]` begin in a block.
     pub(crate) keys_at: usize,
-    /// Where its values begin.
+    /// The offset at which the head's values begin.
     pub(crate) values_at: usize,
     /// Tokens in a block.
     pub(crate) block_tokens: usize,

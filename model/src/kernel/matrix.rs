@@ -157,7 +157,7 @@ fn strip_rows(rows: usize) -> impl Iterator<Item = (usize, usize)> {
 struct PanelProduct<'a> {
     strips: &'a [f32],
     panel: &'a [f32],
-    /// `[row][32]`.
+    /// The output tile, laid out as `[row][32]`.
     tile: &'a mut [f32],
     inputs: usize,
 }

@@ -19,7 +19,7 @@ pub enum LoadError {
     TooLarge {
         /// The file.
         file: PathBuf,
-        /// Its size.
+        /// The file's size.
         found: u64,
         /// The largest accepted size.
         limit: u64,
@@ -73,7 +73,7 @@ pub enum LoadError {
     BadIndex {
         /// The file.
         file: PathBuf,
-        /// What is wrong.
+        /// A description of the defect.
         why: String,
     },
     /// A weights file is truncated or has an invalid header.
@@ -81,7 +81,7 @@ pub enum LoadError {
     BadWeights {
         /// The file.
         file: PathBuf,
-        /// What is wrong.
+        /// A description of the defect.
         why: String,
     },
     /// The folder has no weights.
@@ -105,7 +105,7 @@ pub enum LoadError {
         file: PathBuf,
         /// The tensor.
         tensor: String,
-        /// Its shape.
+        /// The tensor's shape.
         found: Vec<usize>,
         /// The shape that the configuration implies.
         expected: Vec<usize>,
@@ -117,7 +117,7 @@ pub enum LoadError {
         file: PathBuf,
         /// The tensor.
         tensor: String,
-        /// Its number format.
+        /// The tensor's number format.
         found: String,
     },
     /// A tensor holds an infinity or a NaN.
@@ -133,7 +133,7 @@ pub enum LoadError {
     BadTokenizer {
         /// The file.
         file: PathBuf,
-        /// What is wrong.
+        /// A description of the defect.
         why: String,
     },
     /// The chat template does not parse.
@@ -141,7 +141,7 @@ pub enum LoadError {
     BadTemplate {
         /// The file.
         file: PathBuf,
-        /// What is wrong.
+        /// A description of the defect.
         why: String,
     },
     /// An engine option is invalid.

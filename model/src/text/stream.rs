@@ -10,7 +10,7 @@ const CONTEXT_TOKENS: usize = 6;
 /// Converts the tokens of one generation into pieces of text.
 pub(crate) struct TextStream {
     tokens: Vec<u32>,
-    /// Where the window that is decoded begins.
+    /// The index of the first token in the window that is decoded.
     window: usize,
     /// Tokens before this one are emitted.
     emitted: usize,

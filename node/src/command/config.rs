@@ -21,7 +21,7 @@ pub(super) fn run(command: &ConfigCommand) -> Result<(), Failure> {
     }
 }
 
-/// What `config check` found.
+/// The result of `config check`.
 #[derive(Serialize)]
 struct Found<'a> {
     ok: bool,

@@ -11,7 +11,7 @@ const REVISION_DEFAULT: &str = "main";
 /// A model's id and revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ModelName {
-    /// `org/name`.
+    /// The model's id, as `org/name`.
     pub(super) id: String,
     /// A branch, a tag or a commit.
     pub(super) revision: String,

@@ -69,7 +69,7 @@ pub struct Prompt {
     pub capability_prefix_bytes: usize,
 }
 
-/// Builds the prompt for a capability and its inputs, requesting an answer in `output_language`.
+/// Builds the prompt for a capability and its inputs, requesting a response in `output_language`.
 ///
 /// # Errors
 /// [`AgentError`].

@@ -63,13 +63,13 @@ impl Options {
 pub struct Analysis {
     /// MD5 of the composed text in UTF-8, as documented by the original service. It is an identifier, not a security measure.
     pub content_hash: String,
-    /// Words.
+    /// The number of words.
     pub word_count: usize,
     /// Characters as a reader counts them.
     pub character_count: usize,
-    /// Sentences.
+    /// The number of sentences.
     pub sentence_count: usize,
-    /// Paragraphs.
+    /// The number of paragraphs.
     pub paragraph_count: usize,
     /// Distinct words, case and form disregarded.
     pub unique_words: usize,

@@ -22,7 +22,7 @@ pub const COMMON_WORDS_MAX: usize = 20;
 pub struct Similarity {
     /// Jaccard similarity of the texts' shingles, 0..1.
     pub similarity_score: f64,
-    /// Its standard error: 0 where `exact`.
+    /// The standard error of the value; 0 if it is `exact`.
     pub standard_error: f64,
     /// Whether the score is exact rather than estimated.
     pub exact: bool,

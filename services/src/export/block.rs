@@ -10,12 +10,12 @@ pub enum Block {
     Heading {
         /// 3 to 6: the document's title is 1, a section's heading 2. Never more than one deeper than the heading before.
         level: u8,
-        /// Its text.
+        /// The block's text.
         spans: Vec<Span>,
     },
     /// A paragraph.
     Paragraph {
-        /// Its text.
+        /// The block's text.
         spans: Vec<Span>,
     },
     /// A list.
@@ -32,9 +32,9 @@ pub enum Block {
     },
     /// Code, to be shown as it is.
     Code {
-        /// Its language, where named.
+        /// The code's language, if one is named.
         language: Option<String>,
-        /// Its lines.
+        /// The code's lines.
         text: String,
     },
     /// A table.

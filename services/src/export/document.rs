@@ -28,9 +28,9 @@ pub const VALUE_CHARACTERS_MAX: usize = 1000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Source {
-    /// Its title.
+    /// The document's title.
     pub title: String,
-    /// Its sections, in order.
+    /// The document's sections, in order.
     pub sections: Vec<SectionSource>,
     /// Metadata. `author`, `subject` and `keywords` (comma-separated) are written to the formats that support them.
     pub metadata: BTreeMap<String, String>,
@@ -65,9 +65,9 @@ impl Source {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SectionSource {
-    /// Its heading; may be empty.
+    /// The section's heading; may be empty.
     pub heading: String,
-    /// Its content, in Markdown.
+    /// The section's content, in Markdown.
     pub content: String,
 }
 
@@ -216,7 +216,7 @@ impl Colour {
 /// A parsed section.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Section {
-    /// Its heading; may be empty.
+    /// The section's heading; may be empty.
     pub heading: String,
     /// The section's content.
     pub blocks: Vec<Block>,
@@ -290,13 +290,13 @@ impl Document {
         })
     }
 
-    /// Its title.
+    /// The document's title.
     #[must_use]
     pub fn title(&self) -> &str {
         &self.title
     }
 
-    /// Its sections.
+    /// The document's sections.
     #[must_use]
     pub fn sections(&self) -> &[Section] {
         &self.sections

@@ -58,7 +58,7 @@ impl StepType {
         Self::Notification,
     ];
 
-    /// Its name in definitions.
+    /// The step type's name in definitions.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

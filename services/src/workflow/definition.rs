@@ -11,7 +11,7 @@ pub const TIMEOUT_S_DEFAULT: u64 = 300;
 /// A workflow as a caller sends it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Definition {
-    /// Its name.
+    /// The workflow's name.
     pub name: String,
     /// A description of the workflow.
     #[serde(default)]

@@ -38,25 +38,25 @@ struct Arguments {
     /// A token file: every line that begins with one of the services is a client of it.
     #[arg(long)]
     tokens: PathBuf,
-    /// For how long.
+    /// The duration of the load, in seconds.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// The time between an answer and the client's next question, on the mean.
+    /// The mean time between a response and the client's next request.
     #[arg(long, default_value_t = 3_000)]
     think_ms: u64,
-    /// Different subjects that each service is asked about.
+    /// The number of different subjects in each service's requests.
     #[arg(long, default_value_t = 240)]
     subjects: u32,
-    /// Subject `k` is asked about in proportion to `1 / k^skew`; 0 for no difference.
+    /// Subject `k` is requested in proportion to `1 / k^skew`; 0 makes all equally frequent.
     #[arg(long, default_value_t = 0.9)]
     skew: f64,
     /// The service whose clients flood.
     #[arg(long)]
     flood: Option<String>,
-    /// Requests a minute that these clients send together, whatever is answered.
+    /// Requests a minute that these clients send together, whatever the responses are.
     #[arg(long, default_value_t = 24_000)]
     flood_per_minute: u32,
-    /// Equal seeds ask equal questions.
+    /// The random seed. Equal seeds give equal requests.
     #[arg(long, default_value_t = 1)]
     seed: u64,
 }

@@ -32,7 +32,7 @@ pub(crate) struct Arguments {
     /// How long they then report as fast as they can; 0 for not at all.
     #[arg(long, default_value_t = 10)]
     most_seconds: u64,
-    /// Members.
+    /// The number of members.
     #[arg(long, default_value_t = 3)]
     members: u16,
     /// Shards of each member.

@@ -37,11 +37,11 @@ struct Shared {
 
 /// A file: the metadata that the hub reports, and the bytes that it sends.
 pub(super) struct MockFile {
-    /// Its SHA-256, by which clients name it.
+    /// The file's SHA-256, by which clients name it.
     pub(super) etag: String,
     /// How long it is.
     pub(super) size: u64,
-    /// Its bytes.
+    /// The file's bytes.
     pub(super) bytes: Vec<u8>,
 }
 

@@ -67,7 +67,7 @@ impl Prelude {
 
 /// Reads frames from a stream of bytes, however it is split into reads.
 ///
-/// Read into [`Decoder::room`], then take frames with [`Decoder::next_frame`] until there is none.
+/// Read into [`Decoder::buffer_mut`], then take frames with [`Decoder::next_frame`] until there is none.
 #[derive(Debug)]
 pub struct Decoder {
     limits: Limits,

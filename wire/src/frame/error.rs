@@ -25,7 +25,7 @@ pub enum WireError {
     /// The header is longer than this transport allows.
     #[error("a header of {bytes} bytes is longer than {bytes_max}")]
     HeaderTooLarge {
-        /// Its length.
+        /// The length in bytes.
         bytes: u64,
         /// The longest allowed.
         bytes_max: u64,
@@ -33,7 +33,7 @@ pub enum WireError {
     /// The payload is longer than this transport allows.
     #[error("a payload of {bytes} bytes is longer than {bytes_max}")]
     PayloadTooLarge {
-        /// Its length.
+        /// The length in bytes.
         bytes: u64,
         /// The longest allowed.
         bytes_max: u64,

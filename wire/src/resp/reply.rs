@@ -35,7 +35,7 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// Success.
+    /// The reply `+OK`.
     pub const OK: Self = Self::Status("OK");
 
     /// An error of the class `ERR`.
@@ -75,7 +75,7 @@ impl Reply {
 #[derive(Debug, Default)]
 pub struct Output {
     pieces: VecDeque<Bytes>,
-    /// What follows the pieces.
+    /// The bytes that follow the pieces.
     tail: BytesMut,
 }
 

@@ -4,7 +4,7 @@
 //! Redis' eviction pool (Sanfilippo, "Random notes on improving the Redis LRU algorithm", 2016); keeping the best of a
 //! sample for the next one: Psounis, Prabhakar, "A randomized web-cache replacement scheme", INFOCOM 2001.
 
-/// Candidates kept.
+/// The number of eviction candidates that the pool keeps.
 const POOL: usize = 16;
 
 /// Victims that may follow a draw without a new one: the number of blocks in a run besides its last.

@@ -16,7 +16,7 @@ const DEPTHS: usize = 5;
 const CHILDREN: usize = 3;
 const TURNS: usize = 4;
 
-/// In no list of leaves.
+/// The sentinel for a block that is in no list of leaves.
 pub(super) const NOWHERE: u32 = u32::MAX;
 
 /// In the queue of standalone blocks.
@@ -212,16 +212,16 @@ const _: () = assert!(size_of::<Record>() == 16);
 
 /// The record belongs to a present block.
 pub(super) const PRESENT: u32 = 1;
-/// No child of it is present.
+/// Flag: none of the block's children is present.
 pub(super) const LEAF: u32 = 2;
-/// Leased or hard-pinned.
+/// Flag: the block is leased or hard-pinned, and so cannot be evicted.
 pub(super) const SUSPENDED: u32 = 4;
-/// Soft-pinned.
+/// Flag: the block is soft-pinned, and so evicted last.
 pub(super) const LAST: u32 = 8;
-/// It has a client hint.
+/// Flag: a client has announced the block's next use.
 pub(super) const EXPECTED: u32 = 16;
 
-/// It is in the eviction pool.
+/// Flag: the block is in the pool of eviction candidates.
 pub(super) const POOLED: u32 = 32;
 
 const STATE: u32 = (1 << STATE_BITS) - 1;

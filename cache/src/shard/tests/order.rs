@@ -8,7 +8,7 @@ use super::*;
 
 const CAPACITY: usize = 8;
 
-/// One-page blocks under leaf-first LRU, naively.
+/// A naive reference model of leaf-first LRU, for blocks of one page.
 #[derive(Default)]
 struct Model {
     blocks: BTreeMap<usize, Known>,

@@ -238,7 +238,7 @@ impl Player {
         self.apply_effects(step, effects, &before);
     }
 
-    /// What the domain with a quota uses.
+    /// The usage of the domain that has a quota.
     fn own_use(&self) -> DomainUse {
         let location = self.quota.map(|(location, _)| location);
         location.map_or_else(DomainUse::default, |location| self.shard.use_of(&location))

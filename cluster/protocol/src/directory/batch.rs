@@ -152,7 +152,7 @@ pub enum BatchError {
     Record {
         /// The record's index in the batch.
         record: usize,
-        /// Its first byte.
+        /// The record's first byte.
         op: u8,
     },
     /// A report announces more changes than follow, or other records follow it.
@@ -183,7 +183,7 @@ impl BatchError {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -245,7 +245,7 @@ impl BatchBuilder {
         fits
     }
 
-    /// The bytes, for a Raft entry.
+    /// Returns the encoded batch, to be proposed as a Raft entry.
     #[must_use]
     pub fn finish(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(HEAD_BYTES + self.records.len());

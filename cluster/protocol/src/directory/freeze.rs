@@ -61,7 +61,7 @@ impl FreezeBusy {
         "directory_freeze_busy"
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(self) -> &'static str {
         "wait until the other snapshot is finished or dropped"

@@ -10,7 +10,7 @@ use ultrakv_cache::{BlockAddress, BlockKey, SLOT_COUNT};
 pub struct DirectoryKey(u128);
 
 impl DirectoryKey {
-    /// No key is greater.
+    /// The greatest key.
     pub(super) const MAX: Self = Self(u128::MAX);
 
     /// The key of a block.

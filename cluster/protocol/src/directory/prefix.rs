@@ -23,7 +23,7 @@ const PREFETCH_RUNS: usize = 8;
 pub struct PrefixRun {
     /// Index of its first block in the chain.
     pub first: usize,
-    /// Its blocks, 1 to 16.
+    /// The number of blocks in the run, 1 to 16.
     pub blocks: usize,
     holders: (usize, usize),
 }
@@ -394,7 +394,7 @@ mod tests {
 
     use super::*;
 
-    /// A chain of runs, each in a slot of its own where the digests say so.
+    /// Builds a chain of runs, each in the slot that its digest selects.
     fn chain(runs: u8) -> Vec<BlockAddress> {
         let key =
             |run: u8, block: u8| BlockKey::from_bytes(*blake3::hash(&[run, block]).as_bytes());

@@ -160,7 +160,7 @@ impl Reporter {
         self.inventory_due = true;
     }
 
-    /// Begins an inventory. The caller then adds every block that the shard holds, as [`Reporter::room`] allows, and ends it.
+    /// Begins an inventory. The caller then adds every block that the shard holds, as [`Reporter::remaining`] allows, and ends it.
     /// Pending changes are discarded because the inventory supersedes them.
     pub fn begin_inventory(&mut self) {
         self.waiting.clear();
@@ -169,7 +169,7 @@ impl Reporter {
         self.inventory_due = false;
     }
 
-    /// Every block was added.
+    /// Ends the inventory, once every block was added.
     pub fn end_inventory(&mut self) {
         self.inventory = match self.inventory {
             Inventory::None => Inventory::None,

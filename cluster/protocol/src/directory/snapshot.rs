@@ -73,7 +73,7 @@ pub enum SnapshotError {
         /// This node's limit.
         ours: u64,
     },
-    /// It lists more than its limit allows.
+    /// The snapshot has more items than its limit allows.
     #[error("the directory snapshot exceeds its limit of {bytes_max} bytes")]
     TooLarge {
         /// The limit.
@@ -82,7 +82,7 @@ pub enum SnapshotError {
     /// The content is invalid, such as an unknown incarnation number, rows out of order or a slot out of range.
     #[error("the directory snapshot is invalid: {what}")]
     Content {
-        /// What was found.
+        /// A description of the defect.
         what: &'static str,
     },
     /// The last chunk is missing.
@@ -109,7 +109,7 @@ impl SnapshotError {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

@@ -73,7 +73,7 @@ pub enum Command {
     ServiceSet(ServiceSet),
     /// Removes a service. A domain's secret is removed with its last service.
     ServiceRemove {
-        /// Its name.
+        /// The service's name.
         service: String,
     },
     /// A domain moves to its next generation.
@@ -94,7 +94,7 @@ pub enum Command {
     TokenSet(TokenSet),
     /// Revokes a token.
     TokenRemove {
-        /// Its digest.
+        /// The token's digest.
         digest: TokenDigest,
     },
     /// Sets or removes a service's quota.
@@ -169,7 +169,7 @@ pub enum Command {
     },
     /// A member reports its entry log. An incarnation does so before it registers its shards.
     EntryLogSet {
-        /// Its present incarnation.
+        /// The member's current incarnation.
         life: Incarnation,
         /// `None` if it has no log.
         state: Option<EntryLogState>,
@@ -284,11 +284,11 @@ pub struct Found {
 /// A node's description of itself when it joins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberJoin {
-    /// Its id.
+    /// The member's id.
     pub node: NodeId,
-    /// Its disk, as Raft names it.
+    /// The id of the member's Raft store.
     pub disk: u64,
-    /// Its current incarnation.
+    /// The member's current incarnation.
     pub boot: BootId,
     /// The name it was configured with.
     pub name: String,
@@ -296,9 +296,9 @@ pub struct MemberJoin {
     pub binary: String,
     /// Versions of commands that this binary understands.
     pub versions: VersionRange,
-    /// Its network addresses.
+    /// The member's network addresses.
     pub addresses: Addresses,
-    /// Its capacity.
+    /// The member's capacity.
     pub capacity: MemberCapacity,
     /// Its failure zone; empty when it has no label.
     pub zone: String,
@@ -318,7 +318,7 @@ pub struct MemberStart {
 /// A service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSet {
-    /// Its name.
+    /// The service's name.
     pub service: String,
     /// The domain in which it shares blocks.
     pub sharing: Sharing,
@@ -429,7 +429,7 @@ pub struct JobUpdate {
     pub id: JobId,
     /// The expected log index of the job's last change.
     pub changed_index: u64,
-    /// Its state from now on.
+    /// The job's new state.
     pub state: JobState,
     /// Why it waits, or its last error.
     pub reason: String,

@@ -34,13 +34,13 @@ pub enum EntryDecodeError {
     /// The bytes are corrupt.
     #[error("the log entry cannot be read: {what}")]
     Damaged {
-        /// What is wrong.
+        /// A description of the defect.
         what: &'static str,
     },
 }
 
 impl EntryDecodeError {
-    /// A stable name for machines.
+    /// The stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -49,7 +49,7 @@ impl EntryDecodeError {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

@@ -87,9 +87,9 @@ impl JobKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
-    /// It is being carried out, or waits.
+    /// The job is running, or waiting to run.
     Running,
-    /// It is being undone or stopped.
+    /// The job is being undone or stopped.
     Cancelling,
     /// The job completed.
     Done,
@@ -135,7 +135,7 @@ impl JobState {
 /// One job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// Its id.
+    /// The job's id.
     pub id: JobId,
     /// The kind of job.
     pub kind: JobKind,
@@ -177,7 +177,7 @@ impl Job {
 pub struct Jobs(BTreeMap<JobId, Job>);
 
 impl Jobs {
-    /// A job.
+    /// Returns the job with this id.
     #[must_use]
     pub fn get(&self, id: JobId) -> Option<&Job> {
         self.0.get(&id)

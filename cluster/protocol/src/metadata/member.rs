@@ -46,7 +46,7 @@ impl VersionRange {
 /// A member's capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberCapacity {
-    /// Shards.
+    /// The number of shards.
     pub shards: u16,
     /// Budget in bytes, over all shards.
     pub bytes_max: u64,
@@ -60,7 +60,7 @@ pub struct MemberCapacity {
 pub enum MemberState {
     /// Registered, but not yet given anything to serve.
     Joining,
-    /// It serves its slots.
+    /// The member serves its slots.
     Up,
     /// It serves while its slots are moved away.
     Draining,
@@ -112,13 +112,13 @@ pub struct MemberRecord {
     pub binary: String,
     /// Versions of commands that this binary understands.
     pub versions: VersionRange,
-    /// Its network addresses.
+    /// The member's network addresses.
     pub addresses: Addresses,
-    /// Its capacity.
+    /// The member's capacity.
     pub capacity: MemberCapacity,
     /// Its failure zone; empty when it has no label.
     pub zone: String,
-    /// Its lifecycle state.
+    /// The member's lifecycle state.
     pub state: MemberState,
     /// The current incarnation of each shard that registered during the node's current incarnation.
     pub shards: BTreeMap<u16, BootId>,
@@ -133,7 +133,7 @@ pub struct MemberRecord {
 pub struct Members(BTreeMap<NodeId, MemberRecord>);
 
 impl Members {
-    /// A member.
+    /// Returns the member with this id.
     #[must_use]
     pub fn get(&self, node: NodeId) -> Option<&MemberRecord> {
         self.0.get(&node)

@@ -94,7 +94,7 @@ pub enum Refusal {
     /// A log entry at or below one that was applied.
     #[error("log entry {index} was already applied; the last applied entry is {applied}")]
     AppliedBefore {
-        /// Its index.
+        /// The log index.
         index: u64,
         /// The index of the last that was applied.
         applied: u64,
@@ -150,7 +150,7 @@ pub enum Refusal {
     /// A field has an invalid value.
     #[error("the field {field} is invalid")]
     Field {
-        /// Its name.
+        /// The field's name.
         field: FieldName,
     },
     /// A directory batch that cannot be read.
@@ -166,15 +166,15 @@ pub enum Refusal {
 pub enum Bound {
     /// Members, including those that have left.
     Members,
-    /// Services.
+    /// The limit on the number of services.
     Services,
-    /// Tokens.
+    /// The limit on the number of tokens.
     Tokens,
-    /// Pins.
+    /// The limit on the number of pins.
     Pins,
     /// Bytes of pins of one service or share group.
     PinnedBytes,
-    /// Jobs.
+    /// The limit on the number of jobs.
     Jobs,
 }
 
@@ -246,7 +246,7 @@ impl std::fmt::Display for FieldName {
 }
 
 impl Refusal {
-    /// A stable name for machines.
+    /// The stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -269,7 +269,7 @@ impl Refusal {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

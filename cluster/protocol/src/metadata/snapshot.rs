@@ -43,7 +43,7 @@ pub enum SnapshotError {
     /// The bytes are corrupt.
     #[error("the snapshot cannot be read: {what}")]
     Damaged {
-        /// What is wrong.
+        /// A description of the defect.
         what: &'static str,
     },
     /// The directory's part is invalid.
@@ -52,7 +52,7 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// A stable name for machines.
+    /// The stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -62,7 +62,7 @@ impl SnapshotError {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

@@ -40,7 +40,7 @@ const fn slot_seed(slot: usize) -> u64 {
     slot as u64 + 1
 }
 
-/// One slot.
+/// One slot's assignment in a plan under construction.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Row {
     /// The slot's targets in the previous plan that may still hold it.
@@ -76,7 +76,7 @@ impl Tally {
         }
     }
 
-    /// In order of the nodes' numbers.
+    /// Iterates over the counters in node order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (usize, i64)> {
         self.0.iter().copied().enumerate()
     }

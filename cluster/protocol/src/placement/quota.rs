@@ -16,7 +16,7 @@ use super::draft::{Draft, Row};
 /// One recipient's weight and bounds in an apportionment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Claim {
-    /// Its weight among the others.
+    /// The claim's weight, relative to the other claims.
     pub(super) weight: u128,
     /// Lower bound on its part.
     pub(super) min: u32,

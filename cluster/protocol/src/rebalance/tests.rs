@@ -158,7 +158,7 @@ impl Rig {
         self.settle_some(0..SLOT_COUNT);
     }
 
-    /// The same for some slots.
+    /// Settles only the given slots.
     fn settle_some(&mut self, slots: std::ops::Range<u16>) {
         let view = self.state.view();
         for slot in slots {

@@ -54,7 +54,7 @@ pub trait Store {
     fn clear(&mut self);
 }
 
-/// A part of a copy.
+/// One page of the entries that are copied to a joining replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
     /// Entries in the order of keys.

@@ -24,7 +24,7 @@ pub(super) struct InjectedFaults;
 
 #[cfg(feature = "sabotage")]
 impl InjectedFaults {
-    /// No bug.
+    /// The setting without any injected bug.
     pub const NONE: Self = Self {
         epoch_unchecked: false,
         answer_early: false,
@@ -51,7 +51,7 @@ impl InjectedFaults {
 
 #[cfg(not(feature = "sabotage"))]
 impl InjectedFaults {
-    /// No bug.
+    /// The setting without any injected bug.
     pub(super) const NONE: Self = Self;
 
     pub(super) const fn epoch_unchecked(self) -> bool {

@@ -42,7 +42,7 @@ pub enum LogRecord {
     Reserve(Epoch),
     /// A committed write.
     Write {
-        /// Its slot.
+        /// The record's slot.
         slot: u16,
         /// Whether it is for the staged copy.
         is_staged: bool,
@@ -105,7 +105,7 @@ impl LogImage {
         }
     }
 
-    /// The shortest log with this result.
+    /// Returns the shortest list of log records that replays to this state.
     pub fn records(&self) -> impl Iterator<Item = LogRecord> + '_ {
         let start = self.start.map(|(id, node)| LogRecord::Start(id, node));
         let copies = self.copies.iter().flat_map(|(slot, (epoch, entries))| {

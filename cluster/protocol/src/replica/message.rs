@@ -12,7 +12,7 @@ use crate::Epoch;
 pub struct Progress {
     /// The sequence number of its last prepared write.
     pub through: Seq,
-    /// Its commit point.
+    /// The replica's commit point.
     pub committed: Seq,
     /// The number of the request that began the joiner's copy, so that an abandoned copy is not mistaken for the current one. Zero
     /// for a follower.

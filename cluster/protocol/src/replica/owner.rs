@@ -101,7 +101,7 @@ pub(super) struct Joiner {
     pub(super) copy: u64,
     /// The number of its last request.
     pub(super) request_id: u64,
-    /// It has everything up to `acked`.
+    /// Whether the joining replica has every write up to `acked`.
     pub(super) is_whole: bool,
     /// Its addition was proposed. No write is committed without it any more, since it may already be a member.
     pub(super) is_required: bool,

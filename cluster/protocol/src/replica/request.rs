@@ -43,7 +43,7 @@ pub enum Op {
     Get,
     /// Write it.
     Put {
-        /// Its bytes.
+        /// The value to store.
         #[serde(with = "blob")]
         value: Value,
         /// Kept or cached.
@@ -51,19 +51,19 @@ pub enum Op {
         class: EntryClass,
         /// Milliseconds to live, or `None` for no limit.
         ttl_ms: Option<u64>,
-        /// Condition.
+        /// The condition under which the operation applies.
         only_if: OnlyIf,
     },
     /// Delete it.
     Delete {
-        /// Condition.
+        /// The condition under which the operation applies.
         only_if: OnlyIf,
     },
     /// Change how long it has to live. Needs an entry: without one it is refused, even with no condition.
     Touch {
         /// Milliseconds to live, or `None` for no limit.
         ttl_ms: Option<u64>,
-        /// Condition.
+        /// The condition under which the operation applies.
         only_if: OnlyIf,
     },
 }
@@ -80,7 +80,7 @@ impl Op {
 }
 
 impl fmt::Debug for Op {
-    /// Sizes only: entries are users' data.
+    /// Prints only sizes, because entries are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Get => f.write_str("Get"),
@@ -109,7 +109,7 @@ pub struct Found {
 }
 
 impl fmt::Debug for Found {
-    /// Sizes only: entries are users' data.
+    /// Prints only sizes, because entries are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Found({:?}, {} bytes)", self.version, self.value.len())
     }

@@ -74,7 +74,7 @@ impl Key {
 }
 
 impl fmt::Debug for Key {
-    /// Sizes only: keys are users' data.
+    /// Prints only sizes, because keys are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Key({} bytes)", self.name.len())
     }
@@ -139,7 +139,7 @@ impl fmt::Debug for Version {
 /// An entry as a replica holds it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Stored {
-    /// Its bytes.
+    /// The entry's value.
     pub value: Value,
     /// The version of the write that stored it.
     pub version: Version,
@@ -158,7 +158,7 @@ impl Stored {
 }
 
 impl fmt::Debug for Stored {
-    /// Sizes only: entries are users' data.
+    /// Prints only sizes, because entries are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Stored")
             .field("value_bytes", &self.value.len())
@@ -182,7 +182,7 @@ pub(super) enum ClassForm {
 pub enum Change {
     /// The key holds this now.
     Put {
-        /// Its bytes.
+        /// The entry's value.
         #[serde(with = "blob")]
         value: Value,
         /// Kept or cached.
@@ -211,7 +211,7 @@ impl Change {
 }
 
 impl fmt::Debug for Change {
-    /// Sizes only: entries are users' data.
+    /// Prints only sizes, because entries are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Put { value, .. } => write!(f, "Put({} bytes)", value.len()),
@@ -254,9 +254,9 @@ pub(super) fn entry_bytes(key: &Key, value_bytes: usize) -> usize {
 /// A committed entry on its way to a joining replica.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyEntry {
-    /// Its key.
+    /// The entry's key.
     pub key: Key,
-    /// Its bytes.
+    /// The entry's value.
     #[serde(with = "blob")]
     pub value: Value,
     /// The version of the write that stored it.
@@ -277,7 +277,7 @@ impl CopyEntry {
 }
 
 impl fmt::Debug for CopyEntry {
-    /// Sizes only: entries are users' data.
+    /// Prints only sizes, because entries are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

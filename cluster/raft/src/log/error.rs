@@ -11,7 +11,7 @@ pub enum LogError {
     /// A stored item is corrupt.
     #[error("the Raft log store is damaged: {what}")]
     Corrupt {
-        /// Which item, and how.
+        /// The damaged item, and how it is damaged.
         what: String,
     },
     /// The store has a different layout version.

@@ -17,7 +17,7 @@ use super::{Disk, DiskError, LogError};
 
 /// Capacity of the job queue. Raft waits for each of its jobs, so few are ever queued.
 const QUEUE_MAX: usize = 256;
-/// Jobs that share one flush.
+/// The most write jobs that share one flush.
 const GROUP_MAX: usize = 64;
 /// Purged keys removed in one step. A job that arrives meanwhile waits for the step.
 const LEFTOVERS_STEP: usize = 16;

@@ -28,7 +28,7 @@ pub(super) struct Plan {
 /// The result of checking one block.
 enum Verdict {
     Fine,
-    /// It should be copied to these nodes.
+    /// The block should be copied to these nodes.
     Copy(Vec<NodeId>),
     /// It needs a copy elsewhere, but no target is currently available.
     Stuck,

@@ -43,13 +43,13 @@ enum Step {
     SendInDoubt {
         applied: bool,
     },
-    /// A batch is lost, but its sender is told that it was applied.
+    /// A batch is lost, but its sender receives a report that it was applied.
     Lose,
     /// The last batch with an unknown outcome arrives again, late.
     Replay,
     /// The reporting actor restarts.
     Resume,
-    /// Inventory pages are requested, and either reported or never answered.
+    /// Inventory pages are requested, and either reported or never returned.
     Pages {
         responded: bool,
     },

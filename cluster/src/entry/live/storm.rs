@@ -10,7 +10,7 @@ use super::*;
 
 const NAMES: [&[u8]; 6] = [b"one", b"two", b"three", b"four", b"{five}a", b"{five}b"];
 
-/// What all clients share.
+/// The state that all clients of the load share.
 #[derive(Default)]
 struct Load {
     time: AtomicU64,

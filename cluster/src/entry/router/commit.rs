@@ -10,14 +10,14 @@ use ultrakv_cluster_protocol::replica::{Change, GROUPS_SINCE, Key, OnlyIf, Op, S
 
 use super::{EntryAck, EntryError, EntryRefusal, EntryRouter};
 
-/// What a commit does to one entry.
+/// The change that a commit makes to one entry.
 #[derive(Clone)]
 pub enum EntryChange {
     /// Nothing: the entry is only checked.
     Keep,
     /// Writes it.
     Put {
-        /// Its bytes.
+        /// The value to store.
         value: Bytes,
         /// Whether it may be evicted.
         class: EntryClass,
@@ -58,14 +58,14 @@ impl EntryChange {
 }
 
 impl fmt::Debug for EntryChange {
-    /// Sizes only: entries are users' data.
+    /// Prints only sizes, because entries are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.change())
     }
 }
 
 impl fmt::Debug for EntryStep {
-    /// Sizes only: names are users' data.
+    /// Prints only sizes, because names are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "EntryStep({:?}, {:?})", self.expected, self.change)
     }

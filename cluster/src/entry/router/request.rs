@@ -52,7 +52,7 @@ impl EntryOptions {
 /// An entry as it was found.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EntryFound {
-    /// Its bytes, not copied.
+    /// The entry's value, shared and not copied.
     pub value: Bytes,
     /// Its version; every write gives a new one.
     pub version: u64,
@@ -74,7 +74,7 @@ impl From<Found> for EntryFound {
 }
 
 impl std::fmt::Debug for EntryFound {
-    /// Sizes only: entries are users' data.
+    /// Prints only sizes, because entries are users' data.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("EntryFound")
             .field("value_bytes", &self.value.len())

@@ -62,7 +62,7 @@ pub(super) async fn connect(
     authenticate(security, TlsStream::Client(stream))
 }
 
-/// The other side of [`connect`].
+/// Accepts a connection that a peer opened with [`connect`].
 pub(super) async fn accept(
     security: &BulkSecurity,
     socket: TcpStream,

@@ -54,7 +54,7 @@ pub(crate) struct LinkRequest {
 }
 
 impl LinkRequest {
-    /// Whether `message` asks for a link that this node can provide.
+    /// Whether `message` requests a link that this node can provide.
     pub(super) fn is_accepted(shared: &Shared, message: &PeerMessage) -> bool {
         message.kind == Kind::Hello
             && matches!(shared.security, BulkSecurity::Tls(_))

@@ -8,7 +8,7 @@ pub(super) const STOPPED: VarInt = VarInt::from_u32(0);
 pub(super) const WRONG_NODE: VarInt = VarInt::from_u32(1);
 /// The bytes are not a valid frame.
 pub(super) const NO_FRAME: VarInt = VarInt::from_u32(2);
-/// The peer has newer connections.
+/// The close code for a connection that the peer's newer connections replace.
 pub(super) const SUPERSEDED: VarInt = VarInt::from_u32(3);
 /// There are too many connections.
 pub(super) const TOO_MANY: VarInt = VarInt::from_u32(4);

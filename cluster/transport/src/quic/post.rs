@@ -16,7 +16,7 @@ use crate::peer::PeerMessage;
 use crate::permits::CapacityPermit;
 use crate::telemetry::count;
 
-/// Frames that go into one write.
+/// The most frames in one write.
 const BATCH_MAX: usize = 256;
 /// A batch is cut when it has grown this long.
 const BATCH_BYTES_MAX: usize = 64 * 1024;

@@ -31,7 +31,7 @@ pub enum CertsError {
     KeyTooOpen {
         /// The file.
         path: PathBuf,
-        /// Its permissions.
+        /// The file's permission bits.
         mode: u32,
     },
     /// A file does not hold what it should.
@@ -113,7 +113,7 @@ impl CertsError {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

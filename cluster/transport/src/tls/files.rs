@@ -42,7 +42,7 @@ const OTHERS: u32 = 0o077;
 pub struct Credentials {
     /// The node that the certificate names.
     pub node: NodeId,
-    /// Its cluster.
+    /// The node's cluster.
     pub cluster: ClusterName,
     pub(super) authority: CertificateDer<'static>,
     pub(super) cert: CertificateDer<'static>,

@@ -69,7 +69,7 @@ impl Identity {
         self.node
     }
 
-    /// Its cluster.
+    /// The node's cluster.
     #[must_use]
     pub const fn cluster(&self) -> &ClusterName {
         &self.cluster

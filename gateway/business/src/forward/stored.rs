@@ -118,7 +118,7 @@ pub(super) fn build_response(
     response
 }
 
-/// Whole milliseconds.
+/// Converts to whole milliseconds.
 pub(super) fn ms(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }

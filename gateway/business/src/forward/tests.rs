@@ -14,7 +14,7 @@ use ultrakv_gateway_core::outbound::Outbound;
 
 use super::*;
 
-/// Longer than the busiest machine takes.
+/// A test timeout that even a busy machine does not reach.
 const WITHIN: Duration = Duration::from_secs(300);
 
 /// An upstream service that responds with its call count, and with caching headers chosen by the path.

@@ -19,7 +19,7 @@ pub(super) struct RawRequest {
     pub(super) path: Vec<(String, String)>,
     /// The parameters of its query string.
     pub(super) query: Vec<(String, String)>,
-    /// Its body; `null` for none.
+    /// The request's body; `null` for none.
     pub(super) body: Value,
 }
 

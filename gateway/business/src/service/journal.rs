@@ -36,7 +36,7 @@ pub(crate) struct JournalEntry {
 pub(crate) struct JournalTotals {
     /// Requests passed on.
     pub(crate) total_requests: u64,
-    /// Of these, failed.
+    /// The requests that failed.
     pub(crate) failed_requests: u64,
     /// Seconds that they took together.
     pub(crate) seconds: f64,

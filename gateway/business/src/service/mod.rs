@@ -106,7 +106,7 @@ impl Catalogue {
         })
     }
 
-    /// All of them, by name.
+    /// Iterates over all services, in order of name.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.services.values()
     }

@@ -44,7 +44,7 @@ pub struct ProfileError {
     pub file: String,
     /// The line of the route, from 1.
     pub line: u64,
-    /// What is wrong.
+    /// A description of the defect.
     pub reason: String,
 }
 

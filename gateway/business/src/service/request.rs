@@ -48,7 +48,7 @@ pub(super) enum ServiceResponse {
 }
 
 impl ServiceResponse {
-    /// Its status.
+    /// The response's status.
     pub(super) fn status(&self) -> StatusCode {
         match self {
             Self::Json(status, _) => *status,

@@ -14,7 +14,7 @@ use minijinja::{Environment, Expression, UndefinedBehavior};
 use serde_json::{Map, Value};
 use ultrakv_services::analysis::{Options, OutputLanguage, Text, quality};
 
-/// The functions of expressions.
+/// The template environment, with the functions that expressions may call.
 static ENVIRONMENT: LazyLock<Environment<'static>> = LazyLock::new(environment);
 
 fn environment<'source>() -> Environment<'source> {
@@ -24,7 +24,7 @@ fn environment<'source>() -> Environment<'source> {
     environment
 }
 
-/// A value to be filled in.
+/// A JSON template whose expressions are evaluated for each request.
 pub(super) enum Shape {
     /// A literal value.
     Fixed(Value),

@@ -27,7 +27,7 @@ use super::task_record::Fault;
 use super::work::{Job, OutputFile, Stop, TaskOutput, Work};
 use crate::placeholder;
 
-/// The kind of these tasks.
+/// The task kind of document generation.
 pub const DOCUMENT: &str = "document";
 /// How long one document may take, waiting for a slot included.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -46,9 +46,9 @@ pub struct Order {
     /// The system text that every prompt of the service begins with.
     #[serde(default)]
     pub system: Option<String>,
-    /// What this document is about.
+    /// The prompt that describes the document's subject.
     pub prompt: String,
-    /// Its title.
+    /// The document's title.
     pub title: String,
     /// The output format.
     #[serde(default = "markdown")]
@@ -56,7 +56,7 @@ pub struct Order {
     /// The document type.
     #[serde(default)]
     pub document_type: Option<DocumentType>,
-    /// Its language as a tag.
+    /// The document's language, as a language tag.
     #[serde(default)]
     pub language: Option<String>,
     /// Tokens to generate at most.

@@ -24,7 +24,7 @@ pub(crate) struct EndedRow {
     pub(crate) kind: String,
     pub(crate) area: String,
     pub(crate) status: Status,
-    /// Its size in the store, in bytes.
+    /// The task's size in the store, in bytes.
     pub(crate) bytes: u64,
 }
 

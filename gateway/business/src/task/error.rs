@@ -23,13 +23,13 @@ pub enum TaskError {
     /// The task exists, but has no such file.
     #[error("the task has no such file")]
     FileMissing,
-    /// It has ended.
+    /// The task has already ended.
     #[error("the task has ended")]
     Over,
     /// Tasks of this kind cannot be paused.
     #[error("a task of this kind cannot be paused")]
     Unpausable,
-    /// It is not paused.
+    /// The task is not paused.
     #[error("the task is not paused")]
     NotPaused,
     /// There is no such workflow.
@@ -56,7 +56,7 @@ pub enum TaskError {
 }
 
 impl TaskError {
-    /// A stable name for programs.
+    /// The stable, machine-readable error code.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -76,7 +76,7 @@ impl TaskError {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

@@ -12,23 +12,23 @@ use ultrakv_services::export::{Document, Format, Scores, Source, render, validat
 use super::document::off_thread;
 use super::work::{Job, OutputFile, Stop, TaskOutput, Work};
 
-/// The kind of these tasks.
+/// The task kind of exports.
 pub const EXPORT: &str = "export";
 
 /// The minimum quality of a document. Below it the file is still produced, and the shortcomings are reported as warnings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Quality {
-    /// Anything.
+    /// Any score is accepted.
     Basic,
     /// An overall score of 0.5.
     #[default]
     Standard,
-    /// 0.65.
+    /// Requires an overall score of 0.65.
     Professional,
-    /// 0.8.
+    /// Requires an overall score of 0.8.
     Premium,
-    /// 0.9.
+    /// Requires an overall score of 0.9.
     Enterprise,
 }
 

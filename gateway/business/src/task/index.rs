@@ -22,7 +22,7 @@ use super::id::TaskId;
 /// maximum entry size.
 pub const OPEN_MAX: usize = 256;
 
-/// A task that waits or runs.
+/// The index row of a queued or running task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) id: TaskId,

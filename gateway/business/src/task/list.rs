@@ -16,9 +16,9 @@ const PAGE_MAX: usize = 100;
 /// The filter and pagination of a task listing.
 #[derive(Clone, Debug, Default)]
 pub struct TaskFilter {
-    /// Of this kind only.
+    /// Lists only tasks of this kind.
     pub kind: Option<&'static str>,
-    /// For this area of business only.
+    /// Lists only tasks of this business area.
     pub area: Option<String>,
     /// Only tasks that succeeded.
     pub is_completed: bool,

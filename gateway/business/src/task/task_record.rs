@@ -15,22 +15,22 @@ use super::id::TaskId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
-    /// It is waiting for a runner.
+    /// The task is waiting for a runner.
     Queued,
     /// A runner is working on it.
     Running,
-    /// It is paused until it is resumed.
+    /// The task is paused until it is resumed.
     Paused,
-    /// It succeeded.
+    /// The task succeeded.
     Completed,
-    /// It failed permanently.
+    /// The task failed permanently.
     Failed,
-    /// It was cancelled.
+    /// The task was cancelled.
     Cancelled,
 }
 
 impl Status {
-    /// Its name.
+    /// The status's name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -55,9 +55,9 @@ impl Status {
 pub struct Fault {
     /// A stable name.
     pub code: Cow<'static, str>,
-    /// What happened.
+    /// A description of the failure.
     pub detail: String,
-    /// What to do about it.
+    /// Advice on how to resolve the problem.
     pub hint: String,
     /// The seconds after which a waiting caller may retry, if known. It is not stored in the task record.
     #[serde(skip)]
@@ -120,14 +120,14 @@ impl Payload {
 pub struct FileRecord {
     /// A safe name: it names no folder, device or option.
     pub name: String,
-    /// Its media type.
+    /// The file's media type.
     pub media_type: String,
     #[serde(rename = "parcel")]
     pub(crate) payload: Payload,
 }
 
 impl FileRecord {
-    /// Its size.
+    /// The file's size.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.payload.bytes()
@@ -137,11 +137,11 @@ impl FileRecord {
 /// The stored record of a task.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TaskRecord {
-    /// Its id.
+    /// The task's id.
     pub id: TaskId,
     /// The kind of work.
     pub kind: String,
-    /// Its status.
+    /// The task's status.
     pub status: Status,
     /// Its progress, 0..1; 1 only when it is completed.
     pub progress: f64,
@@ -159,7 +159,7 @@ pub struct TaskRecord {
     pub ended_ms: Option<u64>,
     /// Which attempt it is at; 0 before the first.
     pub attempt: u32,
-    /// Its result; null until it has one.
+    /// The task's result; null until it has one.
     pub result: Value,
     /// The files that it made.
     pub files: Vec<FileRecord>,

@@ -59,16 +59,16 @@ pub struct TaskOutput {
 pub struct OutputFile {
     /// A safe name.
     pub name: String,
-    /// Its media type.
+    /// The file's media type.
     pub media_type: String,
-    /// Its bytes.
+    /// The file's bytes.
     pub bytes: Bytes,
 }
 
 /// Why a task's work ended without a result.
 #[derive(Clone, Debug)]
 pub enum Stop {
-    /// It failed permanently.
+    /// The task failed permanently.
     Failed(Fault),
     /// It paused on request, after saving a checkpoint.
     Rests,

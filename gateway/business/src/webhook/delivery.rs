@@ -17,7 +17,7 @@ use ultrakv_gateway_core::problem::Problem;
 use super::registry::Registry;
 use crate::task::{Fault, Job, Stop, TaskError, TaskId, TaskOutput, Work};
 
-/// The kind of these tasks.
+/// The task kind of webhook deliveries.
 pub(super) const DELIVERY: &str = "delivery";
 
 /// The maximum number of attempts to send a message. With the pauses, that takes about an hour.

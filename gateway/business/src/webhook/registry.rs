@@ -37,7 +37,7 @@ pub(super) struct Registered {
     pub(super) id: TaskId,
     /// The service of the caller that registered it.
     pub(super) owner: String,
-    /// That caller.
+    /// The identity of the caller that registered the webhook.
     pub(super) by: String,
     /// That caller's credential; the webhook is valid only as long as the credential is.
     #[serde(rename = "proof")]

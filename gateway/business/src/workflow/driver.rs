@@ -22,7 +22,7 @@ use super::outbound::StepFailure;
 use super::step::{StepContext, Steps, may_repeat};
 use crate::task::{Fault, Job, Stop, TaskError, TaskOutput, Work};
 
-/// The kind of these tasks.
+/// The task kind of workflow runs.
 pub const WORKFLOW: &str = "workflow";
 /// The longest sleep between two rounds; waking earlier than needed changes nothing.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
@@ -35,7 +35,7 @@ pub struct Order {
     /// Values that override the workflow's variables.
     #[serde(default)]
     pub inputs: Map<String, Value>,
-    /// What every document's prompt begins with.
+    /// The system prompt, with which every document's prompt begins.
     #[serde(default)]
     pub system: Option<String>,
     /// Whether agents respond in Spanish.

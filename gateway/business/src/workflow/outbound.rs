@@ -25,7 +25,7 @@ pub struct OutboundStep {
 /// Why a step failed.
 #[derive(Clone, Debug)]
 pub struct StepFailure {
-    /// What happened.
+    /// The cause of the failure.
     pub fault: Fault,
     /// Whether another attempt may succeed.
     pub may_retry: bool,

@@ -13,15 +13,15 @@ pub const WORKFLOWS_MAX: usize = 200;
 /// A stored workflow.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StoredWorkflow {
-    /// Its id.
+    /// The workflow's id.
     pub id: TaskId,
-    /// Its definition.
+    /// The workflow's definition.
     pub definition: Definition,
     /// When it was made, in Unix milliseconds.
     pub created_ms: u64,
     /// How often it was run.
     pub runs: u64,
-    /// Its last run.
+    /// The workflow's last run.
     pub last_run: Option<TaskId>,
 }
 

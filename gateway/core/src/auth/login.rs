@@ -20,7 +20,7 @@ use crate::problem::Problem;
 // Earlier names, which released programs use.
 pub use self::LoginHandler as Desk;
 
-/// The route, which needs no token.
+/// The path of the login route, which needs no token.
 pub const PATH: &str = "/api/v1/auth/login";
 
 /// The limit on concurrent password checks.

@@ -21,7 +21,7 @@ const EVERY_SERVICE: &str = "*";
 /// The prefix of a quota in a scope list.
 const RATE: &str = "rate:";
 
-/// What a request does to a service.
+/// The kind of access that a request needs to a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verb {
     /// A request that changes nothing and computes nothing.
@@ -41,7 +41,7 @@ impl Verb {
     }
 }
 
-/// A verb on a service.
+/// A permission: one kind of access to one service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Scope {
     service: String,

@@ -22,7 +22,7 @@ use super::scope::{ScopeItem, Scopes};
 use super::{API_KEY, SERVICE};
 use crate::problem::Problem;
 
-/// Which key the request is signed with.
+/// The header that names the key with which a request is signed.
 pub(crate) const KEY: HeaderName = HeaderName::from_static("x-ultrakv-key");
 /// When it was signed: seconds since 1970.
 pub(crate) const TIME: HeaderName = HeaderName::from_static("x-ultrakv-time");

@@ -7,7 +7,7 @@ use crate::problem::Problem;
 /// Enough for a prompt of two million token ids.
 const VALUES_MAX: usize = 2_000_000;
 const OBJECTS_MAX: usize = 100_000;
-/// The limit of `serde_json`.
+/// The deepest nesting that `serde_json` accepts.
 const DEPTH_MAX: usize = 127;
 /// The memory of a parsed value, with the spare capacity of its list, and of an object's first tree node.
 const VALUE_BYTES: usize = 64;

@@ -212,7 +212,7 @@ impl RateGate {
         }
     }
 
-    /// The same rate limiter for another listener.
+    /// Returns a rate limiter with the same limits for another listener.
     pub fn at(&self, listener: ListenerKind) -> Self {
         Self {
             listener,

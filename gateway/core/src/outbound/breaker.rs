@@ -39,7 +39,7 @@ pub enum Circuit {
 }
 
 impl Circuit {
-    /// Its name.
+    /// The state's name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

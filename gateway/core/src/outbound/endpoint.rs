@@ -12,7 +12,7 @@ use super::resolver::Resolver;
 
 /// The connect timeout. A nearby server needs milliseconds, and one across an ocean a few hundred.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Connections kept for the next call.
+/// The most idle connections that are kept for reuse.
 const IDLE_MAX: usize = 32;
 
 #[derive(Debug)]

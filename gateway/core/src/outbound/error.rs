@@ -169,7 +169,7 @@ impl From<OutboundError> for Problem {
 /// An error setting up a configured target.
 #[derive(Debug, Error)]
 pub enum TargetError {
-    /// Its token cannot be read.
+    /// The target's token cannot be read.
     #[error("the token file of target `{target}` cannot be used: {reason}")]
     Token {
         /// The target's name.

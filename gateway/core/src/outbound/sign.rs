@@ -111,7 +111,7 @@ impl fmt::Debug for Secrets {
 mod tests {
     use super::*;
 
-    /// The example of the specification's libraries.
+    /// The secret from the example in the specification's libraries.
     const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
     const SIGNED: &str = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
 

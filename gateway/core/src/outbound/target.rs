@@ -73,10 +73,10 @@ struct Inner {
 /// The status and counters of a target since the node started.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub struct TargetReport {
-    /// Its name in the settings.
+    /// The target's name in the settings.
     #[schema(example = "vllm-0")]
     pub name: String,
-    /// Its base URL.
+    /// The target's base URL.
     #[schema(example = "http://10.0.0.7:8000/")]
     pub url: String,
     /// `closed`: calls are sent. `open`: calls are refused after repeated failures. `probing`: one trial call is sent.
@@ -90,7 +90,7 @@ pub struct TargetReport {
     pub calls: u64,
     /// Calls that got no response or a 5xx status.
     pub failures: u64,
-    /// Retries.
+    /// The number of retried requests.
     pub repeats: u64,
     /// Calls not sent, because the circuit was open or the concurrency limit was reached.
     pub refused: u64,
@@ -222,13 +222,13 @@ impl Target {
         self.apart.as_deref().unwrap_or(&self.inner.breaker)
     }
 
-    /// Its name in the settings.
+    /// The target's name in the settings.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.inner.name
     }
 
-    /// Its base URL.
+    /// The target's base URL.
     #[must_use]
     pub fn url(&self) -> &str {
         self.endpoint.url.as_str()

@@ -13,7 +13,7 @@ use ultrakv_config::TargetSettings;
 use super::address::AllowedNetworks;
 use super::*;
 
-/// Longer than anything here takes.
+/// A test timeout that even a busy machine does not reach.
 const WITHIN: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// A test server that responds by path and counts requests.

@@ -36,7 +36,7 @@ pub(crate) struct Ticket {
     pub(crate) tokens: u64,
 }
 
-/// Waiters in order.
+/// A queue of waiting requests.
 #[derive(Debug)]
 pub(crate) struct Queue<W> {
     services: BTreeMap<Arc<str>, ServiceQueue<W>>,

@@ -41,7 +41,7 @@ pub(crate) trait EventWriter: Send + 'static {
     /// The name of this API's prompt field, for errors about it.
     const PROMPT: &'static str;
 
-    /// The events before any text.
+    /// Returns the events that are sent before the first text.
     fn open(&mut self) -> Vec<Event> {
         Vec::new()
     }

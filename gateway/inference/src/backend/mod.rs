@@ -49,7 +49,7 @@ pub enum ChatRole {
 }
 
 impl ChatRole {
-    /// Its name in chat templates.
+    /// The role's name in chat templates.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

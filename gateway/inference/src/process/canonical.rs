@@ -46,7 +46,7 @@ impl RequestKey {
         Self(*hasher.finalize().as_bytes())
     }
 
-    /// Its bytes.
+    /// The key's bytes.
     pub(crate) const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }

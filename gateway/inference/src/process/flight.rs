@@ -38,7 +38,7 @@ pub(crate) struct FlightResult {
     pub(crate) first_token_us: u64,
 }
 
-/// What a subscription sees next.
+/// The next event that a subscriber of a running generation sees.
 #[derive(Debug, Clone)]
 pub(crate) enum Progress {
     /// More text.
@@ -102,7 +102,7 @@ impl Flights {
         (self.lead(None, flight), subscription)
     }
 
-    /// Flights that could be joined now.
+    /// The number of running computations that an equal request could join.
     #[cfg(test)]
     fn len(&self) -> usize {
         self.table.lock().len()
@@ -148,7 +148,7 @@ impl Flights {
 }
 
 impl Flight {
-    /// A flight with one subscription.
+    /// Creates a computation with one subscriber.
     fn new() -> Arc<Self> {
         Arc::new(Self {
             log: watch::Sender::new(Log::default()),
@@ -158,7 +158,7 @@ impl Flight {
     }
 }
 
-/// The computing side of a flight.
+/// The handle through which a shared computation publishes its output.
 #[derive(Debug)]
 pub(crate) struct Lead {
     flight: Arc<Flight>,

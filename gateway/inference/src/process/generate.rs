@@ -23,7 +23,7 @@ use crate::process::store::{CachedBlock, NewBlock};
 /// the cache stores them. If not, the generation waits instead of using more memory.
 pub(super) const BLOCKS_IN_FLIGHT_MAX: usize = 4;
 
-/// What a generation reports, in order.
+/// An event of a generation. The variants are in the order in which they occur.
 #[derive(Debug)]
 pub(super) enum GenerationEvent {
     /// A whole block.

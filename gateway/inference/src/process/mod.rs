@@ -119,7 +119,7 @@ pub struct Processor {
     inner: Arc<Inner>,
 }
 
-/// What all clones share.
+/// The processor's state, which all its clones share.
 struct Inner {
     store: Arc<dyn Store>,
     model: Model,

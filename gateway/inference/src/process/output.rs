@@ -47,7 +47,7 @@ pub enum CacheUse {
     Response,
     /// K/V of a prefix.
     Prefix,
-    /// Nothing.
+    /// The cache contributed nothing.
     None,
 }
 

@@ -28,7 +28,7 @@ impl InferenceApi {
     }
 }
 
-/// What the model is to continue.
+/// The input that the model is to continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Prompt {
     /// Plain text, to be tokenized as it stands.
@@ -115,7 +115,7 @@ impl Priority {
         }
     }
 
-    /// Its documented name.
+    /// The priority's documented name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {

@@ -61,7 +61,7 @@ pub(crate) struct PrefetchHint {
     pub(crate) session: Option<u64>,
 }
 
-/// Domains, blocks and entries.
+/// The storage interface of the inference pipeline: domains, blocks and entries.
 pub(crate) trait Store: Send + Sync + 'static {
     /// The domain of a service's callers with that salt, under the contract that the service accepts.
     ///

@@ -17,7 +17,7 @@ use crate::process::generate::elapsed_us;
 use crate::process::output::{CacheUse, ModelOutput, ProcessOutcome};
 use crate::service_actor::RequestOutcome;
 
-/// What comes out of a stream.
+/// An event of a response stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProcessEvent {
     /// More text; never empty.
@@ -44,11 +44,11 @@ pub struct ProcessStream {
 
 /// The source and delivery state of the response.
 enum Source {
-    /// It was found in the response cache.
+    /// The response was found in the response cache.
     Stored(Arc<ModelOutput>),
     /// It was found in the response cache, and its text has been delivered.
     Delivered(Arc<ModelOutput>),
-    /// It is being computed.
+    /// The response is being computed.
     Flight {
         subscription: Subscription,
         follows: bool,

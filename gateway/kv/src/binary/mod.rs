@@ -34,7 +34,7 @@ use crate::KvState;
 /// Serves the binary protocol for a node.
 pub struct BinaryProtocol(Arc<Shared>);
 
-/// What all connections share.
+/// The state that all connections of the binary protocol share.
 struct Shared {
     state: KvState,
     gate: Gate,
@@ -100,7 +100,7 @@ struct NodesResponse {
 /// A member of the cluster.
 #[derive(Debug, Serialize, ToSchema)]
 struct NodeAddress {
-    /// Its id.
+    /// The node's id.
     id: String,
     /// `host:port` of its HTTP listener, which also speaks the binary protocol; empty if it advertises none.
     address: String,

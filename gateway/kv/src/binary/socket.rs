@@ -29,7 +29,7 @@ use crate::upload::{Pools, Source};
 const BUFFER_BYTES: usize = 16 << 10;
 /// A frame is read in steps of this size. All steps but the first count against the heap's bound.
 const BODY_STEP_BYTES: usize = 64 << 10;
-/// Pieces in one vectored write.
+/// The most slices in one vectored write.
 const SLICES_MAX: usize = 128;
 /// How long a write may make no progress while its leases are needed.
 const URGENT_STALL: Duration = Duration::from_secs(1);

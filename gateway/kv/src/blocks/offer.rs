@@ -191,7 +191,7 @@ impl From<AckOption> for Ack {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum PutOutcome {
-    /// It is stored and can be read.
+    /// The block is stored and can be read.
     Stored,
     /// A block with this name already exists and is unchanged.
     Known,

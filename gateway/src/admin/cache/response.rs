@@ -92,9 +92,9 @@ pub(super) struct InferenceStatsResponse {
 pub(super) struct LatencyResponse {
     /// Requests measured.
     count: u64,
-    /// Mean.
+    /// The mean, in milliseconds.
     mean_ms: f64,
-    /// Median.
+    /// The median, in milliseconds.
     p50_ms: f64,
     /// 95th percentile.
     p95_ms: f64,
@@ -118,7 +118,7 @@ pub(super) struct CacheResponse {
     entries: u64,
     /// Lookups of single blocks.
     block_lookups: u64,
-    /// Those that found their block.
+    /// Block reads that found their block.
     block_hits: u64,
     /// `block_hits` / `block_lookups`.
     block_hit_rate: f64,
@@ -132,7 +132,7 @@ pub(super) struct CacheResponse {
     leases: u64,
 }
 
-/// Memory.
+/// The node's memory use.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = MemoryAnswer)]
 pub(super) struct MemoryResponse {
@@ -208,11 +208,11 @@ pub(super) struct HealthMetrics {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = CheckAnswer)]
 pub(crate) struct CheckResponse {
-    /// What was checked.
+    /// The check's name.
     pub(crate) name: &'static str,
     /// Whether the check passed.
     pub(crate) ok: bool,
-    /// What was found.
+    /// A description of the check's result.
     pub(crate) detail: String,
 }
 

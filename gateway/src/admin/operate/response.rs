@@ -45,7 +45,7 @@ struct NodeLayoutResponse {
     unsettled: u32,
 }
 
-/// Jobs.
+/// The cluster's jobs.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = JobsAnswer)]
 pub(super) struct JobsResponse {
@@ -57,7 +57,7 @@ pub(super) struct JobsResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = JobAnswer)]
 pub(super) struct JobResponse {
-    /// Its id.
+    /// The job's id.
     #[schema(example = "3f0b1c2d3e4f5a6b7c8d9e0f1a2b3c4d")]
     id: String,
     /// `join`, `drain` or `rebalance`.

@@ -47,7 +47,7 @@ pub(super) struct PolicyResponse {
     /// The active policy.
     #[schema(example = "adaptive")]
     policy: &'static str,
-    /// What it does, in a sentence.
+    /// A description of the policy, in one sentence.
     summary: &'static str,
     /// The policy's original source.
     source: &'static str,
@@ -167,7 +167,7 @@ struct EvictionRankResponse {
     /// The number of blocks before it in its chain, as reported by the writer.
     #[schema(required = false)]
     depth: u16,
-    /// Its child blocks on this node.
+    /// The number of the block's children on this node.
     #[schema(required = false)]
     children: u32,
     /// Readers that hold it.

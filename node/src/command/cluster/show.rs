@@ -58,7 +58,7 @@ fn part(node: &NodeLayout, this: NodeId) -> Vec<String> {
     ]
 }
 
-/// Returns a line that says how many slots do not match the plan yet.
+/// Returns a line with the number of slots that do not match the plan yet.
 pub(super) fn settled(layout: &LayoutReport) -> String {
     match (layout.plan, layout.unsettled) {
         (plan, 0) => format!("plan {plan}: every slot is settled"),

@@ -54,7 +54,7 @@ pub(super) const DEFAULTS: [&str; 3] = [
 
 /// The parameters for starting a demo node.
 pub(super) struct DemoNodeSpec<'a> {
-    /// Its name, and that of its files.
+    /// The node's name, and that of its files.
     pub(super) name: String,
     /// The demo's folder.
     pub(super) folder: &'a Path,
@@ -76,11 +76,11 @@ pub(super) struct DemoNode {
     announce: PathBuf,
     log: PathBuf,
     clock: Clock,
-    /// Its name.
+    /// The node's name.
     pub(super) name: String,
     /// Killed on purpose.
     pub(super) killed: bool,
-    /// What it announced, once it was ready.
+    /// The addresses and ids that the node announced when it was ready.
     pub(super) announced: Announcement,
 }
 

@@ -33,7 +33,7 @@ struct Expected {
 /// The outcome of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteOutcome {
-    /// It was acknowledged.
+    /// The write was acknowledged.
     Done,
     /// Its outcome was unknown; the entry was read and found valid, and the write was repeated.
     DoneAgain,
@@ -69,7 +69,7 @@ impl Entries {
         }
     }
 
-    /// Their names.
+    /// The entries' names.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         self.expected.iter().map(|expected| expected.name.as_str())
     }

@@ -38,11 +38,11 @@ const PROMPTS_TIME_LIMIT: Duration = Duration::from_secs(20);
 /// The number of prompts that are sent however long they take.
 const QUESTIONS_MIN: usize = 2;
 
-/// A prompt, and the model's answer with the cache off.
+/// A prompt, and the model's response with the cache off.
 pub(super) struct Question {
     /// The whole prompt.
     pub(super) text: String,
-    /// The answer.
+    /// The model's response.
     pub(super) answer: String,
 }
 

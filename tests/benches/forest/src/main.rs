@@ -18,7 +18,7 @@ const SEED: u64 = 0x5eed_0000_0000_0001;
 const REQUESTS: usize = 12_000;
 const ROUNDS: usize = 5;
 
-/// What one pass over the workload measured.
+/// The measurements of one pass over the workload.
 struct Pass {
     query_ns: Vec<u64>,
     store_ns: u64,

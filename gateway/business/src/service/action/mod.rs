@@ -40,7 +40,7 @@ use self::analyze::{Analyze, Measure};
 use super::Prepared;
 use crate::BusinessState;
 
-/// Does the work of a route.
+/// The handler that executes a route of a business service.
 pub(crate) trait Action: Send + Sync {
     /// Returns the parameters that a profile may pass and the result fields that it may use. Anything else is refused at startup.
     fn signature(&self) -> ActionSignature;
@@ -60,7 +60,7 @@ pub(crate) trait Action: Send + Sync {
         ReplyKind::Data
     }
 
-    /// Does the work.
+    /// Executes the action for one request.
     fn run(&self, call: Call) -> BoxFuture<'static, Result<Reply, Problem>>;
 }
 

@@ -70,12 +70,12 @@ const TOKENS_MAX: u32 = 1_000_000;
 const TEMPERATURE_MAX: f64 = 2.0;
 const PENALTY_MAX: f64 = 2.0;
 
-/// Which completion route.
+/// The two completion routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Route {
-    /// `/v1/chat/completions`
+    /// The route `/v1/chat/completions`.
     Chat,
-    /// `/v1/completions`
+    /// The route `/v1/completions`.
     Completion,
 }
 

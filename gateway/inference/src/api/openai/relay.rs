@@ -274,7 +274,7 @@ fn fill<'a>(
     field
 }
 
-/// Passes a server's response on.
+/// The event writer that relays a model server's streamed response.
 struct Writer {
     head: Head,
     route: Route,

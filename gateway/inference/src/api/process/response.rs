@@ -23,7 +23,7 @@ pub(crate) struct ProcessResponseBody {
     latency_ms: f64,
     /// The same as `latency_ms`, for compatibility.
     latency: f64,
-    /// The same in seconds.
+    /// The latency in seconds.
     processing_time: f64,
     /// The request's `session_id`, or null.
     session_id: Option<String>,

@@ -52,7 +52,7 @@ pub struct ServerReport {
     pub pending_tokens: u64,
     /// The requests from this node that the server completed.
     pub requests: u64,
-    /// Their prompt tokens.
+    /// The prompt tokens of these requests.
     pub prompt_tokens: u64,
     /// The prompt tokens that the server reported as cached.
     pub cached_tokens: u64,

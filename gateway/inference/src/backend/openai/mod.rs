@@ -62,7 +62,7 @@ pub struct Servers {
     routing: Arc<Routing>,
 }
 
-/// Where a request was sent, and why.
+/// The model server that a request was sent to, and the reason.
 #[derive(Clone, Debug)]
 pub(crate) struct Placement {
     pub(crate) server: String,

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::chunks::{choices, merge, whole_of};
 
-/// Where a chunk has its text.
+/// The JSON pointers at which a stream's chunk may have its text.
 const TEXT_POINTERS: [&str; 2] = ["/choices/0/text", "/choices/0/delta/content"];
 
 /// The new server's response is not a continuation of what the client has.

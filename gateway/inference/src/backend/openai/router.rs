@@ -152,7 +152,7 @@ impl Router {
         }
     }
 
-    /// Forgets all other servers.
+    /// Removes the state of all servers except the given ones.
     pub(super) fn retain(&mut self, is_kept: impl Fn(u64) -> bool) {
         self.servers.retain(|server, _| is_kept(*server));
     }

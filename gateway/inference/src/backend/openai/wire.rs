@@ -85,7 +85,7 @@ impl Rejection {
         })
     }
 
-    /// Its message, wherever servers put it.
+    /// The error's message, from any of the fields in which servers put it.
     pub(crate) fn message(&self) -> String {
         let error = self.body.get("error").unwrap_or(&self.body);
         let message = error

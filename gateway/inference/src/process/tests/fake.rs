@@ -56,7 +56,7 @@ impl Turnstile {
     }
 }
 
-/// What goes wrong in the model.
+/// A failure that the fake model simulates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     None,

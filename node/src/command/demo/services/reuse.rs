@@ -66,7 +66,7 @@ pub(super) struct Reuse {
     pub(super) first: CacheSample,
     /// The same request at the same node: the median of several repeats.
     pub(super) again: CacheSample,
-    /// The same request at another node.
+    /// The result of the same request at another node.
     pub(super) elsewhere: CacheSample,
     /// A different request: its reused tokens are the prefix that all prompts of the service share.
     pub(super) other: CacheSample,

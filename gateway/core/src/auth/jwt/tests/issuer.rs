@@ -23,7 +23,7 @@ use ultrakv_actors::clock::Clock;
 use super::super::source::PAUSE;
 use super::super::*;
 
-/// Longer than the busiest machine takes.
+/// A test timeout that even a busy machine does not reach.
 const WITHIN: Duration = Duration::from_secs(60);
 
 /// One of an issuer's keys.
