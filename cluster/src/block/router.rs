@@ -17,7 +17,7 @@ use ultrakv_cluster_protocol::directory::{Accept, BlockHolder, Prefix, RecordLoc
 use ultrakv_cluster_transport::peer::Callers;
 use ultrakv_wire::NodeId;
 
-use super::environment::{BlockArenas, BlockLayout, DirectorySource, NodeAvailability, RecordSink};
+use super::environment::{BlockArenas, BlockLayout, DirectorySource, RecordSink};
 use super::feed::BlockReports;
 use super::fetch::{CODECS, Fetcher, FetcherParts, WantedBlock};
 use super::mover::{BlockMover, MoverParts};

@@ -17,7 +17,7 @@ use ultrakv_cluster_transport::trace;
 use ultrakv_wire::NodeId;
 use ultrakv_wire::frame::{Kind, Limits};
 
-use super::environment::{BlockLayout, DirectorySource, NodeAvailability, RecordSink};
+use super::environment::{BlockLayout, DirectorySource, RecordSink};
 use super::feed::BlockReports;
 use super::message::{BlockWriteRequest, Code, CodesResponse, Packed, pack_puts};
 use super::options::{Ack, BlockOptions};
