@@ -1,1 +1,7 @@
 """What the Python tests and the scripts of tests/show share. The scripts import it through the link tests/show/harness."""
+
+import pathlib
+import sys
+
+# They all use the client in this tree.
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[3] / "python"))

@@ -9,14 +9,12 @@ import random
 import signal
 import socket
 import subprocess
-import sys
 import time
 
 from harness import common, nodes
 
 KIB, MIB = 1 << 10, 1 << 20
 PACKAGE = common.ROOT / "python"
-sys.path.insert(0, str(PACKAGE))
 # Nodes on few shared cores must not take a busy neighbour for dead.
 PATIENT_CLUSTER = {"heartbeat_ms": 250, "election_ms_min": 800, "election_ms_max": 2000}
 
