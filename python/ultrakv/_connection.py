@@ -8,7 +8,7 @@ import json
 import socket
 import ssl
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic
 from typing import Any
 
@@ -16,7 +16,7 @@ from xxhash import xxh3_64, xxh3_64_intdigest  # type: ignore[import-not-found, 
 
 from . import _memory
 from ._memory import Places, Region
-from ._stream import HEADER, PIECE_BYTES, Bytes, ProtocolError, Stream, TlsStream, frame
+from ._stream import PARTS_MAX, PIECE_BYTES, Bytes, ProtocolError, Stream, TlsStream, frame
 from .errors import AuthenticationError, RequestError, UltraKVError
 from .keys import Chain, Location, Member
 
@@ -27,7 +27,6 @@ VERSION_MAX = 2
 CLOSED = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
 _REGIONS_MAX = 64
-_PARTS_MAX = 512
 # A large block is hashed and sent in pieces of this size. Smaller ones cost more in system calls than they save in cache misses.
 _SEND_BYTES = 2 << 20
 _HELD = 0x8000
@@ -65,6 +64,21 @@ def _options(options: Mapping[str, Any]) -> bytes:
 
 def _count_stored(outcomes: bytes) -> int:
     return (outcomes + bytes([_NOT_STORED])).index(_NOT_STORED)
+
+
+def _targets(
+    blocks: list[tuple[memoryview, int, Any]], segments: Sequence[tuple[int, int]]
+) -> Iterator[tuple[memoryview, Callable[[Bytes], None]]]:
+    """The pieces of the buffers that blocks of these lengths fill, each with the update of its block's hasher."""
+    for view, length, hasher in blocks:
+        if length <= PIECE_BYTES and not segments:
+            yield view[:length], hasher.update
+            continue
+        for offset, size in segments or ((0, length),):
+            part = view[offset : offset + min(size, length)]
+            length -= len(part)
+            for at in range(0, len(part), PIECE_BYTES):
+                yield part[at : at + PIECE_BYTES], hasher.update
 
 
 class Connection:
@@ -157,7 +171,8 @@ class Connection:
                     self.locate(chain, chain.total - 1)
         lengths = [sum(length for _, length in chain.segments)] * len(views) if chain.segments else map(len, views)
         items = b"".join(map(_ITEM.pack, positions, places.numbers, places.offsets, lengths))
-        encoded = self._encode(chain, positions[-1] + 1, self._handle(chain), self._item_options(chain))
+        grouped = b',"grouped":true' if kind == LOAD and self.version > 1 else b""
+        encoded = self._encode(chain, positions[-1] + 1, self._handle(chain), self._item_options(chain) + grouped)
         return frame(kind, encoded + _U32.pack(len(views)) + items)
 
     def _item_options(self, chain: Chain) -> bytes:
@@ -205,23 +220,13 @@ class Connection:
         received, intact = 0, len(views)
         try:
             stream.send([request])
-            if all(numbers):
-                while count := stream.skip_frames(BLOCK, HEADER.size + _BLOCK.size, len(views) - received):
-                    received += count
             while (response := stream.read_frame())[0] == BLOCK:
-                index, _, length, checksum, seed, preamble = _BLOCK.unpack(response[1])
-                view = views[received]
-                if index != positions[received] or length > len(view):
-                    raise ProtocolError("a block does not match the request")
-                if not numbers[received]:
-                    hasher = xxh3_64(preamble, seed)
-                    for offset, size in chain.segments or ((0, length),):
-                        stream.read_into(view[offset : offset + min(size, length)], hasher.update)
-                        length -= min(size, length)
-                    if hasher.intdigest() != checksum:
-                        intact = min(intact, received)
-                received += 1
-            if response != (LOAD, _U32.pack(received)):
+                end = received + len(response[1]) // _BLOCK.size
+                if not all(numbers[received:end]):
+                    arrived = self._receive_blocks(response[1], chain, positions[received:end], views[received:end], numbers[received:end])
+                    intact = min(intact, received + arrived) if received + arrived < end else intact
+                received = end
+            if response != (LOAD, _U32.pack(received)) or received > len(views):
                 raise ProtocolError("the load did not end as specified")
         except (UltraKVError, *CLOSED):
             raise  # The node has finished with the memory.
@@ -238,6 +243,19 @@ class Connection:
                 lost = (at for at in range(intact) if numbers[at] and not regions[numbers[at]].is_shared(offsets[at], len(views[at])))
                 intact = next(lost, intact)
             batch.done += min(received, intact)
+
+    def _receive_blocks(self, body: bytes, chain: Chain, positions: Sequence[int], views: list[memoryview], numbers: list[int]) -> int:
+        """Receives those blocks of a BLOCK frame that travel on the socket. Returns how many of all precede the first damaged one."""
+        blocks, checks = [], []
+        for at, (index, _, length, checksum, seed, preamble) in enumerate(_BLOCK.iter_unpack(body)):
+            if index != positions[at] or length > len(views[at]):
+                raise ProtocolError("a block does not match the request")
+            if not numbers[at]:
+                hasher = xxh3_64(preamble, seed)
+                blocks.append((views[at], length, hasher))
+                checks.append((at, hasher, checksum))
+        self.stream.read_into(_targets(blocks, chain.segments))
+        return next((at for at, hasher, checksum in checks if hasher.intdigest() != checksum), len(views))
 
     def store(self, chain: Chain, batch: Batch) -> None:
         """Stores a batch. However it ends, the buffers can be reused afterwards."""
@@ -308,7 +326,7 @@ class Connection:
             if number and self.version > 1:
                 continue
             hashed += len(view)
-            if parts and (hashed > PIECE_BYTES or len(parts) >= _PARTS_MAX):
+            if parts and (hashed > PIECE_BYTES or len(parts) >= PARTS_MAX):
                 send(parts)
                 hashed = len(view)
             if number:

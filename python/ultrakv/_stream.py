@@ -6,7 +6,7 @@ import json
 import socket
 import ssl
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from time import monotonic
 from typing import Any
 
@@ -18,8 +18,8 @@ FRAME_BYTES_MAX = 16 << 20
 HEADER = struct.Struct("<BBHI")
 # Data moves in pieces that stay in the CPU cache between the copy and the checksum.
 PIECE_BYTES = 512 << 10
-# A BLOCK frame. Reading this far past a block's end saves a system call per block.
-_LOOKAHEAD_BYTES = 104
+# Buffers in one system call.
+PARTS_MAX = 512
 # A system call blocks this long at most before the deadline is checked again.
 _TICK_SECONDS = 0.05
 
@@ -49,6 +49,13 @@ def _error(body: bytes) -> UltraKVError:
     return kind(problem["code"], problem["detail"], hint, status, retry_after)
 
 
+def _advance(parts: list[Any], count: int) -> None:
+    """Drops the first `count` bytes of the parts, which have more than that."""
+    while count >= len(parts[0]):
+        count -= len(parts.pop(0))
+    parts[0] = memoryview(parts[0])[count:]
+
+
 class Stream:
     """A plain socket. Methods raise `TimeoutError` once `deadline` has passed."""
 
@@ -56,7 +63,6 @@ class Stream:
         self.socket = sock
         self.deadline = 0.0
         self._unread = b""
-        self._lookahead = memoryview(bytearray(_LOOKAHEAD_BYTES))
         self._set_tick()
 
     def _set_tick(self) -> None:
@@ -85,16 +91,14 @@ class Stream:
             rights = []
             left -= sent
             if left:
-                while sent >= len(parts[0]):
-                    sent -= len(parts.pop(0))
-                parts[0] = memoryview(parts[0])[sent:]
+                _advance(parts, sent)
         parts.clear()
 
-    def _fill(self, length: int, ahead: int = 4096) -> None:
+    def _fill(self, length: int) -> None:
         while len(self._unread) < length:
             self._check_deadline()
             try:
-                data = self.socket.recv(max(length - len(self._unread), ahead))
+                data = self.socket.recv(max(length - len(self._unread), 4096))
             except (BlockingIOError, TimeoutError):
                 continue
             if not data:
@@ -116,41 +120,39 @@ class Stream:
             raise _error(body)
         return kind, body
 
-    def skip_frames(self, kind: int, size: int, count_max: int) -> int:
-        """Waits for a frame, and discards the leading ones of this kind that have arrived. Each has `size` bytes in all."""
-        self._fill(HEADER.size, (count_max + 1) * size)
-        whole = min(len(self._unread) // size, count_max)
-        count = whole - len(self._unread[1 : whole * size : size].lstrip(bytes([kind])))
-        self._unread = self._unread[count * size :]
-        return count
+    def read_into(self, targets: Iterable[tuple[memoryview, Callable[[Bytes], None]]]) -> None:
+        """Fills each view and then passes it to its function. Small views share a system call; none may exceed `PIECE_BYTES`."""
+        piece: list[tuple[memoryview, Callable[[Bytes], None]]] = []
+        size = 0
+        for target in targets:
+            if size + len(target[0]) > PIECE_BYTES or len(piece) == PARTS_MAX:
+                self._read_piece(piece, size)
+                piece, size = [], 0
+            piece.append(target)
+            size += len(target[0])
+        self._read_piece(piece, size)
 
-    def read_into(self, view: memoryview, update: Callable[[Bytes], None]) -> None:
-        """Fills `view`, and passes its bytes to `update` as they arrive."""
-        if self._unread:
-            head, self._unread = self._unread[: len(view)], self._unread[len(view) :]
-            view[: len(head)] = head
-            update(head)
-            view = view[len(head) :]
-        while len(view) > PIECE_BYTES:
-            self._read_piece(view[:PIECE_BYTES], [])
-            update(view[:PIECE_BYTES])
-            view = view[PIECE_BYTES:]
-        self._read_piece(view, [self._lookahead])
-        update(view)
+    def _read_piece(self, piece: list[tuple[memoryview, Callable[[Bytes], None]]], left: int) -> None:
+        views = [view for view, _ in piece]
+        while left:
+            if self._unread:
+                count = min(len(self._unread), len(views[0]))
+                views[0][:count], self._unread = self._unread[:count], self._unread[count:]
+            else:
+                self._check_deadline()
+                try:
+                    count = self._receive(views)
+                except (BlockingIOError, TimeoutError):
+                    continue
+                if not count:
+                    raise ConnectionResetError("the node closed the connection")
+            if left := left - count:
+                _advance(views, count)
+        for view, update in piece:
+            update(view)
 
-    def _read_piece(self, view: memoryview, lookahead: list[memoryview]) -> None:
-        while view:
-            self._check_deadline()
-            try:
-                count = self.socket.recvmsg_into([view, *lookahead])[0]
-            except BlockingIOError:
-                continue
-            if not count:
-                raise ConnectionResetError("the node closed the connection")
-            if count >= len(view):
-                self._unread = self._lookahead[: count - len(view)].tobytes()
-                return
-            view = view[count:]
+    def _receive(self, views: list[memoryview]) -> int:
+        return self.socket.recvmsg_into(views, 0, socket.MSG_WAITALL)[0]
 
 
 class TlsStream(Stream):
@@ -173,14 +175,6 @@ class TlsStream(Stream):
                     continue
         parts.clear()
 
-    def _read_piece(self, view: memoryview, lookahead: list[memoryview]) -> None:
+    def _receive(self, views: list[memoryview]) -> int:
         read: Callable[..., Any] = self.socket.read
-        while view:
-            self._check_deadline()
-            try:
-                count = read(len(view), view)
-            except TimeoutError:
-                continue
-            if not count:
-                raise ConnectionResetError("the node closed the connection")
-            view = view[count:]
+        return int(read(len(views[0]), views[0]))

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::BufMut as _;
-use ultrakv_cache::{BlockHeader, BlockKey, Checksum};
+use bytes::{BufMut as _, Bytes};
+use ultrakv_actors::BlockLease;
+use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, Checksum};
 use ultrakv_gateway_core::problem::Problem;
 use ultrakv_wire::client::{Item, Kind};
 
 use super::namespace::Request;
 use super::session::Session;
+use super::socket::Socket;
 use crate::blocks::verify_with;
 
 /// A load leases, decodes and relays a window of blocks at a time: this many bytes or a 32nd of the budget, or one block.
@@ -36,13 +38,12 @@ impl Session {
         window_bytes: u64,
     ) -> Result<Vec<u8>, Problem> {
         let shared = Arc::clone(&self.shared);
-        let cluster = &shared.state.cluster;
-        let (domain, deadline) = (&request.domain, request.deadline);
-        let budget_bytes = cluster.cache().bytes_max();
+        let (cluster, domain, deadline) =
+            (&shared.state.cluster, &request.domain, request.deadline);
         let addresses = request.item_addresses();
         let is_one_window = window_length(&request.items, window_bytes) == addresses.len();
-        let used = request.used_by_transfer();
-        let used = used.or(Some(addresses.as_slice()).filter(|_| !is_one_window));
+        let own = Some(addresses.as_slice()).filter(|_| !is_one_window);
+        let used = request.used_by_transfer().or(own);
         let is_resident = match used {
             Some(used @ [_, ..]) => cluster.touch(domain, used, deadline).await?,
             _ if is_one_window => Vec::new(),
@@ -66,44 +67,60 @@ impl Session {
                 .filter(|(_, is_resident)| !**is_resident)
                 .map(|(address, _)| address);
             cluster.cache().read_ahead(domain, absent);
-            let (mut sending, mut loaded_bytes) = (SendReservation::new(&shared.sending_bytes), 0);
-            for ((item, address), block) in window.iter().zip(wanted).zip(blocks) {
-                let Some(block) = block else {
-                    items = &[];
-                    break;
-                };
-                let header = block.header;
-                if header.payload_bytes > item.length {
-                    request.count(Kind::Load.name(), loaded_bytes);
-                    return Err(too_small(item, header.payload_bytes));
-                }
-                let frame = block_frame(item, &address.key, &header).into();
-                if let Some(mut range) = self.regions.segments(item, &request.segments)? {
-                    let copy =
-                        |chunk: &[u8], sum: &mut Checksum| range.write(chunk, sum, is_streamed);
-                    if !verify_with(&address.key, &block, copy).await {
-                        items = &[];
-                        break;
-                    }
-                    self.socket.queue(frame);
-                } else {
-                    // The client verifies these bytes.
-                    self.socket.queue(frame);
-                    block
-                        .extents
-                        .into_iter()
-                        .for_each(|extent| self.socket.queue(extent));
-                    sending.add(header.payload_bytes);
-                }
-                (loaded, loaded_bytes) = (loaded + 1, loaded_bytes + header.payload_bytes);
-            }
-            request.count(Kind::Load.name(), loaded_bytes);
-            if sending.own_bytes > 0 {
-                let is_urgent = || shared.sending_bytes.load(Ordering::Relaxed) > budget_bytes / 4;
-                self.socket.flush(is_urgent).await?;
+            let present = window.iter().zip(wanted).zip(blocks);
+            let present =
+                present.map_while(|((item, address), block)| Some((item, address, block?)));
+            let sent = self
+                .send_window(request, present.collect(), is_streamed)
+                .await?;
+            loaded += u32::try_from(sent).unwrap_or(0);
+            if sent < length {
+                break;
             }
         }
         Ok(loaded.to_le_bytes().to_vec())
+    }
+
+    /// Sends blocks, or copies them into the client's memory, up to the first damaged one. Returns how many.
+    async fn send_window(
+        &mut self,
+        request: &Request,
+        blocks: Vec<(&Item, &BlockAddress, BlockLease)>,
+        is_streamed: bool,
+    ) -> Result<usize, Problem> {
+        let shared = Arc::clone(&self.shared);
+        let mut sending = SendReservation::new(&shared.sending_bytes);
+        let (mut group, mut sent, mut sent_bytes) = (Group::default(), Ok(0), 0);
+        for (count, (item, address, block)) in (1..).zip(blocks) {
+            let header = block.header;
+            if header.payload_bytes > item.length {
+                sent = Err(too_small(item, header.payload_bytes));
+                break;
+            }
+            if let Some(mut range) = self.regions.segments(item, &request.segments)? {
+                let copy = |chunk: &[u8], sum: &mut Checksum| range.write(chunk, sum, is_streamed);
+                if !verify_with(&address.key, &block, copy).await {
+                    break;
+                }
+            } else {
+                // The client verifies these bytes.
+                group.extents.extend(block.extents);
+                sending.add(header.payload_bytes);
+            }
+            group.describe(item, &address.key, &header);
+            if !request.is_grouped {
+                group.queue(&mut self.socket);
+            }
+            (sent, sent_bytes) = (Ok(count), sent_bytes + header.payload_bytes);
+        }
+        group.queue(&mut self.socket);
+        request.count(Kind::Load.name(), sent_bytes);
+        if sending.own_bytes > 0 {
+            let urgent_bytes = shared.state.cluster.cache().bytes_max() / 4;
+            let is_urgent = || shared.sending_bytes.load(Ordering::Relaxed) > urgent_bytes;
+            self.socket.flush(is_urgent).await?;
+        }
+        sent
     }
 }
 
@@ -118,16 +135,32 @@ pub(super) fn window_length(items: &[Item], window_bytes: u64) -> usize {
     fitting.count()
 }
 
-fn block_frame(item: &Item, key: &BlockKey, header: &BlockHeader) -> Vec<u8> {
-    let (seed, preamble) = header.checksum_preamble(key);
-    let mut body = Vec::with_capacity(32 + preamble.len());
-    body.put_u32_le(item.index);
-    body.put_u32_le(header.tokens);
-    body.put_u64_le(header.payload_bytes);
-    body.put_u64_le(header.checksum);
-    body.put_u64_le(seed);
-    body.put_slice(&preamble);
-    Kind::Block.frame(&body)
+/// The blocks of one `BLOCK` frame: their descriptions, and the bytes of those that follow it on the socket.
+#[derive(Default)]
+struct Group {
+    body: Vec<u8>,
+    extents: Vec<Bytes>,
+}
+
+impl Group {
+    fn describe(&mut self, item: &Item, key: &BlockKey, header: &BlockHeader) {
+        let (seed, preamble) = header.checksum_preamble(key);
+        self.body.put_u32_le(item.index);
+        self.body.put_u32_le(header.tokens);
+        self.body.put_u64_le(header.payload_bytes);
+        self.body.put_u64_le(header.checksum);
+        self.body.put_u64_le(seed);
+        self.body.put_slice(&preamble);
+    }
+
+    /// Queues the frame and its bytes, if there are any, and starts a new group.
+    fn queue(&mut self, socket: &mut Socket) {
+        if !self.body.is_empty() {
+            socket.queue(Kind::Block.frame(&self.body).into());
+            self.body.clear();
+            self.extents.drain(..).for_each(|it| socket.queue(it));
+        }
+    }
 }
 
 fn too_small(item: &Item, block_bytes: u64) -> Problem {

@@ -43,6 +43,8 @@ struct Options {
     #[serde(default)]
     segments: Vec<Segment>,
     #[serde(default)]
+    grouped: bool,
+    #[serde(default)]
     attachments: Vec<String>,
     count_as: Option<String>,
 }
@@ -65,11 +67,10 @@ impl Options {
             )));
         }
         let has_handles = options.keep.is_some() || options.start.is_some();
-        if version == VERSION
-            && (has_handles || options.count_as.is_some() || !options.segments.is_empty())
-        {
+        let shapes_load = options.grouped || !options.segments.is_empty();
+        if version == VERSION && (has_handles || shapes_load || options.count_as.is_some()) {
             return Err(invalid(
-                "keep, start, count_as and segments need version 2 of the protocol",
+                "keep, start, count_as, grouped and segments need version 2 of the protocol",
             ));
         }
         if options.segments.len() > if kind == Kind::Load { SEGMENTS_MAX } else { 0 } {
@@ -204,6 +205,8 @@ pub(super) struct Request {
     pub(super) items: Vec<Item>,
     /// `LOAD`: the parts of each item in a region; empty if it is contiguous.
     pub(super) segments: Vec<Segment>,
+    /// `LOAD`: whether one `BLOCK` frame may describe several blocks.
+    pub(super) is_grouped: bool,
     /// `LOCATE`: the attachments to look for. `LOAD`, `STORE`: the one that each item stands for, if any.
     pub(super) attachments: Vec<String>,
     /// `LOCATE`: the service and model under which hits and misses are counted.
@@ -258,6 +261,7 @@ impl Request {
             keep: options.keep.unwrap_or(false),
             items: chain.items,
             segments: options.segments,
+            is_grouped: options.grouped,
             attachments: options.attachments,
             count_as: options
                 .count_as
