@@ -80,7 +80,7 @@ mod tests {
         };
         let other = serde_json::to_vec(&Stored {
             form: FORMAT_VERSION + 1,
-            answer: output,
+            output,
         })
         .unwrap();
         assert_eq!(decode(&other), None);

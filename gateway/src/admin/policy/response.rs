@@ -135,7 +135,6 @@ pub(super) struct BlockStatusResponse {
 
 /// The part of a chain that one node holds.
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ChainPartAnswer)]
 pub(super) struct ChainPartResponse {
     /// The node's id.
     node_id: String,
@@ -213,7 +212,7 @@ impl ShardPolicyResponse {
         let PolicyReport {
             report,
             policy,
-            stats,
+            figures: stats,
             next,
         } = policy_report;
         let classes = stats.classes.into_iter().map(|class| PolicyClassResponse {
