@@ -6,6 +6,7 @@ use bytes::Bytes;
 use ultrakv_wire::resp::integer;
 
 use super::options::keyword;
+use super::service::Service;
 use super::table::{Run, TABLE};
 use super::{Outcome, Reply, error};
 use crate::name;
@@ -41,6 +42,8 @@ pub(super) enum Keys {
 pub(super) struct Command {
     /// The command name in lower case.
     pub(super) name: &'static str,
+    /// Its position among all commands.
+    pub(super) index: usize,
     arity: i8,
     pub(super) access: Access,
     pub(super) layout: Keys,
@@ -51,17 +54,30 @@ pub(super) struct Command {
 
 impl Command {
     pub(super) fn parse(argv: Vec<Bytes>) -> Outcome<Self> {
+        Self::parse_counted(argv, None)
+    }
+
+    /// Parses a client's command, and counts it for the client's service.
+    pub(super) fn parse_counted(argv: Vec<Bytes>, service: Option<&Service>) -> Outcome<Self> {
         let (given, arguments) = argv.split_first().ok_or_else(error::syntax)?;
         let mut command = find(given).ok_or_else(|| error::unknown(given, arguments))?;
-        let least = usize::from(command.arity.unsigned_abs());
-        if argv.len() < least || (command.arity > 0 && argv.len() > least) {
-            return Err(error::arity(command.name));
-        }
         command.argv = argv;
-        for key in command.keys() {
+        let checked = command.check();
+        if let Some([calls, rejected]) = service.and_then(|it| it.calls.get(command.index)) {
+            if checked.is_ok() { calls } else { rejected }.add(1);
+        }
+        checked.map(|()| command)
+    }
+
+    fn check(&self) -> Outcome<()> {
+        let least = usize::from(self.arity.unsigned_abs());
+        if self.argv.len() < least || (self.arity > 0 && self.argv.len() > least) {
+            return Err(error::arity(self.name));
+        }
+        for key in self.keys() {
             name::check(key, "key").map_err(error::failed)?;
         }
-        Ok(command)
+        Ok(())
     }
 
     pub(super) fn arguments(&self) -> &[Bytes] {
@@ -152,17 +168,20 @@ impl Command {
 }
 
 /// Returns every known command, without arguments.
-fn all() -> impl Iterator<Item = Command> {
-    TABLE.iter().flat_map(|&(access, run, rows)| {
-        rows.iter().map(move |&(name, arity, layout)| Command {
+pub(super) fn all() -> impl Iterator<Item = Command> {
+    let rows = TABLE
+        .iter()
+        .flat_map(|&(access, run, rows)| rows.iter().map(move |row| (access, run, row)));
+    rows.enumerate()
+        .map(|(index, (access, run, &(name, arity, layout)))| Command {
             name,
+            index,
             arity,
             access,
             layout,
             run,
             argv: Vec::new(),
         })
-    })
 }
 
 pub(super) fn find(name: &[u8]) -> Option<Command> {

@@ -6,28 +6,35 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::server::REDIS_VERSION;
-use super::{Reply, Scope};
-use crate::store::DATABASES;
+use super::service::Service;
+use super::{Reply, Scope, command};
+use crate::store::{DATABASES, SCRIPTS};
 
 /// The timeout for counting keys: a health check must not wait for an unreachable node.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
     let is_requested = |title: &str| {
-        let names = ["all", "default", "everything", title];
+        let is_default = title != "Commandstats";
+        let names = [
+            "all",
+            "everything",
+            title,
+            if is_default { "default" } else { title },
+        ];
         let selects = |arg: &Bytes| {
             names
                 .iter()
                 .any(|it| arg.eq_ignore_ascii_case(it.as_bytes()))
         };
-        arguments.is_empty() || arguments.iter().any(selects)
+        (arguments.is_empty() && is_default) || arguments.iter().any(selects)
     };
     let (shared, service) = (scope.shared, scope.service);
     let (version, port) = (env!("CARGO_PKG_VERSION"), shared.port);
     let (process, seconds) = (std::process::id(), shared.uptime.elapsed().as_secs());
     let server = format!(
-        "redis_version:{REDIS_VERSION}\r\nserver_name:ultrakv\r\nultrakv_version:{version}\r\nredis_mode:standalone\r\n\
-         process_id:{process}\r\ntcp_port:{port}\r\nuptime_in_seconds:{seconds}\r\nuptime_in_days:{}\r\n",
+        "redis_version:{REDIS_VERSION}\r\nredis_git_sha1:00000000\r\nserver_name:ultrakv\r\nultrakv_version:{version}\r\n\
+         redis_mode:standalone\r\nprocess_id:{process}\r\ntcp_port:{port}\r\nuptime_in_seconds:{seconds}\r\nuptime_in_days:{}\r\n",
         seconds / 86_400
     );
     let (logouts, logins) = (service.logouts.get(), service.logins.get());
@@ -62,7 +69,12 @@ pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
         ("Memory", &memory),
         ("Persistence", "loading:0\r\n"),
         ("Stats", &stats),
-        ("Replication", "role:master\r\n"),
+        (
+            "Replication",
+            "role:master\r\nconnected_slaves:0\r\nmaster_repl_offset:0\r\n",
+        ),
+        ("CPU", &cpu()),
+        ("Commandstats", &command_stats(service)),
         ("Cluster", &cluster),
         ("Keyspace", &keyspace),
     ];
@@ -73,9 +85,51 @@ pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
     Reply::Verbatim(texts.join("\r\n"))
 }
 
+/// The CPU time of the whole process.
+fn cpu() -> String {
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    // The fields 14 and 15, counted from after the program's name, in hundredths of a second.
+    let fields = stat
+        .rsplit(')')
+        .next()
+        .unwrap_or_default()
+        .split_whitespace()
+        .skip(11);
+    let line = |(name, ticks): (&str, &str)| {
+        let ticks: u64 = ticks.parse().ok()?;
+        Some(format!(
+            "used_cpu_{name}:{}.{:02}\r\n",
+            ticks / 100,
+            ticks % 100
+        ))
+    };
+    ["user", "sys"]
+        .into_iter()
+        .zip(fields)
+        .filter_map(line)
+        .collect()
+}
+
+fn command_stats(service: &Service) -> String {
+    let mut lines = String::new();
+    for (command, [calls, rejected]) in command::all().zip(&service.calls) {
+        let (name, calls, rejected) = (command.name, calls.get(), rejected.get());
+        if calls + rejected > 0 {
+            let _ = write!(
+                lines,
+                "cmdstat_{name}:calls={calls},rejected_calls={rejected}\r\n"
+            );
+        }
+    }
+    lines
+}
+
 /// The lines on used memory and on keys; none while some slots cannot be counted.
 async fn counts(scope: &Scope<'_>) -> Option<(String, String)> {
-    let domains: Result<Vec<_>, _> = (0..DATABASES).map(|it| scope.store().domain(it)).collect();
+    let domains: Result<Vec<_>, _> = (0..DATABASES)
+        .chain([SCRIPTS])
+        .map(|it| scope.store().domain(it))
+        .collect();
     let (domains, deadline) = (
         domains.ok()?,
         scope.shared.state.clock.deadline(COUNT_TIMEOUT),
@@ -86,15 +140,15 @@ async fn counts(scope: &Scope<'_>) -> Option<(String, String)> {
         .count(&domains, scope.slots, deadline)
         .await
         .ok()?;
-    let used = counts
-        .domains
+    let ((scripts, _), databases) = counts.domains.split_last()?;
+    let used = databases
         .iter()
         .enumerate()
         .filter(|(_, count)| count.0 > 0);
     let lines = used
         .map(|(index, (keys, expiring))| format!("db{index}:keys={keys},expires={expiring}\r\n"));
     let memory = format!(
-        "used_memory:{}\r\nused_memory_human:{}\r\n",
+        "used_memory:{}\r\nused_memory_human:{}\r\nnumber_of_cached_scripts:{scripts}\r\n",
         counts.bytes,
         human(counts.bytes)
     );

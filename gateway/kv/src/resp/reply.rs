@@ -15,6 +15,10 @@ pub(super) enum Reply {
     /// An error, starting with its class, such as `ERR`.
     Error(String),
     Integer(i64),
+    /// An integer in RESP 2.
+    Boolean(bool),
+    /// An integer of any size, as text; a string in RESP 2.
+    BigNumber(String),
     /// A float; encoded as a string in RESP 2.
     Double(f64),
     Bulk(Bytes),
@@ -70,7 +74,7 @@ impl Reply {
         match self {
             Self::Bulk(bytes) => bytes.len(),
             Self::Pieces(pieces) => pieces.iter().map(Bytes::len).sum(),
-            Self::Verbatim(text) | Self::Line(text) => text.len(),
+            Self::Verbatim(text) | Self::Line(text) | Self::BigNumber(text) => text.len(),
             Self::Array(items) | Self::Set(items) | Self::Map(items) | Self::Pairs(items) => items
                 .iter()
                 .map(|it| size_of::<Self>() + it.held_bytes())
@@ -85,12 +89,15 @@ impl Reply {
             Self::Line(text) => output.line(b'+', &text.replace(['\r', '\n'], " ")),
             Self::Error(text) => output.line(b'-', &text.replace(['\r', '\n'], " ")),
             Self::Integer(number) => output.number(b':', number),
+            Self::Boolean(flag) if is_resp3 => output.line(b'#', if flag { "t" } else { "f" }),
+            Self::Boolean(flag) => output.number(b':', i64::from(flag)),
+            Self::BigNumber(text) if is_resp3 => output.line(b'(', &text),
             Self::Double(number) if is_resp3 => output.line(b',', &format_float(number)),
             Self::Double(number) => output.string(b'$', &[format_float(number).into()]),
             Self::Bulk(bytes) => output.string(b'$', &[bytes]),
             Self::Pieces(pieces) => output.string(b'$', &pieces),
             Self::Verbatim(text) if is_resp3 => output.string(b'=', &["txt:".into(), text.into()]),
-            Self::Verbatim(text) => output.string(b'$', &[text.into()]),
+            Self::Verbatim(text) | Self::BigNumber(text) => output.string(b'$', &[text.into()]),
             Self::Null | Self::NullArray if is_resp3 => output.line(b'_', ""),
             Self::Null => output.line(b'$', "-1"),
             Self::NullArray => output.line(b'*', "-1"),

@@ -2,8 +2,9 @@
 //! snapshot's changes are replicated.
 
 mod convert;
-mod json;
+mod decode;
 mod lua;
+mod pack;
 mod pattern;
 
 use std::sync::mpsc::sync_channel;
@@ -41,6 +42,10 @@ fn stopped() -> Reply {
         Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "script_stopped", detail)
             .hint("do less work in one call"),
     )
+}
+
+fn no_script() -> Reply {
+    Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned())
 }
 
 /// Reads a script by its SHA-1. Scripts are stored as `cached` entries, so every node can read them.
@@ -95,6 +100,10 @@ pub(super) async fn manage(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
             }
             Ok(Reply::Array(flags))
         }
+        ("show", [sha]) => stored(scope, sha)
+            .await?
+            .map(Reply::Bulk)
+            .ok_or_else(no_script),
         ("flush", options) => {
             check_flush(options)?;
             keyspace::flush(&scope.in_space(SCRIPTS)?).await
@@ -103,7 +112,7 @@ pub(super) async fn manage(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
         ("kill", []) => Err(Reply::Error(
             "NOTBUSY No scripts in execution right now.".to_owned(),
         )),
-        (name @ ("load" | "exists" | "kill"), _) => Err(arity(&format!("script|{name}"))),
+        (name @ ("load" | "exists" | "show" | "kill"), _) => Err(arity(&format!("script|{name}"))),
         _ => Err(unknown_subcommand("script", subcommand)),
     }
 }
@@ -131,11 +140,10 @@ pub(super) async fn run(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Co
         Some(checked(script)?)
     };
     let Some(source) = source else {
-        return Ok(Reply::Error(
-            "NOSCRIPT No matching script. Please use EVAL.".to_owned(),
-        ));
+        return Ok(no_script());
     };
-    let is_read_only = command.access == Access::Read || lua::declares_no_writes(&source);
+    let is_read_only =
+        command.access == Access::Read || lua::parse_header(&source).is_ok_and(|it| it.0);
     let (clock, database) = (&scope.shared.state.clock, snapshot.database);
     let ((calls, mut called), (reply_sender, replies)) = (mpsc::channel(1), sync_channel(1));
     let job = lua::Job {
@@ -187,7 +195,7 @@ async fn call(
         }
         Err(error) => return Ok(error),
     };
-    if matches!(name, "keys" | "scan") {
+    if matches!(name, "keys" | "randomkey" | "scan") {
         return list(scope, snapshot, &command).await;
     }
     if command.run.is_none() || name == "unwatch" {
@@ -201,15 +209,16 @@ async fn call(
     transaction::execute(scope, snapshot, &command).await
 }
 
-/// Runs `KEYS` or `SCAN`. Only `KEYS` shows the script's own writes.
+/// Runs `KEYS`, `RANDOMKEY` or `SCAN`. `SCAN` does not show the script's own writes.
 async fn list(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Command) -> Outcome {
     let mut scope = scope.in_space(snapshot.database)?;
     scope.slots = EntrySlots::All;
-    let ("keys", [pattern]) = (command.name, command.arguments()) else {
+    if command.name == "scan" {
         return keyspace::scan(&scope, command.arguments())
             .await
             .or_else(Ok);
-    };
+    }
+    let pattern: &[u8] = command.arguments().first().map_or(b"*", |it| it);
     let mut found = keyspace::matching(&scope, pattern, &mut snapshot.budget).await?;
     for (key, exists) in snapshot.known() {
         found.remove(key);
@@ -217,5 +226,8 @@ async fn list(scope: &Scope<'_>, snapshot: &mut Snapshot, command: &Command) -> 
             found.insert(key.clone());
         }
     }
-    Ok(Reply::Array(Reply::strings(&found)))
+    Ok(match command.name {
+        "keys" => Reply::Array(Reply::strings(&found)),
+        _ => Reply::optional(fastrand::choice(found)),
+    })
 }

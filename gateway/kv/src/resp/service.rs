@@ -86,6 +86,8 @@ pub(super) struct Service {
     pub(super) logins: Counter,
     pub(super) logouts: Counter,
     pub(super) commands: Counter,
+    /// For each command, how often it was accepted and how often it was refused for its arguments.
+    pub(super) calls: Vec<[Counter; 2]>,
     pub(super) hits: Counter,
     pub(super) misses: Counter,
 }
@@ -107,6 +109,7 @@ impl Service {
             logins: Counter::default(),
             logouts: Counter::default(),
             commands: Counter::default(),
+            calls: super::command::all().map(|_| Default::default()).collect(),
             hits: Counter::default(),
             misses: Counter::default(),
         }

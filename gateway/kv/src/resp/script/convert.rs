@@ -1,4 +1,4 @@
-//! Converts between replies and Lua values, by Redis's rules for RESP 2.
+//! Converts between replies and Lua values, by Redis's rules. `is_resp3` is the protocol that the script chose with `redis.setresp`.
 
 use bytes::Bytes;
 use mlua::{Lua, Table, Value};
@@ -11,14 +11,15 @@ const DEPTH_MAX: usize = 64;
 /// The longest status or error.
 const LINE_BYTES_MAX: usize = 4 << 10;
 
-pub(super) fn to_args(values: &[Value]) -> Outcome<Vec<Bytes>> {
-    if values.is_empty() {
+/// Reads one argument at a time, because Rust can refer to fewer Lua values than a call can have.
+pub(super) fn to_args(values: &Table, count: usize) -> Outcome<Vec<Bytes>> {
+    if count == 0 {
         return Err(Reply::error(
             "Please specify at least one argument for this call",
         ));
     }
     let mut left = MEMORY_BYTES_MAX;
-    let to_arg = |value: &Value| match value {
+    let to_arg = |index: usize| match values.raw_get(index).unwrap_or_default() {
         Value::String(text) => {
             // One string can be passed many times, so the total is limited.
             left = left
@@ -27,39 +28,64 @@ pub(super) fn to_args(values: &[Value]) -> Outcome<Vec<Bytes>> {
             Ok(Bytes::copy_from_slice(&text.as_bytes()))
         }
         Value::Integer(number) => Ok(number.to_string().into()),
-        Value::Number(number) => Ok(format_float(*number).into()),
+        Value::Number(number) => Ok(format_float(number).into()),
         _ => Err(Reply::error(
             "Command arguments must be strings or integers",
         )),
     };
-    values.iter().map(to_arg).collect()
+    (1..=count).map(to_arg).collect()
 }
 
 /// Converts a reply to a Lua value. Polls `is_stopped`, because creating strings whose hashes collide takes quadratic time.
 pub(super) fn to_lua(
     lua: &Lua,
     reply: Reply,
+    is_resp3: bool,
     is_stopped: &dyn Fn() -> bool,
 ) -> mlua::Result<Value> {
     if is_stopped() {
         return Err(super::lua::stop());
     }
     let string = |bytes: &[u8]| lua.create_string(bytes).map(Value::String);
-    let field = |name: &str, text: &str| lua.create_table_from([(name, text)]).map(Value::Table);
+    let field = |name: &str, value: Value| lua.create_table_from([(name, value)]).map(Value::Table);
+    let convert = |item: Reply| to_lua(lua, item, is_resp3, is_stopped);
     match reply {
-        Reply::Status(text) => field("ok", text),
-        Reply::Line(text) => field("ok", &text),
-        Reply::Error(text) => field("err", &text),
+        Reply::Status(text) => field("ok", string(text.as_bytes())?),
+        Reply::Line(text) => field("ok", string(text.as_bytes())?),
+        Reply::Error(text) => field("err", string(text.as_bytes())?),
         Reply::Integer(number) => Ok(Value::Integer(number)),
+        Reply::Boolean(flag) => Ok(Value::Boolean(flag)),
+        Reply::Double(number) if is_resp3 => field("double", Value::Number(number)),
         Reply::Double(number) => string(format_float(number).as_bytes()),
         Reply::Bulk(bytes) => string(&bytes),
         Reply::Pieces(pieces) => string(&pieces.concat()),
-        Reply::Verbatim(text) => string(text.as_bytes()),
+        Reply::Verbatim(text) | Reply::BigNumber(text) => string(text.as_bytes()),
+        Reply::Null | Reply::NullArray if is_resp3 => Ok(Value::Nil),
         Reply::Null | Reply::NullArray => Ok(Value::Boolean(false)),
+        Reply::Pairs(items) if is_resp3 => convert(Reply::Array(
+            items
+                .chunks(2)
+                .map(|pair| Reply::Array(pair.to_vec()))
+                .collect(),
+        )),
+        Reply::Set(items) if is_resp3 => {
+            let set = lua.create_table()?;
+            for item in items {
+                set.raw_set(convert(item)?, true)?;
+            }
+            field("set", Value::Table(set))
+        }
+        Reply::Map(items) if is_resp3 => {
+            let (map, mut items) = (lua.create_table()?, items.into_iter());
+            while let Some((name, value)) = items.next().zip(items.next()) {
+                map.raw_set(convert(name)?, convert(value)?)?;
+            }
+            field("map", Value::Table(map))
+        }
         Reply::Array(items) | Reply::Set(items) | Reply::Map(items) | Reply::Pairs(items) => {
             let table = lua.create_table()?;
-            for item in items {
-                table.raw_push(to_lua(lua, item, is_stopped)?)?;
+            for (index, item) in (1_usize..).zip(items) {
+                table.raw_set(index, convert(item)?)?;
             }
             Ok(Value::Table(table))
         }
@@ -67,15 +93,17 @@ pub(super) fn to_lua(
 }
 
 /// Converts a Lua value to a reply. Returns `None` if it would exceed the memory limit, which can happen when tables share elements.
-pub(super) fn to_reply(value: &Value) -> Option<Reply> {
+pub(super) fn to_reply(value: &Value, is_resp3: bool) -> Option<Reply> {
     Converter {
         left: MEMORY_BYTES_MAX,
+        is_resp3,
     }
     .reply(value, 0)
 }
 
 struct Converter {
     left: usize,
+    is_resp3: bool,
 }
 
 impl Converter {
@@ -83,6 +111,7 @@ impl Converter {
     fn reply(&mut self, value: &Value, depth: usize) -> Option<Reply> {
         self.left = self.left.checked_sub(size_of::<Reply>())?;
         Some(match value {
+            Value::Boolean(flag) if self.is_resp3 => Reply::Boolean(*flag),
             Value::Boolean(true) => Reply::Integer(1),
             Value::Integer(number) => Reply::Integer(*number),
             Value::Number(number) => Reply::Integer(*number as i64),
@@ -99,14 +128,20 @@ impl Converter {
     /// Reads the table without its metamethods.
     fn table(&mut self, table: &Table, depth: usize) -> Option<Reply> {
         let field = |name: &str| table.raw_get::<Value>(name).unwrap_or_default();
-        let lines: [fn(String) -> Reply; 2] = [Reply::Error, Reply::Line];
-        for (name, line) in ["err", "ok"].into_iter().zip(lines) {
+        let lines: [fn(String) -> Reply; 3] = [Reply::Error, Reply::Line, Reply::BigNumber];
+        for (name, line) in ["err", "ok", "big_number"].into_iter().zip(lines) {
             if let Value::String(text) = field(name) {
                 let bytes = text.as_bytes();
                 let text = String::from_utf8_lossy(bytes.get(..LINE_BYTES_MAX).unwrap_or(&bytes));
                 self.left = self.left.checked_sub(text.len())?;
-                return Some(line(text.into_owned()));
+                return Some(line(text.replace(['\r', '\n'], " ")));
             }
+        }
+        if let Value::Table(verbatim) = field("verbatim_string")
+            && let Ok(Value::String(text)) = verbatim.raw_get("string")
+        {
+            self.left = self.left.checked_sub(text.as_bytes().len())?;
+            return Some(Reply::Verbatim(text.to_string_lossy()));
         }
         let mut items = Vec::new();
         match (field("double"), field("map"), field("set")) {

@@ -7,16 +7,31 @@ use std::sync::mpsc::Receiver;
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{
-    Error, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, Variadic,
-    VmState,
+    Error, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState,
 };
 use tokio::sync::mpsc::Sender;
 use ultrakv_actors::clock::{Clock, Deadline};
 
-use super::{MEMORY_BYTES_MAX, convert, json, pattern, sha1};
+use super::{MEMORY_BYTES_MAX, convert, decode, pack, pattern, sha1};
+use crate::resp::error::shown;
 use crate::resp::{Outcome, Reply};
 
 const SANDBOX: &str = include_str!("sandbox.lua");
+/// The libraries that are compiled when a script first uses them.
+const LIBRARIES: [(&str, &str); 4] = [
+    ("bit", include_str!("bit.lua")),
+    ("cjson", include_str!("cjson.lua")),
+    ("cmsgpack", include_str!("cmsgpack.lua")),
+    ("struct", include_str!("struct.lua")),
+];
+/// The flags of a script's first line. Only the first has an effect here.
+const FLAGS: [&str; 5] = [
+    "no-writes",
+    "allow-oom",
+    "allow-stale",
+    "no-cluster",
+    "allow-cross-slot-keys",
+];
 
 /// Instructions between two deadline checks. It is small because one instruction can copy a string of the largest size.
 const INSTRUCTIONS_PER_CHECK: u32 = 100;
@@ -33,15 +48,32 @@ pub(super) struct Job {
     pub(super) replies: Receiver<Reply>,
 }
 
-/// Splits a script into a first line such as `#!lua flags=no-writes`, and the rest.
-fn split_header(source: &[u8]) -> (&[u8], &[u8]) {
-    let end = memchr::memchr(b'\n', source).filter(|_| source.starts_with(b"#!lua"));
-    source.split_at(end.unwrap_or(0))
-}
-
-pub(super) fn declares_no_writes(source: &[u8]) -> bool {
-    let mut flags = split_header(source).0.split(|byte| b" =,\r".contains(byte));
-    flags.any(|flag| flag == b"no-writes")
+/// Parses a first line such as `#!lua flags=no-writes`. Returns whether it has that flag, and the rest of the script.
+pub(super) fn parse_header(source: &[u8]) -> Outcome<(bool, &[u8])> {
+    if !source.starts_with(b"#!") {
+        return Ok((false, source));
+    }
+    let end =
+        memchr::memchr(b'\n', source).ok_or_else(|| Reply::error("Invalid script shebang"))?;
+    let (header, body) = source.split_at(end);
+    let header = String::from_utf8_lossy(header);
+    let refused =
+        |what: &str, text: &str| Reply::error(format!("{what}: {}", shown(text.as_bytes())));
+    let (mut options, mut is_read_only) = (header.split_whitespace(), false);
+    if let Some(engine) = options.next().filter(|it| *it != "#!lua") {
+        return Err(refused("Unexpected engine in script shebang", engine));
+    }
+    for option in options {
+        let flags = option.strip_prefix("flags=");
+        let flags = flags.ok_or_else(|| refused("Unknown lua shebang option", option))?;
+        for flag in flags.split_terminator(',') {
+            if !FLAGS.contains(&flag) {
+                return Err(refused("Unexpected flag in script shebang", flag));
+            }
+            is_read_only |= flag == "no-writes";
+        }
+    }
+    Ok((is_read_only, body))
 }
 
 fn interpreter() -> mlua::Result<Lua> {
@@ -54,7 +86,7 @@ fn interpreter() -> mlua::Result<Lua> {
 }
 
 fn compile(lua: &Lua, source: &[u8]) -> Outcome<Function> {
-    let chunk = lua.load(split_header(source).1).set_name("@user_script");
+    let chunk = lua.load(parse_header(source)?.1).set_name("@user_script");
     chunk
         .set_mode(ChunkMode::Text)
         .into_function()
@@ -81,8 +113,8 @@ impl Job {
             Err(error) => return Some((error, false)),
         };
         let sha = sha1(&self.source);
-        let (status, value) = self.call(&lua, script).ok()?;
-        let reply = match (&*status, convert::to_reply(&value)?) {
+        let (status, value, is_resp3) = self.call(&lua, script).ok()?;
+        let reply = match (&*status, convert::to_reply(&value, is_resp3)?) {
             ("returned", reply) => reply,
             ("failed", Reply::Error(text)) => Reply::Error(format!("{text} script: {sha}")),
             _ => return None,
@@ -90,16 +122,17 @@ impl Job {
         Some((reply, true))
     }
 
-    fn call(self, lua: &Lua, script: Function) -> mlua::Result<(String, Value)> {
+    fn call(self, lua: &Lua, script: Function) -> mlua::Result<(String, Value, bool)> {
         let (clock, deadline, calls, replies) =
             (self.clock, self.deadline, self.calls, self.replies);
+        let watch = clock.stopwatch();
         let is_abandoned = Rc::new(Cell::new(false));
         let abandoned = Rc::clone(&is_abandoned);
         let is_stopped = move || is_abandoned.get() || deadline.passed(clock.now());
         let native = lua.create_table()?;
         let check = is_stopped.clone();
-        let call = move |lua: &Lua, args: Variadic<Value>| {
-            let reply = match convert::to_args(&args) {
+        let call = move |lua: &Lua, (args, count, is_resp3): (Table, usize, bool)| {
+            let reply = match convert::to_args(&args, count) {
                 Ok(args) => calls
                     .blocking_send(args)
                     .ok()
@@ -107,19 +140,15 @@ impl Job {
                 Err(error) => Some(error),
             };
             abandoned.set(reply.is_none());
-            convert::to_lua(lua, reply.ok_or_else(stop)?, &check)
+            convert::to_lua(lua, reply.ok_or_else(stop)?, is_resp3, &check)
         };
         native.set("call", lua.create_function(call)?)?;
-        let check = is_stopped.clone();
-        native.set("is_stopped", lua.create_function(move |_, ()| Ok(check()))?)?;
-        let check = is_stopped.clone();
-        let search = move |lua: &Lua, arguments| pattern::search(lua, arguments, &check);
-        native.set("search", lua.create_function(search)?)?;
-        let check = is_stopped.clone();
-        let decode = move |lua: &Lua, text: LuaString| json::decode(lua, &text.as_bytes(), &check);
-        native.set("decode", lua.create_function(decode)?)?;
+        let seconds = move |_: &Lua, ()| Ok(watch.elapsed().as_secs_f64());
+        native.set("clock", lua.create_function(seconds)?)?;
+        add_slow_functions(lua, &native, is_stopped.clone())?;
         add_pure_functions(lua, &native)?;
-        let strings = |args| convert::to_lua(lua, Reply::Array(Reply::strings(args)), &is_stopped);
+        let strings =
+            |args| convert::to_lua(lua, Reply::Array(Reply::strings(args)), false, &is_stopped);
         let (keys, arguments) = self.args.split_at(self.key_count);
         let (keys, arguments) = (strings(keys)?, strings(arguments)?);
         let triggers = HookTriggers::new().every_nth_instruction(INSTRUCTIONS_PER_CHECK);
@@ -139,6 +168,39 @@ pub(super) fn stop() -> Error {
     Error::runtime("the script was stopped")
 }
 
+/// Adds the functions that can run for long, and so check the time limit themselves.
+fn add_slow_functions(
+    lua: &Lua,
+    native: &Table,
+    is_stopped: impl Fn() -> bool + Clone + 'static,
+) -> mlua::Result<()> {
+    let check = is_stopped.clone();
+    let search = move |lua: &Lua, arguments| pattern::search(lua, arguments, &check);
+    native.set("search", lua.create_function(search)?)?;
+    let check = is_stopped.clone();
+    let decode = move |lua: &Lua, (text, depth_max): (LuaString, usize)| {
+        Ok(decode::json(lua, (&text.as_bytes(), depth_max), &check))
+    };
+    native.set("decode", lua.create_function(decode)?)?;
+    let check = is_stopped.clone();
+    let unpack = move |lua: &Lua, (text, offset): (LuaString, usize)| {
+        decode::message_pack(
+            lua,
+            text.as_bytes().get(offset..).unwrap_or_default(),
+            &check,
+        )
+    };
+    native.set("unpack", lua.create_function(unpack)?)?;
+    let check = is_stopped.clone();
+    let pack = move |lua: &Lua, value: Value| lua.create_string(pack::pack(&value, &check)?);
+    native.set("pack", lua.create_function(pack)?)?;
+    native.set(
+        "is_stopped",
+        lua.create_function(move |_, ()| Ok(is_stopped()))?,
+    )
+}
+
+#[expect(clippy::as_conversions, reason = "the script chose single precision")]
 fn add_pure_functions(lua: &Lua, native: &Table) -> mlua::Result<()> {
     native.set("seed", fastrand::u32(..))?;
     native.set("null", Value::NULL)?;
@@ -153,5 +215,28 @@ fn add_pure_functions(lua: &Lua, native: &Table) -> mlua::Result<()> {
             _ => one ^ other,
         })
     };
+    let library = |lua: &Lua, name: Value| {
+        let is_named = |it: &(&str, &str)| name.as_string().is_some_and(|name| *name == it.0);
+        let found = LIBRARIES.into_iter().find(is_named);
+        found
+            .map(|(name, source)| {
+                lua.load(source)
+                    .set_name(format!("={name}"))
+                    .into_function()
+            })
+            .transpose()
+    };
+    native.set("library", lua.create_function(library)?)?;
+    let pack_float = |lua: &Lua, (number, size): (f64, usize)| match size {
+        4 => lua.create_string((number as f32).to_le_bytes()),
+        _ => lua.create_string(number.to_le_bytes()),
+    };
+    native.set("pack_float", lua.create_function(pack_float)?)?;
+    let unpack_float = |_: &Lua, text: LuaString| {
+        let bytes = &*text.as_bytes();
+        let single = bytes.try_into().map(|it| f32::from_le_bytes(it).into());
+        Ok(bytes.try_into().map(f64::from_le_bytes).or(single).ok())
+    };
+    native.set("unpack_float", lua.create_function(unpack_float)?)?;
     native.set("bits", lua.create_function(bits)?)
 }

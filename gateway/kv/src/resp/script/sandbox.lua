@@ -1,4 +1,5 @@
--- Builds a script's environment and runs it. Returns "returned", "failed" or "stopped", and the result or the error.
+-- Builds a script's environment and runs it. Returns "returned", "failed" or "stopped", the result or the error, and
+-- whether the script chose RESP 3.
 --
 -- The time limit is checked only between Lua instructions, so each library function that could run for long is replaced or guarded.
 
@@ -82,13 +83,12 @@ local function gsub(text, pattern, with, most)
   return concat(pieces) .. sub(text, copied + 1), count
 end
 
-string.find, string.gmatch, string.gfind, string.gsub, string.dump = find, gmatch, gmatch, gsub, nil
+string.find, string.gmatch, string.gfind, string.gsub = find, gmatch, gmatch, gsub
 function string.match(text, pattern, init) return captures(text, find(text, pattern, init)) end
 function string.rep(text, count) return text == "" and "" or raw_rep(text, count) end
 
 -- Tables. A table with gaps can have a length far beyond its memory.
 
--- A script can change the libraries, so this uses none.
 local function checked(index)
   index = tonumber(index)
   if not (index and index >= -2 ^ 23 and index <= 2 ^ 23) then error("index out of range", 3) end
@@ -110,7 +110,12 @@ end
 
 table.foreach, table.foreachi = nil, nil
 
-local function safe_unpack(list, first, last) return raw_unpack(list, checked(first or 1), checked(last or #list)) end
+local function safe_unpack(list, ...)
+  local first, last = ...
+  checked(first or 1)
+  checked(last or #list)
+  return raw_unpack(list, ...)
+end
 
 -- Random numbers, by the generator of Park and Miller. The library's own is shared by the whole process.
 
@@ -126,76 +131,18 @@ function math.random(low, high)
 end
 math.randomseed(native.seed)
 
--- bit: 32-bit operations with signed results
-
-local function unsigned(number) return floor(number + 0.5) % 2 ^ 32 end
-local function signed(number) return (unsigned(number) + 2 ^ 31) % 2 ^ 32 - 2 ^ 31 end
-local function folded(operation)
-  return function(result, ...)
-    for _, number in ipairs({ ... }) do result = native.bits(string.byte(operation), unsigned(result), unsigned(number)) end
-    return signed(result)
-  end
-end
-
-local bit = { tobit = signed, band = folded("&"), bor = folded("|"), bxor = folded("^") }
-function bit.bnot(number) return -1 - signed(number) end
-function bit.lshift(number, by) return signed(unsigned(number) * 2 ^ (by % 32) % 2 ^ 32) end
-function bit.rshift(number, by) return signed(floor(unsigned(number) / 2 ^ (by % 32))) end
-function bit.arshift(number, by) return floor(signed(number) / 2 ^ (by % 32)) end
-function bit.rol(number, by) return bit.bor(bit.lshift(number, by), bit.rshift(number, -by)) end
-function bit.ror(number, by) return bit.rol(number, -by) end
-function bit.bswap(number) return bit.bor(bit.rol(bit.band(number, 0xff00ff00), 8), bit.ror(bit.band(number, 0xff00ff), 8)) end
-function bit.tohex(number, digits)
-  digits = digits or 8
-  local text = string.format(digits < 0 and "%08X" or "%08x", unsigned(number))
-  return sub(text, 9 - math.min(math.abs(digits), 8))
-end
-
--- cjson
-
-local ESCAPES = { ['"'] = '"', ["\\"] = "\\", ["/"] = "/", ["\b"] = "b", ["\f"] = "f", ["\n"] = "n", ["\r"] = "r", ["\t"] = "t" }
-
-local function escape(character) return "\\" .. (ESCAPES[character] or string.format("u%04x", string.byte(character))) end
-
--- The length of a table whose keys are all positive integers.
-local function array_length(value)
-  local length, count = 0, 0
-  for key in pairs(value) do
-    if type(key) ~= "number" or key < 1 or key % 1 ~= 0 then return 0 end
-    length, count = math.max(length, key), count + 1
-  end
-  assert(length <= 10 or length <= 2 * count, "Cannot serialise table: excessively sparse array")
-  return length
-end
-
-local function encode(value, depth)
-  local kind, items = type(value), {}
-  if value == nil or value == native.null then return "null" end
-  if kind == "boolean" or (kind == "number" and value - value == 0) then return tostring(value) end
-  if kind == "string" then return '"' .. gsub(value, '[%c"\\/]', escape) .. '"' end
-  assert(kind == "table" and depth < 1000, "Cannot serialise " .. kind .. ": not supported, or nested too deeply")
-  for index = 1, array_length(value) do items[index] = encode(value[index], depth + 1) end
-  if #items > 0 then return "[" .. concat(items, ",") .. "]" end
-  for key, item in pairs(value) do
-    assert(type(key) == "string" or type(key) == "number", "Cannot serialise table: a key must be a number or a string")
-    items[#items + 1] = encode(tostring(key)) .. ":" .. encode(item, depth + 1)
-  end
-  return "{" .. concat(items, ",") .. "}"
-end
-
-local cjson = { null = native.null }
-function cjson.encode(value) return encode(value, 0) end
-function cjson.decode(text)
-  local value, problem = native.decode(text)
-  if problem then error(problem, 2) end
-  return value
-end
-
 -- redis
 
-local redis = { pcall = native.call, LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3 }
+local is_resp3 = false
+local redis = { LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3 }
+function redis.setresp(version)
+  if version ~= 2 and version ~= 3 then error("RESP version must be 2 or 3.", 2) end
+  is_resp3 = version == 3
+end
+local function call(...) return native.call({ ... }, select("#", ...), is_resp3) end
+redis.pcall = call
 function redis.call(...)
-  local reply = native.call(...)
+  local reply = call(...)
   if type(reply) == "table" and reply.err then error(reply) end
   return reply
 end
@@ -206,33 +153,63 @@ end
 function redis.status_reply(text) return { ok = text } end
 function redis.error_reply(text)
   text = sub(text, sub(text, 1, 1) == "-" and 2 or 1)
-  return { err = find(text, " ", 1, true) and text or "ERR " .. text }
+  return { err = find(text, " ", 1, true) and text or text == "" and "ERR" or "ERR " .. text }
 end
 -- The node's log is not for clients, and scripts are always replicated by their effects.
 function redis.log() end
 function redis.replicate_commands() return true end
 
-local globals = {
-  KEYS = keys, ARGV = arguments, redis = redis, server = redis, cjson = cjson, bit = bit,
-  pcall = protected, xpcall = function(f, handler) return handled(handler, protected(f)) end, unpack = safe_unpack,
-}
-for _, name in ipairs({
-  "_VERSION", "assert", "error", "getmetatable", "ipairs", "math", "next", "pairs", "rawequal", "rawget", "rawset", "select",
-  "setmetatable", "string", "table", "tonumber", "tostring", "type",
-}) do
-  globals[name] = _G[name]
+-- Globals. They and the libraries are empty tables that forward reads and refuse writes.
+
+local contents = {}
+
+local function refuse() error("Attempt to modify a readonly table", 2) end
+local sealed = setmetatable({}, { __newindex = refuse, __metatable = false })
+
+local function read_only(content, index)
+  local proxy = setmetatable({}, { __index = index or content, __newindex = refuse, __metatable = sealed })
+  contents[proxy] = content
+  return proxy
 end
 
-globals._G = setmetatable({}, {
-  __index = function(_, name)
-    return globals[name] or error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
-  end,
-  __newindex = function() error("Attempt to modify a readonly table", 2) end,
-  __metatable = false,
-})
+local function writable(change)
+  return function(target, ...)
+    if contents[target] then refuse() end
+    return change(target, ...)
+  end
+end
+
+local function readable(read) return function(source, ...) return read(contents[source] or source, ...) end end
+
+local globals = {
+  KEYS = keys, ARGV = arguments, redis = read_only(redis), os = read_only({ clock = native.clock }),
+  math = read_only(math), string = read_only(string), table = read_only(table),
+  pcall = protected, xpcall = function(f, handler) return handled(handler, protected(f)) end, unpack = safe_unpack,
+  next = readable(next), pairs = readable(pairs), rawget = readable(rawget), rawset = writable(rawset), setmetatable = writable(setmetatable),
+}
+for _, name in ipairs({ "_VERSION", "assert", "error", "getmetatable", "ipairs", "rawequal", "select", "tonumber", "tostring", "type" }) do
+  globals[name] = _G[name]
+end
+globals.server = globals.redis
+
+globals._G = read_only(globals, function(_, name)
+  if globals[name] then return globals[name] end
+  local library = native.library(name)
+  if not library then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
+  globals[name] = read_only(library(native))
+  return globals[name]
+end)
+
+-- Precompiled code is not verified, so only source is loaded. No time limit interrupts the compiler, so its input is bounded.
+function globals.loadstring(source, name)
+  if string.byte(source) == 27 or string.len(source) > 2 ^ 20 then return nil, "only source of up to 1 MiB can be loaded" end
+  assert(not native.is_stopped())
+  local loaded, problem = loadstring(source, name)
+  return loaded and setfenv(loaded, globals._G), problem
+end
 
 local ok, result = raw_pcall(setfenv(script, globals._G))
-if ok then return "returned", result end
+if ok then return "returned", result, is_resp3 end
 if is_limit(result) then return "stopped" end
 if type(result) ~= "table" then return "failed", { err = "ERR " .. tostring(plain(result)) } end
 return "failed", type(rawget(result, "err")) == "string" and result or { err = "ERR unknown error" }
