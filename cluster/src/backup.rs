@@ -15,6 +15,7 @@ use std::time::Duration;
 pub use archive::{Summary, Verifier};
 use bytes::Bytes;
 pub use error::BackupError;
+pub use export::GuardedValues;
 use futures::stream::BoxStream;
 pub(crate) use peer::serve;
 pub use restore::Restored;

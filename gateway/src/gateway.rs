@@ -412,7 +412,7 @@ pub async fn open(held: ReservedListeners, parts: GatewayParts) -> Result<Gatewa
     };
     let (error, database_error) = tokio::sync::watch::channel(None);
     let database = Database::start(&settings, records, processor.services(), &clock, error);
-    let backups = Backups::new(cluster.clone(), Arc::clone(&settings));
+    let backups = Backups::new(cluster.clone(), kv.clone(), Arc::clone(&settings));
     schedule::start(backups.clone(), draining.clone());
     let app = AppState {
         backups,

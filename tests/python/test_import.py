@@ -29,7 +29,8 @@ def run(binary, node, url, *flags):
 def test_strings_are_copied_with_their_ttls_and_the_rest_is_listed(binary, own_node, source):
     (client, url), api = source, Api(own_node)
     values = {f"key:{number}": os.urandom(number) for number in range(100)} | {"a/b?c=%41\n ñ": b"odd"}
-    client.mset(values | {"present": "old", b"\xff": "x", "..": "x", "large": bytes(1 << 20)})
+    client.mset(values | {"present": "old", b"\xff": "x", "..": "x"})
+    client.rpush("large", bytes(4 << 20))
     client.set("session", "x", ex=1000)
     client.xadd("stream", {"field": "x"})
     api.entry("PUT", "present", b"newer")
@@ -60,6 +61,19 @@ def test_collections_are_copied_into_the_named_database(binary, source):
     with resp.start_node(binary) as node, redis.Redis("127.0.0.1", resp.port(node), db=5, protocol=2) as ours:
         assert run(binary, node, url, "--database", "5").returncode == 0
         assert contents(ours) == contents(client) and 0 < ours.ttl("set") <= 1000
+
+
+def test_values_beyond_one_entry_are_copied(binary, source):
+    (client, url), value = source, os.urandom(33 << 20)
+    client.set("string", value, ex=1000)
+    client.set("present", value[: 1 << 20])
+    client.rpush("list", value[: 1 << 20], "last")
+    with resp.start_node(binary) as node, redis.Redis("127.0.0.1", resp.port(node), socket_timeout=120) as ours:
+        assert ours.set("present", "newer")
+        assert json.loads(run(binary, node, url).stdout) == {"copied": 2, "existing": 1, "gone": 0, "skipped": 0}
+        assert ours.mget("string", "present") == [value, b"newer"] and 0 < ours.ttl("string") <= 1000
+        assert ours.lrange("list", 0, -1) == client.lrange("list", 0, -1)
+        assert run(binary, node, url, "--match", "present", "--replace").returncode == 0 and ours.get("present") == client.get("present")
 
 
 def test_errors_have_codes_and_do_not_show_the_password(binary, node, source):

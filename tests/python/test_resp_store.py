@@ -3,13 +3,15 @@
 import concurrent.futures
 import os
 import random
+import select
+import threading
 
 import pytest
 import redis
-from harness import persistence, resp, testbed
+from harness import faulty_disk, persistence, resp, testbed
 from harness.backups import backup
 from harness.persistence import Api
-from harness.resp import Raw
+from harness.resp import Raw, encode
 from harness.testbed import MIB
 
 TRANSFER = "redis.call('decrby', KEYS[1], 3); redis.call('incrby', KEYS[2], 3)"
@@ -46,6 +48,7 @@ def test_databases_are_separate_and_info_counts_them(served, client):
         info = client.info()
         assert (info["db0"], info["db15"]) == ({"keys": 1, "expires": 0}, {"keys": 2, "expires": 1})
         assert [info[name] - before[name] for name in ("keyspace_hits", "keyspace_misses")] == [2, 1]
+        assert client.info("commandstats")["cmdstat_get"]["calls"] >= 3 and info["used_cpu_user"] > 0
         assert Api(served).call("GET", "/v1/kv/entries/key", headers={"x-ultrakv-salt": "redis-db-15"}) == (200, b"15")
         assert last.move("second", 0) and last.flushdb() and sorted(client.keys()) == [b"key", b"second"]
     with pytest.raises(redis.ResponseError, match="out of range"):
@@ -91,6 +94,75 @@ def test_the_policy_decides_whether_a_full_cache_evicts(binary):
             with pytest.raises(redis.OutOfMemoryError):
                 all(client.set(f"kept-{size}-{index}", bytes(size)) for index in range(5_000))
         assert client.flushall() and client.config_set("maxmemory-policy", "allkeys-lru") and fill("any")
+
+
+def test_a_full_store_serves_transactions_that_only_read_or_delete(binary):
+    with resp.start_node(binary, {"cache": {"entry_bytes_max": 8 * MIB, "devices": 1}}) as node, connect(node) as client:
+        assert client.set("large", bytes(MIB + 1)) and client.mset({"one": 1, "two": 2}) and client.rpush("list", 1, 2)
+        for size in (20_000, 1):
+            with pytest.raises(redis.OutOfMemoryError):
+                all(client.set(f"kept-{size}-{index}", bytes(size)) for index in range(5_000))
+        assert client.pipeline().get("one").get("absent").get("missing").execute() == [b"1", None, None]
+        with pytest.raises(redis.OutOfMemoryError):
+            client.pipeline().delete("absent").set("new", bytes(20_000)).execute()
+        assert client.pipeline().delete("one").delete("two").lpop("list").execute() == [1, 1, b"1"]
+        assert client.delete("large") and client.set("new", bytes(20_000))
+
+
+def test_mset_that_does_not_fit_writes_nothing(binary):
+    with resp.start_node(binary, {"cache": {"entry_bytes_max": 4 * MIB}}) as node, connect(node) as client:
+        with pytest.raises(redis.OutOfMemoryError):
+            client.mset({f"key-{index}": bytes(100_000) for index in range(50)})
+        assert client.dbsize() == 0
+
+
+def test_a_failover_brings_back_no_key_that_was_flushed_or_deleted(binary):
+    keys, settings = [f"key-{index}" for index in range(200)], resp.SETTINGS | {"services": {"default": {"resp_values": "allkeys-lru"}}}
+    # The last node evicts most keys, and its followers evict none.
+    with testbed.start_cluster(binary, 3, settings, overrides={2: {"cache": {"entry_bytes_max": 2 * MIB}}}) as cluster:
+        flushed, deleted = (connect(cluster.nodes[0], db=database) for database in (0, 1))
+        assert all(client.set(key, bytes(20_000)) for client in (flushed, deleted) for key in keys)
+        assert flushed.dbsize() < len(keys) and flushed.flushdb() and deleted.config_set("maxmemory-policy", "noeviction")
+        for start in range(0, len(keys), 50):
+            deleted.delete(*keys[start : start + 50])
+        persistence.stop(cluster.nodes[2])
+        assert (flushed.exists(*keys), deleted.exists(*keys)) == (0, 0)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+def test_a_transaction_across_slots_waits_for_the_disk_whatever_the_ack(binary):
+    with (
+        faulty_disk.mounted() as disk,
+        resp.start_node(binary, persistence.settings(64 * MIB, 16 * MIB, disk.cache)) as node,
+        Raw(resp.port(node)) as client,
+    ):
+        with disk.frozen():
+            assert client.call("SET", "plain", 1) == b"+OK\r\n"
+            client.socket.sendall(encode("MSETNX", "one", 1, "two", 2))
+            assert select.select([client.socket], [], [], 1)[0] == []
+        assert client.read() == b":1\r\n"
+
+
+def test_large_values_that_change_during_a_backup_are_restored_whole(binary, served, client, tmp_path):
+    keys, stop = [f"large-{index}" for index in range(6)], threading.Event()
+
+    def rewrite():
+        while not stop.is_set():
+            client.set(random.choice(keys), random.randbytes(1) * (MIB + 1))
+
+    assert all(client.set(key, bytes(MIB + 1)) for key in keys)
+    with concurrent.futures.ThreadPoolExecutor(2) as pool, resp.start_node(binary) as fresh, connect(fresh) as restored:
+        writers = [pool.submit(rewrite) for _ in range(2)]
+        try:
+            for number in range(3):
+                backup(binary, "create", tmp_path / f"{number}.ukvb", "--service", "default", node=served)
+        finally:
+            stop.set()
+        assert not any(writer.exception() for writer in writers)
+        for archive in tmp_path.iterdir():
+            backup(binary, "restore", archive, node=fresh)
+            assert all(value == value[:1] * (MIB + 1) for value in restored.mget(keys))
+            assert restored.flushall() and restored.info()["used_memory"] < MIB // 4
 
 
 def test_collections_and_large_values_survive_a_kill_and_a_restore(binary, tmp_path):
@@ -144,13 +216,19 @@ def test_plain_and_cluster_clients_see_each_key_once(members):
     "return {cjson.encode({a = {1, 'x/\\n'}}), cjson.decode('{\"a\":[1,\"\\\\u00f1\"]}').a, redis.sha1hex('')}",
     "return {string.gsub('a.b.c', '%.(%a)', '<%1>'), string.match(' k = v ', '^%s*(%w+)%s*=%s*(.-)%s*$')}",
     "return {bit.band(-1, 0xff), bit.lshift(1, 31), bit.tohex(255), string.format('%5.1f', 2.25), tostring(10 / 4)}",
+    "return {cmsgpack.pack({1, -200, 0.5, 0.1, '\\255', {a = true}}, {}, 2 ^ 40), cmsgpack.unpack(cmsgpack.pack({1, {'\\255'}}, 7))}",
+    "return {struct.pack('>bHi3<ld!4c2ifsx', -1, 258, -2, 2 ^ 40, 0.1, 'abc', 7, 0.5, 'z'), struct.size('!8bd')}",
+    "return {struct.unpack('>hBc0s<fI2', struct.pack('>hBc0s<fI2', -2, 3, 'abc', 'z', 8, 65535))}",
+    "redis.setresp(3); redis.call('zadd', 'z', 1.5, 'a'); return {redis.call('zscore', 'z', 'a').double * 2, false, {big_number = '7'}}",
+    "cjson.encode_number_precision(3); local text = cjson.encode({math.pi}); cjson.encode_number_precision(14); return text",
+    "#!lua flags=no-writes,allow-stale\nreturn loadstring('return ARGV[1]')()",
 ])
 def test_scripts_get_the_replies_of_a_real_server(served, script):
     with resp.reference() as reference, Raw(reference) as theirs, Raw(resp.port(served)) as ours:
         assert ours.call("EVAL", script, 1, "key", 41) == theirs.call("EVAL", script, 1, "key", 41)
 
 
-@pytest.mark.parametrize("name", ["io", "os", "require", "loadstring", "load", "dofile", "debug", "getfenv", "print", "collectgarbage"])
+@pytest.mark.parametrize("name", ["io", "require", "load", "dofile", "debug", "getfenv", "print", "collectgarbage"])
 def test_a_script_cannot_reach_beyond_its_keys(client, name):
     with pytest.raises(redis.ResponseError, match="nonexistent global"):
         client.eval(f"return {name}", 0)
@@ -158,11 +236,15 @@ def test_a_script_cannot_reach_beyond_its_keys(client, name):
 
 def test_a_script_cannot_remove_the_guards_of_its_libraries(client):
     with pytest.raises(redis.ResponseError, match="index out of range"):
-        client.eval("math.abs = function() return 0 end; table.insert({}, -2147483000, 1)", 0)
+        client.eval("table.insert({}, -2147483000, 1)", 0)
+    with pytest.raises(redis.ResponseError, match="readonly table"):
+        client.eval("math.abs = function() return 0 end", 0)
+    assert client.eval("return loadstring(string.dump(function() end)) == nil and loadstring('return pcall')() == pcall", 0) == 1
 
 
 def test_a_script_takes_many_arguments(client):
     assert client.eval("return #ARGV", 0, *range(20_000)) == 20_000
+    assert client.eval("return redis.call('rpush', 'list', unpack(ARGV))", 0, *range(7_999)) == 7_999
 
 
 def test_a_read_only_script_cannot_write(client):
@@ -175,6 +257,7 @@ def test_endless_scripts_are_stopped_and_write_nothing(served, client):
         "while true do pcall(function() while true do end end) end",
         "local text = 'x'; while true do pcall(function() text = text .. text end) end",
         "return string.rep('a', 200):find(string.rep('a*', 30) .. 'b')",
+        "local nested = {}; for _ = 1, 16 do nested = {nested, nested, nested, nested, nested} end; return cmsgpack.pack(nested)",
     ]
     with concurrent.futures.ThreadPoolExecutor(len(endless)) as pool, connect(served, username="other", password="unused") as other:
         calls = [pool.submit(client.eval, f"redis.call('set', 'written', 1); {script}", 0) for script in endless]

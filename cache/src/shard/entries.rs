@@ -136,6 +136,21 @@ impl EntryTable<'_> {
         has_capacity
     }
 
+    /// As [`Self::has_room`], but regardless of the domain's quota.
+    pub fn has_space(
+        &mut self,
+        at: EntryBox,
+        key: &[u8],
+        value_bytes: usize,
+        ahead_bytes: u64,
+    ) -> bool {
+        let replaced = self.shard.entries.find(at, key);
+        let bytes = charge(key.len(), value_bytes).saturating_add(ahead_bytes);
+        let has_space = self.shard.make_entry_space(bytes, replaced);
+        self.settle();
+        has_space
+    }
+
     /// Whether a write stays within its domain's fair share. A domain may grow only while its kept bytes are below three times the
     /// free space, so a single domain gets three quarters and later ones still find space.
     ///

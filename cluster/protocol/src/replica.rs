@@ -47,7 +47,7 @@ pub use commit::{COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, GROUPS_SINCE, Step};
 pub use environment::{Full, Page, Store, Tenure, World};
 #[cfg(feature = "sabotage")]
 pub use fault_injection::{InjectedFaults, InjectedFaults as Sabotage};
-pub use guard::{GUARD_BYTES_MAX, GUARD_MARK, GUARDS_SINCE};
+pub use guard::{GUARD_BYTES_MAX, GUARD_MARK, GUARDS_SINCE, RESERVE_MARK};
 pub use log::{Log, LogImage, LogRecord};
 pub use machine::{Replica, Timing};
 pub use message::{Effect, Event, Message, Progress, Proposal, ProposalReason};

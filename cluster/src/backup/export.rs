@@ -5,13 +5,15 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt as _, stream};
-use ultrakv_actors::DomainTag;
+use ultrakv_actors::{Deadline, DomainTag};
 use ultrakv_cache::{BlockHeader, BlockKey, EntryClass, SLOT_COUNT};
 use ultrakv_cluster_protocol::metadata::{Sharing, TokenRecord, View};
-use ultrakv_cluster_protocol::replica::Key;
+use ultrakv_cluster_protocol::replica::{GUARD_MARK, Key};
 use ultrakv_wire::NodeId;
 
 use super::archive::{
@@ -20,13 +22,27 @@ use super::archive::{
 use super::peer::{Found, ListedBlock, Listing, Request, failed, unpack};
 use super::{BackupError, Chunks, RETRY_FOR, count};
 use crate::domains::UnknownService;
-use crate::entry::{SlotCursor, SlotPage};
+use crate::entry::{EntryFound, SlotCursor, SlotPage};
 use crate::handle::ClusterHandle;
 
 const REQUEST_SLOTS_MAX: usize = 1_024;
 const REQUEST_BLOCKS_MAX: usize = 256;
 /// The payload limit of one read request. A larger block is read alone.
 const REQUEST_BYTES_MAX: u64 = 4 << 20;
+
+/// Reads guarded values, which refer to other entries and so cannot be copied one entry at a time.
+pub trait GuardedValues: Send + Sync {
+    /// The domains of the entries that a service's guarded values refer to. A backup takes these only from [`Self::read`].
+    fn internal_domains(&self, service: &str) -> Vec<[u8; 32]>;
+
+    /// The entries that restore a key's present value, in the order in which they must be written.
+    fn read<'a>(
+        &'a self,
+        service: &'a str,
+        key: &'a Key,
+        deadline: Deadline,
+    ) -> BoxFuture<'a, Result<Vec<(Key, EntryFound)>, BackupError>>;
+}
 
 /// A block that is still to be read.
 struct PendingBlock {
@@ -36,11 +52,17 @@ struct PendingBlock {
     record: BlockRecord,
 }
 
+/// The index of each domain in the manifest, and one of its services.
+type Domains = BTreeMap<DomainTag, (usize, String)>;
+
 /// A backup in progress.
 struct Export {
     cluster: ClusterHandle,
-    /// The index of each domain in the manifest.
-    domains: BTreeMap<DomainTag, usize>,
+    domains: Domains,
+    guarded: Option<Arc<dyn GuardedValues>>,
+    internal_domains: BTreeSet<[u8; 32]>,
+    /// The keys of the last page that have guarded values.
+    guarded_keys: Vec<Key>,
     /// The slots that are still to be read, each with the last key read from it.
     slots: BTreeMap<u16, Option<Key>>,
     blocks: VecDeque<PendingBlock>,
@@ -56,12 +78,29 @@ impl ClusterHandle {
     /// # Errors
     /// If there is no such service, or a member cannot be read. The stream fails if a member fails later.
     pub async fn export(&self, service: Option<&str>) -> Result<(u64, Chunks), BackupError> {
+        self.export_with(service, None).await
+    }
+
+    /// As [`Self::export`], but reads guarded values through `guarded`, so that they are complete even if they change meanwhile.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn export_with(
+        &self,
+        service: Option<&str>,
+        guarded: Option<Arc<dyn GuardedValues>>,
+    ) -> Result<(u64, Chunks), BackupError> {
         let view = self.backup_view().await?;
         let (manifest, domains) = manifest(&view, service, self.clock().unix().0)?;
         let members: Vec<NodeId> = view.members().present().map(|(node, _)| node).collect();
+        let internal =
+            |(_, service): &(usize, String)| Some(guarded.as_ref()?.internal_domains(service));
         let mut export = Export {
             cluster: self.clone(),
+            internal_domains: domains.values().filter_map(internal).flatten().collect(),
             domains,
+            guarded,
+            guarded_keys: Vec::new(),
             slots: (0..SLOT_COUNT).map(|slot| (slot, None)).collect(),
             blocks: VecDeque::new(),
             missed_blocks: 0,
@@ -85,7 +124,7 @@ fn manifest(
     view: &View,
     service: Option<&str>,
     now_ms: u64,
-) -> Result<(Manifest, BTreeMap<DomainTag, usize>), BackupError> {
+) -> Result<(Manifest, Domains), BackupError> {
     let (services, access) = (view.services(), view.access());
     let only = match service {
         Some(name) => {
@@ -120,8 +159,10 @@ fn manifest(
     }
     let indexes = domains
         .values()
-        .map(|(tag, _)| *tag)
-        .zip(0_usize..)
+        .enumerate()
+        .filter_map(|(index, (tag, domain))| {
+            Some((*tag, (index, domain.services.first()?.name.clone())))
+        })
         .collect();
     let tokens = access.tokens().filter(|_| only.is_none());
     let manifest = Manifest {
@@ -141,7 +182,9 @@ impl Export {
             if let Some(chunk) = self.encoder.pop() {
                 return Ok(Some((chunk, self)));
             }
-            if !self.slots.is_empty() {
+            if let Some(key) = self.guarded_keys.pop() {
+                self.write_guarded(&key).await?;
+            } else if !self.slots.is_empty() {
                 self.write_entries().await?;
             } else if !self.blocks.is_empty() {
                 self.write_blocks().await?;
@@ -168,7 +211,7 @@ impl Export {
                     .await?;
                 let listing: Listing = unpack(node, &response)?;
                 for block in listing.blocks {
-                    if let Some(domain) = self.domains.get(&block.tag) {
+                    if let Some((domain, _)) = self.domains.get(&block.tag) {
                         choose(chosen.entry(block.key).or_default(), node, *domain, &block);
                     }
                 }
@@ -220,28 +263,65 @@ impl Export {
 
     async fn write_entries(&mut self) -> Result<(), BackupError> {
         let page = self.read_entries().await?;
-        let now_ms = self.cluster.clock().unix().0;
         for entry in page.entries {
-            let domain = self.domains.get(&entry.key.tag());
-            let (Some(&domain), Some(&namespace)) = (domain, entry.key.domain.last_chunk::<16>())
-            else {
+            if self.internal_domains.contains(&entry.key.domain) {
                 continue;
-            };
-            let record = Record::Entry(EntryRecord {
-                domain,
-                namespace,
-                name_bytes: entry.key.name.len(),
-                is_kept: entry.class == EntryClass::Kept,
-                expires_unix_ms: entry.ttl_ms.map(|ms| now_ms.saturating_add(ms)),
-            });
-            self.encoder
-                .write(&record, &entry.key.name, Bytes::from_owner(entry.value))?;
+            }
+            if self.guarded.is_some() && entry.value.starts_with(GUARD_MARK) {
+                self.guarded_keys.push(entry.key);
+            } else {
+                self.write_entry(
+                    &entry.key,
+                    Bytes::from_owner(entry.value),
+                    (entry.class, entry.ttl_ms),
+                )?;
+            }
         }
         for slot in page.finished {
             self.slots.remove(&slot);
         }
         self.slots.extend(page.unfinished);
         Ok(())
+    }
+
+    async fn write_guarded(&mut self, key: &Key) -> Result<(), BackupError> {
+        let (Some(guarded), Some((_, service))) = (&self.guarded, self.domains.get(&key.tag()))
+        else {
+            return Ok(());
+        };
+        let until = self.cluster.clock().deadline(RETRY_FOR);
+        let entries = loop {
+            let read = guarded
+                .read(service, key, self.cluster.request_deadline())
+                .await;
+            if read.is_ok() || !self.cluster.may_retry(until).await {
+                break read?;
+            }
+        };
+        for (key, found) in entries {
+            self.write_entry(&key, found.value, (found.class, found.ttl_ms))?;
+        }
+        Ok(())
+    }
+
+    fn write_entry(
+        &mut self,
+        key: &Key,
+        value: Bytes,
+        (class, ttl_ms): (EntryClass, Option<u64>),
+    ) -> Result<(), BackupError> {
+        let domain = self.domains.get(&key.tag());
+        let (Some(&(domain, _)), Some(&namespace)) = (domain, key.domain.last_chunk::<16>()) else {
+            return Ok(());
+        };
+        let record = Record::Entry(EntryRecord {
+            domain,
+            namespace,
+            name_bytes: key.name.len(),
+            is_kept: class == EntryClass::Kept,
+            expires_unix_ms: ttl_ms.map(|ms| self.cluster.clock().unix().0.saturating_add(ms)),
+        });
+        self.encoder.write(&record, &key.name, value)
     }
 
     /// Takes the next blocks that one request can read.

@@ -14,7 +14,7 @@ use ultrakv_cache::{BlockAddress, BlockHeader, BlockKey, EntryClass, Pin, SLOT_C
 use ultrakv_cluster_protocol::metadata::{
     Command, Outcome, PinKey, PinSet, QuotaSet, Sharing, State, TokenSet, View,
 };
-use ultrakv_cluster_protocol::replica::Key;
+use ultrakv_cluster_protocol::replica::{GUARD_MARK, Key};
 
 use super::archive::{BlockRecord, DomainRecord, EntryRecord, Item, Manifest, PinKind};
 use super::lineage::Lineage;
@@ -266,6 +266,10 @@ impl ClusterHandle {
             match item {
                 _ if ttl_ms == Some(0) => plan.report.expired += 1,
                 Item::Entry(entry, name, value) => {
+                    // A client must not find a large value before its parts.
+                    if value.starts_with(GUARD_MARK) {
+                        restore_entries(&mut batch).await?;
+                    }
                     batch_bytes += value.len();
                     batch.push(self.restore_entry(domain, entry, (name, value), ttl_ms));
                     plan.report.entries += 1;

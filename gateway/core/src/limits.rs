@@ -193,8 +193,8 @@ impl Limits {
             }
         };
         // Uploads are checked by their routes, which know the limit on blocks too.
-        let is_upload = self.listener == ListenerKind::Http
-            && is_upload(request.method(), request.uri().path());
+        let is_upload =
+            self.listener == ListenerKind::Http && is_upload(request.method(), request.uri());
         // Archives are streamed to and from files, so neither their size nor the listener's timeout applies.
         let is_backup = self.listener == ListenerKind::Admin
             && is_backup(request.method(), request.uri().path());
@@ -261,8 +261,11 @@ pub(crate) fn is_backup(method: &Method, path: &str) -> bool {
 }
 
 /// Whether a request stores blocks.
-fn is_upload(method: &Method, path: &str) -> bool {
-    method == Method::PUT && path.starts_with("/v1/kv/blocks/")
+fn is_upload(method: &Method, uri: &axum::http::Uri) -> bool {
+    let (path, query) = (uri.path(), uri.query().unwrap_or_default());
+    let has_parts =
+        || path.starts_with("/v1/kv/entries/") && query.split('&').any(|it| it == "parts=true");
+    method == Method::PUT && (path.starts_with("/v1/kv/blocks/") || has_parts())
         || method == Method::POST && path == "/v1/kv/put"
 }
 

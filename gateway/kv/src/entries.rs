@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use ultrakv_cache::EntryClass;
-use ultrakv_cluster::{EntryAck, EntryFound, EntryOptions, OnlyIf};
+use ultrakv_cluster::{EntryAck, EntryFound, EntryOptions, EntryRouter, OnlyIf};
 use ultrakv_gateway_core::auth::Caller;
 use ultrakv_gateway_core::extract::{Body, Params};
 use ultrakv_gateway_core::limits::ResponseDeadline;
@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use crate::KvState;
 use crate::name::{Name, Scope};
-use crate::store::{Store, is_guarded};
+use crate::store::{Content, Store, is_guarded};
 
 /// The entry's class: `kept` or `cached`.
 const CLASS: HeaderName = HeaderName::from_static("x-ultrakv-class");
@@ -86,6 +86,9 @@ struct PutParams {
     ttl_ms: Option<u64>,
     /// The acknowledgement level; the service's default when absent.
     ack: Option<Ack>,
+    /// Whether the value may be stored in parts.
+    #[serde(default)]
+    parts: bool,
 }
 
 /// The result of a write.
@@ -182,6 +185,7 @@ async fn get_entry(
         ("if-match" = Option<String>, Header, description = "`*`, or the version in quotes."),
         ("if-none-match" = Option<String>, Header, description = "`*`."),
         ("class" = inline(Option<Class>), Query, description = "`kept` (default) is never evicted; `cached` can be."),
+        ("parts" = Option<bool>, Query, description = "`true` takes a value of up to 64 MiB, for Redis clients to read. The response then has version 0 and no `etag`."),
         ("ttl_ms" = Option<u64>, Query, description = "TTL of the entry. Default: none."),
         ("ack" = inline(Option<Ack>), Query, description = "`all`, or `disk` to wait for the disk of every copy. Default: the service's `ack`, else `all`."),
     ),
@@ -215,29 +219,44 @@ async fn put_entry(
         (Some(Class::Cached), _) => EntryAck::All,
         (_, requested) => ack(requested, &state, &caller),
     };
-    if is_guarded(&body.bytes) {
+    let (entries, key) = (state.cluster.entries(ack), name.as_bytes());
+    let store = Store::new(&state, &entries, &caller.service, deadline);
+    let (class, ttl_ms) = (params.class.unwrap_or_default().into(), params.ttl_ms);
+    let version = if params.parts {
+        let expires = ttl_ms.map(|ms| store.now_ms().saturating_add_unsigned(ms));
+        let content = Content {
+            bytes: body.bytes.clone(),
+            class,
+            expires,
+        };
+        Box::pin(store.put_large((&domain, key), condition(&headers)?, content)).await?;
+        0
+    } else if is_guarded(&body.bytes) {
         let message = "the value begins with 16 bytes that the node reserves for itself";
         return Err(Problem::bad_request("value_reserved", message)
             .hint("encode the value, or give it a prefix"));
-    }
-    let (entries, key) = (state.cluster.entries(ack), name.as_bytes());
-    let put = |only_if| {
-        let options = EntryOptions {
-            class: params.class.unwrap_or_default().into(),
-            ttl_ms: params.ttl_ms,
-            only_if,
+    } else {
+        let put = |entries: EntryRouter, only_if| {
+            let (value, options) = (
+                body.bytes.clone(),
+                EntryOptions {
+                    class,
+                    ttl_ms,
+                    only_if,
+                },
+            );
+            let domain = &domain;
+            async move { entries.put(domain, key, value, options, deadline).await }
         };
-        entries.put(&domain, key, body.bytes.clone(), options, deadline)
+        store
+            .write_one((&domain, key), condition(&headers)?, put)
+            .await?
     };
-    let store = Store::new(&state, &entries, &caller.service, deadline);
-    let version = store
-        .write_one((&domain, key), condition(&headers)?, put)
-        .await?;
     let body = serde_json::to_vec(&EntryPutResponse { version }).unwrap_or_default();
     let mut response = response_with(body);
     let json = HeaderValue::from_static("application/json");
     response.headers_mut().insert(header::CONTENT_TYPE, json);
-    if let Some(tag) = tag(version) {
+    if let Some(tag) = tag(version).filter(|_| !params.parts) {
         response.headers_mut().insert(header::ETAG, tag);
     }
     Ok(response)
@@ -278,9 +297,12 @@ async fn delete_entry(
         Store::new(&state, &entries, &caller.service, deadline),
         name.as_bytes(),
     );
-    let delete = |only_if| entries.delete(&domain, key, only_if, deadline);
+    let domain = &domain;
+    let delete = |entries: EntryRouter, only_if| async move {
+        entries.delete(domain, key, only_if, deadline).await
+    };
     Ok(axum::Json(EntryDeleteResponse {
-        deleted: store.write_one((&domain, key), only_if, delete).await?,
+        deleted: store.write_one((domain, key), only_if, delete).await?,
     }))
 }
 

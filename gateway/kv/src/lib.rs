@@ -91,6 +91,14 @@ impl KvState {
             _ => EntryAck::All,
         }
     }
+
+    /// Returns the acknowledgement level for writes that a power cut must not reorder: the disks, wherever there are any.
+    fn durable_ack(&self, service: &str) -> EntryAck {
+        match self.default_ack(service) {
+            EntryAck::All => self.cluster.strongest_entry_ack(),
+            ack => ack,
+        }
+    }
 }
 
 fn routes() -> OpenApiRouter<KvState> {

@@ -3,6 +3,7 @@
 //! Both rest on guarded values, which only a write that names their version can change. `docs/clustering.md` describes the
 //! protocol.
 
+mod backup;
 mod commit;
 mod format;
 mod plain;
@@ -104,7 +105,12 @@ impl<'a> Store<'a> {
     }
 
     fn is_durable(&self) -> bool {
-        self.state.default_ack(self.service) == EntryAck::Disk
+        self.state.durable_ack(self.service) == EntryAck::Disk
+    }
+
+    /// Returns the router for the steps of a transaction. Each node has its own log, so a step must be on disk before the next.
+    fn durable_entries(&self) -> EntryRouter {
+        self.entries.with_ack(self.state.durable_ack(self.service))
     }
 
     /// Returns the call that writes this content to an entry, or deletes the entry.

@@ -10,6 +10,7 @@ use tokio::io::AsyncSeekExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use ultrakv_cluster::ClusterHandle;
 use ultrakv_config::Settings;
+use ultrakv_gateway_kv::KvState;
 use utoipa::ToSchema;
 
 use super::store::{copy, file_chunks};
@@ -43,6 +44,7 @@ impl Progress {
 #[derive(Clone)]
 pub(crate) struct Backups {
     pub(super) cluster: ClusterHandle,
+    kv: KvState,
     pub(super) settings: Arc<Settings>,
     /// Why the last scheduled backup failed, while this node runs the schedule.
     pub(crate) schedule_error: watch::Sender<Option<BackupError>>,
@@ -80,9 +82,10 @@ impl Running {
 }
 
 impl Backups {
-    pub(crate) fn new(cluster: ClusterHandle, settings: Arc<Settings>) -> Self {
+    pub(crate) fn new(cluster: ClusterHandle, kv: KvState, settings: Arc<Settings>) -> Self {
         Self {
             cluster,
+            kv,
             settings,
             schedule_error: watch::Sender::new(None),
             permit: Arc::new(Semaphore::new(1)),
@@ -114,7 +117,8 @@ impl Backups {
     /// The archive of the cluster, or of one service.
     pub(crate) async fn export(&self, service: Option<&str>) -> Result<Chunks, BackupError> {
         let running = self.begin()?;
-        let (bytes, chunks) = self.cluster.export(service).await?;
+        let kv = Arc::new(self.kv.clone());
+        let (bytes, chunks) = self.cluster.export_with(service, Some(kv)).await?;
         Ok(running.meter("exporting", bytes, chunks))
     }
 

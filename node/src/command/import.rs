@@ -8,7 +8,7 @@ use redis::{Connection, FromRedisValue, RedisError};
 use reqwest::StatusCode;
 use serde::Serialize;
 use ultrakv_actors::{Clock, Deadline};
-use ultrakv_cluster::entry::RECORD_BYTES_MAX;
+use ultrakv_cluster::entry::{GUARD_MARK, RECORD_BYTES_MAX};
 use ultrakv_gateway::{database_salt, redis_entry};
 
 use crate::args::ImportArguments;
@@ -24,6 +24,13 @@ const RETRIES_MAX: u32 = 120;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The longest name that the HTTP API takes.
 const KEY_BYTES_MAX: usize = 512;
+
+/// The limits of the Redis listener on a string and on an encoded collection.
+const STRING_BYTES_MAX: usize = 64 << 20;
+const COLLECTION_BYTES_MAX: usize = 4 << 20;
+
+/// A key, its type, and its length in bytes or elements.
+type Listed<'k> = (&'k Vec<u8>, &'static Kind, usize);
 
 /// A Redis value type, and the commands that measure and read it. The key is inserted after the command name.
 struct Kind {
@@ -134,14 +141,11 @@ impl Import<'_> {
             let page = scan.arg("COUNT").arg(1_000).query(&mut self.source);
             let (next, keys): (u64, Vec<Vec<u8>>) = page.map_err(source_failed)?;
             for keys in keys.chunks(BATCH_KEYS) {
-                let entries = self.read(keys)?;
-                let writes = entries.iter().map(|entry| self.write(entry));
-                for status in try_join_all(writes).await? {
-                    match status {
-                        None => self.report.gone += 1,
-                        Some(StatusCode::PRECONDITION_FAILED) => self.report.existing += 1,
-                        Some(_) => self.report.copied += 1,
-                    }
+                // A large value is copied alone, which bounds the memory on both sides.
+                let are_small =
+                    |one: &Listed<'_>, other: &Listed<'_>| one.2.max(other.2) <= RECORD_BYTES_MAX;
+                for listed in self.list(keys)?.chunk_by(are_small) {
+                    self.copy(listed).await?;
                 }
                 seen += u64::try_from(keys.len()).unwrap_or(0);
                 self.gauge.show(seen.min(total), total);
@@ -151,6 +155,18 @@ impl Import<'_> {
                 return Ok(());
             }
         }
+    }
+
+    async fn copy(&mut self, listed: &[Listed<'_>]) -> Result<(), Failure> {
+        let entries = self.read(listed)?;
+        for status in try_join_all(entries.iter().map(|entry| self.write(entry))).await? {
+            match status {
+                None => self.report.gone += 1,
+                Some(StatusCode::PRECONDITION_FAILED) => self.report.existing += 1,
+                Some(_) => self.report.copied += 1,
+            }
+        }
+        Ok(())
     }
 
     /// Runs one command per key in a pipeline, and returns the replies.
@@ -172,8 +188,8 @@ impl Import<'_> {
         pipeline.query(&mut self.source).map_err(source_failed)
     }
 
-    /// Reads the keys that can become entries. The others are counted and listed.
-    fn read(&mut self, keys: &[Vec<u8>]) -> Result<Vec<Entry>, Failure> {
+    /// Returns the keys that can become entries. The others are counted and reported.
+    fn list<'k>(&mut self, keys: &'k [Vec<u8>]) -> Result<Vec<Listed<'k>>, Failure> {
         let (kinds, mut known) = (
             self.each::<String>(keys.iter().map(|key| ("TYPE", key)))?,
             Vec::new(),
@@ -190,13 +206,21 @@ impl Import<'_> {
             }
         }
         let lengths = self.each::<usize>(known.iter().map(|(key, kind)| (kind.length, *key)))?;
-        let mut lengths = lengths.into_iter();
-        known.retain(|(key, _)| self.fits(key, lengths.next().unwrap_or(0)));
+        let listed = known
+            .into_iter()
+            .zip(lengths)
+            .map(|((key, kind), length)| (key, kind, length));
+        Ok(listed
+            .filter(|&(key, kind, length)| self.fits(key, kind, length))
+            .collect())
+    }
+
+    fn read(&mut self, listed: &[Listed<'_>]) -> Result<Vec<Entry>, Failure> {
         let values =
-            self.each::<redis::Value>(known.iter().map(|(key, kind)| (kind.read, *key)))?;
-        let ttls = self.each::<i64>(known.iter().map(|(key, _)| ("PTTL", *key)))?;
+            self.each::<redis::Value>(listed.iter().map(|(key, kind, _)| (kind.read, *key)))?;
+        let ttls = self.each::<i64>(listed.iter().map(|(key, ..)| ("PTTL", *key)))?;
         let mut entries = Vec::new();
-        for (((key, kind), value), ttl_ms) in known.into_iter().zip(values).zip(ttls) {
+        for ((&(key, kind, _), value), ttl_ms) in listed.iter().zip(values).zip(ttls) {
             let elements = flatten(value);
             // PTTL answers -2 for a missing key, and -1 for one without a TTL.
             let exists = ttl_ms != -2 && !elements.is_empty();
@@ -204,7 +228,7 @@ impl Import<'_> {
                 self.report.gone += 1;
                 continue;
             };
-            if self.fits(key, value.len()) {
+            if self.fits(key, kind, value.len()) {
                 let ttl = u64::try_from(ttl_ms).ok().map(Duration::from_millis);
                 let (key, expires) = (key.clone(), ttl.map(|ttl| self.clock.deadline(ttl)));
                 entries.push(Entry {
@@ -217,13 +241,16 @@ impl Import<'_> {
         Ok(entries)
     }
 
-    /// Whether the key and value fit in an entry. If not, the key is reported as skipped.
-    fn fits(&mut self, key: &[u8], value_bytes: usize) -> bool {
-        let fits = key.len().saturating_add(value_bytes) <= RECORD_BYTES_MAX;
-        if !fits {
-            self.skip(key, "it is larger than 1 MiB");
+    /// Whether a value is within the limit for its type. If not, the key is reported as skipped.
+    fn fits(&mut self, key: &[u8], kind: &Kind, value_bytes: usize) -> bool {
+        let bytes_max = match kind.name {
+            "string" => STRING_BYTES_MAX,
+            _ => COLLECTION_BYTES_MAX,
+        };
+        if value_bytes > bytes_max {
+            self.skip(key, &format!("it is larger than {} MiB", bytes_max >> 20));
         }
-        fits
+        value_bytes <= bytes_max
     }
 
     fn skip(&mut self, key: &[u8], reason: &str) {
@@ -240,12 +267,15 @@ impl Import<'_> {
         headers.extend(salt.as_deref().map(|salt| ("x-ultrakv-salt", salt)));
         headers.extend((!replace).then_some(("if-none-match", "*")));
         let (name, mut retries) = (percent_encode(&entry.key, NON_ALPHANUMERIC), 0);
+        let has_parts = entry.key.len() + entry.value.len() > RECORD_BYTES_MAX
+            || entry.value.starts_with(GUARD_MARK);
+        let parts = if has_parts { "parts=true&" } else { "" };
         loop {
             let ttl_ms = entry.expires.map(|at| self.clock.remaining(at).as_millis());
             let path = match ttl_ms {
-                None => format!("/v1/kv/entries/{name}"),
+                None => format!("/v1/kv/entries/{name}?{parts}"),
                 Some(0) => return Ok(None),
-                Some(ms) => format!("/v1/kv/entries/{name}?ttl_ms={ms}"),
+                Some(ms) => format!("/v1/kv/entries/{name}?{parts}ttl_ms={ms}"),
             };
             let put = self.target.put_bytes(&path, &headers, entry.value.clone());
             let response = put.await?;

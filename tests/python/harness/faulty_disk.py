@@ -36,6 +36,15 @@ class FaultyDisk:
         fcntl.ioctl(folder, EXT4_IOC_SHUTDOWN, struct.pack("I", EXT4_GOING_FLAGS_NOLOGFLUSH))
         os.close(folder)
 
+    @contextlib.contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Writes block until the `with` block ends."""
+        common.output("fsfreeze", "--freeze", self.root)
+        try:
+            yield
+        finally:
+            common.output("fsfreeze", "--unfreeze", self.root)
+
     def segment_files(self) -> list[pathlib.Path]:
         return sorted(self.cache.glob("0*"))
 

@@ -180,6 +180,10 @@ impl Store for Logged<'_> {
         self.store.has_room(key, value_bytes, ahead_bytes)
     }
 
+    fn has_reserve(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
+        self.store.has_reserve(key, value_bytes, ahead_bytes)
+    }
+
     fn room_bytes(&self) -> u64 {
         self.store.room_bytes()
     }

@@ -39,6 +39,11 @@ pub trait Store {
     /// before it numbers a write, so that a full quota refuses the write instead of failing a replica.
     fn has_room(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool;
 
+    /// As [`Store::has_room`], but regardless of the domain's share and quota.
+    fn has_reserve(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
+        self.has_room(key, value_bytes, ahead_bytes)
+    }
+
     /// Bytes of kept entries that this shard can still accept from other owners: the free bytes, minus those reserved for its other
     /// slots, minus a margin for writes already in flight.
     fn room_bytes(&self) -> u64;

@@ -6,6 +6,10 @@ use super::types::RECORD_BYTES_MAX;
 /// The prefix of a guarded value.
 pub const GUARD_MARK: &[u8; 16] = b"\xffultrakv:guard\x9c\x01";
 
+/// The prefix of a guarded value that may exceed its domain's share and quota. It is for the short-lived entries of a transaction
+/// that adds no data, which must work in a full store.
+pub const RESERVE_MARK: &[u8; 17] = b"\xffultrakv:guard\x9c\x01R";
+
 /// The cluster version from which every owner keeps the rule.
 pub const GUARDS_SINCE: u16 = 5;
 

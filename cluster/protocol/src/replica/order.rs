@@ -4,7 +4,7 @@
 use ultrakv_cache::{EntryClass, Now};
 
 use super::environment::World;
-use super::guard::{bytes_max, is_guarded};
+use super::guard::{RESERVE_MARK, bytes_max, is_guarded};
 use super::machine::{Replica, Role};
 use super::message::Effect;
 use super::owner::{PARKED_MAX, Parked, Serving};
@@ -174,8 +174,14 @@ impl Replica {
         let kept = state.filter(|stored| stored.class == EntryClass::Kept);
         let held_bytes = kept.map_or(0, |stored| entry_bytes(key, stored.value.len()));
         let more_bytes = entry_bytes(key, value_bytes).saturating_sub(held_bytes);
-        let has_capacity = self.all_have_capacity(more_bytes, world, effects)
-            && world.store.has_room(key, value_bytes, self.list.bytes());
+        // The release of a lock frees memory, and must not be refused because the lock exceeds the quota.
+        let is_release = more_bytes == 0 && kept.is_some_and(|stored| is_guarded(&stored.value));
+        let may_use_reserve = is_release || value.starts_with(RESERVE_MARK);
+        let ahead_bytes = self.list.bytes();
+        let has_capacity = (may_use_reserve
+            && world.store.has_reserve(key, value_bytes, ahead_bytes))
+            || (self.all_have_capacity(more_bytes, world, effects)
+                && world.store.has_room(key, value_bytes, ahead_bytes));
         has_capacity.then_some(()).ok_or(Refusal::Full)
     }
 

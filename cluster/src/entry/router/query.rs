@@ -56,6 +56,8 @@ pub enum EntrySlots {
     All,
     /// Those that this node owns.
     Own,
+    /// The followers' copies of all slots, for a scan. They can hold `cached` entries that their owners have evicted.
+    Copies,
 }
 
 /// Neighbouring slots with one owner.
@@ -153,6 +155,25 @@ impl EntryRouter {
         Some(state.ownership.owner()?.node)
     }
 
+    /// The other nodes that hold a slot, or may be joining it.
+    fn followers(&self, slot: u16, owner: NodeId) -> BTreeSet<NodeId> {
+        let states = &self.inner.shared.slot_states;
+        let (Some(state), members) = (states.get(slot), states.live_members()) else {
+            return BTreeSet::new();
+        };
+        let targets = state
+            .wish
+            .plan
+            .iter()
+            .copied()
+            .filter(|node| members.alive.contains(node));
+        let in_sync = state.ownership.in_sync.iter().map(|it| it.node);
+        in_sync
+            .chain(targets)
+            .filter(|node| *node != owner)
+            .collect()
+    }
+
     /// As [`ClusterHandle::entry_scan`], for these slots.
     ///
     /// # Errors
@@ -172,6 +193,7 @@ impl EntryRouter {
             slots: Vec::new(),
             from: cursor,
             count: count.max(SCAN_COUNT_MIN),
+            has_copies: slots == EntrySlots::Copies,
         };
         loop {
             let names = self.scan_owners(&scan, slots, deadline).await;
@@ -198,7 +220,11 @@ impl EntryRouter {
                 end = slot;
                 break;
             };
-            if which == EntrySlots::All || owner == self.inner.me {
+            if which == EntrySlots::Copies {
+                for node in self.followers(slot, owner) {
+                    parts.entry(node).or_default().push(slot);
+                }
+            } else if which == EntrySlots::All || owner == self.inner.me {
                 parts.entry(owner).or_default().push(slot);
             }
         }

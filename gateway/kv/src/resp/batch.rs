@@ -214,6 +214,17 @@ impl Batch {
     }
 }
 
+/// Whether a write of several keys runs as a transaction. That reads the old values, so a deletion qualifies only if they fit one
+/// buffer whatever their sizes. Until all nodes are upgraded, none does.
+pub(super) fn is_transaction(scope: &Scope<'_>, command: &Command) -> bool {
+    let is_atomic = match command.name {
+        "mset" => command.arguments().len() > 2,
+        "del" | "unlink" => command.arguments().len() <= CALLS_MAX,
+        _ => false,
+    };
+    is_atomic && scope.service.entries.has_guards()
+}
+
 /// Runs `MGET`, `EXISTS`, `DEL` or `UNLINK` with one call per key.
 pub(super) async fn for_keys(
     scope: &Scope<'_>,

@@ -78,11 +78,18 @@ pub(super) async fn matching(
 
 /// Deletes the keys of all nodes, whichever listener received the command.
 pub(super) async fn flush(scope: &Scope<'_>) -> Outcome {
-    let slots = EntrySlots::All;
-    let mut pages = Pages(Scope { slots, ..*scope }, Some(0));
-    while let Some(names) = pages.next().await? {
-        let mut budget = Budget::new(&scope.shared.buffer_bytes);
-        batch::for_keys(scope, "del", &names, &mut budget).await?;
+    // A follower may hold a key that the owner has evicted, and would serve it after a failover. Older nodes list no copies.
+    let copies = scope
+        .service
+        .entries
+        .has_guards()
+        .then_some(EntrySlots::Copies);
+    for slots in std::iter::once(EntrySlots::All).chain(copies) {
+        let mut pages = Pages(Scope { slots, ..*scope }, Some(0));
+        while let Some(names) = pages.next().await? {
+            let mut budget = Budget::new(&scope.shared.buffer_bytes);
+            batch::for_keys(scope, "del", &names, &mut budget).await?;
+        }
     }
     Ok(Reply::OK)
 }

@@ -242,7 +242,7 @@ impl<'a> Session<'a> {
 
     /// Runs a command and returns its reply, or `None` if the command was added to the batch.
     async fn dispatch(&mut self, args: Vec<Bytes>) -> Outcome<Option<Reply>> {
-        let command = Command::parse(args)?;
+        let command = Command::parse_counted(args, self.login.as_ref().map(|it| it.0))?;
         if self.account.is_none() && !matches!(command.name, "auth" | "hello" | "quit") {
             return Err(not_authenticated());
         }
@@ -296,6 +296,9 @@ impl<'a> Session<'a> {
         let (name, arguments) = (command.name, command.arguments());
         let budget = &mut self.reply_budget;
         match name {
+            _ if batch::is_transaction(scope, command) => {
+                transaction::run_one(scope, command, budget).await
+            }
             "mget" | "exists" | "del" | "unlink" => {
                 batch::for_keys(scope, name, arguments, budget).await
             }

@@ -244,7 +244,7 @@ impl Snapshot {
             let change = match key.value {
                 None if old.is_some() => Change::Delete,
                 // A replica may still hold a key that the owner has evicted.
-                None if key.is_written && policy != Policy::NoEviction => Change::Delete,
+                None if key.is_written => Change::Delete,
                 Some(value) if key.is_written || key.is_edited => {
                     let (bytes, expires) = (value.data.encode(), value.expires);
                     if !matches!(value.data, Data::String(_)) {

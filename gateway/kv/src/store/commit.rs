@@ -8,7 +8,7 @@ use ultrakv_cache::entry_slot;
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 use ultrakv_cluster::{
     COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, EntryCall, EntryChange, EntryError, EntryOptions,
-    EntryRefusal, EntryReply, EntryStep, OnlyIf,
+    EntryReply, EntryStep, OnlyIf,
 };
 use ultrakv_gateway_core::problem::Problem;
 
@@ -45,33 +45,6 @@ struct Plan {
     is_in_doubt: bool,
 }
 
-/// A commit that only deletes one large value.
-struct Deletion {
-    name: Name,
-    version: u64,
-    parts: Parts,
-}
-
-impl Deletion {
-    fn of(steps: &[Step]) -> Option<Self> {
-        let [
-            step @ Step {
-                change: Change::Delete,
-                ..
-            },
-        ] = steps
-        else {
-            return None;
-        };
-        let (name, version, parts) = (step.name.clone(), step.version()?, step.old_parts()?);
-        Some(Self {
-            name,
-            version,
-            parts,
-        })
-    }
-}
-
 pub(crate) fn too_large() -> Problem {
     let detail = "a transaction is limited to 64 MiB, and to 1 MiB for the names of the keys that it changes or finds absent";
     Problem::new(
@@ -89,6 +62,14 @@ impl Step {
 
     fn old_parts(&self) -> Option<Parts> {
         self.old.as_ref().and_then(|old| Parts::of(&old.1.bytes))
+    }
+
+    fn adds_data(&self) -> bool {
+        let Change::Put(new) = &self.change else {
+            return false;
+        };
+        let is_larger = |old: &Content| new.bytes.len() > old.bytes.len() || new.class != old.class;
+        self.old.as_ref().is_none_or(|old| is_larger(&old.1))
     }
 
     /// Returns the step's size in a single-slot commit, or `None` if it involves parts.
@@ -126,17 +107,12 @@ impl Store<'_> {
             match first.filter(|_| is_small && steps.iter().all(|it| Some(slot(it)) == first)) {
                 Some((space, _)) => self.commit_in_slot(space, steps).await,
                 None => {
-                    let deletion = Deletion::of(&steps);
                     let plan = self.plan(steps);
                     if plan.record.encode().len() + size_of::<Id>() > RECORD_BYTES_MAX {
                         return Err(too_large());
                     }
-                    match (Box::pin(self.commit_with_locks(plan)).await, deletion) {
-                        (Err(EntryError::Refused(EntryRefusal::Full)), Some(deletion)) => {
-                            Box::pin(self.delete(deletion)).await
-                        }
-                        (result, _) => result,
-                    }
+                    let entries = &self.durable_entries();
+                    Box::pin(Store { entries, ..*self }.commit_with_locks(plan)).await
                 }
             };
         match result {
@@ -144,15 +120,6 @@ impl Store<'_> {
             Err(EntryError::Conflict { .. }) => Ok(false),
             Err(error) => Err(error.into()),
         }
-    }
-
-    /// Deletes a large value without a transaction record. That needs no space, but leaks the parts if the node stops halfway.
-    async fn delete(&self, deletion: Deletion) -> Result<(), EntryError> {
-        let ((space, key), only_if) = (deletion.name, OnlyIf::Version(deletion.version));
-        self.entries
-            .delete(&self.domain(space)?, &key, only_if, self.deadline)
-            .await?;
-        self.discard(deletion.parts).await
     }
 
     async fn commit_in_slot(&self, space: u8, steps: Vec<Step>) -> Result<(), EntryError> {
@@ -180,6 +147,7 @@ impl Store<'_> {
             record: Record {
                 state: State::Pending,
                 began: self.now_ms(),
+                uses_reserve: !steps.iter().any(Step::adds_data),
                 keys: Vec::new(),
             },
             parts: Vec::new(),
@@ -248,14 +216,13 @@ impl Store<'_> {
         let begun = self
             .entries
             .put(&domain, &id, pending, options, self.deadline);
-        let (version, mut held) = (begun.await.map_err(before_commit)?, Vec::new());
+        let (mut version, mut held) = (begun.await.map_err(before_commit)?, Vec::new());
         let mut result = self.prepare(&mut plan, &mut held).await;
         result = result.map_err(before_commit);
         if result.is_ok() {
             let record = plan.record.clone();
             result = match self.decide(&id, version, record, State::Committed).await {
-                Ok(true) => Ok(()),
-                Ok(false) => Err(CONFLICT),
+                Ok(decided) => decided.map(|it| version = it).ok_or(CONFLICT),
                 // Only the record has the outcome, so the locks are left for readers to resolve.
                 Err(error @ EntryError::OutcomeUnknown(_)) => return Err(error),
                 Err(error) => Err(error),
@@ -267,7 +234,10 @@ impl Store<'_> {
                 .decide(&id, version, plan.record.clone(), State::Aborted)
                 .await;
         }
-        if let Err(error) = self.finish(&id, &plan.record, held, plan.is_in_doubt).await {
+        if let Err(error) = self
+            .finish((&id, version), &plan.record, held, plan.is_in_doubt)
+            .await
+        {
             tracing::debug!(%error, "a transaction's locks are left to their readers");
         }
         result
@@ -282,8 +252,9 @@ impl Store<'_> {
         for result in results {
             result?;
         }
+        let uses_reserve = plan.record.uses_reserve;
         let call = |(name, version, lock): &(Name, Option<u64>, Lock)| {
-            let (value, mut options) = (lock.encode(), EntryOptions::kept(None));
+            let (value, mut options) = (lock.encode(uses_reserve), EntryOptions::kept(None));
             options.only_if = version.map_or(OnlyIf::Absent, OnlyIf::Version);
             (name.clone(), EntryCall::Put { value, options })
         };

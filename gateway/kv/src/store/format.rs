@@ -8,10 +8,12 @@
 //! reference   id 16 · index u32 · length u32          optional: 0, or 1 and the reference
 //! content     0 if absent, else 1 (kept) or 2 (cached) · expires i64, 0 for never · length u32 · bytes
 //! ```
+//!
+//! The locks and the record of a transaction that adds no data have the reserve mark in front, so a full store accepts them.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use ultrakv_cache::EntryClass;
-use ultrakv_cluster::entry::GUARD_MARK;
+use ultrakv_cluster::entry::{GUARD_MARK, RESERVE_MARK};
 
 use super::{Content, Name, PARTS, VALUE_BYTES_MAX};
 
@@ -57,6 +59,8 @@ pub(super) struct Record {
     pub(super) state: State,
     /// The start time in milliseconds since 1970.
     pub(super) began: i64,
+    /// Whether it and its locks may exceed the service's quota.
+    pub(super) uses_reserve: bool,
     /// Each locked key, with the parts of its old and of its new value.
     pub(super) keys: Vec<(Name, [Option<Parts>; 2])>,
 }
@@ -100,7 +104,7 @@ impl Parts {
 
 impl Lock {
     pub(super) fn of(value: &Bytes) -> Option<Self> {
-        let input = &mut body(value, b'L')?;
+        let input = &mut body(&unmarked(value), b'L')?;
         let id = input.try_get_u128().ok()?.to_be_bytes();
         let mut content = || {
             let class = match input.try_get_u8().ok()? {
@@ -121,8 +125,8 @@ impl Lock {
         Some(Self { id, old, new })
     }
 
-    pub(super) fn encode(&self) -> Bytes {
-        let mut out = [GUARD_MARK.as_slice(), b"L", &self.id].concat();
+    pub(super) fn encode(&self, uses_reserve: bool) -> Bytes {
+        let mut out = [reserve_mark(uses_reserve), GUARD_MARK, b"L", &self.id].concat();
         for content in [&self.old, &self.new] {
             let Some(content) = content else {
                 out.put_u8(0);
@@ -138,7 +142,8 @@ impl Lock {
 }
 
 impl Record {
-    pub(super) fn decode(mut input: Bytes) -> Option<Self> {
+    pub(super) fn decode(value: &Bytes) -> Option<Self> {
+        let (uses_reserve, mut input) = (value.starts_with(RESERVE_MARK), unmarked(value));
         let state = match *take(&mut input, 2)? {
             [RECORD_FORMAT, 0] => State::Pending,
             [RECORD_FORMAT, 1] => State::Committed,
@@ -155,7 +160,12 @@ impl Record {
             };
             keys.push(((space, key), [parts()?, parts()?]));
         }
-        Some(Self { state, began, keys })
+        Some(Self {
+            state,
+            began,
+            uses_reserve,
+            keys,
+        })
     }
 
     pub(super) fn encode(&self) -> Bytes {
@@ -164,7 +174,7 @@ impl Record {
             State::Committed => 1,
             State::Aborted => 2,
         };
-        let mut out = vec![RECORD_FORMAT, state];
+        let mut out = [reserve_mark(self.uses_reserve), &[RECORD_FORMAT, state]].concat();
         out.put_i64(self.began);
         for ((space, key), both) in &self.keys {
             out.put_u8(*space);
@@ -177,6 +187,14 @@ impl Record {
         }
         out.into()
     }
+}
+
+const fn reserve_mark(uses_reserve: bool) -> &'static [u8] {
+    if uses_reserve { RESERVE_MARK } else { &[] }
+}
+
+fn unmarked(value: &Bytes) -> Bytes {
+    value.slice_ref(value.strip_prefix(RESERVE_MARK).unwrap_or(value))
 }
 
 fn body(value: &Bytes, kind: u8) -> Option<Bytes> {
@@ -226,16 +244,24 @@ mod tests {
         let record = Record {
             state: State::Committed,
             began: 9,
+            uses_reserve: false,
             keys: vec![((2, Bytes::from("key")), [None, Some(parts)])],
         };
-        let mut samples = vec![parts.encode(), lock.encode(), record.encode()];
+        let mut samples = vec![parts.encode(), lock.encode(false), record.encode()];
         samples.extend(parts.names().map(|name| name.1));
+        let marked = Record {
+            uses_reserve: true,
+            ..record.clone()
+        };
+        samples.extend([lock.encode(true), marked.encode()]);
         let lines = samples.iter().map(|it| it.escape_ascii().to_string());
         assert_eq!(Vec::from_iter(lines), Vec::from_iter(GOLDEN.lines()));
         assert_eq!(Parts::of(&samples[0]), Some(parts));
-        assert_eq!(Lock::of(&samples[1]), Some(lock));
-        assert_eq!(Record::decode(samples[2].clone()), Some(record));
-        assert!(samples[1].len() <= GUARD_BYTES_MAX);
+        assert_eq!(Lock::of(&samples[1]).as_ref(), Some(&lock));
+        assert_eq!(Record::decode(&samples[2]), Some(record));
+        assert_eq!(Lock::of(&samples[5]), Some(lock));
+        assert_eq!(Record::decode(&samples[6]), Some(marked));
+        assert!(is_guarded(&samples[5]) && samples[5].len() <= GUARD_BYTES_MAX);
         for length in 0..samples[1].len() {
             assert_eq!(Lock::of(&samples[1].slice(..length)), None);
         }

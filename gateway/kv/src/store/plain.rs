@@ -2,10 +2,10 @@
 
 use ultrakv_actors::Domain;
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
-use ultrakv_cluster::{EntryError, EntryFound, EntryRefusal, OnlyIf};
+use ultrakv_cluster::{EntryError, EntryFound, EntryRefusal, EntryRouter, OnlyIf};
 use ultrakv_gateway_core::problem::Problem;
 
-use super::{DATABASES, Name, Parts, Store, is_guarded};
+use super::{Change, Content, DATABASES, Name, Parts, Step, Store, VALUE_BYTES_MAX, is_guarded};
 
 impl Store<'_> {
     /// Returns the key's name if the domain is a Redis database. No other domain has guarded values.
@@ -52,16 +52,64 @@ impl Store<'_> {
         Ok(Some((found, false)))
     }
 
+    /// Writes a value of any size to a Redis database, in parts if it needs them.
+    pub(crate) async fn put_large(
+        &self,
+        (domain, key): (&Domain, &[u8]),
+        only_if: OnlyIf,
+        content: Content,
+    ) -> Result<(), Problem> {
+        let name = self
+            .name(domain, key)
+            .filter(|_| content.bytes.len() <= VALUE_BYTES_MAX);
+        let name = name.ok_or_else(|| {
+            Problem::from(EntryError::from(EntryRefusal::TooLarge))
+                .hint("only a Redis database holds values in parts, of up to 64 MiB")
+        })?;
+        while !self.is_late() {
+            let now_ms = self.now_ms();
+            let old = self.read_one(&name).await?;
+            let version = old.as_ref().map(|old| old.version);
+            let holds = match only_if {
+                OnlyIf::Always => true,
+                OnlyIf::Absent => version.is_none(),
+                OnlyIf::Present => version.is_some(),
+                OnlyIf::Version(wanted) => version == Some(wanted),
+            };
+            if !holds {
+                return Err(EntryError::Conflict { version: None }.into());
+            }
+            let old = old.map(|old| {
+                let expires = old.ttl_ms.map(|ms| now_ms.saturating_add_unsigned(ms));
+                (
+                    old.version,
+                    Content {
+                        bytes: old.value,
+                        class: old.class,
+                        expires,
+                    },
+                )
+            });
+            let (name, change) = (name.clone(), Change::Put(content.clone()));
+            if self.commit(vec![Step { name, old, change }]).await? {
+                return Ok(());
+            }
+        }
+        Err(Problem::deadline())
+    }
+
     /// Runs a conditional write, also on a key that is locked or has parts.
     pub(crate) async fn write_one<T, F: Future<Output = Result<T, EntryError>>>(
         &self,
         (domain, key): (&Domain, &[u8]),
         only_if: OnlyIf,
-        write: impl Fn(OnlyIf) -> F,
+        write: impl Fn(EntryRouter, OnlyIf) -> F,
     ) -> Result<T, Problem> {
         let (mut condition, mut replaced) = (only_if, None);
         loop {
-            let conflict = match write(condition).await {
+            // Parts may be deleted only when the write that replaces them is on disk.
+            let entries = replaced.map_or_else(|| self.entries.clone(), |_| self.durable_entries());
+            let conflict = match write(entries, condition).await {
                 Ok(done) => {
                     if let Some(parts) = replaced
                         && let Err(error) = Box::pin(self.discard(parts)).await

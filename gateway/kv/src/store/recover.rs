@@ -41,7 +41,7 @@ impl Store<'_> {
                 break State::Aborted;
             };
             if record.state != State::Pending {
-                self.await_disks(&lock.id).await?;
+                self.await_disks(&lock.id, version).await?;
                 break record.state;
             }
             let keys = u32::try_from(record.keys.len()).unwrap_or(u32::MAX);
@@ -65,13 +65,13 @@ impl Store<'_> {
 
     /// Waits until the record is on disk. A decision can be read before it is synced, and a lock's release must not reach the disks
     /// first.
-    async fn await_disks(&self, id: &Id) -> Result<(), EntryError> {
+    async fn await_disks(&self, id: &Id, version: u64) -> Result<(), EntryError> {
         if !self.is_durable() {
             return Ok(());
         }
         let (entries, domain) = (self.entries.with_ack(EntryAck::Disk), self.domain(RECORDS)?);
         match entries
-            .touch(&domain, id, None, OnlyIf::Always, self.deadline)
+            .touch(&domain, id, None, OnlyIf::Version(version), self.deadline)
             .await
         {
             Ok(_) | Err(EntryError::Conflict { .. }) => Ok(()),
@@ -87,27 +87,27 @@ impl Store<'_> {
             return Ok(None);
         };
         // An unreadable record was written by a newer node, which will finish it.
-        let record = Record::decode(found.value).ok_or(EntryError::Unavailable)?;
+        let record = Record::decode(&found.value).ok_or(EntryError::Unavailable)?;
         Ok(Some((found.version, record)))
     }
 
-    /// Changes a pending record of this version; false if another decision came first.
+    /// Changes a pending record of this version. Returns its new version, or `None` if another decision came first.
     pub(super) async fn decide(
         &self,
         id: &Id,
         version: u64,
         record: Record,
         state: State,
-    ) -> Result<bool, EntryError> {
+    ) -> Result<Option<u64>, EntryError> {
         let (domain, mut options) = (self.domain(RECORDS)?, EntryOptions::kept(None));
         options.only_if = OnlyIf::Version(version);
         let value = Record { state, ..record }.encode();
         let put = self.entries.put(&domain, id, value, options, self.deadline);
         match put.await {
-            Ok(_) => Ok(true),
-            Err(EntryError::Conflict { .. }) => Ok(false),
+            Ok(version) => Ok(Some(version)),
+            Err(EntryError::Conflict { .. }) => Ok(None),
             // The reader that aborts has not written anything of its own.
-            Err(EntryError::OutcomeUnknown(_)) if state == State::Aborted => Ok(false),
+            Err(EntryError::OutcomeUnknown(_)) if state == State::Aborted => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -135,7 +135,7 @@ impl Store<'_> {
     /// Ends a decided transaction that has these locks. If it may have others, its record stays for the sweep.
     pub(super) async fn finish(
         &self,
-        id: &Id,
+        (id, version): (&Id, u64),
         record: &Record,
         locks: Vec<HeldLock>,
         may_have_others: bool,
@@ -156,8 +156,18 @@ impl Store<'_> {
         }
         // A deletion would wait for the disks.
         let (entries, domain) = (self.entries.with_ack(EntryAck::All), self.domain(RECORDS)?);
-        let expired = entries.touch(&domain, id, Some(1), OnlyIf::Always, self.deadline);
-        expired.await.map(drop)
+        let expired = entries.touch(
+            &domain,
+            id,
+            Some(1),
+            OnlyIf::Version(version),
+            self.deadline,
+        );
+        match expired.await {
+            // A reader has aborted the transaction, or another node has ended it.
+            Ok(_) | Err(EntryError::Conflict { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Deletes the parts of a value that no key has any more.
@@ -189,7 +199,7 @@ impl Store<'_> {
     }
 
     async fn end_if_abandoned(&self, id: &Id) -> Result<(), EntryError> {
-        let Some((version, mut record)) = self.record(id).await? else {
+        let Some((mut version, mut record)) = self.record(id).await? else {
             return Ok(());
         };
         if self.now_ms().saturating_sub(record.began) < ABANDONED_MS {
@@ -197,11 +207,12 @@ impl Store<'_> {
         }
         if record.state == State::Pending {
             record.state = State::Aborted;
-            if !self
+            match self
                 .decide(id, version, record.clone(), record.state)
                 .await?
             {
-                return Ok(());
+                Some(decided) => version = decided,
+                None => return Ok(()),
             }
         }
         let names: Vec<Name> = record.keys.iter().map(|key| key.0.clone()).collect();
@@ -215,14 +226,14 @@ impl Store<'_> {
             let locks = locks.collect();
             self.release(locks, record.state).await?;
         }
-        self.finish(id, &record, Vec::new(), false).await
+        self.finish((id, version), &record, Vec::new(), false).await
     }
 }
 
 /// Ends the transactions that stopped nodes abandoned, for all services. Failures are left for the next call.
 pub(crate) async fn sweep(state: &KvState) {
     for service in state.cluster.services() {
-        let entries = state.cluster.entries(state.default_ack(&service));
+        let entries = state.cluster.entries(state.durable_ack(&service));
         let deadline = state.clock.deadline(state.settings.limits.request_timeout);
         let store = Store::new(state, &entries, &service, deadline);
         if let Err(error) = store.sweep().await {

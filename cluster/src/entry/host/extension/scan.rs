@@ -29,6 +29,9 @@ pub(in crate::entry) struct Scan {
     pub(in crate::entry) slots: Vec<u16>,
     pub(in crate::entry) from: u64,
     pub(in crate::entry) count: usize,
+    /// Whether slots are listed that this node does not own.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in crate::entry) has_copies: bool,
 }
 
 /// A page of all names before `until`, each with its position.
@@ -114,7 +117,7 @@ impl EntryShard {
         for slot in scan.slots.iter().copied() {
             let first = u64::from(slot) << SLOT_SHIFT;
             self.apply_slot_update(slot, world);
-            if first >= names.until || !self.serves(slot) {
+            if first >= names.until || !(scan.has_copies || self.serves(slot)) {
                 names.end_at(first);
                 break;
             }
