@@ -35,7 +35,6 @@ pub(crate) use self::log::EntryLog;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 pub use extension::count::EntryCounts;
-pub(super) use extension::direct::Direct;
 pub(crate) use extension::export::{SlotCursor, SlotPage};
 pub(super) use extension::scan::{Names, SLOT_SHIFT, Scan};
 use extension::{EntryShard, ExtensionMsg};
@@ -50,11 +49,10 @@ use ultrakv_actors::{
 use ultrakv_cache::{EntryBox, SLOT_COUNT};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::metadata::View;
-use ultrakv_cluster_protocol::replica::{Proposal, Request, SlotResponse, Timing, Urgency};
+use ultrakv_cluster_protocol::replica::{Proposal, Timing, Urgency};
 use ultrakv_cluster_transport::peer::{Callers, PeerMessage};
 use ultrakv_wire::{Incarnation, NodeId};
 
-use super::EntryAck;
 use crate::throttle::Throttle;
 
 /// The largest frame of replication messages that is handled on the transport's thread.
@@ -168,7 +166,7 @@ impl EntryHost {
         let incarnations = watch::Sender::new(vec![None; ports.len()]);
         Self {
             shared: Arc::new(Shared {
-                slot_states: SlotStates::new(ports.len()),
+                slot_states: SlotStates::new(plan.me, ports.len()),
                 view: ArcSwap::default(),
                 resp_address: Mutex::new(None),
                 log: OnceLock::new(),
@@ -363,26 +361,6 @@ impl Shared {
                 *current = Some(boot_id);
             }
         });
-    }
-
-    /// Submits a request to this node's replica of a slot, and waits for the response until the deadline.
-    pub(super) async fn submit(
-        &self,
-        slot: u16,
-        (request, ack): (Request, EntryAck),
-        deadline: Deadline,
-    ) -> Result<SlotResponse, SubmitError> {
-        let sent = self
-            .submit_window(vec![(slot, request, ())], ack, deadline)
-            .pop();
-        let response = sent.map_or(Err(RequestError::Stopped), |((), sent)| sent);
-        let response = response.map_err(SubmitError::Unsent)?;
-        let left = self.links.clock.remaining(deadline);
-        match tokio::time::timeout(left, response).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(_)) => Err(SubmitError::InDoubt(RequestError::Stopped)),
-            Err(_) => Err(SubmitError::InDoubt(RequestError::Deadline)),
-        }
     }
 }
 

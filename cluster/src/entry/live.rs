@@ -122,6 +122,8 @@ impl Fixture {
             ),
         };
         fixture.until_settled().await;
+        // Until an owner learns of its followers, it does not consider their capacity.
+        fixture.until_propagated(names).await;
         fixture
     }
 

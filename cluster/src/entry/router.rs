@@ -270,17 +270,7 @@ impl EntryRouter {
         })?;
         let is_read = request.0.op == Op::Get;
         let deadline = self.inner.clock.deadline(Duration::from_millis(wait_ms));
-        let (shared, (Request { epoch, key, op, .. }, ack)) = (&self.inner.shared, &request);
-        // A sender with an older epoch is redirected by the replica.
-        let immediate = match shared.slot_states.is_newer(slot, *epoch) {
-            false => shared.serve_one_now(slot, (key, op), *ack, deadline).await,
-            true => None,
-        };
-        let result = match immediate {
-            Some(response) => Ok(response),
-            None => shared.submit(slot, request, deadline).await,
-        };
-        let response = match result {
+        let response = match self.inner.shared.submit_one(slot, request, deadline).await {
             Ok(response) => response,
             Err(SubmitError::Unsent(RequestError::Busy)) => {
                 let message = RequestError::Busy.to_string();
@@ -327,14 +317,8 @@ impl EntryRouter {
     }
 
     async fn execute(&self, key: Key, op: Op, deadline: Deadline) -> Result<Outcome, EntryError> {
-        let (shared, slot) = (&self.inner.shared, entry_slot(&key.name));
-        let response = shared
-            .serve_one_now(slot, (&key, &op), self.ack, deadline)
-            .await;
-        match response.map(classify) {
-            Some(Disposition::Final(outcome)) => outcome,
-            _ => Box::pin(self.send_to_owner(key, op, deadline)).await,
-        }
+        // Boxed, so that the state of the retries does not enlarge every caller's future.
+        Box::pin(self.send_to_owner(key, op, deadline)).await
     }
 
     /// Sends a request to the slot's owner, and retries until it gets a final response or time runs out.
@@ -398,7 +382,7 @@ impl EntryRouter {
 impl Inner {
     /// Whether a write would wait for an entry log that is missing or failing.
     fn lacks_disk(&self, slot: u16, key: &Key, op: &Op, ack: EntryAck) -> bool {
-        let is_required = ack == EntryAck::Disk;
+        let is_required = ack == EntryAck::Disk && *op != Op::Get;
         if !is_required && !op.deletes(key) {
             return false;
         }
@@ -439,7 +423,7 @@ impl Inner {
         request: (Request, EntryAck),
         deadline: Deadline,
     ) -> Attempt {
-        match self.shared.submit(slot, request, deadline).await {
+        match self.shared.submit_one(slot, request, deadline).await {
             Ok(response) => Attempt::Responded(response),
             Err(SubmitError::Unsent(RequestError::Stopped)) => Attempt::Retry(Cause::Unserved),
             Err(SubmitError::Unsent(error)) => Attempt::Failed(error.into()),

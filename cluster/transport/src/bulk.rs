@@ -1,6 +1,7 @@
 //! The bulk transport for block bytes: requests with large payloads over TCP, with TLS unless that is explicitly disabled.
 //!
-//! It keeps a small connection pool per peer, and enforces limits and deadlines.
+//! It keeps a small connection pool per peer, and enforces limits and deadlines. The same listener accepts the entry links of
+//! the module `link`.
 //!
 //! # Why TCP
 //! Over loopback, QUIC moves a tenth of the bytes that TCP moves for the same CPU time, and between machines only TCP benefits

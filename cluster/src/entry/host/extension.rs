@@ -4,7 +4,6 @@
 //! responses and outgoing messages are sent at the end of the step.
 
 pub(super) mod count;
-pub(super) mod direct;
 mod disk;
 pub(super) mod export;
 mod moves;
@@ -26,8 +25,8 @@ use ultrakv_actors::{
 use ultrakv_cache::{EntryBox, Now};
 use ultrakv_cluster_protocol::Epoch;
 use ultrakv_cluster_protocol::replica::{
-    CopyEntry, Effect, Event, Key, Message, Ownership, PeerCapacities, Replica, Request,
-    SlotResponse, SlotTarget, World, is_giving_up, urgency,
+    CopyEntry, Effect, Event, Key, Message, Ownership, PeerCapacities, Replica, SlotResponse,
+    SlotTarget, World, is_giving_up, urgency,
 };
 use ultrakv_wire::Incarnation;
 
@@ -256,7 +255,6 @@ impl EntryShard {
         if replica.committed() > committed && replica.is_restless() {
             self.newly_committed.push(slot);
         }
-        self.replicas.changed(slot);
         for effect in effects.drain(..) {
             self.apply_effect(slot, effect, world);
         }
@@ -404,18 +402,16 @@ impl EntryShard {
 impl ShardExtension for EntryShard {
     fn handle(&mut self, messages: Vec<ExtensionMessage>, world: &mut ExtensionContext<'_>) {
         self.apply_updates(world);
-        // A window's requests for one slot form one event.
-        let mut windows: BTreeMap<u16, Vec<Request>> = BTreeMap::new();
-        let mut clients = 0;
+        // Slots that are moving get ticks, so clients need not pay for them.
+        let mut is_for_clients = !messages.is_empty();
         for ExtensionMessage { body, permit } in messages {
             let Ok(message) = body.downcast::<ExtensionMsg>() else {
                 tracing::warn!("the shard extension received a message of unknown type");
                 continue;
             };
+            is_for_clients &= matches!(*message, ExtensionMsg::Window(_));
             match *message {
-                ExtensionMsg::Window(window) => {
-                    clients += self.admit_window(window, &permit, &mut windows, world.now);
-                }
+                ExtensionMsg::Window(window) => self.serve(window, permit, world),
                 ExtensionMsg::Scan(scan, reply) => drop(reply.send(self.scan(&scan, world))),
                 ExtensionMsg::Count(domains, reply) => {
                     drop(reply.send(self.count(&domains, world)))
@@ -431,17 +427,14 @@ impl ShardExtension for EntryShard {
                 }
             }
         }
-        self.pace.count_requests(clients, world.now);
         self.process_inbox(world);
-        for (slot, requests) in windows {
-            self.feed(slot, Event::Requests(requests), world);
-        }
-        self.logging.required.clear();
         self.add_commit_points(world);
         self.follow_log(world);
-        self.advance_moves(world);
-        self.begin_joins(world);
-        self.sweep(world);
+        if !is_for_clients {
+            self.advance_moves(world);
+            self.begin_joins(world);
+            self.sweep(world);
+        }
         self.send();
     }
 
@@ -467,10 +460,6 @@ impl ShardExtension for EntryShard {
 
     fn goes_on(&self) -> bool {
         !self.updated_slots.is_empty() || !self.inbox.is_empty()
-    }
-
-    fn as_any(&mut self) -> Option<&mut dyn std::any::Any> {
-        Some(self)
     }
 }
 

@@ -26,7 +26,7 @@ const MESSAGES_MAX: u32 = 16_384;
 const COMPACT: [u8; 2] = [0xc1, 2];
 
 /// The cluster version from which every member reads version 2.
-pub(super) const COMPACT_SINCE: u16 = 5;
+pub(super) const COMPACT_SINCE: u16 = ultrakv_cluster_protocol::replica::GUARDS_SINCE;
 
 /// A message from one replica to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

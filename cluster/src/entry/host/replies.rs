@@ -1,4 +1,4 @@
-//! The pending replies of a shard's replicas.
+//! The windows of requests that wait for responses from a shard's replicas.
 
 use std::collections::BTreeMap;
 
@@ -6,46 +6,63 @@ use tokio::sync::oneshot;
 use ultrakv_actors::ExtensionPermit;
 use ultrakv_cluster_protocol::replica::SlotResponse;
 
-/// The ticket of a request whose caller runs the step itself.
-pub(super) const DIRECT: u64 = 0;
+/// The responses to a window's requests, in their order; `None` while one is outstanding.
+pub(super) type Responses = Vec<Option<SlotResponse>>;
 
-/// A caller that waits for a response, and its permit.
+/// A caller that waits for its window.
 #[derive(Debug)]
 struct Waiting {
-    reply: oneshot::Sender<SlotResponse>,
-    /// Released when the response is sent.
+    responses: Responses,
+    outstanding: usize,
+    reply: oneshot::Sender<Responses>,
+    /// Released when the responses are sent.
     permit: ExtensionPermit,
 }
 
-/// The callers that wait for a reply. The number of permits bounds it.
+/// The waiting callers, by the first of their consecutive tickets. The number of permits bounds it.
 #[derive(Debug, Default)]
 pub(super) struct PendingReplies {
     waiting: BTreeMap<u64, Waiting>,
-    last: u64,
-    /// The response to the [`DIRECT`] request.
-    pub(super) direct: Option<SlotResponse>,
+    next_ticket: u64,
 }
 
 impl PendingReplies {
-    /// Registers a waiting caller, and returns its ticket.
+    /// Registers a caller that waits for `count` responses, and returns the first one's ticket.
     pub(super) fn register(
         &mut self,
-        reply: oneshot::Sender<SlotResponse>,
+        count: usize,
+        reply: oneshot::Sender<Responses>,
         permit: ExtensionPermit,
     ) -> u64 {
-        self.last += 1;
-        self.waiting.insert(self.last, Waiting { reply, permit });
-        self.last
+        let first = self.next_ticket;
+        self.next_ticket += u64::try_from(count).unwrap_or(0);
+        let waiting = Waiting {
+            responses: vec![None; count],
+            outstanding: count,
+            reply,
+            permit,
+        };
+        self.waiting.insert(first, waiting);
+        first
     }
 
-    /// Sends the response for a ticket, if its caller is still waiting.
+    /// Records the response for a ticket, if its caller is still waiting, and replies once the window is complete.
     pub(super) fn respond(&mut self, ticket: u64, response: SlotResponse) {
-        if ticket == DIRECT {
-            self.direct = Some(response);
-        } else if let Some(Waiting { reply, permit }) = self.waiting.remove(&ticket) {
+        let Some((&first, waiting)) = self.waiting.range_mut(..=ticket).next_back() else {
+            return;
+        };
+        let index = usize::try_from(ticket - first).unwrap_or(usize::MAX);
+        let Some(cell @ None) = waiting.responses.get_mut(index) else {
+            return;
+        };
+        *cell = Some(response);
+        waiting.outstanding -= 1;
+        if waiting.outstanding == 0
+            && let Some(waiting) = self.waiting.remove(&first)
+        {
             // Release the permit first, so that a caller that sends its next request at once finds capacity.
-            drop(permit);
-            let _ = reply.send(response);
+            drop(waiting.permit);
+            let _ = waiting.reply.send(waiting.responses);
         }
     }
 

@@ -49,6 +49,9 @@ pub(in crate::entry) struct SlotStates {
     slots: Vec<ArcSwapOption<SlotState>>,
     /// The latest epoch of each slot, which every request checks.
     epochs: Vec<AtomicU64>,
+    /// Whether each slot's owner is on `me`.
+    is_owned: Vec<AtomicBool>,
+    me: NodeId,
     /// Held while a state is compared with its predecessor and replaced.
     writing: Mutex<()>,
     live_members: ArcSwap<LiveMembers>,
@@ -57,10 +60,12 @@ pub(in crate::entry) struct SlotStates {
 }
 
 impl SlotStates {
-    pub(super) fn new(shards: usize) -> Self {
+    pub(super) fn new(me: NodeId, shards: usize) -> Self {
         Self {
             slots: (0..SLOT_COUNT).map(|_| ArcSwapOption::empty()).collect(),
             epochs: (0..SLOT_COUNT).map(|_| AtomicU64::new(0)).collect(),
+            is_owned: (0..SLOT_COUNT).map(|_| AtomicBool::new(false)).collect(),
+            me,
             writing: Mutex::default(),
             live_members: ArcSwap::default(),
             updates: (0..shards).map(|_| SlotUpdates::default()).collect(),
@@ -87,9 +92,17 @@ impl SlotStates {
     }
 
     /// Returns whether the slot's latest known epoch is newer than `epoch`.
-    pub(in crate::entry) fn is_newer(&self, slot: u16, epoch: Epoch) -> bool {
+    pub(super) fn is_newer(&self, slot: u16, epoch: Epoch) -> bool {
         let known = self.epochs.get(usize::from(slot));
         known.is_some_and(|known| known.load(Ordering::SeqCst) > epoch.0)
+    }
+
+    /// Returns a slot's epoch if this node owns it. During a change the two may not match, which the slot's replica detects.
+    pub(in crate::entry) fn owned_epoch(&self, slot: u16) -> Option<Epoch> {
+        let index = usize::from(slot);
+        let (is_owned, epoch) = self.is_owned.get(index).zip(self.epochs.get(index))?;
+        let is_owned = is_owned.load(Ordering::Relaxed);
+        is_owned.then(|| Epoch(epoch.load(Ordering::SeqCst)))
     }
 
     /// Stores a slot state unless a newer one is known; one with the same epoch may change the target. Returns whether anything
@@ -132,6 +145,10 @@ impl SlotStates {
         let is_changed = newer.is_some();
         if let Some(state) = newer {
             epoch.store(state.ownership.epoch.0, Ordering::SeqCst);
+            if let Some(is_owned) = self.is_owned.get(index) {
+                let owner = state.ownership.owner().map(|owner| owner.node);
+                is_owned.store(owner == Some(self.me), Ordering::Relaxed);
+            }
             cell.store(Some(Arc::new(state)));
         }
         drop(writing);
@@ -228,7 +245,7 @@ mod tests {
 
     #[test]
     fn only_newer_state_replaces_a_slot_and_its_shard_gets_each_update_once() {
-        let states = SlotStates::new(2);
+        let states = SlotStates::new(NodeId::from_u128(1), 2);
         assert!(states.learn(state(2, &[1]), 1));
         assert!(!states.learn(state(2, &[1]), 1), "the same");
         assert!(!states.learn(state(1, &[2]), 1), "an older one");
@@ -260,7 +277,7 @@ mod tests {
 
     #[test]
     fn locally_retired_domain_stays_retired() {
-        let states = SlotStates::new(1);
+        let states = SlotStates::new(NodeId::from_u128(1), 1);
         let tag = |byte| DomainTag([byte; 16]);
         states.retire(tag(1));
         let live_members = LiveMembers {

@@ -35,23 +35,14 @@ pub(super) fn table_key(key: &Key) -> Vec<u8> {
 }
 
 /// Calls a function with a key's table key, which is on the stack unless the name is long.
-fn with_table_key<T>(key: &Key, call: impl FnOnce(&[u8]) -> T) -> T {
-    with_parts(&key.domain, &key.name, call)
-}
-
-/// As [`with_table_key`], for a key given as its domain and name.
-pub(super) fn with_parts<T>(
-    domain: &[u8; DOMAIN_BYTES],
-    name: &[u8],
-    call: impl FnOnce(&[u8]) -> T,
-) -> T {
+pub(super) fn with_table_key<T>(key: &Key, call: impl FnOnce(&[u8]) -> T) -> T {
     let mut buffer = [0_u8; SHORT_KEY_BYTES];
-    let Some(short) = buffer.get_mut(..DOMAIN_BYTES + name.len()) else {
-        return call(&[domain, name].concat());
+    let Some(short) = buffer.get_mut(..DOMAIN_BYTES + key.name.len()) else {
+        return call(&table_key(key));
     };
     let (first, second) = short.split_at_mut(DOMAIN_BYTES);
-    first.copy_from_slice(domain);
-    second.copy_from_slice(name);
+    first.copy_from_slice(&key.domain);
+    second.copy_from_slice(&key.name);
     call(short)
 }
 
@@ -121,6 +112,17 @@ impl Store for BoxStore<'_, '_> {
                 && self
                     .entries
                     .has_room(self.at, table_key, value_bytes, ahead_bytes)
+        })
+    }
+
+    /// Takes at most half of the margin that is not advertised, so that the other replicas can hold the write too.
+    fn has_reserve(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
+        let margin = self.entries.entry_bytes_max() / RESERVE_DIVISOR / 2;
+        let ahead_bytes = u64::try_from(ahead_bytes).unwrap_or(u64::MAX);
+        let ahead_bytes = ahead_bytes.saturating_add(self.reserved_bytes + margin);
+        with_table_key(key, |table_key| {
+            self.entries
+                .has_space(self.at, table_key, value_bytes, ahead_bytes)
         })
     }
 

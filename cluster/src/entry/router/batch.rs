@@ -1,21 +1,19 @@
 //! Pipeline windows: many independent calls at once.
 //!
-//! Calls that an idle shard can serve at once run on the caller's thread. Other calls for this node's slots reach each shard in one
-//! message and share one timer. Calls for other owners, and those that must be retried, take the path of a single request,
-//! concurrently.
+//! Calls for this node's slots are submitted together. Calls for other owners, and those that must be retried, take the path of a
+//! single request, concurrently.
 
 use std::fmt;
-use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::{join, join_all};
-use ultrakv_actors::{Deadline, Domain, RequestError};
+use ultrakv_actors::{Deadline, Domain};
 use ultrakv_cache::entry_slot;
 use ultrakv_cluster_protocol::replica::{Key, OnlyIf, Op, Request};
 
 use super::{Disposition, EntryError, EntryFound, EntryOptions, EntryRouter, Outcome, classify};
-use crate::entry::host::Direct;
+use crate::entry::host::SubmitError;
 
 /// One call of a batch.
 #[derive(Clone)]
@@ -101,36 +99,50 @@ impl EntryRouter {
     ) -> Vec<Result<EntryReply, EntryError>> {
         let inner = &*self.inner;
         let watch = inner.clock.stopwatch();
-        let scope = Key::of(domain, &[]);
-        let direct = calls.iter().map(|(name, call)| Direct {
-            slot: entry_slot(name),
-            name,
-            op: call.op(),
-            response: None,
-        });
-        let mut direct: Vec<Direct<'_>> = direct.collect();
-        tokio::task::consume_budget().await;
-        inner
-            .shared
-            .serve_now(&scope, &mut direct, self.ack, deadline);
-        let (mut replies, mut rest) = (Vec::with_capacity(calls.len()), Vec::new());
-        for (index, (call, (_, kind))) in direct.into_iter().zip(calls).enumerate() {
-            if let Some(Disposition::Final(outcome)) = call.response.map(classify) {
-                replies.push(outcome.map(|outcome| kind.reply(outcome)));
-            } else {
-                let key = Key {
-                    domain: scope.domain,
-                    name: Arc::from(call.name),
-                };
-                rest.push((call.slot, (index, key, call.op)));
-                replies.push(Err(EntryError::Unavailable));
+        let Key { domain, .. } = Key::of(domain, &[]);
+        let key = |name: &[u8]| Key {
+            domain,
+            name: Arc::from(name),
+        };
+        let (mut local, mut remote) = (Vec::with_capacity(calls.len()), Vec::new());
+        for (ticket, (index, (name, call))) in (0..).zip(calls.iter().enumerate()) {
+            let (slot, key, op) = (entry_slot(name), key(name), call.op());
+            match inner.shared.slot_states.owned_epoch(slot) {
+                Some(epoch) if !inner.lacks_disk(slot, &key, &op, self.ack) => {
+                    let request = Request {
+                        ticket,
+                        epoch,
+                        key,
+                        op,
+                    };
+                    local.push((slot, request));
+                }
+                _ => remote.push((index, key, op)),
             }
         }
-        if !rest.is_empty() {
-            for (index, outcome) in Box::pin(self.submit(rest, deadline)).await {
-                if let Some((reply, (_, kind))) = replies.get_mut(index).zip(calls.get(index)) {
-                    *reply = outcome.map(|outcome| kind.reply(outcome));
+        let (mut replies, mut retries) =
+            (vec![Err(EntryError::Unavailable); calls.len()], Vec::new());
+        let submitted = inner
+            .shared
+            .submit(local, (self.ack, deadline), |ticket, result| {
+                let index = usize::try_from(ticket).unwrap_or(usize::MAX);
+                let Some((reply, (name, call))) = replies.get_mut(index).zip(calls.get(index))
+                else {
+                    return;
+                };
+                match result.map(classify) {
+                    Ok(Disposition::Final(outcome)) => *reply = outcome.map(|it| call.reply(it)),
+                    Err(SubmitError::InDoubt(error)) if !matches!(call, EntryCall::Get) => {
+                        *reply = Err(EntryError::OutcomeUnknown(error));
+                    }
+                    _ => retries.push((index, key(name), call.op())),
                 }
+            });
+        let ((), mut routed) = join(submitted, self.send_each(remote, deadline)).await;
+        routed.extend(self.send_each(retries, deadline).await);
+        for (index, outcome) in routed {
+            if let Some((reply, (_, call))) = replies.get_mut(index).zip(calls.get(index)) {
+                *reply = outcome.map(|outcome| call.reply(outcome));
             }
         }
         // The calls share their duration, so it is recorded once.
@@ -145,70 +157,10 @@ impl EntryRouter {
         replies
     }
 
-    async fn submit(&self, calls: Vec<(u16, Call)>, deadline: Deadline) -> Vec<CallResult> {
-        let inner = &*self.inner;
-        let (mut local, mut others) = (Vec::with_capacity(calls.len()), Vec::new());
-        for (slot, (index, key, op)) in calls {
-            let state = inner.shared.slot_states.get(slot);
-            let state = state.filter(|state| {
-                state
-                    .ownership
-                    .owner()
-                    .is_some_and(|it| it.node == inner.me)
-                    && !inner.lacks_disk(slot, &key, &op, self.ack)
-            });
-            if let Some(state) = state {
-                let request = Request {
-                    ticket: 0,
-                    epoch: state.ownership.epoch,
-                    key: key.clone(),
-                    op: op.clone(),
-                };
-                local.push((slot, request, (index, key, op)));
-            } else {
-                others.push((index, key, op));
-            }
-        }
-        let both = join(
-            self.submit_local(local, deadline),
-            self.send_each(others, deadline),
-        );
-        let (mut ended, more) = both.await;
-        ended.extend(more);
-        ended
-    }
-
-    async fn submit_local(
-        &self,
-        calls: Vec<(u16, Request, Call)>,
-        deadline: Deadline,
-    ) -> Vec<CallResult> {
-        let (mut ended, mut retries) = (Vec::with_capacity(calls.len()), Vec::new());
-        let sent = self.inner.shared.submit_window(calls, self.ack, deadline);
-        let mut late = pin!(tokio::time::sleep(self.inner.clock.remaining(deadline)));
-        for (call, receiver) in sent {
-            let Ok(receiver) = receiver else {
-                retries.push(call);
-                continue;
-            };
-            let response = tokio::select! {
-                biased;
-                response = receiver => response.map_err(|_| RequestError::Stopped),
-                () = late.as_mut() => Err(RequestError::Deadline),
-            };
-            match response.map(classify) {
-                Ok(Disposition::Final(outcome)) => ended.push((call.0, outcome)),
-                Err(error) if call.2 != Op::Get => {
-                    ended.push((call.0, Err(EntryError::OutcomeUnknown(error))));
-                }
-                Ok(Disposition::Moved(_) | Disposition::Retry(_)) | Err(_) => retries.push(call),
-            }
-        }
-        ended.extend(self.send_each(retries, deadline).await);
-        ended
-    }
-
     async fn send_each(&self, calls: Vec<Call>, deadline: Deadline) -> Vec<CallResult> {
+        if calls.is_empty() {
+            return Vec::new();
+        }
         let mut requests = Vec::with_capacity(calls.len());
         for (index, key, op) in calls {
             requests.push(async move { (index, self.send_to_owner(key, op, deadline).await) });

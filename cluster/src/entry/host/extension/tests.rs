@@ -5,13 +5,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ultrakv_actors::{Clock, Node, NodePlan};
 use ultrakv_cache::{Budget, EntryClass, SLOT_COUNT, Shard, ShardConfig};
-use ultrakv_cluster_protocol::replica::{Delay, Key, OnlyIf, Op, Proposal, Urgency};
+use ultrakv_cluster_protocol::replica::{
+    Delay, Key, OnlyIf, Op, Proposal, Refusal, Request, Urgency,
+};
 
 use ultrakv_wire::NodeId;
 
 use super::super::{EntryHost, HostLinks, HostPlan, Proposer, SlotState, TenureCheck};
 use super::*;
 use crate::entry::EntryAck;
+use crate::entry::host::replies::Responses;
 use crate::network::dispatch::NoPeers;
 
 type Act = Box<dyn FnOnce() + Send>;
@@ -114,54 +117,42 @@ impl Fixture {
         self.extension.handle(messages, &mut world);
     }
 
-    /// Serves one call on this thread, if that is possible.
-    fn serve_now(&mut self, slot: u16, op: Op, ack: EntryAck) -> Option<SlotResponse> {
-        let mut effects = Vec::new();
-        let mut world = ExtensionContext {
-            now: self.clock.now(),
-            shard: 0,
-            life: incarnation(1).boot,
-            entries: self.entries.entries(&mut effects),
-        };
-        let (name, response) = (&b"name"[..], None);
-        let scope = Key {
-            domain: [0; 32],
-            name: name.into(),
-        };
-        let mut calls = [direct::Direct {
-            slot,
-            name,
-            op,
-            response,
-        }];
-        self.extension.serve(&scope, &mut calls, ack, &mut world);
-        calls[0].response.take()
-    }
-
-    /// Reads an entry of a slot. The response must arrive within the step.
-    fn get(&mut self, slot: u16) -> SlotResponse {
-        let (reply, mut response) = oneshot::channel();
-        let request = Request {
+    /// Submits a window with a request for each slot, in one step.
+    fn submit(&mut self, requests: Vec<(u16, Op)>) -> oneshot::Receiver<Responses> {
+        let (reply, responses) = oneshot::channel();
+        let request = |op| Request {
             ticket: 0,
             epoch: Epoch(1),
             key: Key {
                 domain: [0; 32],
                 name: Arc::from(&b"name"[..]),
             },
-            op: Op::Get,
+            op,
         };
+        let requests = requests.into_iter().map(|(slot, op)| (slot, request(op)));
         let body = ExtensionMsg::Window(window::Window {
-            requests: vec![(slot, request, reply)],
+            requests: requests.collect(),
             ack: EntryAck::All,
             deadline: self.clock.deadline(Duration::from_secs(60)),
             is_for_a_client: false,
+            reply,
         });
         let permit = self.host.shared().ports[0].request(0).unwrap();
         self.step(vec![ExtensionMessage {
             body: Box::new(body),
             permit,
         }]);
-        response.try_recv().unwrap()
+        responses
+    }
+
+    /// Runs one request, whose response must arrive within the step.
+    fn run(&mut self, slot: u16, op: Op) -> SlotResponse {
+        let mut responses = self.submit(vec![(slot, op)]).try_recv().unwrap();
+        responses.remove(0).unwrap()
+    }
+
+    fn get(&mut self, slot: u16) -> SlotResponse {
+        self.run(slot, Op::Get)
     }
 }
 
@@ -241,55 +232,45 @@ fn put(ttl_ms: Option<u64>) -> Op {
 }
 
 #[tokio::test]
-async fn a_caller_serves_itself_only_what_needs_no_wait() {
+async fn window_gets_its_responses_in_order_once_all_have_arrived() {
     let mut fixture = Fixture::start().await;
-    fixture.learn(1, 1);
-    assert_eq!(fixture.get(3), SlotResponse::Found(None));
-    assert_eq!(fixture.serve_now(3, put(None), EntryAck::Disk), None);
-    let written = fixture.serve_now(3, put(None), EntryAck::All);
-    assert!(matches!(
-        written,
-        Some(SlotResponse::Done { existed: false, .. })
-    ));
-    let read = fixture.serve_now(3, Op::Get, EntryAck::All);
-    assert!(matches!(read, Some(SlotResponse::Found(Some(_)))));
-    assert_eq!(read, Some(fixture.get(3)));
-
-    assert!(fixture.serve_now(3, put(Some(0)), EntryAck::All).is_some());
-    assert_eq!(
-        fixture.serve_now(3, Op::Get, EntryAck::All),
-        None,
-        "expired"
-    );
-    assert_eq!(fixture.get(3), SlotResponse::Found(None));
-
-    let mut replicated = slot_state(3, 2, 1);
+    let mut replicated = slot_state(5, 1, 1);
     replicated.ownership.in_sync.push(incarnation(2));
-    fixture.host.learn([replicated]);
-    fixture.get(3);
-    assert_eq!(fixture.serve_now(3, put(None), EntryAck::All), None);
-    assert!(fixture.serve_now(3, Op::Get, EntryAck::All).is_some());
+    let states = [slot_state(3, 1, 1), slot_state(4, 1, 2), replicated];
+    fixture.host.learn(states);
+    let mut waiting = fixture.submit(vec![(3, Op::Get), (5, put(None)), (4, Op::Get)]);
+    assert!(waiting.try_recv().is_err(), "the follower is silent");
+
+    // A later window does not wait for it.
+    let written = fixture.run(3, put(None));
+    assert!(matches!(written, SlotResponse::Done { existed: false, .. }));
+    assert!(matches!(fixture.get(3), SlotResponse::Found(Some(_))));
+
+    fixture.host.learn([slot_state(5, 2, 2)]);
+    fixture.step(Vec::new());
+    assert!(matches!(
+        waiting.try_recv().unwrap()[..],
+        [
+            Some(SlotResponse::Found(None)),
+            Some(SlotResponse::Unknown),
+            Some(SlotResponse::Moved(_))
+        ]
+    ));
 }
 
 #[tokio::test]
-async fn a_caller_reads_nothing_of_a_slot_that_was_lost_or_a_domain_that_was_purged() {
+async fn nothing_is_read_after_expiry_loss_of_tenure_or_a_purge() {
     let mut fixture = Fixture::start().await;
     fixture.learn(1, 1);
-    for slot in [3, 4] {
-        fixture.get(slot);
-        assert!(fixture.serve_now(slot, Op::Get, EntryAck::All).is_some());
-    }
+    fixture.run(3, put(Some(0)));
+    assert_eq!(fixture.get(3), SlotResponse::Found(None));
+    fixture.run(4, put(None));
     *fixture.raft.has_expired.lock() = true;
-    assert_eq!(fixture.serve_now(3, Op::Get, EntryAck::All), None);
+    assert_eq!(fixture.get(4), SlotResponse::Retry(Delay::NoTenure));
     *fixture.raft.has_expired.lock() = false;
-    fixture.extension.logging.is_closed = true;
-    assert_eq!(fixture.serve_now(3, Op::Get, EntryAck::All), None);
-    fixture.extension.logging.is_closed = false;
-    let host = fixture.host.clone();
-    *fixture.raft.before_check.lock() = Some(Box::new(move || host.learn([slot_state(3, 2, 2)])));
-    assert_eq!(fixture.serve_now(3, Op::Get, EntryAck::All), None);
+    assert!(matches!(fixture.get(4), SlotResponse::Found(Some(_))));
     fixture.host.shared().slot_states.retire(DomainTag([0; 16]));
-    assert_eq!(fixture.serve_now(4, Op::Get, EntryAck::All), None);
-    fixture.step(Vec::new());
-    assert_eq!(fixture.serve_now(4, put(None), EntryAck::All), None);
+    assert_eq!(fixture.get(4), SlotResponse::Found(None));
+    let refused = fixture.run(4, put(None));
+    assert_eq!(refused, SlotResponse::Refused(Refusal::Purged));
 }

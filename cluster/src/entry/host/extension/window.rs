@@ -1,117 +1,181 @@
-//! Submits and admits entry requests. Those of a pipeline window reach each shard in one message, under one permit.
-
-use std::collections::BTreeMap;
+//! The one way of an entry request to its replica, for local clients and peers, reads and writes alike.
+//!
+//! A caller's requests for one shard form a *window*: one message, one permit and one reply. An idle shard handles it on the caller's
+//! thread. Each request then reaches its replica as [`Event::Requests`], as in the simulator, so no rule about serving it is here.
 
 use tokio::sync::oneshot::{self, Receiver, Sender};
-use ultrakv_actors::{Deadline, ExtensionPermit, RequestError};
-use ultrakv_cache::Now;
-use ultrakv_cluster_protocol::replica::{Delay, Op, Refusal, Request, SlotResponse};
+use ultrakv_actors::{Deadline, ExtensionContext, ExtensionPermit, RequestError};
+use ultrakv_cache::{EntryBox, EntryTable, near};
+use ultrakv_cluster_protocol::replica::{
+    Delay, Event, Op, Refusal, Replica, Request, SlotResponse,
+};
 use ultrakv_cluster_transport::trace;
 
 use super::{EntryShard, ExtensionMsg};
 use crate::entry::EntryAck;
-use crate::entry::host::Shared;
+use crate::entry::host::replies::Responses;
+use crate::entry::host::store::with_table_key;
+use crate::entry::host::{Shared, SubmitError};
 
-/// One shard's part of a window.
+/// The most entries of a window that are prefetched.
+const PREFETCHED_MAX: usize = 64;
+
+/// A caller's requests for one shard, each with its slot.
 pub(in crate::entry::host) struct Window {
-    pub(super) requests: Vec<(u16, Request, Sender<SlotResponse>)>,
+    pub(super) requests: Vec<(u16, Request)>,
     pub(super) ack: EntryAck,
     pub(super) deadline: Deadline,
     pub(super) is_for_a_client: bool,
+    pub(super) reply: Sender<Responses>,
 }
 
 impl Shared {
-    /// Submits requests, each with its slot and the caller's tag. Returns each tag with the receiver of its answer, or with the
-    /// reason why the request was not submitted.
-    pub(in crate::entry) fn submit_window<T>(
+    /// Submits requests to this node's replicas of their slots. Passes each result to `finish` with the request's ticket, which the
+    /// caller chooses.
+    pub(in crate::entry) async fn submit(
         &self,
-        mut calls: Vec<(u16, Request, T)>,
-        ack: EntryAck,
-        deadline: Deadline,
-    ) -> Vec<(T, Result<Receiver<SlotResponse>, RequestError>)> {
-        let mut sent = Vec::with_capacity(calls.len());
-        // The sender's metadata is behind then. It retries, and then refuses the write itself.
-        let lacks_log = ack == EntryAck::Disk && self.log.get().is_none();
-        while let Some(shard) = calls.first().map(|call| self.shard_of(call.0)) {
-            let (first, mut bytes) = (sent.len(), 0_usize);
-            let mut requests = Vec::with_capacity(calls.len());
-            for (slot, request, tag) in calls.extract_if(.., |call| self.shard_of(call.0) == shard)
-            {
-                let (reply, response) = oneshot::channel();
-                bytes = bytes.saturating_add(request.op.payload_bytes());
-                requests.push((slot, request, reply));
-                sent.push((tag, Ok(response)));
-            }
-            let message = Box::new(ExtensionMsg::Window(Window {
-                requests,
-                ack,
-                deadline,
-                is_for_a_client: trace::is_for_a_client(),
-            }));
-            let port = shard.and_then(|shard| self.ports.get(shard));
-            let submitted = match port.filter(|_| !lacks_log) {
-                None => Err(RequestError::Stopped),
-                Some(_) if deadline.passed(self.links.clock.now()) => Err(RequestError::Deadline),
-                Some(port) => port
-                    .request(u64::try_from(bytes).unwrap_or(u64::MAX))
-                    .and_then(|permit| port.run_or_send(permit, message)),
+        mut requests: Vec<(u16, Request)>,
+        (ack, deadline): (EntryAck, Deadline),
+        mut finish: impl FnMut(u64, Result<SlotResponse, SubmitError>),
+    ) {
+        let mut windows = Vec::new();
+        while let Some(shard) = requests.first().map(|(slot, _)| self.shard_of(*slot)) {
+            let mut part = Vec::with_capacity(requests.len());
+            part.extend(requests.extract_if(.., |(slot, _)| self.shard_of(*slot) == shard));
+            let tickets: Vec<u64> = part.iter().map(|(_, request)| request.ticket).collect();
+            windows.push((tickets, self.send_window(shard, part, ack, deadline)));
+        }
+        for (tickets, sent) in windows {
+            let responses = match sent {
+                Ok(reply) => self.await_window(reply, deadline).await,
+                Err(error) => Err(SubmitError::Unsent(error)),
             };
-            if let Err(error) = submitted {
-                for (_, response) in sent.iter_mut().skip(first) {
-                    *response = Err(error);
+            match responses {
+                Ok(responses) => {
+                    for (ticket, response) in tickets.into_iter().zip(responses) {
+                        finish(ticket, Ok(response.unwrap_or(SlotResponse::Unknown)));
+                    }
                 }
+                Err(error) => tickets.into_iter().for_each(|it| finish(it, Err(error))),
             }
         }
-        sent
+    }
+
+    /// As [`Self::submit`], for one request.
+    pub(in crate::entry) async fn submit_one(
+        &self,
+        slot: u16,
+        (request, ack): (Request, EntryAck),
+        deadline: Deadline,
+    ) -> Result<SlotResponse, SubmitError> {
+        let mut result = Err(SubmitError::Unsent(RequestError::Stopped));
+        self.submit(vec![(slot, request)], (ack, deadline), |_, it| result = it)
+            .await;
+        result
+    }
+
+    fn send_window(
+        &self,
+        shard: Option<usize>,
+        requests: Vec<(u16, Request)>,
+        ack: EntryAck,
+        deadline: Deadline,
+    ) -> Result<Receiver<Responses>, RequestError> {
+        // The sender's metadata is behind then. It retries, and then refuses the write itself.
+        let lacks_log = ack == EntryAck::Disk && self.log.get().is_none();
+        let port = shard.and_then(|shard| self.ports.get(shard));
+        let port = port.filter(|_| !lacks_log).ok_or(RequestError::Stopped)?;
+        if deadline.passed(self.links.clock.now()) {
+            return Err(RequestError::Deadline);
+        }
+        let bytes: usize = requests.iter().map(|(_, it)| it.op.payload_bytes()).sum();
+        let permit = port.request(u64::try_from(bytes).unwrap_or(u64::MAX))?;
+        let (reply, responses) = oneshot::channel();
+        let window = Window {
+            requests,
+            ack,
+            deadline,
+            is_for_a_client: trace::is_for_a_client(),
+            reply,
+        };
+        port.run_or_send(permit, Box::new(ExtensionMsg::Window(window)))?;
+        Ok(responses)
+    }
+
+    async fn await_window(
+        &self,
+        mut reply: Receiver<Responses>,
+        deadline: Deadline,
+    ) -> Result<Responses, SubmitError> {
+        let received = if reply.is_empty() {
+            tokio::time::timeout(self.links.clock.remaining(deadline), &mut reply).await
+        } else {
+            Ok(reply.await)
+        };
+        received
+            .map_err(|_| SubmitError::InDoubt(RequestError::Deadline))?
+            .map_err(|_| SubmitError::InDoubt(RequestError::Stopped))
     }
 }
 
 impl EntryShard {
-    /// Registers a request for its replica. Returns `None` if its caller has gone or it gets an immediate response.
-    fn admit(
-        &mut self,
-        (mut request, deadline): (Request, Deadline),
-        reply: Sender<SlotResponse>,
-        permit: ExtensionPermit,
-        now: Now,
-    ) -> Option<Request> {
-        if reply.is_closed() {
-            return None;
-        }
-        let is_purged = self.live_members.retired.contains(&request.key.tag());
-        let immediate = match &request.op {
-            _ if deadline.passed(now) => Some(SlotResponse::Retry(Delay::Busy)),
-            Op::Get if is_purged => Some(SlotResponse::Found(None)),
-            _ if is_purged => Some(SlotResponse::Refused(Refusal::Purged)),
-            _ => None,
-        };
-        if let Some(response) = immediate {
-            drop(permit);
-            let _ = reply.send(response);
-            return None;
-        }
-        request.ticket = self.pending_replies.register(reply, permit);
-        Some(request)
-    }
-
-    /// Adds a window's requests to those of their slots, and returns how many of them are for clients.
-    pub(super) fn admit_window(
+    /// Passes a window's requests to their replicas. Consecutive ones of a slot form one event, and so one message to each follower.
+    pub(super) fn serve(
         &mut self,
         window: Window,
-        permit: &ExtensionPermit,
-        by_slot: &mut BTreeMap<u16, Vec<Request>>,
-        now: Now,
-    ) -> usize {
-        let clients = usize::from(window.is_for_a_client) * window.requests.len();
-        for (slot, request, reply) in window.requests {
-            let admitted = self.admit((request, window.deadline), reply, permit.clone(), now);
-            if let Some(request) = admitted {
-                if window.ack == EntryAck::Disk && request.op != Op::Get {
-                    self.logging.required.insert(request.ticket);
+        permit: ExtensionPermit,
+        world: &mut ExtensionContext<'_>,
+    ) {
+        if window.reply.is_closed() {
+            return;
+        }
+        let count = window.requests.len();
+        if window.is_for_a_client {
+            self.pace.count_requests(count, world.now);
+        }
+        if count > 1 {
+            self.prefetch(&window.requests, &world.entries);
+        }
+        let is_late = window.deadline.passed(world.now);
+        let first = self.pending_replies.register(count, window.reply, permit);
+        let (mut requests, mut run) = ((first..).zip(window.requests).peekable(), Vec::new());
+        while let Some((ticket, (slot, mut request))) = requests.next() {
+            let is_purged = self.live_members.retired.contains(&request.key.tag());
+            let replies = &mut self.pending_replies;
+            match &request.op {
+                _ if is_late => replies.respond(ticket, SlotResponse::Retry(Delay::Busy)),
+                Op::Get if is_purged => replies.respond(ticket, SlotResponse::Found(None)),
+                _ if is_purged => replies.respond(ticket, SlotResponse::Refused(Refusal::Purged)),
+                op => {
+                    if window.ack == EntryAck::Disk && *op != Op::Get {
+                        self.logging.required.insert(ticket);
+                    }
+                    request.ticket = ticket;
+                    run.push(request);
                 }
-                by_slot.entry(slot).or_default().push(request);
+            }
+            if !run.is_empty() && requests.peek().is_none_or(|(_, next)| next.0 != slot) {
+                self.feed(slot, Event::Requests(std::mem::take(&mut run)), world);
             }
         }
-        clients
+        self.logging.required.clear();
+    }
+
+    /// Loads what several requests will need, so that their cache misses overlap.
+    fn prefetch(&self, requests: &[(u16, Request)], entries: &EntryTable<'_>) {
+        for (slot, _) in requests {
+            self.replicas.prefetch(*slot);
+            self.shared.slot_states.prefetch(*slot);
+        }
+        let mut hashes = [0; PREFETCHED_MAX];
+        for (hash, (slot, request)) in hashes.iter_mut().zip(requests) {
+            if let Some(replica) = self.replicas.get(*slot) {
+                near::prefetch_all(replica);
+            }
+            *hash = with_table_key(&request.key, |key| EntryTable::hash(EntryBox(*slot), key));
+        }
+        entries.prefetch(hashes.get(..requests.len()).unwrap_or(&hashes));
+        let replicas = requests.iter().map(|(slot, _)| self.replicas.get(*slot));
+        replicas.flatten().for_each(Replica::prefetch);
     }
 }
