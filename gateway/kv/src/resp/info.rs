@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use bytes::Bytes;
+use ultrakv_cluster::entry::EntrySlots;
 
 use super::server::REDIS_VERSION;
 use super::service::Service;
@@ -61,8 +62,10 @@ pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
         "maxmemory:{bytes_max}\r\nmaxmemory_human:{}\r\nmaxmemory_policy:{policy}\r\n",
         human(bytes_max)
     );
-    // Some libraries switch to their cluster client on this line, and that has only database 0.
-    let cluster = format!("cluster_enabled:{}\r\n", u8::from(scope.database == 0));
+    let cluster = format!(
+        "cluster_enabled:{}\r\n",
+        u8::from(is_cluster(scope, arguments))
+    );
     let sections = [
         ("Server", server.as_str()),
         ("Clients", &clients),
@@ -83,6 +86,13 @@ pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
         .filter(|(title, _)| is_requested(title));
     let texts = Vec::from_iter(requested.map(|(title, fields)| format!("# {title}\r\n{fields}")));
     Reply::Verbatim(texts.join("\r\n"))
+}
+
+/// Older cluster clients refuse a node whose whole `INFO` denies being in a cluster. LangChain requests that section alone, and would
+/// switch to a cluster client, which has only database 0 and no `MGET` across slots.
+fn is_cluster(scope: &Scope<'_>, arguments: &[Bytes]) -> bool {
+    let is_probe = matches!(arguments, [section] if section.eq_ignore_ascii_case(b"cluster"));
+    scope.slots == EntrySlots::Own || (scope.database == 0 && !is_probe)
 }
 
 /// The CPU time of the whole process.
