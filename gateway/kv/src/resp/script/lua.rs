@@ -11,6 +11,7 @@ use mlua::{
 };
 use tokio::sync::mpsc::Sender;
 use ultrakv_actors::clock::{Clock, Deadline};
+use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 
 use super::{MEMORY_BYTES_MAX, convert, decode, pack, pattern, sha1};
 use crate::resp::error::shown;
@@ -35,6 +36,9 @@ const FLAGS: [&str; 5] = [
 
 /// Instructions between two deadline checks. It is small because one instruction can copy a string of the largest size.
 const INSTRUCTIONS_PER_CHECK: u32 = 100;
+
+/// Nothing interrupts the compiler, whose time grows with the square of the jumps in one expression or statement.
+const JUMPS_MAX: usize = 20_000;
 
 pub(super) struct Job {
     pub(super) source: Bytes,
@@ -85,18 +89,25 @@ fn interpreter() -> mlua::Result<Lua> {
     Ok(lua)
 }
 
+/// Compiles source, and never precompiled code, which Lua does not verify.
+fn load(lua: &Lua, source: &[u8], name: &str) -> Result<Function, String> {
+    let words = source.split(|byte| !byte.is_ascii_alphanumeric() && *byte != b'_');
+    let jumps = words.filter(|word| matches!(*word, b"and" | b"or" | b"elseif" | b"break"));
+    if source.len() > RECORD_BYTES_MAX || jumps.count() > JUMPS_MAX {
+        return Err(format!(
+            "source is limited to 1 MiB and {JUMPS_MAX} uses of and, or, elseif and break"
+        ));
+    }
+    let chunk = lua.load(source).set_name(name).set_mode(ChunkMode::Text);
+    chunk.into_function().map_err(|error| match error {
+        Error::SyntaxError { message, .. } => message,
+        other => other.to_string(),
+    })
+}
+
 fn compile(lua: &Lua, source: &[u8]) -> Outcome<Function> {
-    let chunk = lua.load(parse_header(source)?.1).set_name("@user_script");
-    chunk
-        .set_mode(ChunkMode::Text)
-        .into_function()
-        .map_err(|error| {
-            let message = match error {
-                Error::SyntaxError { message, .. } => message,
-                other => other.to_string(),
-            };
-            Reply::error(format!("Error compiling script (new function): {message}"))
-        })
+    load(lua, parse_header(source)?.1, "@user_script")
+        .map_err(|why| Reply::error(format!("Error compiling script (new function): {why}")))
 }
 
 /// Refuses a script that does not compile.
@@ -227,6 +238,15 @@ fn add_pure_functions(lua: &Lua, native: &Table) -> mlua::Result<()> {
             .transpose()
     };
     native.set("library", lua.create_function(library)?)?;
+    let load_string = |lua: &Lua, (source, name): (LuaString, Option<String>)| {
+        let loaded = load(
+            lua,
+            &source.as_bytes(),
+            name.as_deref().unwrap_or("=loadstring"),
+        );
+        Ok((loaded.clone().ok(), loaded.err()))
+    };
+    native.set("load", lua.create_function(load_string)?)?;
     let pack_float = |lua: &Lua, (number, size): (f64, usize)| match size {
         4 => lua.create_string((number as f32).to_le_bytes()),
         _ => lua.create_string(number.to_le_bytes()),

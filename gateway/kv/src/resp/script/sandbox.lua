@@ -181,11 +181,20 @@ end
 
 local function readable(read) return function(source, ...) return read(contents[source] or source, ...) end end
 
+local safe_next = readable(next)
+local function safe_pairs(source)
+  if contents[source] then return safe_next, source, nil end
+  return pairs(source)
+end
+
+-- The metatable of strings leads to the real library.
+getmetatable("").__metatable = sealed
+
 local globals = {
   KEYS = keys, ARGV = arguments, redis = read_only(redis), os = read_only({ clock = native.clock }),
   math = read_only(math), string = read_only(string), table = read_only(table),
   pcall = protected, xpcall = function(f, handler) return handled(handler, protected(f)) end, unpack = safe_unpack,
-  next = readable(next), pairs = readable(pairs), rawget = readable(rawget), rawset = writable(rawset), setmetatable = writable(setmetatable),
+  next = safe_next, pairs = safe_pairs, rawget = readable(rawget), rawset = writable(rawset), setmetatable = writable(setmetatable),
 }
 for _, name in ipairs({ "_VERSION", "assert", "error", "getmetatable", "ipairs", "rawequal", "select", "tonumber", "tostring", "type" }) do
   globals[name] = _G[name]
@@ -200,11 +209,9 @@ globals._G = read_only(globals, function(_, name)
   return globals[name]
 end)
 
--- Precompiled code is not verified, so only source is loaded. No time limit interrupts the compiler, so its input is bounded.
 function globals.loadstring(source, name)
-  if string.byte(source) == 27 or string.len(source) > 2 ^ 20 then return nil, "only source of up to 1 MiB can be loaded" end
   assert(not native.is_stopped())
-  local loaded, problem = loadstring(source, name)
+  local loaded, problem = native.load(source, name)
   return loaded and setfenv(loaded, globals._G), problem
 end
 
