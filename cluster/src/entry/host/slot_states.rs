@@ -47,10 +47,8 @@ struct SlotUpdates {
 #[derive(Debug)]
 pub(in crate::entry) struct SlotStates {
     slots: Vec<ArcSwapOption<SlotState>>,
-    /// The latest epoch of each slot, which every request checks.
+    /// What every request checks, in one load: a slot's latest epoch times two, plus one if its owner is on `me`.
     epochs: Vec<AtomicU64>,
-    /// Whether each slot's owner is on `me`.
-    is_owned: Vec<AtomicBool>,
     me: NodeId,
     /// Held while a state is compared with its predecessor and replaced.
     writing: Mutex<()>,
@@ -64,7 +62,6 @@ impl SlotStates {
         Self {
             slots: (0..SLOT_COUNT).map(|_| ArcSwapOption::empty()).collect(),
             epochs: (0..SLOT_COUNT).map(|_| AtomicU64::new(0)).collect(),
-            is_owned: (0..SLOT_COUNT).map(|_| AtomicBool::new(false)).collect(),
             me,
             writing: Mutex::default(),
             live_members: ArcSwap::default(),
@@ -83,7 +80,7 @@ impl SlotStates {
     }
 
     /// Prefetches into the CPU cache what a request for a slot will read.
-    pub(super) fn prefetch(&self, slot: u16) {
+    pub(in crate::entry) fn prefetch(&self, slot: u16) {
         let index = usize::from(slot);
         if let Some((state, epoch)) = self.slots.get(index).zip(self.epochs.get(index)) {
             near::prefetch(state);
@@ -94,15 +91,13 @@ impl SlotStates {
     /// Returns whether the slot's latest known epoch is newer than `epoch`.
     pub(super) fn is_newer(&self, slot: u16, epoch: Epoch) -> bool {
         let known = self.epochs.get(usize::from(slot));
-        known.is_some_and(|known| known.load(Ordering::SeqCst) > epoch.0)
+        known.is_some_and(|known| known.load(Ordering::SeqCst) / 2 > epoch.0)
     }
 
-    /// Returns a slot's epoch if this node owns it. During a change the two may not match, which the slot's replica detects.
+    /// Returns a slot's latest known epoch, if this node owns the slot.
     pub(in crate::entry) fn owned_epoch(&self, slot: u16) -> Option<Epoch> {
-        let index = usize::from(slot);
-        let (is_owned, epoch) = self.is_owned.get(index).zip(self.epochs.get(index))?;
-        let is_owned = is_owned.load(Ordering::Relaxed);
-        is_owned.then(|| Epoch(epoch.load(Ordering::SeqCst)))
+        let known = self.epochs.get(usize::from(slot))?.load(Ordering::SeqCst);
+        (known % 2 == 1).then_some(Epoch(known / 2))
     }
 
     /// Stores a slot state unless a newer one is known; one with the same epoch may change the target. Returns whether anything
@@ -144,11 +139,9 @@ impl SlotStates {
         let newer = newer(known.as_deref());
         let is_changed = newer.is_some();
         if let Some(state) = newer {
-            epoch.store(state.ownership.epoch.0, Ordering::SeqCst);
-            if let Some(is_owned) = self.is_owned.get(index) {
-                let owner = state.ownership.owner().map(|owner| owner.node);
-                is_owned.store(owner == Some(self.me), Ordering::Relaxed);
-            }
+            let is_owned = state.ownership.owner().is_some_and(|it| it.node == self.me);
+            let doubled = state.ownership.epoch.0.saturating_mul(2);
+            epoch.store(doubled | u64::from(is_owned), Ordering::SeqCst);
             cell.store(Some(Arc::new(state)));
         }
         drop(writing);

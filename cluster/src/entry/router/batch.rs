@@ -105,9 +105,14 @@ impl EntryRouter {
             name: Arc::from(name),
         };
         let (mut local, mut remote) = (Vec::with_capacity(calls.len()), Vec::new());
-        for (ticket, (index, (name, call))) in (0..).zip(calls.iter().enumerate()) {
-            let (slot, key, op) = (entry_slot(name), key(name), call.op());
-            match inner.shared.slot_states.owned_epoch(slot) {
+        let states = &inner.shared.slot_states;
+        let slots: Vec<u16> = calls.iter().map(|(name, _)| entry_slot(name)).collect();
+        slots.iter().for_each(|slot| states.prefetch(*slot));
+        for ((ticket, slot), (index, (name, call))) in
+            (0..).zip(slots).zip(calls.iter().enumerate())
+        {
+            let (key, op) = (key(name), call.op());
+            match states.owned_epoch(slot) {
                 Some(epoch) if !inner.lacks_disk(slot, &key, &op, self.ack) => {
                     let request = Request {
                         ticket,

@@ -14,7 +14,7 @@ use ultrakv_wire::NodeId;
 use super::super::{EntryHost, HostLinks, HostPlan, Proposer, SlotState, TenureCheck};
 use super::*;
 use crate::entry::EntryAck;
-use crate::entry::host::replies::Responses;
+use crate::entry::host::replies::{Caller, Responses};
 use crate::network::dispatch::NoPeers;
 
 type Act = Box<dyn FnOnce() + Send>;
@@ -118,8 +118,9 @@ impl Fixture {
     }
 
     /// Submits a window with a request for each slot, in one step.
-    fn submit(&mut self, requests: Vec<(u16, Op)>) -> oneshot::Receiver<Responses> {
-        let (reply, responses) = oneshot::channel();
+    fn submit(&mut self, requests: Vec<(u16, Op)>) -> (Responses, oneshot::Receiver<()>) {
+        let responses = Arc::new(Mutex::new(vec![None; requests.len()]));
+        let (complete, completion) = oneshot::channel();
         let request = |op| Request {
             ticket: 0,
             epoch: Epoch(1),
@@ -135,20 +136,24 @@ impl Fixture {
             ack: EntryAck::All,
             deadline: self.clock.deadline(Duration::from_secs(60)),
             is_for_a_client: false,
-            reply,
+            caller: Caller {
+                responses: Arc::clone(&responses),
+                complete,
+            },
         });
         let permit = self.host.shared().ports[0].request(0).unwrap();
         self.step(vec![ExtensionMessage {
             body: Box::new(body),
             permit,
         }]);
-        responses
+        (responses, completion)
     }
 
     /// Runs one request, whose response must arrive within the step.
     fn run(&mut self, slot: u16, op: Op) -> SlotResponse {
-        let mut responses = self.submit(vec![(slot, op)]).try_recv().unwrap();
-        responses.remove(0).unwrap()
+        let (responses, mut completion) = self.submit(vec![(slot, op)]);
+        completion.try_recv().unwrap();
+        responses.lock().remove(0).unwrap()
     }
 
     fn get(&mut self, slot: u16) -> SlotResponse {
@@ -232,14 +237,16 @@ fn put(ttl_ms: Option<u64>) -> Op {
 }
 
 #[tokio::test]
-async fn window_gets_its_responses_in_order_once_all_have_arrived() {
+async fn window_has_each_response_at_once_and_completes_with_the_last() {
     let mut fixture = Fixture::start().await;
     let mut replicated = slot_state(5, 1, 1);
     replicated.ownership.in_sync.push(incarnation(2));
     let states = [slot_state(3, 1, 1), slot_state(4, 1, 2), replicated];
     fixture.host.learn(states);
-    let mut waiting = fixture.submit(vec![(3, Op::Get), (5, put(None)), (4, Op::Get)]);
-    assert!(waiting.try_recv().is_err(), "the follower is silent");
+    let (responses, mut completion) =
+        fixture.submit(vec![(3, Op::Get), (5, put(None)), (4, Op::Get)]);
+    assert!(completion.try_recv().is_err(), "the follower is silent");
+    assert!(matches!(responses.lock()[..], [Some(_), None, Some(_)]));
 
     // A later window does not wait for it.
     let written = fixture.run(3, put(None));
@@ -248,8 +255,9 @@ async fn window_gets_its_responses_in_order_once_all_have_arrived() {
 
     fixture.host.learn([slot_state(5, 2, 2)]);
     fixture.step(Vec::new());
+    completion.try_recv().unwrap();
     assert!(matches!(
-        waiting.try_recv().unwrap()[..],
+        responses.lock()[..],
         [
             Some(SlotResponse::Found(None)),
             Some(SlotResponse::Unknown),

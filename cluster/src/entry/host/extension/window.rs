@@ -3,7 +3,11 @@
 //! A caller's requests for one shard form a *window*: one message, one permit and one reply. An idle shard handles it on the caller's
 //! thread. Each request then reaches its replica as [`Event::Requests`], as in the simulator, so no rule about serving it is here.
 
-use tokio::sync::oneshot::{self, Receiver, Sender};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot::{self, Receiver};
+use tokio::time::timeout;
 use ultrakv_actors::{Deadline, ExtensionContext, ExtensionPermit, RequestError};
 use ultrakv_cache::{EntryBox, EntryTable, near};
 use ultrakv_cluster_protocol::replica::{
@@ -13,7 +17,7 @@ use ultrakv_cluster_transport::trace;
 
 use super::{EntryShard, ExtensionMsg};
 use crate::entry::EntryAck;
-use crate::entry::host::replies::Responses;
+use crate::entry::host::replies::{Caller, Responses};
 use crate::entry::host::store::with_table_key;
 use crate::entry::host::{Shared, SubmitError};
 
@@ -26,7 +30,7 @@ pub(in crate::entry::host) struct Window {
     pub(super) ack: EntryAck,
     pub(super) deadline: Deadline,
     pub(super) is_for_a_client: bool,
-    pub(super) reply: Sender<Responses>,
+    pub(super) caller: Caller,
 }
 
 impl Shared {
@@ -46,17 +50,17 @@ impl Shared {
             windows.push((tickets, self.send_window(shard, part, ack, deadline)));
         }
         for (tickets, sent) in windows {
-            let responses = match sent {
-                Ok(reply) => self.await_window(reply, deadline).await,
-                Err(error) => Err(SubmitError::Unsent(error)),
-            };
-            match responses {
-                Ok(responses) => {
-                    for (ticket, response) in tickets.into_iter().zip(responses) {
-                        finish(ticket, Ok(response.unwrap_or(SlotResponse::Unknown)));
-                    }
+            let (responses, missing) = match sent {
+                Ok((responses, completion)) => {
+                    let cause = self.await_window(completion, deadline).await;
+                    let responses = std::mem::take(&mut *responses.lock());
+                    (responses, SubmitError::InDoubt(cause))
                 }
-                Err(error) => tickets.into_iter().for_each(|it| finish(it, Err(error))),
+                Err(error) => (Vec::new(), SubmitError::Unsent(error)),
+            };
+            let mut responses = responses.into_iter();
+            for ticket in tickets {
+                finish(ticket, responses.next().flatten().ok_or(missing));
             }
         }
     }
@@ -80,7 +84,7 @@ impl Shared {
         requests: Vec<(u16, Request)>,
         ack: EntryAck,
         deadline: Deadline,
-    ) -> Result<Receiver<Responses>, RequestError> {
+    ) -> Result<(Responses, Receiver<()>), RequestError> {
         // The sender's metadata is behind then. It retries, and then refuses the write itself.
         let lacks_log = ack == EntryAck::Disk && self.log.get().is_none();
         let port = shard.and_then(|shard| self.ports.get(shard));
@@ -90,31 +94,34 @@ impl Shared {
         }
         let bytes: usize = requests.iter().map(|(_, it)| it.op.payload_bytes()).sum();
         let permit = port.request(u64::try_from(bytes).unwrap_or(u64::MAX))?;
-        let (reply, responses) = oneshot::channel();
+        let responses = Arc::new(Mutex::new(vec![None; requests.len()]));
+        let (complete, completion) = oneshot::channel();
         let window = Window {
             requests,
             ack,
             deadline,
             is_for_a_client: trace::is_for_a_client(),
-            reply,
+            caller: Caller {
+                responses: Arc::clone(&responses),
+                complete,
+            },
         };
         port.run_or_send(permit, Box::new(ExtensionMsg::Window(window)))?;
-        Ok(responses)
+        Ok((responses, completion))
     }
 
-    async fn await_window(
-        &self,
-        mut reply: Receiver<Responses>,
-        deadline: Deadline,
-    ) -> Result<Responses, SubmitError> {
-        let received = if reply.is_empty() {
-            tokio::time::timeout(self.links.clock.remaining(deadline), &mut reply).await
-        } else {
-            Ok(reply.await)
-        };
-        received
-            .map_err(|_| SubmitError::InDoubt(RequestError::Deadline))?
-            .map_err(|_| SubmitError::InDoubt(RequestError::Stopped))
+    /// Waits for a window, and returns the cause of any response that is missing then.
+    async fn await_window(&self, completion: Receiver<()>, deadline: Deadline) -> RequestError {
+        if !completion.is_empty() {
+            // A caller that never waits must still let other tasks run.
+            tokio::task::consume_budget().await;
+        } else if timeout(self.links.clock.remaining(deadline), completion)
+            .await
+            .is_err()
+        {
+            return RequestError::Deadline;
+        }
+        RequestError::Stopped
     }
 }
 
@@ -126,7 +133,7 @@ impl EntryShard {
         permit: ExtensionPermit,
         world: &mut ExtensionContext<'_>,
     ) {
-        if window.reply.is_closed() {
+        if window.caller.complete.is_closed() {
             return;
         }
         let count = window.requests.len();
@@ -137,7 +144,7 @@ impl EntryShard {
             self.prefetch(&window.requests, &world.entries);
         }
         let is_late = window.deadline.passed(world.now);
-        let first = self.pending_replies.register(count, window.reply, permit);
+        let first = self.pending_replies.register(count, window.caller, permit);
         let (mut requests, mut run) = ((first..).zip(window.requests).peekable(), Vec::new());
         while let Some((ticket, (slot, mut request))) = requests.next() {
             let is_purged = self.live_members.retired.contains(&request.key.tag());
@@ -151,6 +158,7 @@ impl EntryShard {
                         self.logging.required.insert(ticket);
                     }
                     request.ticket = ticket;
+                    run.reserve_exact(usize::from(run.is_empty()));
                     run.push(request);
                 }
             }
@@ -165,7 +173,6 @@ impl EntryShard {
     fn prefetch(&self, requests: &[(u16, Request)], entries: &EntryTable<'_>) {
         for (slot, _) in requests {
             self.replicas.prefetch(*slot);
-            self.shared.slot_states.prefetch(*slot);
         }
         let mut hashes = [0; PREFETCHED_MAX];
         for (hash, (slot, request)) in hashes.iter_mut().zip(requests) {
