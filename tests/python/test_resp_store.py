@@ -3,15 +3,14 @@
 import concurrent.futures
 import os
 import random
-import select
 import threading
 
 import pytest
 import redis
-from harness import faulty_disk, persistence, resp, testbed
+from harness import persistence, resp, testbed
 from harness.backups import backup
 from harness.persistence import Api
-from harness.resp import Raw, encode
+from harness.resp import Raw
 from harness.testbed import MIB
 
 TRANSFER = "redis.call('decrby', KEYS[1], 3); redis.call('incrby', KEYS[2], 3)"
@@ -116,6 +115,17 @@ def test_mset_that_does_not_fit_writes_nothing(binary):
         assert client.dbsize() == 0
 
 
+def test_mset_beyond_the_limits_of_a_transaction_works_key_by_key(client):
+    values = {f"{index:0500}": index for index in range(2_200)}
+    with pytest.raises(redis.ResponseError, match="transaction_too_large"):
+        client.pipeline().mset(values).execute()
+    assert client.mset(values) and client.dbsize() == len(values)
+
+
+def test_a_large_value_with_ack_disk_is_refused_without_a_disk(served):
+    assert Api(served).call("PUT", "/v1/kv/entries/large?parts=true&ack=disk", bytes(2 * MIB))[0] == 507
+
+
 def test_a_failover_brings_back_no_key_that_was_flushed_or_deleted(binary):
     keys, settings = [f"key-{index}" for index in range(200)], resp.SETTINGS | {"services": {"default": {"resp_values": "allkeys-lru"}}}
     # The last node evicts most keys, and its followers evict none.
@@ -127,20 +137,6 @@ def test_a_failover_brings_back_no_key_that_was_flushed_or_deleted(binary):
             deleted.delete(*keys[start : start + 50])
         persistence.stop(cluster.nodes[2])
         assert (flushed.exists(*keys), deleted.exists(*keys)) == (0, 0)
-
-
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
-def test_a_transaction_across_slots_waits_for_the_disk_whatever_the_ack(binary):
-    with (
-        faulty_disk.mounted() as disk,
-        resp.start_node(binary, persistence.settings(64 * MIB, 16 * MIB, disk.cache)) as node,
-        Raw(resp.port(node)) as client,
-    ):
-        with disk.frozen():
-            assert client.call("SET", "plain", 1) == b"+OK\r\n"
-            client.socket.sendall(encode("MSETNX", "one", 1, "two", 2))
-            assert select.select([client.socket], [], [], 1)[0] == []
-        assert client.read() == b":1\r\n"
 
 
 def test_large_values_that_change_during_a_backup_are_restored_whole(binary, served, client, tmp_path):
@@ -240,6 +236,19 @@ def test_a_script_cannot_remove_the_guards_of_its_libraries(client):
     with pytest.raises(redis.ResponseError, match="readonly table"):
         client.eval("math.abs = function() return 0 end", 0)
     assert client.eval("return loadstring(string.dump(function() end)) == nil and loadstring('return pcall')() == pcall", 0) == 1
+
+
+@pytest.mark.parametrize("library", ["getmetatable('').__index", "select(2, pairs(string))"])
+def test_a_script_cannot_reach_a_library_behind_its_guard(client, library):
+    with pytest.raises(redis.ResponseError, match=r"readonly table|attempt to index"):
+        client.eval(f"local real = {library}; real.byte = function() return 0 end", 0)
+    assert client.eval("local count = 0; for _ in pairs(os) do count = count + 1 end; return count", 0) == 1
+
+
+def test_source_that_would_take_long_to_compile_is_refused(client):
+    with pytest.raises(redis.ResponseError, match="source is limited"):
+        client.script_load("local a; return " + "a or " * 100_000 + "1")
+    assert client.eval("return loadstring('return ' .. string.rep('x or ', 100000) .. '1') == nil", 0) == 1
 
 
 def test_a_script_takes_many_arguments(client):

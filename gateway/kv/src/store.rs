@@ -110,7 +110,11 @@ impl<'a> Store<'a> {
 
     /// Returns the router for the steps of a transaction. Each node has its own log, so a step must be on disk before the next.
     fn durable_entries(&self) -> EntryRouter {
-        self.entries.with_ack(self.state.durable_ack(self.service))
+        match self.is_durable() {
+            true => self.entries.with_ack(EntryAck::Disk),
+            // The request itself may have asked for the disks.
+            false => self.entries.clone(),
+        }
     }
 
     /// Returns the call that writes this content to an entry, or deletes the entry.

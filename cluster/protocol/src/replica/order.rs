@@ -178,10 +178,9 @@ impl Replica {
         let is_release = more_bytes == 0 && kept.is_some_and(|stored| is_guarded(&stored.value));
         let may_use_reserve = is_release || value.starts_with(RESERVE_MARK);
         let ahead_bytes = self.list.bytes();
-        let has_capacity = (may_use_reserve
-            && world.store.has_reserve(key, value_bytes, ahead_bytes))
-            || (self.all_have_capacity(more_bytes, world, effects)
-                && world.store.has_room(key, value_bytes, ahead_bytes));
+        let has_capacity = self.all_have_capacity(more_bytes, world, effects)
+            && (may_use_reserve && world.store.has_reserve(key, value_bytes, ahead_bytes)
+                || world.store.has_room(key, value_bytes, ahead_bytes));
         has_capacity.then_some(()).ok_or(Refusal::Full)
     }
 

@@ -115,7 +115,7 @@ impl Store for BoxStore<'_, '_> {
         })
     }
 
-    /// Takes at most half of the margin that is not advertised, so that the other replicas can hold the write too.
+    /// Leaves half of the margin that is not advertised, for the writes that other owners have in flight.
     fn has_reserve(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
         let margin = self.entries.entry_bytes_max() / RESERVE_DIVISOR / 2;
         let ahead_bytes = u64::try_from(ahead_bytes).unwrap_or(u64::MAX);

@@ -4,6 +4,7 @@
 //! anything but a plain string is repeated as a transaction.
 
 use bytes::Bytes;
+use ultrakv_cache::EntryClass;
 use ultrakv_cluster::entry::RECORD_BYTES_MAX;
 use ultrakv_cluster::{EntryCall, EntryError, EntryOptions, EntryReply, OnlyIf};
 
@@ -214,15 +215,36 @@ impl Batch {
     }
 }
 
-/// Whether a write of several keys runs as a transaction. That reads the old values, so a deletion qualifies only if they fit one
-/// buffer whatever their sizes. Until all nodes are upgraded, none does.
-pub(super) fn is_transaction(scope: &Scope<'_>, command: &Command) -> bool {
-    let is_atomic = match command.name {
-        "mset" => command.arguments().len() > 2,
-        "del" | "unlink" => command.arguments().len() <= CALLS_MAX,
-        _ => false,
+/// Runs `MSET`, `DEL` or `UNLINK` as a transaction, or key by key if no transaction can hold it, as version 0.1.0 always did.
+pub(super) async fn write_keys(
+    scope: &Scope<'_>,
+    command: &Command,
+    budget: &mut Budget,
+) -> Outcome {
+    let (is_set, arguments) = (command.name == "mset", command.arguments());
+    let is_several = if is_set {
+        arguments.len() > 2
+    } else {
+        arguments.len() <= CALLS_MAX
     };
-    is_atomic && scope.service.entries.has_guards()
+    if is_several && scope.service.entries.has_guards() {
+        // Locks cannot be evicted, so they can lack space where the keys do not.
+        let needs_no_space =
+            !is_set || scope.policy.class(EntryClass::Kept, false) == EntryClass::Cached;
+        let is_beyond_limits = |text: &str| {
+            text.starts_with("ERR transaction_too_large")
+                || text.starts_with("ERR buffer_full")
+                || needs_no_space && text.starts_with("OOM")
+        };
+        match transaction::run_one(scope, command, budget).await {
+            Ok(Reply::Error(text)) | Err(Reply::Error(text)) if is_beyond_limits(&text) => {}
+            outcome => return outcome,
+        }
+    }
+    match is_set {
+        true => set_all(scope, command, budget).await,
+        false => for_keys(scope, command.name, arguments, budget).await,
+    }
 }
 
 /// Runs `MGET`, `EXISTS`, `DEL` or `UNLINK` with one call per key.
@@ -238,7 +260,7 @@ pub(super) async fn for_keys(
 }
 
 /// Runs `MSET` with one call per key.
-pub(super) async fn set_all(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {
+async fn set_all(scope: &Scope<'_>, command: &Command, budget: &mut Budget) -> Outcome {
     let mut calls = Vec::new();
     for [key, value] in command.pairs(0)? {
         if !fits(key, value) {

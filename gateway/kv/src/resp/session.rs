@@ -296,13 +296,8 @@ impl<'a> Session<'a> {
         let (name, arguments) = (command.name, command.arguments());
         let budget = &mut self.reply_budget;
         match name {
-            _ if batch::is_transaction(scope, command) => {
-                transaction::run_one(scope, command, budget).await
-            }
-            "mget" | "exists" | "del" | "unlink" => {
-                batch::for_keys(scope, name, arguments, budget).await
-            }
-            "mset" => batch::set_all(scope, command, budget).await,
+            "mget" | "exists" => batch::for_keys(scope, name, arguments, budget).await,
+            "mset" | "del" | "unlink" => batch::write_keys(scope, command, budget).await,
             "scan" | "keys" | "dbsize" | "randomkey" | "flushdb" | "flushall" => {
                 keyspace::run(scope, command, budget).await
             }
