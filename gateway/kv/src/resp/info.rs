@@ -15,21 +15,7 @@ use crate::store::{DATABASES, SCRIPTS};
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
-    let is_requested = |title: &str| {
-        let is_default = title != "Commandstats";
-        let names = [
-            "all",
-            "everything",
-            title,
-            if is_default { "default" } else { title },
-        ];
-        let selects = |arg: &Bytes| {
-            names
-                .iter()
-                .any(|it| arg.eq_ignore_ascii_case(it.as_bytes()))
-        };
-        (arguments.is_empty() && is_default) || arguments.iter().any(selects)
-    };
+    let is_requested = |title: &str| selects(arguments, title);
     let (shared, service) = (scope.shared, scope.service);
     let (version, port) = (env!("CARGO_PKG_VERSION"), shared.port);
     let (process, seconds) = (std::process::id(), shared.uptime.elapsed().as_secs());
@@ -86,6 +72,18 @@ pub(super) async fn run(scope: &Scope<'_>, arguments: &[Bytes]) -> Reply {
         .filter(|(title, _)| is_requested(title));
     let texts = Vec::from_iter(requested.map(|(title, fields)| format!("# {title}\r\n{fields}")));
     Reply::Verbatim(texts.join("\r\n"))
+}
+
+/// Whether the arguments of `INFO` select a section.
+fn selects(arguments: &[Bytes], title: &str) -> bool {
+    let is_default = title != "Commandstats";
+    let is_named = |name: &str| {
+        arguments
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(name.as_bytes()))
+    };
+    ["all", "everything", title].into_iter().any(is_named)
+        || is_default && (arguments.is_empty() || is_named("default"))
 }
 
 /// Older cluster clients refuse a node whose whole `INFO` denies being in a cluster. LangChain requests that section alone, and would
