@@ -189,12 +189,16 @@ fn schema_name(after_derive: &str) -> String {
 fn no_two_types_share_a_schema() {
     let mut homes: BTreeMap<String, String> = BTreeMap::new();
     for (path, text) in sources() {
-        for rest in text.split("#[derive(").skip(1) {
-            let (derives, after) = rest.split_once(")]").unwrap_or_default();
-            if !derives.contains("ToSchema") {
-                continue;
-            }
-            let name = schema_name(after);
+        let derived = text.split("#[derive(").skip(1).filter_map(|rest| {
+            let (derives, after) = rest.split_once(")]")?;
+            let is_in_macro = after.split('{').next()?.contains("struct $");
+            (derives.contains("ToSchema") && !is_in_macro).then(|| schema_name(after))
+        });
+        let declared = text.split("\nrequest_schema! {").skip(1).map(|rest| {
+            let head = rest.lines().find(|line| line.ends_with(" {"));
+            schema_name(&format!("struct {}", head.unwrap_or_default().trim()))
+        });
+        for name in derived.chain(declared) {
             assert!(!name.is_empty(), "a schema without a name in {path}");
             if let Some(other) = homes.insert(name.clone(), path.clone()) {
                 panic!("{name} is a schema of {other} and of {path}");
