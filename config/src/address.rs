@@ -10,14 +10,14 @@ const KEY: &str = "cluster.address";
 /// The host and listener ports derived from one `host:port`.
 pub(crate) struct Addresses<'a> {
     host: &'a str,
-    /// `None` for a host name.
+    /// The host as an IP address; `None` if it is a name.
     ip: Option<IpAddr>,
     /// The ports of the main, admin, cluster and bulk listeners, spaced as the default ports are.
     ports: [u16; 4],
 }
 
 impl<'a> Addresses<'a> {
-    /// `None` if peers cannot connect to the host, or a derived port is out of range.
+    /// Parses the `host:port` of the cluster listener. Returns `None` for a wildcard address, or if a derived port is out of range.
     pub(crate) fn parse(address: &'a str) -> Option<Self> {
         let (host, port) = address.rsplit_once(':')?;
         let port: u16 = port.parse().ok()?;
@@ -29,7 +29,7 @@ impl<'a> Addresses<'a> {
     }
 }
 
-/// Sets the addresses that were not set explicitly.
+/// Derives from `cluster.address` the listener addresses that were not set explicitly.
 pub(crate) fn derive(loaded: &mut Loaded) {
     let Loaded {
         settings, origins, ..

@@ -105,7 +105,7 @@ pub(crate) fn read(
     }
 }
 
-/// `ULTRAKV_SERVICES__BUL__SHARE_GROUP` is `services.bul.share_group`.
+/// Maps a variable to a service's setting, such as `ULTRAKV_SERVICES__BUL__SHARE_GROUP` to `services.bul.share_group`.
 fn service_variable(name: &str) -> Option<Target> {
     let rest = name.strip_prefix("ULTRAKV_SERVICES__")?;
     let path = format!(
@@ -115,7 +115,7 @@ fn service_variable(name: &str) -> Option<Target> {
     Target::find(&path)
 }
 
-/// `ULTRAKV_OUTBOUND__TARGETS__VLLM__URL` is `outbound.targets.vllm.url`.
+/// Maps a variable to an outbound target's setting, such as `ULTRAKV_OUTBOUND__TARGETS__VLLM__URL` to `outbound.targets.vllm.url`.
 fn target_variable(name: &str) -> Option<Target> {
     let rest = name.strip_prefix("ULTRAKV_OUTBOUND__TARGETS__")?;
     let rest = rest.to_ascii_lowercase().replace("__", ".");

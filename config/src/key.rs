@@ -69,7 +69,7 @@ pub(crate) enum Meaning {
     },
 }
 
-/// The section that comes unchanged from the original system.
+/// The settings section that is kept for compatibility with the original system, the Python cache that UltraKV replaces.
 pub(crate) const DOCUMENTED_SECTION: &str = "kv_cache";
 /// The section whose keys are names the operator chooses.
 pub(crate) const SERVICES_SECTION: &str = "services";

@@ -97,7 +97,7 @@ pub enum Binds {
 pub struct PlanRow {
     /// Number of cached tokens.
     pub tokens: u64,
-    /// Whole blocks they fill.
+    /// The number of whole blocks that this row's tokens fill.
     pub blocks: u64,
     /// Memory of those blocks, in whole pages.
     pub bytes: u64,

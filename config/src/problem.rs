@@ -164,7 +164,7 @@ fn write_origin(f: &mut fmt::Formatter<'_>, origin: &Origin) -> fmt::Result {
     }
 }
 
-/// The `hint:` line.
+/// Writes the `hint:` line of a problem or warning, if it has a hint.
 fn write_hint(f: &mut fmt::Formatter<'_>, hint: Option<&str>) -> fmt::Result {
     hint.map_or(Ok(()), |hint| write!(f, "\n  hint: {hint}"))
 }

@@ -250,7 +250,7 @@ pub struct ModelSettings {
     pub name: Option<String>,
     /// How keys and values are stored.
     pub kv_dtype: KvDtype,
-    /// A shorter context than the model's own.
+    /// A limit on the context length in tokens, below the model's own; `None` uses the model's.
     pub context_tokens_max: Option<u32>,
     /// Threads for arithmetic; all cores when none is given.
     pub threads: Option<u32>,
@@ -267,7 +267,7 @@ pub enum ModelSource {
     BuiltIn,
     /// The reference model, made from a seed; its text has no meaning.
     Reference {
-        /// Equal seeds make equal weights.
+        /// The random seed from which the reference model's weights are generated deterministically.
         seed: u64,
     },
     /// A folder in the Hugging Face layout (`config.json`, safetensors, `tokenizer.json`), or, if no such folder exists, the name

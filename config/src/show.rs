@@ -15,7 +15,7 @@ use crate::settle::Loaded;
 pub struct Effective {
     /// Dotted path of the setting.
     pub key: String,
-    /// Bytes as a number, time in seconds; null when nothing is set.
+    /// The setting's value as JSON: sizes in bytes, durations in seconds, and null if it is unset.
     pub value: serde_json::Value,
     /// The value as written in a file; `None` if unset.
     pub text: Option<String>,

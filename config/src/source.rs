@@ -73,11 +73,11 @@ pub(crate) struct Given {
 pub(crate) enum Named {
     /// A key of the table.
     Key(&'static Key),
-    /// The existence of a service.
+    /// The declaration of a service by its name, rather than one of its settings.
     Service,
     /// A setting of a service.
     ServiceKey(&'static ServiceKey),
-    /// The existence of a target.
+    /// The declaration of an outbound target by its name, rather than one of its settings.
     Target,
     /// A setting of a target.
     TargetKey(&'static TargetKey),

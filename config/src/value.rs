@@ -177,7 +177,7 @@ impl Value {
         })
     }
 
-    /// The value for machines: raw bytes and seconds, no units in strings.
+    /// Returns the value as machine-readable JSON: sizes in bytes and durations in seconds, as plain numbers.
     pub(crate) fn json(&self) -> serde_json::Value {
         match self {
             Self::Absent => serde_json::Value::Null,

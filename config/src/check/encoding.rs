@@ -18,7 +18,7 @@ struct Section<'s> {
     path: String,
     strategy: Option<Strategy>,
     options: StrategyOptions,
-    /// The services to which its bits and ratio apply.
+    /// The services to which this section's `bits` and `ratio` options apply, by name.
     services: Vec<(&'s str, ServiceStorage)>,
 }
 

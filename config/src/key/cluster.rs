@@ -14,7 +14,7 @@ const RAFT_TIME_MS: Kind = Kind::Count {
     max: 60_000,
 };
 
-/// Every setting of the section.
+/// The keys of the `cluster` settings section.
 pub(super) const KEYS: &[Key] = &[
     setting!(
         "cluster.certs",

@@ -39,7 +39,7 @@ const fn shape(path: &'static str, doc: &'static str) -> Key {
     }
 }
 
-/// Every key of the section.
+/// Every key of the `kv_cache` section, which is kept for compatibility with the original system.
 pub(super) const KEYS: &[Key] = &[
     Key {
         path: "kv_cache.preset",

@@ -5,7 +5,7 @@ use super::{Key, Meaning};
 use crate::plain::{ByteCount, Plain};
 use crate::value::{Kind, Value};
 
-/// Every setting of these sections.
+/// The keys of the settings sections `http`, `admin`, `binary`, `resp`, `auth` and `audit`.
 pub(super) const KEYS: &[Key] = &[
     setting!(
         "http.bind",

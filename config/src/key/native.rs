@@ -16,7 +16,7 @@ pub(super) const BYTES_MAX: u64 = 1 << 50;
 const ECS: &str = "ecs";
 /// Accepted data type names.
 pub(super) const DTYPES: &[&str] = &["float32", "float16", "bfloat16"];
-/// The six documented strategies.
+/// The accepted names of the cache strategies.
 pub(super) const STRATEGIES: &[&str] =
     &["lru", "lfu", "adaptive", "paged", "compressed", "quantized"];
 /// Block sizes that the engine's fixed chunks and the arenas' pages support.
@@ -24,7 +24,7 @@ pub(super) const BLOCK_TOKENS: Kind = Kind::Count { min: 8, max: 1_024 };
 /// Read-ahead bounds: up to the longest chain that one query can contain.
 pub(super) const PREFETCH_BLOCKS: Kind = Kind::Count { min: 0, max: 4_096 };
 
-/// Bits per quantized number; two of these widths are codec levels.
+/// Bounds of the bits per quantized number. Only 4 and 8 correspond to codec levels.
 pub(super) const QUANTIZATION_BITS: Kind = Kind::Count { min: 4, max: 16 };
 /// Stored size as a fraction of the original size; no codec gets below 1 %.
 pub(super) const COMPRESSION_RATIO: Kind = Kind::Ratio {

@@ -48,7 +48,7 @@ const fn secret(path: &'static str, instead: &'static str) -> Key {
     }
 }
 
-/// Any count.
+/// The value type of a count without bounds.
 const COUNT: Kind = Kind::Count {
     min: 0,
     max: u64::MAX,

@@ -49,7 +49,7 @@ struct RawProfile {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawRoute {
-    /// `POST /documents/generate`.
+    /// The HTTP method and path, such as `POST /documents/generate`.
     route: String,
     #[serde(default)]
     also: Vec<String>,

@@ -39,9 +39,9 @@ impl Default for EncodingSettings {
 /// A codec level that the settings can select as the coarsest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CodecLevel {
-    /// Frequent exponents in four bits.
+    /// Lossless: the frequent floating-point exponents are coded in four bits.
     Exponent,
-    /// Byte planes, compressed.
+    /// Lossless: the numbers are split into byte planes, which are compressed.
     Planes,
     /// Eight bits a number.
     Int8,
@@ -61,14 +61,14 @@ pub enum BlockEncoding {
         /// The coarsest codec level to use.
         coarsest: CodecLevel,
     },
-    /// As small as the accepted error allows.
+    /// Blocks are quantized to the smallest size that the accepted error allows.
     Lossy {
         /// The accepted relative error of the attention output, in millionths.
         error_ppm: u32,
         /// The coarsest codec level to use.
         coarsest: CodecLevel,
     },
-    /// Stored raw until memory runs short, then encoded before they would be evicted.
+    /// Blocks are stored raw, and encoded only when memory runs short and they would otherwise be evicted.
     Late {
         /// The accepted error of that encoding, in millionths; 0 is lossless.
         error_ppm: u32,

@@ -3,7 +3,7 @@
 use crate::settings::{BlockEncoding, CodecLevel, Strategy, StrategyOptions};
 use crate::{ConfigError, FlagValue, Loaded, Sources, load, to_yaml};
 
-/// Loads settings from `--set` flags, for bf16.
+/// Loads settings from `--set` flags, with `model.kv_dtype` preset to bfloat16.
 fn load_flags(pairs: &[(&str, &str)]) -> Result<Loaded, ConfigError> {
     let dtype = [("model.kv_dtype", "bfloat16")];
     let flags = dtype.iter().chain(pairs).map(|(key, value)| FlagValue {
