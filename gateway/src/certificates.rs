@@ -19,7 +19,7 @@ const RENEW_MEMBER: &str =
     "run `ultrakv certs renew --ca CA_FOLDER --out NODE_FOLDER`; the node reloads the files";
 const RENEW_LISTENER: &str = "replace the certificate and key files; the listener reloads them";
 
-/// The user of a certificate. It is queried each time, because certificates are reloaded.
+/// The component that holds a certificate. Its expiry is queried each time, because certificates are reloaded.
 enum Holder {
     Node(Identity),
     Authority(Identity),

@@ -69,7 +69,7 @@ impl DatabaseError {
     }
 }
 
-/// The running task.
+/// The handle of the background task that writes usage and audit records to PostgreSQL.
 pub(crate) struct Database {
     stop: CancellationToken,
     task: JoinHandle<()>,

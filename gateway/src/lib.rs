@@ -45,7 +45,7 @@ pub mod door {
     pub mod openai {
         //! The `OpenAI` API.
 
-        /// The routes of this API.
+        /// Returns the routes of the `OpenAI`-compatible API.
         pub fn router() -> utoipa_axum::router::OpenApiRouter<crate::AppState> {
             ultrakv_gateway_inference::api::openai::router()
         }
@@ -54,7 +54,7 @@ pub mod door {
     pub mod process {
         //! The native `process` API.
 
-        /// The routes of this API.
+        /// Returns the routes of the native `process` inference API.
         pub fn router() -> utoipa_axum::router::OpenApiRouter<crate::AppState> {
             ultrakv_gateway_inference::api::process::router()
         }

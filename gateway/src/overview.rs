@@ -88,7 +88,7 @@ pub type Histogram = BTreeMap<u64, u64>;
 pub struct Counters {
     /// Inference requests with a response or prefix hit.
     pub request_hits: u64,
-    /// Inference requests without one.
+    /// Inference requests with neither a response hit nor a prefix hit.
     pub request_misses: u64,
     /// Failed inference requests.
     pub request_errors: u64,
@@ -100,7 +100,7 @@ pub struct Counters {
     pub blocks_written: u64,
     /// Writes that reached the shards, including copies from other nodes.
     pub shard_writes: u64,
-    /// Those whose key the shard had never seen; an estimate.
+    /// An estimate of the shard writes whose key the shard had never seen before.
     pub shard_writes_first: u64,
     /// Blocks that the shards stored.
     pub blocks_stored: u64,

@@ -237,7 +237,7 @@ impl Webhooks {
 }
 
 impl WebhookReport {
-    /// Adds the deliveries of a store.
+    /// Adds the totals and the newest deliveries of one delivery store to this service's report.
     async fn add(&mut self, store: &Tasks, deadline: Deadline) -> Result<(), TaskError> {
         let (waiting, totals) = store.totals(&self.service, deadline).await?;
         self.waiting += waiting;

@@ -196,7 +196,7 @@ impl Rotated {
         Ok(())
     }
 
-    /// `audit.log` becomes `audit.log.1`, that one `audit.log.2`, and so on.
+    /// Rotates the files: `audit.log` becomes `audit.log.1`, `audit.log.1` becomes `audit.log.2`, and so on.
     fn rotate(&mut self) -> io::Result<()> {
         let rotated_path = |number: u32| {
             let mut name = self.path.clone().into_os_string();

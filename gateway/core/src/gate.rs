@@ -26,7 +26,7 @@ pub struct Credential {
     pub address: IpAddr,
 }
 
-/// The checks before a request.
+/// Admission for requests that do not arrive by HTTP: authentication, rate limits, quotas and the concurrency limit.
 #[derive(Clone, Debug)]
 pub struct Gate {
     /// The access check.
@@ -131,7 +131,7 @@ impl Gate {
         }
     }
 
-    /// The rest of [`charge`](Self::charge).
+    /// The second half of [`charge`](Self::charge): admits a request that was already counted against its rates.
     ///
     /// # Errors
     /// 429 beyond a quota, or the limit on requests in progress.
@@ -153,7 +153,7 @@ impl Gate {
         })
     }
 
-    /// Counts requests that ran under the admission of another. What exceeds a rate delays the next admission.
+    /// Charges extra requests that ran in a batch under one admission. Any excess over a rate delays the next admission.
     pub async fn charge_further(&self, account: &Account, requests: u32) {
         if let Some(claim) = &account.claim {
             self.rates.charge_blocks(claim, requests).await;

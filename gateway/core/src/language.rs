@@ -5,13 +5,13 @@ use axum::http::{HeaderMap, header};
 /// A language that errors are written in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Language {
-    /// The default.
+    /// English, the default.
     English,
-    /// Español.
+    /// Spanish.
     Spanish,
 }
 
-/// Spanish where the caller prefers it to English, and English otherwise.
+/// Reads `Accept-Language`: returns Spanish if the caller prefers it to English, and English otherwise.
 ///
 /// # Source
 /// RFC 9110, section 12.5.4.

@@ -30,7 +30,7 @@ use crate::problem::Problem;
 // Earlier names, which released programs use.
 pub use self::ResponseDeadline as AnswerBy;
 
-/// The longest time until the next use that a hint may specify: ten minutes.
+/// The largest `next_use_ms` of a request, its hint of when the conversation will continue: ten minutes.
 pub const NEXT_USE_MS_MAX: u32 = 600_000;
 
 /// The longest that a request to the backup routes may take.
@@ -270,7 +270,7 @@ fn is_upload(method: &Method, uri: &axum::http::Uri) -> bool {
 }
 
 impl BodyGate {
-    /// 413 for a body beyond the limit.
+    /// Checks a request body's length against the size limit, and fails with 413 if it is larger.
     pub(crate) fn check(&self, bytes: u64) -> Result<(), Problem> {
         if bytes <= self.bytes_max {
             return Ok(());

@@ -181,7 +181,7 @@ impl Modify for Headers {
     }
 }
 
-/// The finished document, as it is sent.
+/// A listener's OpenAPI document, serialized as JSON.
 #[derive(Debug, Clone)]
 struct Document(Bytes);
 

@@ -20,12 +20,12 @@ use crate::process::{ProcessStats, Processor, seconds};
 // Earlier names, which released programs use.
 pub use self::{ReadinessStatus as Standing, StatsSnapshot as Figures};
 
-/// The timeout for gathering. It is long enough to tolerate a brief stall of the machine, so a shard that misses it is reported as
+/// The timeout for collecting a node's statistics. It tolerates a brief stall of the machine, so a shard that misses it is reported as
 /// unhealthy. Docker's health check waits for five seconds.
 const GATHER_TIME: Duration = Duration::from_secs(4);
 
-/// The maximum number of concurrent gatherings; others wait. Health checks need no token, so without this bound a flood of them
-/// would exhaust the shards' request permits and make a healthy node appear unhealthy.
+/// The most statistics snapshots that are collected at once; others wait. Health checks need no token, so without this bound a flood of
+/// them would exhaust the shards' request permits and make a healthy node appear unhealthy.
 pub const GATHERERS_MAX: usize = 8;
 
 /// The parts of a node that report statistics; cheap to clone.
@@ -43,7 +43,7 @@ pub struct StatsSources {
     pub connections: OpenConnections,
     /// Counts the blocks that HTTP clients hold on lease.
     pub blocks_leased: Arc<dyn Fn() -> usize + Send + Sync>,
-    /// [`GATHERERS_MAX`] permits.
+    /// The semaphore that limits concurrent collections of statistics to [`GATHERERS_MAX`].
     pub gatherers: Arc<Semaphore>,
     /// Cancelled when the node begins to shut down.
     pub draining: CancellationToken,

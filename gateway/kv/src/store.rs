@@ -23,18 +23,18 @@ pub(crate) use self::format::{Parts, is_guarded};
 pub(crate) use self::recover::sweep;
 use crate::KvState;
 
-/// The longest value.
+/// The maximum size of a Redis value, in bytes.
 pub(crate) const VALUE_BYTES_MAX: usize = 64 << 20;
 
-/// The databases are the first key spaces.
+/// The number of Redis databases. They are the key spaces 0 to 15; internal key spaces follow.
 pub(crate) const DATABASES: u8 = 16;
-/// The key spaces of transaction records, of the parts of large values, of scripts and of `CONFIG SET`.
+/// The internal key space of transaction records. Those for the parts of large values, for scripts and for `CONFIG SET` follow.
 const RECORDS: u8 = DATABASES;
 const PARTS: u8 = DATABASES + 1;
 pub(crate) const SCRIPTS: u8 = DATABASES + 2;
 pub(crate) const OPTIONS: u8 = DATABASES + 3;
 
-/// The maximum calls and bytes per batch.
+/// The maximum number of entry calls in one batch.
 const BATCH_CALLS_MAX: usize = 64;
 const BATCH_BYTES: usize = 2 << 20;
 

@@ -25,7 +25,7 @@ use ultrakv_gateway_core::problem::Problem;
 
 use crate::KvState;
 
-/// A sender is fast while it delivers `STRIDE_BYTES` within `STRIDE_TIME`.
+/// The size of a stride, the unit of an upload's progress. A sender counts as fast while it delivers each within `STRIDE_TIME`.
 pub(crate) const STRIDE_BYTES: usize = 1 << 20;
 const STRIDE_TIME: Duration = Duration::from_millis(250);
 /// An upload waits for its share of the reservable memory for 1 ms per this many bytes, and for two seconds at most. Then it uses
@@ -34,7 +34,7 @@ const SHARE_WAIT_BYTES_PER_MS: u64 = 16 << 10;
 const SHARE_WAIT_MS_MAX: u64 = 2_000;
 /// The limit on heap bytes for all uploads and long frames together.
 const HEAP_BYTES_MAX: usize = 512 << 20;
-/// The number of retries, and the pause between them, when other transfers keep a shard full.
+/// How often an upload is retried while other transfers keep a shard full.
 const RETRIES_MAX: u32 = 50;
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -159,7 +159,7 @@ pub(crate) struct Upload<'a> {
     checksum: Option<Checksum>,
     /// The share of the reservable memory, held while the sender is fast.
     share: Option<OwnedSemaphorePermit>,
-    /// When the present stride must be complete.
+    /// The deadline for the current `STRIDE_BYTES` of the upload. A sender that misses it counts as slow and is buffered on the heap.
     stride_ends: Instant,
     heap: Option<OwnedSemaphorePermit>,
 }
@@ -298,7 +298,7 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Waits for other input from the sender, and moves to the heap if that outlasts the current stride.
+    /// Awaits other input from the sender. If that outlasts the current stride, the upload frees its pages and moves to a heap buffer.
     pub(crate) async fn wait_for<T>(
         &mut self,
         sent: impl Future<Output = Result<T, Problem>>,

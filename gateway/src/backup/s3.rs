@@ -15,7 +15,7 @@ use object_store::{
 
 use super::{BackupError, Chunks, PART_TIME_MAX, STALL, Summary, Verifier, received};
 
-/// S3 takes 10 000 parts, so an archive can have 312 GiB.
+/// The part size of a multipart upload. S3 allows 10 000 parts, so an archive can have 312 GiB.
 const PART_BYTES: usize = 32 << 20;
 const PARTS_IN_FLIGHT: usize = 2;
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -23,7 +23,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The clients of one bucket.
 pub(super) struct Bucket {
     pub(super) client: AmazonS3,
-    /// The read timeout also runs while a request is sent, so parts need a longer one.
+    /// The S3 client for uploads. It has a longer read timeout, because that timeout also runs while a part is being sent.
     uploader: AmazonS3,
 }
 
@@ -119,7 +119,8 @@ struct Download {
 }
 
 impl Download {
-    /// The client resumes a body only soon after its request began, so a later failure needs a new request.
+    /// Returns the next chunk of a download. After an error it resumes with a new range request, because the S3 client resumes by itself
+    /// only soon after its request began.
     async fn next(mut self) -> object_store::Result<Option<(Bytes, Self)>> {
         let mut next = self.body.next().await;
         if matches!(next, Some(Err(_))) {

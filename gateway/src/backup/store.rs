@@ -25,9 +25,10 @@ const SUFFIX: &str = ".ukvb";
 /// The length of a time such as `2026-01-31T23_59_59.999Z`.
 const TIME_BYTES: usize = 24;
 const READ_BYTES: usize = 1 << 20;
-/// An archive leaves this much of a disk free, or a 20th of a small one: the Raft log may be on it too.
+/// The disk space that writing an archive must leave free, or a 20th of a small disk: the Raft log may be on the same disk.
 const FREE_BYTES_MIN: u64 = 64 << 20;
-/// One of these groups must be complete. Otherwise the client would fall back to an instance metadata service that was not configured.
+/// The groups of environment variables that can supply S3 credentials. One group must be fully set, or the client would fall back to an
+/// instance metadata service that was not configured.
 const CREDENTIAL_VARIABLES: [&[&str]; 5] = [
     &["AWS_ACCESS_KEY_ID"],
     &["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"],

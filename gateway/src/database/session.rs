@@ -8,18 +8,19 @@ use super::target::Target;
 use super::usage::Row;
 use super::{DatabaseError, tls};
 
-/// Version N of the schema results from the first N. A released migration is never edited.
+/// The SQL migrations, in order: schema version N results from the first N. A released migration is never edited.
 const MIGRATIONS: &[&str] = &[include_str!("schema-1.sql")];
 
-/// The server's own timeouts end the statements and release the locks of a node that has given up. The snapshot must not predate
-/// the migration lock, whatever the default isolation is.
+/// The SQL that begins a transaction. Server-side timeouts release the locks of a node that has given up, and `READ COMMITTED` keeps the
+/// snapshot from predating the migration lock, whatever the default isolation is.
 const BEGIN: &str = "
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL statement_timeout = '8s';
 SET LOCAL idle_in_transaction_session_timeout = '8s';
 SET LOCAL client_min_messages = warning";
 
-/// The lock's key is `ultrakv` in ASCII. `IF NOT EXISTS` would need the right to create tables even when the schema is current.
+/// The SQL that takes the migration advisory lock (its key is `ultrakv` in ASCII) and creates the migrations table if it is missing.
+/// `IF NOT EXISTS` would need the right to create tables even when the schema is current.
 const LOCK_SCHEMA: &str = "
 SELECT pg_advisory_xact_lock(x'756c7472616b76'::bigint);
 DO $$ BEGIN IF to_regclass('ultrakv_migrations') IS NULL THEN
@@ -100,7 +101,7 @@ impl Session {
         Ok(client.batch_execute("COMMIT").await?)
     }
 
-    /// Stores totals, unless the database has larger ones.
+    /// Upserts hourly usage totals. An existing row is replaced only by one that counts more requests.
     pub(super) async fn write_usage(
         &self,
         source: &Source,

@@ -17,11 +17,11 @@ pub(super) struct Target {
 /// The checks that the database server's certificate must pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Trust {
-    /// Nothing: the connection is only encrypted.
+    /// Any certificate is accepted: the connection is encrypted, but the server is not authenticated.
     Any,
-    /// An authority in this file signed it.
+    /// The certificate must be signed by a CA in this file; its host name is not checked.
     Signed(PathBuf),
-    /// It matches the host name, and is signed by an authority in this file, or by a system authority if there is no file.
+    /// The certificate must match the host name, and be signed by a CA in this file, or by a system CA if there is no file.
     Named(Option<PathBuf>),
 }
 
@@ -66,7 +66,7 @@ impl Target {
     }
 }
 
-/// The meaning of `sslmode` and `sslrootcert`.
+/// Maps a PostgreSQL URL's `sslmode` and `sslrootcert` to the TLS mode and the checks of the server's certificate.
 fn security(
     mode: Option<&str>,
     authority: Option<&str>,

@@ -9,7 +9,7 @@ use super::WAITING_MAX;
 
 const HOUR_SECONDS: u64 = 3_600;
 
-/// In the order of the columns in `session::INSERT_USAGE`.
+/// A service's usage counters, such as requests and tokens, in the order of the columns in `session::INSERT_USAGE`.
 type Counts = [u64; 8];
 
 /// One service's usage of this node in one hour, so far.

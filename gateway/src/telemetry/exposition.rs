@@ -70,7 +70,7 @@ impl Exposition {
         self.family(name, help, Kind::Gauge, samples);
     }
 
-    /// Cumulative buckets, each with its upper bound, and their sum and count.
+    /// Writes a histogram family from cumulative buckets, each with its upper bound, and their sum and count.
     ///
     /// A histogram cannot have `quantiles`. If there are any, the family is a summary and the buckets are an untyped family of
     /// their own, so that queries for either work.

@@ -81,7 +81,7 @@ pub(super) fn native(to: &mut Exposition, snapshot: &StatsSnapshot) {
     latencies(to, stats);
 }
 
-/// When each certificate expires; nothing on a node without certificates.
+/// Writes a gauge with each certificate's expiry time; nothing on a node without certificates.
 pub(super) fn expiries(to: &mut Exposition, expiries: &[(&str, UnixMs)]) {
     let labels: Vec<[(&str, &str); 1]> = expiries
         .iter()

@@ -26,7 +26,7 @@ const ALL: [&[Route]; 7] = [
     EXPORT_IA,
 ];
 
-/// Documented, and known not to be built.
+/// The routes that the original system documents and that are known not to be implemented.
 const NOT_BUILT: [&str; 2] = [
     "GET /api/v1/collaboration/session/{id}/ws",
     "POST /business-agents/system/restart",
@@ -209,7 +209,7 @@ const DETECTOR: &[Route] = &[
     ("content_redundancy", "POST [/api/v1]/cache/clear", ""),
 ];
 
-/// The processor is stopped first, so the queries stay queued and no document is generated.
+/// The documented routes of the `bul` service. Its task processor is stopped first, so queries stay queued and nothing is generated.
 const BUL: &[Route] = &[
     ("bul", "POST /processor/start", ""),
     ("bul", "POST /processor/stop", ""),

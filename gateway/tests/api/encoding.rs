@@ -12,7 +12,7 @@ use ultrakv_model::ReferenceConfig;
 use crate::fixture::{Fixture, json, send, settings};
 
 const BLOCK_TOKENS: usize = 64;
-/// The head size, heads and layers of the model below.
+/// The head size of the test model.
 const DIMS: usize = 32;
 const HEADS: usize = 2;
 const LAYERS: usize = 2;
@@ -45,7 +45,7 @@ async fn open(change: impl FnOnce(&mut Settings)) -> Fixture {
     Fixture::open_with(with(change), &model()).await
 }
 
-/// A text of which every part differs.
+/// Returns a test prompt in which no two parts are equal.
 fn text() -> String {
     (0..60)
         .map(|at| format!("line {at} says {}; ", at * at))

@@ -46,7 +46,7 @@ pub(crate) fn settings() -> Settings {
     settings
 }
 
-/// Allows so many wrong credentials, at a rate so slow that the bucket does not refill during a test.
+/// Limits failed authentications to `requests` per day, a rate so slow that the bucket does not refill during a test.
 pub(crate) fn limit_failed_attempts(settings: &mut Settings, requests: u32) {
     let window = Duration::from_secs(86_400);
     settings.limits.proof_rate = Rate { requests, window };

@@ -8,7 +8,7 @@ use crate::fixture::{
     settings_with_services,
 };
 
-/// A seventh service, as an operator would write it.
+/// The YAML profile of a custom service beside the six built-in ones, as an operator would write it.
 const SEVENTH: &str = r#"
 name: haiku
 title: {en: Haiku, es: Haiku}

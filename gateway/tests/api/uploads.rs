@@ -14,7 +14,7 @@ use crate::fixture::{Fixture, failure, json, send, settings};
 
 const MIB: usize = 1 << 20;
 
-/// Bytes that differ from those of every other seed, and from their own at every other position.
+/// Returns `length` pseudo-random bytes derived from `seed`, so that mixed-up or shifted payloads are detected.
 pub(crate) fn payload(seed: u8, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     let mut hasher = blake3::Hasher::new();
@@ -173,7 +173,7 @@ async fn a_streamed_batch_goes_on_after_a_refused_block_and_stops_at_a_malformed
     }
 }
 
-/// How many of these blocks are cached, and how many of them lead without a gap.
+/// Returns how many of these blocks are cached, and the length of the cached prefix.
 async fn held(fixture: &Fixture, names: &[String]) -> (usize, usize) {
     let mut present = Vec::new();
     for names in names.chunks(1_024) {

@@ -41,7 +41,7 @@ struct Hooks {
     given_up: Arc<AtomicUsize>,
 }
 
-/// Counts when it is dropped.
+/// A guard that increments its counter when dropped, to count the deliveries that the sender abandons.
 struct GivenUp(Arc<AtomicUsize>);
 
 impl Drop for GivenUp {

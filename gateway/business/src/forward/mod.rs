@@ -87,13 +87,14 @@ impl Fetch {
             .body(self.body.clone())
     }
 
-    /// The key of the marker of its path. The target's URL is part of it, because settings may give the name to another server.
+    /// The cache key of the path's marker: an entry whose version is part of each response key, so that a write invalidates them all. It
+    /// includes the target's URL, because settings may give the target's name to another server.
     fn marker_key(&self) -> [u8; 32] {
         let path = self.path.split('?').next().unwrap_or_default();
         digest([self.target.name(), self.target.url(), path].map(str::as_bytes))
     }
 
-    /// The key of its response, under this version of the marker.
+    /// The cache key of this request's response, given the version of the path's invalidation marker.
     fn key(&self, version: u64) -> [u8; 32] {
         let headers = self
             .headers
@@ -201,7 +202,7 @@ impl Forwarder {
         Ok(pass_through(reply, "ultrakv; fwd=method"))
     }
 
-    /// The version of the path's marker, which is created if there is none. Returns `None` if the cache is unavailable.
+    /// Returns the version of the path's invalidation marker, creating it if there is none; `None` if the cache is unavailable.
     async fn marker_version(&self, fetch: &Fetch) -> Option<u64> {
         let deadline = self
             .cluster

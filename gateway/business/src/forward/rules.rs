@@ -165,7 +165,7 @@ fn varies_by_anything(headers: &HeaderMap) -> bool {
         .any(|name| name.trim_ascii() == b"*")
 }
 
-/// What is left until `Expires`; a date that cannot be read has passed.
+/// Returns the time from a response's `Date` to its `Expires`: `None` without `Expires`, and zero if a date is unreadable.
 fn expires(headers: &HeaderMap) -> Option<Duration> {
     let date = |name| {
         let text = headers.get(name)?.to_str().ok()?;

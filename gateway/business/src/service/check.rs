@@ -23,13 +23,13 @@ pub(super) struct RawRequest {
     pub(super) body: Value,
 }
 
-/// Checks requests for one caller.
+/// Validates requests against their route's field definitions, with errors in the caller's language.
 pub(super) struct Checker {
     pub(super) language: OutputLanguage,
 }
 
 impl Checker {
-    /// The fields of path, query and body together.
+    /// Validates a request, and returns the fields of its path, query and body merged into one JSON object.
     ///
     /// # Errors
     /// 400 naming the first field that is missing, wrong or unknown.

@@ -94,7 +94,7 @@ const UNBUILT: (&str, &str) = (
     "Lo que se pide todavía no existe; `hint` dice qué hay.",
 );
 
-/// Why a route with labels fails, in English and Spanish.
+/// The OpenAPI description of the `label_not_recognized` error of classification routes, in English and Spanish.
 const UNLABELLED: (&str, &str) = (
     "The model server did not answer with one of the labels (`label_not_recognized`). The embedded engine always does.",
     "El servidor de modelos no respondió con una de las etiquetas (`label_not_recognized`). El motor integrado siempre lo hace.",

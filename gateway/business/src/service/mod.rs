@@ -54,7 +54,7 @@ pub struct Service {
     pub profile: Arc<Profile>,
     /// All of its endpoints.
     served: Vec<Endpoint>,
-    /// Where in `served` each path is, for requests that come from other services.
+    /// Maps each path to the indices of its endpoints in `served`, to route requests that come from other services.
     paths: matchit::Router<Vec<usize>>,
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct Endpoint {
 pub(crate) struct Prepared {
     /// The route as the profile defines it.
     pub(crate) route: ultrakv_config::Route,
-    /// Its method and the first of its paths.
+    /// The route's name: its HTTP method and the first of its paths.
     pub(crate) name: &'static str,
     action: &'static dyn Action,
     find: Option<Shape>,
@@ -134,7 +134,7 @@ impl Service {
         &self.served
     }
 
-    /// Each of its own routes once, at the first of its paths.
+    /// Iterates over one endpoint per route of the service, at the route's first path. Routes mounted from other services are skipped.
     pub(crate) fn operations(&self) -> impl Iterator<Item = &Endpoint> {
         let prefix = self.profile.prefixes.first().map_or("", String::as_str);
         let own = self.served.iter();

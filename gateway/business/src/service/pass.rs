@@ -121,7 +121,7 @@ fn parsed(query: &str) -> Result<Vec<(String, String)>, Problem> {
     Ok(read.0)
 }
 
-/// A value as a query writes it.
+/// Formats a JSON value as text for a URL: a string without its quotes, anything else as JSON.
 fn plain(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -129,7 +129,7 @@ fn plain(value: &Value) -> String {
     }
 }
 
-/// A response as JSON, whatever it is.
+/// Reads a response into its status and a JSON value. A body that is not JSON is wrapped as base64, with its media type and warnings.
 pub(super) async fn json_of(response: Response) -> Result<(StatusCode, Value), Problem> {
     let status = response.status();
     let media_type = response.headers().get(axum::http::header::CONTENT_TYPE);

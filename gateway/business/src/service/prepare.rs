@@ -33,14 +33,14 @@ const WEBHOOKS: [&str; 4] = [
     "/api/v1/webhooks/{webhook_id}",
 ];
 
-/// What an expression may name beside the request and the result.
+/// The variables that a profile's template expressions may use, besides the request and the result.
 const NAMES: [&str; 4] = ["id", "now", "language", "service"];
 
 /// An error in a profile.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{file}:{line}: {reason}")]
 pub struct ProfileError {
-    /// The profile.
+    /// The name of the profile's file.
     pub file: String,
     /// The line of the route, from 1.
     pub line: u64,

@@ -37,7 +37,7 @@ pub(super) struct Finisher {
     pub(super) service: String,
     /// The variables of expressions, except the result.
     pub(super) values: Value,
-    /// The name and version of what the route found.
+    /// The name and version of the stored value that the route's `find` loaded, if any.
     pub(super) found: Option<(String, u64)>,
     /// The TTL of the stored value if the profile sets none.
     pub(super) ttl: Duration,

@@ -28,18 +28,18 @@ fn environment<'source>() -> Environment<'source> {
 pub(super) enum Shape {
     /// A literal value.
     Fixed(Value),
-    /// Becomes the value of an expression.
+    /// A string that is exactly one `{{ expression }}`; it evaluates to that expression's value, of any JSON type.
     Expression(Expression<'static, 'static>),
-    /// Becomes a text.
+    /// A Jinja template that is rendered to a string.
     Template(String),
-    /// A list of them.
+    /// A JSON array whose items are templates.
     List(Vec<Self>),
-    /// An object of them.
+    /// A JSON object whose values are templates.
     Fields(Vec<(String, Self)>),
 }
 
 impl Shape {
-    /// Reads a written value. `is_defined` returns whether a name that an expression uses, such as `request.topic`, will be defined.
+    /// Compiles a JSON template. `is_defined` returns whether a name that an expression uses, such as `request.topic`, will be defined.
     ///
     /// # Errors
     /// What is wrong, as a sentence without its full stop.
@@ -133,7 +133,7 @@ fn json(value: &Jinja) -> Result<Value, minijinja::Error> {
     })
 }
 
-/// The expression that is all of a text.
+/// Returns the expression inside `text` if `text` consists of exactly one `{{ expression }}`.
 fn only_expression(text: &str) -> Option<&str> {
     let inside = text.trim().strip_prefix("{{")?.strip_suffix("}}")?;
     let alone = !inside.contains("{{") && !inside.contains("}}") && !inside.contains("{%");

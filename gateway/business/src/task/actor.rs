@@ -36,7 +36,7 @@ pub(super) enum TaskMessage {
     Tick,
     /// This node has changed some task indexes.
     Changed,
-    /// An attempt is over.
+    /// An attempt at a task has ended; carries the task's id and the attempt's number on this runner.
     Ended(TaskId, u64),
     /// The node is about to stop: release all tasks by the deadline, and reply when done.
     Leave(Deadline, oneshot::Sender<()>),
@@ -54,7 +54,7 @@ pub(super) struct RunnerState {
     me: Incarnation,
     watches: BTreeMap<String, Watch>,
     running: BTreeMap<TaskId, Running>,
-    /// Numbers the attempts of this incarnation.
+    /// The counter from which this runner numbers the task attempts that it starts.
     attempts: u64,
     has_left: bool,
 }

@@ -355,7 +355,7 @@ async fn files(
     Ok((files, losses))
 }
 
-/// Computes something about documents on a thread that may block.
+/// Runs document parsing or rendering on a blocking thread, and converts its error or panic into a [`Fault`].
 pub(crate) async fn off_thread<T: Send + 'static>(
     compute: impl FnOnce() -> Result<T, ExportError> + Send + 'static,
 ) -> Result<T, Fault> {

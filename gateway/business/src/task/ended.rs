@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::id::TaskId;
 use super::task_record::{Status, TaskRecord};
 
-/// Most ended tasks of a service that can be found. The list is one entry of some 60 KiB then.
+/// The maximum length of a service's list of ended tasks. A full list is one entry of about 60 KiB.
 pub const ENDED_MAX: usize = 400;
 /// Most areas of business that are counted apart; further ones count as `other`.
 const AREAS_MAX: usize = 32;
@@ -39,9 +39,9 @@ pub struct Totals {
     pub cancelled: u64,
     /// Milliseconds that completed ones took from their begin to their end.
     pub busy_ms: u64,
-    /// Prompt tokens of all.
+    /// The total prompt tokens of the ended tasks.
     pub prompt_tokens: u64,
-    /// Of these, not computed but found in the cache.
+    /// The prompt tokens of the ended tasks that were found in the cache instead of computed.
     pub reused_tokens: u64,
     /// Tasks by area of business.
     pub areas: BTreeMap<String, u64>,
@@ -50,7 +50,7 @@ pub struct Totals {
 /// The ended tasks of a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ended {
-    /// The oldest first.
+    /// The ended tasks that are still listed, oldest first.
     rows: VecDeque<EndedRow>,
     totals: Totals,
 }

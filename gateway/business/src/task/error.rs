@@ -38,13 +38,13 @@ pub enum TaskError {
     /// The service keeps as many workflows as it may.
     #[error("the service is at its limit of {WORKFLOWS_MAX} workflows")]
     ShelfFull,
-    /// Something is larger than a task may hold.
+    /// A task's input, checkpoint or file exceeds the payload size limit.
     #[error("a task's input, state or file is limited to {PAYLOAD_BYTES_MAX} bytes")]
     TooLarge,
     /// Too many concurrent updates of the same record.
     #[error("too many tasks are being updated at the same time")]
     Contended,
-    /// What is stored is not what was written, or is of another version of this program.
+    /// The stored task cannot be decoded: it is corrupt, or another version of this program wrote it.
     #[error("the stored task cannot be read")]
     Unreadable,
     /// The cluster does not know the service.

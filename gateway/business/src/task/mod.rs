@@ -120,7 +120,7 @@ pub struct TasksPlan {
     pub listener: Option<Arc<dyn Listener>>,
     /// A node's capacity for entries, in bytes.
     pub entry_bytes_max: u64,
-    /// Tasks that this node runs at the same time, over all services; [`RUNNING_NODE_MAX`] where they compute.
+    /// The most tasks that this node runs concurrently, over all services; [`RUNNING_NODE_MAX`] for compute-heavy tasks.
     pub running_max: usize,
     /// The length of a service's overflow queue beyond [`OPEN_MAX`]; 0 if the creator of a task can be refused instead.
     pub further_max: usize,

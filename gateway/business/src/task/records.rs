@@ -21,7 +21,7 @@ use super::task_record::Payload;
 
 /// The maximum size of one payload: the longest document of 1 MiB in any format, with a margin.
 pub const PAYLOAD_BYTES_MAX: usize = 8 << 20;
-/// Bytes of one piece: two of them fit one message between replicas.
+/// The size of the chunks into which a large payload is split; two chunks fit in one message between replicas.
 const PIECE_BYTES_MAX: usize = 512 << 10;
 /// Text up to this size is stored inline in the task record.
 const TEXT_BYTES_MAX: usize = 16 << 10;
@@ -45,7 +45,7 @@ pub(crate) enum Decision<T, R> {
 pub(crate) struct RecordRef<'a> {
     pub(crate) service: &'a str,
     pub(crate) name: &'a str,
-    /// How long it is kept after each write; none for ever.
+    /// The record's TTL in milliseconds, counted from each write; `None` if it never expires.
     pub(crate) ttl_ms: Option<u64>,
 }
 

@@ -219,7 +219,7 @@ impl TaskRecord {
 
     /// Returns its approximate size in the store, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        /// Names, numbers, and what an entry is charged besides its value.
+        /// The estimated fixed size of a stored task record: its small fields and the store's per-entry overhead.
         const OVERHEAD_BYTES: u64 = 1024;
         let result = u64::try_from(self.result.to_string().len()).unwrap_or(u64::MAX);
         let payloads = self.payloads().map(Payload::bytes).sum::<u64>();

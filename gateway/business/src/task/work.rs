@@ -57,7 +57,7 @@ pub struct TaskOutput {
 /// A file that a task produced.
 #[derive(Clone, Debug)]
 pub struct OutputFile {
-    /// A safe name.
+    /// The file's name, sanitized so that it is safe to save under.
     pub name: String,
     /// The file's media type.
     pub media_type: String,
@@ -70,9 +70,9 @@ pub struct OutputFile {
 pub enum Stop {
     /// The task failed permanently.
     Failed(Fault),
-    /// It paused on request, after saving a checkpoint.
+    /// The work paused on request, after saving a checkpoint.
     Rests,
-    /// It must wait for something external and has saved a checkpoint. A node restarts it after this time.
+    /// The work must wait for something external and has saved a checkpoint. A node restarts it after this time.
     Later(Duration),
     /// The task is no longer this attempt's.
     Lost,

@@ -33,9 +33,9 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Recipient {
-    /// The target of that name in the settings.
+    /// An outbound target from the settings, by its name.
     Target(String),
-    /// The registered webhook of that name.
+    /// A webhook that a caller registered, by its id.
     Webhook(TaskId),
 }
 
@@ -194,7 +194,7 @@ impl DeliveryWorker {
     }
 }
 
-/// Returns the backoff after this many attempts: exponential, with a random second half.
+/// Returns the retry delay after this many attempts: a capped exponential backoff, jittered to between half and all of it.
 fn pause(attempts: u32, entropy: &Entropy) -> Duration {
     let doubled = 1_u64
         .checked_shl(attempts.saturating_sub(1))

@@ -27,7 +27,7 @@ pub struct AgentRequest<'a> {
     pub payer: Option<Payer>,
 }
 
-/// The agent of an identifier, or the one of an area of business.
+/// Finds a built-in agent by its id, or else by its business area.
 #[must_use]
 pub fn find(name: &str) -> Option<&'static Agent> {
     let of_area = || AGENTS.iter().find(|agent| agent.business_area == name);

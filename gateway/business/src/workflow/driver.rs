@@ -83,7 +83,7 @@ impl Work for Workflows {
     }
 }
 
-/// A run as it was saved.
+/// Decodes a workflow run from its saved checkpoint.
 ///
 /// # Errors
 /// When it was written by another version.
@@ -94,7 +94,7 @@ pub fn run_of(saved: &[u8]) -> Result<Run, TaskError> {
     })
 }
 
-/// A step's attempt and how it ended.
+/// The ticket number of an attempt at a workflow step, and the attempt's output or failure.
 type Finished = (u64, Result<Value, StepFailure>);
 
 struct Driver {
@@ -261,7 +261,7 @@ impl Driver {
         self.attempts.insert(ticket, attempt);
     }
 
-    /// Waits for whatever happens next.
+    /// Waits for the run's next event: the end of a step, a request to pause or resume, or a timer tick.
     async fn next(&mut self) -> Event {
         let is_paused = self.run.status() == Status::Paused;
         let wake_ms = self.run.next_wake_ms();

@@ -48,7 +48,7 @@ pub(crate) struct CredentialSources {
 #[derive(Clone)]
 pub struct Access {
     services: Arc<BTreeSet<String>>,
-    /// `None` if no credential source is configured, in which case every listener is on loopback.
+    /// The credential sources; `None` if none is configured, in which case every listener is on loopback.
     sources: Option<Arc<CredentialSources>>,
     /// `None` until the cluster is up; no listener is open before that.
     registry: Option<Arc<dyn Registry>>,

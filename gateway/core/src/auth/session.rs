@@ -22,9 +22,9 @@ const KEY_ID: &str = "ultrakv-session";
 
 #[derive(Serialize, Deserialize)]
 struct Claims {
-    /// The user.
+    /// The JWT subject: the name of the logged-in user.
     sub: String,
-    /// When it was signed.
+    /// When the token was issued, in Unix seconds.
     iat: u64,
     /// When the token expires.
     exp: u64,

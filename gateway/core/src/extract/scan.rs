@@ -4,12 +4,12 @@
 
 use crate::problem::Problem;
 
-/// Enough for a prompt of two million token ids.
+/// The most JSON values that a request body may contain; enough for a prompt of two million token ids.
 const VALUES_MAX: usize = 2_000_000;
 const OBJECTS_MAX: usize = 100_000;
 /// The deepest nesting that `serde_json` accepts.
 const DEPTH_MAX: usize = 127;
-/// The memory of a parsed value, with the spare capacity of its list, and of an object's first tree node.
+/// The estimated memory of one parsed JSON value, including the spare capacity of its list.
 const VALUE_BYTES: usize = 64;
 const OBJECT_BYTES: usize = 640;
 

@@ -184,7 +184,7 @@ impl RateGate {
         Ok(())
     }
 
-    /// How a caller's requests for blocks and entries are counted.
+    /// Returns the rate buckets for a caller's block and entry requests; `None` if rate limiting is off.
     pub(crate) fn block_claim(&self, caller: &Caller) -> Option<Claim> {
         self.claim(caller, BLOCK_ROUTES)
     }
@@ -199,7 +199,7 @@ impl RateGate {
         Err((rate_limited(rate, allowance), wait))
     }
 
-    /// Starts counting the bytes of such a request, if the caller has a quota of them.
+    /// Starts metering the bytes of a request that did not come by HTTP; `None` if the caller has no byte quota.
     pub(crate) async fn byte_meter(&self, caller: &Caller) -> Result<Option<ByteMeter>, Problem> {
         ByteMeter::open(&self.counting, caller).await
     }

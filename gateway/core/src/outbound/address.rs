@@ -18,8 +18,8 @@ const fn v6(first: u16, second: u16, bits: u8) -> Ipv6Net {
     Ipv6Net::new_assert(Ipv6Addr::new(first, second, 0, 0, 0, 0, 0, 0), bits)
 }
 
-/// Non-public IPv4 ranges. They include the cloud metadata addresses 169.254.169.254, 100.100.100.200 and 192.0.0.192; the last
-/// entry is one more.
+/// Non-public IPv4 ranges, which outbound calls may not reach by default. They include the cloud metadata addresses 169.254.169.254,
+/// 100.100.100.200, 192.0.0.192 and 168.63.129.16.
 const CLOSED_V4: [Ipv4Net; 16] = [
     v4(0, 0, 0, 0, 8),
     v4(10, 0, 0, 0, 8),
@@ -54,7 +54,7 @@ pub(super) struct AllowedNetworks {
 }
 
 impl AllowedNetworks {
-    /// Public addresses, the listed networks, and what the operator has written into the target's own URL.
+    /// Builds a target's allow list: public addresses, `networks`, and the URL's own host if that is an IP address or `localhost`.
     pub(super) fn new(url: &Url, networks: &[IpNet]) -> Self {
         let mut listed = networks.to_vec();
         match url.host() {

@@ -19,9 +19,9 @@ use ultrakv_actors::clock::Now;
 
 /// Consecutive failures after which the circuit opens. With fewer, a restart that a retry would have covered would open it.
 const FAILURES_MAX: u32 = 5;
-/// The first pause, about the time that a process takes to restart.
+/// How long the circuit stays open the first time: about the time that a process takes to restart.
 const PAUSE_MS_MIN: u64 = 1_000;
-/// The longest pause, which bounds how late a server's recovery is noticed.
+/// The longest time that the circuit stays open, which bounds how late a server's recovery is noticed.
 const PAUSE_MS_MAX: u64 = 30_000;
 /// The limit on separate breakers per server. It exceeds the number of webhooks that callers may register, and takes a few hundred KiB.
 const BREAKERS_MAX: usize = 1_024;
@@ -58,7 +58,7 @@ pub(super) struct Breaker {
     failures: u32,
     /// When the next probe may be sent, while the circuit is open.
     until: Now,
-    /// The last pause; 0 after a success.
+    /// How long the circuit was last opened for, in milliseconds; 0 after a success.
     pause_ms: u64,
 }
 
@@ -143,7 +143,7 @@ impl Breaker {
 pub(super) struct Breakers(BTreeMap<String, Arc<Mutex<Breaker>>>);
 
 impl Breakers {
-    /// The breaker of that name.
+    /// Returns the circuit breaker with this name, creating it if needed. Others are evicted if the table is full.
     pub(super) fn of(&mut self, name: &str) -> Arc<Mutex<Breaker>> {
         if let Some(known) = self.0.get(name) {
             return Arc::clone(known);

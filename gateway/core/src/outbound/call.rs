@@ -109,8 +109,8 @@ impl Call {
         self
     }
 
-    /// For calls that can fail because of their content: of their outcomes, only a failed connection counts for the circuit
-    /// breaker, and the caller reports the rest with [`Target::judge`]. Such a call needs a closed circuit.
+    /// Marks a call that may fail because of its content. Only a failed connection then counts for the circuit breaker, and the caller
+    /// reports other outcomes with [`Target::judge`]. Such a call needs a closed circuit.
     #[must_use]
     pub const fn judged_by_caller(mut self) -> Self {
         self.policy.is_judged_by_caller = true;

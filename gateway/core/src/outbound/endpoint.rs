@@ -28,7 +28,7 @@ impl Endpoint {
         Self { url, client, host }
     }
 
-    /// The URL keeps its host name, which TLS verifies.
+    /// Returns a copy pinned to `address`, or `None` if `networks` does not list it. The URL keeps its host name, which TLS verifies.
     pub(super) fn at(
         &self,
         address: SocketAddr,

@@ -10,7 +10,7 @@ use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 
 use super::address::AllowedNetworks;
 
-/// A target's own resolver.
+/// The DNS resolver of one outbound target, which returns only the addresses that the target may be called at.
 #[derive(Debug, Clone)]
 pub(super) struct Resolver {
     pub(super) networks: Arc<AllowedNetworks>,

@@ -191,12 +191,13 @@ impl Target {
         })
     }
 
-    /// What its host name resolves to within its `networks`, in one address family; nothing if the lookup fails.
+    /// Resolves the target's host name to its addresses within `networks`, in one address family; empty if the lookup fails.
     pub async fn addresses(&self) -> Vec<SocketAddr> {
         self.endpoint.addresses(&self.inner.networks).await
     }
 
-    /// The body of a GET, of any status, outside the target's limits, counters and circuit. The caller must bound the time.
+    /// Sends a GET that bypasses the target's permits, counters and circuit breaker, and returns the body whatever the status. The caller
+    /// must apply a timeout.
     pub async fn peek(&self, path: &str) -> Option<Vec<u8>> {
         let mut request = self.endpoint.client.get(self.url_of(path).ok()?);
         if let Some(token) = &self.inner.token {
@@ -212,7 +213,7 @@ impl Target {
         Some(body)
     }
 
-    /// The name or address of its machine.
+    /// The host name or IP address of the target's server.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.endpoint.host

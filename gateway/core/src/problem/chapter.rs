@@ -15,7 +15,7 @@ use super::{documented, spanish};
 /// The environment variable that rewrites the chapter instead of comparing it.
 const WRITE: &str = "ULTRAKV_WRITE_CHAPTERS";
 const CHAPTER: &str = "docs/errors.md";
-/// The crates that make problems.
+/// The gateway crates, whose sources are scanned for `Problem` error codes to generate the documentation's error reference.
 const GATEWAY: [&str; 5] = [
     "gateway",
     "gateway/business",
@@ -23,7 +23,7 @@ const GATEWAY: [&str; 5] = [
     "gateway/inference",
     "gateway/kv",
 ];
-/// Crates below them whose errors callers see.
+/// The lower-level crates that are also scanned for error codes, because their errors reach callers through the gateway.
 const BELOW: [&str; 7] = [
     "cluster",
     "cluster/protocol",
@@ -279,7 +279,7 @@ impl<'a> Visit<'a> for Calls<'_> {
     }
 }
 
-/// The arms of a type's `code`, `hint` and `status`, by variant; `_` for all others.
+/// The match arms of an error type's `code`, `hint` and `status` methods, by variant name; `_` stands for the remaining variants.
 #[derive(Debug, Default)]
 struct Typed {
     codes: BTreeMap<String, String>,
@@ -407,7 +407,7 @@ fn kinds() -> Kinds {
     kinds
 }
 
-/// Renders the chapter.
+/// Renders the documentation's chapter of error codes as Markdown.
 fn chapter(kinds: &Kinds) -> String {
     let documented = |code: &str, kind: &Kind| -> BTreeSet<String> {
         let statuses = kind.statuses.iter();

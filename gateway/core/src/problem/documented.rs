@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 
-/// The documented codes and their documented meanings.
+/// The original system's error codes, such as `E001`, with their meanings.
 #[cfg(test)]
 pub(super) const CODES: [(&str, &str); 12] = [
     ("E001", "out of memory"),

@@ -35,7 +35,7 @@ fn joined(text: &str, english: &str) -> String {
     }
 }
 
-/// The codes that have a line.
+/// The error codes that have a Spanish translation.
 #[cfg(test)]
 pub(super) fn codes() -> impl Iterator<Item = &'static str> {
     TEXTS.keys().copied()

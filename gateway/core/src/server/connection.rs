@@ -41,7 +41,7 @@ const STREAMS_MAX: u32 = 128;
 /// How long a closing connection may take to flush its remaining output.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// How long a connection's timeouts are left alone after a change, so that quick requests do not each wake it and set a timer.
+/// How long the timeout watcher sleeps after a connection's state changes, so that fast requests do not each wake it and set a timer.
 const WATCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// The remote address of a connection.
@@ -195,16 +195,16 @@ async fn serve_http(
     }
 }
 
-/// Polls a future only when it was woken itself, and not with every request on the same task.
+/// Awaits a future, polling it only when its own waker fires rather than whenever the enclosing task is woken.
 pub(super) async fn when_woken<F: Future>(future: F) -> Option<F::Output> {
     FuturesUnordered::from_iter([future]).next().await
 }
 
 /// Why the server closes a connection.
 pub(super) enum CloseReason {
-    /// Nothing is lost by closing it now.
+    /// The connection can be dropped at once, without a graceful shutdown.
     Drop,
-    /// It was idle for too long; buffered output may still be flushed.
+    /// The connection was idle for too long; buffered output may still be flushed.
     Close,
     /// The listener is shutting down; requests in progress may finish.
     Drain,

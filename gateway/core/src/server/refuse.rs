@@ -26,7 +26,7 @@ pub(crate) struct Refuser {
 }
 
 impl Refuser {
-    /// Sends `other` in place of the 503, on a listener that does not speak HTTP.
+    /// Creates a refuser that responds with an HTTP 503, or with the bytes of `other` on a listener that does not speak HTTP.
     pub(crate) fn new(listener: &'static str, other: Option<&[u8]>) -> Self {
         Self {
             response: match other {

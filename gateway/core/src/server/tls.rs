@@ -46,7 +46,7 @@ pub enum TlsError {
     /// Certificate, key and authority do not fit together.
     #[error("the certificate {path} cannot be used: {reason}", path = .path.display())]
     Refused {
-        /// The certificate.
+        /// The path of the certificate file.
         path: PathBuf,
         /// The TLS library's error message.
         reason: String,

@@ -60,7 +60,7 @@ pub(super) struct SpeedEstimate {
 }
 
 impl Work {
-    /// All its tokens.
+    /// Returns the sum of the uncached prompt tokens and the tokens that may be generated.
     pub(crate) const fn tokens(self) -> u64 {
         self.prompt_tokens.saturating_add(self.output_tokens)
     }

@@ -20,7 +20,7 @@ use crate::process::Priority;
 /// queue length, so within one full queue higher priorities always go first.
 const OVERTAKEN_MAX: u64 = 256;
 
-/// Virtual time of one token at a weight of one; the largest weight there is, so that no token is free.
+/// The virtual time that one token costs at weight 1 in the fair queue. It equals the largest weight, so that no token costs zero.
 const TOKEN_TIME: u64 = 1 << 16;
 
 /// The scheduling parameters of a waiter.

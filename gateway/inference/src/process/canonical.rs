@@ -79,7 +79,7 @@ impl Form {
         self.0.extend_from_slice(&number.to_le_bytes());
     }
 
-    /// A length and as many bytes. No slice is longer than `u64::MAX`.
+    /// Appends a byte string, prefixed with its length.
     fn bytes(&mut self, bytes: &[u8]) {
         self.number(bytes.len().try_into().unwrap_or(u64::MAX));
         self.0.extend_from_slice(bytes);

@@ -7,7 +7,7 @@ use crate::backend::SealedBlock;
 use crate::process::request::KeepHints;
 use crate::process::store::{CachedBlock, NewBlock};
 
-/// The addresses of a growing sequence of tokens.
+/// The block addresses of one request's token sequence, which grows as tokens are generated.
 #[derive(Debug)]
 pub(crate) struct Chain {
     space: KeySpace,
@@ -45,8 +45,8 @@ impl Chain {
         self.addresses.iter().take(blocks).copied().collect()
     }
 
-    /// The leading blocks that can be restored: of our layout, raw, whole, and lossless unless `allows_lossy`.
-    /// The first that is not ends the prefix, as a miss would.
+    /// Returns the leading blocks that can be restored: those that have this model's layout, and are raw, whole, and lossless unless
+    /// `allows_lossy`. The first unusable block ends the prefix, as a miss would.
     pub(crate) fn usable(&self, blocks: Vec<CachedBlock>, allows_lossy: bool) -> Vec<CachedBlock> {
         blocks
             .into_iter()

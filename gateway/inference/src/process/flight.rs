@@ -21,7 +21,7 @@ use crate::backend::Placement;
 use crate::process::error::ProcessError;
 use crate::process::output::{CacheUse, ModelOutput};
 
-/// Names a flight: a digest under the caller's domain.
+/// Identifies a flight, the one computation that identical concurrent requests share: a request digest under the caller's domain.
 pub(crate) type FlightKey = [u8; 32];
 
 /// How a flight ended.
@@ -248,7 +248,7 @@ impl Subscription {
         }
     }
 
-    /// What has not been read yet, text before the end.
+    /// Returns the generated text that this subscriber has not read yet, or else the final outcome; `None` if there is neither.
     fn unread(&mut self) -> Option<Result<Progress, ProcessError>> {
         let log = self.log.borrow_and_update();
         if let Some(delta) = log

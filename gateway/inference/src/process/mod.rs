@@ -71,8 +71,8 @@ pub use self::{InferenceApi as Door, ModelOutput as Answer};
 /// The settings of the inference pipeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessLimits {
-    /// Whether anything is read from or written to the cache; without it every request is computed,
-    /// equal ones at the same time still once.
+    /// Whether anything is read from or written to the cache. If not, every request is computed, but identical concurrent requests still
+    /// share one computation.
     pub cache: bool,
     /// Whether responses are cached.
     pub response_cache: bool,
@@ -84,7 +84,7 @@ pub struct ProcessLimits {
     pub max_length_max: u32,
     /// How long a conversation's history is kept after its last message.
     pub session_ttl: Duration,
-    /// Characters of a request's text.
+    /// The maximum length of a request's text, in characters.
     pub text_chars_max: u32,
     /// Whether callers are held to their own quotas of tokens.
     pub quotas: bool,

@@ -67,7 +67,7 @@ impl Sampling {
 /// How far a request may use the caches (`Cache-Control` of the request).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CacheControl {
-    /// Read and write.
+    /// The request both reads from and writes to the caches.
     #[default]
     Normal,
     /// `no-cache`: compute afresh, then store for others.
@@ -84,7 +84,7 @@ pub enum Priority {
     Critical,
     /// Before normal requests.
     High,
-    /// The default.
+    /// The default priority.
     #[default]
     Normal,
     /// After normal requests.
@@ -94,7 +94,7 @@ pub enum Priority {
 }
 
 impl Priority {
-    /// All of them, most urgent first.
+    /// All priorities, most urgent first.
     pub const ALL: [Self; 5] = [
         Self::Critical,
         Self::High,

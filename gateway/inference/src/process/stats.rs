@@ -227,7 +227,7 @@ impl Recorder {
 struct Latencies {
     histogram: Option<Histogram<u64>>,
     sum_us: u64,
-    /// Each latency in the first bucket whose bound it does not pass.
+    /// The count of each histogram bucket, not cumulative: a latency counts only in the first bucket whose bound it does not exceed.
     buckets: [u64; LATENCY_BOUNDS_US.len()],
 }
 
@@ -325,12 +325,12 @@ impl Throughput {
     }
 }
 
-/// Microseconds as milliseconds: the nearest number to the decimal one, so that no more than three digits are written.
+/// Converts microseconds to milliseconds as the nearest float, which prints with at most three decimals.
 pub fn ms(us: u64) -> f64 {
     float(us) / 1_000.0
 }
 
-/// Microseconds as seconds, likewise with no more than six digits.
+/// Converts microseconds to seconds as the nearest float, which prints with at most six decimals.
 pub fn seconds(us: u64) -> f64 {
     float(us) / 1_000_000.0
 }

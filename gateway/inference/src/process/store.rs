@@ -63,13 +63,13 @@ pub(crate) struct PrefetchHint {
 
 /// The storage interface of the inference pipeline: domains, blocks and entries.
 pub(crate) trait Store: Send + Sync + 'static {
-    /// The domain of a service's callers with that salt, under the contract that the service accepts.
+    /// Returns the domain for a service and a cache salt. It also depends on the quantization loss that the service accepts.
     ///
     /// # Errors
     /// [`ProcessError::UnknownService`].
     fn domain(&self, service: &str, salt: Option<&str>) -> Result<Domain, ProcessError>;
 
-    /// The callers' domain for data that must remain visible if the service's accepted contract changes.
+    /// Returns a service's domain for data that must stay visible when the quantization loss that the service accepts changes.
     ///
     /// # Errors
     /// [`ProcessError::UnknownService`].
@@ -114,7 +114,7 @@ pub(crate) trait Store: Send + Sync + 'static {
         Box::pin(std::future::ready(0))
     }
 
-    /// The leading run of a chain that is cached.
+    /// Reads the longest cached prefix of a chain of blocks.
     fn prefix(
         &self,
         domain: Domain,

@@ -22,7 +22,7 @@ use crate::service_actor::RequestOutcome;
 pub enum ProcessEvent {
     /// More text; never empty.
     Delta(String),
-    /// The end.
+    /// The last event: the complete result.
     Done(ProcessOutcome),
 }
 
@@ -46,19 +46,19 @@ pub struct ProcessStream {
 enum Source {
     /// The response was found in the response cache.
     Stored(Arc<ModelOutput>),
-    /// It was found in the response cache, and its text has been delivered.
+    /// The response was found in the response cache, and its text has been delivered.
     Delivered(Arc<ModelOutput>),
     /// The response is being computed.
     Flight {
         subscription: Subscription,
         follows: bool,
     },
-    /// It, or an error, has been handed out.
+    /// The final result or an error has been delivered; nothing follows.
     Ended,
 }
 
 impl ProcessStream {
-    /// A stream that waits for nothing yet.
+    /// Creates a stream that is not yet attached to a cached response or a running computation.
     pub(super) fn new(
         inner: Arc<Inner>,
         service: &str,
@@ -84,8 +84,8 @@ impl ProcessStream {
         !matches!(self.source, Source::Flight { follows: false, .. })
     }
 
-    /// Makes the time that is left a limit on the wait for each piece, instead of on the whole response. The embedded engine
-    /// keeps its deadline, which bounds the CPU time of a request.
+    /// Turns the remaining deadline into an idle timeout between pieces, if model servers generate the response. The embedded engine keeps
+    /// its deadline, which bounds the CPU time of a request.
     pub(crate) fn keep_flowing(&mut self) {
         if let Model::Servers(_) = self.inner.model {
             self.silence_max = Some(self.inner.clock.remaining(self.deadline));

@@ -19,7 +19,8 @@ use crate::process::generate::elapsed_us;
 use crate::process::request::Prompt;
 use crate::process::{Extension, Relayed};
 
-/// What a service's salt is derived from, besides its domain. Not UTF-8, so that no client's name of a block is the same.
+/// The name that is hashed with a service's domain to derive the cache salt for model servers. It is not UTF-8, so that it cannot equal a
+/// client's block name.
 const SALT: &[u8] = b"\xffultrakv:salt for servers";
 
 /// The tokens that model servers have computed for a request so far. They are charged however the request ends, so that a client

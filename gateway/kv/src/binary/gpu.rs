@@ -21,11 +21,12 @@ use super::namespace::Request;
 use crate::blocks::verify;
 use crate::upload::Upload;
 
-/// A request moves a window of blocks at a time: this many GPU copy steps, at most a 32nd of the budget, and at least one block.
+/// The size of a window, the blocks that a GPU transfer moves at a time, in GPU copy steps. A window is also limited to a 32nd of the
+/// cache's budget, but holds at least one block.
 const WINDOW_STEPS: u64 = 3;
 const WINDOW_BLOCKS_MAX: u64 = 1_024;
 
-/// The part of every page that lies in one allocation.
+/// One of an engine's K/V tensors in GPU memory, imported through CUDA IPC. It holds a slice of every page, at a fixed stride.
 struct Tensor {
     import: Import,
     offset: u64,
@@ -33,14 +34,14 @@ struct Tensor {
     page_stride: u64,
 }
 
-/// The pages that one connection has registered.
+/// The GPU pages of an engine's K/V cache that one connection has registered.
 pub(super) struct GpuRegion {
     pub(super) number: u32,
     gpu: Gpu,
     tensors: Vec<Tensor>,
     page_count: u64,
     block_bytes: u64,
-    /// A second descriptor of the client's socket.
+    /// A duplicate descriptor of the client's socket, used to detect that the client has disconnected.
     socket: Arc<OwnedFd>,
 }
 
@@ -188,7 +189,7 @@ impl GpuRegion {
     }
 }
 
-/// One window of a load.
+/// The job that copies one window (batch) of a `LOAD`'s blocks into the client's GPU pages.
 struct Fill {
     region: Arc<GpuRegion>,
     cluster: ClusterHandle,
@@ -197,7 +198,7 @@ struct Fill {
 }
 
 impl Fill {
-    /// Returns which pages it filled. No copy is in progress then, even after an error.
+    /// Copies the `wanted` blocks into `pages`, and returns which were filled. No GPU copy is in progress afterwards, even on error.
     async fn run(
         self,
         wanted: Vec<BlockAddress>,

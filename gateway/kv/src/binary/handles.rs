@@ -9,17 +9,17 @@ use ultrakv_actors::Entropy;
 use ultrakv_cache::{BlockAddress, Namespace};
 use ultrakv_gateway_core::problem::Problem;
 
-/// Keys of all handles of a node, at 64 bytes each.
+/// The limit on the block keys that all chain handles of a node hold together; each key takes 64 bytes.
 const KEYS_MAX: usize = 1 << 20;
-/// What a handle itself counts as, in keys.
+/// The fixed overhead of a chain handle, in keys, that is charged against `KEYS_MAX`.
 const OVERHEAD_KEYS: usize = 8;
 const CONNECTION_HANDLES_MAX: usize = 64;
 
-/// The addresses of a chain.
+/// The block addresses of a chain, kept behind a handle so that later requests need not resend and rehash its keys.
 pub(super) struct Resolved {
     pub(super) namespace: Namespace,
     pub(super) addresses: Vec<BlockAddress>,
-    /// The position at which its first load began.
+    /// The position in the chain at which the first `LOAD` began; `usize::MAX` before that.
     first_loaded: AtomicUsize,
 }
 
@@ -42,7 +42,7 @@ impl Resolved {
     }
 }
 
-/// The handles of a node.
+/// A node's table of chain handles: ids by which clients refer to a chain whose keys they have already sent.
 #[derive(Default)]
 pub(super) struct Handles(Mutex<Table>);
 
@@ -84,7 +84,7 @@ impl Handles {
     }
 }
 
-/// The handles that one connection created. They end with it.
+/// The chain handles that one connection created. They are released when it closes.
 pub(super) struct OwnHandles {
     all: Arc<Handles>,
     own: VecDeque<u64>,

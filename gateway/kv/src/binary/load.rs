@@ -14,7 +14,8 @@ use super::session::Session;
 use super::socket::Socket;
 use crate::blocks::verify_with;
 
-/// A load leases, decodes and relays a window of blocks at a time: this many bytes or a 32nd of the budget, or one block.
+/// The most bytes in a window, the blocks that a `LOAD` leases, decodes and relays at a time. A window is also limited to a 32nd of the
+/// cache's budget, but holds at least one block.
 const WINDOW_BYTES_MAX: u64 = 16 << 20;
 const WINDOW_BLOCKS_MAX: usize = 1_024;
 /// The buffers of a load up to this size are likely to be in the processor's cache, and to be read from there.

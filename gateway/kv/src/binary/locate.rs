@@ -13,7 +13,8 @@ use super::namespace::Request;
 use super::session::{Session, to_json};
 
 impl Session {
-    /// `unresolved` are the keys behind the request's addresses. They are hashed only as far as the chain is cached.
+    /// Serves a `LOCATE`: finds a chain's cached prefix and the nodes that hold it. `unresolved` are the chain's remaining keys, which are
+    /// hashed only as far as the chain is cached.
     pub(super) async fn locate(
         &mut self,
         mut request: Request,
@@ -84,8 +85,8 @@ impl Session {
         Ok(body)
     }
 
-    /// Returns a byte for each attachment and each of the `cached` blocks, which is 1 if that is cached too. If requested, it also
-    /// counts the hit among `total` blocks, and prefetches it from disk.
+    /// Returns one flag byte per attachment and cached block: 1 if that attachment of the block is cached too. If requested, it also counts
+    /// the hit of `cached` among `total` blocks in the statistics, and prefetches it from disk.
     async fn describe_hit(
         &self,
         request: &Request,

@@ -142,9 +142,9 @@ enum Tensor {
     Latent,
 }
 
-/// What a declared layout means for the cache.
+/// The storage layout, block size and key encoding that follow from the tensor layout that a client declares.
 struct Shape {
-    /// How its blocks are stored.
+    /// The layout in which the cache stores these blocks.
     stored: BlockLayout,
     block_bytes: u64,
     /// The layout's encoding in keys. The format must never change.
@@ -195,7 +195,7 @@ impl Layout {
 /// An admitted request about a chain.
 pub(super) struct Request {
     pub(super) domain: Domain,
-    /// The chain is the first `length` addresses of this one.
+    /// The resolved block addresses, possibly shared with a handle; the request's chain is the first `length` of them.
     resolved: Arc<Resolved>,
     length: usize,
     has_handle: bool,
@@ -223,7 +223,8 @@ pub(super) struct Request {
 }
 
 impl Request {
-    /// Also returns the last keys of a lookup, if it may end before them. See [`Self::extend`].
+    /// Validates a request and resolves its keys to block addresses. A lookup may end early, so its last keys are returned unhashed; see
+    /// [`Self::extend`].
     pub(super) fn resolve<'a>(
         shared: &Shared,
         caller: &Caller,
@@ -305,7 +306,7 @@ impl Request {
         self.resolved.addresses.split_at(self.length).0
     }
 
-    /// The chain, for a new handle.
+    /// Returns the request's chain of addresses, to be stored under a new handle.
     pub(super) fn resolved(&self) -> Arc<Resolved> {
         match self.has_handle {
             true => Arc::new(Resolved::new(
@@ -349,7 +350,7 @@ impl Request {
         metrics::counter!("ultrakv_binary_bytes_total", "operation" => operation).increment(bytes);
     }
 
-    /// Passes `next_use_ms` on to the holders, if it was given.
+    /// Sends the request's `next_use_ms` retention hint, if it has one, to the nodes that hold the chain.
     pub(super) async fn hint(&self, state: &KvState) {
         if let Some(ms) = self.next_use_ms {
             // A hint that does not arrive is no failure.

@@ -38,10 +38,10 @@ pub(super) struct Session {
     /// The version of the protocol that `HELLO` agreed on.
     pub(super) version: u32,
     gpu_region: Option<Arc<GpuRegion>>,
-    /// A second descriptor of a Unix socket, on a node with GPUs.
+    /// A duplicate descriptor of the client's Unix socket, for GPU regions to detect a disconnect; only on a node with GPUs.
     local_socket: Option<Arc<OwnedFd>>,
     client: Client,
-    /// None before `HELLO`.
+    /// The client's credential; `None` until its `HELLO`.
     credential: Option<Credential>,
 }
 
@@ -166,7 +166,7 @@ impl Session {
         self.regions.register(number, file, &self.shared.regions)
     }
 
-    /// The GPU pages, if they have this number.
+    /// Returns the connection's registered GPU region, if it has this number.
     pub(super) fn gpu_region(&self, number: u32) -> Option<Arc<GpuRegion>> {
         let region = self.gpu_region.as_ref();
         region.filter(|region| region.number == number).cloned()

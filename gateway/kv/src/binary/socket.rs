@@ -27,11 +27,11 @@ use crate::upload::{Pools, Source};
 
 /// Reads of at least this size bypass the buffer.
 const BUFFER_BYTES: usize = 16 << 10;
-/// A frame is read in steps of this size. All steps but the first count against the heap's bound.
+/// The step in which a frame's body is allocated and read. All steps but the first count against the node's heap limit for uploads.
 const BODY_STEP_BYTES: usize = 64 << 10;
 /// The most slices in one vectored write.
 const SLICES_MAX: usize = 128;
-/// How long a write may make no progress while its leases are needed.
+/// How long a write may stall while the cache needs the memory of the blocks that it has leased.
 const URGENT_STALL: Duration = Duration::from_secs(1);
 /// How long a closing connection discards input. Closing with unread bytes resets it, and the reset could overtake the error.
 const LINGER: Duration = Duration::from_secs(2);
@@ -107,7 +107,7 @@ impl Socket {
         self.is_broken
     }
 
-    /// The file descriptor that came last.
+    /// Takes the file descriptor that the client last passed over the Unix socket.
     pub(super) fn take_file(&self) -> Option<OwnedFd> {
         self.file.lock().take()
     }

@@ -19,7 +19,8 @@ use crate::blocks::check_block;
 use crate::upload::{STRIDE_BYTES, Upload};
 
 const NOT_STORED: u8 = 2;
-/// Small blocks are reserved and committed in runs of up to this many, with at most a stride or a 32nd of the budget.
+/// The most small blocks that are reserved and committed together. Such a run is also limited to one upload stride, or a 32nd of the
+/// cache's budget.
 const RUN_BLOCKS_MAX: usize = 64;
 
 impl Session {
@@ -226,7 +227,7 @@ impl Session {
     }
 }
 
-/// An item's block, whose bytes are still to come.
+/// Builds the write request for an item's block, without the payload, which is still to be received.
 fn put_of(request: &Request, item: &Item) -> Option<BlockPut> {
     let (address, before) = request.block_of(item)?;
     Some(BlockPut {
@@ -255,7 +256,7 @@ fn check_lengths(request: &Request, length_max: u64) -> Result<(), Problem> {
     Ok(())
 }
 
-/// A cache that is full or busy is an outcome, not an error.
+/// Returns `Ok` if a write was declined because the cache is full, over quota or busy, and the error otherwise.
 fn declined(error: PutError) -> Result<(), Problem> {
     match error {
         PutError::Refused(PutRefusal::NoRoom | PutRefusal::Quota)

@@ -19,7 +19,7 @@ use super::memory::{Budget, until_scarce};
 use super::{Reply, Shared};
 use crate::upload::Source;
 
-/// The read buffer sizes of an active and of an idle connection.
+/// The size of an active connection's read buffer; an idle one has `IDLE_READ_BYTES`.
 const READ_BYTES: usize = 16 << 10;
 const IDLE_READ_BYTES: usize = 256;
 /// The maximum slices in one vectored write.

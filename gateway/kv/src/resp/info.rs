@@ -86,8 +86,8 @@ fn selects(arguments: &[Bytes], title: &str) -> bool {
         || is_default && (arguments.is_empty() || is_named("default"))
 }
 
-/// Older cluster clients refuse a node whose whole `INFO` denies being in a cluster. LangChain requests that section alone, and would
-/// switch to a cluster client, which has only database 0 and no `MGET` across slots.
+/// Whether `INFO` reports cluster mode. Older cluster clients refuse a node whose full `INFO` denies it. But LangChain requests the
+/// `cluster` section alone, and would switch to a cluster client, which has only database 0 and no `MGET` across slots.
 fn is_cluster(scope: &Scope<'_>, arguments: &[Bytes]) -> bool {
     let is_probe = matches!(arguments, [section] if section.eq_ignore_ascii_case(b"cluster"));
     scope.slots == EntrySlots::Own || (scope.database == 0 && !is_probe)

@@ -19,7 +19,7 @@ use crate::store::DATABASES;
 const PAGE_NAMES_MAX: usize = 1_024;
 /// The memory overhead of a listed name, in addition to its bytes.
 const NAME_OVERHEAD_BYTES: usize = 96;
-/// A cursor is a slot and 48 further bits.
+/// The exclusive upper bound of `SCAN` cursors, which consist of a 14-bit slot and 48 further bits.
 const CURSOR_END: u64 = 1 << 62;
 const TYPES: [&str; 6] = ["string", "list", "set", "zset", "hash", "stream"];
 
@@ -146,7 +146,7 @@ pub(super) struct ScanOptions<'a> {
 }
 
 impl<'a> ScanOptions<'a> {
-    /// `extra` is the one option that the command has beside `MATCH` and `COUNT`.
+    /// Parses the scan arguments. `extra` is the one option that the command has beside `MATCH` and `COUNT`.
     pub(super) fn parse(arguments: &'a [Bytes], extra: &str) -> Outcome<Self> {
         let mut args = arguments.iter();
         let cursor = args.next().and_then(|arg| shown(arg).parse().ok());
@@ -232,7 +232,7 @@ pub(super) fn is_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
     pattern.iter().all(|byte| *byte == b'*')
 }
 
-/// The pattern after its first element, if that matches the byte.
+/// Matches a glob pattern's first element against `byte`, and returns the rest of the pattern if it matches.
 fn match_one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     let (is_negated, mut rest) = match pattern {
         [] => return None,

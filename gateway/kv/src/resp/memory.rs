@@ -20,7 +20,7 @@ const BUFFER_BYTES_MAX: usize = 65 << 20;
 /// Buffers larger than `LARGE_BYTES` leave `RESERVED_BYTES` of the total to the smaller ones.
 const LARGE_BYTES: usize = 2 << 20;
 const RESERVED_BYTES: usize = 128 << 20;
-/// Once half of that reserve is used, a connection that holds memory is closed after this long without progress.
+/// How long a connection that holds buffer memory may stall before it is closed, once half of `RESERVED_BYTES` is in use.
 const SCARCE_STALL: Duration = Duration::from_millis(250);
 /// How long a smaller buffer waits for stalled connections to release memory.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -56,7 +56,7 @@ impl Budget {
         self.bytes
     }
 
-    /// Whether it holds a part of the total.
+    /// Whether this buffer holds part of the memory budget that all connections share.
     pub(super) const fn is_counted(&self) -> bool {
         self.permit.is_some()
     }
@@ -89,7 +89,7 @@ impl Budget {
         Ok(())
     }
 
-    /// The size with `more` bytes, and how many of these come from the total.
+    /// Returns the buffer's size after adding `more` bytes, and how many of those must come from the shared budget.
     fn grown(&self, more: usize) -> (usize, usize) {
         let bytes = self.bytes.saturating_add(more);
         (bytes, bytes.saturating_sub(self.bytes.max(FREE_BYTES)))

@@ -66,7 +66,7 @@ struct Shared {
     port: u16,
     /// Where cluster clients reach this node; the host may be a wildcard.
     address: SocketAddr,
-    /// Filled from the front, as services log in.
+    /// The state of each service, in a fixed-size table that fills from the front as services first authenticate.
     services: Vec<OnceLock<Box<Service>>>,
     /// Limits the command windows in progress. Redis clients do not retry, so they wait here, and leave half of the node's
     /// concurrency limit to HTTP.

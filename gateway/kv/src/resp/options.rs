@@ -6,7 +6,7 @@ use super::number::number;
 use super::{Outcome, Reply, error};
 use crate::store::DATABASES;
 
-/// No keyword is longer.
+/// An upper bound on the length of a Redis option keyword, in bytes.
 const KEYWORD_BYTES_MAX: usize = 32;
 
 /// Lower-cases an argument, for matching against keywords.
@@ -74,7 +74,7 @@ pub(super) struct Options<'a> {
     pub(super) condition: Condition<'a>,
     /// The expiry time in milliseconds since 1970.
     pub(super) expires: Option<i64>,
-    /// `KEEPTTL` for `SET`, and no `PERSIST` or time for `GETEX`.
+    /// Whether the key keeps its TTL: with `KEEPTTL` for `SET`, and without `PERSIST` or a time for `GETEX`.
     pub(super) keeps_ttl: bool,
     pub(super) returns_old: bool,
 }

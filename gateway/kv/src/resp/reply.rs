@@ -10,12 +10,12 @@ use super::number::format_float;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Reply {
     Status(&'static str),
-    /// A status that a script chose.
+    /// A simple-string status reply whose text a script chose.
     Line(String),
     /// An error, starting with its class, such as `ERR`.
     Error(String),
     Integer(i64),
-    /// An integer in RESP 2.
+    /// A boolean; encoded as an integer in RESP 2.
     Boolean(bool),
     /// An integer of any size, as text; a string in RESP 2.
     BigNumber(String),
@@ -32,7 +32,7 @@ pub(super) enum Reply {
     Set(Vec<Self>),
     /// Alternating names and values; an array in RESP 2.
     Map(Vec<Self>),
-    /// Elements that RESP 3 groups in twos, and RESP 2 does not.
+    /// A list of pairs, such as members with their scores: nested two-element arrays in RESP 3, and one flat array in RESP 2.
     Pairs(Vec<Self>),
 }
 

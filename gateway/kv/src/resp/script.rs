@@ -27,7 +27,7 @@ use super::snapshot::Snapshot;
 use super::{Outcome, Reply, Scope, transaction};
 use crate::store::SCRIPTS;
 
-/// How long a script may run, its commands included, and how much its interpreter may hold.
+/// How long a Lua script may run, including the commands that it calls.
 const TIME_MAX: Duration = Duration::from_secs(5);
 const MEMORY_BYTES_MAX: usize = 64 << 20;
 

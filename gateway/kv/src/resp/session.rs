@@ -23,10 +23,10 @@ use super::transaction::{self, Queue, Watched};
 use super::{Outcome, Reply, Scope, Shared, blocks, info, keyspace, script, server, topology};
 use crate::store::VALUE_BYTES_MAX;
 
-/// A window ends after this many commands, or once its replies hold this many bytes.
+/// The most commands in a window: a group of pipelined commands that are admitted together, and whose replies are flushed together.
 const WINDOW_COMMANDS_MAX: u32 = 256;
 const WINDOW_REPLY_BYTES: usize = 256 << 10;
-/// The longest command, and the longest before authentication.
+/// The size limit of one command from an authenticated client, in bytes.
 const COMMAND_BYTES_MAX: usize = VALUE_BYTES_MAX + (64 << 10);
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 /// The route name in audit records.

@@ -34,7 +34,7 @@ struct Key {
     /// The entry that was read, and when it expires.
     found: Option<(EntryFound, Option<i64>)>,
     value: Option<Value>,
-    /// Whether the value was replaced or removed, and whether elements may have changed.
+    /// Whether the key's value was replaced or removed; `is_edited` is whether its elements may have changed.
     is_written: bool,
     is_edited: bool,
     counted_bytes: usize,
@@ -48,7 +48,7 @@ pub(super) struct Snapshot {
     pub(super) budget: Budget,
     /// Set if the budget ran out in the middle of a command, whose changes must then not be written.
     pub(super) failure: Option<Reply>,
-    /// The counts of hits and misses, and of collection edits.
+    /// The numbers of key lookups that hit and that missed.
     pub(super) lookups: (u64, u64),
     pub(super) edits: u64,
 }

@@ -17,7 +17,7 @@ use ultrakv_cluster::entry::{GUARD_MARK, RESERVE_MARK};
 
 use super::{Content, Name, PARTS, VALUE_BYTES_MAX};
 
-/// The bytes of each part but the last.
+/// The size of the parts into which a large value is split; the last part may be shorter.
 pub(super) const PART_BYTES: usize = 512 << 10;
 
 const RECORD_FORMAT: u8 = 1;
@@ -32,7 +32,7 @@ pub(crate) fn is_guarded(value: &[u8]) -> bool {
 /// A reference to the parts of a large value. They are written once, and deleted when the value is replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Parts {
-    /// The transaction that wrote it, and the key's position there.
+    /// The id of the transaction that wrote the value; `index` is the key's position in that transaction.
     pub(super) id: Id,
     pub(super) index: usize,
     pub(crate) length: usize,
@@ -59,7 +59,7 @@ pub(super) struct Record {
     pub(super) state: State,
     /// The start time in milliseconds since 1970.
     pub(super) began: i64,
-    /// Whether it and its locks may exceed the service's quota.
+    /// Whether the transaction's record and locks may exceed the service's quota.
     pub(super) uses_reserve: bool,
     /// Each locked key, with the parts of its old and of its new value.
     pub(super) keys: Vec<(Name, [Option<Parts>; 2])>,

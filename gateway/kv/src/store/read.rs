@@ -47,7 +47,7 @@ impl Store<'_> {
         Ok(self.read(std::slice::from_ref(name)).await?.pop().flatten())
     }
 
-    /// The value that `head` refers to. None if it has been replaced since, or if a part was evicted.
+    /// Reads and joins the parts of the large value that `head` refers to. `None` if it was replaced since, or a part was evicted.
     pub(crate) async fn assemble(
         &self,
         name: &Name,

@@ -13,10 +13,10 @@ use super::read::READ_KEYS_MAX;
 use super::{Name, RECORDS, Store};
 use crate::KvState;
 
-/// How long a reader waits for a lock before it aborts the lock's transaction, and the extra time for each of that transaction's keys.
+/// How long a reader waits for a lock before it aborts the lock's transaction; `LOCK_TIMEOUT_PER_KEY` is added for each of its keys.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const LOCK_TIMEOUT_PER_KEY: Duration = Duration::from_millis(1);
-/// The shortest and the longest time between two reads of a pending record.
+/// The shortest interval between two polls of a pending transaction record.
 const POLL_MIN: Duration = Duration::from_millis(1);
 const POLL_MAX: Duration = Duration::from_millis(32);
 /// A transaction of this age is considered abandoned by its node.
@@ -132,7 +132,8 @@ impl Store<'_> {
         Ok(is_first)
     }
 
-    /// Ends a decided transaction that has these locks. If it may have others, its record stays for the sweep.
+    /// Cleans up after a committed or aborted transaction, and releases `locks`. If it may hold other locks, its record stays for the
+    /// sweep.
     pub(super) async fn finish(
         &self,
         (id, version): (&Id, u64),

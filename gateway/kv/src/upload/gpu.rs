@@ -32,7 +32,7 @@ impl Lent {
 }
 
 impl Upload<'_> {
-    /// Copies a page into each block whose outcome depends on its bytes.
+    /// Copies the client's GPU pages into the upload's blocks, one page each. Blocks whose outcome is already known are skipped.
     pub(crate) async fn download(
         &mut self,
         gpu: &Gpu,

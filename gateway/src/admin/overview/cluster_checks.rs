@@ -14,7 +14,7 @@ const HIT_RATE_MIN: f64 = 0.5;
 /// The fraction of repeated writes at which a low hit rate is attributed to evicted or expired blocks.
 const REPEATED_MIN: f64 = 0.2;
 
-/// For this long, a cache that has not lost a block counts as cold.
+/// The uptime after which the cache counts as warm for the hit rate check. It does so earlier once a block is discarded or expires.
 const WARM_UP_MS: u64 = 15 * 60 * 1_000;
 
 /// Runs the cluster checks. `stalled` has the ids of the nodes whose shards do not respond.

@@ -12,7 +12,7 @@ use crate::state::AppState;
 /// The fraction of a limit from which it counts as reached.
 const FULL: f64 = 0.9;
 
-/// Fewer refusals than this are not reported.
+/// The fewest writes refused for lack of space, or blocks dropped by the disk tier, that the diagnosis reports as a problem.
 const REFUSALS_MIN: u64 = 16;
 
 /// Free space below which Raft's log and the entry log are at risk.

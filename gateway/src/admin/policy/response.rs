@@ -10,7 +10,7 @@ use ultrakv_cluster::{ClusterHandle, EntryFound};
 use ultrakv_config::Settings;
 use utoipa::ToSchema;
 
-/// Numbers by name.
+/// An eviction policy's statistics or score inputs, by name.
 type Numbers = BTreeMap<&'static str, f64>;
 
 /// The services whose blocks are in each arena.

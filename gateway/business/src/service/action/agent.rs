@@ -11,19 +11,19 @@ use super::{Action, ActionSignature, Call, Reply};
 use crate::placeholder::stored_warnings;
 use crate::workflow::agent::{self, AgentRequest};
 
-/// The `agents` action.
+/// The `agents` action: lists the built-in agents and their capabilities.
 pub(super) struct Agents;
 
-/// The `agent` action.
+/// The `agent` action: runs one capability of an agent and waits for its result.
 pub(super) struct RunAgent;
 
-/// The `with` parameters of `agents`.
+/// The parameters of the `agents` action, from the `with` section of its route.
 #[derive(Debug, Deserialize)]
 struct AgentsParameters {
     id: Option<String>,
 }
 
-/// The `with` parameters of `agent`.
+/// The parameters of the `agent` action, from the `with` section of its route.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     id: String,

@@ -59,7 +59,7 @@ pub(super) enum Measure {
     Quality,
 }
 
-/// The `with` parameters.
+/// The parameters of the text analysis actions, from the `with` section of a route.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     text: String,
@@ -201,7 +201,7 @@ fn compute(measure: Measure, parameters: &Parameters) -> Result<Value, AnalysisE
     Ok(value.unwrap_or_default())
 }
 
-/// The share of a text that is found in the others together, and in each.
+/// Returns, as JSON similarity scores, the fraction of `text` that occurs in all of `others` together and in each of them.
 fn compare(text: &Text, others: &[String], options: &Options) -> Result<Value, AnalysisError> {
     let others: Result<Vec<Text>, _> = others.iter().map(|other| Text::new(other)).collect();
     let found = analysis::containment(text, &others?, options)?;

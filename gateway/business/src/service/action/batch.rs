@@ -13,10 +13,10 @@ use crate::service::pass::{call_internal, problem_response};
 /// The jobs of one batch that run concurrently, limited so that a batch leaves capacity for other requests.
 const JOBS_CONCURRENT_MAX: usize = 4;
 
-/// The `batch` action.
+/// The `batch` action: sends several requests to the service itself, each handled as if it had been sent alone.
 pub(super) struct Batch;
 
-/// The field that a text is sent in where the profile names no other.
+/// The default name of the request field that carries each text of a batch; a profile may name another.
 const FIELD: &str = "content";
 
 /// The `with` parameters: a list of jobs, or texts that all get the same operation.
@@ -28,7 +28,7 @@ struct Parameters {
     texts: Option<Vec<String>>,
 }
 
-/// One job.
+/// One job of a batch: an operation and its input.
 #[derive(Debug, Deserialize)]
 struct Job {
     operation: String,

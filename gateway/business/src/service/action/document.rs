@@ -12,10 +12,10 @@ use super::{Action, ActionSignature, Call, Reply, view};
 use crate::task::document::{DOCUMENT, Order};
 use crate::task::{NewTask, TaskOutput};
 
-/// The `document` action.
+/// The `document` action: generates a document with the model, as a background task or synchronously.
 pub(super) struct Document;
 
-/// The `with` parameters.
+/// The parameters of the `document` action, from the `with` section of its route.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     prompt: String,

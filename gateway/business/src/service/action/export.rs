@@ -16,13 +16,13 @@ use crate::task::NewTask;
 use crate::task::document::off_thread;
 use crate::task::export::{EXPORT, Order, Quality};
 
-/// The `export` action.
+/// The `export` action: converts a document to a file, as a background task.
 pub(super) struct Export;
 
-/// The `validate` action.
+/// The `validate` action: scores a document's quality synchronously.
 pub(super) struct Validate;
 
-/// The `with` parameters of `export`.
+/// The parameters of the `export` action, from the `with` section of its route.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     document: Source,
@@ -41,7 +41,7 @@ struct Parameters {
 /// The headings of a template, in their order, for each type of document that it has some for.
 type Headings = BTreeMap<DocumentType, Vec<String>>;
 
-/// The `with` parameters of `validate`.
+/// The parameters of the `validate` action, from the `with` section of its route.
 #[derive(Debug, Deserialize)]
 struct ValidateParameters {
     document: Source,

@@ -25,10 +25,10 @@ use crate::forward::{Defaults, Fetch, is_hop};
 /// The request headers that are forwarded if the profile lists none.
 pub(super) static HEADERS: [HeaderName; 2] = [header::ACCEPT, header::ACCEPT_LANGUAGE];
 
-/// The `forward` action.
+/// The `forward` action: proxies a request to an external HTTP service through the cache.
 pub(super) struct Forward;
 
-/// The `with` parameters.
+/// The parameters of the `forward` action, from the `with` section of its route.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     target: String,

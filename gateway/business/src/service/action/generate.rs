@@ -23,10 +23,10 @@ use crate::placeholder;
 /// The parameter name that errors about the prompt report.
 pub(super) const PROMPT: &str = "prompt";
 
-/// The `generate` action.
+/// The `generate` action: generates text with the model, through the cache.
 pub(super) struct Generate;
 
-/// The `with` parameters.
+/// The parameters of the `generate` action, from the `with` section of its route.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     prompt: String,

@@ -23,7 +23,7 @@ pub(super) struct Choice {
     pub(super) scores: Option<BTreeMap<String, f64>>,
 }
 
-/// Has the model choose a label as its response to the request.
+/// Classifies the request's text: makes the model choose one of `labels`.
 pub(super) async fn classify(
     call: &Call,
     request: ProcessRequest,
@@ -44,7 +44,7 @@ pub(super) async fn classify(
         })
 }
 
-/// The likeliest label. A label's probability is that of all its spellings, as given and capitalized.
+/// Scores the labels on the local model and returns the likeliest. A label's probability sums its spellings, plain and capitalized.
 async fn score(
     call: &Call,
     request: ProcessRequest,
@@ -81,7 +81,7 @@ fn capitalized(text: &str) -> String {
     first.chain(characters).collect()
 }
 
-/// The label that a model server names, if any.
+/// Prompts an external model server and returns the label that its response names, if any.
 async fn classify_on_servers(
     call: &Call,
     request: ProcessRequest,

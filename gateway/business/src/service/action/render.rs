@@ -14,10 +14,10 @@ use ultrakv_services::export::{
 use super::{Action, ActionSignature, Call, Reply, ReplyKind, view};
 use crate::service::language::tag;
 
-/// The `render` action.
+/// The `render` action: converts a document to a file synchronously.
 pub(super) struct Render;
 
-/// The `with` parameters.
+/// The parameters of the `render` action, from the `with` section of its route.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     title: String,
@@ -73,7 +73,7 @@ impl Action for Render {
     }
 }
 
-/// The file, and the warnings of its export.
+/// Renders a document in `format`. Returns the file and the export's warnings.
 fn write(
     mut source: Source,
     format: &str,

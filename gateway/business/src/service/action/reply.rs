@@ -11,10 +11,10 @@ use ultrakv_gateway_core::problem::Problem;
 
 use super::{Action, ActionSignature, Call, Reply, ReplyKind};
 
-/// The `reply` action.
+/// The `reply` action: responds with the `data` that the route's profile gives, and does nothing else.
 pub(super) struct Plain;
 
-/// The `not_built` action.
+/// The `not_built` action: responds 501 for a route that is documented but not implemented.
 pub(super) struct NotBuilt;
 
 impl Action for NotBuilt {

@@ -29,7 +29,7 @@ use crate::service::prepare::HEALTH;
 use crate::service::routes::healthy;
 use crate::service::{Endpoint, RouteMatch, Service, intern};
 
-/// `systems`: every other service, or one, with its health and its operations.
+/// The `systems` action: describes the other services, or one of them, with their health and operations.
 pub(super) struct Systems;
 
 /// The `route` action: calls a system at one of its paths.
@@ -402,7 +402,7 @@ async fn describe_system(
     (service.name.to_owned(), body)
 }
 
-/// The operations of a system: its routes, each named by the words of its path, and by its method too where that is not enough.
+/// Returns a service's operation names: one per route, made of its path's words, plus its method if the name would be ambiguous.
 fn operations(service: &Service) -> Vec<String> {
     named(service).into_iter().map(|(name, _)| name).collect()
 }

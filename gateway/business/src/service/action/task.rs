@@ -19,7 +19,7 @@ const SEARCHED_MAX: usize = 200;
 /// The default page size.
 const LIMIT_DEFAULT: usize = 20;
 
-/// The `task` action.
+/// The `task` action: reads, lists and controls a service's background tasks.
 pub(super) struct Task;
 
 /// The operation on tasks that a route performs.
@@ -42,7 +42,7 @@ enum Operation {
     Stop,
 }
 
-/// The `with` parameters.
+/// The parameters of the `task` action, from the `with` section of its route.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     r#do: Operation,
@@ -151,7 +151,7 @@ async fn perform(
     Ok(Ok(Reply::Data(result)))
 }
 
-/// The text of a task's first file, where it is text.
+/// Reads a task's first output file as a JSON string; null if there is none or its media type is not text.
 async fn content(tasks: &Tasks, call: &Call, record: &TaskRecord) -> Result<Value, TaskError> {
     let file = record.files.first();
     let Some(file) = file.filter(|file| file.media_type.starts_with("text/")) else {

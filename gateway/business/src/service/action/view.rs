@@ -88,7 +88,7 @@ pub(super) fn seconds(ms: u64) -> f64 {
     Duration::from_millis(ms).as_secs_f64()
 }
 
-/// The task that a caller names.
+/// Parses a task id from a request; an absent or malformed id gives [`TaskError::Missing`].
 pub(super) fn id(text: Option<&str>) -> Result<TaskId, TaskError> {
     text.and_then(TaskId::parse).ok_or(TaskError::Missing)
 }
@@ -122,10 +122,10 @@ pub(super) fn attachment(
     response.map_err(|_| Problem::internal("file_untold"))
 }
 
-/// The format of that name.
+/// Parses the name of an export format.
 ///
 /// # Errors
-/// 501 for pictures and slides, which no writer here makes; 400 for what is no format.
+/// 501 for image and slide formats, which are not implemented; 400 for an unknown name.
 pub(super) fn format(name: &str) -> Result<Format, Problem> {
     if ["png", "jpg", "jpeg", "pptx"].contains(&name.to_ascii_lowercase().as_str()) {
         let detail = format!("documents cannot be exported as {name}");

@@ -18,7 +18,7 @@ use crate::workflow::{Order, StoredWorkflow, WORKFLOW, check, run_of};
 /// The maximum number of a definition's problems that one error reports.
 const PROBLEMS_REPORTED_MAX: usize = 8;
 
-/// The `workflow` action.
+/// The `workflow` action: stores workflows, runs them, and reports their progress.
 pub(super) struct Workflow;
 
 /// The operation on workflows that a route performs.
@@ -43,7 +43,7 @@ enum Operation {
     Status,
 }
 
-/// The `with` parameters.
+/// The parameters of the `workflow` action, from the `with` section of its route.
 #[derive(Debug, Deserialize)]
 struct Parameters {
     r#do: Operation,
@@ -273,7 +273,7 @@ fn warnings<'a>(call: &Call, stored: &StoredWorkflow, steps: &'a Value) -> BTree
         .collect()
 }
 
-/// What is known of each step of a run, as it was last saved.
+/// Returns the counts, times, error and output of each step of a workflow run as JSON, from the run's last checkpoint.
 async fn steps(call: &Call, record: &TaskRecord) -> Result<Value, TaskError> {
     let saved = call
         .state

@@ -21,14 +21,14 @@ pub(super) struct Head {
 #[derive(Debug)]
 pub(super) struct Chunks {
     pub(super) head: Head,
-    /// The chunks' `object`.
+    /// The value of the `object` field in each chunk, such as `chat.completion.chunk`.
     pub(super) object: &'static str,
     /// Whether the stream ends with a usage chunk.
     pub(super) include_usage: bool,
 }
 
 impl Head {
-    /// The head of a new response.
+    /// Creates the fields, such as the id and the model name, that a new response and all its chunks share.
     pub(super) fn new(processor: &Processor, route: Route) -> Self {
         let prefix = if route == Route::Chat {
             "chatcmpl"

@@ -9,9 +9,9 @@ use ultrakv_gateway_core::problem::Problem;
 use crate::api::fields::Fields;
 use crate::backend::{ChatMessage, ChatRole};
 
-/// Messages in a conversation.
+/// The most messages in a chat request.
 const MESSAGES_MAX: usize = 2_048;
-/// Characters of a participant's name.
+/// The maximum length of a message's `name`, in characters.
 const NAME_CHARS_MAX: usize = 64;
 
 /// Takes the conversation out of a request.
@@ -85,7 +85,7 @@ fn role(fields: &mut Fields) -> Result<ChatRole, Problem> {
     }
 }
 
-/// A text, or a list of text parts, which are joined by line breaks as in vLLM.
+/// Reads a message's `content`: a string, or a list of text parts, which are joined by line breaks as in vLLM.
 fn content(fields: &mut Fields) -> Result<String, Problem> {
     let value = fields.required("content")?;
     let parts = match value {

@@ -57,13 +57,13 @@ macro_rules! request_schema {
 }
 pub(super) use request_schema;
 
-/// Stop texts in a request, as in the protocol.
+/// The most stop sequences in a request, as in `OpenAI`'s protocol.
 const STOP_COUNT_MAX: usize = 4;
-/// Characters of a stop text.
+/// The maximum length of a stop sequence, in characters.
 const STOP_CHARS_MAX: usize = 256;
-/// Characters of a salt.
+/// The maximum length of `cache_salt`, in characters.
 const SALT_CHARS_MAX: usize = 255;
-/// Characters of an opaque label such as `user`.
+/// The maximum length of an opaque label such as `user`, in characters.
 const LABEL_CHARS_MAX: usize = 512;
 /// The largest `max_tokens`; the model's context length ends a response earlier.
 const TOKENS_MAX: u32 = 1_000_000;
@@ -80,7 +80,7 @@ pub(super) enum Route {
 }
 
 impl Route {
-    /// The `object` of a response or of its chunks.
+    /// Returns the value of the `object` field in this route's response, or in its streamed chunks if `is_chunk`.
     pub(super) const fn object(self, is_chunk: bool) -> &'static str {
         match (self, is_chunk) {
             (Self::Chat, false) => "chat.completion",
@@ -314,9 +314,9 @@ fn filters(fields: &mut Fields) -> Result<Filters, Problem> {
     })
 }
 
-/// `max_tokens`, or in chats its newer name; both only when they agree.
+/// Reads the output limit from `max_tokens`, or in chats also from `max_completion_tokens`. If both are given, they must be equal.
 fn tokens_max(fields: &mut Fields, route: Route) -> Result<Option<u32>, Problem> {
-    /// The protocol's own default for completions; chats end with the context.
+    /// The protocol's default `max_tokens` for completions. Chats have none, and may run until the context is full.
     const COMPLETION_TOKENS_DEFAULT: u32 = 16;
     let old = fields.integer("max_tokens", 1, TOKENS_MAX)?;
     if route == Route::Completion {

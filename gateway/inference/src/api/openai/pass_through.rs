@@ -154,7 +154,7 @@ async fn retrieve(
 
 const PREVIOUS: &str = "previous_response_id";
 
-/// The key of a service's response ids.
+/// A service's secret key for signing response ids. A signed id is bound to the service and to the server that stores the response.
 struct Ids([u8; 32]);
 
 impl Ids {
@@ -209,7 +209,7 @@ impl Ids {
     }
 }
 
-/// Passes a server's events on. Both protocols name an event after its `type`.
+/// The event writer that relays a model server's Responses or Messages stream. Both protocols name an event after its `type`.
 struct Writer {
     ids: Option<(Ids, String)>,
     is_rejected: bool,

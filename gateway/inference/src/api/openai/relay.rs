@@ -151,7 +151,7 @@ impl Opened {
     }
 }
 
-/// The fields of a body, as their text. A prompt is scanned once this way, and not decoded.
+/// The top-level fields of a request body as raw JSON text, so that a long prompt is only scanned and not decoded.
 struct RawFields(BTreeMap<String, Box<RawValue>>);
 
 impl<'de> Deserialize<'de> for RawFields {

@@ -19,10 +19,10 @@ use crate::api::fields::Fields;
 use crate::api::request_head::cache_control;
 use crate::process::{ProcessRequest, Processor, ms};
 
-/// Requests of one batch, as documented.
+/// The most requests in one batch, as the original system documents.
 const REQUESTS_MAX: usize = 100;
 
-/// Histograms, under their documented names.
+/// Histogram: the number of requests per batch. The metric's name comes from the original system.
 const BATCH_SIZE: &str = "kv_cache_batch_size";
 const BATCH_SECONDS: &str = "kv_cache_batch_duration_seconds";
 

@@ -18,9 +18,9 @@ use crate::process::{
 pub(crate) const SESSION_CHARS_MAX: usize = 255;
 /// Characters a salt may have.
 pub(crate) const SALT_CHARS_MAX: usize = 255;
-/// Stop texts in a request.
+/// The most stop sequences in a request.
 pub(crate) const STOP_COUNT_MAX: usize = 4;
-/// Characters of a stop text.
+/// The maximum length of a stop sequence, in characters.
 pub(crate) const STOP_CHARS_MAX: usize = 256;
 /// The documented temperature where none is given.
 const TEMPERATURE_DEFAULT: f64 = 1.0;
@@ -51,7 +51,7 @@ pub(crate) struct RequestLimits {
     pub(crate) max_length_default: u32,
     /// The largest `max_length`.
     pub(crate) max_length_max: u32,
-    /// Characters of `text`.
+    /// The maximum length of `text`, in characters.
     pub(crate) text_chars_max: u32,
 }
 

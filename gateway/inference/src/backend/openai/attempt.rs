@@ -56,7 +56,7 @@ impl From<Diverged> for AttemptError {
 pub(super) struct Attempt {
     api: Api,
     body: Bytes,
-    /// A streamed request for one token on the same route.
+    /// The body of a health probe: a streamed request for one token on the same route.
     canary: Bytes,
     pub(super) is_stream: bool,
     /// Whether the client sees the server's own finish reason. If not, an aborted response is a failure.
@@ -66,7 +66,7 @@ pub(super) struct Attempt {
 /// A whole response.
 pub(super) struct Response {
     pub(super) body: Value,
-    /// Whether the server marked its end, so that no choice can be missing.
+    /// Whether the server marked the end of the response, so that no choice can be missing.
     pub(super) is_terminated: bool,
 }
 

@@ -4,7 +4,7 @@
 
 use serde_json::{Map, Value, json};
 
-/// Fields of a delta that servers repeat instead of continuing.
+/// The string fields of a streamed `delta` that servers resend whole, so that merging chunks replaces them instead of concatenating.
 const REPEATED: [&str; 5] = ["role", "id", "type", "format", "name"];
 
 /// The choices of a chunk or of a whole response.
@@ -20,7 +20,7 @@ fn objects_mut(list: Option<&mut Value>) -> impl Iterator<Item = &mut Map<String
         .filter_map(Value::as_object_mut)
 }
 
-/// Adds a chunk to the sum of the earlier ones.
+/// Merges a streamed chunk into `sum`, the accumulation of the earlier chunks.
 pub(super) fn merge(sum: &mut Value, chunk: &Value) {
     let mut chunk = chunk.clone();
     for choice in objects_mut(chunk.get_mut("choices")) {
@@ -29,7 +29,8 @@ pub(super) fn merge(sum: &mut Value, chunk: &Value) {
     add(sum, chunk, false);
 }
 
-/// Strings inside a delta are joined, list items with an `index` are merged, other items are appended, and the rest is replaced.
+/// Merges a chunk's JSON into `sum` recursively. Strings inside a delta are concatenated, list items with an `index` are merged, other
+/// items are appended, and everything else is replaced.
 fn add(sum: &mut Value, part: Value, is_joined: bool) {
     match (sum, part) {
         (_, Value::Null) => {}
@@ -60,7 +61,7 @@ fn add(sum: &mut Value, part: Value, is_joined: bool) {
     }
 }
 
-/// The whole response that a sum of chunks stands for.
+/// Converts the merged chunks of a stream into the equivalent non-streamed response.
 pub(super) fn whole_of(mut sum: Value) -> Value {
     for choice in objects_mut(sum.get_mut("choices")) {
         if let Some(Value::Object(mut message)) = choice.remove("delta") {
@@ -81,7 +82,7 @@ pub(super) fn whole_of(mut sum: Value) -> Value {
     sum
 }
 
-/// A whole response as chunks: the content, the finish reasons, and the usage if there is any.
+/// Splits a non-streamed response into stream chunks: the content, the finish reasons, and the usage if there is any.
 pub(crate) fn chunks_of(whole: Value) -> Vec<Value> {
     let Value::Object(mut head) = whole else {
         return Vec::new();

@@ -18,9 +18,9 @@ use super::router::{Address, Load};
 use crate::backend::ModelCard;
 use crate::process::ModelOutput;
 
-/// The most servers of one host name, and the most that operators may add or drain.
+/// The limit on the model servers that one host name resolves to, and on those that operators add or drain.
 pub(super) const SERVERS_MAX: usize = 256;
-/// Addresses are kept through this many failed lookups. After that they may belong to another machine.
+/// How many failed DNS lookups a host's addresses are kept through. After that they may belong to another machine.
 const FAILED_LOOKUPS_MAX: u32 = 3;
 
 /// An operator's override for a server.
@@ -38,7 +38,7 @@ pub(super) type Overrides = BTreeMap<String, Override>;
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServerReport {
-    /// Its target's name, and `@` with its address if the target has several.
+    /// The server's name: that of its outbound target, or `TARGET@ADDRESS` if the target has several addresses.
     pub name: String,
     /// `up`, `draining` or `down`.
     pub state: String,
@@ -282,7 +282,8 @@ impl Fleet {
         }
     }
 
-    /// The names under which a present server can have stored a response. A name changes with its target's number of addresses.
+    /// Returns every name that a current server may have had when it stored a response. A server is named `TARGET` or `TARGET@ADDRESS`,
+    /// depending on how many addresses its target has.
     pub(super) fn names(&self) -> BTreeSet<String> {
         let mut names: BTreeSet<_> = self
             .servers

@@ -48,7 +48,7 @@ use crate::process::{Finish, ModelOutput, ProcessError, Prompt, Sampling};
 const ROUNDS_MAX: u32 = 3;
 /// The pause before the second round; it doubles before the third.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
-/// A decoding server computes up to this much of a prompt itself: about 256 tokens.
+/// The uncached prompt bytes above which a prefill server is used. The decode server computes less itself: about 256 tokens.
 const PREFILL_BYTES_MIN: u64 = 1_024;
 
 /// The model servers.
@@ -84,7 +84,7 @@ pub(crate) struct UpstreamRequest<'a> {
 pub(crate) enum UpstreamEvent<'a> {
     /// The request was sent to a server, which may be processing it.
     Sent(Placement),
-    /// That server did not respond, or its response broke off.
+    /// The server that the request was last sent to did not respond, or its response broke off.
     Failed,
     /// The next chunk of the response, with the new text of its first choice.
     Chunk(&'a Value, &'a str),
@@ -100,7 +100,8 @@ pub(crate) struct Completed {
 }
 
 impl Completed {
-    /// Caps the reused tokens at the prefiller's: what a prefiller computed is not a hit, although the decoder loaded it.
+    /// Caps the response's reused tokens at those that the prefill server reported as cached. Tokens that it computed are not a cache hit,
+    /// although the decode server loaded them.
     fn after(mut self, prefiller_reused: Option<u32>) -> Self {
         let reused = &mut self.output.reused_tokens;
         *reused = prefiller_reused.map_or(*reused, |tokens| tokens.min(*reused));
@@ -269,7 +270,8 @@ impl Servers {
         (Prefixes::new(seed, raw.prompt_parts()), servers)
     }
 
-    /// Has a prefiller compute and store the prompt, if the decoders lack much of it. Returns the prefiller's cached tokens.
+    /// Has a prefill server compute and store the prompt, if much of it is uncached for the decode servers. Returns the number of tokens
+    /// that the prefill server found cached.
     async fn prefill(
         &self,
         (raw, salt): (&RawRequest, Option<&str>),

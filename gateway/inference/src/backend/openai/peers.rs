@@ -26,12 +26,12 @@ const HISTORY_PERIOD: Duration = Duration::from_secs(30);
 /// Events per update, which makes an update at most 2 MiB.
 const PAGE_EVENTS: usize = 256;
 
-/// A position in the event log of one run of a peer.
+/// A position in the routing event log of one incarnation of a peer node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Cursor {
     boot: u64,
     next_event: u64,
-    /// The number of changes; `None` while more events are waiting.
+    /// The peer's change counter as last seen; `None` while more events are waiting.
     changes: Option<u64>,
     wants_history: bool,
 }
@@ -125,7 +125,7 @@ impl Routing {
         }
     }
 
-    /// Follows every other member. Never returns.
+    /// Long-polls every other cluster member for its routing events and load. Never returns.
     pub(super) async fn follow_all(self: &Arc<Self>, cluster: &ClusterHandle) {
         let (mut tasks, started) = (JoinSet::new(), cluster.clock().stopwatch());
         let mut followed = BTreeMap::<NodeId, AbortHandle>::new();

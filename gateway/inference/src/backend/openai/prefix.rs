@@ -8,14 +8,14 @@ use std::sync::LazyLock;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// The minimum step between digests: about 64 tokens of English.
+/// The minimum distance in bytes between two prefix digests of a prompt: about 64 tokens of English.
 const STEP_BYTES_MIN: u64 = 256;
-/// A step is at least the preceding length divided by this, so that a prompt of any length has few digests.
+/// The distance to the next prefix digest is at least the prefix length divided by this, so that any prompt has few digests.
 const STEP_DIVISOR: u64 = 64;
 /// A run of this much Base64 is assumed to be image or audio data, and counts as one token.
 const MEDIA_BYTES: usize = 1_024;
 
-/// Where each step ends.
+/// The byte offsets in a prompt at which prefix digests are taken, in ascending order.
 static ENDS: LazyLock<Vec<u64>> = LazyLock::new(|| {
     let next = |end: &u64| Some(end + STEP_BYTES_MIN.max(end / STEP_DIVISOR));
     let ends = std::iter::successors(Some(STEP_BYTES_MIN), next);
@@ -30,7 +30,7 @@ pub(super) struct Prefixes {
 }
 
 impl Prefixes {
-    /// Prompts with different seeds share no prefix.
+    /// Computes the prefix digests of the prompt that consists of `parts`. Prompts with different seeds share no digest.
     pub(super) fn new<'a>(seed: u64, parts: impl IntoIterator<Item = &'a str>) -> Self {
         let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/\\".contains(byte);
         let parts: Vec<&[u8]> = parts.into_iter().map(str::as_bytes).collect();
@@ -57,7 +57,7 @@ impl Prefixes {
         Self { digests, bytes }
     }
 
-    /// The length of the first `steps` steps.
+    /// Returns the length in bytes of the prefix that the first `steps` digests cover.
     fn bytes_of(&self, steps: usize) -> u64 {
         let end = steps.checked_sub(1).and_then(|last| ENDS.get(last));
         end.map_or(0, |end| self.bytes.min(*end))
@@ -67,34 +67,35 @@ impl Prefixes {
 /// The last use of a prefix.
 #[derive(Clone, Copy, Debug)]
 struct Use {
-    /// [`Cache::written`] at that time.
+    /// The cache's count of written bytes, [`Cache::written`], when the prefix was last used.
     written: u64,
     host: u64,
 }
 
-/// The part of a prompt that a cache has.
+/// The router's estimate of how long a prefix of a prompt is in a cache.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Match {
-    /// The number of leading steps that the cache was given at some time; `given` is their length in bytes.
+    /// The number of the prompt's leading digests that were ever added to the cache; `given` is that prefix's length in bytes.
     pub(super) steps: usize,
     pub(super) given: u64,
-    /// The bytes that it probably still holds.
+    /// The length in bytes of the prefix that the cache probably still holds.
     pub(super) held: u64,
-    /// The machine that computed the held bytes.
+    /// The digest of the machine that computed the prefix that is still cached.
     pub(super) host: u64,
-    /// If much of the prompt was given: a position well inside that part, and its age. The response shows whether it was still cached.
+    /// A probe for learning the cache's capacity: a byte offset well inside the known prefix, and its age. The response's cached token
+    /// count shows whether it was still cached. `None` if the known prefix is short.
     pub(super) check: Option<(u64, u64)>,
 }
 
-/// A cache that evicts what was least recently used. The age of a prefix is the number of bytes written since its last use.
+/// The router's model of a server's or the shared LRU prefix cache. A prefix's age is the number of bytes written since its last use.
 #[derive(Debug)]
 pub(super) struct Cache {
     young: BTreeMap<u64, Use>,
-    /// The previous generation, dropped when `young` is full again.
+    /// The previous generation of prefix digests, dropped when `young` is full again.
     old: BTreeMap<u64, Use>,
     digests_max: usize,
     written: u64,
-    /// The age at which a prefix is evicted.
+    /// The estimated capacity in bytes: a prefix counts as evicted once this many bytes were written since its last use.
     pub(super) capacity: u64,
 }
 
@@ -163,7 +164,7 @@ impl Cache {
         }
     }
 
-    /// Whether this result for a prefix of this age contradicts the capacity.
+    /// Whether a hit or miss on a prefix of this age contradicts the cache's estimated capacity.
     pub(super) const fn is_unexpected(&self, age: u64, is_hit: bool) -> bool {
         is_hit == (age >= self.capacity)
     }
@@ -184,7 +185,7 @@ impl Cache {
 pub(super) mod tests {
     use super::*;
 
-    /// A prompt with a KiB for each number.
+    /// Builds a test prompt with one KiB of text for each number in `parts`; equal numbers give equal text.
     pub(in super::super) fn prompt(parts: impl IntoIterator<Item = u32>) -> Prefixes {
         let parts: Vec<_> = parts.into_iter().map(|it| format!("{it:<1024}")).collect();
         Prefixes::new(0, parts.iter().map(String::as_str))

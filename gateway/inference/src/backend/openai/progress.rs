@@ -9,7 +9,7 @@ use super::chunks::{choices, merge, whole_of};
 /// The JSON pointers at which a stream's chunk may have its text.
 const TEXT_POINTERS: [&str; 2] = ["/choices/0/text", "/choices/0/delta/content"];
 
-/// The new server's response is not a continuation of what the client has.
+/// The error when, after a failover, the new model server's response does not continue what the client has already received.
 pub(super) struct Diverged;
 
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct Progress {
     text: String,
     /// How much of `text` the current server has sent.
     read: usize,
-    /// Whether the client has more than plain text.
+    /// Whether the client has received more than plain text, such as a tool call, so that no other server can continue the response.
     has_more: bool,
     is_resumed: bool,
 }
@@ -36,12 +36,12 @@ impl Progress {
         self.sum.is_null()
     }
 
-    /// Records that the client has something that no other server can continue.
+    /// Rules out a failover: records that the client has received something that no other server can continue.
     pub(super) const fn commit(&mut self) {
         self.has_more = true;
     }
 
-    /// Prepares for another server's response; false if none can follow.
+    /// Prepares to continue the response on another server after a failure. Returns false if that is impossible.
     pub(super) fn resume(&mut self, is_reproducible: bool) -> bool {
         (self.read, self.is_resumed) = (0, !self.is_empty());
         !self.has_more && (is_reproducible || self.text.is_empty())
@@ -91,7 +91,7 @@ impl Progress {
                 .all(|choice| choice.get("finish_reason").is_some_and(Value::is_string))
     }
 
-    /// The whole response, unless the current server ended before it had repeated the text.
+    /// Returns the merged response. Fails if the server that took over ended before it had repeated the text already sent to the client.
     pub(super) fn whole(&mut self) -> Result<Value, Diverged> {
         (self.read == self.text.len())
             .then(|| whole_of(self.sum.take()))

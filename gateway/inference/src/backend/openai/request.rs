@@ -11,7 +11,7 @@ use crate::process::{Prompt, Sampling};
 
 const TRANSFER: &str = "kv_transfer_params";
 
-/// A route of model servers.
+/// The HTTP API of a model server that a request is for, such as chat completions or embeddings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Api {
     Chat,
@@ -134,7 +134,7 @@ impl RawRequest {
             .update(options.as_bytes());
     }
 
-    /// The smallest streamed request to the same model.
+    /// Returns the body of a health probe: the smallest streamed request to the same model.
     pub(super) fn canary(&self) -> Vec<u8> {
         let model = self.get::<Value>("model");
         let body = match self.api {

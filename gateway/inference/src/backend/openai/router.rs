@@ -12,25 +12,25 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::prefix::{Cache, Match, Prefixes};
 
-/// Uncached work also delays later requests, and evicts their prefixes, so it counts this many times more.
+/// The extra weight of a request's uncached work in a server's routing cost: that work delays later requests and evicts their prefixes.
 const WORK_WEIGHT: f64 = 3.0;
-/// When every server has a queue, the delay reaches many more requests. This weight is added then, and fades with each idle server.
+/// A further weight of uncached work, added when every server has a queue and a delay hits many requests. It fades with each idle server.
 const SATURATION_WEIGHT: f64 = 16.0;
 /// The cost of loading from the shared cache, in percent of computing: on the machine that computed the prefix, and on another.
 const LOAD_PERCENT: (u64, u64) = (5, 15);
 /// The prefill speed until one is measured: 10 000 tokens a second.
 const BYTES_PER_MS: f64 = 40.0;
-/// Differences in speed count once they add up to this time.
+/// The measured prefill time after which a server's own speed counts as much as the average of all servers, in milliseconds.
 const SPEED_EVIDENCE_MS: f64 = 1_000.0;
-/// The measurements of each server that its speed is based on.
+/// The approximate number of recent measurements in the moving average of a server's prefill speed.
 const SPEED_SAMPLES: f64 = 64.0;
-/// Digests in each of the two generations of a cache: some 200 prompts of 100 KiB for a server, and 3 000 for the shared one.
+/// The most prefix digests per generation of a cache model: for a server (some 200 prompts of 100 KiB) and for the shared cache (3 000).
 const DIGESTS_MAX: (usize, usize) = (1 << 15, 1 << 19);
 const SERVERS_MAX: usize = 1_024;
-/// The events that are kept for other nodes.
+/// The most routing events that the log keeps for other nodes to fetch.
 const EVENTS_MAX: usize = 8_192;
 
-/// The digests of a server's name and of its machine's.
+/// Identifies a model server in the router: the digests of its name and of its host's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Address {
     pub(super) server: u64,
@@ -44,13 +44,13 @@ pub(super) enum Event {
     Computed(u64, Prefixes),
     /// The server failed before it computed these prefixes.
     Withdrawn(u64, Vec<u64>),
-    /// The first token came after `ms`, with `bytes` to compute until then.
+    /// A measurement of a server's prefill speed: it computed `bytes` of prompts in the `ms` until the first token.
     Timed {
         server: u64,
         bytes: u64,
         ms: u64,
     },
-    /// Whether a server, or else the shared cache, still held a prefix of this age.
+    /// An observed cache hit or miss on a prefix of this age, on a server or, if `server` is `None`, in the shared cache.
     Checked {
         server: Option<u64>,
         age: u64,
@@ -65,12 +65,12 @@ pub(super) struct Load {
     pub(super) active: u32,
 }
 
-/// The load of each server, by server.
+/// The load of each model server, by the digest of its name.
 pub(super) type Loads = BTreeMap<u64, Load>;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Choice {
-    /// The position among the candidates.
+    /// The chosen server's index in the list of candidates.
     pub(super) index: usize,
     /// The prompt bytes that neither the server's cache nor the shared cache holds.
     pub(super) uncached: u64,
@@ -88,17 +88,17 @@ pub(super) struct Choice {
 struct Open {
     choice: Choice,
     sent_ms: u64,
-    /// Its work is pending until this time. The first token of a response that is not streamed can only be predicted.
+    /// The time until which the request's prefill counts as pending. Without streaming, the first token's time can only be predicted.
     pending_until_ms: u64,
 }
 
 #[derive(Debug)]
 struct Server {
     cache: Cache,
-    /// Decaying sums of [`Event::Timed`].
+    /// The decaying sum of the bytes in this server's [`Event::Timed`] measurements; with `timed_ms`, it gives the prefill speed.
     timed_bytes: f64,
     timed_ms: f64,
-    /// Servers that report cached tokens may leave out a zero.
+    /// Whether the server has ever reported cached tokens. Only then does a zero or missing count mean a cache miss.
     reports_hits: bool,
 }
 
@@ -291,7 +291,7 @@ impl Router {
         }
     }
 
-    /// Learns capacities from the bytes of a prompt that its server reports as cached.
+    /// Adjusts the estimated cache capacities, given the number of a request's prompt bytes that its server reported as cached.
     pub(super) fn check(&mut self, request: u64, cached: u64) {
         let Some(Open { choice, .. }) = self.open.get(&request) else {
             return;
@@ -377,7 +377,8 @@ impl Router {
     }
 }
 
-/// The bytes that a server would compute, or the equivalent of loading them, and the reason to choose it.
+/// Returns a prompt's cost on a server, as bytes to compute plus a discounted cost for those loaded from the shared cache, and the routing
+/// reason: `shared`, `prefix` or `load`.
 fn work(bytes: u64, own: &Match, shared: &Match, host: u64) -> (u64, &'static str) {
     // A prefix that seems evicted still counts a little, so that an underestimated capacity gets corrected.
     let cached = own.held + own.given.saturating_sub(own.held) / 4;

@@ -71,7 +71,7 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
     }
 }
 
-/// The key that `COPY` or `MOVE` writes, and whether it may exist.
+/// Parses the destination key of `COPY` or `MOVE`, and whether an existing value there may be replaced.
 pub(in crate::resp) fn target(command: &Command, current: u8) -> Outcome<(Name, bool)> {
     let (key, mut options) = match (command.name, command.arguments()) {
         ("move", [key, index]) => return Ok(((database(index)?, key.clone()), false)),

@@ -26,7 +26,7 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    /// `arguments` are the two bounds and the options. The command's name may imply options.
+    /// Parses a range over a sorted set from `arguments`: two bounds and the options. The command's name may imply options.
     pub(super) fn parse(members: &SortedSet, name: &str, arguments: &[Bytes]) -> Outcome<Self> {
         let ([from, to], options) = arguments.split_first_chunk().ok_or_else(syntax)?;
         let mut by = match name {
@@ -126,7 +126,7 @@ fn limited(ranks: Range<usize>, (offset, count): (i64, i64), is_reversed: bool) 
     start..start + count
 }
 
-/// The rank at which a bound cuts the set.
+/// Converts a score bound, such as `5` or `(5`, to the rank at which the range starts, or ends if `is_max`.
 fn score_rank(members: &SortedSet, bound: &[u8], is_max: bool) -> Outcome<usize> {
     let excluded = bound.strip_prefix(b"(");
     let bound = parse_float(excluded.unwrap_or(bound));

@@ -82,7 +82,7 @@ pub(in crate::resp) fn run(snapshot: &mut Snapshot, command: &Command) -> Outcom
 }
 
 impl Snapshot {
-    /// The string; empty if there is none.
+    /// Returns a key's string value; empty if the key is absent.
     pub(super) fn bytes(&self, key: &Bytes) -> Outcome<Bytes> {
         self.string(key).map(Option::unwrap_or_default)
     }

@@ -11,7 +11,7 @@ const DEPTH_MAX: usize = 64;
 /// The longest status or error.
 const LINE_BYTES_MAX: usize = 4 << 10;
 
-/// Reads one argument at a time, because Rust can refer to fewer Lua values than a call can have.
+/// Converts the Lua arguments of `redis.call` to bytes, one at a time: Rust can refer to fewer Lua values than a call can have.
 pub(super) fn to_args(values: &Table, count: usize) -> Outcome<Vec<Bytes>> {
     if count == 0 {
         return Err(Reply::error(

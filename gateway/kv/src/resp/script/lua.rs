@@ -25,7 +25,7 @@ const LIBRARIES: [(&str, &str); 4] = [
     ("cmsgpack", include_str!("cmsgpack.lua")),
     ("struct", include_str!("struct.lua")),
 ];
-/// The flags of a script's first line. Only the first has an effect here.
+/// The flags that a script's `#!lua flags=` line may have. Only `no-writes` has an effect here.
 const FLAGS: [&str; 5] = [
     "no-writes",
     "allow-oom",
@@ -37,12 +37,13 @@ const FLAGS: [&str; 5] = [
 /// Instructions between two deadline checks. It is small because one instruction can copy a string of the largest size.
 const INSTRUCTIONS_PER_CHECK: u32 = 100;
 
-/// Nothing interrupts the compiler, whose time grows with the square of the jumps in one expression or statement.
+/// The most `and`, `or`, `elseif` and `break` keywords in a script. Lua's compiler cannot be interrupted, and its time grows with the
+/// square of the jumps in one expression or statement.
 const JUMPS_MAX: usize = 20_000;
 
 pub(super) struct Job {
     pub(super) source: Bytes,
-    /// `KEYS`, then `ARGV`.
+    /// The script's arguments: its `KEYS`, followed by its `ARGV`.
     pub(super) args: Vec<Bytes>,
     pub(super) key_count: usize,
     pub(super) clock: Clock,
@@ -116,7 +117,7 @@ pub(super) fn check(source: &[u8]) -> Outcome<()> {
 }
 
 impl Job {
-    /// The reply, and whether the script compiled. None if it reached a limit.
+    /// Compiles and runs the script. Returns its reply and whether it compiled, or `None` if it reached a time or memory limit.
     pub(super) fn run(self) -> Option<(Reply, bool)> {
         let lua = interpreter().ok()?;
         let script = match compile(&lua, &self.source) {

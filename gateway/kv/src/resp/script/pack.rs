@@ -57,7 +57,7 @@ impl Packer<'_> {
         Ok(())
     }
 
-    /// A table is an array if its keys are exactly 1 to n.
+    /// Encodes a Lua table in MessagePack: as an array if its keys are exactly 1 to n, and otherwise as a map.
     fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
         let (mut count, mut last) = (0_u32, 0);
         table.for_each(|key: Value, _: Value| {

@@ -18,7 +18,7 @@ fn send(router: &mut Router, server: usize, prompt: &Prefixes) -> u64 {
     router.begin(choice, prompt, true, 0)
 }
 
-/// A whole request, of which the server reports this share as cached.
+/// Simulates a request from start to end, in which the server reports `percent` of the prompt as cached.
 fn serve(router: &mut Router, server: usize, prompt: &Prefixes, percent: u64) {
     let request = send(router, server, prompt);
     router.computed(request, prompt);
