@@ -16,7 +16,8 @@ use thiserror::Error;
 use crate::step::Move;
 use crate::{GpuInfo, Unavailable, Uuid};
 
-/// cudarc panics at the first call of a function that the library lacks, so the imported functions are also listed for [`discover`].
+/// Imports CUDA driver functions from cudarc and lists their names, so that [`discover`] can check that the library has them all: cudarc
+/// panics at the first call of a missing one.
 macro_rules! import {
     ($($name:ident)*) => {
         use sys::{$($name),*};
@@ -104,12 +105,12 @@ fn is_ready(queried: Result<(), Failure>) -> Result<bool, Failure> {
     }
 }
 
-/// A length in memory as a device offset.
+/// Converts a host length (`usize`) to a device length or offset (`u64`).
 pub(crate) fn wide(bytes: usize) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-/// A device length as a length in memory. CUDA exists on 64-bit machines only.
+/// Converts a device length (`u64`) to a host length (`usize`). Lossless, because CUDA exists on 64-bit machines only.
 pub(crate) fn narrow(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
@@ -203,7 +204,7 @@ pub(crate) enum Kernel {
 #[derive(Clone, Copy)]
 pub(crate) struct Stream(sys::CUstream);
 
-/// A host buffer for copies, and the event that follows them. Must not outlive its [`Context`].
+/// A host staging buffer for GPU copies, with the CUDA event that marks their end. Must not outlive its [`Context`].
 pub(crate) struct Slot {
     host: *mut [u8],
     event: sys::CUevent,
@@ -253,7 +254,7 @@ impl Context {
         Ok(this)
     }
 
-    /// Whether every slot is in pinned memory.
+    /// Whether every staging buffer ([`Slot`]) is in pinned host memory.
     pub(crate) fn is_pinned(&self) -> bool {
         self.unpinned.is_empty()
     }
@@ -496,7 +497,7 @@ impl Slot {
             .ok_or(Self::MISUSED)
     }
 
-    /// The address of a part of the buffer, for a copy.
+    /// Returns the host address of a range of the staging buffer, for a GPU copy, and marks the buffer busy.
     pub(crate) fn lend(&mut self, range: &Range<usize>) -> Result<u64, Failure> {
         self.is_busy = true;
         let start = self.host.cast::<u8>().expose_provenance() + range.start;

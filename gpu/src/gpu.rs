@@ -39,7 +39,8 @@ pub struct Gpu(Arc<Handle>);
 #[derive(Debug)]
 struct Handle {
     shared: Arc<Shared>,
-    /// Bounded by the two semaphores and the arenas: a command is an operation, closes an import, or unpins a chunk.
+    /// The command channel to the GPU's thread. It needs no bound of its own: each command is an operation, closes an import or unpins a
+    /// chunk, and the two semaphores and the arenas limit those.
     commands: mpsc::Sender<Command>,
     queue: Arc<Semaphore>,
     imports: Arc<Semaphore>,
@@ -207,8 +208,8 @@ impl Gpu {
         .await
     }
 
-    /// The shortest of several times that the driver takes for one copy from pinned memory, and for one to it. The memory for them
-    /// is kept for the lifetime of this GPU's context.
+    /// Benchmarks the raw driver: returns the best time of `rounds` for uploading `len` bytes from pinned memory, and for downloading them.
+    /// The memory for this is kept for the lifetime of this GPU's context.
     ///
     /// # Errors
     /// [`GpuError::Lost`].
@@ -302,7 +303,7 @@ impl Gpu {
         &self.0.shared
     }
 
-    /// Runs steps. `host` owns their host memory, and is returned.
+    /// Runs a transfer's steps on the GPU's thread. `host` owns the host memory that they use, and is returned when they have finished.
     pub(crate) async fn transfer<T: Send + 'static>(
         &self,
         track: Track,
@@ -373,8 +374,8 @@ impl Gpu {
         drop(self.0.commands.send(command));
     }
 
-    /// Marks the GPU lost once the track has made no progress for the stall limit. This is done here because the thread itself may be
-    /// stuck in the driver.
+    /// A watchdog: marks the GPU lost once this kind of work has made no progress for the stall limit. It runs in the caller's task,
+    /// because the GPU's thread may be stuck in the driver.
     async fn stalled(&self, track: Track) {
         let (limit, progress) = (*self.0.stall_limit.lock(), self.shared().progress(track));
         let mut ticks = 0;

@@ -101,8 +101,8 @@ struct Arena {
 pub struct HostArena(Arc<Arena>);
 
 impl HostArena {
-    /// `addresses` begin at a page. `may_pin` is called before a range of offsets is pinned, which makes all of it resident. It must
-    /// own the mapping, and is dropped after the last chunk is unpinned.
+    /// Registers a page-aligned host mapping that GPUs may pin. `may_pin` is called before a range of offsets is pinned, which makes all of
+    /// it resident. That closure must own the mapping, and is dropped after the last chunk is unpinned.
     pub fn new(
         addresses: Range<usize>,
         may_pin: impl Fn(Range<usize>) -> bool + Send + Sync + 'static,
@@ -118,7 +118,7 @@ impl HostArena {
         Self(arena)
     }
 
-    /// To be called after the pages at these offsets were returned to the kernel, and before they are used again.
+    /// Marks the pinned chunks at these offsets stale. Call it after their pages were returned to the kernel, and before they are reused.
     pub fn released(&self, offsets: Range<usize>) {
         let mut chunks = self.0.chunks.lock();
         let touched = chunks.range_mut(offsets.start / PIN_BYTES..offsets.end.div_ceil(PIN_BYTES));
@@ -152,7 +152,7 @@ pub(crate) struct Pin {
 }
 
 impl Pin {
-    /// The chunk around an address, unless that is in no arena, stale or not to be pinned.
+    /// Returns the pin of the chunk that contains a host address; `None` if the chunk is in no arena, is stale, or may not be pinned.
     fn around(address: usize) -> Option<Arc<Self>> {
         let arena = Arc::clone(ARENAS.lock().range(..=address).next_back()?.1);
         let Range { start, end } = arena.addresses;

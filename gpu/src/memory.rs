@@ -40,7 +40,7 @@ impl Piece {
         front
     }
 
-    /// Grows by `next` if that follows directly.
+    /// Extends this range by `next` if that directly follows it in the same allocation, and returns whether it did.
     pub(crate) fn absorb(&mut self, next: Self) -> bool {
         let follows = self.base == next.base && self.address + self.len == next.address;
         if follows {
@@ -64,7 +64,7 @@ enum Memory {
         address: u64,
         _counted: OwnedSemaphorePermit,
     },
-    /// Freed with the context.
+    /// Memory that the CUDA context owns, and that is freed only with the context.
     Fixed,
 }
 
@@ -131,7 +131,7 @@ pub struct Import {
 }
 
 impl Import {
-    /// Without a permit, the range is the context's own and is never unmapped.
+    /// Wraps a mapped range of device memory. Without a permit, the range is the context's own and is never unmapped.
     pub(crate) fn new(gpu: Gpu, range: Range<u64>, permit: Option<OwnedSemaphorePermit>) -> Self {
         let memory = permit.map_or(Memory::Fixed, |permit| Memory::Imported {
             address: range.start,

@@ -14,7 +14,7 @@ const SEARCH_MAX: usize = 64;
 
 pub(crate) enum Taken {
     Pages(Vec<Piece>),
-    /// A chunk of this size must be added first.
+    /// The pool has too few free pages: a chunk of this many bytes must first be allocated from the driver and added.
     Needs(u64),
 }
 

@@ -21,9 +21,9 @@ const LAYOUT: BlockLayout = BlockLayout {
     head_size: 16,
 };
 const TOKENS: u32 = 48;
-/// The size of a block of that shape.
+/// The size of the self-test's block, in bytes.
 const BLOCK_BYTES: u64 = 3072;
-/// Enough pieces for the gather and scatter kernel.
+/// The number of pieces in the self-test's scattered copy: enough for it to use the gather and scatter kernel.
 const PIECES: u64 = 16;
 
 pub(crate) async fn run(gpu: &Gpu) -> Outcome {

@@ -43,7 +43,7 @@ pub(crate) struct Tiles {
 }
 
 impl Tiles {
-    /// The table that precedes the tiles in the packed buffer.
+    /// Serializes the decoding kernel's table, which precedes the tiles in the packed buffer: each tile's offset and scheme.
     pub(crate) fn rows(&self) -> Vec<u8> {
         let mut end = self.encoded.len() * ROW_BYTES;
         let rows = self.encoded.iter().flat_map(|(scheme, span)| {

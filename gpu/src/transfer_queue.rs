@@ -13,16 +13,16 @@ use crate::worker::Track;
 
 /// Steps in flight on a stream: the host prepares one while the GPU works on the other.
 const SLOTS: usize = 2;
-/// Within the device, a kernel beats the copy engines for at least [`SMALL_PIECES_MIN`] pieces below this size (measured by vLLM on
-/// an H100). Copies over the bus never use one, because it would interrupt the engine's kernels.
+/// The size below which a piece of a device-to-device copy is small. For [`SMALL_PIECES_MIN`] or more small pieces, a kernel beats the copy
+/// engines (measured by vLLM on an H100). Copies over the bus never use a kernel, because it would interrupt the engine's.
 const SMALL_BYTES: u64 = 28 << 10;
 const SMALL_PIECES_MIN: usize = 16;
-/// The size of the kernel's `Move`.
+/// The size in bytes of one `Move` descriptor in the gather and scatter kernel's table.
 const MOVE_BYTES: usize = 24;
-/// A slot holds a table of moves, and then data.
+/// The bytes at the start of a staging buffer that hold the copy kernel's table of moves; the data follows.
 const TABLE_BYTES: usize = MOVES_MAX * MOVE_BYTES;
 const THREADS: u32 = 128;
-/// A block of the decoding kernel takes about this many numbers of a tile.
+/// About how many of a tile's numbers one CUDA thread block of the decoding kernel handles.
 const DECODE_NUMBERS: u64 = 2048;
 
 /// A transfer of at least one step.
@@ -49,7 +49,7 @@ struct InFlightStep {
 
 pub(crate) struct TransferQueue {
     stream: Stream,
-    /// Device buffers. The stream runs steps in order, so they can all use the same ones.
+    /// The address of the device scratch buffer for the copy kernel's table. The stream runs steps in order, so they all share it.
     table: u64,
     plain: u64,
     packed: u64,
@@ -208,7 +208,7 @@ impl TransferQueue {
         moves.collect()
     }
 
-    /// The upload of the kernel's table, if it has one.
+    /// Returns the host-to-device copy that uploads the copy kernel's table of moves; `None` if the table is empty.
     fn table_move(&self, slot: &mut Slot, moves: &Moves) -> Result<Option<Move>, Failure> {
         let len = moves.in_table * MOVE_BYTES;
         let (from, to) = (slot.lend(&(0..len))?, self.table);
@@ -235,7 +235,7 @@ struct Moves {
 }
 
 impl Moves {
-    /// Writes the kernel's share to the slot's table.
+    /// Divides the moves between the copy kernel and the copy engines, and writes the kernel's to the table in the staging buffer.
     fn stage(slot: &mut Slot, mut moves: Vec<Move>) -> Result<Self, Failure> {
         let small = moves.iter().filter(|each| each.len < SMALL_BYTES).count();
         let in_table = match small {
@@ -256,12 +256,12 @@ impl Moves {
     }
 }
 
-/// A range of a slot's data.
+/// Converts an offset and a length in a staging buffer's data area, which follows its table, to a range in the buffer.
 const fn data(at: usize, len: usize) -> Range<usize> {
     TABLE_BYTES + at..TABLE_BYTES + at + len
 }
 
-/// Fills a slot's data, and returns its length.
+/// Copies the host spans back to back into a staging buffer's data area, and returns their total length.
 fn stage(slot: &mut Slot, spans: impl Iterator<Item = Span>) -> Result<usize, Failure> {
     let mut at = 0;
     for span in spans {

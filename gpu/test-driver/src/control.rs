@@ -35,7 +35,7 @@ impl Control {
             .is_some_and(|file| file.exists())
     }
 
-    /// Plants a bug: the file `edit-ptx` holds a text and, on a second line, its replacement.
+    /// Injects a kernel bug for tests: in `ptx`, replaces the first line of the control file `edit-ptx` with the rest of that file.
     pub(crate) fn edit(&self, ptx: &str) -> String {
         let read = |folder: &PathBuf| std::fs::read_to_string(folder.join("edit-ptx")).ok();
         let edit = self.folder.as_ref().and_then(read).unwrap_or_default();

@@ -18,6 +18,8 @@ pub(crate) struct Host {
 }
 
 impl Host {
+    /// Wraps the caller's host buffer of `len` bytes at `address`.
+    ///
     /// # Safety
     /// The memory must stay valid, and no other code may access it, until the last use of the result.
     pub(crate) const unsafe fn new(address: usize, len: usize) -> Self {

@@ -75,7 +75,7 @@ fn run_thread(kernel: &Kernel, registers: &mut [u64], memory: &mut Memory) -> Re
     Err(Status::LAUNCH_TIMEOUT)
 }
 
-/// The address of each element. The whole access must be aligned to its size.
+/// Returns the address of each element of a PTX load or store. Fails unless the whole access is aligned to its size.
 fn addresses(access: Access, registers: &[u64]) -> Result<impl Iterator<Item = u64> + use<>> {
     let start = registers[access.base].wrapping_add(access.offset);
     let is_aligned = narrow(start).is_multiple_of(access.width * access.lanes);

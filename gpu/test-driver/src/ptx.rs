@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use crate::{Result, Status};
 
-/// The first registers of every kernel.
+/// The PTX special registers, such as the thread index, which the interpreter puts first in every kernel's register file.
 pub(crate) const SPECIAL: [&str; 6] = [
     "%tid.x",
     "%ntid.x",
@@ -45,7 +45,7 @@ pub(crate) enum Operation {
 }
 
 pub(crate) struct Instruction {
-    /// A predicate, and the value that it must have.
+    /// The instruction's guard, if any: a predicate register, and the value that it must have for the instruction to run.
     pub(crate) guard: Option<(usize, bool)>,
     pub(crate) operation: Operation,
     /// Operand registers in source order, excluding any address.

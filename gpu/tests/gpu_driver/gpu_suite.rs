@@ -24,7 +24,7 @@ const MIB: u64 = 1 << 20;
 
 #[derive(Clone, Copy)]
 enum Driver {
-    /// A real one if `tests/gpu/run` found it.
+    /// The real CUDA driver if `tests/gpu/run` found a GPU, and otherwise the test driver.
     Either,
     Test,
     /// The test driver with this `ULTRAKV_TEST_GPUS`.
@@ -130,7 +130,7 @@ fn noise(seed: u64, len: u64) -> Bytes {
     bytes.into()
 }
 
-/// `len` bytes in pieces of `piece` bytes, which are not neighbours unless they are whole pages.
+/// Allocates `len` bytes of device memory in pieces of `piece` bytes, which are not adjacent unless they are whole pages.
 async fn scattered(gpu: &Gpu, len: u64, piece: u64) -> DeviceRanges {
     let mut ranges = DeviceRanges::new();
     while ranges.len() < len {

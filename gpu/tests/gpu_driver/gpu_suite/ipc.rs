@@ -13,7 +13,7 @@ use super::{
 
 const ENGINE: &str = "ULTRAKV_GPU_TEST_ENGINE";
 
-/// Exports its memory, and saves it to a file for each line of input.
+/// Plays an inference engine in a child process: exports GPU memory by CUDA IPC, and dumps it to a file for each line on stdin.
 fn engine() {
     let raw = Raw::new();
     let memory = raw.allocate(&noise(1, 2 * MIB));

@@ -15,7 +15,7 @@ macro_rules! call {
     }};
 }
 
-/// The first GPU. It frees nothing: the process ends with the test.
+/// Direct access to the first GPU through the CUDA driver API, for tests. It frees nothing: the process ends with the test.
 pub(super) struct Raw {
     stream: sys::CUstream,
     module: sys::CUmodule,
