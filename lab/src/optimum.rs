@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use crate::trace::Trace;
 
-/// Never used again.
+/// The next-use position of a block that is never requested again.
 const NEVER: usize = usize::MAX;
 
 /// Returns the optimum's contiguous hits with a capacity of `capacity` blocks.
@@ -56,7 +56,7 @@ pub fn hits(trace: &Trace, capacity: usize) -> u64 {
     hits
 }
 
-/// For each touch, the request that uses its block next.
+/// Returns, for each block access of the trace in order, the index of the next request that uses the same block.
 fn next_uses(trace: &Trace) -> Vec<usize> {
     let mut next = vec![NEVER; trace.touches()];
     let mut seen = vec![NEVER; trace.unique_blocks()];

@@ -141,10 +141,10 @@ impl FromStr for Capacity {
 )]
 pub struct BadCapacity;
 
-/// One policy at one capacity.
+/// The replay result of one policy at one cache capacity.
 #[derive(Clone, Debug, Serialize)]
 pub struct Cell {
-    /// The policy, or `opt`.
+    /// The policy's name, or `opt` for the offline optimum.
     pub policy: String,
     /// Capacity as a fraction of the distinct blocks.
     pub share: f64,
@@ -176,7 +176,7 @@ pub struct Throughput {
 /// All cells of a trace.
 #[derive(Clone, Debug, Serialize)]
 pub struct Table {
-    /// The trace.
+    /// The trace's name.
     pub trace: String,
     /// The number of requests in the trace.
     pub requests: usize,
@@ -195,7 +195,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// Hit ratio of a policy at a share.
+    /// Returns a policy's hit ratio at the capacity that is the fraction `share` of the trace's distinct blocks.
     pub fn hit_ratio(&self, policy: &str, share: f64) -> Option<f64> {
         self.cells
             .iter()
@@ -289,7 +289,7 @@ fn cell(
     }
 }
 
-/// A length as a count.
+/// Converts a length to `u64`.
 pub(crate) fn count(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
 }

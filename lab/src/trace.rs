@@ -27,7 +27,7 @@ pub struct Trace {
     pub block_tokens: u32,
     /// The trace's requests.
     pub requests: Vec<Request>,
-    /// Key of each block; equal numbers mean equal prefixes.
+    /// The key of each block, indexed by the block's number. Two requests with the same block number share the whole prefix up to it.
     pub keys: Vec<BlockKey>,
 }
 

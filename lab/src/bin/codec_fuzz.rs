@@ -18,7 +18,7 @@ use rand_chacha::ChaCha8Rng;
 use ultrakv_cache::codec::{Decoder, Encoder, Frame, Isa, RawBlock};
 use ultrakv_cache::{BlockKind, BlockLayout, Codec, Dtype};
 
-/// The other instruction sets repeat one case in this many, because the comparison costs extra runs.
+/// One fuzz case in this many is repeated with the other instruction sets and compared, because that costs extra runs.
 const COMPARE_EVERY: u64 = 8;
 
 /// Most failures that are listed; the rest are only counted.

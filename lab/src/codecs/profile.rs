@@ -19,7 +19,7 @@ use serde::Serialize;
 use super::attention::Attention;
 use super::rng::SampleRng;
 
-/// Rank of the part that all channels share.
+/// The rank of the low-rank component that all channels of the synthetic keys and values share.
 const RANK: usize = 32;
 /// Base of the rotary angles.
 const ROTARY_BASE: f32 = 500_000.0;
@@ -45,7 +45,7 @@ pub enum Profile {
 }
 
 impl Profile {
-    /// All three.
+    /// All synthetic profiles.
     pub const ALL: [Self; 3] = [Self::Noout, Self::Llama, Self::Qwen];
 
     /// Returns the profile's name.

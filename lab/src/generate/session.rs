@@ -21,7 +21,7 @@ struct Texts {
 }
 
 impl Texts {
-    /// `count` texts of about `tokens`, behind the common `front`.
+    /// Generates `count` texts of about `tokens` tokens, each after the common prefix `front`. `skew` shapes their popularity.
     fn new(
         count: usize,
         skew: f64,

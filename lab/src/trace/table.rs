@@ -10,13 +10,13 @@ use csv::{ByteRecord, Reader, ReaderBuilder, Terminator};
 use super::read::{LINE_BYTES_MAX, Lines, TraceError, excerpt, malformed, millis};
 use super::{Request, Trace};
 
-/// Column names in order of preference; libCacheSim's own come first.
+/// The accepted names of a CSV trace's time column, in order of preference; libCacheSim's own comes first.
 const TIME_NAMES: [&str; 3] = ["time", "timestamp", "clock_time"];
 const ID_NAMES: [&str; 7] = ["obj_id", "id", "object", "key", "lbn", "lba", "object_id"];
 const SEPARATORS: [u8; 4] = *b",;\t|";
 /// The most rows, such as titles, above the header.
 const TITLE_ROWS_MAX: usize = 100;
-/// Only forms in which day and month cannot be confused.
+/// The accepted date formats in a CSV trace: only those in which day and month cannot be confused.
 const DATE_FORMATS: [&str; 4] = ["%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y", "%d %B %Y"];
 
 /// The separator and column positions found in the header.
@@ -160,7 +160,7 @@ impl Columns {
     }
 }
 
-/// A column name without letter case, punctuation and the `#` that libCacheSim puts before the header.
+/// Normalizes a column name to its lower-case letters and digits, which also drops the `#` that libCacheSim puts before the header.
 fn letters(name: &str) -> impl Iterator<Item = char> {
     name.chars()
         .filter(|c| c.is_alphanumeric())
@@ -175,7 +175,7 @@ fn trimmed(cell: &[u8]) -> &[u8] {
     }
 }
 
-/// An object's name. As numbers, `7`, `007` and `7.0` are one object.
+/// Normalizes a cell's object id, so that `7`, `007` and `7.0` are one object. Refuses an empty id, and one in exponent notation.
 fn object(cell: &[u8]) -> Result<&[u8], &'static str> {
     let text = str::from_utf8(cell).unwrap_or_default();
     let whole = text.strip_suffix(".0").unwrap_or(text);
@@ -190,7 +190,7 @@ fn object(cell: &[u8]) -> Result<&[u8], &'static str> {
     }
 }
 
-/// A number, with a decimal comma unless that could separate thousands, as in `1,234`.
+/// Parses a time in seconds. A decimal comma is accepted unless it could separate thousands, as in `1,234`.
 fn seconds(text: &str, separator: u8) -> Option<f64> {
     match text.split_once(',') {
         None => text.parse().ok(),
