@@ -13,7 +13,7 @@ use ultrakv_model::{
     Engine, EngineOptions, ModelSource, PrefillStep, SamplingOptions, SealedBlock,
 };
 
-/// Prompt of the measurement: 1000 tokens that may be cached and 32 new ones.
+/// The leading tokens of the benchmark's prompt, which may be cached; 32 new ones follow.
 const SHARED_TOKENS: usize = 1000;
 const PROMPT_TOKENS: usize = 1032;
 

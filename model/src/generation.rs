@@ -106,7 +106,7 @@ pub struct Generation {
     kv: KvBlocks,
     /// Tokens whose keys and values are in `kv`.
     filled: usize,
-    /// Blocks before this one were restored or taken.
+    /// The index of the next block that `take_sealed` will return; earlier ones were restored from the cache or already taken.
     next_sealed: usize,
     logits: Vec<f32>,
     sampler: Sampler,

@@ -88,7 +88,7 @@ impl Sampler {
         candidates.first().map(|(token, _)| *token)
     }
 
-    /// The weight of the fewest candidates that reach `top_p` of the total.
+    /// Returns the total weight of the top-p nucleus: the fewest leading candidates whose weights reach `top_p` of `total`.
     fn nucleus(&self, candidates: &[(u32, f64)], total: f64) -> f64 {
         let goal = f64::from(self.top_p) * total;
         let mut sum = 0.0;

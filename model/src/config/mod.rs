@@ -13,19 +13,19 @@ use crate::info::Architecture;
 /// Upper bounds of a configuration's values. They are far above any dense model in use, and far below values that would overflow or
 /// exhaust memory before the weights' real sizes are known.
 pub(crate) mod limits {
-    /// Decoder layers.
+    /// The most decoder layers.
     pub(crate) const LAYERS: usize = 1024;
-    /// Width of a hidden state.
+    /// The largest width of a hidden state.
     pub(crate) const HIDDEN: usize = 1 << 17;
-    /// Width of the MLP.
+    /// The largest width of the MLP.
     pub(crate) const INTERMEDIATE: usize = 1 << 19;
-    /// Query or key heads.
+    /// The most query heads, or key and value heads.
     pub(crate) const HEADS: usize = 1024;
-    /// Numbers in a head.
+    /// The largest head dimension.
     pub(crate) const HEAD_SIZE: usize = 1024;
-    /// Tokens of the vocabulary.
+    /// The largest vocabulary, in tokens.
     pub(crate) const VOCAB: usize = 1 << 22;
-    /// Tokens of prompt and output together.
+    /// The longest context, in tokens of prompt and output together.
     pub(crate) const CONTEXT: usize = 1 << 24;
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct DecoderConfig {
     pub(crate) context_tokens: usize,
     pub(crate) norm_epsilon: f32,
     pub(crate) rope: Rope,
-    /// The head shares the embedding's matrix.
+    /// Whether the output head shares the embedding's weight matrix (tied embeddings).
     pub(crate) tied: bool,
     /// Biases on query, key and value.
     pub(crate) qkv_bias: bool,

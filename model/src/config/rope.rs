@@ -22,7 +22,7 @@ pub(crate) struct Rope {
 pub(crate) enum RopeScaling {
     /// No scaling.
     Default,
-    /// All frequencies divided.
+    /// Linear position interpolation: every frequency is divided by `factor`.
     Linear { factor: f32 },
     /// Llama 3.1: low frequencies divided, high ones kept, a ramp between.
     Llama3 {
@@ -98,7 +98,7 @@ impl Rope {
         }
     }
 
-    /// The pairs between which YaRN's ramp runs: below, frequencies are kept; above, interpolated.
+    /// Returns the first and last dimension pair of YaRN's ramp. Frequencies below it are kept, and those above it are interpolated.
     fn yarn_range(
         &self,
         head_size: usize,

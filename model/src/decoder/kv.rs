@@ -136,7 +136,7 @@ impl KvBlocks {
     }
 }
 
-/// The numbers of a payload.
+/// Decodes a block's little-endian payload of `dtype` numbers to `f32`.
 fn numbers(payload: &[u8], dtype: Dtype) -> Box<[f32]> {
     match dtype {
         Dtype::F32 => payload

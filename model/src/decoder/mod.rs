@@ -45,7 +45,7 @@ struct Rows {
     x: Vec<f32>,
     /// Position of the first row.
     first: usize,
-    /// Cosines and sines of their positions, `[count, head_size / 2]`.
+    /// The RoPE cosines of the rows' positions, `[count, head_size / 2]`; `sin` has the sines.
     cos: Vec<f32>,
     sin: Vec<f32>,
 }

@@ -97,7 +97,7 @@ impl Attention<'_> {
     }
 }
 
-/// `[head][row][size]` as `[row][head][size]`.
+/// Transposes `[head][row][size]` to `[row][head][size]`.
 fn rows_first(cells: &[f32], rows: usize, size: usize) -> Vec<f32> {
     let mut out = Vec::with_capacity(cells.len());
     for row in 0..rows {

@@ -29,7 +29,7 @@ pub(crate) struct HeadBlocks<'a> {
 }
 
 impl HeadBlocks<'_> {
-    /// The pieces of `span`: for each block that it touches, the rows beginning at `at` in it.
+    /// Yields the rows of the positions in `span`, as one slice per block. `at` is the offset of the head's keys or values in a block.
     #[inline(always)]
     fn pieces(&self, span: &Range<usize>, at: usize) -> impl Iterator<Item = &[f32]> {
         let (start, end, tokens, size) = (span.start, span.end, self.block_tokens, self.head_size);
@@ -106,7 +106,7 @@ impl Kernel for Attend<'_> {
     }
 }
 
-/// Scores over heads of `16 * VECTORS` numbers.
+/// Computes a query's scaled dot product with each key, for a head size of `16 * VECTORS`.
 #[inline(always)]
 fn score<V: Lanes, const VECTORS: usize>(
     head: &HeadBlocks<'_>,
@@ -131,7 +131,7 @@ fn score<V: Lanes, const VECTORS: usize>(
     }
 }
 
-/// Scores over heads of any size.
+/// Computes a query's scaled dot product with each key, for any head size.
 #[inline(always)]
 fn score_any<V: Lanes>(head: &HeadBlocks<'_>, query: &Query<'_>, scores: &mut [f32]) {
     let keys = head
@@ -142,8 +142,8 @@ fn score_any<V: Lanes>(head: &HeadBlocks<'_>, query: &Query<'_>, scores: &mut [f
     }
 }
 
-/// Sums `VECTORS` vectors of the values' columns, weighted by `scores`. The columns are those that `out`,
-/// the rest of the output, begins with. Returns their count.
+/// Computes the next `VECTORS` SIMD vectors of the attention output: the values' columns, summed with the weights `scores`. `out` is the
+/// part of the output that remains. Returns the number of columns written.
 #[inline(always)]
 fn add_values<V: Lanes, const VECTORS: usize>(
     head: &HeadBlocks<'_>,
@@ -172,7 +172,7 @@ fn add_values<V: Lanes, const VECTORS: usize>(
     VECTORS * LANES
 }
 
-/// Sums one column, for heads that are no multiple of sixteen.
+/// Computes one column of the attention output without SIMD, for head sizes that are not a multiple of sixteen. Returns 1.
 #[inline(always)]
 fn add_value(head: &HeadBlocks<'_>, query: &Query<'_>, scores: &[f32], out: &mut [f32]) -> usize {
     let column = head.head_size - out.len();

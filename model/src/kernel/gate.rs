@@ -5,7 +5,7 @@ use rayon::prelude::*;
 use super::isa::{Isa, Kernel, Lanes};
 use super::math::exp;
 
-/// Rows of `[gate, up]` (each `width` wide) as rows of `silu(gate) * up`.
+/// Applies the SwiGLU activation: turns each row `[gate, up]`, both `width` wide, into `silu(gate) * up`.
 pub(crate) fn gate(rows: &[f32], width: usize) -> Vec<f32> {
     let isa = Isa::detect();
     let mut out = vec![0.0; rows.len() / 2];
@@ -17,7 +17,7 @@ pub(crate) fn gate(rows: &[f32], width: usize) -> Vec<f32> {
     out
 }
 
-/// One row.
+/// The kernel that computes `silu(gate) * up` for one row.
 struct GateRow<'a> {
     row: &'a [f32],
     out: &'a mut [f32],

@@ -237,7 +237,7 @@ impl Lanes for Avx2 {
     }
 }
 
-/// The tree of [`Lanes::sum`] over the lower and upper eight lanes. Called only by the two types above.
+/// Sums 16 lanes, given as two halves of eight, in the fixed order of [`Lanes::sum`]. Only [`Avx512`] and [`Avx2`] may call it.
 #[cfg(target_arch = "x86_64")]
 #[inline(always)]
 fn sum_halves(low: x86::__m256, high: x86::__m256) -> f32 {

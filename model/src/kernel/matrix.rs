@@ -13,7 +13,7 @@ use super::isa::{Isa, Kernel, LANES, Lanes};
 
 /// Columns of a panel: two 512-bit or four 256-bit vectors.
 const PANEL: usize = VECTORS * LANES;
-/// Vectors of a panel's width.
+/// The width of a weight panel, in SIMD vectors of sixteen lanes.
 const VECTORS: usize = 2;
 /// Heights of the strips that rows are divided into, tallest first. Ends in 1, so every count of rows
 /// is a sum of them.
@@ -104,7 +104,7 @@ impl PackedMatrix {
         out
     }
 
-    /// Tiles `[panel][row][32]` as rows `[row][outputs]`; for one row they are the same already.
+    /// Rearranges the product's tiles, `[panel][row][32]`, into rows, `[row][outputs]`. A single row needs no copy.
     fn gather(&self, mut tiles: Vec<f32>, rows: usize) -> Vec<f32> {
         if rows == 1 {
             tiles.truncate(self.outputs);
@@ -124,7 +124,7 @@ impl PackedMatrix {
     }
 }
 
-/// Rows `[rows][inputs]` as strips: each strip of `h` rows becomes `[inputs][h]`, strips in order.
+/// Packs the input rows, `[rows][inputs]`, into consecutive strips for the kernel: each strip of `h` rows becomes `[inputs][h]`.
 fn interleave(x: &[f32], inputs: usize) -> Vec<f32> {
     let mut strips = vec![0.0; x.len()];
     for (start, height) in strip_rows(x.len() / inputs) {
@@ -142,7 +142,7 @@ fn interleave(x: &[f32], inputs: usize) -> Vec<f32> {
     strips
 }
 
-/// First row and height of each strip.
+/// Divides `rows` input rows into strips, and yields the first row and the height of each.
 #[inline(always)]
 fn strip_rows(rows: usize) -> impl Iterator<Item = (usize, usize)> {
     let mut start = 0;
@@ -153,7 +153,7 @@ fn strip_rows(rows: usize) -> impl Iterator<Item = (usize, usize)> {
     })
 }
 
-/// All strips times one panel.
+/// The kernel that multiplies all input rows, packed in strips, by one panel of 32 outputs of the weight matrix.
 struct PanelProduct<'a> {
     strips: &'a [f32],
     panel: &'a [f32],

@@ -24,7 +24,8 @@ use crate::text::Text;
 pub(crate) struct Loaded {
     pub(crate) name: String,
     pub(crate) config: DecoderConfig,
-    /// Empty for the built-in model. Any other is loaded at once, so that its errors stop the start.
+    /// The decoder with its weights. Empty until first use for the built-in model; any other is loaded at once, so that errors stop the
+    /// start.
     pub(crate) decoder: OnceLock<Decoder>,
     pub(crate) text: Text,
     pub(crate) weights_digest: [u8; 32],

@@ -154,7 +154,7 @@ pub(crate) fn load_reference(config: &ReferenceConfig) -> Result<Loaded, LoadErr
     })
 }
 
-/// Random weights, each tensor a function of the root and its name.
+/// The generator of the reference model's random weights: each tensor is derived from the root seed and the tensor's name.
 struct Weights {
     root: [u8; 32],
     depth: usize,
@@ -201,7 +201,7 @@ impl Weights {
     }
 }
 
-/// The upper 24 bits as a number in [-1, 1), exactly.
+/// Maps the upper 24 of these random bits to a uniform number in [-1, 1), without rounding.
 #[expect(clippy::as_conversions, reason = "24 bits fit an f32 exactly")]
 fn uniform(bits: u32) -> f32 {
     (bits >> 8) as f32 / 8_388_608.0 - 1.0

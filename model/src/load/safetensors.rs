@@ -69,7 +69,7 @@ impl Shards {
         .checked()
     }
 
-    /// The one weights file of a folder.
+    /// Wraps and checks the bytes of a model's single, unsharded safetensors file.
     pub(crate) fn single(folder: &Path, bytes: Vec<u8>) -> Result<Self, LoadError> {
         Self {
             folder: folder.to_path_buf(),

@@ -44,8 +44,8 @@ struct RawTemplate {
 }
 
 impl ChatFiles {
-    /// The template is `chat_template.jinja` if there is one, else the one named `default`, or the only one, in
-    /// `tokenizer_config.json`.
+    /// Reads a model folder's chat template and special tokens. The template is `chat_template.jinja` if there is one, or else the one
+    /// named `default`, or the only one, in `tokenizer_config.json`.
     pub(super) fn read(folder: &Path) -> Result<Self, LoadError> {
         let config_file = folder.join("tokenizer_config.json");
         let mut config: RawTokenizerConfig = read_optional(&config_file)?;

@@ -12,7 +12,7 @@ pub(crate) struct TextStream {
     tokens: Vec<u32>,
     /// The index of the first token in the window that is decoded.
     window: usize,
-    /// Tokens before this one are emitted.
+    /// The index of the first token whose text has not been emitted yet.
     emitted: usize,
     stops: StopFilter,
 }
@@ -78,7 +78,7 @@ impl TextStream {
         })
     }
 
-    /// The text of the tokens that are not emitted, if decoding them only adds to what came before.
+    /// Returns the text that the tokens not yet emitted add to the output; `None` if they add none yet.
     ///
     /// Decodes a short window instead of the last token, because tokens decode differently alone.
     fn new_text(&self, text: &Text) -> Result<Option<String>, TokenizeError> {

@@ -9,7 +9,7 @@ use crate::load::LoadError;
 #[derive(Deserialize, Default, PartialEq)]
 pub(super) struct RawRope {
     rope_type: Option<String>,
-    /// The name before Transformers 4.43.
+    /// The RoPE scaling type, under the key that `rope_type` had before Transformers 4.43.
     r#type: Option<String>,
     rope_theta: Option<f64>,
     factor: Option<f64>,
@@ -23,7 +23,7 @@ pub(super) struct RawRope {
     mscale_all_dim: Option<f64>,
     truncate: Option<bool>,
     partial_rotary_factor: Option<f64>,
-    /// These two are present if the settings are nested by layer type.
+    /// The RoPE settings of full-attention layers; present, like `sliding_attention`, if the settings are nested by layer type.
     full_attention: Option<serde_json::Value>,
     sliding_attention: Option<serde_json::Value>,
 }
@@ -153,7 +153,7 @@ impl Check {
     }
 }
 
-/// YaRN's scale of attention for a factor of context.
+/// Returns YaRN's attention scale (`mscale`) for a context that is extended by `factor`.
 fn yarn_scale(factor: f64, scale: f64) -> f64 {
     if factor <= 1.0 {
         1.0
