@@ -1,11 +1,11 @@
 //! Human-readable formatting of sizes, durations and ratios. JSON output has the raw numbers.
 
-/// `1.5 MiB`.
+/// Formats a byte count in binary units, such as `1.5 MiB`.
 pub(crate) fn bytes(bytes: u64) -> String {
     bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
-/// `12 345`: groups of three, thin enough for a table.
+/// Formats a count with a space between groups of three digits, such as `12 345`.
 pub(crate) fn count(count: u64) -> String {
     let digits = count.to_string();
     let mut grouped = String::with_capacity(digits.len() * 4 / 3);
@@ -18,7 +18,7 @@ pub(crate) fn count(count: u64) -> String {
     grouped
 }
 
-/// `3.2 ms`, `1.20 s`.
+/// Formats milliseconds as in `3.2 ms`, or from one second on as in `1.20 s`.
 pub(crate) fn milliseconds(ms: f64) -> String {
     if ms >= 1_000.0 {
         format!("{:.2} s", ms / 1_000.0)
@@ -27,7 +27,7 @@ pub(crate) fn milliseconds(ms: f64) -> String {
     }
 }
 
-/// `72.5 %`.
+/// Formats a fraction as a percentage, such as `72.5 %`.
 pub(crate) fn share(ratio: f64) -> String {
     format!("{:.1} %", ratio * 100.0)
 }

@@ -209,7 +209,7 @@ impl Hub {
         fetch.download(&weights, progress).await
     }
 
-    /// The one weights file, or the shards that the index names.
+    /// Finds the model's weight files: the single safetensors file, or else the shards that its index names.
     async fn find_weights(
         &self,
         fetch: &Fetch<'_>,

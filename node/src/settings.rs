@@ -20,7 +20,7 @@ pub(crate) fn load(arguments: &SettingsArguments) -> Result<Loaded, Failure> {
     resolve(&sources(arguments)?).map_err(|error| refuse(&error))
 }
 
-/// The settings, with what depends on the working directory and the node's certificate.
+/// Loads the settings, warns about unused settings files in the working directory, and may name the node after its certificate.
 pub(crate) fn resolve(sources: &Sources) -> Result<Loaded, ConfigError> {
     let mut loaded = ultrakv_config::load(sources)?;
     loaded.warnings.extend(unused_files(Path::new(""), sources));

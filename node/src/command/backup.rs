@@ -134,7 +134,7 @@ async fn progress(client: &NodeClient) -> Result<Progress, Failure> {
     client.get("/v1/backups/status").await?.into_result()
 }
 
-/// Does the work, and shows the node's progress meanwhile.
+/// Awaits a backup request, and meanwhile displays the progress that the node reports.
 async fn with_progress<T>(
     client: &NodeClient,
     work: impl Future<Output = Result<T, Failure>>,

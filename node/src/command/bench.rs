@@ -15,7 +15,7 @@ use crate::client::read_token;
 use crate::exit::{Failure, Status};
 use crate::{format, output};
 
-/// vLLM's default.
+/// The tokens per block in the benchmark, which is vLLM's default.
 const BLOCK_TOKENS: u32 = 16;
 /// The maximum size of a prompt, which is held in memory three times.
 const PROMPT_BYTES_MAX: u32 = 2 << 30;

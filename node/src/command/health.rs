@@ -34,7 +34,7 @@ pub(super) async fn run(arguments: &HealthArguments) -> Result<(), Failure> {
     ))
 }
 
-/// The status and every part of it: components, metrics, checks, warnings.
+/// Returns the table rows of a health response: its status, components, metrics, checks and warnings.
 fn rows(status: &str, body: &serde_json::Value) -> Vec<Vec<String>> {
     let mut rows = vec![vec!["status".to_owned(), status.to_owned()]];
     for part in ["components", "metrics"] {

@@ -19,13 +19,13 @@ use crate::{format, output};
 
 /// Keys that are read in one pipeline and written concurrently.
 const BATCH_KEYS: usize = 32;
-/// Requests to a busy or rate-limiting node are retried for about a minute.
+/// The most retries of a request to a busy or rate-limiting node; together they take about a minute.
 const RETRIES_MAX: u32 = 120;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The longest name that the HTTP API takes.
 const KEY_BYTES_MAX: usize = 512;
 
-/// The limits of the Redis listener on a string and on an encoded collection.
+/// The largest Redis string that is imported, which is the limit of the node's Redis listener.
 const STRING_BYTES_MAX: usize = 64 << 20;
 const COLLECTION_BYTES_MAX: usize = 4 << 20;
 
@@ -103,7 +103,7 @@ pub(super) async fn run(arguments: &ImportArguments) -> Result<(), Failure> {
     }
 }
 
-/// Errors never repeat the URL, which may hold a password.
+/// Connects to the source Redis server. Errors never repeat the URL, which may hold a password.
 fn connect(url: &str, timeout: Duration) -> Result<Connection, Failure> {
     let client = redis::Client::open(url).map_err(|_| {
         Failure::new(Status::Usage, "the source is not a Redis URL")

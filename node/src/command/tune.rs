@@ -123,7 +123,7 @@ fn shards(report: &Value) -> Vec<Vec<String>> {
     shards.into_iter().flatten().map(row).collect()
 }
 
-/// `bul: quantized, set at run time; lossy down to int8, error up to 2 %`.
+/// Formats a service's strategy in one line, such as `bul: quantized, set at run time; lossy down to int8, error up to 2 %`.
 fn strategy_summary(report: &Value) -> String {
     let field = |name: &str| report.get(name).and_then(Value::as_str).unwrap_or("-");
     let is_overridden = report.get("is_ordered").and_then(Value::as_bool) == Some(true);

@@ -20,7 +20,7 @@ pub(super) enum HubError {
     /// The hub is unreachable or temporarily unavailable.
     #[error("cannot reach {hub}: {why}")]
     Unreachable { hub: String, why: String },
-    /// Only the cache may be used.
+    /// The model is not fully cached, and `HF_HUB_OFFLINE` forbids downloading it.
     #[error("{model} is not fully cached in {}, and HF_HUB_OFFLINE prevents downloading it", cache.display())]
     Offline { model: String, cache: PathBuf },
     /// The model does not exist or is private: the hub does not distinguish the two.

@@ -59,7 +59,7 @@ pub(super) fn is_plain(text: &str) -> bool {
     !text.is_empty() && !text.starts_with('.') && text.bytes().all(fits)
 }
 
-/// The hub's own rules for both halves of a name. `--` would be a slash in the names of the cache's folders.
+/// Whether `text` is a valid half of `org/name` by the hub's rules. `--` is refused because cache folder names use it for the slash.
 fn is_part(text: &str) -> bool {
     is_plain(text)
         && !text.starts_with('-')

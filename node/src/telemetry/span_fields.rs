@@ -8,12 +8,12 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::{FormatFields, FormattedFields};
 
-/// Enough for the span of a request.
+/// The initial capacity of the buffer for a tracing span's JSON fields; enough for the span of a request.
 const OBJECT_BYTES: usize = 256;
 
 pub(super) struct SpanFields;
 
-/// An object without its closing brace.
+/// A JSON object of span fields that is being written, and still lacks its closing brace.
 struct OpenObject(Vec<u8>);
 
 impl OpenObject {
@@ -67,7 +67,7 @@ impl<'w> FormatFields<'w> for SpanFields {
         writer.write_str(&OpenObject(object).close(fields)?)
     }
 
-    /// A repeated field is written twice, and the event's formatter keeps the last.
+    /// Appends fields to a span's JSON object. A repeated field is written twice, and the event formatter keeps the last.
     fn add_fields(&self, known: &'w mut FormattedFields<Self>, more: &Record<'_>) -> fmt::Result {
         let open = known.fields.strip_suffix('}').unwrap_or("{");
         known.fields = OpenObject(open.into()).close(more)?;

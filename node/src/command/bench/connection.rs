@@ -23,7 +23,7 @@ use crate::exit::{Failure, Status};
 const LOOKUP_OPTIONS: &[u8] = br#"{"model":"ultrakv-bench","tokens":16}"#;
 const STORE_OPTIONS: &[u8] = br#"{"model":"ultrakv-bench","tokens":16,"ttl_ms":60000}"#;
 const REGION: u32 = 1;
-/// The frame kinds that occur only in responses.
+/// The kind byte of a `BLOCK` frame of the binary protocol. Like `ERROR`, it occurs only in responses.
 const BLOCK: u8 = 128;
 const ERROR: u8 = 255;
 
@@ -53,7 +53,7 @@ struct Refusal {
     hint: String,
 }
 
-/// Random pages under new keys.
+/// A synthetic prompt for the benchmark: blocks of random bytes under keys that were never used before.
 pub(super) struct Prompt {
     pub(super) blocks: u32,
     block_bytes: usize,
@@ -123,7 +123,7 @@ impl Prompt {
         })
     }
 
-    /// Changes all keys and all pages.
+    /// Gives the benchmark's prompt new keys and different page contents, so that none of it is cached.
     pub(super) fn renew(&mut self) -> Result<(), Failure> {
         self.keys = Vec::from_iter((0..self.blocks).map(|_| uuid::Uuid::new_v4().into_bytes()));
         self.pages.rotate_left(1);

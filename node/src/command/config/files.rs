@@ -21,7 +21,7 @@ struct Check<'a> {
     warnings: Vec<Warning>,
 }
 
-/// The problems in the files, and the warnings about them and the settings.
+/// Checks the files that the settings name. Returns their problems, and the warnings about them and about the settings.
 pub(super) fn check(loaded: &Loaded) -> (Vec<Problem>, Vec<Warning>) {
     let mut check = Check {
         loaded,
@@ -58,7 +58,7 @@ impl Check<'_> {
         });
     }
 
-    /// The node stops at the first invalid file, so each one is left out to reach the next.
+    /// Checks the credential files. Loading stops at the first invalid one, so each such file is reported and left out to reach the next.
     fn credentials(&mut self) {
         let mut settings = self.loaded.settings.clone();
         while let Err(error) = Access::of(&settings, &mut self.warnings) {
@@ -159,7 +159,7 @@ fn writable(file: &Path) -> io::Result<()> {
 mod tests {
     use crate::args::SettingsArguments;
 
-    /// The keys with problems, and those with warnings.
+    /// Checks the files with these `--set` values, and returns the setting keys that have problems and those that have warnings.
     fn found(set: &[String]) -> (Vec<String>, Vec<String>) {
         let arguments = SettingsArguments {
             set: set.to_vec(),

@@ -16,7 +16,7 @@ struct Planned<'a> {
     plan: &'a Plan,
 }
 
-/// Plans and prints.
+/// Runs `config plan`: computes the capacity plan for a model shape and prints it.
 pub(super) fn run(arguments: &PlanArguments) -> Result<(), Failure> {
     let mut sources = settings::sources(&arguments.settings)?;
     let typed = [

@@ -21,7 +21,7 @@ use crate::exit::{Failure, Status};
 /// The timeout for a node to become ready. The built-in model loads within a second, and one with a few hundred million weights in
 /// a few seconds, but a busy machine takes many times that.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long it may take to stop before it is killed.
+/// How long a demo node may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between polls of the announce file or the process.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -38,7 +38,7 @@ const INHERITED_VARIABLES: [&str; 8] = [
     "RAYON_NUM_THREADS",
     "SYSTEMROOT",
 ];
-/// The first settings of every node, which later ones replace.
+/// The base settings of every demo node: free loopback ports. Later settings override them.
 const SETTINGS: [&str; 4] = [
     "http.bind=127.0.0.1:0",
     "admin.bind=127.0.0.1:0",
@@ -78,7 +78,7 @@ pub(super) struct DemoNode {
     clock: Clock,
     /// The node's name.
     pub(super) name: String,
-    /// Killed on purpose.
+    /// Whether the demo killed this node on purpose.
     pub(super) killed: bool,
     /// The addresses and ids that the node announced when it was ready.
     pub(super) announced: Announcement,

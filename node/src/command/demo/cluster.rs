@@ -29,7 +29,8 @@ const SETTLE_TIMEOUT: ProgressTimeout = ProgressTimeout {
 /// The interval between polls of the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Four nodes must fit on two cores. With two copies of each block, repaired at once, the loss of a node costs no hit.
+/// The demo's node settings, small enough for four nodes on two cores. Two copies of each block, repaired at once, let a node fail without
+/// costing a hit.
 const SMALL: [&str; 7] = [
     "cluster.block_copies=2",
     "cluster.repair_delay=1s",
@@ -255,7 +256,7 @@ impl DemoCluster {
         }
     }
 
-    /// A failure with the log of the node that ended by itself, when one did.
+    /// Appends to a failure the log of a node that has exited unexpectedly, if there is one.
     pub(super) fn explain(&mut self, failure: Failure) -> Failure {
         for node in &mut self.nodes {
             if node.killed {

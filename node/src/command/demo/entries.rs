@@ -14,7 +14,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between retries.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Entries by number.
+/// The demo's test entries, addressed by index, with the value that each is expected to have.
 pub(super) struct Entries {
     expected: Vec<Expected>,
     writes: u64,

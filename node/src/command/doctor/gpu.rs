@@ -17,7 +17,8 @@ use crate::output;
 
 const BYTES: u32 = 64 << 20;
 const ROUNDS: u32 = 5;
-/// The pieces of a page: one for all layers, one for each layer of an 8B model, and one for each of a 70B model on eight GPUs.
+/// The sizes in KiB of the contiguous pieces in the measured GPU copies: a page with all layers, one layer of an 8B model, and one layer of
+/// a 70B model split over eight GPUs.
 const PIECES_KIB: [u32; 3] = [2_048, 64, 8];
 const SMALL_BYTES: u32 = 8 << 10;
 const IPC_HINT: &str =
@@ -59,7 +60,7 @@ struct GpuReport {
     problem: Option<Problem>,
 }
 
-/// In GB/s.
+/// The measured load and save throughput of one kind of GPU copy, in GB/s.
 #[derive(Serialize)]
 struct Rate {
     copy: String,
@@ -153,7 +154,7 @@ async fn examine(info: GpuInfo, report: &mut GpuReport) -> Result<(), Problem> {
     })
 }
 
-/// The second process, which is killed when this is dropped.
+/// The child process that plays an inference engine in the CUDA IPC check. It is killed when this is dropped.
 struct Engine(Child);
 
 impl Drop for Engine {
@@ -218,7 +219,7 @@ async fn measure(gpu: &Gpu, rates: &mut Vec<Rate>) -> Outcome<()> {
     reply().map(drop)
 }
 
-/// Returns a span of all the pages. The pieces are in reverse order, so that they are not merged.
+/// Returns ranges that cover all the imported pages in pieces of `piece` bytes, in reverse order so that they are not merged.
 fn in_pieces(pages: &Import, piece: u32) -> Outcome<DeviceRanges> {
     let mut span = DeviceRanges::new();
     for number in (0..BYTES / piece).rev() {
@@ -237,7 +238,7 @@ fn pattern(seed: u8) -> Vec<u8> {
     bytes
 }
 
-/// Exports pages and prints their handle. After a line of input, it checks what they hold.
+/// Plays the engine of the CUDA IPC check: exports GPU pages, prints their handle, and verifies their contents after a line on stdin.
 pub(super) async fn run_mock_engine(ordinal: u32) -> Result<(), Failure> {
     let reply =
         |reply: Result<Vec<u8>, String>| output::data(&serde_json::json!(reply).to_string());

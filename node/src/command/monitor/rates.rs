@@ -112,7 +112,7 @@ fn total(histogram: &Histogram) -> u64 {
     histogram.values().next_back().copied().unwrap_or(0)
 }
 
-/// Interpolates within the bucket. In the last one, which has no real bound, the result is its start.
+/// Estimates a latency percentile in milliseconds by interpolating within its bucket. The last, unbounded bucket gives its start.
 fn percentile_ms(histogram: &Histogram, fraction: f64) -> Option<f64> {
     let rank = float(total(histogram)) * fraction;
     let (mut start, mut below) = (0.0, 0.0);

@@ -25,7 +25,7 @@ const SERVERS_MAX: usize = 16;
 pub(super) struct Screen {
     earlier: Overview,
     latest: Overview,
-    /// Newest first.
+    /// The recent traffic samples that the charts show, newest first.
     history: VecDeque<Rates>,
     /// Why the last request failed, if it did.
     pub(super) error: Option<String>,
@@ -192,7 +192,7 @@ fn table(title: &str, rows: &[[String; 5]]) -> Table<'static> {
         .block(panel(title))
 }
 
-/// A sparkline takes whole numbers.
+/// Scales a value to whole thousandths, because a sparkline takes only integers.
 fn thousandths(value: f64) -> u64 {
     let scaled = Duration::try_from_secs_f64(value).unwrap_or_default();
     u64::try_from(scaled.as_millis()).unwrap_or(0)

@@ -15,7 +15,7 @@ use crate::exit::{Failure, Status};
 const SUBJECTS: [&str; 2] = ["Letters from the river", "A market for cheese"];
 /// How often the request is repeated. The median time counts, since a busy machine can delay any single request.
 const REPEATS: usize = 3;
-/// The interval between two polls of a task, and the maximum number of polls.
+/// The interval between two polls of a task.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const POLLS_MAX: usize = 6_000;
 /// How many new subjects are tried until one hits the cache: on a busy cluster a lookup is abandoned, and the node computes instead.

@@ -237,7 +237,7 @@ fn object(document: &Value, schema: &Value) -> Map<String, Value> {
         .collect()
 }
 
-/// OpenAPI 3.1 has `examples`; `example` is what 3.0 had, and still often there.
+/// Returns a schema's example value: the first of `examples` (OpenAPI 3.1), or else `example` (3.0, but still common).
 fn example(schema: &Value) -> Option<&Value> {
     let examples = schema.pointer("/examples/0");
     examples.or_else(|| schema.get("example"))

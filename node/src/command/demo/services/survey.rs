@@ -12,7 +12,7 @@ use crate::exit::Failure;
 
 /// The error code of a route that is documented but not implemented.
 const NOT_BUILT: &str = "not_built";
-/// The error code of a task that ended before it could be paused or resumed, and how often such a task is restarted.
+/// The error code of a task that ended before it could be paused or resumed. The demo restarts such a task, up to `RESTARTS_MAX` times.
 const TASK_OVER: &str = "task_over";
 const RESTARTS_MAX: usize = 20;
 
