@@ -67,7 +67,8 @@ pub(crate) fn duplicated_share(words: &[u32], work: &mut Work) -> f64 {
     share(covered(words, width, repeats).len(), words.len())
 }
 
-/// Whether consecutive sentences of [`PARAGRAPH_WORDS`] words in all repeat earlier ones word for word.
+/// Whether the text has a pasted paragraph: consecutive sentences, [`PARAGRAPH_WORDS`] words or more in total, that each repeat an earlier
+/// one word for word.
 pub(crate) fn repeats_a_paragraph(
     words: &[u32],
     sentence_words: &[usize],

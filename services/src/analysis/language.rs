@@ -15,13 +15,13 @@ use super::work::Work;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Language {
-    /// Español.
+    /// Spanish.
     #[serde(alias = "es")]
     Spanish,
     /// English.
     #[serde(alias = "en")]
     English,
-    /// Any other, or no evidence.
+    /// Any other language, or too little evidence to tell.
     Other,
 }
 
@@ -85,7 +85,7 @@ impl Language {
     }
 }
 
-/// The listed language that wins, if one does: its matches, its variant and its tag.
+/// Picks the language whose stop words best match the text. Returns its match count, variant and tag; `None` if none wins.
 fn winner(
     counts: &[u32],
     vocabulary: &Vocabulary,

@@ -5,7 +5,7 @@ use super::quality::Suggestion;
 /// The language of text that is produced for a reader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OutputLanguage {
-    /// Español.
+    /// Spanish.
     Spanish,
     /// English.
     #[default]

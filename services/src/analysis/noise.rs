@@ -6,7 +6,7 @@ const KEY_RUNS: [&str; 4] = ["qwer", "tyuiop", "asdfghjkl", "zxcvbnm"];
 const LETTERS_MIN: usize = 4;
 /// Letters of the longest word in capitals that is taken for an acronym.
 const ACRONYM_LETTERS_MAX: usize = 5;
-/// Consonants in a row that few words have.
+/// The number of consecutive consonants that makes a word look like random letters; few real words have as many.
 const CONSONANT_RUN: usize = 5;
 
 /// Whether a word, as it was written, looks like random letters. Some real words do, so only many of them make a text noise.

@@ -27,13 +27,13 @@ use super::work::{real, share};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rating {
-    /// Below 40.
+    /// A quality score below 40 out of 100.
     Poor,
-    /// From 40.
+    /// A quality score from 40 to below 60.
     Fair,
-    /// From 60.
+    /// A quality score from 60 to below 80.
     Good,
-    /// From 80.
+    /// A quality score of 80 or more.
     Excellent,
 }
 
@@ -56,21 +56,21 @@ impl Rating {
 pub enum Suggestion {
     /// The text has no words, or mostly random letters.
     AddWords,
-    /// Fewer than 50 words.
+    /// Suggested if the text has fewer than 50 words.
     AddDetail,
-    /// More than a fifth of its shingles repeat.
+    /// Suggested if more than a fifth of the text's shingles (word n-grams) repeat.
     RemoveRepetition,
-    /// Its distinct words are less than half of what is usual.
+    /// Suggested if the text has fewer than half the distinct words that are usual for its length.
     VaryVocabulary,
-    /// More than 25 words per sentence on average.
+    /// Suggested if sentences have more than 25 words on average.
     ShortenSentences,
-    /// A sentence of more than 50 words.
+    /// Suggested if a sentence has more than 50 words.
     SplitLongestSentence,
-    /// More than two syllables per word (English) or two and a half (Spanish).
+    /// Suggested if words average more than two syllables (English) or two and a half (Spanish).
     UseSimplerWords,
-    /// More than 200 words per paragraph on average.
+    /// Suggested if paragraphs have more than 200 words on average.
     SplitParagraphs,
-    /// Mostly capitals.
+    /// Suggested if most of the text's letters are capitals.
     AvoidCapitals,
     /// The language has no readability formula here.
     LanguageUnknown,

@@ -41,15 +41,15 @@ pub struct Readability {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Level {
-    /// Science, law, philosophy.
+    /// As hard to read as science, law or philosophy.
     VeryDifficult,
-    /// Specialised press.
+    /// As hard to read as the specialised press.
     Difficult,
-    /// General press.
+    /// As readable as the general press.
     Standard,
-    /// Schooling to twelve or so.
+    /// Readable with schooling to about the age of twelve.
     Easy,
-    /// Primary school, comics.
+    /// As easy to read as primary school texts or comics.
     VeryEasy,
 }
 

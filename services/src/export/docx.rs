@@ -26,7 +26,7 @@ pub(super) const OFFICE: &str =
     "http://schemas.openxmlformats.org/officeDocument/2006/relationships";
 const PACKAGE: &str = "http://schemas.openxmlformats.org/package/2006";
 
-/// Writes a package.
+/// Renders a document as a DOCX file, which is a ZIP package of XML parts.
 pub(crate) fn write(document: &Document) -> Result<Vec<u8>, ExportError> {
     let failed = |reason: String| ExportError::Writer {
         format: "docx",

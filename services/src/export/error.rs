@@ -41,7 +41,7 @@ pub enum ExportError {
     /// Characters that the format's fonts lack. No writer returns this: they are replaced, and listed by [`super::warnings`].
     #[error("pdf cannot show {characters}")]
     Unwritable {
-        /// The first of them, each with its code point.
+        /// The first few characters that the fonts lack, each with its code point.
         characters: String,
     },
     /// The file would have more pages than allowed.

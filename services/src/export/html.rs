@@ -9,7 +9,7 @@ use super::document::{Document, is_spanish};
 /// The minimum number of sections with headings for a table of contents.
 const CONTENTS_SECTIONS_MIN: usize = 4;
 
-/// Writes a page.
+/// Renders a document as one self-contained HTML page.
 pub(crate) fn write(document: &Document) -> Vec<u8> {
     let mut page = Page(String::new());
     page.head(document);

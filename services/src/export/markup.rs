@@ -40,20 +40,20 @@ impl Markup {
         }
     }
 
-    /// An element without content.
+    /// Writes an XML element without content.
     pub(crate) fn empty(&mut self, name: &'static str, attributes: Attributes<'_>) {
         let start = BytesStart::new(name).with_attributes(attributes.iter().copied());
         self.write(Event::Empty(start));
     }
 
-    /// An element with text.
+    /// Writes an XML element that contains only text.
     pub(crate) fn leaf(&mut self, name: &'static str, attributes: Attributes<'_>, text: &str) {
         self.open(name, attributes);
         self.text(text);
         self.close();
     }
 
-    /// Text, escaped.
+    /// Writes text, escaped for XML.
     pub(crate) fn text(&mut self, text: &str) {
         self.write(Event::Text(BytesText::new(text)));
     }

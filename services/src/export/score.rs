@@ -10,48 +10,48 @@ use super::block::{Block, walk};
 use super::document::{Document, section_text};
 use crate::analysis::{Options, OutputLanguage, QualityReport, TEXT_CHARACTERS_MAX, Text, quality};
 
-/// An issue in a document. Each variant lists its penalty.
+/// A quality issue in a document. Each variant lists what it subtracts from the document's scores, which range from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Fault {
-    /// Sections without a heading: formatting 0.4 × share, accessibility 0.3 × share.
+    /// Sections lack a heading. Lowers the formatting score by 0.4 and accessibility by 0.3, times the share of such sections.
     SectionWithoutHeading,
-    /// Sections without content: content 0.5 × share.
+    /// Sections lack content. Lowers the content score by 0.5 times the share of such sections.
     SectionWithoutContent,
-    /// Headings that skip a level: formatting 0.2, accessibility 0.2.
+    /// A heading skips a level. Lowers the formatting and accessibility scores by 0.2 each.
     HeadingSkipsLevel,
-    /// Two sections with the same heading: formatting 0.1.
+    /// Two sections have the same heading. Lowers the formatting score by 0.1.
     HeadingRepeats,
-    /// More than 300 words in a section and nothing but paragraphs: formatting 0.2.
+    /// A section has more than 300 words and nothing but paragraphs. Lowers the formatting score by 0.2.
     WallOfText,
-    /// Raw HTML, which is shown as text: formatting 0.2.
+    /// The content has raw HTML, which is shown as text. Lowers the formatting score by 0.2.
     HtmlShownAsText,
-    /// Fewer than 100 words in all: content 0.3.
+    /// The document has fewer than 100 words. Lowers the content score by 0.3.
     VeryShort,
-    /// More than a fifth of the text repeats: content 0.4.
+    /// More than a fifth of the text repeats. Lowers the content score by 0.4.
     Repetitive,
-    /// Harder to read than the general press: content 0.2.
+    /// The text is harder to read than the general press. Lowers the content score by 0.2.
     HardToRead,
-    /// Pictures without a description: accessibility 0.4.
+    /// A picture has no description. Lowers the accessibility score by 0.4.
     PictureWithoutDescription,
-    /// Heading colour with a contrast below 4.5 to 1: accessibility 0.4.
+    /// The heading colour has a contrast below 4.5 to 1. Lowers the accessibility score by 0.4.
     LowContrast,
-    /// Links whose target was dropped: accessibility 0.2, professional 0.2.
+    /// A link's target was dropped. Lowers the accessibility and professional scores by 0.2 each.
     LinkDropped,
-    /// No author: professional 0.2.
+    /// The document names no author. Lowers the professional score by 0.2.
     NoAuthor,
-    /// No company: professional 0.1.
+    /// The document names no company. Lowers the professional score by 0.1.
     NoCompany,
-    /// No type of document: professional 0.1.
+    /// The document has no type. Lowers the professional score by 0.1.
     NoType,
-    /// A placeholder left in the text, such as `lorem ipsum` or `[nombre]`: professional 0.5.
+    /// A placeholder such as `lorem ipsum` or `[nombre]` is left in the text. Lowers the professional score by 0.5.
     Placeholder,
 }
 
 /// The scores of a document, each 0..1.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Scores {
-    /// The weighted mean of the others.
+    /// The overall score: the weighted mean of the formatting, content, accessibility and professional scores.
     pub overall: f64,
     /// The score for structure.
     pub formatting: f64,

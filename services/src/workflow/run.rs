@@ -53,14 +53,14 @@ pub enum Event {
     Begin,
     /// An attempt succeeded.
     Finished {
-        /// The attempt.
+        /// The id of the step attempt that succeeded.
         ticket: u64,
         /// The step's output.
         output: Value,
     },
     /// A step's attempt failed.
     Failed {
-        /// The attempt.
+        /// The id of the step attempt that failed.
         ticket: u64,
         /// A human-readable reason.
         reason: String,
@@ -87,7 +87,7 @@ pub enum Effect {
     Start(Box<Start>),
     /// Abandon an attempt; its result will be ignored.
     Stop {
-        /// The attempt.
+        /// The id of the step attempt to abandon.
         ticket: u64,
     },
     /// The run has ended.
@@ -102,7 +102,7 @@ pub enum Effect {
 pub struct Start {
     /// The attempt's id, under which its result is reported.
     pub ticket: u64,
-    /// The step.
+    /// The name of the step to attempt.
     pub step: String,
     /// The step's type. It is never a control-flow type.
     pub step_type: StepType,
@@ -122,7 +122,7 @@ pub struct RunError {
     /// A stable, machine-readable code: `step_failed`, `step_timed_out`, `expression_failed`, `expressions_too_costly`,
     /// `outputs_too_large`, `run_too_long`, `run_too_wide`.
     pub code: String,
-    /// The step.
+    /// The name of the step at which the run failed.
     pub step: String,
     /// A human-readable reason.
     pub detail: String,

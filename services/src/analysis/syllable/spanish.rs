@@ -52,7 +52,7 @@ const fn is_hiatus(one: char, other: char) -> bool {
         )
 }
 
-/// The `u` of `que`, `qui`, `gue`, `gui` is silent; a `y` sounds as a vowel unless one follows.
+/// Whether a letter sounds as a vowel. The `u` of `que`, `qui`, `gue` and `gui` is silent, and `y` is a vowel unless one follows.
 const fn sounds_as_vowel(letter: char, previous: Option<char>, next: Option<char>) -> bool {
     match letter {
         'i' | 'í' | 'ï' | 'ú' | 'ü' => true,

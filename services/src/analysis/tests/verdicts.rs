@@ -11,7 +11,7 @@ const LIBRARY: &str = "The library will close for two weeks in March while the r
     town hall, and no fines are charged in that time. We're sorry for the trouble.";
 const GARDEN: &str = "Plant the beans after the last frost, a hand apart, in a sunny bed. Water them in the morning. When the first \
     flowers open, give each plant a pole to climb and pick the pods while they are young.";
-/// Writing that repeats phrases, or has odd words, for good reasons.
+/// Legitimate texts that repeat phrases or have odd words, and that the analysis must not flag for it.
 const ORDINARY: [&str; 14] = [
     BAKERY,
     HARBOUR,

@@ -31,7 +31,7 @@ pub(super) enum Style {
     Mono,
 }
 
-/// The faces.
+/// The four font faces of exported PDFs: regular, bold, italic and monospace.
 pub(super) struct Fonts {
     regular: Typeface,
     bold: Typeface,

@@ -16,7 +16,7 @@ pub(super) struct Piece {
     pub(super) strike: bool,
 }
 
-/// One line.
+/// One laid-out line of text: its runs of glyphs and its width.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Line {
     pub(super) pieces: Vec<Piece>,

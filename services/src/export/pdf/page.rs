@@ -16,7 +16,7 @@ use super::measure::{Line, lines};
 use crate::export::block::Span;
 use crate::export::document::{Colour, Document};
 
-/// A4 in points.
+/// The width of an A4 page, in points.
 pub(super) const WIDTH: f32 = 595.28;
 pub(super) const HEIGHT: f32 = 841.89;
 /// Margin on each side, 2.5 cm.
@@ -53,7 +53,7 @@ pub(super) enum Item {
     },
 }
 
-/// A page.
+/// A laid-out PDF page: the items to draw on it.
 #[derive(Default)]
 pub(super) struct Page {
     pub(super) items: Vec<Item>,
