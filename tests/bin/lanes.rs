@@ -39,8 +39,8 @@ type Failed = Box<dyn Error + Send + Sync>;
 
 /// The size of a small request and of its response, without any envelope.
 const SMALL_BYTES: usize = 64;
-/// The duration and number of measurement rounds. The transport and the baseline alternate in short rounds, so that other load on
-/// the machine affects both alike.
+/// The duration of one measurement round. The transport and the baseline alternate in short rounds, so that other load on the machine
+/// affects both alike.
 const MEASURE: Duration = Duration::from_millis(500);
 const ROUNDS: usize = 15;
 /// The number of concurrent callers.

@@ -19,14 +19,14 @@ use ultrakv_cache::{
     Setup,
 };
 
-/// The blocks per chain, and how many of its first blocks all chains share: a system prompt, followed by a conversation's turns.
+/// The blocks per benchmark chain: a system prompt of `SHARED` blocks that all chains share, followed by a conversation's turns.
 const CHAIN: usize = 24;
 const SHARED: usize = 4;
 
 /// The number of interleaved requests.
 const CONCURRENT_REQUESTS: usize = 8;
 
-/// The number of measured groups of storing requests, and the maximum number of measured requests that only hit.
+/// The number of measured groups of interleaved requests that store new blocks.
 const GROUPS: usize = 1_250;
 const USES_MAX: usize = 20_000;
 
@@ -36,7 +36,7 @@ const FOUND: usize = 64;
 /// Each second chain is used again this many groups after it was stored.
 const AGAIN_AFTER: usize = 8;
 
-/// Runs, of which the median counts.
+/// How often each measurement is repeated; the median is reported.
 const RUNS: usize = 3;
 
 /// The key of a block of a chain.
@@ -53,7 +53,7 @@ struct FullCache {
     forest: Forest,
     policy: Box<dyn Policy>,
     capacity: usize,
-    /// Chains begun.
+    /// The number of chains that have been started so far.
     chains: u64,
     /// The number of blocks that arrived while the cache was full.
     decided: u64,
@@ -192,7 +192,7 @@ fn hit_ns(full: &mut FullCache, ends: &[BlockId]) -> f64 {
     spent / (uses * CHAIN) as f64
 }
 
-/// Medians of several runs.
+/// Returns a policy's cost of a hit and of an eviction, each the median of `RUNS` measurements.
 fn medians(kind: PolicyKind, blocks: usize) -> (f64, f64) {
     let (mut hits, mut evictions): (Vec<_>, Vec<_>) =
         (0..RUNS).map(|_| measure(kind, blocks)).unzip();

@@ -39,9 +39,9 @@ pub struct Member {
 /// Consecutive slots with the same ownership record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Range {
-    /// The first of them.
+    /// The first slot of the range.
     pub first: u16,
-    /// The last of them.
+    /// The last slot of the range, inclusive.
     pub last: u16,
     /// The node that orders writes to their entries; `None` while all copies are lost.
     pub owner: Option<String>,
@@ -54,7 +54,7 @@ pub struct Range {
 /// One node's line of `/v1/cluster/layout`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LayoutLine {
-    /// The node.
+    /// The node's id.
     pub id: String,
     /// Slots that its capacity entitles it to own.
     pub quota: u64,

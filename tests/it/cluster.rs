@@ -460,7 +460,8 @@ impl Drop for EndWhenDropped<'_> {
     }
 }
 
-/// Restarts the leader as well: until another is elected no tenure is renewed, and requests wait for that.
+/// Restarts every node in turn under load, and asserts that no request fails. That includes the leader: until another is elected no tenure
+/// is renewed, and requests wait.
 fn a_rolling_restart_fails_no_request(cluster: &mut TestCluster) {
     let clients = [0, 1, 2].map(|at| client_for(cluster, at));
     // Clients use only available nodes, like a load balancer that polls `/readyz`; those requests must never fail.

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 
 use ultrakv_tests::{Node, binary, external_program, without_own_variables};
 
-/// The page, and the page in Spanish.
+/// The FAQ pages under test, in English and in Spanish.
 const PAGES: [&str; 2] = ["faq.md", "faq.es.md"];
 /// The number of questions in the original FAQ.
 const QUESTIONS: usize = 29;

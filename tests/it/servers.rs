@@ -8,7 +8,7 @@ use ultrakv_tests::Node;
 use ultrakv_tests::endpoint::{HTTP_PORT, NodeEndpoint};
 use ultrakv_tests::process::Process;
 
-/// Longer than a process takes to start and be noticed, on the busiest machine.
+/// The timeout for polls in these tests: longer than a model server takes to restart and be noticed on the busiest machine.
 const BACK_WITHIN: Duration = Duration::from_secs(180);
 
 /// Starts a node that acts as a model server, and keeps its address across restarts.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 const LINES_MAX: usize = 700;
 
-/// The lines of one crate, without its tests.
+/// The most lines of source that one crate may have, without its tests.
 const CRATE_LINES_MAX: usize = 25_000;
 
 /// Each crate's folder, and the workspace crates that it may depend on.
@@ -98,7 +98,7 @@ const FRAMEWORK_CRATES: &[(&str, &[&str])] = &[
 /// A deterministic crate: no I/O, no clock, no threads, no runtime.
 struct Pure {
     folder: &'static str,
-    /// Everything its manifest may name.
+    /// The only dependencies that this deterministic crate's manifest may name.
     dependencies: &'static [&'static str],
     /// What its sources must not name, beyond [`BANNED`].
     banned: &'static [&'static str],

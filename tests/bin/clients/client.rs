@@ -22,7 +22,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 /// The maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// The interval between two polls of a warm-up task, and the maximum number of polls.
+/// The interval between two polls of a warm-up task.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const POLLS_MAX: usize = 60;
 /// The error codes of an overloaded node, as opposed to those of a client that exceeds its limits.
@@ -45,7 +45,7 @@ pub(crate) struct Plan {
 
 /// The subjects of requests, with a Zipf distribution.
 pub(crate) struct Subjects {
-    /// The sum of all popularities up to each subject.
+    /// The cumulative popularity of the subjects by rank, from which one is sampled.
     sums: Vec<f64>,
 }
 

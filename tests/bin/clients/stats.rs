@@ -13,7 +13,7 @@ const LATENCY_US_MAX: u64 = 120_000_000;
 /// The request statistics of one service.
 pub(crate) struct RequestStats {
     latencies: Histogram<u64>,
-    /// The number of responses that reported whether they were cache hits, and the number of hits.
+    /// The number of responses that reported whether they were cache hits.
     lookups: u64,
     hits: u64,
     /// Requests that the service's limits refused.

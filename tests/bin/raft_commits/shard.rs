@@ -54,7 +54,7 @@ impl CommitStats {
     }
 }
 
-/// A shard's blocks are numbered; it holds those from `oldest` until before `next`.
+/// A simulated shard that reports its blocks to Raft. Blocks are numbered, and it holds those in `oldest..next`.
 pub(crate) struct Shard {
     pub(crate) boot: BootId,
     number: u64,

@@ -8,7 +8,7 @@ use super::*;
 /// The timeout for known blocks to be prefetched and to show up in the stats.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Expects nodes with one generation slot each, and a slow model.
+/// Checks that a queued request's blocks are prefetched from another node. Needs one generation slot per node, and a slow model.
 pub(super) fn blocks_come_from_another_node_while_their_request_waits(cluster: &TestCluster) {
     // Fifteen blocks, of which the node with the fewest lacks most.
     let text = "What one node computed, others need not compute. ".repeat(5);

@@ -4,7 +4,7 @@ use ultrakv_tests::process::{AGENTS_PORT, AGENTS_TOKEN};
 
 use super::*;
 
-/// Longer than all steps take twice on the slowest machine.
+/// The timeout for a workflow run: longer than running all its steps twice takes on the slowest machine.
 const ENDS_WITHIN: Duration = Duration::from_secs(400);
 
 /// Returns a client for a node's Business Agents listener.

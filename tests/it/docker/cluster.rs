@@ -34,7 +34,7 @@ fn five_nodes_in_containers_come_up_and_share_what_they_are_given() {
     run_exclusively(share("compose-5", 5));
 }
 
-/// One cluster at a time, in containers or not: two of them starve each other on a small machine.
+/// Runs an async test under the lock that allows one test cluster at a time: two would starve each other on a small machine.
 pub(super) fn run_exclusively(test: impl Future<Output = ()>) {
     let _lock = crate::cluster::cluster_lock();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -42,7 +42,8 @@ pub(super) fn run_exclusively(test: impl Future<Output = ()>) {
     runtime.block_on(test);
 }
 
-/// Five nodes on a small machine move slots for minutes; data written at one node can be read at the others meanwhile.
+/// Starts a compose cluster, and checks that data written at one node can be read at the others. It does not wait for slots to settle,
+/// which takes minutes for five nodes on a small machine.
 async fn share(file: &'static str, nodes: usize) {
     let Some(compose) = prerequisites() else {
         return;

@@ -39,7 +39,7 @@ struct Shared {
 pub(super) struct MockFile {
     /// The file's SHA-256, by which clients name it.
     pub(super) etag: String,
-    /// How long it is.
+    /// The file's size in bytes, as the mock hub reports it.
     pub(super) size: u64,
     /// The file's bytes.
     pub(super) bytes: Vec<u8>,

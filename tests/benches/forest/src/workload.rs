@@ -36,7 +36,7 @@ impl Random {
         (self.next() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// A length with a heavy tail: mean about 1.6 × `median`.
+    /// Draws a length in blocks from a log-normal distribution with this median; the mean is about 1.6 times as large.
     fn length(&mut self, median: f64) -> usize {
         let sum: f64 = (0..12).map(|_| self.unit()).sum::<f64>() - 6.0;
         ((median * sum.exp()) as usize).clamp(1, BLOCKS_MAX)
