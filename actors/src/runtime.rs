@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// It lasts as long as the process, because its tasks start timers of the shards.
+/// The Tokio runtime for small entry requests. It lasts as long as the process, because its tasks start timers of the shards.
 static RUNTIME: LazyLock<Option<Runtime>> = LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let mut builder = Builder::new_multi_thread();

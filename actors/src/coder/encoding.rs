@@ -30,7 +30,7 @@ pub enum Encoding {
 pub struct Quality {
     /// Largest relative error of a layer's attention output, in millionths: 10 000 for one percent.
     pub error_ppm: u32,
-    /// The coarsest codec to use, so that no precision is lost to go below the requested size.
+    /// The coarsest codec allowed, so that a block is not made smaller, and less precise, than the service requested.
     pub coarsest: Codec,
 }
 

@@ -25,9 +25,9 @@ const PLANES_SAVE_PERCENT_MIN: usize = 5;
 pub(super) enum Reason {
     /// The encoding is lossless.
     Exact,
-    /// The error bound for any query of ordinary length is within the accepted error.
+    /// A lossy codec was chosen because its worst-case error, for any query of ordinary norm, is within the accepted error.
     Bound,
-    /// The probed error plus a margin is within the accepted error.
+    /// A lossy codec was chosen because its error on probe queries, plus a safety margin, is within the accepted error.
     Promise,
     /// The contract allows loss, but no lossy codec meets it or suits the block, so the block is exact.
     Contract,

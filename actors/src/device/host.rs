@@ -16,7 +16,7 @@ use super::mapping::{HUGE_PAGE_BYTES, MappedSlice, Mapping, system_page_bytes};
 use super::{Device, Memory, TierError};
 use crate::plan::GROWTH_MAX;
 
-/// An arena's first bytes use small pages, so that the unused part of a huge page is at most a sixteenth of the arena.
+/// Length of an arena's start that uses small pages, so that the unused part of a huge page is at most a sixteenth of the arena.
 const SMALL_PAGES_BYTES: usize = 16 * HUGE_PAGE_BYTES;
 
 /// A device backed by host memory.
@@ -95,7 +95,7 @@ struct Residency {
 }
 
 impl Residency {
-    /// Counts a chunk as resident, unless pinning it would bring discarded pages back.
+    /// Counts a chunk that is to be pinned as resident. Returns `false` instead if pinning it would bring discarded pages back.
     fn pin(&mut self, bytes: &Range<usize>, page_bytes: usize) -> bool {
         let pages = bytes.start / page_bytes..bytes.end.div_ceil(page_bytes);
         let is_resident = |page: usize| {

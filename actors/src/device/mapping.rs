@@ -25,7 +25,7 @@ pub(super) fn system_page_bytes() -> usize {
     usize::try_from(bytes).unwrap_or(4 << 10)
 }
 
-/// Memory of a fixed size that begins at a huge page, and takes up nothing until it is written.
+/// A memory mapping of a fixed size, aligned to a huge page. It uses no physical memory until it is written.
 #[derive(Debug)]
 pub(super) struct Mapping {
     map: MmapRaw,
@@ -36,7 +36,8 @@ pub(super) struct Mapping {
 }
 
 impl Mapping {
-    /// Under strict overcommit the kernel charges all of an anonymous mapping, and refuses it. It charges a memfd by the page.
+    /// Creates a mapping: anonymous, or of a memfd under strict overcommit, where the kernel would charge all of an anonymous mapping and
+    /// refuse it. It charges a memfd by the page.
     pub(super) fn new(size_bytes: u64) -> io::Result<Self> {
         let policy = std::fs::read("/proc/sys/vm/overcommit_memory");
         Self::with_backing(size_bytes, policy.is_ok_and(|it| it.starts_with(b"2")))

@@ -30,7 +30,7 @@ pub enum TierError {
     Io {
         /// The operation that failed.
         action: &'static str,
-        /// Why it failed.
+        /// The operating system's error.
         source: std::io::Error,
     },
     /// A range is not inside the memory: a broken invariant of the caller.
@@ -119,10 +119,10 @@ pub trait Memory: Send + Sync + fmt::Debug {
         self.write(offset, &buffer)
     }
 
-    /// Bytes for a GPU to fill, if the device can hand its memory out. The caller uses them in no other way meanwhile.
+    /// Returns mutable access to a byte range, for a GPU to fill. The caller must not use the range in any other way meanwhile.
     ///
     /// # Errors
-    /// Outside the memory, or if it cannot.
+    /// If the range is outside the memory, or the device cannot expose its memory.
     fn lend(&self, _offset: u64, _len: u64) -> Result<Box<dyn AsMut<[u8]> + Send>, TierError> {
         Err(TierError::Io {
             action: "lending memory",

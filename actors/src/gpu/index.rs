@@ -15,7 +15,7 @@ const BLOCKS_MAX: usize = 65_536;
 /// A block in a GPU's memory. A clone keeps its pages allocated.
 #[derive(Clone, Debug)]
 pub(crate) struct GpuBlock {
-    /// The number of its shard.
+    /// The number of the GPU shard that holds the block, as in the cluster's directory.
     pub(crate) part: usize,
     pub(crate) address: BlockAddress,
     pub(crate) parent: Option<BlockKey>,
@@ -60,7 +60,7 @@ pub(super) struct Index {
     uses: u64,
     /// Bytes of all blocks, rounded up to whole pages.
     pub(super) bytes: u64,
-    /// Changes with every deletion. A promotion that began under another value may carry a deleted block.
+    /// A counter that changes with every deletion. A promotion that began under another value may carry a deleted block.
     pub(super) epoch: u64,
     /// The actor's incarnation; none before its first start.
     pub(super) incarnation: Option<BootId>,
@@ -126,7 +126,7 @@ impl Index {
         u64::try_from(keys.len()).unwrap_or(u64::MAX)
     }
 
-    /// The next block to evict, unless one of `bytes` fits in `budget`.
+    /// Returns the least recently used block to evict, or `None` if a new block of `bytes` already fits in `budget`.
     pub(super) fn victim(&self, bytes: u64, budget: u64) -> Option<&GpuBlock> {
         let fits = self.bytes + paged(bytes) <= budget && self.blocks.len() < BLOCKS_MAX;
         let (_, key) = self.order.first_key_value().filter(|_| !fits)?;

@@ -34,12 +34,12 @@ pub(crate) use shard::GpuShard;
 use crate::shard::Arenas;
 use crate::{BlockLease, NodePlan};
 
-/// The bytes of all downloaded blocks that readers hold. Further reads are misses.
+/// Limit on the bytes of blocks that were copied from GPUs and that readers still hold. Further reads are misses.
 const READ_BYTES_MAX: usize = 1 << 30;
-/// The keys in each generation of recent reads.
+/// Capacity of each of the two generations of the set of recently read blocks.
 const RECENT_KEYS_MAX: usize = 1 << 16;
 
-/// A block, and the GPU whose engine read it. Ranks that replicate a page each read it once.
+/// A read: the block's key, and the GPU whose engine read it. The GPU is included because ranks that replicate a page each read it once.
 type Read = (BlockKey, Option<Uuid>);
 
 /// The GPU shards of a node; there may be none.
@@ -65,7 +65,7 @@ impl AsRef<[u8]> for Downloaded {
 }
 
 impl GpuTier {
-    /// The directory numbers the host shards first, then the disk, then the GPUs.
+    /// Creates a shard for each selected GPU. Their numbers in the directory follow those of the host shards and the disk.
     pub(crate) fn new(gpus: Gpus, plan: &NodePlan, arenas: &Arc<Arenas>) -> Self {
         let shards = (plan.devices.len() + 1..)
             .zip(gpus.selected)

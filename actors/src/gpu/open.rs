@@ -46,7 +46,7 @@ impl SelectedGpu {
             || self.is_requested && !self.is_exclusive && self.problem.lock().is_none()
     }
 
-    /// Opens and tests it, unless it is open. A failure is tried again at the next call.
+    /// Opens and self-tests the GPU, unless it is already open. After a failure, the next call tries again.
     pub(crate) async fn open(&self) -> Result<&Gpu, GpuProblem> {
         let (gpu, budget) = (self.info.uuid, self.budget);
         let open = async || {

@@ -28,27 +28,27 @@ pub struct GpuShardReport {
     pub name: String,
     /// `ready` or `lost`.
     pub status: &'static str,
-    /// Why it is lost, or failed to open.
+    /// Why the GPU was lost, or failed to open.
     pub error: Option<String>,
-    /// Whether the node has needed it yet, and has a context on it.
+    /// Whether the node has created a context on the GPU, which it does on first use.
     pub open: bool,
     /// Whether copies go through pinned host memory.
     pub pinned: bool,
     /// The memory of the device.
     pub total_bytes: u64,
-    /// The part of it that no process has allocated; 0 until it is open.
+    /// GPU memory that no process has allocated; 0 until the node has opened the GPU.
     pub free_bytes: u64,
     /// The shard's budget.
     pub limit_bytes: u64,
-    /// The bytes of its blocks, in whole pages.
+    /// Bytes of the blocks on the GPU, in whole pages.
     pub used_bytes: u64,
     /// The number of blocks on the GPU.
     pub blocks: u64,
-    /// Blocks that were read from it.
+    /// Blocks that were read from the GPU.
     pub hits: u64,
-    /// Blocks that were copied to it.
+    /// Blocks that were copied from the host to the GPU.
     pub promoted: u64,
-    /// Blocks that were evicted from it.
+    /// Blocks that were evicted from the GPU.
     pub evicted: u64,
     /// Evicted blocks that were copied to the host.
     pub demoted: u64,

@@ -30,7 +30,7 @@ pub(crate) struct GpuShard {
     pub(crate) clock: Clock,
     arenas: Arc<Arenas>,
     index: Mutex<Index>,
-    /// Only the counters are kept up to date.
+    /// The shard's counters. The report's other fields are filled in only when a report is requested.
     counts: Mutex<GpuShardReport>,
     actor: ArcSwapOption<ActorRef<GpuMsg>>,
     promotions: Arc<Semaphore>,
@@ -72,7 +72,7 @@ impl GpuShard {
         self.gpu.get()?.loss()
     }
 
-    /// The bytes that it may hold; 0 once the GPU is lost.
+    /// Returns the bytes that the shard may hold; 0 once the GPU is lost.
     pub(crate) fn budget(&self) -> u64 {
         let planned = self.gpu.budget - self.gpu.budget % PAGE_BYTES;
         let budget = self.gpu.get().map_or(planned, Gpu::budget);
@@ -91,7 +91,7 @@ impl GpuShard {
         index.get(key).is_some_and(|block| !block.is_expired(now))
     }
 
-    /// To be read before a promotion takes its block from the host, and passed to [`Self::commit`].
+    /// Returns the deletion counter. A promotion reads it before taking its block from the host, and passes it to [`Self::commit`].
     pub(crate) fn epoch(&self) -> u64 {
         self.index.lock().epoch
     }
@@ -115,7 +115,7 @@ impl GpuShard {
         drop(index);
     }
 
-    /// The next block to evict, unless one of `bytes` fits.
+    /// Returns the next block to evict, or `None` if a new block of `bytes` already fits.
     pub(crate) fn victim(&self, bytes: u64) -> Option<GpuBlock> {
         let budget = self.budget();
         self.index.lock().victim(bytes, budget).cloned()

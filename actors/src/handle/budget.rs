@@ -70,7 +70,7 @@ pub enum BudgetError {
         "hard-pinned blocks, their ancestors or kept entries exceed the requested budget on shard {shard}"
     )]
     Pinned {
-        /// The first shard on which it does.
+        /// The first shard whose unevictable data exceeds the budget.
         shard: usize,
     },
     /// A shard did not reply. If the new limits were already accepted, they still take effect.
@@ -127,7 +127,7 @@ impl CacheHandle {
         BLOCK_BYTES_MAX.min(self.bytes_max() / 4)
     }
 
-    /// The budget of the shard that holds the blocks, which is the node's.
+    /// Returns the byte budget of the shard that holds the blocks, which equals the node's budget.
     #[must_use]
     pub fn shard_bytes_min(&self) -> u64 {
         self.bytes_max()

@@ -12,7 +12,7 @@ use crate::persistence::DiskBlock;
 use crate::shard::{BlockLease, BlockPage, Condition, ShardMsg};
 use crate::{Disk, Domain, RequestError};
 
-/// Reads whose blocks wait to be promoted. The blocks of further reads stay on disk only.
+/// Most disk reads whose blocks wait to be promoted to memory. The blocks of further reads stay on disk only.
 const PROMOTIONS_MAX: usize = 4;
 const PROMOTE_WITHIN: Duration = Duration::from_secs(10);
 /// Most prefetches that are queued or running.
@@ -131,7 +131,7 @@ impl CacheHandle {
         Ok(())
     }
 
-    /// Fills the gaps in `leases` from disk, and returns those blocks as they would be promoted.
+    /// Reads the blocks that are `None` in `leases` from disk into `leases`, and returns the writes that would promote them to memory.
     pub(super) async fn read_missing(
         &self,
         domain: &Domain,
@@ -224,7 +224,7 @@ impl CacheHandle {
         }
     }
 
-    /// The disk, if `shard` is the number under which it is listed: the one after the last shard's.
+    /// Returns the disk tier if `shard` is its number in block listings, which is the one after the last host shard's.
     pub(super) fn disk_at(&self, shard: usize) -> Option<&Disk> {
         self.disk().filter(|_| shard == self.shards())
     }

@@ -61,7 +61,7 @@ struct Inner {
     disk: Option<DiskTier>,
     gpus: Arc<GpuTier>,
     seconds: Seconds,
-    /// The chains that are being written block by block.
+    /// The ends of the chains that are being written block by block, to find each next block's stored ancestor.
     tips: Mutex<Tips<()>>,
 }
 

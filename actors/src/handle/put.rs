@@ -22,7 +22,7 @@ const GATE_BYTES_MAX: u64 = 64 << 20;
 pub struct BlockPut {
     /// The block's key and the key of its run.
     pub address: BlockAddress,
-    /// The block before it in its chain; none for the first.
+    /// The preceding block in the chain; `None` for the first.
     pub parent: Option<BlockKey>,
     /// The number of blocks before it in its chain, or 0 if the writer does not know. A node that lacks the parent cannot derive it.
     pub depth: u32,
@@ -30,7 +30,7 @@ pub struct BlockPut {
     pub header: BlockHeader,
     /// The payload, of the length that the header specifies.
     pub payload: Bytes,
-    /// Whether it may be evicted.
+    /// Whether the block may be evicted.
     pub pin: Pin,
     /// Time to live in milliseconds; `None` for no expiry.
     pub ttl_ms: Option<u64>,
@@ -166,7 +166,8 @@ impl CacheHandle {
         }
     }
 
-    /// The condition for a block that is of no use without this ancestor. With a disk tier, an evicted ancestor leaves no gap.
+    /// Returns the condition for storing a block that is useless without `ancestor`: none if the block is pinned, or if there is a disk
+    /// tier, where an evicted ancestor leaves no gap.
     fn after(&self, ancestor: BlockKey, put: &BlockPut) -> Condition {
         match put.pin == Pin::None && self.disk().is_none() {
             true => Condition::After(ancestor),
@@ -248,7 +249,7 @@ impl CacheHandle {
         admissions.collect()
     }
 
-    /// Prepares for storing the block after `prefix` by itself: a full cache then declines it if the prefix is evicted meanwhile.
+    /// Registers `prefix` as a chain that a single put will extend: a full cache declines that block if the prefix is evicted meanwhile.
     ///
     /// # Errors
     /// If the shard did not reply.

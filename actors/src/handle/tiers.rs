@@ -60,7 +60,7 @@ impl CacheHandle {
         found.filter(|block| block.domain.arena == domain.arena)
     }
 
-    /// Each block from the host, else from a GPU, else from disk. Also returns those from disk as they would be promoted.
+    /// Leases each block from host memory, else a GPU, else disk. Also returns the writes that would promote the disk's blocks.
     pub(super) async fn lend_anywhere(
         &self,
         domain: &Domain,
@@ -86,7 +86,7 @@ impl CacheHandle {
         Ok((leases, from_disk))
     }
 
-    /// Fills the gaps in `leases`. A GPU that stalls leaves half of the time to the disk.
+    /// Reads the blocks that are `None` in `leases` from the GPUs. It waits for half of the remaining time, leaving the rest for the disk.
     async fn read_from_gpus(
         &self,
         blocks: Vec<Option<GpuBlock>>,

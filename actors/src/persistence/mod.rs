@@ -32,7 +32,7 @@ pub(crate) use read::DiskBlock;
 use crate::clock::{Clock, Deadline};
 use crate::{BlockLease, BlockPage, BlockWatcher, BootId, Domain, DomainTag, RequestError};
 
-/// The default budget is this many times the memory, but at most this percentage of the space that is available.
+/// The default disk budget as a multiple of the memory budget. It is capped at `AVAILABLE_PERCENT` of the available disk space.
 const MEMORY_MULTIPLE: u64 = 10;
 const AVAILABLE_PERCENT: u64 = 80;
 /// Jobs in the actor's mailbox.
@@ -48,7 +48,7 @@ pub struct Disk {
 struct Inner {
     store: Arc<Store>,
     clock: Clock,
-    /// Arena numbers last as long as the process; tags are what is stored.
+    /// The domain tag of each open arena. The disk stores tags, because arena numbers last only as long as the process.
     domains: ArcSwap<BTreeMap<ArenaId, DomainTag>>,
     announcer: ArcSwapOption<Announcer>,
     actor: ArcSwapOption<ActorRef<PersistenceMsg>>,
@@ -62,7 +62,7 @@ struct Inner {
 /// Reports the disk's blocks as those of one more shard, after the last real one.
 #[derive(Debug)]
 struct Announcer {
-    /// None on a node without a cluster.
+    /// The observer that is notified of the disk's blocks; `None` on a standalone node.
     watcher: Option<Arc<dyn BlockWatcher>>,
     shard: usize,
     incarnation: BootId,
@@ -150,8 +150,8 @@ impl Disk {
         self.inner.domains.store(Arc::new(domains));
     }
 
-    /// Loads the index, and makes the blocks visible except for those that were `deleted` while this node was away; `None` stands
-    /// for all. Returns whether it succeeded; if not, nothing is visible and it can be repeated.
+    /// Loads the index, and makes the blocks visible except for those `deleted` while this node was away; `None` deletes all blocks.
+    /// Returns whether it succeeded; if not, nothing is visible and the call can be repeated.
     pub async fn load(&self, deleted: Option<Vec<BlockKey>>) -> bool {
         let disk = self.clone();
         let load = move |store: &Store| {
@@ -387,7 +387,7 @@ impl Disk {
         expires.map(|at| at.saturating_sub(self.now()))
     }
 
-    /// Expiry on disk is by the wall clock, the only one that runs across restarts.
+    /// Returns the wall-clock time in Unix milliseconds. Expiry on disk uses this clock, the only one that runs across restarts.
     fn now(&self) -> u64 {
         self.inner.clock.unix().0
     }

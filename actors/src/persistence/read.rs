@@ -51,7 +51,7 @@ impl Default for Reads {
     }
 }
 
-/// A payload that counts against the bound until its last reader is done.
+/// A payload read from disk, which counts against `BUFFER_BYTES_MAX` until its last reader is done.
 struct Buffer {
     bytes: Vec<u8>,
     _permit: OwnedSemaphorePermit,
@@ -132,7 +132,7 @@ impl Disk {
         read.clone()
     }
 
-    /// Starts reading blocks into the operating system's cache, unless other hints are still being followed.
+    /// Starts reading blocks into the operating system's cache. Does nothing if `READ_AHEADS_MAX` read-aheads are already running.
     pub(crate) fn read_ahead(&self, keys: Vec<BlockKey>) {
         if let Ok(permit) = Arc::clone(&self.inner.reads.read_aheads).try_acquire_owned() {
             let store = Arc::clone(&self.inner.store);

@@ -30,7 +30,7 @@ const BLOCK_SHARE_BYTES_MIN: u32 = 4 << 10;
 /// The default limit on the duration of a timed lease.
 const LEASE_MS_MAX: u32 = 60_000;
 
-/// The free bytes per shard at which demotion starts, and their limit as a share of the budget.
+/// Free bytes per shard at which demotion to disk starts. The total is capped at `DEMOTION_PER_MILLE_MAX` of the budget.
 const DEMOTION_BYTES: u64 = 64 << 20;
 const DEMOTION_PER_MILLE_MAX: u64 = 60;
 
@@ -51,8 +51,7 @@ pub struct GateLimits {
 }
 
 impl Default for GateLimits {
-    /// A thousand requests are a few milliseconds of work for a shard; a quarter of a gibibyte is
-    /// some hundred blocks.
+    /// Allows 1 024 requests, which are a few milliseconds of work for a shard, and 256 MiB, which are some hundred blocks.
     fn default() -> Self {
         Self {
             requests_in_flight_max: 1024,
@@ -130,7 +129,7 @@ pub struct NodePlan {
     pub policy: PolicyKind,
     /// The devices, one shard each; at least one. The first holds all blocks.
     pub devices: Vec<DevicePlan>,
-    /// Limits of each shard's gate. The one that holds the blocks has those of all shards together.
+    /// Each shard's limits on requests in flight. The shard that holds the blocks gets them times the number of shards.
     pub gate: GateLimits,
     /// The longest timed lease that a shard grants. Leases of page readers have no time limit.
     pub lease_ms_max: u32,

@@ -5,7 +5,7 @@ use ultrakv_cache::{ArenaId, DomainLocation, EntryOwner, Quota};
 use super::budget::Excess;
 use super::state::ShardState;
 
-/// A limit counts as reached this far below where eviction stops, in thousandths.
+/// Margin below the low watermark, in thousandths of a limit, from which the shard reports itself as full.
 const FULL_MARGIN: u16 = 50;
 
 /// The limits on a domain's blocks at one node.

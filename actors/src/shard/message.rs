@@ -109,7 +109,7 @@ pub(crate) enum ShardMsg {
 impl ractor::Message for ShardMsg {}
 
 impl ShardMsg {
-    /// Whether it is a step of a block read or write. These keep their order, in the mailbox or outside it.
+    /// Whether the message is part of a block read or write. Such messages stay in order, whether queued or handled inline.
     pub(super) const fn is_on_block_path(&self) -> bool {
         matches!(
             self,
@@ -165,7 +165,7 @@ pub(crate) struct Commit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Condition {
     None,
-    /// This ancestor is present, or there is spare capacity. The block is useless without the ancestor.
+    /// This ancestor block must be present, unless there is spare capacity: the new block is useless without it.
     After(BlockKey),
     /// The block is being promoted, and is still on disk with this checksum. Otherwise it was deleted meanwhile.
     OnDisk(BlockKey, u64),

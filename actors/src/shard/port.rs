@@ -89,7 +89,7 @@ pub(crate) struct Incarnation {
     inbox: Mutex<Option<Vec<ExtensionMessage>>>,
     /// Set while a wake-up of the shard extension is pending.
     is_woken: AtomicBool,
-    /// Messages of the block path in the mailbox.
+    /// The number of block read and write messages in the mailbox.
     pub(super) queued: AtomicUsize,
 }
 

@@ -28,8 +28,8 @@ fn is_satisfied(state: &ShardState, condition: Condition) -> bool {
     }
 }
 
-/// Reserves pages for the leading blocks of a run. It stops behind one that is not admitted, and before a later one that is refused
-/// or must wait for a demotion, since that may fit once the others are committed. The result is empty if the first must wait.
+/// Reserves pages for the leading blocks of a run. It stops after a block that is not admitted, and before a later one that is refused or
+/// must wait for a demotion, since that may fit once the others are committed. The result is empty if the first must wait.
 pub(super) fn admit(state: &mut ShardState, run: &Reserve) -> Vec<Reserved> {
     // A block that moves between tiers was not missed.
     let is_write = matches!(run.condition, Condition::None | Condition::After(_));

@@ -17,7 +17,8 @@ use super::state::ShardState;
 /// The index of the shard that holds the blocks.
 pub(crate) const BLOCK_SHARD: usize = 0;
 
-/// Divisors for the spare bytes of all shards together: one for the budget, and one for the smallest quota. The smaller result applies.
+/// The entry shards together reserve at most the budget divided by this as spare bytes, and at most the smallest quota divided by
+/// `SPARE_OF_QUOTA`.
 const SPARE_OF_BUDGET: u64 = 512;
 const SPARE_OF_QUOTA: u64 = 64;
 
@@ -79,8 +80,8 @@ impl ShardState {
         less_residue(budget, taken)
     }
 
-    /// Demotes the blocks that take the other shards' spare bytes, and returns limits that allow them until they are written.
-    /// Lower limits would drop them.
+    /// Demotes to disk the blocks that occupy bytes which other shards have reserved for entries. Returns limits that still allow those
+    /// blocks until they are written, since lower limits would drop them.
     pub(super) fn demote_from_spare(&mut self, budget: Budget) -> Budget {
         let used = self.shard.stats().usage.bytes;
         let spare = self.entry_shards().map(|port| port.entries.spare_bytes());

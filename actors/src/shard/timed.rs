@@ -6,7 +6,7 @@ use ultrakv_cache::{ArenaId, BlockKey, Effect, Event, LeaseId, Now, Term};
 
 use super::state::ShardState;
 
-/// Blocks of one shard with a timed lease. Further blocks are reported as present, but are not protected.
+/// Most blocks of one shard that have a timed lease. Further blocks are reported as present, but are not protected.
 const TIMED_MAX: usize = 1 << 16;
 
 /// Each block's lease and its end.

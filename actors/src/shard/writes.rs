@@ -10,18 +10,18 @@ use std::collections::BTreeSet;
 
 use ultrakv_cache::BlockKey;
 
-/// Hashes that are kept. The count is exact up to here, and then has a standard error of about 2 %.
+/// Key hashes kept to count the distinct keys written. The count is exact up to here, and then has a standard error of about 2 %.
 const HASHES_MAX: u16 = 2048;
 
 /// Writes of blocks that were in no tier, since the shard started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WriteCounts {
-    /// The number of such writes.
+    /// The number of writes of blocks that were in no tier.
     pub total: u64,
     /// Writes that the cache did not admit.
     pub rejected: u64,
-    /// Those whose key was written for the first time; an estimate.
+    /// The estimated number of writes that were the first of their key.
     pub first: u64,
 }
 
@@ -30,7 +30,7 @@ pub(super) struct Writes {
     counts: WriteCounts,
     /// The smallest hashes seen.
     hashes: BTreeSet<u64>,
-    /// The smallest hash that was left out, once one was.
+    /// The smallest key hash that was dropped from the sample; `None` until one was.
     bound: Option<u64>,
 }
 

@@ -51,7 +51,7 @@ impl RestartLimit {
 /// What to do about a child that died.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Start it again after this wait.
+    /// Restart the child after this wait.
     Restart { after_ms: u64 },
     /// The limit is exceeded: the supervisor itself must die.
     Escalate,

@@ -142,7 +142,7 @@ impl PrefetchSink for NeighbourSink {
     }
 }
 
-/// Reports a model so slow that every load is worth it, however busy the machine that tests.
+/// Reports a compute time so long that prefetching always beats recomputing, however busy the test machine is.
 fn assume_slow_model(cache: &CacheHandle) {
     for _ in 0..50 {
         cache.prefetch().computed(1, 0, 1_000_000).unwrap();
