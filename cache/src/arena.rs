@@ -63,7 +63,7 @@ impl Extents {
 #[derive(Debug)]
 pub struct Arena {
     pages: u32,
-    /// Pages that become resident or absent together.
+    /// The number of pages that share one page of the operating system, and so become resident or absent together.
     group: u32,
     /// All free pages, resident or not.
     free: Ranges,

@@ -185,7 +185,7 @@ impl BlockHeader {
     }
 }
 
-/// A bound is a finite number that is not negative; `-0.0` is refused so that equal headers have equal bytes.
+/// Whether `bound` is a valid error bound: finite and not negative. `-0.0` is refused so that equal headers have equal bytes.
 fn is_error_bound(bound: f32) -> bool {
     bound.is_finite() && bound.is_sign_positive()
 }
@@ -203,7 +203,7 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum HeaderError {
-    /// Not the fixed length.
+    /// The input does not have the fixed length of a header.
     #[error("a block header has {HEADER_BYTES} bytes, not {bytes}")]
     Length {
         /// Length given.

@@ -20,7 +20,7 @@ pub struct Checksum(Hasher);
 
 #[derive(Clone)]
 enum Hasher {
-    /// Chooses between SSE2 and NEON.
+    /// The library's XXH3 hasher, which chooses between SSE2 and NEON itself.
     Library(XxHash3_64),
     #[cfg(target_arch = "x86_64")]
     Vector(vector::Hasher),
@@ -77,7 +77,7 @@ impl Checksum {
         }
     }
 
-    /// Copies the first part, and returns its length.
+    /// Copies and hashes a leading part of the `length` bytes, and returns that part's length.
     ///
     /// # Safety
     /// As for [`Self::copy_raw`].
@@ -160,7 +160,7 @@ mod tests {
     }
 
     proptest! {
-        /// Nodes of the first release compute block checksums with `xxhash-rust`.
+        /// Checks compatibility with `xxhash-rust`, with which nodes of the first release compute block checksums.
         #[test]
         fn equals_the_other_implementation_however_the_bytes_are_cut(
             seed in any::<u64>(),

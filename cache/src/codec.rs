@@ -75,7 +75,7 @@ pub enum Codec {
     Fp8 = 4,
     /// Four bits per value: keys by channel, values rotated and by token.
     Int4 = 5,
-    /// Steps of half a standard deviation, entropy-coded.
+    /// Lossy: quantized in steps of about half a standard deviation, then entropy-coded.
     Entropy = 6,
     /// As [`Codec::Entropy`], with values in steps of a whole standard deviation. Opt-in, for archives.
     Archive = 7,

@@ -19,7 +19,7 @@ pub struct Lent {
     pub lease: LeaseId,
     /// The block's header.
     pub header: BlockHeader,
-    /// The arena its pages are in.
+    /// The arena that holds the block's pages.
     pub arena: ArenaId,
     /// Remaining TTL in milliseconds, `None` for no limit.
     pub ttl_ms: Option<u64>,
@@ -45,11 +45,11 @@ pub struct Shrinkable {
 pub struct Listed {
     /// The block.
     pub key: BlockKey,
-    /// The slot of its run's head.
+    /// The slot of the first block of this block's run.
     pub slot: u16,
     /// The head of its run; `None` if the blocks in between are not on this shard.
     pub run: Option<BlockKey>,
-    /// Its parent block, if that is on this shard and linked.
+    /// The block's parent, if that is on this shard and linked.
     pub parent: Option<BlockKey>,
     /// Number of blocks before it in its chain, as reported by its writer.
     pub depth: u16,
@@ -59,9 +59,9 @@ pub struct Listed {
     pub pin: Pin,
     /// Remaining TTL in milliseconds, `None` for no limit.
     pub ttl_ms: Option<u64>,
-    /// Bytes of its payload.
+    /// Bytes of the block's payload.
     pub payload_bytes: u64,
-    /// How its payload is encoded.
+    /// How the block's payload is encoded.
     pub codec: Codec,
 }
 
@@ -80,7 +80,7 @@ pub enum PinOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum PutRefusal {
-    /// It could not fit into an empty shard.
+    /// The block would not fit even into an empty shard.
     #[error("the block is larger than the whole budget")]
     TooLarge,
     /// Nothing can be evicted: everything is leased, pinned or reserved.
@@ -89,7 +89,7 @@ pub enum PutRefusal {
     /// The domain has used up its quota, and its data is leased, pinned, reserved, or too small to free enough.
     #[error("the service has used up its quota, and none of its data can be evicted")]
     Quota,
-    /// It was to be hard-pinned and that quota is full.
+    /// The block was to be hard-pinned, and the quota of hard pins is full.
     #[error("the hard pin quota is used up")]
     PinQuota,
     /// The block's header is inconsistent.
@@ -207,9 +207,9 @@ pub enum Effect {
         ticket: Ticket,
         /// Number of evicted blocks.
         blocks: u32,
-        /// Bytes they held.
+        /// Bytes that the eviction freed.
         bytes: u64,
-        /// Tokens they held.
+        /// Tokens of the evicted blocks.
         tokens: u64,
         /// Whether another `Evict` may free more.
         more: bool,
@@ -252,7 +252,7 @@ pub enum Effect {
         key: BlockKey,
         /// The first block of its run, as reported by its writer.
         run: BlockKey,
-        /// How its payload is encoded.
+        /// How the block's payload is encoded.
         codec: Codec,
     },
     /// A block reported by `Appeared` was removed. Emitted only with [`crate::ShardConfig::tells_changes`].
@@ -268,7 +268,7 @@ pub enum Effect {
         key: BlockKey,
         /// The slot of the head of its run.
         slot: u16,
-        /// How its payload is encoded now.
+        /// The block's codec after the re-encoding.
         codec: Codec,
     },
     /// Release the physical memory of these free pages (punch a hole). They read as zeros on their next use.
@@ -287,7 +287,7 @@ pub enum Effect {
     Pressure {
         /// Bytes above the low watermark.
         bytes_over: u64,
-        /// Tokens above it.
+        /// Tokens above the low watermark.
         tokens_over: u64,
     },
 }

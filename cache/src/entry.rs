@@ -22,7 +22,7 @@ use crate::time::Now;
 /// Bytes charged per entry besides key and value: its record, its key's node, and its nodes in the LRU and expiry indexes.
 pub const ENTRY_OVERHEAD_BYTES: u64 = 256;
 
-/// A box with more entries is listed through an index.
+/// Most entries that a box (a partition of entries) may have to be listed without a sorted index.
 const UNORDERED_ENTRIES_MAX: usize = 64;
 
 /// A partition of entries. Its keys are ordered, listed and cleared together. The caller numbers boxes; they are unrelated to block
@@ -193,7 +193,7 @@ impl Entries {
         found.map(|(_, id)| *id)
     }
 
-    /// Starts loading the entries with these hashes. Each pass waits for all its cache misses at once.
+    /// Prefetches the entries with these hashes into the CPU cache. It works in passes, so that each pass's cache misses overlap.
     pub(crate) fn prefetch(&self, hashes: &[u64]) {
         let records = hashes.iter().filter_map(|hash| {
             let (_, id) = self.index.find(*hash, |(known, _)| known == hash)?;

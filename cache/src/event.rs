@@ -17,7 +17,7 @@ pub struct Ticket(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ArenaId(pub u32);
 
-/// A claim on blocks, ended by [`Event::Release`] or by its term.
+/// The id of a lease on blocks, which ends with [`Event::Release`] or when its term expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(pub u64);
 
@@ -28,12 +28,11 @@ pub struct ReservationId(pub u64);
 /// How long a lease or a reservation holds its pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Term {
-    /// Until it is released. The only safe term for a holder that accesses the pages directly, because a timeout cannot show
-    /// whether a mapping is still being read. The holder must guarantee the release, with a drop guard or when its connection
-    /// closes.
+    /// The pages are held until they are released. The only safe term for a holder that accesses them directly, because a timeout cannot
+    /// show whether a mapping is still being read. The holder must guarantee the release, with a drop guard or when its connection closes.
     Held,
-    /// For a limited time, or until released. For holders that read only through further events and just need the blocks to stay
-    /// present. The duration is capped at the shard's limit.
+    /// The pages are held for a limited time, or until released. For holders that read only through further events and just need the blocks
+    /// to stay present. The duration is capped at the shard's limit.
     Timed {
         /// Milliseconds from the event.
         ms: u32,
@@ -101,7 +100,7 @@ pub struct ReserveBlock {
     pub parent: Option<BlockKey>,
     /// Number of blocks before it in its chain; 0 if unknown. If the parent is present, the depth is derived from it instead.
     pub depth: u32,
-    /// The arena its pages come from.
+    /// The arena that the block's pages come from.
     pub arena: ArenaId,
     /// The block's header. Its `payload_bytes` determines how many pages are reserved.
     pub header: BlockHeader,
@@ -149,7 +148,7 @@ pub enum Event {
         ticket: Ticket,
         /// Consecutive blocks of one chain, or several such pieces one after another.
         chain: Vec<BlockKey>,
-        /// With a term, the matched blocks are leased together.
+        /// If set, the matched blocks get one common lease with this term.
         lease: Option<Term>,
     },
     /// Leases each of `keys`. The response is `Lent`.
@@ -167,7 +166,7 @@ pub enum Event {
     Reserve {
         /// Request id.
         ticket: Ticket,
-        /// The block.
+        /// The block to reserve pages for.
         block: Box<ReserveBlock>,
     },
     /// Makes a block visible after its reserved pages were filled. The response is `Stored`, `Known` or `Refused`.
@@ -220,7 +219,7 @@ pub enum Event {
     Purge {
         /// Request id.
         ticket: Ticket,
-        /// The domain.
+        /// The arena of the domain to purge.
         arena: ArenaId,
     },
     /// Frees space before it is needed. The response is `Evicted`.

@@ -212,7 +212,7 @@ impl Forest {
         self.vertices[id.0].children()
     }
 
-    /// Whether nothing is proven through `id`, so that removing it while it has children shortens no proof.
+    /// Whether no prefix match infers the presence of other blocks through `id`, so that removing it with children slows no match.
     pub fn is_severed(&self, id: BlockId) -> bool {
         let vertex = &self.vertices[id.0];
         vertex.path == NONE || vertex.offset < self.paths[vertex.path].floor
@@ -290,7 +290,7 @@ impl Forest {
         true
     }
 
-    /// Makes a new vertex, on its parent's path when it is the first child there.
+    /// Adds a vertex for `key`. If it is its parent's only child, it extends the parent's path.
     fn append(&mut self, key: &BlockKey, parent: Option<u32>) -> u32 {
         let id = self.allocate();
         let mut vertex = Vertex::new(*key);
@@ -359,8 +359,8 @@ impl Forest {
         self.free = id;
     }
 
-    /// Removes `id` from its path. A path with one member proves nothing and is freed; otherwise every block that lost its child
-    /// would keep a path's memory. Only the head's id is known, so any other last member keeps its path until it is removed.
+    /// Removes `id` from its path. A path with one member is useless and is freed; otherwise every block that lost its child would keep a
+    /// path's memory. Only the head's id is known, so any other last member keeps its path until it is removed.
     fn remove_from_path(&mut self, path: u32, id: u32) {
         let Path { head, others, .. } = self.paths[path];
         let is_last_known = others == 1 && head != id && self.vertices[head].path == path;

@@ -119,10 +119,10 @@ impl FromStr for BlockKey {
 /// Why a text is not a block key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ParseKeyError {
-    /// Not 64 digits.
+    /// The text does not have 64 digits.
     #[error("a block key has 64 hexadecimal digits, not {digits}")]
     Length {
-        /// Bytes given.
+        /// The length of the text, in bytes.
         digits: usize,
     },
     /// Something other than `0-9a-fA-F`.
@@ -360,7 +360,7 @@ impl fmt::Debug for KeySpace {
     }
 }
 
-/// The chained keys of an outside engine, which names its blocks itself.
+/// The key space of an external engine that names its blocks itself. It derives chained block keys from those names.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Namespace([u8; 32]);
 

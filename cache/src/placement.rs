@@ -15,20 +15,21 @@ use crate::key::begins_run;
 /// regenerated, but rarely this often, and their heads are long.
 pub const SHARED_CHILDREN_MIN: u32 = 4;
 
-/// How far a node's turnover may lag behind another's. After one turnover it has replaced everything, so more would only crowd it.
+/// How far a node's turnover (bytes offered, divided by capacity) may lag behind another's. After one turnover a node has replaced all its
+/// blocks, so catching up further would only overload it.
 pub const LAG_MAX: f64 = 1.0;
 
 // Placement costs, in turnovers.
 /// Cost of evicting at all while another node has free capacity.
 const FULL: f64 = 0.25;
-/// Cost of leaving the node of a parent that is not shared.
+/// Cost of placing new blocks away from the full node that holds their parent, if the parent is not shared.
 const MOVE: f64 = 0.5;
 /// Cost factor for copying a head into free memory.
 const COPY: f64 = 2.0;
 /// Cost factor for copying a head to a full node. The copy displaces other blocks for as long as it has branches, which is several
 /// turnovers for a hot one.
 const COPY_FULL: f64 = 8.0;
-/// Cost of leaving the node that had the blocks before. Only its policy remembers their uses, which is worth two points of hit rate.
+/// Cost of avoiding the node that had the blocks before. Only its policy remembers their uses, which is worth two points of hit rate.
 const FORGET: f64 = 0.25;
 
 /// How near a node is to the writer.
@@ -40,7 +41,7 @@ pub enum Affinity {
     None,
     /// The node is on the writer's machine.
     Machine,
-    /// The blocks have arrived at the node. It tolerates more imbalance, so that it rarely overrules the choice that sent them.
+    /// The node has already received the blocks. More imbalance is tolerated, so that the choice that sent them there is rarely overruled.
     Node,
 }
 
@@ -48,17 +49,17 @@ pub enum Affinity {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Candidate {
-    /// Bytes offered to it so far, divided by its capacity.
+    /// Bytes offered to the node so far, divided by its capacity.
     pub turnover: f64,
-    /// Whether it would have to evict.
+    /// Whether the node would have to evict to take the blocks.
     pub is_full: bool,
-    /// How near it is to the writer.
+    /// How near the node is to the writer.
     pub affinity: Affinity,
-    /// Whether it holds the last cached block of the chain.
+    /// Whether the node holds the last cached block of the chain.
     pub holds_parent: bool,
-    /// Bytes of the head that it lacks, divided by its capacity.
+    /// Bytes of the chain's head (its shared prefix) that the node lacks, divided by its capacity.
     pub head_share: f64,
-    /// Whether the same blocks went to it last time.
+    /// Whether the same blocks were placed on this node last time.
     pub had_them: bool,
 }
 

@@ -81,9 +81,9 @@ pub enum Rank {
 pub struct BlockInfo {
     /// Stored size in bytes, after encoding.
     pub bytes: u64,
-    /// Blocks before it in its chain, also those that are absent or on other nodes.
+    /// Number of blocks before this one in its chain, including those that are absent or on other nodes.
     pub depth: u32,
-    /// Cost of recomputing it, in a unit that is the same for all blocks, such as that of [`price::recompute_cost`].
+    /// Cost of recomputing the block, in a unit that is the same for all blocks, such as that of [`price::recompute_cost`].
     pub cost: f32,
 }
 
@@ -101,8 +101,8 @@ pub struct IncomingBlock<'a> {
     pub key: &'a BlockKey,
     /// The block's parent, if present.
     pub parent: Option<BlockId>,
-    /// Whether no prefix match can reach it: its declared parent is absent, and cannot be on another shard as the parent of a run's
-    /// head can.
+    /// Whether no prefix match can reach the block: its declared parent is absent here and cannot be on another shard, which only the
+    /// parent of a run's first block can.
     pub is_orphan: bool,
     /// The block's size, depth and cost.
     pub facts: BlockInfo,
@@ -224,7 +224,7 @@ macro_rules! earlier_names {
 }
 use earlier_names;
 
-/// A length as a count.
+/// Converts a length to `u64`.
 pub(crate) fn count(len: usize) -> u64 {
     u64::try_from(len).unwrap_or(u64::MAX)
 }

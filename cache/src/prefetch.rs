@@ -95,9 +95,9 @@ struct LocateQuery {
     source: Source,
     arena: ArenaId,
     blocks: Vec<BlockAddress>,
-    /// The block before the first.
+    /// The parent of the query's first block.
     before: Option<BlockKey>,
-    /// Blocks before the first, as far as that is known.
+    /// The depth of the query's first block in its chain, as far as that is known.
     depth: u32,
     block_tokens: u32,
     until: Now,
@@ -109,7 +109,7 @@ struct LocateQuery {
 struct Flight {
     link: LinkId,
     blocks: Vec<(BlockKey, u64)>,
-    /// Bytes on the link when it began, its own included.
+    /// Bytes in flight on the link when this fetch began, including its own.
     queued_bytes: u64,
     until: Now,
     begun: Now,
@@ -209,7 +209,7 @@ impl Prefetcher {
         self.ledger.at_risk_bytes(source)
     }
 
-    /// Bytes that a source may have at risk now; 0 when it is closed and only probed.
+    /// Bytes that a source may have in flight or stored unused; 0 while its throttle allows only probes.
     pub const fn allowance_bytes(&self, source: Source) -> u64 {
         self.throttles.of(source).allowance_bytes()
     }

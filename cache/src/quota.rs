@@ -15,7 +15,7 @@ pub struct Quota {
     pub bytes_max: u64,
     /// Tokens of blocks; `None` when bytes alone decide.
     pub tokens_max: Option<u64>,
-    /// The eviction policy for its blocks; `None` for the shard's.
+    /// The eviction policy for the domain's blocks; `None` for the shard's.
     pub policy: Option<PolicyKind>,
 }
 
@@ -46,9 +46,9 @@ impl EntryOwner {
 /// Identifies a domain's data in a shard: the arena of its blocks and the key prefix of its entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DomainLocation {
-    /// The arena of its blocks.
+    /// The arena of the domain's blocks.
     pub arena: ArenaId,
-    /// The key prefix of its entries.
+    /// The key prefix of the domain's entries.
     pub owner: EntryOwner,
 }
 
@@ -57,7 +57,7 @@ pub struct DomainLocation {
 pub struct DomainUse {
     /// Bytes of blocks in whole pages, including reserved ones and removed ones that are still leased.
     pub block_bytes: u64,
-    /// Tokens of these blocks.
+    /// Tokens of the blocks that `block_bytes` counts.
     pub tokens: u64,
     /// Blocks that can be found.
     pub blocks: u64,
@@ -81,11 +81,11 @@ impl DomainUse {
 pub(crate) struct Account {
     pub(crate) location: DomainLocation,
     pub(crate) quota: Quota,
-    /// Its policy, if that differs from the shard's. The domain is then *separate*: the shard's policy does not track its blocks.
+    /// The domain's policy, if not the shard's. The domain is then *separate*: the shard's policy does not track its blocks.
     pub(crate) own: Option<PolicyKind>,
-    /// The eviction order of its blocks: its own policy, or else LRU.
+    /// The eviction order of the domain's blocks: its own policy, or else LRU.
     pub(crate) order: Box<dyn Policy>,
-    /// Its share of the shard's working set, while it is separate.
+    /// The domain's share of the shard's working set, while it has its own policy.
     pub(crate) working: f64,
 }
 

@@ -31,11 +31,11 @@ pub(crate) struct Record {
     error_max: u32,
     payload_bytes: U40,
     expires: U40,
-    /// Slot of its run's head, stored so that it is known even if the blocks in between are gone.
+    /// Slot of the first block of this block's run, stored so that it is known even if the blocks in between are gone.
     pub(crate) slot: u16,
     /// Slot of the arena in the shard's table.
     pub(crate) arena: u16,
-    /// Leases on it.
+    /// Number of open leases on the block.
     pub(crate) leases: u16,
     layers: u16,
     kv_heads: u16,
@@ -61,9 +61,9 @@ pub(crate) struct NewRecord<'a> {
     pub(crate) arena: u16,
     pub(crate) pin: Pin,
     pub(crate) expires: Option<Now>,
-    /// Slot of the head of its run.
+    /// Slot of the first block of this block's run.
     pub(crate) slot: u16,
-    /// Whether it is the first of its run.
+    /// Whether the block is the first of its run.
     pub(crate) is_head: bool,
     pub(crate) contract_id: ContractId,
 }
@@ -96,7 +96,7 @@ impl Record {
         self.tokens
     }
 
-    /// Whether it is the first of its run.
+    /// Whether the block is the first of its run.
     pub(crate) const fn is_head(&self) -> bool {
         self.state & STATE_HEAD != 0
     }

@@ -21,7 +21,7 @@ pub(crate) struct Region {
     pub(crate) tokens: u64,
     /// Whether a purge is in progress, which hides the region's blocks from lookups.
     pub(crate) is_purging: bool,
-    /// To be closed when its last page is free.
+    /// Whether the region is to be closed once its last page is free.
     pub(crate) is_retired: bool,
 }
 
@@ -30,7 +30,7 @@ pub(crate) struct Region {
 pub(crate) struct Regions {
     slots: Vec<Option<Region>>,
     by_id: BTreeMap<ArenaId, u16>,
-    /// Slots with resident-free pages.
+    /// Table indices of the regions that have free pages which are still backed by physical memory.
     resident: BTreeSet<u16>,
     resident_free_pages: u64,
 }
@@ -106,8 +106,7 @@ impl Regions {
         self.change(slot, |arena| arena.free(extents));
     }
 
-    /// Makes about `pages` resident-free pages absent, as [`Arena::discard`] does, wherever they are; calls `discarded` for each
-    /// range.
+    /// Gives up the memory of about `pages` free pages in any arenas, as [`Arena::discard`] does. Calls `discarded` for each range.
     pub(crate) fn discard(&mut self, pages: u64, mut discarded: impl FnMut(ArenaId, PageRange)) {
         let (mut rest, mut from) = (pages, 0);
         let mut ranges = Vec::new();

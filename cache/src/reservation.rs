@@ -13,9 +13,9 @@ pub(crate) struct Reservation {
     /// Slot of the arena in the shard's table.
     pub(crate) arena: u16,
     pub(crate) extents: Extents,
-    /// Whether it is for re-encoding a block that is present.
+    /// Whether the reservation is for re-encoding a block that is present.
     pub(crate) is_recast: bool,
-    /// Whether its domain was purged meanwhile: it holds its pages but can no longer be committed.
+    /// Whether the block's domain was purged meanwhile. The reservation then holds its pages, but cannot be committed.
     pub(crate) is_invalidated: bool,
     pub(crate) until: Option<Now>,
 }

@@ -15,7 +15,7 @@ const TIPS_MAX: usize = 2_048;
 pub struct Tip<P> {
     /// The chain's deepest block at each location.
     deepest: Vec<(P, BlockKey)>,
-    /// Its last block, if that was not stored.
+    /// The chain's last block, if that was not stored.
     missing: Option<BlockKey>,
 }
 

@@ -77,13 +77,13 @@ static ALLOCATOR: Counting = Counting;
 /// How stored blocks follow each other.
 #[derive(Clone, Copy, Debug)]
 enum Shape {
-    /// Conversations of this many blocks after a prompt that all share.
+    /// Chains of this many blocks each, which follow one shared prompt.
     Conversations(usize),
-    /// Runs of 16 whose parents are on other shards.
+    /// Chains of 16 blocks whose first block's parent is on another shard.
     Runs,
-    /// Standalone blocks.
+    /// Blocks without a parent or children.
     Single,
-    /// Pairs, which maximize the number of paths.
+    /// Chains of two blocks, which maximize the number of path records in the forest.
     Pairs,
     /// Blocks whose only child was removed, as after leaf eviction.
     ChildRemoved,

@@ -1,16 +1,16 @@
 //! The inner loop of XXH3 for AVX2 and for AVX-512. Each stripe is loaded once, and then hashed and stored from the register.
 #![expect(unsafe_code, reason = "vector loads and stores take raw pointers")]
 
-/// Only hash.
+/// Kernel mode: hash the input without copying it.
 pub(super) const HASH: u8 = 0;
-/// Also copy.
+/// Kernel mode: hash the input and copy it.
 pub(super) const COPY: u8 = 1;
-/// Also copy, with non-temporal stores, which do not read the destination into the processor's cache first.
+/// Kernel mode: hash and copy, with non-temporal stores, which do not read the destination into the processor's cache first.
 pub(super) const STREAM: u8 = 2;
 
-/// Stripes between two scrambles.
+/// XXH3 stripes between two scrambles of the accumulators.
 const ROUND_STRIPES: usize = 16;
-/// Where the scramble's key begins in the secret.
+/// Offset in the XXH3 secret of the key that scrambles the accumulators.
 const SCRAMBLE_AT: usize = 128;
 /// How many stripes ahead the source is prefetched. The processor's own prefetcher stops at each page.
 const PREFETCH_STRIPES: usize = 32;

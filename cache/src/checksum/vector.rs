@@ -40,7 +40,7 @@ pub(super) enum Width {
     Avx512,
 }
 
-/// The accumulators, over every whole stripe that is followed by another byte.
+/// The XXH3 accumulators. They cover every whole 64-byte stripe of the input that is followed by another byte.
 #[derive(Clone)]
 pub(super) struct Sums {
     pub(super) words: [u64; 8],
@@ -168,7 +168,7 @@ impl Hasher {
         self.tail.last_chunk().copied().unwrap_or([0; STRIPE_BYTES])
     }
 
-    /// Adds the stripe with which the input ends so far, and then `count` more.
+    /// Accumulates the last stripe of the input so far, and then `count` more from `from`, which `MODE` may also copy to `to`.
     ///
     /// # Safety
     /// As for the kernels.

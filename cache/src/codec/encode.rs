@@ -35,7 +35,7 @@ pub struct RawBlock<'a> {
     pub plain: &'a [u8],
     /// Number of earlier lossy encodings: [`Frame::generation`] of the source payload.
     pub generation: u8,
-    /// Error bound of those earlier encodings: [`Frame::error_max`].
+    /// Error bound of the block's earlier lossy encodings: [`Frame::error_max`].
     pub error_max: f32,
 }
 
@@ -293,7 +293,7 @@ pub enum EncodeError {
         /// Bytes given.
         bytes: usize,
     },
-    /// A lossy block would be kept as if it were exact, or finer than it is.
+    /// The requested codec would label an already lossy block as exact, or as more precise than it is.
     #[error("a lossy block must not be encoded as {codec}")]
     Upwards {
         /// The requested codec.

@@ -324,7 +324,7 @@ fn count(symbols: &[u8]) -> [u32; SYMBOLS] {
     total
 }
 
-/// Steps and means of a tile whose symbols come later.
+/// A tile's quantization steps and means, which are parsed before its symbols are decoded.
 struct Params<'a> {
     unit: Unit,
     narrow: bool,

@@ -23,14 +23,14 @@ const _: () = assert!(GROUP == 2 * LOOKUPS && GROUP == RANKS);
 const TABLE: usize = 16;
 /// Mask of the low nibbles of eight bytes.
 const LOW_NIBBLES: u64 = 0x0f0f_0f0f_0f0f_0f0f;
-/// Bytes of an escape.
+/// Bytes of an escape record, which holds the position and value of an exponent that is not in the table.
 const ESCAPE_BYTES: usize = 5;
 /// Sampling stride for large tensors. Odd, so that every channel is sampled.
 const SAMPLE_EVERY: usize = 5;
 /// Tensors with fewer values are counted in full.
 const SAMPLE_ABOVE: usize = 4096;
 
-/// The exponents that get codes, ascending; the last one repeated when there are fewer.
+/// Returns the most frequent exponents, which get codes, in ascending order. If there are too few, the last one is repeated.
 fn table_of<E: Element>(numbers: &[E::Bytes]) -> [u8; TABLE] {
     let counts = count::<E>(numbers);
     let mut ranked: Vec<(u32, u8)> = counts
@@ -238,7 +238,7 @@ impl<E: Element> Kernel for Decode<'_, E> {
     }
 }
 
-/// Reads a group.
+/// Decodes one group of values from their 4-bit exponent codes and remaining bytes.
 #[inline(always)]
 fn expand<E: Element, S: Simd>(bytes: &[u8], table: &[u8; TABLE], numbers: &mut [E::Bytes; GROUP]) {
     let (codes, rest) = bytes.split_at(GROUP / 2);

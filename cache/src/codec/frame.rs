@@ -68,10 +68,10 @@ impl ScaleLayout {
     }
 }
 
-/// One layer's row.
+/// One layer's row in a frame's layer table: where its encoded body ends, and its checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LayerRow {
-    /// Where its body ends, counted from the end of the table.
+    /// Where the layer's body ends, counted from the end of the table.
     end: usize,
     /// XXH3-64 of the body.
     body_checksum: u64,

@@ -15,9 +15,9 @@ const UNITS: Range<u8> = 28..230;
 /// One tile of a payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tile {
-    /// Whether it holds values, as opposed to keys or latents.
+    /// Whether the tile holds attention values, as opposed to keys or latents.
     pub is_value: bool,
-    /// Its bytes in the payload: exact tokens, tag, unit, scales and codes.
+    /// The tile's byte range in the payload: exact tokens, tag, unit, scales and codes.
     pub bytes: Range<usize>,
 }
 
@@ -29,7 +29,7 @@ pub struct TileMap {
 }
 
 impl TileMap {
-    /// The map of a block; `None` for other codecs than `int8` and `fp8`, and for shapes that they rotate or do not shrink.
+    /// Computes a block's tile map; `None` for codecs other than `int8` and `fp8`, and for shapes that they rotate or do not shrink.
     pub fn new(codec: Codec, layout: BlockLayout, tokens: u32, exact_tokens: u16) -> Option<Self> {
         let shape = Shape::of(&layout, tokens, exact_tokens).filter(Shape::suits_lossy)?;
         let mut frame = Frame::begin(codec, layout, tokens, layout.payload_bytes(tokens)?);
@@ -41,7 +41,7 @@ impl TileMap {
         (is_plain && map.payload_bytes() < shape.layers * shape.layer_bytes).then_some(map)
     }
 
-    /// The map of a stored payload; `None` also if it is malformed or has a tile that was kept exactly.
+    /// Returns a stored payload's tile map; `None` as for [`Self::new`], or if it is malformed or has a tile that is stored exactly.
     pub fn of_payload(payload: &[u8]) -> Option<Self> {
         let frame = Frame::parse(payload).ok()?;
         let map = Self::new(frame.codec, frame.layout, frame.tokens, frame.exact_tokens)?;
@@ -56,7 +56,7 @@ impl TileMap {
         is_regular.then_some(map)
     }
 
-    /// The header's fields. It has no layer table.
+    /// Returns the payload's frame header, without a layer table.
     pub const fn frame(&self) -> &Frame {
         &self.frame
     }

@@ -12,7 +12,7 @@ use super::isa::LANES;
 
 /// Adding this to a number from 0 to 2^22 leaves its nearest integer in the lowest bits.
 pub(super) const ROUND: f32 = 12_582_912.0;
-/// Bytes of one range.
+/// Bytes of one encoded quantization range: a 16-bit zero point and a 16-bit scale.
 pub(super) const RANGE_BYTES: usize = 4;
 
 /// A tile's scale unit: a power of two above all of its magnitudes. Its 16-bit scales are multiples of it.
@@ -20,7 +20,7 @@ pub(super) const RANGE_BYTES: usize = 4;
 pub(super) struct Unit(u8);
 
 impl Unit {
-    /// Returns the unit for magnitudes up to `largest`, times `2^spare`. Returns `None` near the ends of the `f32` range; the tile
+    /// Returns the unit for magnitudes up to `largest`, times `2^headroom_bits`. Returns `None` near the ends of the `f32` range; the tile
     /// is then stored exactly.
     pub(super) fn of(largest: f32, headroom_bits: u8) -> Option<Self> {
         if largest == 0.0 {

@@ -22,7 +22,7 @@ const SCALE: u32 = 1 << SCALE_BITS;
 const SLOT_COUNT: usize = 1 << SCALE_BITS;
 /// Number of interleaved coder states.
 const STATES: usize = 8;
-/// A state between symbols is at least this.
+/// Lower bound of a normalized rANS state, which holds between two symbols.
 const STATE_MIN: u32 = 1 << 16;
 
 /// How often each symbol occurs.

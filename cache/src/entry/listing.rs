@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::EntryId;
 
-/// A key begins with its domain.
+/// Length of the domain prefix with which every entry key begins.
 const DOMAIN_BYTES: usize = 32;
 
 /// Entry counts of a domain.
@@ -21,9 +21,9 @@ pub struct EntryCount {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Listing {
-    /// Sorted by the domains' hashes.
+    /// Each domain's hash and entry counts, sorted by hash.
     counts: Vec<(u64, EntryCount)>,
-    /// The entries by domain and position. It is built when a large box is first listed.
+    /// An index of the entries by domain hash and scan position. It is built when a large box is first listed.
     pub(super) order: Option<BTreeSet<(u64, u64, EntryId)>>,
 }
 

@@ -25,7 +25,7 @@ use crate::slab::Slab;
 
 const PARTS: usize = 256;
 
-/// Size of the lookup table that maps a key to its part.
+/// Size of the lookup table that maps a key to one of the index's hash tables.
 const SHARES: usize = 4_096;
 
 const SLOTS: usize = 10;
@@ -84,7 +84,7 @@ impl Group {
 /// One of the hash tables into which the index is split.
 #[derive(Clone, Default)]
 struct Part {
-    /// Empty, or a power of two in length.
+    /// The table's buckets, one cache line each. Empty, or a power of two in length.
     groups: Vec<Group>,
     len: usize,
     /// Bits of each tag that hold hash; the upper ones are zero.
@@ -190,7 +190,7 @@ impl Part {
 /// A hash index from block keys to vertices.
 pub(crate) struct Index {
     parts: Vec<Part>,
-    /// Part of each share.
+    /// The lookup table that maps a key's share of the key space to one of the index's hash tables.
     part_of: Box<[u8; SHARES]>,
 }
 

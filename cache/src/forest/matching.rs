@@ -50,8 +50,8 @@ impl Forest {
         self.match_by_bisection(keys, (present, deepest), &live)
     }
 
-    /// Returns how many of `rest` follow `id` on its path with consecutive ids, and the last of them. The count is proven, but may
-    /// be too low.
+    /// Returns how many of `rest` follow `id` on its path with consecutive ids, and the last of them. All counted blocks are present, but
+    /// the count may be too low.
     #[inline]
     fn follow(&self, id: u32, rest: &[BlockKey], live: &impl Fn(BlockId) -> bool) -> (usize, u32) {
         let Vertex { path, offset, .. } = self.vertices[id];
@@ -120,7 +120,8 @@ impl Forest {
         (present, to_block_id(deepest))
     }
 
-    /// Walks up the proofs from `id`, found at `at`, and returns the position of an absent block in `keys[present..at]`, if any.
+    /// Returns the position of an absent block in `keys[present..at]`, if any. Walks up from `id`, the vertex of `keys[at]`, and skips the
+    /// ancestors that its path shows to be present.
     fn gap_before(
         &self,
         id: u32,
@@ -153,8 +154,8 @@ impl Forest {
         }
     }
 
-    /// For the present vertex `id`, found at `at`, returns how many direct ancestors are proven present and precede it in `keys`,
-    /// and the vertex before those.
+    /// For the present vertex `id` of `keys[at]`, returns how many direct ancestors precede it in `keys` and are known from its path to be
+    /// present, and the vertex before those.
     #[inline]
     fn proven_ancestors(&self, id: u32, at: usize, keys: &[BlockKey]) -> (usize, u32) {
         let vertex = &self.vertices[id];

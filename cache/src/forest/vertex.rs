@@ -15,11 +15,11 @@ pub(crate) struct Vertex {
     /// The parent vertex, or [`NONE`]. In a free vertex, the next free one.
     pub(crate) parent: u32,
     children_and_ghost: u32,
-    /// The path it lies on, or [`NONE`].
+    /// The id of the path (an unbranched piece of a chain) that the vertex lies on, or [`NONE`].
     pub(crate) path: u32,
     /// The vertex's position on its path.
     pub(crate) offset: u16,
-    /// Blocks before it in its chain, present or not.
+    /// Number of blocks before this one in its chain, present or not.
     pub(crate) depth: u16,
 }
 
@@ -48,7 +48,7 @@ impl Vertex {
         self.children_and_ghost -= 1;
     }
 
-    /// Whether it only stands in for a removed block that still has children.
+    /// Whether the vertex is only a placeholder for a removed block that still has children.
     pub(crate) const fn is_ghost(&self) -> bool {
         self.children_and_ghost & GHOST != 0
     }
@@ -69,7 +69,7 @@ impl Default for Vertex {
 pub(crate) struct Path {
     /// The vertex at offset 0; guaranteed to be on the path while `floor` is 0. In a free path, the next free one.
     pub(crate) head: u32,
-    /// For a member at or above this offset, all members from this offset up to it are present.
+    /// The offset from which the path has no gap: for a member at or above it, all members from this offset up to that one are present.
     pub(crate) floor: u16,
     /// Number of vertices on the path minus one, so that 65 536 fit.
     pub(crate) others: u16,

@@ -27,7 +27,7 @@ fn inputs() -> KeyInputs {
     }
 }
 
-/// Computed independently with Python's `blake3`. A change of any of these orphans every stored block of every node.
+/// The expected keys were computed independently with Python's `blake3`. Changing one makes every stored block unreachable.
 #[test]
 fn derives_the_golden_keys() {
     let space = KeySpace::new(&domain(), &inputs());

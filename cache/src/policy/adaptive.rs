@@ -103,8 +103,8 @@ const CLASSES_SHOWN: usize = 32;
 /// Decay factor applied to past observations at each estimate.
 const DECAY: f32 = 0.99;
 
-/// Blocks that count as spread after a run arrives whose parent is on another shard. With two shards, the probability that one gets
-/// this many without another such run is at most 1 in 65 536.
+/// After a run arrives whose parent is on another shard, this many blocks count as part of chains spread over shards. With two shards, the
+/// probability that one gets this many without another such run is at most 1 in 65 536.
 const SPREAD_BLOCKS: u32 = 256;
 
 /// The adaptive (prefix Gittins) eviction policy. The module documentation describes the algorithm.
@@ -120,11 +120,11 @@ pub struct Adaptive {
     rng: SplitMix64,
     /// Number of the request that is being served.
     request: u32,
-    /// Request of the last estimate, and blocks used and stored since.
+    /// Number of the request at which the reuse statistics were last estimated. `work` counts blocks used and stored since.
     estimated: u32,
     work: u32,
     newest: Option<BlockId>,
-    /// Number of upcoming blocks that still count as spread.
+    /// Number of upcoming blocks that still count as part of chains spread over several shards.
     spread_left: u32,
     hints: Hints,
     now: Now,
@@ -351,7 +351,7 @@ impl Adaptive {
         }
     }
 
-    /// The block as a candidate of a list, if it is among its sampled leaves.
+    /// Returns the block as a scored eviction candidate, if it is among the sampled leaves of this list.
     fn candidate(&self, id: u32, list: usize) -> Option<Candidate> {
         let record = &self.records[id];
         (record.list() == Some(list) && record.position != QUEUED).then(|| self.scored(id, record))
@@ -537,7 +537,7 @@ impl Policy for Adaptive {
         self.set_state(id.0, SUSPENDED, true);
     }
 
-    /// A standalone block becomes the most recently used, as under LRU, also if it was not suspended.
+    /// Makes a block evictable again. A standalone one becomes the most recently used, as under LRU, even if it was not suspended.
     fn resume(&mut self, id: BlockId, rank: Rank) {
         self.set_state(id.0, SUSPENDED, true);
         self.set_state(id.0, LAST, rank == Rank::Last);
@@ -552,7 +552,7 @@ impl Policy for Adaptive {
         self.remove_block(forest, id, parent, true);
     }
 
-    /// Prefetches the data of the incoming block and of the victim as soon as each is known.
+    /// Returns the lowest-scoring leaf. Prefetches the data of the incoming block and of the victim as soon as each is known.
     fn victim(&mut self, forest: &Forest, incoming: Option<&IncomingBlock<'_>>) -> Option<BlockId> {
         if let Some(incoming) = incoming {
             self.ghosts.prefetch(hash_of(incoming.key));

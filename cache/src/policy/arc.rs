@@ -19,9 +19,9 @@ pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     make: |_| Box::new(Arc::new()),
 };
 
-/// Used once.
+/// The queue of blocks that were used once (ARC's T1).
 const ONCE: u8 = 0;
-/// Used again.
+/// The queue of blocks that were used more than once (ARC's T2).
 const AGAIN: u8 = 1;
 const NAMES: &[&str] = &["once", "again"];
 
@@ -167,7 +167,7 @@ impl Policy for Arc {
         explanation
     }
 
-    /// Assumes an incoming block that is not a ghost.
+    /// Previews the next victims, assuming that the incoming block is not a ghost.
     fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let once = as_f64(count(self.queues.len(ONCE)));
         let is_once_over = once > self.target && once > 0.0 || self.queues.len(AGAIN) == 0;

@@ -51,7 +51,7 @@ pub struct Explanation {
     pub score: f64,
     /// The numbers behind the score, as the policy names them.
     pub because: Vec<(&'static str, f64)>,
-    /// Whether it can be a victim now: a leaf that is neither leased nor pinned.
+    /// Whether the block can be evicted now: it is a leaf that is neither leased nor pinned.
     pub can_go: bool,
 }
 

@@ -21,10 +21,10 @@ pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
 
 #[derive(Clone, Copy, Default)]
 struct Record {
-    /// The floor at its last use.
+    /// The policy's priority floor (GDSF's ageing clock) at the block's last use.
     floor: f64,
     value: f64,
-    /// Logical time of its last use; breaks ties.
+    /// Logical time of the block's last use; breaks ties.
     used: u64,
     uses: u32,
     is_suspended: bool,
@@ -124,7 +124,7 @@ impl Policy for Gdsf {
         self.list(id.0);
     }
 
-    /// The parent inherits the child's uses, except for the one that storing counts as.
+    /// Drops a block. Its parent inherits its uses, except for the one that storing it counted.
     fn forget(&mut self, _forest: &Forest, id: BlockId, parent: Option<BlockId>) {
         if let Some(BlockId(parent)) = parent {
             let from = self.records[id.0];

@@ -93,7 +93,7 @@ impl Record {
         self.bits() & MERIT_MAX
     }
 
-    /// Age at the last use.
+    /// Returns the cache's age (LFUDA's ageing term) at the block's last use.
     fn age(&self) -> u64 {
         self.merit().saturating_sub(self.uses() + 1)
     }
@@ -177,7 +177,7 @@ impl Policy for Lfuda {
         self.records[id.0].set(SUSPENDED, true);
     }
 
-    /// Does not count as a use, because the start of the lease did.
+    /// Makes a block evictable again. This does not count as a use, because the start of the lease did.
     fn resume(&mut self, id: BlockId, rank: Rank) {
         self.unlist(id.0);
         self.records[id.0].set(SUSPENDED, false);

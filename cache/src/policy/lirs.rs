@@ -21,9 +21,9 @@ pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     make: |_| Box::new(Lirs::new()),
 };
 
-/// Low inter-reference recency.
+/// The queue of blocks with low inter-reference recency (LIR).
 const LOW: u8 = 0;
-/// High inter-reference recency: evicted first.
+/// The queue of blocks with high inter-reference recency (HIR), which are evicted first.
 const HIGH: u8 = 1;
 const NAMES: &[&str] = &["low", "high"];
 
@@ -60,7 +60,7 @@ impl Lirs {
         }
     }
 
-    /// Whether a use at this time lies within the stack.
+    /// Whether a use at this logical time lies within the LIRS stack: it is more recent than that of the coldest LIR block.
     fn is_in_stack(&self, used: u64) -> bool {
         self.queues
             .coldest_any(LOW)
@@ -140,8 +140,8 @@ impl Policy for Lirs {
             .or_else(|| self.queues.coldest_last(forest))
     }
 
-    /// Refuses the block if the only HIR blocks left cannot be evicted, as with its own chain. Plain LIRS would drop that chain's
-    /// beginning for its end.
+    /// Refuses the incoming block if no remaining HIR block can be evicted, as when they are its own ancestors. Plain LIRS would drop that
+    /// chain's beginning for its end.
     fn admits(&mut self, _forest: &Forest, incoming: &IncomingBlock<'_>, victim: BlockId) -> bool {
         let hash = hash_of(incoming.key);
         let is_ghost_hit = self
@@ -166,7 +166,7 @@ impl Policy for Lirs {
         explanation
     }
 
-    /// Excess LIR blocks follow the HIR blocks in their own order, which is where demotion would put them.
+    /// Previews the next victims: the HIR blocks, then the LIR blocks in their own order, which is where demotion would put them.
     fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let order = self.queues.walk(HIGH).chain(self.queues.walk(LOW));
         self.queues.preview_victims(forest, order, limit)

@@ -243,7 +243,7 @@ impl Policy for Lru {
         self.records[id.0].set_state(ListState::Suspended);
     }
 
-    /// The end of a lease or of a hard pin counts as a use: until then it was in use.
+    /// Makes a block evictable again. The end of a lease or of a hard pin counts as a use, since the block was in use until then.
     fn resume(&mut self, id: BlockId, rank: Rank) {
         self.unlist(id.0);
         self.records[id.0].set_rank(rank);

@@ -44,7 +44,7 @@ impl Linked for Node {
 }
 
 impl Node {
-    /// Logical time at which it last moved to the hot end of its list.
+    /// Logical time at which the block last moved to the hot end of its list.
     fn stamp(&self) -> u64 {
         u64::from(self.stamp_high) << 32 | u64::from(self.stamp_low)
     }
@@ -64,7 +64,7 @@ impl Node {
         self.queue_and_state = queue << QUEUE_SHIFT | state;
     }
 
-    /// Whether it is in any of these states.
+    /// Whether any of these state flags is set for the block.
     const fn has(&self, states: u8) -> bool {
         self.queue_and_state & states != 0
     }
@@ -217,7 +217,7 @@ impl Queues {
         (hotter != END).then_some(BlockId(hotter))
     }
 
-    /// Takes a block out of its list until it inherits, is renewed or resumed.
+    /// Unlinks a block from its list until it is renewed or resumed, or inherits the position of a removed child.
     pub(crate) fn set_aside(&mut self, id: BlockId) {
         self.unlist(id.0);
     }

@@ -7,7 +7,7 @@ use crate::policy::{Policy, adaptive, arc, gdsf, lfuda, lirs, lru, mq, s3_fifo, 
 /// Parameters for creating a policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Setup {
-    /// Seed of its random numbers. The same seed and calls give the same victims.
+    /// Seed of the policy's random numbers. The same seed and calls give the same victims.
     pub seed: u64,
 }
 
@@ -15,7 +15,7 @@ pub struct Setup {
 pub struct PolicyDescriptor {
     /// The name used in configuration: lower case, with hyphens between words.
     pub name: &'static str,
-    /// One sentence.
+    /// A one-sentence description of the policy.
     pub summary: &'static str,
     /// The original publication, or which part is new here.
     pub source: &'static str,

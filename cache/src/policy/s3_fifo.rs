@@ -36,7 +36,7 @@ const ROUNDS_MAX: u8 = 3;
 /// The S3-FIFO eviction policy.
 #[derive(Debug)]
 pub struct S3Fifo {
-    /// Each block's mark is its use count.
+    /// The small and the main queue. Each block's mark is its use count.
     queues: Queues,
     ghosts: Ghosts<()>,
 }
@@ -146,8 +146,8 @@ impl Policy for S3Fifo {
         self.queues.explain(forest, id, NAMES)
     }
 
-    /// The small queue is in arrival order, with blocks due for promotion behind the main queue's. The main queue is ordered by
-    /// rounds left.
+    /// Previews the next victims. The small queue is in arrival order, with blocks due for promotion behind the main queue's. The main
+    /// queue is ordered by rounds left.
     fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let small = self.queues.walk(SMALL).take(PREVIEW_SCAN_MAX);
         let (unpromoted, promoted): (Vec<BlockId>, Vec<BlockId>) =

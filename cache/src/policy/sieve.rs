@@ -24,7 +24,7 @@ const NAMES: &[&str] = &["queue"];
 /// The SIEVE eviction policy.
 #[derive(Debug)]
 pub struct Sieve {
-    /// A block's mark is 1 if it was used since the hand last passed.
+    /// The single queue. A block's mark is 1 if it was used since the hand last passed.
     queues: Queues,
     hand: Option<BlockId>,
 }
@@ -56,7 +56,7 @@ impl Sieve {
     }
 }
 
-/// The blocks from one on, towards the hot end.
+/// Iterates over the queue from `start` towards the hot end.
 fn walk_from(queues: &Queues, start: Option<BlockId>) -> impl Iterator<Item = BlockId> {
     std::iter::successors(start, |id| queues.hotter(*id))
 }
@@ -117,7 +117,7 @@ impl Policy for Sieve {
         self.queues.explain(forest, id, NAMES)
     }
 
-    /// One round from the hand: unmarked blocks first, then marked ones.
+    /// Previews the next victims over one round of the hand: unmarked blocks first, then marked ones.
     fn next_victims(&self, forest: &Forest, limit: usize) -> Vec<BlockId> {
         let from_hand = walk_from(&self.queues, self.hand);
         let before_hand = self.queues.walk(QUEUE);

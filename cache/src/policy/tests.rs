@@ -31,7 +31,7 @@ struct ModelBlock {
     is_suspended: bool,
 }
 
-/// All blocks and their histories, each kept by walking to the root.
+/// A naive reference model of a policy: all blocks with their histories, which it updates by walking to the root.
 #[derive(Default)]
 struct Model {
     blocks: BTreeMap<BlockId, ModelBlock>,
@@ -72,7 +72,7 @@ impl Model {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Store a block under the block picked, or as a root.
+    /// Stores a block as a child of the existing block that `under` selects, or as a root.
     Admit {
         under: Option<usize>,
     },

@@ -31,7 +31,7 @@ pub(super) struct Edges {
 }
 
 impl Edges {
-    /// Whether nothing was learned.
+    /// Whether no block's successor is recorded.
     pub(super) fn is_empty(&self) -> bool {
         self.edges.is_empty()
     }

@@ -39,7 +39,7 @@ const PRIOR_BYTES: f64 = 1_048_576.0;
 /// Prior compute time per token in microseconds: a model of a few billion parameters on an accelerator.
 const TOKEN_US: f64 = 100.0;
 
-/// Weight of that prior, in tokens.
+/// Weight of the prior compute time per token, in tokens.
 const PRIOR_TOKENS: f64 = 64.0;
 
 /// A straight line through measurements, by weighted least squares.
@@ -112,7 +112,7 @@ impl Line {
 struct Link {
     line: Line,
     queued_bytes: u64,
-    /// When it was last measured, or a trial of it begun.
+    /// When the link was last measured, or a trial load on it began.
     tried: Option<Now>,
 }
 

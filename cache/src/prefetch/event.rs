@@ -55,7 +55,7 @@ impl FetchOutcome {
 /// A client's hint about a conversation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionHint {
-    /// It will continue in about this time, for example after a tool call or in the next step of a plan.
+    /// The conversation will continue in about `ms`, for example after a tool call or in the next step of a plan.
     Due {
         /// Milliseconds from the event.
         ms: u64,
@@ -69,11 +69,11 @@ pub enum SessionHint {
 pub struct Arrival {
     /// The blocks' domain.
     pub arena: ArenaId,
-    /// The blocks that it will read, from the root on.
+    /// The blocks that the request will read, from the root on.
     pub chain: Vec<BlockAddress>,
     /// Tokens per block; 0 if the blocks cannot be recomputed.
     pub block_tokens: u32,
-    /// Its conversation, if the client names one. Otherwise conversations are inferred from chains that extend each other.
+    /// The request's conversation, if the client names one. Otherwise conversations are inferred from chains that extend each other.
     pub session: Option<SessionName>,
 }
 
@@ -133,7 +133,7 @@ pub enum PrefetchEvent {
     Computed {
         /// Tokens computed.
         tokens: u32,
-        /// Tokens before them.
+        /// Length of the prefix before the computed tokens, in tokens.
         before: u64,
         /// Duration in microseconds.
         elapsed_us: u64,
@@ -161,9 +161,9 @@ pub enum PrefetchEvent {
 pub struct Wanted {
     /// The block's address.
     pub address: BlockAddress,
-    /// The block before it in its chain, where that is known.
+    /// The preceding block in the chain, if known.
     pub parent: Option<BlockKey>,
-    /// Blocks before it in its chain, as far as that is known.
+    /// Number of preceding blocks in the chain, as far as that is known.
     pub depth: u32,
 }
 

@@ -37,7 +37,7 @@ struct Tracked {
     state: State,
 }
 
-/// Bytes of one source.
+/// The byte counts of one prefetch source: in flight, stored but unused, and charged for evictions.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bytes {
     in_flight: u64,

@@ -8,7 +8,7 @@ use crate::event::ArenaId;
 use crate::key::BlockKey;
 use crate::time::Now;
 
-/// Blocks of one source that may wait.
+/// Most blocks of one prefetch source that may be queued for fetching.
 const WAITING_MAX: usize = 8_192;
 
 /// A block that is to be fetched.
@@ -37,7 +37,7 @@ pub(super) struct Queues {
 }
 
 impl Queues {
-    /// Whether nothing waits.
+    /// Whether no source has a block queued for fetching.
     pub(super) fn is_empty(&self) -> bool {
         Source::ALL
             .into_iter()

@@ -32,7 +32,7 @@ pub(super) const PROBABILITY_MIN: f64 = 0.5;
 /// A hint expires after it is due, by its lead time divided by this, plus [`GRACE_MS`].
 const GRACE_PART: u64 = 4;
 
-/// See [`GRACE_PART`].
+/// The fixed part of the time for which an overdue hint stays valid; see [`GRACE_PART`].
 const GRACE_MS: u64 = 1_000;
 
 /// Fetching begins this long before a hinted turn.
@@ -50,7 +50,7 @@ struct Session {
     turns: u32,
     last: Now,
     attempts: u8,
-    /// When it is next considered for a prefetch.
+    /// When the conversation is next considered for a prefetch.
     due: Option<Now>,
     /// Expiry of the client's hint that the conversation continues.
     hinted_until: Option<Now>,
@@ -61,7 +61,7 @@ impl Session {
         Class::of(self.turns, self.chain.len())
     }
 
-    /// The ends that a next turn may continue.
+    /// The keys of the conversation's last two blocks, either of which its next turn may extend.
     fn ends(&self) -> impl Iterator<Item = BlockKey> {
         self.chain.iter().rev().take(2).map(|block| block.key)
     }

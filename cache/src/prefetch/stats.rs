@@ -63,7 +63,7 @@ impl Tally {
 /// Prefetch statistics of all sources.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PrefetchStats {
-    /// By source.
+    /// The counters of each prefetch source.
     pub by_source: BySource<Tally>,
     /// Remote blocks that requests needed and that no source had prefetched.
     pub missed_blocks: u64,

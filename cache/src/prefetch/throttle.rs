@@ -39,11 +39,11 @@ const PROBE_ONE_IN: u32 = 4;
 /// The throttle's decision on whether a prefetch source may fetch now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Grant {
-    /// Up to this many bytes at risk.
+    /// The source may have up to this many bytes in flight or stored unused.
     Bytes(u64),
-    /// One probe of `PROBE_BLOCKS` blocks.
+    /// The source is throttled, but may fetch `PROBE_BLOCKS` blocks once to measure its accuracy again.
     Probe,
-    /// Nothing: the source is closed.
+    /// The source is throttled, and may fetch nothing.
     Closed,
 }
 

@@ -15,7 +15,7 @@ use crate::key::BlockKey;
 use crate::lease::{AllocationId, Claim, Claims};
 use crate::quota::DomainUse;
 
-/// A waiting writer demotes up to this many times its own size, and at most the limit divided by this.
+/// Batch factor of demotion: a waiting writer demotes this many times its block's size, up to the byte limit divided by this.
 const BATCH: u64 = 32;
 
 /// Whether evicted blocks are dropped or moved to a slower tier.

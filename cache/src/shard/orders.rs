@@ -16,7 +16,7 @@ use crate::slab::Slab;
 pub(super) struct WorkingSet {
     pub(super) blocks: f64,
     window: u8,
-    /// For each block, the next window in which it may be counted.
+    /// For each block, the next counting window in which it may be counted, so that it counts once per window.
     counts_in: Slab<u8>,
 }
 

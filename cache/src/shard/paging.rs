@@ -32,9 +32,9 @@ pub struct Paging {
     pub longest_free_pages: u32,
     /// Sequences walked. A sequence is a leaf with its ancestors in this shard.
     pub sequences: u64,
-    /// Blocks of those sequences, counted once per sequence.
+    /// Blocks of the walked sequences, counted once per sequence.
     pub used_blocks: u64,
-    /// Distinct blocks of those sequences.
+    /// Distinct blocks of the walked sequences.
     pub distinct_blocks: u64,
 }
 

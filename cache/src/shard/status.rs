@@ -12,27 +12,27 @@ use crate::policy::{Explanation, PolicyStats};
 pub struct BlockStatus {
     /// The block.
     pub key: BlockKey,
-    /// Its parent, if that is present and linked.
+    /// The block's parent, if that is present and linked.
     pub parent: Option<BlockKey>,
     /// The arena that holds it.
     pub arena: ArenaId,
-    /// Number of blocks before it in its chain, as reported by its writer.
+    /// Number of blocks before this one in its chain, as reported by its writer.
     pub depth: u16,
-    /// Number of its children that are present.
+    /// Number of the block's children that are present.
     pub children: u32,
-    /// Number of open leases on it.
+    /// Number of open leases on the block.
     pub leases: u32,
     /// The block's pin.
     pub pin: Pin,
     /// Remaining TTL in milliseconds, `None` for no limit.
     pub ttl_ms: Option<u64>,
-    /// Bytes of its pages.
+    /// Bytes of the block's pages.
     pub bytes: u64,
-    /// Tokens it covers.
+    /// Tokens that the block covers.
     pub tokens: u32,
-    /// How it is stored.
+    /// The codec that the block is stored with.
     pub codec: Codec,
-    /// Whether it may be re-encoded in fewer bytes when space is short.
+    /// Whether the block may be re-encoded in fewer bytes when space is short.
     pub shrinks: bool,
     /// The policy's explanation of its rank.
     pub explanation: Explanation,

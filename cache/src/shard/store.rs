@@ -19,7 +19,7 @@ const REGION_VICTIMS_MAX: u32 = 256;
 /// Why a reservation gets no pages.
 pub(super) enum Denied {
     NotAdmitted,
-    /// Not yet: victims are being demoted.
+    /// No pages are free yet, because victims are still being demoted to a lower tier.
     Demoting,
     Refused(PutRefusal),
 }

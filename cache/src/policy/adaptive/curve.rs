@@ -34,7 +34,7 @@ const UNSEEN: f32 = 0.02;
 /// sessions of agents for too long.
 const PRIOR_USES: f32 = 0.015;
 
-/// See [`PRIOR_USES`].
+/// Requests that are added to a block's age when [`PRIOR_USES`] is divided by it.
 const PRIOR_REQUESTS: f32 = 64.0;
 
 /// The bin of an age in requests.
@@ -69,9 +69,9 @@ impl Observations {
 /// Summary statistics of one class.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClassSummary {
-    /// Uses of its blocks, with older ones decayed.
+    /// Uses of the class's blocks, with older ones decayed.
     pub(super) uses: f32,
-    /// Blocks and ghosts in it as of the last rebuild, estimated from a sample.
+    /// Blocks and ghosts in the class as of the last rebuild, estimated from a sample.
     pub(super) alive: f32,
     /// Expected uses per block and request, right after a use.
     pub(super) index: f32,

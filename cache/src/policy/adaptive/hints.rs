@@ -19,7 +19,7 @@ pub(super) const AHEAD_MS_MAX: u64 = 600_000;
 /// A hint expires after it is due, by its lead time divided by this, plus [`GRACE_MS`].
 const GRACE_PART: u64 = 4;
 
-/// See [`GRACE_PART`].
+/// The fixed part of the time for which an overdue hint stays valid; see [`GRACE_PART`].
 const GRACE_MS: u64 = 1_000;
 
 /// Assumed probability that a hinted use happens.
@@ -112,7 +112,7 @@ impl Hints {
 mod tests {
     use super::*;
 
-    /// Hints after a thousand requests, ten milliseconds apart, and the time then.
+    /// Returns a hint table that has seen a thousand requests, ten milliseconds apart, and the time of the last.
     fn after_requests() -> (Hints, Now) {
         let mut hints = Hints::default();
         (0..=1_000).for_each(|request| hints.begin(Now(request * 10)));

@@ -7,7 +7,7 @@
 /// The number of eviction candidates that the pool keeps.
 const POOL: usize = 16;
 
-/// Victims that may follow a draw without a new one: the number of blocks in a run besides its last.
+/// Most victims that may be taken from the pool without drawing a new sample: the number of blocks in a run besides its last.
 const SKIPPED_DRAWS_MAX: u32 = 15;
 
 /// Mask of the pool position, which is packed into the low bits of a rank.
@@ -22,7 +22,7 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// Whether it is evicted before `other`: lower score first, then greater depth.
+    /// Whether this candidate is evicted before `other`: lower score first, then greater depth.
     pub(super) fn evicts_before(&self, other: &Self) -> bool {
         self.rank() < other.rank()
     }

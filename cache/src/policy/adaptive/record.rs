@@ -19,7 +19,7 @@ const TURNS: usize = 4;
 /// The sentinel for a block that is in no list of leaves.
 pub(super) const NOWHERE: u32 = u32::MAX;
 
-/// In the queue of standalone blocks.
+/// The sentinel position of a block that is in the LRU queue of standalone blocks.
 pub(super) const QUEUED: u32 = NOWHERE - 1;
 
 /// The class of all standalone blocks. No chain uses this number, which would mean a childless root stored in the second turn.
@@ -31,7 +31,7 @@ pub(super) const SPREAD: u32 = 0;
 /// A block's usage history, which is kept after eviction. Eight bytes, since there are millions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct History {
-    /// Number of the request that used it last.
+    /// Number of the request that last used the block.
     pub(super) used: u32,
     /// `depth 16 │ hits 5 │ children 2 │ turn 3 │ state 6`; the state is that of a [`Record`], and 0 elsewhere.
     bits: u32,
@@ -84,32 +84,32 @@ impl History {
         }
     }
 
-    /// Blocks before it, up to 65 535.
+    /// Number of blocks before this one in its chain, up to 65 535.
     pub(super) const fn depth(self) -> u16 {
         (self.bits >> DEPTH_SHIFT) as u16
     }
 
-    /// Requests that used it after it was stored, up to 31.
+    /// Number of requests that used the block after it was stored, up to 31.
     pub(super) const fn hits(self) -> u32 {
         self.bits >> HITS_SHIFT & HITS_MAX
     }
 
-    /// Children it ever had, up to 2.
+    /// Number of children that the block ever had, up to 2.
     pub(super) const fn children(self) -> u32 {
         self.bits >> CHILDREN_SHIFT & 3
     }
 
-    /// The conversation turn that stored it, from 1 to 7.
+    /// The conversation turn that stored the block, from 1 to 7.
     pub(super) const fn turn(self) -> u32 {
         self.bits >> TURN_SHIFT & TURN_MAX
     }
 
-    /// Whether its chain lies on several shards.
+    /// Whether the block's chain lies on several shards.
     pub(super) const fn is_spread(self) -> bool {
         self.turn() == SPREAD
     }
 
-    /// Whether nothing is known of a chain around it: it has depth 0 and never had a child.
+    /// Whether the block belongs to no known chain: it has depth 0 and never had a child.
     pub(super) const fn is_standalone(self) -> bool {
         self.depth() == 0 && self.children() == 0
     }
@@ -265,7 +265,7 @@ impl Record {
         self.history.bits = self.history.bits & !state | if on { state } else { 0 };
     }
 
-    /// Which list of leaves it belongs to, if to any.
+    /// Returns the block's list of evictable leaves: 0 for normal blocks, 1 for soft-pinned ones, `None` if it is not evictable.
     #[inline]
     pub(super) const fn list(&self) -> Option<usize> {
         match self.history.bits & (PRESENT | LEAF | SUSPENDED | LAST) {

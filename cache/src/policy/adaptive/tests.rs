@@ -19,7 +19,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Standalone blocks that are all alike, after requests ten milliseconds apart.
+    /// Creates a policy with `blocks` equivalent standalone blocks, after requests ten milliseconds apart.
     fn new(blocks: u8) -> Self {
         Self::at_depth(blocks, 0)
     }

@@ -6,7 +6,7 @@ use super::super::*;
 use super::entries::{EntryStep, entry_steps};
 use super::{ARENAS, KEYS};
 
-/// Events in small numbers; [`super::Player`] turns them into keys, tickets and ids.
+/// One step of a random test: a shard event with small numbers, which [`super::Player`] turns into keys, tickets and ids.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Match {
