@@ -177,7 +177,7 @@ impl<C: Clone> Consensus<C> {
         self.applied
     }
 
-    /// Whether it detected a safety violation: a committed entry overwritten, or two leaders in one term.
+    /// Whether this member detected a safety violation: a committed entry overwritten, or two leaders in one term.
     #[must_use]
     pub const fn is_contradicted(&self) -> bool {
         self.safety_violated

@@ -31,7 +31,7 @@ pub enum Outcome {
     Done,
     /// A compare-and-set found an unexpected value, and changed nothing.
     Conflict,
-    /// It certainly did not happen and never will.
+    /// The operation certainly did not take effect, and never will.
     Refused,
     /// The outcome is unknown: the operation may take effect at any later time, or never.
     Unknown,

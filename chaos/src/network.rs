@@ -94,7 +94,7 @@ pub struct NetworkCounts {
 struct InFlight<M> {
     to: NodeIndex,
     from: Option<NodeIndex>,
-    /// The incarnation of the receiver that it was sent to.
+    /// The receiver's incarnation when the message was sent.
     incarnation: u64,
     sent: u64,
     message: M,

@@ -73,9 +73,9 @@ pub struct Report {
     pub steps: u64,
     /// The number of client calls.
     pub calls: usize,
-    /// Whether it ended early, because of a combination of faults for which there is no guarantee.
+    /// Whether the run ended early: after a combination of faults for which there is no guarantee, or as `is_undecided` describes.
     pub is_excused: bool,
-    /// Whether it ended early, because too many calls overlapped for the history to be checked.
+    /// Whether the run ended early because too many calls overlapped for the history to be checked.
     pub is_undecided: bool,
     /// The faults and events that the run exercised.
     pub coverage: Coverage,
@@ -90,7 +90,7 @@ pub struct Violation {
     pub slot: Option<u16>,
     /// Whether it is a liveness violation: nothing forbidden happened, but something that was due did not.
     pub is_missing: bool,
-    /// When, in simulated microseconds.
+    /// When the violation occurred, in simulated microseconds.
     pub at_us: u64,
     /// A description of the violation.
     pub what: String,

@@ -104,7 +104,7 @@ struct Batch {
     calls: usize,
     /// Seeds that ended early: a second fault came before the first was repaired.
     excused: u64,
-    /// The seeds among those whose history was too complex to check.
+    /// Seeds that ended early because their history was too complex to check; they are counted in `excused` too.
     undecided: u64,
     fault_kinds: usize,
     coverage: Coverage,

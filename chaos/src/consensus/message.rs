@@ -78,11 +78,11 @@ impl Membership {
 /// A member's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Follows, and never votes.
+    /// A member that replicates the leader's log, and never votes.
     Learner,
-    /// Follows, and votes.
+    /// A member that replicates the leader's log, and votes.
     Follower,
-    /// Requests votes.
+    /// A member that requests votes to become the leader.
     Candidate,
     /// The leader of its term, though a newer leader may have been elected since.
     Leader,
@@ -177,9 +177,9 @@ pub enum ConsensusMsg<C> {
 pub struct VoteRequest {
     /// The candidate's term.
     pub term: u64,
-    /// The index of its last log entry.
+    /// The index of the candidate's last log entry.
     pub last_index: u64,
-    /// The term of that entry.
+    /// The term of the candidate's last log entry.
     pub last_term: u64,
 }
 
@@ -190,9 +190,9 @@ pub struct Append<C> {
     pub term: u64,
     /// The index of the entry before those sent.
     pub prev_index: u64,
-    /// The term of that entry.
+    /// The term of the entry at `prev_index`.
     pub prev_term: u64,
-    /// The entries after it.
+    /// The log entries that follow `prev_index`.
     pub entries: Vec<Entry<C>>,
     /// The leader's commit index.
     pub commit: u64,

@@ -31,11 +31,11 @@ const CHANGES_SHOWN_MAX: usize = 20;
 pub struct CalmReport {
     /// The number of nodes.
     pub nodes: usize,
-    /// How long it was watched.
+    /// How long the cluster was watched, in seconds.
     pub seconds: u64,
-    /// Processes that did nothing but spin.
+    /// The number of busy-looping processes that saturated the CPUs.
     pub spinners: usize,
-    /// How much of the machine's time was idle meanwhile.
+    /// The share of the machine's CPU time that was idle during the test.
     pub idle_percent: u64,
     /// The number of polls of the cluster.
     pub looks: u64,

@@ -14,7 +14,7 @@ use super::shell::run;
 const SOURCE: &str = "ukv-disk-";
 /// The name of the file that fills the disk.
 const BALLAST: &str = "ballast";
-/// The ballast is written in such pieces, then byte by byte.
+/// Size of the writes that fill the disk. The remainder is written byte by byte.
 const PIECE_BYTES: usize = 64 * 1024;
 
 /// A mounted small disk; unmounted when dropped.

@@ -25,9 +25,9 @@ const RATE_BURST_BYTES: u32 = 128 * 1024;
 pub enum Shape {
     /// A partition between two sides. Hosts on neither side can reach all others.
     Split {
-        /// One side.
+        /// The hosts on one side of the partition.
         left: Vec<usize>,
-        /// The other.
+        /// The hosts on the other side of the partition.
         right: Vec<usize>,
     },
     /// What `from` sends never reaches `to`; the other way is open.
@@ -39,11 +39,11 @@ pub enum Shape {
     },
     /// A partition between two sides, with one host that can communicate with both.
     Bridge {
-        /// One side.
+        /// The hosts on one side of the partition.
         left: Vec<usize>,
         /// The host that reaches both sides.
         middle: usize,
-        /// The other side.
+        /// The hosts on the other side of the partition.
         right: Vec<usize>,
     },
     /// Some packets between any two hosts are lost.
@@ -53,7 +53,7 @@ pub enum Shape {
     },
     /// Every host sends at most so fast; excess waits, then is dropped.
     Rate {
-        /// Kibibits a second.
+        /// The rate limit, in kibibits per second.
         kibit: u32,
     },
     /// Every host's outgoing packets are delayed, reordered, duplicated, corrupted or lost. Not every kernel supports this: see
@@ -75,7 +75,7 @@ impl Shape {
 /// The kernel's counters for an active fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Evidence {
-    /// Packets that were dropped; for a rate those that had to wait, and for netem all that passed through it.
+    /// Packets that the fault affected: those dropped, those delayed by a rate limit, or all that passed through netem.
     pub packets: u64,
 }
 

@@ -35,11 +35,11 @@ pub struct Phase {
     pub requests: usize,
     /// Requests that failed.
     pub failed: usize,
-    /// The median of their latencies, in microseconds.
+    /// The median request latency, in microseconds.
     pub p50_us: u64,
-    /// The 99th percentile.
+    /// The 99th percentile of the request latency, in microseconds.
     pub p99_us: u64,
-    /// The maximum.
+    /// The highest request latency, in microseconds.
     pub max_us: u64,
     /// The share of time that the whole machine was idle.
     pub idle_percent: u64,
@@ -66,7 +66,7 @@ pub struct GrowReport {
     pub during: Phase,
     /// The part of `during` in which the new process started, on the same cores as all others.
     pub starting: Phase,
-    /// The rest of `during`.
+    /// The part of `during` after the new process had started, in which slots moved.
     pub moving: Phase,
     /// The phase after the slots had settled.
     pub after: Phase,

@@ -52,7 +52,7 @@ pub struct Row {
     pub what: String,
     /// The observed response.
     pub told: String,
-    /// Whether it was rejected with the expected reason, and the cluster is unharmed.
+    /// Whether the attempt was rejected with the expected reason, and the cluster is unharmed.
     pub ok: bool,
 }
 
@@ -171,13 +171,13 @@ fn resident(cluster: &TestCluster) -> Result<Vec<u64>> {
 
 /// Folders of certificates for the rejection cases.
 struct Impostors {
-    /// Issued by a different CA with the same cluster name.
+    /// A folder with a certificate that a different CA issued for the same cluster name.
     untrusted: PathBuf,
-    /// Issued for another cluster.
+    /// A folder with a certificate for another cluster.
     other: PathBuf,
-    /// Issued by the cluster's own CA, but expired.
+    /// A folder with an expired certificate from the cluster's own CA.
     expired: PathBuf,
-    /// One node's certificate with another's key.
+    /// A folder with one node's certificate and another's key.
     mixed: PathBuf,
     /// A client certificate from the cluster's own CA.
     client: PathBuf,

@@ -295,7 +295,8 @@ impl TargetedFault {
         })
     }
 
-    /// A member that cannot write its log must exit: otherwise it would appear to be serving.
+    /// Fills the victim's disk, checks that the node exits, and restarts it. A member that cannot write its log must exit: otherwise it
+    /// would appear to be serving.
     fn fill_disk(&self, testbed: &mut Testbed, observer: &mut dyn FaultObserver) -> Result<String> {
         observer.begin();
         let ballast = testbed.disk(self.victim)?.fill()?;

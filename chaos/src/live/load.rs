@@ -33,7 +33,7 @@ pub trait Traffic: Sync {
 pub struct HttpTraffic {
     /// The HTTP client.
     pub door: HttpClient,
-    /// Separates this run's names and contents from every other's.
+    /// The run's seed, which makes its names and contents differ from every other run's.
     pub seed: u64,
 }
 
@@ -160,7 +160,7 @@ pub struct Load {
     pub operations: u32,
     /// Entries that all clients contend for.
     pub keys: u32,
-    /// The number of the first of them.
+    /// The number of the first key that the clients contend for.
     pub first_key: u32,
     /// Blocks that each client writes and reads.
     pub blocks: u32,

@@ -234,7 +234,7 @@ impl Drop for Network {
     }
 }
 
-/// A 10.x.y.0/24 that no route of this machine knows.
+/// Finds a subnet 10.x.y.0/24 that no route of this machine covers.
 fn free_subnet(pid: u32, run_number: u32) -> Result<Ipv4Addr> {
     for attempt in 0..SUBNET_TRIES_MAX {
         let mixed = pid
@@ -255,7 +255,7 @@ fn free_subnet(pid: u32, run_number: u32) -> Result<Ipv4Addr> {
     bail!("no free subnet in 10.64.0.0 to 10.191.255.0 after {SUBNET_TRIES_MAX} tries");
 }
 
-/// Ends what still runs in a namespace of ours and removes it.
+/// Kills the processes in one of the test's network namespaces, and removes it.
 fn remove(namespace: &str) {
     let inside = run("ip", &["netns", "pids", namespace]).unwrap_or_default();
     for pid in inside.lines().filter_map(|line| line.trim().parse().ok()) {

@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(10);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 /// Scheduling delays below this are not recorded.
 const LATE_US_MIN: Us = 1_000;
-/// Clients' numbers in histories begin here, away from the load's.
+/// The first client id that probes use in histories, above those of the load's clients.
 const FIRST_CLIENT: u32 = 1_000;
 
 /// Microseconds since a run began.
@@ -96,15 +96,15 @@ pub enum ProbeRequest {
 /// One probe request and its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProbeSample {
-    /// The index of the node that it was sent to.
+    /// The index of the node that the request was sent to.
     pub door: usize,
     /// The request.
     pub wish: ProbeRequest,
-    /// When it was sent.
+    /// When the request was sent.
     pub began: Us,
-    /// When it completed or was abandoned.
+    /// When the request completed or was abandoned.
     pub ended: Us,
-    /// Whether it succeeded.
+    /// Whether the request succeeded.
     pub fulfilled: bool,
 }
 
@@ -120,7 +120,7 @@ pub struct Probe<'run> {
     pub door: usize,
     /// The client for the node.
     pub traffic: &'run dyn Traffic,
-    /// Entries, each written and read by a client of its own.
+    /// The keys of the entries to probe. Each is written and read by a client of its own.
     pub keys: Vec<u32>,
     /// The blocks that every node's probe reads in rotation.
     pub blocks: &'run [String],

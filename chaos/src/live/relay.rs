@@ -51,11 +51,11 @@ pub struct Counts {
     pub passed: u64,
     /// The count of delayed packets.
     pub delayed: u64,
-    /// Sent after one that arrived later.
+    /// The count of packets that were forwarded after one that arrived later.
     pub reordered: u64,
-    /// Sent twice.
+    /// The count of packets that were forwarded twice.
     pub duplicated: u64,
-    /// Sent with a flipped bit.
+    /// The count of packets that were forwarded with a flipped bit.
     pub corrupted: u64,
     /// Dropped on purpose.
     pub lost: u64,

@@ -20,15 +20,15 @@ pub struct Round {
     pub blow: String,
     /// The targeted node.
     pub victim: String,
-    /// How long it lasted.
+    /// How long the fault lasted.
     pub held_ms: u64,
-    /// The evidence that it took effect.
+    /// The evidence that the fault took effect.
     pub evidence: String,
     /// The outage of entries at the unaffected nodes while the fault lasted.
     pub entries: Outage,
-    /// The longest wait for a block at such a node; `None` if a block was never read.
+    /// The longest wait for a block at an unaffected node; `None` if a block was never read.
     pub blocks_ms: Option<u64>,
-    /// The longest scheduling delay of this program's threads meanwhile, which the two values above include.
+    /// The longest scheduling delay of this program's threads during the fault. `entries` and `blocks_ms` include it.
     pub late_ms: u64,
     /// The outage of entries at all nodes after the fault ended.
     pub after: Outage,

@@ -28,7 +28,7 @@ const REFUSALS: [&str; 2] = ["entry_unavailable:", "busy:"];
 /// The Redis clients of one round.
 pub(super) struct RespLoad {
     load: Load,
-    /// Incremented by `INCR`.
+    /// A counter of one key, incremented by `INCR`.
     single: Counter,
     /// Two keys of one slot, incremented together by `MULTI` and `EXEC`.
     pair: Counter,
@@ -175,7 +175,7 @@ fn window(
     succeeded == ops.len()
 }
 
-/// Keys that are only ever incremented, all at once.
+/// A Redis counter under test: keys that are only ever incremented, all at once.
 struct Counter {
     keys: Vec<String>,
     tally: Mutex<Tally>,

@@ -21,7 +21,7 @@ use super::testbed::Testbed;
 use crate::history::{Op, Outcome};
 use crate::rng::Rng;
 
-/// Keys of one round are numbered from its number times this.
+/// Size of each round's range of key numbers, which starts at the round's number times this.
 const KEYS_PER_ROUND: u32 = 10_000;
 /// Entries that the load contends for in one round.
 const LOAD_KEYS: u32 = 24;
@@ -44,7 +44,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The maximum attempts of a read at the end of a round, and the delay between them: half a minute in all, for a busy machine.
 const REREADS_MAX: u32 = 600;
 const REREAD_AFTER: Duration = Duration::from_millis(50);
-/// The client of those reads.
+/// The client id, in the history, of the reads at the end of a round.
 const REREADER: u32 = 900;
 
 /// The parameters of a scenario run.

@@ -32,7 +32,7 @@ pub enum Cut {
 /// A kind of fault, with its parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultKind {
-    /// SIGKILL; started again on the same data.
+    /// The node is killed with SIGKILL, and restarted on the same data.
     Kill(FaultTarget),
     /// SIGSTOP, and SIGCONT at the end.
     Pause(FaultTarget),
@@ -48,7 +48,7 @@ pub enum FaultKind {
     Netem(Disorder),
     /// The node's disk is full.
     FillDisk(FaultTarget),
-    /// SIGKILL, and the disk is lost: it comes back as another node.
+    /// The node is killed with SIGKILL and loses its disk, so it comes back as a new node.
     Wipe(FaultTarget),
     /// A node joins, gets its slots, gives them back and leaves.
     Churn,
@@ -85,7 +85,7 @@ impl FaultKind {
 pub struct LatencyTargets {
     /// The median over the rounds of the longest entry outage at the unaffected nodes.
     pub entries_median_ms: Option<u64>,
-    /// The maximum of that outage over the rounds.
+    /// The maximum over the rounds of the longest entry outage at the unaffected nodes.
     pub entries_worst_ms: Option<u64>,
     /// The longest wait for a block at an unaffected node.
     pub blocks_worst_ms: Option<u64>,
@@ -98,7 +98,7 @@ pub struct Scenario {
     pub name: &'static str,
     /// A one-sentence description.
     pub shows: &'static str,
-    /// The environment that it needs.
+    /// The test environment that the scenario needs.
     pub ground: EnvironmentSpec,
     /// The faults; each round uses one, chosen at random or in rotation.
     pub blows: &'static [FaultKind],
@@ -172,7 +172,7 @@ const CUT_OFF: LatencyTargets = LatencyTargets {
     entries_median_ms: None,
     ..PAUSED
 };
-/// Only safety.
+/// No latency targets, for scenarios that check only correctness.
 const SAFETY: LatencyTargets = LatencyTargets {
     entries_median_ms: None,
     entries_worst_ms: None,

@@ -35,7 +35,7 @@ const DISK_BYTES: u64 = 1 << 20;
 pub struct Tool {
     /// The tool's name.
     pub name: &'static str,
-    /// Whether it needs root and the system's tools.
+    /// Whether the self-test needs root and the system's tools.
     pub privileged: bool,
     /// Returns why this kernel lacks the tool, if another tool covers its faults; the test is then reported as skipped.
     pub lacks: fn() -> Option<String>,

@@ -94,7 +94,7 @@ pub(super) fn replica(shard: Incarnation, bug: Option<Bug>) -> Replica {
     Replica::sabotaged(shard, Timing::default(), planted)
 }
 
-/// A replica; this build has no bugs for it.
+/// Creates a replica and ignores the planted bug, because replica bugs need the `sabotage` feature.
 #[cfg(not(any(test, feature = "sabotage")))]
 pub(super) fn replica(shard: Incarnation, _: Option<Bug>) -> Replica {
     Replica::new(shard, Timing::default())

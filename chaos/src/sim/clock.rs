@@ -7,7 +7,7 @@ use ultrakv_cache::Now;
 use crate::network::Us;
 use crate::rng::Rng;
 
-/// Rates, in millionths of true time: the slowest is nine tenths of the fastest or more.
+/// The lowest rate of a simulated clock, in millionths of true time. It is at least nine tenths of the highest.
 const RATE_PPM_MIN: u64 = 950_000;
 const RATE_PPM_MAX: u64 = 1_050_000;
 const PPM: u128 = 1_000_000;

@@ -13,13 +13,13 @@ use crate::network::NodeIndex;
 pub(super) enum Msg {
     /// A node's timer.
     Tick,
-    /// Between members of the consensus.
+    /// A message between Raft members.
     Raft(ConsensusMsg<Shared>),
     /// Asks the leader to propose a command.
     Command(Shared),
     TenureRequest(TenureRequest),
     Grant(TenureGrant),
-    /// Between replicas of a slot.
+    /// A replication message between replicas of a slot.
     Entry {
         slot: u16,
         from: Incarnation,
@@ -40,7 +40,7 @@ pub(super) enum Msg {
     FindOwner {
         slot: u16,
     },
-    /// The response: the slot's record, as that node knows it.
+    /// The response to `FindOwner`: the slot's ownership, as the responding node knows it.
     Owner {
         slot: u16,
         record: Ownership,

@@ -21,7 +21,7 @@ pub(super) struct InvariantFailure {
     pub(super) what: String,
     /// Whether it is a liveness violation: nothing forbidden happened, but something that was due did not.
     pub(super) is_missing: bool,
-    /// When it occurred, if that differs from when it was detected.
+    /// When the violation occurred, if that differs from when it was detected.
     pub(super) at: Option<Us>,
 }
 

@@ -15,7 +15,7 @@ use crate::history::{Op, Outcome};
 use crate::linear;
 use crate::network::Us;
 
-/// How long faults last.
+/// The shortest duration of a period of faults.
 const FAULTS_US_MIN: u64 = 4_000_000;
 const FAULTS_US_MAX: u64 = 10_000_000;
 /// The deadline after the last fault for all slots to match the plan and be served.

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use ultrakv_cluster::entry::{Change, Key, OnlyIf, Op, Request, Step, Stored, Version};
 
-/// The domain of the keys that have twins.
+/// The domain of the keys that are written in one commit with a second key, their twin, to check atomicity.
 const PAIRED: [u8; 32] = [8; 32];
-/// The domain of their twins, which have the same names.
+/// The domain of the twin keys. Each has the name of the key in `PAIRED` with which it is written in one commit.
 pub(super) const TWINS: [u8; 32] = [9; 32];
 
-/// Moves a request to a key that has a twin, and makes a write a commit of both.
+/// Moves a request to the `PAIRED` domain, and turns a put or delete into a commit that also changes the key's twin in `TWINS`.
 pub(super) fn pair(request: &mut Request) {
     request.key.domain = PAIRED;
     let (change, only_if) = match request.op.clone() {

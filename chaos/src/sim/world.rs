@@ -23,9 +23,9 @@ use crate::history::History;
 use crate::network::{Arrival, Network, NodeIndex, Us};
 use crate::rng::Rng;
 
-/// Between two ticks of a node.
+/// The interval between two ticks of a node.
 const TICK_US: u64 = 10_000;
-/// How long a node is suspended in the middle of a request.
+/// The shortest time for which a node is suspended in the middle of a request.
 const SLEEP_US_MIN: u64 = 50_000;
 const SLEEP_US_MAX: u64 = 2_500_000;
 
@@ -40,14 +40,14 @@ pub(super) struct Host {
     pub(super) is_retired: bool,
     pub(super) was_started: bool,
     pub(super) is_stopped: bool,
-    /// The number of its current suspension.
+    /// The id of the host's current suspension, if it is suspended in the middle of a request.
     asleep: Option<u64>,
     held: Vec<(NodeIndex, Msg)>,
     boots: Option<(BootId, BootId)>,
 }
 
 impl Host {
-    /// Whether its process is paused or suspended.
+    /// Whether the host's process is paused or suspended.
     pub(super) const fn is_suspended(&self) -> bool {
         self.is_stopped || self.asleep.is_some()
     }
