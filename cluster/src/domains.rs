@@ -134,7 +134,7 @@ impl Domains {
         Some((held.arena, held.tag))
     }
 
-    /// The sharing of a service and its generation.
+    /// Returns a service's sharing scope (itself or its share group), and that domain's purge generation.
     pub(crate) fn find(&self, service: &str) -> Result<(&Sharing, u64), UnknownService> {
         let found = self.services.find(service);
         let found = found.map(|(sharing, keyring)| (sharing, keyring.generation));
@@ -176,7 +176,7 @@ impl Domains {
         retired
     }
 
-    /// Every service with its sharing and generation, by name.
+    /// Iterates over the services by name, each with its sharing scope and purge generation.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &Sharing, u64)> {
         self.services
             .iter()

@@ -122,7 +122,7 @@ impl Sampler<'_> {
         Self { path, ..self }
     }
 
-    /// Seven bits, which MessagePack writes as one byte.
+    /// Derives a 7-bit sample value from the path, which MessagePack writes as one byte.
     fn byte(self) -> u8 {
         u8::try_from(self.path % 127).unwrap()
     }
@@ -132,7 +132,7 @@ impl Sampler<'_> {
     }
 }
 
-/// Numbers need the full width of their type, so that a narrower type is noticed.
+/// Defines the deserializer's integer methods. Samples need the full width of their type, so that a narrower type is noticed.
 macro_rules! numbers {
     ($($method:ident $visit:ident $type:ty),*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -170,7 +170,7 @@ impl<'de> Deserializer<'de> for Sampler<'_> {
         visitor.visit_f64(f64::from(self.byte()) / 3.0)
     }
 
-    /// An id takes 16 bytes. Digests and packed lists take 32.
+    /// Produces a sample byte string: 16 bytes for an id, and 32 for digests and packed lists.
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let expected: &dyn Expected = &visitor;
         let is_id = expected.to_string().contains("16 bytes");

@@ -95,7 +95,7 @@ pub(crate) struct ReconcilerShared {
     pub(crate) leftovers: Mutex<Leftovers>,
     /// What the last run saved in the disk tier.
     pub(crate) disk: FoundDisk,
-    /// Held while that state is saved again.
+    /// Held while the disk tier's state file is saved, so that saves stay in order.
     pub(crate) saving: tokio::sync::Mutex<()>,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,

@@ -81,7 +81,7 @@ pub enum ClusterStartError {
     /// The threads of consensus did not start.
     #[error("the consensus threads could not be started")]
     Threads(#[source] std::io::Error),
-    /// A part panicked while it started.
+    /// A cluster component panicked during startup.
     #[error("a cluster component panicked during startup")]
     Panicked,
     /// The data folder cannot be written, or another node uses it.

@@ -58,7 +58,7 @@ impl Marker {
         (text == Self::text(id)).then_some(id)
     }
 
-    /// The format's version, and the id twice.
+    /// Returns the marker file's contents: the format's version, and the entry log's id twice.
     fn text(id: BootId) -> String {
         format!("1 {id} {id}\n")
     }

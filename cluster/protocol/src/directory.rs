@@ -84,7 +84,7 @@ pub struct DirectoryStats {
     pub lives: u64,
     /// Bytes charged against the limit.
     pub charged_bytes: u64,
-    /// The limit.
+    /// The directory's memory limit.
     pub bytes_max: u64,
     /// Additions refused for lack of memory since this process started.
     pub refused: u64,

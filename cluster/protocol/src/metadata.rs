@@ -45,7 +45,7 @@ pub use state::{State, View};
 /// [`crate::replica::GUARDS_SINCE`].
 pub const COMMANDS_VERSION: u16 = 5;
 
-/// Bytes of a name, an address or a zone.
+/// Maximum length of a name, an address or a zone, in bytes.
 pub const TEXT_BYTES_MAX: usize = 255;
 
 /// The id of a cluster, generated randomly at its founding.

@@ -45,11 +45,11 @@ pub const COPIES_DEFAULT: usize = 3;
 /// How many slots a node may be assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Share {
-    /// A share in proportion to its capacity.
+    /// The node gets slots in proportion to its capacity.
     Full,
-    /// No new slots, because it is down or not ready. It keeps its current slots, up to its share.
+    /// The node gets no new slots, because it is down or not ready. It keeps its current slots, up to its share.
     Present,
-    /// No slots, because it is being drained.
+    /// The node gets no slots, because it is being drained.
     Nothing,
 }
 
@@ -58,11 +58,11 @@ pub enum Share {
 pub struct PlanNode {
     /// The node.
     pub node: NodeId,
-    /// Its capacity in bytes. Only the ratio to other nodes matters.
+    /// The node's capacity in bytes. Only the ratio to other nodes matters.
     pub capacity_bytes: u64,
-    /// Its failure zone. Empty if it has no label, which counts as a zone of its own.
+    /// The node's failure zone. Empty if it has no label, which counts as a zone of its own.
     pub zone: String,
-    /// How many slots it may be assigned.
+    /// How many slots the node may be assigned.
     pub share: Share,
 }
 

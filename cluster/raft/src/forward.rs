@@ -42,7 +42,7 @@ enum ForwardRequest {
         /// The cluster that the node's store belongs to, unless the store is new.
         #[serde(default)]
         known: Option<ClusterId>,
-        /// Whether a member has already forwarded it; it is not forwarded again.
+        /// Whether a member has already forwarded the join request; it is not forwarded again.
         is_passed_on: bool,
     },
     /// Return whether the receiver is in a cluster. Any node may receive this.
@@ -88,7 +88,7 @@ pub enum JoinStatus {
     InOne,
     /// The node's Raft store is new.
     InNone,
-    /// Its store is new, and it is configured to create a cluster.
+    /// The node's Raft store is new, and the node is configured to create a cluster.
     Founds,
 }
 

@@ -41,7 +41,7 @@ pub enum Storage {
     Memory,
     /// In this node's own folder, under `log` and `snapshots`.
     Folder(PathBuf),
-    /// Logs on any disk, snapshots in a folder.
+    /// The log on the given [`Disk`], and snapshots in the given folder.
     Parts(Arc<dyn Disk>, PathBuf),
 }
 
@@ -69,10 +69,10 @@ pub struct ConsensusPlan {
 /// Why consensus could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum ConsensusError {
-    /// The store of logs and votes.
+    /// The store of the log and votes failed.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// The snapshot, or the folder of snapshots.
+    /// The snapshot or its folder cannot be used.
     #[error("the metadata snapshot cannot be used")]
     Snapshot(#[source] io::Error),
     /// The timing settings cannot elect a leader.
@@ -142,7 +142,7 @@ pub(super) struct Inner {
     is_pristine: bool,
     /// Whether this node is configured to create a cluster.
     is_founder: AtomicBool,
-    /// Whether it was shut down on purpose.
+    /// Whether Raft was shut down on purpose.
     is_shut_down: AtomicBool,
 }
 

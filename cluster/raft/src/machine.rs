@@ -69,7 +69,7 @@ pub struct MachineAdapter<M> {
 
 /// Writes a frozen state to a file.
 pub struct SnapshotWriter {
-    /// Behind a lock only because openraft shares builders between threads.
+    /// The frozen state to write. It is behind a lock only because openraft shares snapshot builders between threads.
     frozen: Mutex<Option<io::Result<Frozen>>>,
     meta: SnapshotMeta,
     temp_path: PathBuf,

@@ -21,7 +21,7 @@ use super::log::LogStore;
 use super::machine::{Frozen, Machine, MachineAdapter};
 use super::types::{RaftTypes, StorageError};
 
-/// Remembers every batch it was given.
+/// A test state machine that records every batch applied to it.
 #[derive(Default)]
 pub(super) struct ToyMachine {
     batches: Vec<Bytes>,

@@ -48,7 +48,7 @@ impl Default for SnapshotRules {
 }
 
 impl SnapshotRules {
-    /// For a log in memory that no other node ever reads.
+    /// Returns the compaction settings for an in-memory log that no other node ever reads.
     #[must_use]
     pub const fn in_memory() -> Self {
         Self {

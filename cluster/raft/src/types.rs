@@ -57,7 +57,7 @@ pub struct Addresses {
     pub lanes: Vec<SocketAddr>,
 }
 
-/// Opaque bytes that are written as bytes, not as a list of numbers.
+/// Deserializes `Bytes` from a byte string, as opposed to a list of numbers.
 fn as_bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
     struct Raw;
     impl Visitor<'_> for Raw {
@@ -116,7 +116,7 @@ pub struct Batch {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a batch of {bytes} bytes exceeds the limit of {BATCH_BYTES_MAX} for one log entry")]
 pub struct BatchTooLarge {
-    /// How many bytes it has.
+    /// The batch's size in bytes.
     pub bytes: usize,
 }
 
@@ -135,7 +135,7 @@ impl BatchTooLarge {
 }
 
 impl Batch {
-    /// Takes the bytes of a batch.
+    /// Creates a batch from its encoded commands.
     ///
     /// # Errors
     /// When there are more than [`BATCH_BYTES_MAX`].
@@ -203,7 +203,7 @@ impl<'de> Deserialize<'de> for Outcome {
 }
 
 openraft::declare_raft_types!(
-    /// Everything that consensus is instantiated with.
+    /// The openraft type configuration.
     pub RaftTypes:
         D = Batch,
         R = Outcome,

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use super::types::RaftId;
 
-/// Voters at most.
+/// The maximum number of Raft voters.
 pub(super) const VOTERS_MAX: usize = 5;
 /// A dead voter is dropped without a replacement only when this many others remain.
 const VOTERS_KEPT: usize = 3;

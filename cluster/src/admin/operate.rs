@@ -41,19 +41,19 @@ pub struct NodeLayout {
     pub node_id: NodeId,
     /// The node's configured name.
     pub name: String,
-    /// Its failure zone; empty when it has no label.
+    /// The node's failure zone; empty if it has no label.
     pub zone: String,
     /// The node's membership state.
     pub state: MemberState,
-    /// Slots that its capacity entitles it to own.
+    /// Slots that the node's capacity entitles it to own.
     pub quota: u32,
-    /// Slots that it owns.
+    /// Slots that the node owns.
     pub owned: u32,
-    /// Slots for which it is an in-sync follower.
+    /// Slots for which the node is an in-sync follower.
     pub followers: u32,
-    /// Slots that the plan assigns to it as owner.
+    /// Slots that the plan assigns to the node as owner.
     pub target_owned: u32,
-    /// Its current or target slots that do not match the plan yet.
+    /// The node's current or target slots that do not match the plan yet.
     pub unsettled: u32,
 }
 

@@ -58,7 +58,7 @@ pub struct PinReport {
     pub key: String,
     /// The block's size in bytes.
     pub bytes: u64,
-    /// When it was pinned.
+    /// When the block was pinned.
     pub at_unix_ms: UnixMs,
 }
 

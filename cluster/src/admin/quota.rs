@@ -24,17 +24,17 @@ use crate::membership::ReconcilerShared;
 pub struct ServiceUse {
     /// The services that own these blocks and entries; several for a share group.
     pub services: Vec<String>,
-    /// Bytes that they may use in the whole cluster; none for no limit.
+    /// Bytes that the services may use in the whole cluster; `None` for no limit.
     pub bytes_max: Option<u64>,
-    /// Tokens of blocks that they may keep in the whole cluster; none for no limit.
+    /// Tokens of blocks that the services may keep in the whole cluster; `None` for no limit.
     pub tokens_max: Option<u64>,
-    /// Bytes of their blocks on this node.
+    /// Bytes of the services' blocks on this node.
     pub block_bytes: u64,
-    /// Bytes of their entries on this node.
+    /// Bytes of the services' entries on this node.
     pub entry_bytes: u64,
     /// Blocks on this node.
     pub blocks: u64,
-    /// Tokens in those blocks.
+    /// Tokens in the services' blocks on this node.
     pub tokens: u64,
 }
 

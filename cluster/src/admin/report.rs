@@ -24,23 +24,23 @@ pub struct NodeReport {
     pub node_id: NodeId,
     /// The node's current incarnation.
     pub boot_id: BootId,
-    /// The name it was configured with.
+    /// The node's configured name.
     pub name: String,
-    /// The version of its binary.
+    /// The version of the node's binary.
     pub version: String,
-    /// How long it has run, in milliseconds.
+    /// How long the node has run, in milliseconds.
     pub uptime_ms: u64,
-    /// Whether it may serve as owner at this moment.
+    /// Whether the node may serve as owner at this moment.
     pub tenure_held: bool,
-    /// The index of the last log entry that it applied.
+    /// The index of the last log entry that the node applied.
     pub applied_index: u64,
     /// An upper bound on the age of its metadata, in milliseconds; `None` if the metadata was never confirmed as current.
     pub metadata_age_ms: Option<u64>,
     /// The leader, according to this node.
     pub leader: Option<NodeId>,
-    /// Slots that it owns, according to its own metadata.
+    /// Slots that the node owns, according to its own metadata.
     pub slots_owned: u32,
-    /// Slots for which it is an in-sync follower.
+    /// Slots for which the node is an in-sync follower.
     pub slots_followed: u32,
     /// Its progress in moving blocks to their target nodes; `None` on a standalone node.
     pub moving: Option<Progress>,

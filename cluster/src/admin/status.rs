@@ -25,9 +25,9 @@ pub struct ClusterStatus {
     pub node_id: NodeId,
     /// This node's current incarnation.
     pub boot_id: BootId,
-    /// The name it was configured with.
+    /// This node's configured name.
     pub node_name: String,
-    /// The version of its binary.
+    /// The version of this node's binary.
     pub version: String,
     /// The cluster's name in its certificates; `None` on a node without certificates.
     pub cluster: Option<String>,
@@ -72,11 +72,11 @@ pub struct ClusterStatus {
 pub struct Member {
     /// The member's id.
     pub node_id: NodeId,
-    /// Its current incarnation, or its last one if it is down.
+    /// The member's current incarnation, or its last one if it is down.
     pub boot_id: BootId,
-    /// The name it was configured with.
+    /// The member's configured name.
     pub name: String,
-    /// The version of its binary.
+    /// The version of the member's binary.
     pub version: String,
     /// The member's Raft role.
     pub role: Role,
@@ -86,9 +86,9 @@ pub struct Member {
     pub capacity: MemberCapacity,
     /// Where other nodes reach it.
     pub addresses: Addresses,
-    /// Its failure zone; empty when it has no label.
+    /// The member's failure zone; empty if it has no label.
     pub zone: String,
-    /// When its current incarnation started.
+    /// When the member's current incarnation started.
     pub started_unix_ms: UnixMs,
 }
 
@@ -122,9 +122,9 @@ pub struct Quorum {
 pub struct ServiceStatus {
     /// The service's name.
     pub name: String,
-    /// Its domain: `service a`, or `share group g`.
+    /// The service's domain: `service a`, or `share group g`.
     pub shares: String,
-    /// How often its domain was purged.
+    /// How often the service's domain was purged.
     pub generation: u64,
 }
 

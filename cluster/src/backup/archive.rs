@@ -34,7 +34,7 @@ const CHECKSUM_BYTES: usize = 8;
 /// The size limit of a record's head. The manifest has the largest one.
 const HEAD_BYTES_MAX: u32 = 32 << 20;
 const HEAD_DEPTH_MAX: usize = 32;
-/// Smaller pieces are copied together, and larger ones are passed on as they are.
+/// Payloads up to this size are copied into the current chunk. A larger one becomes a chunk of its own, without a copy.
 const COPY_BYTES_MAX: usize = 64 << 10;
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
@@ -69,7 +69,7 @@ pub(super) struct ServiceRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EntryRecord {
     pub(super) domain: usize,
-    /// The part of its key that stands for the secret and the salt.
+    /// The part of the entry's key that is derived from the domain's secret and the client's salt.
     pub(super) namespace: [u8; 16],
     pub(super) name_bytes: usize,
     pub(super) is_kept: bool,

@@ -37,7 +37,7 @@ pub enum BackupError {
     /// A file or the object store failed.
     #[error("the backup storage failed: {0}")]
     Storage(String),
-    /// The node runs one operation at a time.
+    /// Another backup operation is running on this node, which runs one at a time.
     #[error("another backup operation is running on this node")]
     Running,
 }

@@ -84,7 +84,7 @@ impl ClusterHandle {
     /// As [`Self::export`], but reads guarded values through `guarded`, so that they are complete even if they change meanwhile.
     ///
     /// # Errors
-    /// The same.
+    /// As [`Self::export`].
     pub async fn export_with(
         &self,
         service: Option<&str>,

@@ -18,9 +18,9 @@ pub(super) struct Lineage<'a> {
     path: Vec<BlockAddress>,
     /// The last blocks of `path`, which are not stored yet.
     run: Vec<BlockPut>,
-    /// The writer of the block before `run`, unless the chain forks there.
+    /// The chain writer that stored the block before `run`; `None` if the chain forks there.
     writer: Option<ChainWriter>,
-    /// Blocks of one depth that are on no path, and are not stored yet.
+    /// Pending blocks of one depth that were not listed as part of a chain, and so are placed by their slots.
     single: Vec<BlockPut>,
     pub(super) stored: u64,
     pub(super) refused: u64,

@@ -31,11 +31,11 @@ struct Marker {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// The response's payload is a [`crate::entry::SlotPage`].
+    /// Reads entries of these slots. The response's payload is a [`crate::entry::SlotPage`].
     Entries(Vec<SlotCursor>),
-    /// A shard, or the disk after the last shard, and a position in it. The response's payload is a [`Listing`].
+    /// Lists the blocks of a shard (or the disk, after the last shard) from a position. The response's payload is a [`Listing`].
     List(usize, u32),
-    /// The key and run of each block. The response's header is a [`Found`], and its payload the blocks' bytes.
+    /// Reads blocks, each given by its key and run. The response's header is a [`Found`], and its payload the blocks' bytes.
     Read(DomainTag, Vec<([u8; 32], [u8; 32])>),
 }
 

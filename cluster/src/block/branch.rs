@@ -32,9 +32,9 @@ pub(crate) struct Branch {
     domain: Domain,
     /// The first block.
     first: Option<BlockAddress>,
-    /// Where the blocks go. A node that fails to take one is dropped, since later ones would be of no use there.
+    /// The nodes that store the blocks. One that fails to take a block is dropped, since later blocks would be useless there.
     nodes: Vec<NodeId>,
-    /// The depths that go to these nodes.
+    /// The range of depths in the chain that this branch covers.
     span: Range<usize>,
     /// Whether the next block's parent is on the first node.
     has_parent: bool,
@@ -210,7 +210,7 @@ impl Branch {
         true
     }
 
-    /// The blocks at these depths from wherever they are, ready to be stored; none if one is missing.
+    /// Reads the chain's blocks at these depths, locally or from other nodes, as writes; `None` if one is missing.
     async fn read(
         &self,
         chain: &[BlockAddress],

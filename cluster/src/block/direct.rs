@@ -17,9 +17,9 @@ use crate::handle::ClusterHandle;
 /// Where a block is, or where it belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location {
-    /// A holder if it is cached, else the node that should store it.
+    /// A holder of the block if it is cached, else the node that should store it.
     pub node: NodeId,
-    /// Whether it is cached.
+    /// Whether the block is cached.
     pub is_cached: bool,
 }
 

@@ -6,7 +6,7 @@ use ultrakv_actors::BootId;
 use ultrakv_cache::BlockKey;
 use ultrakv_wire::NodeId;
 
-/// Keys remembered for each receiver, 8 MiB of them. Further blocks are sent again if the receiver evicts them.
+/// Most keys of handed-over blocks remembered per receiver (8 MiB). Further blocks are sent again if the receiver evicts them.
 const HANDED_OVER_MAX: usize = 1 << 18;
 
 /// The state of one drain.

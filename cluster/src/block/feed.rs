@@ -46,7 +46,7 @@ pub(super) trait Wake: Send + Sync {
 
 /// The changes of this node's shards that are still to be reported to the directory. Pass it to [`ultrakv_actors::NodePlan::watcher`].
 pub struct BlockReports {
-    /// One for each host shard, one for the disk tier, which stays empty on a node without one, and one for each GPU.
+    /// The reporting state of each host shard, of the disk tier (empty on a node without one), and of each GPU.
     shards: Box<[Mutex<Option<Feed>>]>,
     /// The disk tier's index in `shards`.
     disk: usize,
@@ -57,11 +57,11 @@ pub struct BlockReports {
     /// Set from the first change until the actor builds a batch, so that it is woken only once.
     woken: AtomicBool,
     full: AtomicBool,
-    /// Has a clone for each writer that waits for its block to be listed.
+    /// Counts, by its clones, the writers that wait for the directory to list their block.
     waiters: Arc<()>,
     /// Where recent stores went, by their first block, until the directory lists them.
     pub(super) announced: Mutex<RecentWrites>,
-    /// The last block of recent stores with several copies: their nodes, and until when the directory may lack them.
+    /// For the last block of each recent write with several copies: the nodes that got it, and until when the directory may lack them.
     pub(super) copied: Mutex<RecentWrites<(Vec<NodeId>, Deadline)>>,
     pub(super) loads: Mutex<Loads>,
 }

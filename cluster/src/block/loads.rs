@@ -10,7 +10,7 @@ use ultrakv_cache::placement::LAG_MAX;
 use ultrakv_wire::NodeId;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A peer's report is renewed after this long, before a branch is placed by it.
+/// How long a peer's load report is fresh. An older one is renewed before it is used to place a branch.
 const FRESH_MS: u64 = 250;
 /// For this long, a peer that gave no report is not probed again and gets no new branch.
 const SILENT_MS: u64 = 1_000;
@@ -20,14 +20,14 @@ const ROWS_MAX: usize = 8_192;
 /// A node's load, as one domain sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Load {
-    /// See [`ultrakv_cache::placement`].
+    /// Bytes offered to the node so far, divided by its capacity; see [`ultrakv_cache::placement`].
     pub(super) turnover: f64,
     pub(super) is_full: bool,
     pub(super) memory_bytes: u64,
     pub(super) disk_bytes: u64,
     /// The mean size of the domain's blocks; 0 while it has none.
     pub(super) block_bytes: u64,
-    /// Equal on nodes whose Unix sockets the same clients can reach; none on a node without one.
+    /// The machine's id, equal on nodes whose Unix sockets the same clients can reach; `None` on a node without a Unix socket.
     pub(super) machine: Option<u64>,
 }
 

@@ -126,17 +126,17 @@ pub(super) struct CodesResponse {
 /// An operation on blocks at their holder.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum BlockAction {
-    /// Drop them.
+    /// Removes the blocks.
     Remove,
-    /// Change their pins: 0 none, 1 soft, 2 hard.
+    /// Sets the blocks' pins: 0 none, 1 soft, 2 hard.
     Pin(u8),
-    /// Keep them for this many milliseconds.
+    /// Leases the blocks for this many milliseconds.
     Lease(u32),
-    /// Hint that they will be used in this many milliseconds.
+    /// Hints that the blocks will be used in this many milliseconds.
     Expect(u64),
-    /// Describe them with a [`ProbeResponse`]. A node of an earlier release refuses this.
+    /// Queries which of the blocks the node holds, as a [`ProbeResponse`]. A node of an earlier release refuses this.
     Probe {
-        /// Announces that the first of them is being stored on this node.
+        /// If set, announces that the first of the probed blocks is being stored on the given node.
         stored_at: Option<NodeId>,
         /// The sender's turnover.
         turnover: f64,
@@ -148,9 +148,9 @@ pub(super) enum BlockAction {
 pub(super) struct ProbeResponse {
     /// For each block, 1 if the node holds it and otherwise 0.
     pub(super) held: Packed,
-    /// The number of children of the last one that it holds.
+    /// The number of children of the last probed block that the node holds.
     pub(super) children: u32,
-    /// The blocks that were announced to it, by index, and where they are stored.
+    /// The probed blocks whose writes were announced to the node: each one's index, and the node that stores it.
     pub(super) announced: Vec<(u16, NodeId)>,
     pub(super) load: Load,
 }
@@ -180,7 +180,7 @@ pub(super) enum Code {
     Known,
     /// The cache declined the block for now.
     NotAdmitted,
-    /// Larger than the whole budget.
+    /// The block is larger than the node's whole budget.
     TooLarge,
     /// All capacity is in use.
     NoCapacity,

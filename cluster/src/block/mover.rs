@@ -81,7 +81,7 @@ struct Inner {
 /// The state of the current round, and the conditions that start the next one.
 #[derive(Debug, Default)]
 struct Round {
-    /// The shard and its next page, if there is one; none between rounds.
+    /// The round's position: the shard, and the cursor of its next page if there is one; `None` between rounds.
     at: Option<(usize, Option<u32>)>,
     /// Planned copies, parents first. They are removed only once sent, so that a mover that restarts meanwhile misses none.
     planned: VecDeque<(NodeId, Listed)>,
@@ -128,7 +128,7 @@ struct CopyResults {
     unwanted: BTreeSet<BlockKey>,
     /// Blocks for which some node returned any other result.
     others: BTreeSet<BlockKey>,
-    /// Those of `others` that a node already had.
+    /// The blocks in `others` that a receiving node already had.
     known: BTreeSet<BlockKey>,
     /// Copies that were stored, and where.
     taken: Vec<(NodeId, BlockKey)>,

@@ -3,12 +3,12 @@
 /// When a write is acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ack {
-    /// As soon as one copy is stored; the others follow.
+    /// The write is acknowledged as soon as one copy is stored; the others follow.
     #[default]
     One,
-    /// When every wanted copy was tried.
+    /// The write is acknowledged once every wanted copy was tried.
     All,
-    /// When one copy is stored and its directory record is committed, so that every node finds it.
+    /// The write is acknowledged once one copy is stored and its directory record is committed, so that every node finds it.
     Committed,
 }
 
@@ -49,7 +49,7 @@ pub struct BlockOptions {
 }
 
 impl Default for BlockOptions {
-    /// A 16 MiB frame holds a few blocks of a large model, and takes 15 ms on a 10 Gbit/s link; 64 such frames are 1 GiB.
+    /// Returns the defaults. A 16 MiB frame holds a few blocks of a large model, and takes 15 ms at 10 Gbit/s; 64 such frames are 1 GiB.
     fn default() -> Self {
         Self {
             copies: 1,

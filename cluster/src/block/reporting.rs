@@ -33,7 +33,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum ReportingMsg {
     /// Changes are pending. Sent at most twice until the actor builds batches.
     Woken {
-        /// Whether they fill a batch.
+        /// Whether the pending changes fill a batch.
         full: bool,
     },
     /// The batching delay has passed.

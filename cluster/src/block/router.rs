@@ -45,7 +45,7 @@ pub struct BlockParts {
     pub cache: CacheHandle,
     /// The node's clock.
     pub clock: Clock,
-    /// Its shards' pending changes. This must be the watcher in the node's plan.
+    /// The pending block changes of the node's shards. This must be the watcher in the node's plan.
     pub reports: Arc<BlockReports>,
     /// The node's directory.
     pub directory: DirectorySource,
@@ -261,7 +261,7 @@ impl BlockRouter {
 pub(super) enum Order {
     /// The blocks are unrelated to each other.
     Loose,
-    /// They are a whole chain, from its root.
+    /// The blocks are a whole chain, from its root.
     Chain,
 }
 

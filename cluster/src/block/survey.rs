@@ -22,9 +22,9 @@ use super::router::Inner;
 
 /// The timeout of a probe. By then the directory lists what the probe would have found.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// A probe names this many blocks before the first missing one, to find those that were evicted, and at first as many after it.
+/// Blocks that a probe of a peer covers before the first missing one, to find evicted ones, and initially also after it.
 const WINDOW_BLOCKS: usize = 64;
-/// Enough to follow a chain of the greatest length, none of which is listed.
+/// Most rounds of probes per survey: enough to follow a chain of the greatest length of which the directory lists no block.
 const ROUNDS_MAX: usize = 96;
 
 /// Which nodes hold which blocks of a chain.
@@ -35,7 +35,7 @@ pub(super) struct Survey {
     held: BTreeMap<NodeId, Vec<bool>>,
     /// The depths that each node was probed for. Its response overrules the directory.
     probed: Vec<(NodeId, Range<usize>)>,
-    /// Where the store that began at a depth went.
+    /// The announced node of each recent write, by the depth of the write's first block.
     pub(super) announced: BTreeMap<usize, NodeId>,
     /// The number of children of some blocks, on the holder with the most.
     pub(super) children: BTreeMap<usize, u32>,

@@ -145,9 +145,9 @@ pub(super) struct Shared {
 /// Why a request got no response: it was not submitted, or its response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SubmitError {
-    /// It certainly was not carried out.
+    /// The request certainly was not carried out.
     Unsent(RequestError),
-    /// It may have been carried out.
+    /// The request may have been carried out.
     InDoubt(RequestError),
 }
 

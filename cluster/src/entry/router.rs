@@ -43,7 +43,7 @@ const WAIT_MS_MAX: u64 = 50;
 
 /// How long a write's response is still awaited after its owner has lost the slot. An owner that hands a slot over responds first.
 const LATE_MS_MAX: u64 = 50;
-/// The factor on that wait while the owner's node is not down. On a busy machine the response may arrive well after the slot update.
+/// The factor on `LATE_MS_MAX` while the owner's node is not down. On a busy machine the response may arrive well after the slot update.
 const LATE_FACTOR_ALIVE: u32 = 20;
 
 /// Redirects that are followed at once. Each further one is preceded by a delay.
@@ -91,7 +91,7 @@ enum Attempt {
 /// Why a request is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
-    /// Another owner was named.
+    /// The response redirected the request to another owner.
     Moved,
     /// No node serves the slot.
     Unserved,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ultrakv_actors::UnixMs;
 
-/// The interval between beats.
+/// The interval between beats: the wall-clock instants at which all shards advance slot moves together, to batch their proposals.
 pub(crate) const BEAT_MS: u64 = 500;
 
 /// How long after a beat the last shards take their step. A shard steps every ten milliseconds.

@@ -34,11 +34,11 @@ const TOKEN_FILE: &str = "disk-token";
 /// earlier releases ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct DiskState {
-    /// A member's token; none on a node without a cluster.
+    /// The token that ties the disk tier to a member's data folder; `None` on a standalone node.
     token: Option<String>,
     /// The secret and generation of each domain of a node without a cluster.
     domains: Vec<(Sharing, Secret, u64)>,
-    /// The keys of those of them that were restored from a backup.
+    /// The keys of those `domains` that were restored from a backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     restored: Vec<(Sharing, KeySource)>,
 }
@@ -211,7 +211,7 @@ impl ReconcilerShared {
         }
     }
 
-    /// Loads the disk without the deleted blocks; `None` stands for all.
+    /// Loads the disk tier without the `deleted` blocks, or empties it if that is `None`. Returns whether it succeeded.
     async fn update_disk(&self, deleted: Option<&[BlockAddress]>) -> bool {
         let Some(disk) = self.cache.disk() else {
             return true;

@@ -40,7 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 struct Waiting {
     /// The latest command for each slot.
     commands: BTreeMap<u16, Command>,
-    /// The highest urgency among them.
+    /// The highest urgency among the pending commands.
     haste: Urgency,
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Draw {
     pub(super) left: u32,
     /// Milliseconds until a token is available; 0 if one is now.
     pub(super) wait_ms: u64,
-    /// Milliseconds until it is full.
+    /// Milliseconds until the bucket is full.
     pub(super) full_ms: u64,
 }
 

@@ -107,7 +107,7 @@ fn million_new_clients_take_bounded_memory_and_evict_no_offender() {
 }
 
 proptest! {
-    /// This holds for any timing of requests and any size of loans.
+    /// The bound on granted tokens holds for any timing of requests and any size of loans.
     #[test]
     fn no_interval_grants_more_than_a_bucket_plus_its_refill(
         requests in 1_u32..200,

@@ -17,7 +17,7 @@ const NICE: i32 = -10;
 
 /// The runtime for latency-critical control tasks. Dropping it stops its threads without waiting for them.
 pub(crate) struct ControlRuntime {
-    /// Taken only on drop.
+    /// The Tokio runtime; `None` only during the drop.
     runtime: Option<Runtime>,
     handle: Handle,
 }

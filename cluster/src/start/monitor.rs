@@ -105,7 +105,7 @@ pub(crate) fn slow_round_trip(
     Some((detail, settings))
 }
 
-/// Settings that suit a round trip; none if it leaves a quarter of the present timeout for the follower's flush.
+/// Suggests Raft timing settings for a round trip; `None` if it leaves a quarter of the current timeout for the follower's flush.
 fn settings_for(round_trip: Duration, timing: &RaftTiming) -> Option<String> {
     if round_trip <= timing.append_timeout() * 3 / 4 {
         return None;

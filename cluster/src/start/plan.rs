@@ -54,7 +54,7 @@ pub struct MemberPlan {
     pub(crate) directory_bytes_max: u64,
     /// Whether members keep blocks on disk.
     pub(crate) is_persistent: bool,
-    /// Whether clients on its machine reach it through a Unix socket.
+    /// Whether clients on the member's machine reach it through a Unix socket.
     pub(crate) has_local_socket: bool,
 }
 

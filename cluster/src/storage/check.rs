@@ -113,7 +113,8 @@ pub(super) fn holds(view: &View, slot: u16, node: NodeId) -> bool {
     view.is_log_current(slot, node) || in_sync.into_iter().flatten().any(|it| it.node == node)
 }
 
-/// Checks that a standalone node can name all its entries, and returns whether it has the secrets of its last run.
+/// Checks that a standalone node still has the secret and a service for every logged entry's domain, and returns whether it has the secrets
+/// of its last run.
 fn check_domains(
     plan: &ClusterPlan,
     disk: &Disk,

@@ -26,11 +26,11 @@ pub struct Salvaged {
     pub entries: usize,
     /// The number of damaged spots that were repaired exactly.
     pub repaired: u64,
-    /// The bytes of the original that could not be read.
+    /// The byte ranges of the original log that could not be read.
     pub lost: Vec<Range<u64>>,
-    /// Entries that were last written before such bytes, which may have changed or deleted them.
+    /// Entries that were last written before an unreadable range, which may have changed or deleted them.
     pub possibly_outdated: usize,
-    /// The name of the original; `None` if it was intact.
+    /// The file name under which the damaged log was kept; `None` if the log was intact.
     pub original: Option<String>,
 }
 
@@ -48,7 +48,7 @@ pub struct Discarded {
 pub struct NewCluster {
     /// The new cluster's only member.
     pub node_id: NodeId,
-    /// Slots of which that member has no current copy on disk. They start empty.
+    /// Slots of which the remaining member has no current copy on disk. They start empty.
     pub slots_lost: usize,
     /// The path of the old Raft store.
     pub original: PathBuf,

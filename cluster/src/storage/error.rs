@@ -40,7 +40,7 @@ pub enum StorageError {
     Unused {
         /// The service or share group.
         domain: String,
-        /// The number of its entries.
+        /// The number of logged entries in the unused domain.
         entries: usize,
     },
 }

@@ -101,7 +101,7 @@ pub struct PeerState {
     pub heard_ms_ago: Option<u64>,
     /// The build version that the peer reported.
     pub version: Option<String>,
-    /// Requests that await its response.
+    /// Requests that await the peer's response.
     pub calls: usize,
     /// Consecutive failed dials.
     pub failures: u32,

@@ -48,7 +48,7 @@ pub struct BulkLimits {
     pub handshake_within: Duration,
     /// The shortest pause after a dial that failed; it doubles with each.
     pub backoff_min: Duration,
-    /// The longest pause.
+    /// The longest pause after a dial that failed.
     pub backoff_max: Duration,
     /// Connections to one peer, and so concurrent requests to it.
     pub connections_per_peer_max: usize,
@@ -56,7 +56,7 @@ pub struct BulkLimits {
     pub inbound_per_peer_max: usize,
     /// Requests to one peer that are in flight or wait for a connection.
     pub calls_per_peer_max: usize,
-    /// Total bytes of those requests.
+    /// Total bytes of the requests to one peer that are in flight or wait for a connection.
     pub call_bytes_per_peer_max: usize,
     /// Total bytes of incoming requests longer than 16 KiB that are being received or served, over all peers.
     pub request_bytes_max: usize,

@@ -72,7 +72,7 @@ pub enum Presence {
 /// Why a peer gave no report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReportError {
-    /// There is no session with it.
+    /// There is no session with the peer.
     #[error("there is no session with the node")]
     Absent,
     /// The peer did not respond in time.
@@ -118,7 +118,7 @@ struct Shared {
     /// Sessions that are ready, and their numbers in the library.
     ready: Mutex<BTreeMap<NodeId, u64>>,
     presence: broadcast::Sender<Presence>,
-    /// Weak, because the reporter holds the node that holds the mesh.
+    /// The source of this node's statistics. The reference is weak, because the reporter holds the node that holds the mesh.
     stats: Mutex<Option<Weak<StatsReporter>>>,
 }
 

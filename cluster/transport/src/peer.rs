@@ -70,7 +70,7 @@ impl PeerMessage {
     }
 }
 
-/// A node that is dialled by its address has no id until it responds.
+/// Names a peer in error messages: by its id, or as "the node" if it was dialled by address and has not responded yet.
 fn describe(peer: &NodeId) -> String {
     if *peer == NodeId::default() {
         "the node".to_owned()

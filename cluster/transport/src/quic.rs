@@ -63,15 +63,15 @@ pub struct QuicLimits {
     pub handshake_within: Duration,
     /// The shortest pause after a dial that failed; it doubles with each.
     pub backoff_min: Duration,
-    /// The longest pause.
+    /// The longest pause after a dial that failed.
     pub backoff_max: Duration,
     /// Outgoing requests in flight to one peer.
     pub calls_per_peer_max: usize,
-    /// Total bytes of those requests.
+    /// Total bytes of the outgoing requests in flight to one peer.
     pub call_bytes_per_peer_max: usize,
     /// One-way messages queued for one peer.
     pub posts_per_peer_max: usize,
-    /// Total bytes of those messages.
+    /// Total bytes of the one-way messages queued for one peer.
     pub post_bytes_per_peer_max: usize,
     /// Incoming requests per connection that are being received or served.
     pub requests_per_connection_max: u32,

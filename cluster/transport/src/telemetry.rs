@@ -85,12 +85,12 @@ impl TransportMetrics {
             .increment(1);
     }
 
-    /// A frame was refused.
+    /// Counts a frame that was refused.
     pub(super) fn frame_refused(&self, code: &'static str) {
         metrics::counter!(FRAMES_REFUSED, "lane" => self.transport, "code" => code).increment(1);
     }
 
-    /// A connection was refused, or never finished.
+    /// Counts a connection that was refused, or whose handshake never finished.
     pub(super) fn handshake_failed(&self, code: &'static str) {
         metrics::counter!(HANDSHAKES_FAILED, "lane" => self.transport, "code" => code).increment(1);
     }

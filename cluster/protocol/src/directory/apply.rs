@@ -20,7 +20,7 @@ use super::{Directory, DirectoryStats, OVERFLOW_CHARGE_BYTES, RECORD_CHARGE_BYTE
 
 /// Rows swept per batch. A thousand take a few microseconds, and ten million are swept within 2 500 batches.
 const SWEEP_ROWS: usize = 4_096;
-/// Partitions that a sweep visits with each batch, so that empty ones cost no more.
+/// Most partitions that a sweep visits per batch, which bounds its work when they are empty.
 const SWEEP_PARTITIONS: usize = 512;
 /// Rows that a sweep alters under one lock.
 const SWEEP_LOCKED_ROWS: usize = 64;

@@ -32,7 +32,7 @@ pub enum Change {
     Add {
         /// The block.
         place: RecordLocation,
-        /// The form it is in.
+        /// The tier and codec in which the shard holds the block.
         form: Form,
     },
     /// The shard no longer has the block.
@@ -94,21 +94,21 @@ pub enum Section {
     InventoryBegin {
         /// The shard's incarnation.
         boot: BootId,
-        /// Numbered like a report, but may follow a gap.
+        /// The section's number in the incarnation's sequence of reports. Unlike a report's, it may follow a gap.
         sequence: u64,
     },
     /// Ends an inventory, and invalidates the shard's records that were not listed again.
     InventoryEnd {
         /// The shard's incarnation.
         boot: BootId,
-        /// Numbered like a report.
+        /// The section's number in the incarnation's sequence of reports.
         sequence: u64,
     },
     /// A reader did not find a block at the holder that the directory listed.
     Correction {
         /// The incarnation that responded that it lacks the block.
         boot: BootId,
-        /// The sequence number of that incarnation's last report when it responded.
+        /// The sequence number of the holder's last report when it responded that it lacks the block.
         sequence: u64,
         /// The block.
         place: RecordLocation,

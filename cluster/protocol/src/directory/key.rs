@@ -142,7 +142,7 @@ impl Form {
 pub struct Accept(u16);
 
 impl Accept {
-    /// Every codec, also those that this build does not know: for counting, not for reading.
+    /// The set of all codecs, including those that this build does not know. Use it to count copies, not to read them.
     pub const ALL: Self = Self(u16::MAX);
 
     /// The set of these codec numbers. Numbers of 16 or more name no codec and are ignored.

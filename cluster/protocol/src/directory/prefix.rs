@@ -12,7 +12,7 @@ use super::partition::{Holder, Partition, Row};
 use super::table::Entry;
 use super::{Cell, Directory};
 
-/// Blocks looked up under one lock, and the bits of [`RunHolder::held`]: no run has more.
+/// Most blocks that are looked up under one lock: the longest run, and the number of bits in [`RunHolder::held`].
 const PIECE_BLOCKS: usize = ultrakv_cache::PLACEMENT_RUN_BLOCKS;
 
 /// Number of runs ahead whose partition locks are prefetched: a lock can miss the cache like any other memory.
@@ -21,7 +21,7 @@ const PREFETCH_RUNS: usize = 8;
 /// A segment of the prefix within one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefixRun {
-    /// Index of its first block in the chain.
+    /// Index in the chain of the segment's first block.
     pub first: usize,
     /// The number of blocks in the run, 1 to 16.
     pub blocks: usize,
@@ -35,7 +35,7 @@ pub struct RunHolder {
     pub life: usize,
     /// Bitmap of the segment's blocks that it holds in an accepted form. Bit 0 is the first block.
     pub held: u16,
-    /// The slowest tier among them.
+    /// The slowest tier in which the holder has any of the segment's blocks.
     pub tier: Tier,
     number: IncarnationNumber,
 }
@@ -113,7 +113,7 @@ impl Prefix {
 pub struct BlockHolder {
     /// The holder.
     pub life: DirectoryIncarnation,
-    /// In which form it has the block.
+    /// The tier and codec in which the holder has the block.
     pub form: Form,
 }
 
@@ -227,11 +227,11 @@ fn pieces(chain: &[BlockAddress]) -> impl Iterator<Item = &[BlockAddress]> {
     runs.flat_map(|run| run.chunks(PIECE_BLOCKS))
 }
 
-/// Pieces in their order, each with its partition locked.
+/// An iterator over a chain's segments of one run each, which locks each one's partition.
 struct Pieces<'a, P: Iterator<Item = &'a [BlockAddress]>> {
     directory: &'a Directory,
     left: Peekable<P>,
-    /// The same sequence, a few pieces ahead, for prefetching.
+    /// A second iterator over the chain's segments, which runs a few ahead for prefetching.
     ahead: P,
 }
 

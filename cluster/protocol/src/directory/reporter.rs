@@ -131,7 +131,7 @@ impl Reporter {
         self.remaining()
     }
 
-    /// Changes that wait.
+    /// Returns the number of changes that wait to be reported.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.waiting.len()
@@ -213,7 +213,7 @@ impl Reporter {
         })
     }
 
-    /// Takes changes from where the last report ended, and from the start again: no slot waits longer than one round.
+    /// Takes up to `count` pending changes, starting where the last report ended and wrapping around, so that no slot starves.
     fn take(&mut self, count: usize) -> Vec<Change> {
         let after = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let later = self.waiting.range((after, Bound::Unbounded));

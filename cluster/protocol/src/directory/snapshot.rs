@@ -491,7 +491,7 @@ impl Rebuild {
         Ok(())
     }
 
-    /// Whether the sweep that runs is past a row of the present slot.
+    /// Whether the snapshot's sweep cursor has already passed this key in the slot that is being rebuilt.
     fn is_swept(&self, key: DirectoryKey) -> bool {
         let sweep = self.writer.sweep;
         sweep.is_some_and(|sweep| (self.slot, key) < (sweep.slot, sweep.key))

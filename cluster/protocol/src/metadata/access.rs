@@ -13,11 +13,11 @@ use super::is_name;
 use super::outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
 use super::services::Sharing;
 
-/// Tokens of one cluster.
+/// Maximum access tokens per cluster.
 const TOKENS_MAX: usize = 16_384;
-/// Scopes of one token.
+/// Maximum scopes per token.
 const SCOPES_MAX: usize = 64;
-/// Hard pins of one cluster.
+/// Maximum hard pins per cluster.
 const PINS_MAX: usize = 65_536;
 
 /// BLAKE3 digest of a token. Tokens are long and random, so the digest reveals nothing. `Debug` prints only its first bytes.
@@ -73,7 +73,7 @@ pub struct PinKey {
 pub struct PinRecord {
     /// Bytes that the block holds.
     pub bytes: u64,
-    /// When it was pinned.
+    /// When the block was pinned.
     pub at_unix_ms: u64,
 }
 

@@ -54,7 +54,7 @@ pub enum Command {
     NodeDown {
         /// The incarnation that no longer serves.
         life: Incarnation,
-        /// The expected log index of its last change, so that a late command cannot mark a recovered incarnation down.
+        /// The expected log index of the member's last change, so that a late command cannot mark a recovered incarnation down.
         changed_index: u64,
     },
     /// Removes a member that was drained, is down or never came up.
@@ -139,7 +139,7 @@ pub enum Command {
     ServiceRestore {
         /// The service, with the secret that its domain had.
         set: ServiceSet,
-        /// How often its domain was purged.
+        /// The purge generation of the service's domain.
         generation: u64,
         /// The keys that a restore had installed.
         restored: Option<KeySource>,
@@ -155,7 +155,7 @@ pub enum Command {
     DeletionsApplied {
         /// The member.
         node: NodeId,
-        /// The log index of the last one that it applied.
+        /// The log index of the last missed deletion that the member applied.
         index: u64,
     },
     /// As `Purge`, but the next generation has the keys of a backup.
@@ -290,9 +290,9 @@ pub struct MemberJoin {
     pub disk: u64,
     /// The member's current incarnation.
     pub boot: BootId,
-    /// The name it was configured with.
+    /// The member's configured name.
     pub name: String,
-    /// The version of its binary.
+    /// The version of the member's binary.
     pub binary: String,
     /// Versions of commands that this binary understands.
     pub versions: VersionRange,
@@ -300,7 +300,7 @@ pub struct MemberJoin {
     pub addresses: Addresses,
     /// The member's capacity.
     pub capacity: MemberCapacity,
-    /// Its failure zone; empty when it has no label.
+    /// The member's failure zone; empty if it has no label.
     pub zone: String,
     /// The start time of its current incarnation.
     pub at_unix_ms: u64,
@@ -431,7 +431,7 @@ pub struct JobUpdate {
     pub changed_index: u64,
     /// The job's new state.
     pub state: JobState,
-    /// Why it waits, or its last error.
+    /// Why the job waits, or its last error.
     pub reason: String,
     /// Slots that have reached their target.
     pub done: u32,

@@ -24,7 +24,7 @@ impl From<&BlockAddress> for DeletedBlock {
 /// The deletions that one member missed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissedDeletions {
-    /// The log index of the last one.
+    /// The log index of the last deletion that the member missed.
     pub index: u64,
     is_overflowed: bool,
     blocks: Vec<DeletedBlock>,

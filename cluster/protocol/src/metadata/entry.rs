@@ -12,7 +12,7 @@ use crate::directory;
 
 const MAGIC: [u8; 2] = *b"UM";
 const HEAD_BYTES: usize = 6;
-/// Commands of one entry.
+/// Maximum commands per Raft log entry.
 const COMMANDS_MAX: usize = 1_024;
 
 /// Maximum size of an entry: a full directory batch plus space for its envelope.
@@ -21,12 +21,12 @@ pub const ENTRY_BYTES_MAX: usize = directory::BATCH_BYTES_MAX + 1_024;
 /// Why bytes are not an entry. A node that finds one in its log must stop: skipping it would make it differ.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryDecodeError {
-    /// A newer build wrote it.
+    /// A newer build wrote the log entry.
     #[error(
         "the log entry needs commands of version {found}; this binary understands up to {known}"
     )]
     Newer {
-        /// The version that it needs.
+        /// The command version that the log entry needs.
         found: u16,
         /// The newest version that this binary supports.
         known: u16,

@@ -65,7 +65,7 @@ pub enum JobKind {
     Drain {
         /// The member.
         node: NodeId,
-        /// Whether it is a member no more once it holds nothing.
+        /// Whether the member leaves the cluster once it is drained.
         then_leave: bool,
     },
     /// Slots are redistributed over the current members.

@@ -23,7 +23,7 @@ use crate::Epoch;
 pub struct EntryLogState {
     /// Changes whenever the log starts empty.
     pub id: BootId,
-    /// Whether it cannot be written at the moment.
+    /// Whether the entry log cannot be written at the moment.
     pub is_failing: bool,
 }
 
@@ -87,7 +87,7 @@ impl Disks {
             && logs.all(|(other, log)| *other == node || !log.last.contains(slot))
     }
 
-    /// After a proposed change, only the in-sync replicas' logs are known to be current.
+    /// Marks all entry logs as outdated for a slot if a change to it was applied: only the in-sync replicas' are then known to be current.
     fn outdate(&mut self, slot: u16, outcome: &Outcome) {
         if outcome.is_applied() && self.has_current(slot) {
             for log in Arc::make_mut(&mut self.logs).values_mut() {

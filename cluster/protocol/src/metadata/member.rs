@@ -12,7 +12,7 @@ use super::{is_name, is_text};
 
 /// Maximum member records, including those of members that have left.
 pub const MEMBERS_MAX: usize = 1_024;
-/// Shards of one node.
+/// Maximum shards per node.
 pub const SHARDS_MAX: u16 = 256;
 
 /// A member's addresses, each `host:port`, or empty if the member does not listen there.
@@ -29,14 +29,14 @@ pub struct Addresses {
 /// The versions of commands that a binary understands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionRange {
-    /// The oldest.
+    /// The oldest command version that the binary understands.
     pub min: u16,
-    /// The newest.
+    /// The newest command version that the binary understands.
     pub max: u16,
 }
 
 impl VersionRange {
-    /// Whether a version is among them.
+    /// Whether `version` is in the range.
     #[must_use]
     pub const fn contains(self, version: u16) -> bool {
         self.min <= version && version <= self.max
@@ -62,9 +62,9 @@ pub enum MemberState {
     Joining,
     /// The member serves its slots.
     Up,
-    /// It serves while its slots are moved away.
+    /// The member still serves while its slots are moved away.
     Draining,
-    /// Its tenure expired, and other members serve its slots.
+    /// The member's tenure expired, and other members serve its slots.
     Down,
     /// No longer a member. The record is kept to refuse an incarnation that does not know it has left.
     Left,
@@ -102,13 +102,13 @@ impl MemberState {
 /// One member, as the cluster knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
-    /// Its disk, as Raft names it together with the node's id: a node that lost it is a new voter.
+    /// The id of the member's Raft store, which forms its Raft id with the node's id: a node that lost its disk is a new voter.
     pub disk: u64,
-    /// Its current incarnation, or its last one if it is down or has left.
+    /// The member's current incarnation, or its last one if it is down or has left.
     pub boot: BootId,
-    /// The name it was configured with.
+    /// The member's configured name.
     pub name: String,
-    /// The version of its binary.
+    /// The version of the member's binary.
     pub binary: String,
     /// Versions of commands that this binary understands.
     pub versions: VersionRange,
@@ -116,7 +116,7 @@ pub struct MemberRecord {
     pub addresses: Addresses,
     /// The member's capacity.
     pub capacity: MemberCapacity,
-    /// Its failure zone; empty when it has no label.
+    /// The member's failure zone; empty if it has no label.
     pub zone: String,
     /// The member's lifecycle state.
     pub state: MemberState,

@@ -57,14 +57,14 @@ pub enum Done {
     },
     /// A slot's in-sync replicas changed.
     Slot(Box<Ownership>),
-    /// A batch of directory records.
+    /// A batch of directory records was applied, with this result.
     Directory(directory::Applied),
 }
 
 /// The current record, returned when a compare-and-set fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Present {
-    /// A member.
+    /// The member's current record.
     Member(Box<MemberRecord>),
     /// The generation of a domain.
     Generation(u64),
@@ -76,7 +76,7 @@ pub enum Present {
     Version(u16),
     /// A slot's ownership. If its epoch is the expected one, a member to be added is not alive.
     Slot(Box<Ownership>),
-    /// The number of the plan.
+    /// The number of the current slot plan.
     Plan(u64),
     /// The job that the command named, or the unfinished job that conflicts with it.
     Job(Box<Job>),
@@ -96,7 +96,7 @@ pub enum Refusal {
     AppliedBefore {
         /// The log index.
         index: u64,
-        /// The index of the last that was applied.
+        /// The index of the last log entry that was applied.
         applied: u64,
     },
     /// The command is newer than what all members understand.

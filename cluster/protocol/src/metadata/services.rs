@@ -14,7 +14,7 @@ use super::command::{PurgeConfirm, ServiceSet};
 use super::is_name;
 use super::outcome::{Bound, Done, FieldName, Outcome, Present, Refusal};
 
-/// Services of one cluster.
+/// Maximum services per cluster.
 pub const SERVICES_MAX: usize = 1_024;
 
 /// The scope in which blocks are shared: a named share group, or a single service.
@@ -56,7 +56,7 @@ impl Secret {
         Self(bytes)
     }
 
-    /// The tag of its domain at a generation.
+    /// Derives the tag that identifies this secret's domain at a purge generation.
     #[must_use]
     pub fn tag(&self, generation: u64) -> DomainTag {
         DomainTag(DomainSecret::from_bytes(self.0).tag(generation))
@@ -99,7 +99,7 @@ pub struct KeySource {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keyring {
     secret: Secret,
-    /// How often it was purged.
+    /// The purge generation: how often the domain was purged.
     pub generation: u64,
     /// Incarnations that must confirm, each with the last generation that it confirmed.
     waiting: BTreeMap<Incarnation, u64>,
@@ -201,7 +201,7 @@ impl Services {
         self.options.get(service).copied().unwrap_or_default()
     }
 
-    /// The keyring of a sharing.
+    /// Returns the keyring of a service or share group.
     #[must_use]
     pub fn keyring(&self, sharing: &Sharing) -> Option<&Keyring> {
         self.keyrings.get(sharing)

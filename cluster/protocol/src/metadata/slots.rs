@@ -69,7 +69,7 @@ impl SlotRecord {
                 .all(|member| self.targets.contains(&member.node))
     }
 
-    /// Whether commands could have made it.
+    /// Whether the record satisfies the invariants that commands maintain.
     fn is_valid(&self, members: &Members) -> bool {
         let Ownership {
             epoch,
@@ -101,17 +101,17 @@ fn are_few_and_distinct(mut nodes: impl ExactSizeIterator<Item = NodeId>) -> boo
 /// One node's slot counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SlotCounts {
-    /// Slots that it owns.
+    /// Slots that the node owns.
     pub owned: u32,
-    /// Slots of which it is an in-sync follower.
+    /// Slots of which the node is an in-sync follower.
     pub following: u32,
-    /// Slots of which it is the target owner.
+    /// Slots of which the node is the target owner.
     pub target_owned: u32,
-    /// Slots of which it is a target follower.
+    /// Slots of which the node is a target follower.
     pub target_following: u32,
-    /// Slots of which it is a target but not yet an in-sync replica.
+    /// Slots of which the node is a target but not yet an in-sync replica.
     pub arriving: u32,
-    /// Slots of which it is an in-sync replica but not a target.
+    /// Slots of which the node is an in-sync replica but not a target.
     pub leaving: u32,
 }
 

@@ -24,18 +24,18 @@ const KIND_SLOTS: u8 = 3;
 /// below it.
 const CORE_BYTES_MAX: usize = 128 << 20;
 
-/// Bytes of a chunk.
+/// Maximum size of a snapshot chunk, in bytes.
 pub const CHUNK_BYTES_MAX: usize = directory::SNAPSHOT_CHUNK_BYTES_MAX + HEAD_BYTES;
 
 /// Why chunks are not a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// A newer build wrote it.
+    /// A newer build wrote the snapshot.
     #[error(
         "the snapshot needs commands of version {found}; this binary understands up to {known}"
     )]
     Newer {
-        /// The version that it needs.
+        /// The command version that the snapshot needs.
         found: u16,
         /// The newest version that this binary supports.
         known: u16,

@@ -33,10 +33,10 @@ pub(super) struct Core {
     pub(super) services: Arc<Services>,
     pub(super) access: Arc<Access>,
     pub(super) jobs: Arc<Jobs>,
-    /// Left out while empty, so that builds that do not know it can read the snapshot.
+    /// The members' entry logs and missed deletions. Omitted while empty, so that builds without this field can read the snapshot.
     #[serde(default, skip_serializing_if = "Disks::is_empty")]
     pub(super) disks: Disks,
-    /// Written to snapshots in pieces of their own.
+    /// The slot map. Snapshots hold it in separate pieces.
     #[serde(skip)]
     pub(super) slots: Arc<Slots>,
 }

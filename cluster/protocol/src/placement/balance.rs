@@ -54,7 +54,8 @@ pub(super) fn level(draft: &mut Draft, quotas: &[Quota]) {
 }
 
 impl Balance<'_> {
-    /// Moves copies while some node may give one, judged by its excess, and finds a node that may take it, judged by both excesses.
+    /// Moves follower copies between nodes until none can move. `may_give` selects the sources by their excess over their quota, and
+    /// `may_take` the receivers by the excess of both nodes.
     fn run(&mut self, may_take: impl Fn(i64, i64) -> bool, may_give: impl Fn(i64) -> bool) {
         while let Some((from, excess)) = self.fullest(&may_give) {
             let may_take = |to| may_take(excess, self.excess.get(to));
@@ -100,7 +101,7 @@ impl Balance<'_> {
             .max_by_key(|(at, excess)| (*excess, std::cmp::Reverse(*at)))
     }
 
-    /// Finds a single link to the node with the lowest excess that may replace `from`.
+    /// Finds one slot in which a permitted node can replace the follower `from`, preferring the node furthest below its quota.
     fn link(&self, from: usize, may_take: impl Fn(usize) -> bool) -> Option<Link> {
         let mut takers: Vec<(i64, usize)> = self
             .excess

@@ -18,11 +18,11 @@ use super::draft::{Draft, Row};
 pub(super) struct Claim {
     /// The claim's weight, relative to the other claims.
     pub(super) weight: u128,
-    /// Lower bound on its part.
+    /// Lower bound on the recipient's part.
     pub(super) min: u32,
-    /// Upper bound on its part.
+    /// Upper bound on the recipient's part.
     pub(super) max: u32,
-    /// Its current part, which breaks ties between equal remainders.
+    /// The recipient's current part, which breaks ties between equal remainders.
     pub(super) held: u32,
 }
 

@@ -76,7 +76,7 @@ fn is_simple(eligible: &BTreeMap<NodeId, &PlanNode>) -> bool {
     eligible.values().all(|node| node.share == Share::Full)
 }
 
-/// A node without a label is a zone of its own.
+/// Returns a node's zone. A node without a label is a zone of its own.
 fn zone(node: &PlanNode) -> String {
     match &*node.zone {
         "" => format!(" {}", node.node),

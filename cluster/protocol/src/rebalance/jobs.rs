@@ -348,7 +348,7 @@ fn drain(
     }
 }
 
-/// Whether a member was emptied and stayed: it takes slots again when they are spread anew.
+/// Whether this incarnation of a member was drained without leaving. It gets slots again with the next rebalance.
 fn was_emptied(view: &View, node: NodeId, started_unix_ms: u64) -> bool {
     view.jobs().iter().any(|job| {
         let emptied = JobKind::Drain {

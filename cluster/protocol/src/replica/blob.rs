@@ -44,7 +44,7 @@ impl<'de> Visitor<'de> for Bytes {
     }
 }
 
-/// Thirty-two bytes as one string of bytes.
+/// Serde adapter that encodes a `[u8; 32]` as one byte string.
 pub(super) mod digest {
     use super::{Arc, Deserializer, Error, Serializer};
 

@@ -28,7 +28,7 @@ pub struct Step {
     pub key: Key,
     /// What must hold for the commit to be applied.
     pub only_if: OnlyIf,
-    /// A put or a delete; `None` only checks.
+    /// The put or delete to apply; `None` if the step only checks its condition.
     pub change: Option<Change>,
 }
 

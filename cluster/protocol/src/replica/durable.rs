@@ -33,7 +33,7 @@ struct Mark {
     is_complete: bool,
 }
 
-/// The logging of the store's contents, since it was last cleared.
+/// How much of a replica's store has been logged and synced to disk since the store was last cleared.
 #[derive(Debug, Default)]
 struct Logging {
     /// The log's position after the last record.
@@ -41,7 +41,7 @@ struct Logging {
     /// Whether writes go to the slot's copy, and not to the staged one.
     is_complete: bool,
     synced: Mark,
-    /// A mark that will be synced with a position.
+    /// A log position that is not synced yet, and the replica's progress that is on disk once it is.
     pending: Option<(u64, Mark)>,
 }
 
@@ -83,7 +83,7 @@ pub(super) struct Durability {
     held: VecDeque<Held>,
     /// The last write that this owner acknowledged as being on disk.
     pub(super) released: Seq,
-    /// The last epoch that is known to come from a proposal. In it, no log outside the in-sync set counts as current.
+    /// The last epoch that is known to result from a replica's proposal. In it, no log outside the in-sync set counts as current.
     confirmed: Epoch,
 }
 
@@ -156,7 +156,7 @@ impl Store for Logged<'_> {
         Ok(())
     }
 
-    /// Logs one record, so that a torn tail cannot split the commit.
+    /// Applies a commit's changes and logs them as one record, so that a torn log tail cannot split the commit.
     fn apply_all(
         &mut self,
         parts: &[(Key, Change)],
@@ -196,7 +196,7 @@ impl Store for Logged<'_> {
         self.store.due(now, keys_max)
     }
 
-    /// The log keeps its complete copy, which may still have to restore the slot.
+    /// Clears the store and the log's staged copy. The log keeps its complete copy, which may still have to restore the slot.
     fn clear(&mut self) {
         self.store.clear();
         self.log.append(LogRecord::Unstage(self.slot));
@@ -252,7 +252,7 @@ impl Replica {
         self.release_held(is_cleared, log, world.now, effects);
     }
 
-    /// Whether it needs an [`Event::Tick`] when the log has synced more.
+    /// Whether the replica needs an [`Event::Tick`] when the log has synced more.
     #[must_use]
     pub const fn awaits_sync(&self) -> bool {
         self.durability.logging.pending.is_some()
@@ -334,7 +334,7 @@ impl Replica {
         }
     }
 
-    /// Reports to the owner that more is on disk.
+    /// Sends the owner an acknowledgement after more of this replica's writes have reached the disk.
     fn report(&self, has_full_copy: bool, world: &World<'_>, effects: &mut Vec<Effect>) {
         let is_following = matches!(self.role, Role::Follower { is_synced: true });
         let owner = self.ownership.as_ref().and_then(Ownership::owner);

@@ -11,7 +11,7 @@ use super::types::{Record, Seq};
 use crate::Epoch;
 
 impl Replica {
-    /// Handles the complete list that the owner of a new epoch sends.
+    /// Handles [`Message::Sync`], in which the owner of a new epoch sends its whole list of prepared writes.
     ///
     /// The writes that the owner has committed are in our list at the same positions, because we were in sync when they were
     /// committed, so they are committed from our list. The owner's list replaces the rest: any write that it lacks was never

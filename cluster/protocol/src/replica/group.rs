@@ -70,7 +70,7 @@ impl Op {
         }
     }
 
-    /// Its steps, if it is a well-formed commit when sent for this key.
+    /// Decodes the steps of a multi-key commit; `None` unless `key` is a group key and this operation a well-formed commit.
     #[must_use]
     pub fn steps(&self, key: &Key) -> Option<Vec<Step>> {
         match self {
@@ -79,7 +79,7 @@ impl Op {
         }
     }
 
-    /// Whether it deletes an entry when sent for this key, and so waits for the disks.
+    /// Whether this operation on `key` deletes an entry, directly or in a commit, and so waits for the disks.
     #[must_use]
     pub fn deletes(&self, key: &Key) -> bool {
         let deletes = |step: &Step| step.change == Some(Change::Delete);
@@ -91,7 +91,7 @@ impl Op {
 }
 
 impl Change {
-    /// Several changes as one, for the group key of the first.
+    /// Encodes the changes of a multi-key commit as one put, to be stored under the group key of the first.
     pub(super) fn group(parts: &[Part]) -> Self {
         Self::Put {
             value: encode(parts),
@@ -102,7 +102,7 @@ impl Change {
 }
 
 impl Record {
-    /// Its changes, if it is a group. A malformed group changes nothing.
+    /// Decodes the record's changes if it is a multi-key commit. A malformed one has no changes.
     pub(super) fn parts(&self) -> Option<Vec<Part>> {
         match &self.change {
             Change::Put { value, .. } if self.key.is_group() => {

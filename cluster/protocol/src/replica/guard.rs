@@ -10,7 +10,7 @@ pub const GUARD_MARK: &[u8; 16] = b"\xffultrakv:guard\x9c\x01";
 /// that adds no data, which must work in a full store.
 pub const RESERVE_MARK: &[u8; 17] = b"\xffultrakv:guard\x9c\x01R";
 
-/// The cluster version from which every owner keeps the rule.
+/// The cluster version from which every owner lets only a write that names their version change guarded values.
 pub const GUARDS_SINCE: u16 = 5;
 
 /// How much larger than [`RECORD_BYTES_MAX`] a guarded entry may be, so that a lock can contain the largest plain value.
@@ -20,7 +20,7 @@ pub(super) fn is_guarded(value: &[u8]) -> bool {
     value.starts_with(GUARD_MARK)
 }
 
-/// The limit for this value and its name together.
+/// Returns the size limit for this value and its name together, which is higher for a guarded value.
 pub(super) fn bytes_max(value: &[u8]) -> usize {
     RECORD_BYTES_MAX + usize::from(is_guarded(value)) * GUARD_BYTES_MAX
 }

@@ -23,7 +23,7 @@ pub trait Log {
     /// The wall-clock time.
     fn unix_ms(&self) -> u64;
 
-    /// See [`LogImage::copy`].
+    /// Returns a slot's logged entries; `None` if there is no copy from after its founding. See [`LogImage::copy`].
     fn copy(&self, slot: u16, founded: Epoch) -> Option<Vec<Record>>;
 
     /// Whether a request specifies `ack=disk`.
@@ -44,7 +44,7 @@ pub enum LogRecord {
     Write {
         /// The record's slot.
         slot: u16,
-        /// Whether it is for the staged copy.
+        /// Whether the write belongs to the slot's staged copy, which is still incomplete.
         is_staged: bool,
         /// The write. Its TTL counts from the Unix epoch.
         record: Record,
@@ -70,7 +70,7 @@ pub struct LogImage {
 }
 
 impl LogImage {
-    /// Applies a record, and returns whether it must be written. Others changed nothing.
+    /// Applies a record, and returns whether it changed anything and so must be written to the file.
     pub fn apply(&mut self, record: &LogRecord) -> bool {
         match *record {
             LogRecord::Start(id, node) => {
@@ -254,7 +254,7 @@ mod tests {
         record(tag, change)
     }
 
-    /// One record of each kind. They leave a copy of slot 5, and an incomplete one that is staged.
+    /// Returns a log with records of each kind. It leaves a complete copy of slot 5, and an incomplete one that is staged.
     fn log() -> Vec<LogRecord> {
         let write = |is_staged, record| LogRecord::Write {
             slot: 5,

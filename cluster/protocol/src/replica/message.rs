@@ -39,7 +39,7 @@ pub enum Message {
         ownership: Ownership,
         /// The owner's commit point.
         committed: Seq,
-        /// Everything prepared after that.
+        /// The owner's prepared writes after its commit point.
         records: Vec<Record>,
     },
     /// Owner to follower or joiner: the next writes, possibly none.
@@ -51,9 +51,9 @@ pub enum Message {
         /// Writes with consecutive sequence numbers.
         records: Vec<Record>,
     },
-    /// Follower or joiner to owner: it has all writes up to a number, and its list is the owner's of this epoch.
+    /// Follower or joiner to owner: it has prepared all writes up to a sequence number, and they match the owner's in this epoch.
     Ack {
-        /// The epoch of both.
+        /// The epoch that the sender shares with the owner.
         epoch: Epoch,
         /// The sender's progress.
         progress: Progress,
@@ -74,7 +74,7 @@ pub enum Message {
         epoch: Epoch,
         /// The joiner's number for this request.
         ask: u64,
-        /// The last key it has; none to begin, which also begins the stream of writes.
+        /// The last key that the joiner has; `None` to begin the copy, which also starts the stream of writes.
         after: Option<Key>,
     },
     /// Owner to joiner: entries as they were when `as_of` was committed.
@@ -83,7 +83,7 @@ pub enum Message {
         epoch: Epoch,
         /// The number of the request.
         ask: u64,
-        /// The last write that they reflect.
+        /// The sequence number of the last write that the entries reflect.
         as_of: Seq,
         /// Entries in the order of keys.
         entries: Vec<CopyEntry>,
@@ -111,7 +111,7 @@ pub enum Event {
     Message {
         /// The sender, authenticated by the transport.
         from: Incarnation,
-        /// The incarnation of this shard that it is addressed to.
+        /// The incarnation of this shard that the message is addressed to.
         to: Incarnation,
         /// The message.
         message: Message,

@@ -248,7 +248,7 @@ impl Replica {
 pub(super) enum NotNumbered {
     /// The limit on writes in flight is reached.
     Busy,
-    /// The numbers are used up.
+    /// The slot's version numbers are used up.
     Exhausted,
 }
 

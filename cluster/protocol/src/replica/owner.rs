@@ -26,11 +26,12 @@ const RECENT_BYTES_MAX: usize = 4 << 20;
 /// Whether an owner accepts requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Serving {
-    /// Not until this sequence number is committed, because the former owner may have acknowledged writes up to it.
+    /// Requests are not accepted until `until` is committed, because the former owner may have acknowledged writes up to it.
     Reconciling { until: Seq },
     /// Requests are accepted.
     Open,
-    /// Not accepted, because ownership is moving. Once proposed, only a new epoch ends this state, since the change may be committed.
+    /// Requests are not accepted, because ownership is moving. Once the hand-over is proposed, only a new epoch ends this state, since it
+    /// may be committed.
     HandingOver { to: Incarnation, since: Now },
 }
 
@@ -48,18 +49,18 @@ pub(super) const fn backed_off(resend_ms: u64, repeats: u32) -> u64 {
 /// The owner's record of another replica's progress.
 #[derive(Debug)]
 pub(super) struct Peer {
-    /// It has acknowledged under this epoch: its list is ours up to `acked`.
+    /// Whether the peer has acknowledged in this epoch, so that its prepared writes equal the owner's up to `acked`.
     pub(super) is_synced: bool,
     pub(super) acked: Seq,
     pub(super) sent: Seq,
-    /// The commit point that it last reported.
+    /// The commit point that the peer last reported.
     pub(super) committed: Seq,
     pub(super) sent_at: Now,
-    /// Resends since its last progress.
+    /// Resends since the peer's last progress.
     pub(super) repeats: u32,
     /// Since when an acknowledgement has been outstanding without progress.
     pub(super) outstanding_since: Now,
-    /// A capacity probe was sent to it and has had no response.
+    /// Whether a capacity probe was sent to the peer and has had no response.
     pub(super) is_probed: bool,
 }
 
@@ -97,13 +98,13 @@ impl Peer {
 #[derive(Debug)]
 pub(super) struct Joiner {
     pub(super) peer: Peer,
-    /// The number of the request that began its copy.
+    /// The number of the request that began the joiner's copy.
     pub(super) copy: u64,
-    /// The number of its last request.
+    /// The number of the joiner's last request.
     pub(super) request_id: u64,
     /// Whether the joining replica has every write up to `acked`.
     pub(super) is_whole: bool,
-    /// Its addition was proposed. No write is committed without it any more, since it may already be a member.
+    /// Whether the joiner's addition was proposed. No write is then committed without it, since it may already be a member.
     pub(super) is_required: bool,
 }
 
@@ -153,7 +154,7 @@ pub(super) struct Owner {
     pub(super) serving: Serving,
     pub(super) peers: BTreeMap<Incarnation, Peer>,
     pub(super) joiners: BTreeMap<Incarnation, Joiner>,
-    /// By the number that they wait for, then by arrival.
+    /// Responses that wait for a commit, with their tickets, ordered by the sequence number that they wait for and then by arrival.
     pub(super) parked: BTreeMap<(Seq, u64), (u64, Parked)>,
     arrivals: u64,
     pub(super) recent: Recent,
@@ -193,7 +194,7 @@ impl Owner {
         self.peers.get_mut(&from)
     }
 
-    /// The last number that every member, and every joiner that may be one, has.
+    /// Returns the last sequence number that every member, and every joiner that may already be one, has prepared.
     pub(super) fn prepared_by_all(&self, list: &List) -> Seq {
         let required = self.joiners.values().filter(|joiner| joiner.is_required);
         let peers = self.peers.values();
@@ -270,7 +271,7 @@ impl Owner {
 }
 
 impl Replica {
-    /// Becomes, or stays, owner at a new epoch. All others must prepare our list anew before they count.
+    /// Becomes, or stays, owner at a new epoch. The other replicas count only once they have acknowledged this one's prepared writes again.
     pub(super) fn own(
         &mut self,
         previous: Option<Box<Owner>>,
@@ -332,7 +333,7 @@ impl Replica {
         }
     }
 
-    /// Whether it serves as the slot's only replica with nothing under way, so that a write is committed at once.
+    /// Whether this is the slot's only replica, serving and with nothing in progress, so that a write is committed at once.
     #[must_use]
     pub fn is_sole(&self) -> bool {
         let Role::Owner(owner) = &self.role else {

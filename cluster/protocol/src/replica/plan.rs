@@ -17,7 +17,7 @@ pub enum Urgency {
     Later,
     /// Requests wait for the proposal, but it can be batched with others made at the same moment.
     Soon,
-    /// At once.
+    /// The proposal is sent at once, without waiting for a batch.
     Now,
 }
 

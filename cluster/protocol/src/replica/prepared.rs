@@ -60,7 +60,7 @@ impl Prepared {
         change.convert_ttl(|ms| self.since.add_ms(ms).since_ms(now));
     }
 
-    /// Each key that it changes, and how.
+    /// Iterates over the keys that the write changes, each with its change.
     fn parts(&self) -> impl Iterator<Item = (&Key, &Change)> {
         let single = (&self.record.key, &self.record.change);
         let single = self.group.is_none().then_some(single);
@@ -88,7 +88,7 @@ impl Prepared {
         ttl_ms.map(|ms| self.since.add_ms(ms))
     }
 
-    /// Covers both its size in a message and what its entries will be charged.
+    /// Returns the write's size in bytes: an upper bound of both its size in a message and what its entries will be charged.
     pub(super) fn bytes(&self) -> usize {
         let parts = self.group.as_ref().map_or(0, Vec::len);
         self.record.bytes() + parts * RECORD_OVERHEAD_BYTES

@@ -39,9 +39,9 @@ pub struct Request {
 /// An operation on a key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
-    /// Read it.
+    /// Reads the entry.
     Get,
-    /// Write it.
+    /// Writes the entry.
     Put {
         /// The value to store.
         #[serde(with = "blob")]
@@ -54,12 +54,12 @@ pub enum Op {
         /// The condition under which the operation applies.
         only_if: OnlyIf,
     },
-    /// Delete it.
+    /// Deletes the entry.
     Delete {
         /// The condition under which the operation applies.
         only_if: OnlyIf,
     },
-    /// Change how long it has to live. Needs an entry: without one it is refused, even with no condition.
+    /// Changes the entry's TTL. It is refused if the entry is absent, even without a condition.
     Touch {
         /// Milliseconds to live, or `None` for no limit.
         ttl_ms: Option<u64>,
@@ -69,7 +69,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// Bytes of the values that it carries.
+    /// Returns the length of the value that the operation carries; 0 unless it is a put.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         match self {
@@ -99,7 +99,7 @@ pub struct Found {
     /// The bytes.
     #[serde(with = "blob")]
     pub value: Value,
-    /// The version of the write that stored them.
+    /// The version of the write that stored the value.
     pub version: Version,
     /// Kept or cached.
     #[serde(with = "ClassForm")]
@@ -160,7 +160,7 @@ pub enum Refusal {
 pub enum Delay {
     /// This node may not serve now: its tenure is not confirmed.
     NoTenure,
-    /// A new owner is bringing the others to its last number.
+    /// A new owner is still replicating and committing the prepared writes that it took over.
     Reconciling,
     /// Ownership of the slot is being handed over.
     HandingOver,

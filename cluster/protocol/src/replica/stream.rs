@@ -180,7 +180,7 @@ impl Replica {
         }
     }
 
-    /// Sends every member that has not acknowledged under this epoch the whole list.
+    /// Sends all prepared writes to every member that has not acknowledged in this epoch.
     pub(super) fn sync_all(&mut self, now: Now, effects: &mut Vec<Effect>) {
         let (Role::Owner(owner), Some(ownership)) = (&mut self.role, &self.ownership) else {
             return;
@@ -390,7 +390,7 @@ fn advance(peer: &mut Peer, through: Seq, committed: Seq, now: Now) {
     }
 }
 
-/// Committed writes that are kept, then prepared ones.
+/// Iterates over the writes after `seq`: the committed ones that are kept for joiners, then the prepared ones.
 fn writes_above<'a>(
     recent: &'a Recent,
     list: &'a List,

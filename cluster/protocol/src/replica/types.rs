@@ -180,7 +180,7 @@ pub(super) enum ClassForm {
 /// What a write does to its key: the outcome, never the condition.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// The key holds this now.
+    /// Sets the key to this value.
     Put {
         /// The entry's value.
         #[serde(with = "blob")]
@@ -188,7 +188,7 @@ pub enum Change {
         /// Kept or cached.
         #[serde(with = "ClassForm")]
         class: EntryClass,
-        /// Milliseconds it has left to live when this is sent.
+        /// The entry's remaining TTL when the change is sent, in milliseconds; `None` for no limit.
         ttl_ms: Option<u64>,
     },
     /// The key holds nothing now. Numbered even when nothing was stored: a follower may hold a cached entry that the
@@ -196,13 +196,13 @@ pub enum Change {
     Delete,
     /// The entry has this long to live; its bytes and version stay.
     Expire {
-        /// Milliseconds it has left when this is sent; `None` for no limit.
+        /// The entry's remaining TTL when the change is sent, in milliseconds; `None` for no limit.
         ttl_ms: Option<u64>,
     },
 }
 
 impl Change {
-    /// Converts its TTL, if it has one.
+    /// Applies `convert` to the change's TTL, if it has one.
     pub(super) fn convert_ttl(&mut self, convert: impl FnOnce(u64) -> u64) {
         if let Self::Put { ttl_ms, .. } | Self::Expire { ttl_ms } = self {
             *ttl_ms = ttl_ms.map(convert);
@@ -224,9 +224,9 @@ impl fmt::Debug for Change {
 /// One numbered write, as it goes to the other members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its sequence number, and the epoch in which it was first numbered.
+    /// The write's sequence number, and the epoch in which it was first numbered.
     pub version: Version,
-    /// The key that it changes.
+    /// The key that the write changes.
     pub key: Key,
     /// The change.
     pub change: Change,
@@ -244,7 +244,7 @@ impl Record {
     }
 }
 
-/// What an entry with a value of this length is charged.
+/// Returns the bytes that are charged for an entry with this key and value length.
 pub(super) fn entry_bytes(key: &Key, value_bytes: usize) -> usize {
     RECORD_OVERHEAD_BYTES
         .saturating_add(key.name.len())
@@ -264,7 +264,7 @@ pub struct CopyEntry {
     /// Kept or cached.
     #[serde(with = "ClassForm")]
     pub class: EntryClass,
-    /// Milliseconds it has left when this is sent.
+    /// The entry's remaining TTL when it is sent, in milliseconds; `None` for no limit.
     pub ttl_ms: Option<u64>,
 }
 

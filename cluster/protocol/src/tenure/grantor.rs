@@ -23,8 +23,8 @@ pub struct GrantorTiming {
     /// How long a node without a grant from this leadership must have been seen alive before it is overdue. No former leader's
     /// grant lasts longer.
     pub patience_us: u64,
-    /// The same timeout for the previous leader. It was already silent for an election, and if it is alive it contacts the new
-    /// leader at once.
+    /// Replaces `patience_us` for the previous leader, which is overdue sooner: it was already silent for an election, and if it is alive
+    /// it contacts the new leader at once.
     pub former_us: u64,
 }
 
@@ -59,9 +59,9 @@ pub struct StillHeld {
 struct GrantState {
     /// When this leadership first saw the incarnation.
     since_us: u64,
-    /// When all its grants have certainly expired, on the leader's clock. `None` if it has had no grant.
+    /// When all grants to the incarnation have certainly expired, on the leader's clock. `None` if it has had no grant.
     until_us: Option<u64>,
-    /// Proposed as down, so it gets no more grants.
+    /// Whether the incarnation was proposed as down, and so gets no more grants.
     is_barred: bool,
 }
 
@@ -97,7 +97,7 @@ pub struct Grantor {
 }
 
 impl Grantor {
-    /// The grants of a leadership that begins now. Nothing of former leaders needs to be waited for.
+    /// Creates the grantor of a leadership that begins now. It need not wait for the grants of former leaders to expire.
     #[must_use]
     pub const fn new(timing: GrantorTiming) -> Self {
         Self {

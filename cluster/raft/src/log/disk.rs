@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Items larger than a quarter of this would become files of their own, which leak.
+/// The segment size of sled. Items larger than a quarter of it would become files of their own, which leak.
 const SEGMENT_BYTES: usize = 16 << 20;
 /// Pages that sled keeps in memory; the log is read from its end, so little is enough.
 const CACHE_BYTES: u64 = 32 << 20;

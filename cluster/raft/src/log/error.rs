@@ -58,7 +58,7 @@ impl LogError {
         }
     }
 
-    /// Whether the member must never come back under its old id: it may have forgotten a vote.
+    /// Whether this error requires the node to rejoin under a new Raft id, because it may have forgotten a vote.
     #[must_use]
     pub const fn must_rejoin(&self) -> bool {
         matches!(self, Self::Disk(_) | Self::Corrupt { .. })

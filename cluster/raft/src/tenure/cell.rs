@@ -8,7 +8,7 @@ use ultrakv_actors::Clock;
 #[derive(Debug)]
 pub struct TenureCell {
     clock: Clock,
-    /// In µs of CLOCK_BOOTTIME; 0 when nothing was granted.
+    /// The end of the tenure, in µs of `CLOCK_BOOTTIME`; 0 if none was granted.
     until_us: AtomicU64,
 }
 

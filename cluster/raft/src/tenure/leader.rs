@@ -27,7 +27,7 @@ type Waiting = BTreeMap<Incarnation, (TenureRequest, oneshot::Sender<TenureRespo
 
 /// Tenure requests that wait for the next round.
 pub(super) struct RequestQueue {
-    /// None once it is closed.
+    /// The queued tenure requests; `None` once the queue is closed.
     waiting: Mutex<Option<Waiting>>,
     notify: Notify,
 }

@@ -26,7 +26,7 @@ use crate::{Consensus, Loops, micros};
 
 /// Maximum requests in flight. A tenure survives two lost requests.
 const REQUESTS_IN_FLIGHT_MAX: usize = 4;
-/// Read points that wait to be applied.
+/// Most read indexes from tenure responses that are remembered until this node has applied them. The oldest is dropped first.
 const POINTS_MAX: usize = 64;
 
 /// Settings for tenure renewal.
@@ -36,7 +36,7 @@ pub struct TenurePlan {
     pub me: Incarnation,
     /// Interval between tenure requests.
     pub ask_every: Duration,
-    /// Metadata that may be older than this are stale.
+    /// How long metadata is trusted after it was last confirmed as current.
     pub metadata_lease: Duration,
     /// Interval between attempts to be marked up again after being marked down.
     pub back_every: Duration,
@@ -175,7 +175,7 @@ impl Tenures {
             .map_err(|error| refused("tenure_unreadable", &error.to_string()))
     }
 
-    /// Ends the tenure and everything that runs for it.
+    /// Stops the background loops, and ends this node's tenure.
     pub async fn shutdown(&self) {
         self.loops.stop().await;
         self.shared.queue.close();

@@ -410,7 +410,7 @@ async fn call_without_a_quorum_ends_at_its_deadline() {
     }
 }
 
-/// The speed of this is measured by `ultrakv-raft-commits`.
+/// Concurrent proposals of maximum size are all committed. `ultrakv-raft-commits` measures their speed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_batches_of_many_callers_are_all_agreed_on() {
     let mut cluster = TestCluster::new();

@@ -29,7 +29,7 @@ fn open(folder: &Path) -> LogStore {
     LogStore::open(folder, &Entropy::seeded(9), Clock::machine()).unwrap()
 }
 
-/// Does nothing unless the test below starts it.
+/// The child process of the kill test: appends log entries until it is killed. Does nothing in a normal test run.
 #[tokio::test]
 async fn child_appends_until_it_is_killed() {
     let Ok(folder) = std::env::var(FOLDER) else {

@@ -28,7 +28,7 @@ pub enum OperateError {
     JobOver {
         /// The job.
         id: JobId,
-        /// How it ended.
+        /// The state in which the job ended.
         state: JobState,
     },
     /// The member's state does not allow the operation.

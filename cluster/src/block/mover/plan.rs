@@ -30,16 +30,16 @@ enum Verdict {
     Fine,
     /// The block should be copied to these nodes.
     Copy(Vec<NodeId>),
-    /// It needs a copy elsewhere, but no target is currently available.
+    /// The block needs a copy elsewhere, but no target is currently available.
     Stuck,
 }
 
 /// How a block's nodes are chosen.
 #[derive(Clone, Copy)]
 enum Rule<'a> {
-    /// By its slot, whose first target must have it.
+    /// The block goes to its slot's target nodes, the first of which must have it.
     Named,
-    /// These nodes first, and then by its slot.
+    /// The block continues a chain: it goes to these nodes first, and then to its slot's target nodes.
     Chain(&'a [NodeId]),
 }
 

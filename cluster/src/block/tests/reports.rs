@@ -77,7 +77,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..160)
 }
 
-/// Equal keys have equal values, so the number decides how a block is encoded.
+/// Returns the codec of a test block. It depends only on the block's number, since equal keys have equal values.
 fn codec(number: usize) -> Codec {
     Codec::ALL[number % Codec::ALL.len()]
 }

@@ -41,7 +41,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct EntryLog {
     id: BootId,
     state: Mutex<State>,
-    /// Held during I/O, and never by a shard.
+    /// The log's file. Its lock is held during I/O, and never by a shard.
     journal: Mutex<Journal>,
     synced: AtomicU64,
     is_failing: AtomicBool,
@@ -53,7 +53,7 @@ pub(crate) struct EntryLog {
 #[derive(Default)]
 struct State {
     image: LogImage,
-    /// `None` if the file must be rewritten.
+    /// The records that wait to be appended; `None` if the file must be rewritten instead.
     queue: Option<Vec<LogRecord>>,
     queued_bytes: usize,
     /// The number of records so far.
@@ -61,7 +61,7 @@ struct State {
     /// The position of the last reservation of an epoch.
     reserved_at: u64,
     has_held_entries: bool,
-    /// `None` once it is written.
+    /// The marker file, which is still to be written once the log has held an entry; `None` after that.
     marker: Option<Marker>,
 }
 

@@ -14,7 +14,7 @@ use crate::entry::ticks::BEAT_MS;
 const WINDOW_MS: u64 = 100;
 /// The number of requests in one window from which the shard counts as busy.
 const BUSY_REQUESTS: usize = 3;
-/// How long the shard then counts as busy.
+/// How long a shard counts as busy after a window with `BUSY_REQUESTS` requests.
 const BUSY_FOR_MS: u64 = 1_000;
 /// The minimum number of copies that may start per window while busy. Each is little work, so they are spread out.
 const COPIES_MIN: u64 = 4;

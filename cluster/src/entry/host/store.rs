@@ -19,7 +19,7 @@ const SHORT_KEY_BYTES: usize = 160;
 /// up, and the writes that they all have in flight until then must still fit.
 const RESERVE_DIVISOR: u64 = 16;
 
-/// A slot's box, for one event.
+/// A replica's store during one event: the slot's partition (box) of the shard's entry table.
 pub(super) struct BoxStore<'a, 'b> {
     pub(super) entries: &'a mut EntryTable<'b>,
     pub(super) at: EntryBox,
@@ -115,7 +115,7 @@ impl Store for BoxStore<'_, '_> {
         })
     }
 
-    /// Leaves half of the margin that is not advertised, for the writes that other owners have in flight.
+    /// Whether a put fits regardless of quotas. Half of the unadvertised margin stays free, for writes that other owners have in flight.
     fn has_reserve(&mut self, key: &Key, value_bytes: usize, ahead_bytes: usize) -> bool {
         let margin = self.entries.entry_bytes_max() / RESERVE_DIVISOR / 2;
         let ahead_bytes = u64::try_from(ahead_bytes).unwrap_or(u64::MAX);

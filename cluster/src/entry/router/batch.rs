@@ -20,14 +20,14 @@ use crate::entry::host::SubmitError;
 pub enum EntryCall {
     /// Reads the entry.
     Get,
-    /// Writes it.
+    /// Writes the entry.
     Put {
-        /// Its bytes.
+        /// The value to store.
         value: Bytes,
-        /// Its eviction class, TTL and condition.
+        /// The entry's eviction class and TTL, and the write's condition.
         options: EntryOptions,
     },
-    /// Deletes it.
+    /// Deletes the entry.
     Delete {
         /// The condition.
         only_if: OnlyIf,
@@ -58,7 +58,7 @@ impl EntryCall {
 }
 
 impl fmt::Debug for EntryCall {
-    /// Sizes only: entries are users' data.
+    /// Prints only sizes, because entries are users' data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.op())
     }

@@ -13,18 +13,18 @@ use super::{EntryAck, EntryError, EntryRefusal, EntryRouter};
 /// The change that a commit makes to one entry.
 #[derive(Clone)]
 pub enum EntryChange {
-    /// Nothing: the entry is only checked.
+    /// Leaves the entry unchanged; the commit only checks its version.
     Keep,
-    /// Writes it.
+    /// Writes the entry.
     Put {
         /// The value to store.
         value: Bytes,
-        /// Whether it may be evicted.
+        /// Whether the entry may be evicted.
         class: EntryClass,
         /// Milliseconds to live; none for no limit.
         ttl_ms: Option<u64>,
     },
-    /// Deletes it.
+    /// Deletes the entry.
     Delete,
 }
 

@@ -40,11 +40,11 @@ struct Head {
 
 #[derive(Serialize, Deserialize)]
 enum Query {
-    /// The response is a [`Names`].
+    /// Lists entry names. The response is a [`Names`].
     Scan(Scan),
-    /// The response is the address as text, if there is one.
+    /// Requests the address of the node's RESP listener. The response is the address as text, if there is one.
     RespAddress,
-    /// Each key stands for its domain. The response is an [`EntryCounts`].
+    /// Counts the entries in the domains of these keys. The response is an [`EntryCounts`].
     Count(Vec<Key>),
 }
 
@@ -52,9 +52,9 @@ enum Query {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EntrySlots {
-    /// Those of the whole cluster.
+    /// All slots of the cluster.
     All,
-    /// Those that this node owns.
+    /// The slots that this node owns.
     Own,
     /// The followers' copies of all slots, for a scan. They can hold `cached` entries that their owners have evicted.
     Copies,
@@ -119,7 +119,7 @@ impl EntryRouter {
         rmp_serde::from_slice(&response.payload).ok()
     }
 
-    /// Counts the entries of domains. Only `bytes` is always this node's own.
+    /// Counts the entries of domains in these slots. The result's `bytes` always covers only this node.
     ///
     /// # Errors
     /// [`EntryError::Unavailable`] if a slot is not served at the moment, or its owner is not upgraded yet.
@@ -174,10 +174,10 @@ impl EntryRouter {
             .collect()
     }
 
-    /// As [`ClusterHandle::entry_scan`], for these slots.
+    /// As [`ClusterHandle::entry_scan`], returns the next cursor and some names of a domain's entries, but only for these slots.
     ///
     /// # Errors
-    /// The same.
+    /// As [`ClusterHandle::entry_scan`].
     pub async fn scan(
         &self,
         (domain, slots): (&Domain, EntrySlots),

@@ -9,17 +9,17 @@ use ultrakv_cluster_protocol::replica::{Found, OnlyIf};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EntryAck {
-    /// When every in-sync replica has it in memory. A deletion also waits for their disks, if they have any.
+    /// Acknowledged once every in-sync replica has the write in memory. A deletion also waits for their disks, if they have any.
     #[default]
     All,
-    /// When every in-sync replica has synced it to disk.
+    /// Acknowledged once every in-sync replica has synced the write to disk.
     Disk,
 }
 
 /// The options of an entry write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryOptions {
-    /// Whether it may be evicted.
+    /// Whether the entry may be evicted.
     pub class: EntryClass,
     /// Milliseconds to live; none for no limit.
     pub ttl_ms: Option<u64>,
@@ -54,11 +54,11 @@ impl EntryOptions {
 pub struct EntryFound {
     /// The entry's value, shared and not copied.
     pub value: Bytes,
-    /// Its version; every write gives a new one.
+    /// The entry's version; every write gives a new one.
     pub version: u64,
-    /// Whether it may be evicted.
+    /// Whether the entry may be evicted.
     pub class: EntryClass,
-    /// Milliseconds it has left; none for no limit.
+    /// The entry's remaining TTL in milliseconds; `None` for no limit.
     pub ttl_ms: Option<u64>,
 }
 

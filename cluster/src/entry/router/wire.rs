@@ -21,7 +21,7 @@ struct RequestHead {
     slot: u16,
     /// The sender's timeout, from when it sent the request.
     wait_ms: u64,
-    /// `ack=disk`. It is sent only once every member understands it.
+    /// Whether the write must be on disk before it is acknowledged (`ack=disk`). Sent only once every member understands it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     disk: bool,
 }

@@ -75,7 +75,7 @@ pub(super) struct Link {
     posts: Arc<Capacity>,
     calls: Arc<Capacity>,
     served: Arc<Capacity>,
-    /// For heartbeats and refusals, which full queues must not hold back.
+    /// Separate queue capacity for heartbeats and refusals, which full queues must not hold back.
     control: Arc<Capacity>,
 }
 

@@ -269,7 +269,7 @@ struct Exchange {
     pool: Arc<Pool>,
     request: u64,
     connection: PooledConnection,
-    /// Released with the connection, not when the caller gives up.
+    /// The request's and the connection's permits. They are released with the connection, not when the caller gives up.
     _permits: (CapacityPermit, OwnedSemaphorePermit),
 }
 

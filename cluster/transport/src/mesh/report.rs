@@ -13,7 +13,7 @@ pub(super) const REPORT_BYTES_MAX: usize = 1024 * 1024;
 /// The report actor's messages.
 #[derive(RactorClusterMessage)]
 pub(super) enum ReportMsg {
-    /// Report the node.
+    /// Requests this node's encoded report.
     #[rpc]
     Report(RpcReplyPort<Vec<u8>>),
 }

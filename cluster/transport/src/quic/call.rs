@@ -17,7 +17,7 @@ use super::{Shared, code};
 use crate::peer::{MessageStream, PeerError, PeerMessage};
 use crate::telemetry::count;
 
-/// A connection that ended before anything was sent is dialled again, once.
+/// Attempts per request: a connection that ended before anything was sent is dialled again, once.
 const TRIES: usize = 2;
 
 /// Sends a request and waits for the response until the deadline. Dropping the future cancels the request at the peer.

@@ -2,25 +2,25 @@
 
 use quinn::{ConnectionError, VarInt};
 
-/// The node stops.
+/// The close code for the connections of a node that is stopping.
 pub(super) const STOPPED: VarInt = VarInt::from_u32(0);
-/// A frame names another node than the certificate of its connection.
+/// The close code for a connection on which a frame names another node than the certificate.
 pub(super) const WRONG_NODE: VarInt = VarInt::from_u32(1);
-/// The bytes are not a valid frame.
+/// The error code for a connection or stream whose bytes are not a valid frame.
 pub(super) const NO_FRAME: VarInt = VarInt::from_u32(2);
 /// The close code for a connection that the peer's newer connections replace.
 pub(super) const SUPERSEDED: VarInt = VarInt::from_u32(3);
-/// There are too many connections.
+/// The close code for a connection beyond the limit on connections.
 pub(super) const TOO_MANY: VarInt = VarInt::from_u32(4);
-/// The dialled address is another node's.
+/// The close code for a connection that reached another node than the dialled one, or this node itself.
 pub(super) const UNEXPECTED_NODE: VarInt = VarInt::from_u32(5);
-/// The peer is no member any more.
+/// The close code for the connections of a peer that has left the cluster.
 pub(super) const FORGOTTEN: VarInt = VarInt::from_u32(6);
-/// The peer sent no hello, or an invalid one.
+/// The close code for a connection whose peer sent no hello, or an invalid one.
 pub(super) const NO_HELLO: VarInt = VarInt::from_u32(7);
-/// The stream was cancelled.
+/// The reset code for a stream that was cancelled.
 pub(super) const CANCELLED: VarInt = VarInt::from_u32(8);
-/// This stream took too long.
+/// The stop code for a stream whose request did not arrive in time.
 pub(super) const TOO_SLOW: VarInt = VarInt::from_u32(9);
 
 /// Describes why a connection ended. The peer chooses its close reason, so that text is sanitized and truncated.

@@ -24,7 +24,7 @@ const BATCH_BYTES_MAX: usize = 64 * 1024;
 /// A queued frame and its share of the queue's capacity.
 pub(super) struct Post {
     frame: Bytes,
-    /// Given back when the frame is written or dropped.
+    /// The frame's share of the queue's capacity, released when the frame is written or dropped.
     _permit: CapacityPermit,
 }
 

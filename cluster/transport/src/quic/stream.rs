@@ -24,7 +24,7 @@ pub(super) const KIBIBYTE: usize = 1024;
 const COPY_BYTES_MAX: usize = 16 * 1024;
 /// Requests up to this length are bounded by their number alone.
 const UNCOUNTED_BYTES_MAX: usize = 16 * 1024;
-/// What is taken from the connection at once.
+/// Most bytes that are read from a stream at once.
 const CHUNK_BYTES_MAX: usize = 1024 * 1024;
 
 /// Why a frame could not be read.

@@ -21,7 +21,7 @@ use crate::peer::{Caller as _, MessageStream, PeerError, PeerMessage, Refused, R
 use crate::tls::{Authority, ClusterName, Credentials, Identity, Subject};
 use crate::{AddressBook, QuicLimits, QuicPlan, QuicTransport};
 
-/// Longer than the busiest machine takes for anything here.
+/// The tests' timeout, long enough for the busiest machine.
 pub(super) const WAIT: Duration = Duration::from_secs(120);
 const DAY_MS: u64 = 86_400_000;
 

@@ -98,7 +98,7 @@ fn member(folder: &Path) -> Member {
     }
 }
 
-/// Does nothing in a usual run; in a child it is a node that knows its parent, until it is killed.
+/// The child process of another test: a mesh member that connects to its parent until it is killed. Does nothing in a normal run.
 #[tokio::test]
 async fn child_is_a_member_until_it_is_killed() {
     let (Ok(folder), Ok(parent)) = (std::env::var(FOLDER), std::env::var(PARENT)) else {

@@ -55,7 +55,7 @@ pub enum CertsError {
     NotYetValid {
         /// The file.
         path: PathBuf,
-        /// The start of its validity.
+        /// The start of the certificate's validity.
         from: String,
     },
     /// Key and certificate are not a pair.

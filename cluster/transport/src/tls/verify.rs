@@ -55,7 +55,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Builds the settings of both sides.
+    /// Builds the TLS client and server configurations from a node's credentials.
     ///
     /// # Errors
     /// When the TLS library refuses them.

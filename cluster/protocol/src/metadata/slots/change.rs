@@ -74,7 +74,7 @@ impl Slots {
         self.set(change.slot, |ownership| ownership.in_sync = in_sync)
     }
 
-    /// Founds a slot that has no in-sync replica.
+    /// Gives a slot that has no in-sync replica to the claiming shard. The slot starts empty.
     pub(in super::super) fn claim(&mut self, claim: &SlotClaim, members: &Members) -> Outcome {
         let SlotClaim {
             slot,
@@ -99,7 +99,7 @@ impl Slots {
         })
     }
 
-    /// Gives an owner to a slot that has none, without founding it anew.
+    /// Gives an owner to a slot that has none. Unlike a claim, it keeps the founding epoch, so the slot's earlier entries stay valid.
     pub(in super::super) fn restore(&mut self, claim: &SlotClaim, members: &Members) -> Outcome {
         let is_due = self.get(claim.slot).is_some_and(|record| {
             record.ownership.epoch == claim.epoch && record.ownership.in_sync.is_empty()
@@ -112,7 +112,7 @@ impl Slots {
         })
     }
 
-    /// Moves every slot to an epoch, as if it had been founded first. Returns `false` if one was founded already.
+    /// Sets every slot's epoch, as if all had been claimed at epoch 1. Returns `false` and changes nothing if one was claimed already.
     pub(in super::super) fn resume(&mut self, epoch: Epoch) -> bool {
         if self.iter().any(|(_, record)| record.ownership.epoch.0 > 0) {
             return false;

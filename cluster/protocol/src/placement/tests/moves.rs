@@ -9,7 +9,7 @@ pub(super) struct SlotMove {
     pub(super) from: Option<NodeId>,
     /// The new target owner.
     pub(super) to: NodeId,
-    /// Nodes that are to copy it.
+    /// Nodes that must fetch a copy of the slot.
     pub(super) gains: Vec<NodeId>,
 }
 

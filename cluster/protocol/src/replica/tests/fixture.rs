@@ -124,7 +124,7 @@ impl Store for MapStore {
         u64::try_from(left.saturating_mul(each)).unwrap()
     }
 
-    /// One entry a page, so that copies take long.
+    /// Returns pages of one entry each, so that copies take many steps.
     fn page(&mut self, after: Option<&Key>, _: usize, now: Now) -> Page {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut range = self.entries.range((from, Bound::Unbounded));
@@ -354,7 +354,7 @@ impl TestCluster {
         ticket
     }
 
-    /// Delivers a message of the wire.
+    /// Delivers the in-flight message at `index`. With `is_kept` it also stays in flight, to arrive again.
     pub(super) fn deliver(&mut self, index: usize, is_kept: bool) {
         let (from, to, message) = if is_kept {
             self.wire[index].clone()

@@ -15,7 +15,7 @@ use crate::entry::host::Shared;
 pub struct EntryCounts {
     /// For each domain, its entries and those of them that have a TTL.
     pub domains: Vec<(u64, u64)>,
-    /// What the first domain's service is charged for entries, copies included.
+    /// Bytes charged on this node for all entries of the first domain's service, including follower copies.
     pub bytes: u64,
     /// The slots that were counted.
     pub(in crate::entry) slots: usize,

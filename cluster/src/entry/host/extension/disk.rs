@@ -26,7 +26,7 @@ pub(super) struct Logging {
     pub(super) is_closed: bool,
 }
 
-/// The log, for one event.
+/// The node's entry log, as a replica uses it while it handles one event.
 struct ShardLog<'a> {
     log: &'a EntryLog,
     shared: &'a Shared,
@@ -142,7 +142,7 @@ impl EntryShard {
         }
     }
 
-    /// Ticks the replicas that wait for a sync, if there was one.
+    /// Ticks the replicas that wait for the entry log to sync, if it has synced more since the last call.
     pub(super) fn follow_log(&mut self, world: &mut ExtensionContext<'_>) {
         let synced = self.shared.log.get().map_or(0, |log| log.synced());
         if std::mem::replace(&mut self.logging.synced, synced) != synced {
@@ -152,7 +152,7 @@ impl EntryShard {
         }
     }
 
-    /// Logs what the replicas have only prepared, and stops them.
+    /// Logs the replicas' prepared but uncommitted writes, and stops the replicas.
     pub(super) fn close(&mut self, world: &ExtensionContext<'_>) {
         self.logging.is_closed = true;
         let Some(log) = self.shared.log.get() else {

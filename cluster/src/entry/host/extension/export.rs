@@ -26,14 +26,14 @@ pub(crate) struct SlotPage {
     pub(crate) unfinished: Option<SlotCursor>,
 }
 
-/// A request for a page.
+/// A backup's request to a shard for one page of these slots' entries.
 pub(in crate::entry::host) struct Export {
     slots: Vec<SlotCursor>,
     reply: oneshot::Sender<SlotPage>,
 }
 
 impl EntryHost {
-    /// Reads those of the slots that this node serves and that are in the same shard as the first.
+    /// Reads a page of entries for a backup, from those of `slots` that this node serves and that share a shard with the first.
     pub(crate) async fn export(
         &self,
         mut slots: Vec<SlotCursor>,

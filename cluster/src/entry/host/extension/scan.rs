@@ -13,7 +13,7 @@ use ultrakv_cluster_protocol::replica::Key;
 use super::{EntryShard, ExtensionMsg};
 use crate::entry::host::Shared;
 
-/// The bits of a position below its slot.
+/// The bit offset of the slot in a scan position. The bits below it are a hash of the entry's name.
 pub(in crate::entry) const SLOT_SHIFT: u32 = 48;
 
 /// The limits on the number of names in one page, and on their bytes.
@@ -25,11 +25,11 @@ const NAMES_BYTES_MAX: usize = 1 << 20;
 pub(in crate::entry) struct Scan {
     /// Any key of the domain.
     pub(in crate::entry) domain: Key,
-    /// In ascending order.
+    /// The slots to scan, in ascending order.
     pub(in crate::entry) slots: Vec<u16>,
     pub(in crate::entry) from: u64,
     pub(in crate::entry) count: usize,
-    /// Whether slots are listed that this node does not own.
+    /// Whether the scan also covers follower copies: slots that the node holds but does not own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::entry) has_copies: bool,
 }
