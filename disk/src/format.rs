@@ -51,7 +51,7 @@ impl File {
         }
     }
 
-    /// `None` for files that are not ours.
+    /// Parses a file name; `None` if it is not one of the disk tier's files.
     pub(crate) fn parse(name: &str) -> Option<Self> {
         let number = name.split('.').next()?.parse().unwrap_or(0);
         let candidates = [
@@ -138,7 +138,7 @@ impl Position {
         wide(HEADER_BYTES) + u64::from(self.row) * wide(ROW_BYTES)
     }
 
-    /// Seeds the row's checksum, so that a stale or misplaced row is invalid.
+    /// Returns the seed of the row's checksum. It depends on the position, so that a stale or misplaced row is invalid.
     pub(crate) fn seed(self) -> u64 {
         u64::from(self.segment) << 32 | u64::from(self.row)
     }
@@ -151,15 +151,15 @@ pub struct Record {
     pub key: BlockKey,
     /// The first block of its run, if known.
     pub run: Option<BlockKey>,
-    /// The block before it in its chain, if known.
+    /// The preceding block in the chain, if known.
     pub parent: Option<BlockKey>,
-    /// The slot of its run.
+    /// The slot of the block's run.
     pub slot: u16,
     /// The number of blocks before it in its chain.
     pub depth: u16,
     /// The domain and purge generation that it belongs to.
     pub domain: DomainTag,
-    /// When it expires; `u64::MAX` for never.
+    /// When the block expires; `u64::MAX` for never.
     pub expires_unix_ms: u64,
     /// The block's codec, length and checksum.
     pub header: BlockHeader,

@@ -13,7 +13,7 @@ use crate::format::{Position, Record, index, wide};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub(crate) key: BlockKey,
-    /// When it expires; `u64::MAX` for never.
+    /// When the block expires; `u64::MAX` for never.
     pub expires_unix_ms: u64,
     domain: [u8; 8],
     checksum: [u8; 4],
@@ -44,12 +44,12 @@ impl Summary {
         }
     }
 
-    /// Whether it belongs to this domain.
+    /// Whether the block belongs to this domain, judged by the stored prefix of its tag.
     pub fn is_in(&self, domain: &DomainTag) -> bool {
         domain.0.starts_with(&self.domain)
     }
 
-    /// Whether its header has this checksum.
+    /// Whether the block's header has this checksum, judged by the stored low bytes.
     pub fn has_checksum(&self, checksum: u64) -> bool {
         checksum.to_le_bytes().starts_with(&self.checksum)
     }
@@ -61,7 +61,7 @@ fn prefix<const N: usize>(bytes: &[u8]) -> [u8; N] {
 
 #[derive(Debug, Default)]
 pub(crate) struct Segment {
-    /// The length of both files.
+    /// The combined length of the segment's blocks file and index file.
     pub(crate) bytes: u64,
     /// `None` for rows that are erased, damaged, expired or replaced.
     pub(crate) rows: Vec<Option<Summary>>,

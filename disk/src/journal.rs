@@ -30,7 +30,7 @@ const DRAFT: &str = "entries.new";
 #[derive(Debug)]
 pub struct Journal {
     storage: Arc<dyn Storage>,
-    /// `None` until the first rewrite, and after an error: nothing is appended to a file whose tail is in doubt.
+    /// The file's length; `None` until the first rewrite, and after an error: nothing is appended to a file whose tail is in doubt.
     length: Option<u64>,
     length_max: u64,
 }
@@ -158,7 +158,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Replaces the file atomically with one of these records.
+    /// Replaces the file atomically with a new one that holds these records.
     ///
     /// # Errors
     /// If the old file may still be in place.

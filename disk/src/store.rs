@@ -62,13 +62,13 @@ pub struct Report {
     pub last_error: Option<String>,
     /// Segments that were found at the start.
     pub segments_found: u64,
-    /// How many of those have been loaded.
+    /// How many of the segments found at the start have been loaded.
     pub segments_loaded: u64,
     /// Blocks on disk.
     pub blocks: u64,
     /// The length of all segments.
     pub used_bytes: u64,
-    /// The budget.
+    /// The disk tier's budget in bytes.
     pub limit_bytes: u64,
     /// Blocks that wait to be written.
     pub queued_blocks: u64,

@@ -6,10 +6,10 @@ use std::ops::Range;
 use super::MARK_BYTES;
 use crate::format::{File, HEADER_BYTES, Header, index, repair, repair_within, unseal, wide};
 
-/// The length before a record and the checksum after it.
+/// Framing bytes per record: the length before it and the checksum after it.
 const FRAME_BYTES: usize = 12;
 const LENGTH_BYTES: usize = size_of::<u32>();
-/// A record longer than this gets a locator.
+/// A record longer than this gets a locator: four extra bytes that identify the chunk in which a bit has flipped.
 pub(super) const PLAIN_RECORD_BYTES_MAX: usize = 8 << 10;
 const LOCATOR_BYTES: usize = size_of::<u32>();
 const CHUNK_BYTES: usize = 64;
@@ -51,14 +51,14 @@ fn record_at(bytes: &[u8], offset: usize) -> Option<&[u8]> {
     unseal(frame, wide(offset))?.get(LENGTH_BYTES..)
 }
 
-/// The XOR of the numbers, from 1, of the chunks with an odd count of set bits. A flipped bit changes it by its chunk's number.
+/// A record's locator: the XOR of the numbers, from 1, of its chunks with odd parity. A flipped bit changes it by its chunk's number.
 pub(super) fn locator(record: &[u8]) -> u32 {
     let parity = |chunk: &[u8]| chunk.iter().fold(0, |all, byte| all ^ byte).count_ones() % 2;
     let chunks = record.chunks(CHUNK_BYTES).zip(1_u32..);
     chunks.fold(0, |all, (chunk, number)| all ^ (number * parity(chunk)))
 }
 
-/// As [`repair`], for a frame whose record ends with a locator. The bit is in the chunk that this names, or after the last one.
+/// As [`repair`], for a frame whose record ends with a locator. Tries the chunk that the locator names, then the frame's trailer.
 fn repair_located(frame: &[u8], seed: u64) -> Option<Vec<u8>> {
     let length = frame.len().checked_sub(FRAME_BYTES + LOCATOR_BYTES)?;
     let end = LENGTH_BYTES + length;

@@ -22,7 +22,7 @@ const SEGMENT_BYTES_MIN: u64 = 16 << 10;
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 /// Size limit of a batch, which is also limited to a quarter of a segment. A batch has at least one block.
 const BATCH_BYTES_MAX: u64 = 4 << 20;
-/// Each new byte allows one byte to be kept from a reclaimed segment. The allowance is saved up to this many segments.
+/// Cap, in segments, on the allowance for copying blocks out of reclaimed segments. Each newly written byte adds one byte to it.
 const ALLOWANCE_SEGMENTS_MAX: u64 = 4;
 /// With more unsynced segments than this, the writer syncs the oldest itself, which throttles it to the speed of the disk.
 const UNSYNCED_SEGMENTS_MAX: usize = 4;
