@@ -10,7 +10,7 @@ use ultrakv_wire::resp::{Frame, Output, ParseError, Parser, Reply};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const BYTES_MAX: usize = 96;
-/// The line that announces a length past the limit must still be read.
+/// Most input bytes that the parser may wait for: a whole command, plus the line that announces a length past the limit.
 const WAITING_BYTES_MAX: usize = BYTES_MAX + 24;
 const ALPHABET: &[u8] = b"*$\r\n\r\n-0123456789999 \"'\\xaF\0\xff";
 
@@ -33,7 +33,7 @@ impl Random {
     }
 }
 
-/// An array of bulk strings is encoded alike as a command and as a reply.
+/// Encodes a command with the reply encoder, since an array of bulk strings has the same bytes as either.
 fn encode(args: &[Bytes]) -> Vec<u8> {
     let mut output = Output::default();
     let args = args.iter().cloned().map(Reply::Bulk).collect();

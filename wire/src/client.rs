@@ -176,7 +176,7 @@ pub struct Chain<'a> {
 pub struct Prefix {
     /// The node's number for the earlier chain; 0 for none.
     pub handle: u64,
-    /// How many of its keys come first.
+    /// How many leading keys of the earlier chain precede the request's own.
     pub kept: usize,
 }
 
@@ -189,7 +189,7 @@ pub struct Item {
     pub region: u32,
     /// The offset in the region at which the block's bytes begin.
     pub offset: u64,
-    /// Its length or, for a load, the size of the buffer for it.
+    /// The block's length or, for a load, the size of the buffer for it.
     pub length: u64,
 }
 
@@ -308,7 +308,7 @@ pub fn parse_region(body: &[u8]) -> Result<u32, Malformed> {
 /// The long form of `REGISTER`: an engine's K/V pages in GPU memory. A block is one page of every tensor, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GpuPages {
-    /// The client's number for them.
+    /// The region number that the client chose for these pages.
     pub region: u32,
     /// The GPU's UUID.
     pub gpu: [u8; 16],
@@ -329,7 +329,7 @@ pub struct GpuTensor {
     pub offset: u64,
     /// The length of a page.
     pub page_bytes: u64,
-    /// From the start of one page to that of the next.
+    /// The distance in bytes from the start of one page to that of the next.
     pub page_stride: u64,
 }
 

@@ -10,7 +10,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 /// The most arguments of a command, its name included.
 pub const ARGUMENTS_MAX: usize = 1 << 16;
 const INLINE_BYTES_MAX: usize = 64 << 10;
-/// A marker, a 64-bit number and the line end.
+/// The longest line that announces a length: a type marker, a 64-bit number and the line end.
 const LENGTH_LINE_BYTES_MAX: usize = 24;
 /// The shortest value that is left to the caller to stream.
 const STREAM_BYTES_MIN: usize = 16 << 10;

@@ -6,7 +6,7 @@ use std::io::IoSlice;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-/// The longest string that is copied.
+/// The longest string that is copied into the output buffer. Longer ones are sent from their own bytes.
 const COPY_BYTES_MAX: usize = 4 << 10;
 
 /// A reply, in either version of the protocol.
@@ -24,9 +24,9 @@ pub enum Reply {
     Pieces(Vec<Bytes>),
     /// Human-readable text.
     Verbatim(String),
-    /// No string.
+    /// The null bulk string, which stands for an absent value.
     Null,
-    /// No array.
+    /// The null array, which stands for an absent list.
     NullArray,
     /// A list.
     Array(Vec<Self>),
