@@ -1,6 +1,7 @@
 //! The workspace's integration test binary:
 //!
 //! - [`tidy`]: repository lints over manifests and sources;
+//! - [`error_codes`]: the table of error codes against the sources;
 //! - [`end_to_end`]: requests to a real process: reuse, isolation, invalid input, shutdown;
 //! - [`secrets`]: no secret appears in logs or displayed settings;
 //! - [`cluster`]: clusters of real processes: routing, failures, joins, leaves, rolling restarts, untrusted nodes;
@@ -21,6 +22,7 @@ mod cluster;
 mod docker;
 mod end_to_end;
 mod engines;
+mod error_codes;
 mod faq;
 mod hub;
 mod secrets;

@@ -221,7 +221,7 @@ const BANNED: &[&str] = &[
     "tokio",
 ];
 
-fn root() -> PathBuf {
+pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .expect("tests/ lies in the root")
@@ -229,7 +229,7 @@ fn root() -> PathBuf {
 }
 
 /// Every file of the workspace with this extension, without build outputs.
-fn files(extension: &str) -> Vec<PathBuf> {
+pub(crate) fn files(extension: &str) -> Vec<PathBuf> {
     fn walk(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(folder).expect("the folder is readable") {
             let path = entry.expect("the entry is readable").path();
@@ -266,14 +266,14 @@ fn keys(table: &toml::Table, section: &str) -> BTreeSet<String> {
         .unwrap_or_default()
 }
 
-fn shown(path: &Path) -> String {
+pub(crate) fn shown(path: &Path) -> String {
     path.strip_prefix(root())
         .unwrap_or(path)
         .display()
         .to_string()
 }
 
-fn assert_none(what: &str, found: &[String]) {
+pub(crate) fn assert_none(what: &str, found: &[String]) {
     assert!(found.is_empty(), "{what}:\n  {}", found.join("\n  "));
 }
 

@@ -4,8 +4,6 @@
 //! `OpenAI` routes, as that protocol's error object. A problem never contains a token, a key, a prompt or a file path of the
 //! host.
 
-#[cfg(test)]
-mod chapter;
 mod convert;
 mod documented;
 pub mod spanish;

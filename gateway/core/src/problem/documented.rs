@@ -2,23 +2,6 @@
 
 use axum::http::StatusCode;
 
-/// The original system's error codes, such as `E001`, with their meanings.
-#[cfg(test)]
-pub(super) const CODES: [(&str, &str); 12] = [
-    ("E001", "out of memory"),
-    ("E002", "key not found"),
-    ("E003", "invalid configuration"),
-    ("E004", "corrupt data"),
-    ("E005", "persistence failed"),
-    ("S001", "service unavailable"),
-    ("S002", "database error"),
-    ("S003", "Redis error"),
-    ("S004", "rate limit exceeded"),
-    ("A001", "authentication failed"),
-    ("A002", "invalid request"),
-    ("A003", "resource not found"),
-];
-
 /// Returns a problem's documented code: by name if the original system had an equivalent, and otherwise by status. Its database
 /// corresponds to the cluster's metadata, and its Redis to entries. A problem can override this with
 /// [`super::Problem::documented_as`].

@@ -1,5 +1,5 @@
-//! Spanish messages and hints for problems and task failures. `spanish.txt` has one line per code, which the test of
-//! `docs/errors.md` checks.
+//! Spanish messages and hints for problems and task failures. `spanish.txt` has one line per code, which
+//! `tests/it/error_codes.rs` checks.
 //!
 //! A text that ends in a colon is followed by the request's English text, so that no name or number is lost.
 
@@ -35,12 +35,6 @@ fn joined(text: &str, english: &str) -> String {
     }
 }
 
-/// The error codes that have a Spanish translation.
-#[cfg(test)]
-pub(super) fn codes() -> impl Iterator<Item = &'static str> {
-    TEXTS.keys().copied()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -66,6 +60,6 @@ mod tests {
             "la tarea no está en pausa",
             "páusela primero",
         );
-        assert_eq!(translate("of_another_house", ["", ""]), None);
+        assert_eq!(translate("no_such_code", ["", ""]), None);
     }
 }
