@@ -1,7 +1,6 @@
 //! Tests of whole nodes in one process: real shards, hosts and routers, a channel network that drops, duplicates and reorders
 //! messages, and a register that stands in for Raft.
 
-mod history;
 mod net;
 mod quiet;
 mod register;

@@ -3,8 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use ultrakv_chaos::history::{History, Op, Outcome};
+use ultrakv_chaos::linear;
+use ultrakv_chaos::network::Us;
 
-use super::history::{Done, Operation, check};
 use super::register::Register;
 use super::*;
 
@@ -13,23 +15,19 @@ const NAMES: [&[u8]; 6] = [b"one", b"two", b"three", b"four", b"{five}a", b"{fiv
 /// The state that all clients of the load share.
 #[derive(Default)]
 struct Load {
-    time: AtomicU64,
     values: AtomicU64,
     is_over: AtomicBool,
-    operations: Mutex<Vec<Operation>>,
-    failed: AtomicU64,
+    history: Mutex<History>,
+    /// The number of operations that were not refused.
+    completed: AtomicU64,
 }
 
 impl Load {
-    fn tick(&self) -> u64 {
-        self.time.fetch_add(1, Ordering::SeqCst) + 1
-    }
-
     /// Waits until the clients have completed this many more operations.
-    async fn wait_for_progress(&self, operations: usize) {
-        let goal = self.operations.lock().len() + operations;
+    async fn wait_for_progress(&self, operations: u64) {
+        let goal = self.completed.load(Ordering::SeqCst) + operations;
         let progress = async {
-            while self.operations.lock().len() < goal {
+            while self.completed.load(Ordering::SeqCst) < goal {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
@@ -38,77 +36,93 @@ impl Load {
     }
 }
 
-/// Runs one client until the test ends.
-async fn client(fixture: Arc<Fixture>, load: Arc<Load>, at: usize) {
-    let mut last = [0_u64; NAMES.len()];
-    while !load.is_over.load(Ordering::SeqCst) {
-        let key = usize::try_from(fixture.net.draw(6)).unwrap();
-        let began = load.tick();
-        let done = operation(&fixture, &load, at, key, last[key]).await;
-        let Some(done) = done else {
-            load.failed.fetch_add(1, Ordering::SeqCst);
-            continue;
-        };
-        if let Done::Wrote { version, .. } | Done::Saw { version, .. } = done {
-            last[key] = version;
-        }
-        let ended = load.tick();
-        load.operations.lock().push(Operation {
-            key,
-            began,
-            ended,
-            done,
-        });
-    }
+/// A client of one member, which records its operations in the load's history.
+struct Client {
+    fixture: Arc<Fixture>,
+    load: Arc<Load>,
+    member: usize,
+    /// The version and value that this client last read or wrote, for each key.
+    last: [Option<(u64, u64)>; NAMES.len()],
 }
 
-/// Runs one random operation; `None` if it was not carried out.
-async fn operation(
-    fixture: &Fixture,
-    load: &Load,
-    at: usize,
-    key: usize,
-    last: u64,
-) -> Option<Done> {
-    let router = &fixture.members[at].router;
-    let (name, deadline) = (NAMES[key], fixture.deadline(2_000));
-    let choice = fixture.net.draw(10);
-    if choice < 5 {
-        let found = router.get(&fixture.domain, name, deadline).await.ok()?;
-        return Some(match found {
-            None => Done::Saw {
-                value: Some(0),
-                version: 0,
-            },
-            Some(found) => Done::Saw {
-                value: Some(u64::from_le_bytes((*found.value).try_into().unwrap())),
-                version: found.version,
-            },
-        });
+impl Client {
+    fn new(fixture: &Arc<Fixture>, load: &Arc<Load>, member: usize) -> Self {
+        Self {
+            fixture: Arc::clone(fixture),
+            load: Arc::clone(load),
+            member,
+            last: Default::default(),
+        }
     }
-    let value = load.values.fetch_add(1, Ordering::SeqCst) + 1;
-    let over = (choice >= 8 && last > 0).then_some(last);
-    let options = EntryOptions {
-        only_if: over.map_or(OnlyIf::Always, OnlyIf::Version),
-        ..EntryOptions::kept(None)
-    };
-    let bytes = Bytes::copy_from_slice(&value.to_le_bytes());
-    match router
-        .put(&fixture.domain, name, bytes, options, deadline)
-        .await
-    {
-        Ok(version) => Some(Done::Wrote {
-            value,
-            version,
-            over,
-        }),
-        Err(EntryError::OutcomeUnknown(_)) => Some(Done::InDoubt { value, over }),
-        Err(EntryError::Conflict { version }) => Some(Done::Saw {
-            value: None,
-            version: version.unwrap_or(0),
-        }),
-        Err(EntryError::Request(_) | EntryError::Unavailable) => None,
-        Err(other) => panic!("{other}"),
+
+    /// Sends random operations until the test ends.
+    async fn run(mut self) {
+        while !self.load.is_over.load(Ordering::SeqCst) {
+            let key = usize::try_from(self.fixture.net.draw(6)).unwrap();
+            let value = self.load.values.fetch_add(1, Ordering::SeqCst);
+            let op = match (self.fixture.net.draw(10), self.last[key]) {
+                (..5, _) => Op::Read,
+                (8.., Some((_, last))) => Op::CompareAndSet {
+                    expected: Some(last),
+                    value,
+                },
+                _ => Op::Write(value),
+            };
+            self.call(key, op, 2_000).await;
+        }
+    }
+
+    /// Sends and records one operation. The checker goes by the order of events, so the history has no times.
+    async fn call(&mut self, key: usize, op: Op, within_ms: u64) -> Outcome {
+        let [client, number] = [self.member, key].map(|index| u32::try_from(index).unwrap());
+        let call = self.load.history.lock().invoke(client, number, op, Us(0));
+        let before = self.last[key];
+        let outcome = match self.send(key, op, within_ms).await {
+            Ok(outcome) => outcome,
+            Err(EntryError::OutcomeUnknown(_)) => Outcome::Unknown,
+            Err(EntryError::Conflict { .. }) => Outcome::Conflict,
+            Err(EntryError::Request(_) | EntryError::Unavailable) => Outcome::Refused,
+            Err(other) => panic!("{other}"),
+        };
+        self.load.history.lock().complete(call, outcome, Us(0));
+        let counts = u64::from(outcome != Outcome::Refused);
+        self.load.completed.fetch_add(counts, Ordering::SeqCst);
+        let [old, new] = [before, self.last[key]].map(|last| last.map(|(version, _)| version));
+        assert!(
+            new > old || self.last[key] == before,
+            "another value at version {new:?}, after {old:?}"
+        );
+        outcome
+    }
+
+    async fn send(&mut self, key: usize, op: Op, within_ms: u64) -> Result<Outcome, EntryError> {
+        let (router, domain) = (
+            &self.fixture.members[self.member].router,
+            &self.fixture.domain,
+        );
+        let (name, deadline) = (NAMES[key], self.fixture.deadline(within_ms));
+        let last = &mut self.last[key];
+        let (value, only_if) = match (op, *last) {
+            (Op::Write(value), _) => (value, OnlyIf::Always),
+            // Values are unique, so a version stands for its value.
+            (Op::CompareAndSet { value, .. }, Some((version, _))) => {
+                (value, OnlyIf::Version(version))
+            }
+            _ => {
+                let found = router.get(domain, name, deadline).await?;
+                let number = |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().unwrap());
+                *last = found.map(|found| (found.version, number(&found.value)));
+                return Ok(Outcome::Value(last.map(|(_, value)| value)));
+            }
+        };
+        let options = EntryOptions {
+            only_if,
+            ..EntryOptions::kept(None)
+        };
+        let bytes = Bytes::copy_from_slice(&value.to_le_bytes());
+        let version = router.put(domain, name, bytes, options, deadline).await?;
+        *last = Some((version, value));
+        Ok(Outcome::Done)
     }
 }
 
@@ -117,8 +131,7 @@ async fn run_scenario(faults: net::Faults, scenario: impl AsyncFn(&Fixture, &Loa
     let fixture = Arc::new(Fixture::start(3, &NAMES, node_plan).await);
     let load = Arc::new(Load::default());
     fixture.net.change(|now| *now = faults);
-    let clients = (0..6)
-        .map(|number| tokio::spawn(client(Arc::clone(&fixture), Arc::clone(&load), number % 3)));
+    let clients = (0..6).map(|number| tokio::spawn(Client::new(&fixture, &load, number % 3).run()));
     let clients: Vec<_> = clients.collect();
     scenario(&fixture, &load).await;
     load.is_over.store(true, Ordering::SeqCst);
@@ -128,45 +141,17 @@ async fn run_scenario(faults: net::Faults, scenario: impl AsyncFn(&Fixture, &Loa
     fixture.net.change(|now| *now = net::Faults::default());
     fixture.until_settled().await;
     // Add the final values, read from every node, to the history.
-    for at in 0..3 {
-        for (key, name) in NAMES.iter().enumerate() {
-            let began = load.tick();
-            let found = fixture.members[at]
-                .router
-                .get(&fixture.domain, name, fixture.deadline(5_000))
-                .await;
-            let found = found.unwrap();
-            let done = found.map_or(
-                Done::Saw {
-                    value: Some(0),
-                    version: 0,
-                },
-                |found| Done::Saw {
-                    value: Some(u64::from_le_bytes((*found.value).try_into().unwrap())),
-                    version: found.version,
-                },
-            );
-            let ended = load.tick();
-            load.operations.lock().push(Operation {
-                key,
-                began,
-                ended,
-                done,
-            });
+    for member in 0..3 {
+        let mut client = Client::new(&fixture, &load, member);
+        for key in 0..NAMES.len() {
+            let outcome = client.call(key, Op::Read, 5_000).await;
+            assert!(matches!(outcome, Outcome::Value(_)), "{outcome:?}");
         }
     }
-    let operations = load.operations.lock().clone();
-    let wrote = operations
-        .iter()
-        .filter(|operation| matches!(operation.done, Done::Wrote { .. }))
-        .count();
-    let failed = load.failed.load(Ordering::SeqCst);
-    println!(
-        "{} acts, {wrote} acknowledged writes, {failed} failed",
-        operations.len()
-    );
-    assert!(wrote > 30, "only {wrote} writes");
-    check(&operations).unwrap();
+    let history = load.history.lock();
+    let writes = history.count(|call| call.outcome == Outcome::Done);
+    assert!(writes > 30, "only {writes} writes");
+    linear::check(&history).unwrap();
 }
 
 fn light_faults() -> net::Faults {
