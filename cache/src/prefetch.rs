@@ -195,8 +195,13 @@ impl Prefetcher {
     }
 
     /// Returns the prefetch statistics.
-    pub const fn figures(&self) -> &PrefetchStats {
+    pub const fn stats(&self) -> &PrefetchStats {
         &self.ledger.stats
+    }
+
+    /// The earlier name of [`Self::stats`].
+    pub const fn figures(&self) -> &PrefetchStats {
+        self.stats()
     }
 
     /// Bytes in flight, of all sources.

@@ -389,7 +389,7 @@ impl<'a> Node<'a> {
     }
 
     fn report(mut self) -> Report {
-        let stats = self.prefetcher.as_ref().map(Prefetcher::figures);
+        let stats = self.prefetcher.as_ref().map(Prefetcher::stats);
         let stats = stats.copied().unwrap_or_default();
         let waits = self.waits_us.iter();
         let all_us: u64 = waits.sum();

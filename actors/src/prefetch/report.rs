@@ -71,7 +71,7 @@ impl PrefetchReport {
             arrival,
             read_ahead,
             session,
-            missed_blocks: prefetcher.figures().missed_blocks,
+            missed_blocks: prefetcher.stats().missed_blocks,
             in_flight_bytes: prefetcher.in_flight_bytes(),
             unheard_total,
         }
@@ -89,7 +89,7 @@ impl PrefetchReport {
 }
 
 fn source_report(prefetcher: &Prefetcher, source: Source) -> SourceReport {
-    let stats = prefetcher.figures();
+    let stats = prefetcher.stats();
     let tally = stats.by_source.of(source);
     let Tally {
         asked_blocks,

@@ -131,7 +131,7 @@ impl Fixture {
     }
 
     fn tally(&self, source: Source) -> Tally {
-        *self.prefetcher.figures().by_source.of(source)
+        *self.prefetcher.stats().by_source.of(source)
     }
 }
 

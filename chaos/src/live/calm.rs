@@ -57,11 +57,9 @@ impl CalmReport {
                 self.idle_percent
             ));
         }
-        if self.looks == 0 || self.unanswered * 2 > self.looks {
-            return Some(format!(
-                "{} of {} polls were not answered",
-                self.unanswered, self.looks
-            ));
+        let (polls, timeouts) = (self.looks, self.unanswered);
+        if polls == 0 || timeouts * 2 > polls {
+            return Some(format!("{timeouts} of {polls} polls were not answered"));
         }
         let change = self.changes.first()?;
         Some(format!(

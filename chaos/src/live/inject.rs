@@ -107,10 +107,14 @@ impl TargetedFault {
         Ok(targeted)
     }
 
+    const fn kind(&self) -> FaultKind {
+        self.blow
+    }
+
     /// Whether the fault causes a failover, and so lasts until that is complete.
     #[must_use]
     pub fn is_failover(&self) -> bool {
-        matches!(self.blow, FaultKind::Kill(_) | FaultKind::Wipe(_))
+        matches!(self.kind(), FaultKind::Kill(_) | FaultKind::Wipe(_))
     }
 
     /// Injects, holds and heals the fault, and returns the evidence. The cluster need not be healthy again yet.
@@ -118,7 +122,7 @@ impl TargetedFault {
     /// # Errors
     /// If the fault had no effect, or a tool fails.
     pub fn deal(&self, testbed: &mut Testbed, observer: &mut dyn FaultObserver) -> Result<String> {
-        match self.blow {
+        match self.kind() {
             FaultKind::Kill(_) => self.kill(testbed, observer),
             FaultKind::Wipe(_) => self.wipe(testbed, observer),
             FaultKind::Pause(_) => self.pause(testbed, observer),
@@ -208,7 +212,7 @@ impl TargetedFault {
         observer.begin();
         let fault = Fault::inject(testbed.network()?, shape)?;
         observer.hold()?;
-        let alone = matches!(self.blow, FaultKind::Cut(Cut::Alone(_)));
+        let alone = matches!(self.kind(), FaultKind::Cut(Cut::Alone(_)));
         let noticed = if alone {
             self.wait_for_takeover(&testbed.cluster)?
         } else {

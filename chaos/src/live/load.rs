@@ -38,6 +38,10 @@ pub struct HttpTraffic {
 }
 
 impl HttpTraffic {
+    pub(super) const fn http(&self) -> &HttpClient {
+        &self.door
+    }
+
     fn entry_path(&self, key: u32) -> String {
         format!("/v1/kv/entries/{}", entry_name(self.seed, key))
     }
@@ -67,22 +71,22 @@ impl Traffic for HttpTraffic {
     fn entry(&self, key: u32, op: Op) -> Result<Outcome, WrongBytes> {
         let path = self.entry_path(key);
         let response = match op {
-            Op::Read => self.door.call("GET", &path, &[], b""),
+            Op::Read => self.http().call("GET", &path, &[], b""),
             Op::Write(value) => {
                 let text = self.value_text(key, value);
-                self.door.call("PUT", &path, &[], text.as_bytes())
+                self.http().call("PUT", &path, &[], text.as_bytes())
             }
             Op::CompareAndSet {
                 expected: None,
                 value,
             } => {
                 let text = self.value_text(key, value);
-                self.door
+                self.http()
                     .call("PUT", &path, &[("if-none-match", "*")], text.as_bytes())
             }
             // The HTTP API compares versions, not values.
             Op::CompareAndSet { .. } => return Ok(Outcome::Refused),
-            Op::Delete => self.door.call("DELETE", &path, &[], b""),
+            Op::Delete => self.http().call("DELETE", &path, &[], b""),
         };
         let response = match response {
             Ok(response) => response,
@@ -102,14 +106,14 @@ impl Traffic for HttpTraffic {
 
     fn block_put(&self, name: &str, bytes: &[u8]) -> bool {
         let put = self
-            .door
+            .http()
             .call("PUT", &format!("/v1/kv/blocks/{name}"), &[], bytes);
         put.is_ok_and(|response| (200..300).contains(&response.status))
     }
 
     fn block_get(&self, name: &str) -> Option<Vec<u8>> {
         let got = self
-            .door
+            .http()
             .call("GET", &format!("/v1/kv/blocks/{name}"), &[], b"");
         got.ok()
             .filter(|response| response.status == 200)

@@ -101,10 +101,10 @@ impl RespLoad {
 
 fn connect(node: &HttpTraffic) -> RedisResult<Connection> {
     let (address, within) = (
-        SocketAddr::new(node.door.address.ip(), PORT),
-        node.door.within,
+        SocketAddr::new(node.http().address.ip(), PORT),
+        node.http().within,
     );
-    let token = node.door.token.as_deref().unwrap_or_default();
+    let token = node.http().token.as_deref().unwrap_or_default();
     let client = redis::Client::open(format!("redis://:{token}@{address}"))?;
     let connection = client.get_connection_with_timeout(within)?;
     connection.set_read_timeout(Some(within))?;

@@ -85,7 +85,7 @@ pub fn run(setup: &Setup, on_round: &mut dyn FnMut(&Round)) -> Result<Report> {
         .set("cluster.block_copies=2")
         .set("cluster.copy_on_second_hit=false");
     options.settings.extend(setup.settings.iter().cloned());
-    let spare = usize::from(scenario.blows.contains(&FaultKind::Churn));
+    let spare = usize::from(scenario.faults().contains(&FaultKind::Churn));
     let mut testbed = Testbed::build(setup.nodes, spare, scenario.ground, options, setup.seed)?;
     let mut report = Report {
         scenario: scenario.name.to_owned(),

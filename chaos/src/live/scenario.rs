@@ -113,13 +113,17 @@ pub struct Scenario {
 }
 
 impl Scenario {
+    pub(super) const fn faults(&self) -> &'static [FaultKind] {
+        self.blows
+    }
+
     /// The fault of a round, counted from 1, and how long it lasts.
     pub fn draw(&self, round: u32, rng: &mut Rng) -> Option<(FaultKind, u64)> {
         let fault = if self.in_turn {
             let index = usize::try_from(round.checked_sub(1)?).ok()?;
-            self.blows.iter().cycle().nth(index)
+            self.faults().iter().cycle().nth(index)
         } else {
-            rng.pick(self.blows)
+            rng.pick(self.faults())
         };
         // However few rounds there are, both ends of the range are among them.
         let (least, most) = self.hold_ms;
@@ -445,7 +449,7 @@ mod tests {
         for scenario in SCENARIOS {
             assert_eq!(find(scenario.name), Some(scenario));
             assert!(scenario.hold_ms.0 <= scenario.hold_ms.1 && scenario.rounds > 0);
-            for fault in scenario.blows {
+            for fault in scenario.faults() {
                 let fits = match fault {
                     FaultKind::Cut(_) | FaultKind::Loss(_) | FaultKind::Rate(_) => {
                         scenario.ground.hosts
@@ -471,7 +475,7 @@ mod tests {
         let drawn: Vec<_> = (1..=400)
             .filter_map(|round| mixed.draw(round, &mut rng))
             .collect();
-        for fault in mixed.blows {
+        for fault in mixed.faults() {
             assert!(
                 drawn.iter().any(|(drawn, _)| drawn == fault),
                 "{}",
@@ -494,6 +498,6 @@ mod tests {
         let mut rng = Rng::new(3);
         let rounds = (1..=tour.rounds).filter_map(|round| tour.draw(round, &mut rng));
         let faults: Vec<FaultKind> = rounds.map(|(fault, _)| fault).collect();
-        assert_eq!(faults, tour.blows);
+        assert_eq!(faults, tour.faults());
     }
 }

@@ -25,7 +25,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 struct PagesResponse {
     /// The page size in bytes.
     page_bytes: u32,
-    /// Each shard.
+    /// Each shard's page usage.
     shards: Vec<ShardPagesResponse>,
 }
 

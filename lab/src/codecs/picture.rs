@@ -72,7 +72,7 @@ fn draw_errors(report: &Report, area: &Area<'_>) -> Result<(), PictureError> {
     for (sample, color) in report.samples.iter().zip(COLORS.iter().cycle()) {
         let points = || {
             sample
-                .rungs
+                .codecs()
                 .iter()
                 .filter(|row| !row.exact)
                 .map(|row| (row.bits, row.all.output.max(ERROR_MIN)))
@@ -89,7 +89,7 @@ fn draw_errors(report: &Report, area: &Area<'_>) -> Result<(), PictureError> {
             .map_err(failed)?;
     }
     if let Some(sample) = report.samples.first() {
-        let names = sample.rungs.iter().filter(|row| !row.exact);
+        let names = sample.codecs().iter().filter(|row| !row.exact);
         chart
             .draw_series(names.map(|row| {
                 Text::new(

@@ -66,6 +66,10 @@ pub struct Reading {
 }
 
 impl Reading {
+    pub(super) const fn summary(&self) -> &ReadSummary {
+        &self.facts
+    }
+
     /// Runs the model on a text, and reports progress.
     ///
     /// # Errors
@@ -145,7 +149,7 @@ impl Reading {
             .begin(&self.tokens, SamplingOptions::default())?;
         reading.restore(back)?;
         while let Some(read) = reading.read()? {
-            let from = read.first.saturating_sub(self.facts.stored_tokens) * hidden;
+            let from = read.first.saturating_sub(self.summary().stored_tokens) * hidden;
             let exact = self.states.get(from..from + read.states.len());
             // The last token has no successor.
             let mut next = self.tokens.iter().skip(read.first + 1);
@@ -341,7 +345,7 @@ mod tests {
     #[test]
     fn lossless_codecs_change_nothing_and_coarser_ones_diverge_more() {
         let reading = read(1_000, LIMITS).expect("long enough");
-        let summary = &reading.facts;
+        let summary = reading.summary();
         assert_eq!((summary.read_tokens, summary.stored_tokens), (400, 192));
         assert_eq!(summary.scored_tokens, 207);
         // Four K/V heads over two layers. Two query heads share each, so the nine requested queries round up to ten.

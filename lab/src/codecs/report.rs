@@ -69,6 +69,12 @@ pub struct TextRow {
     pub likelihood: Likelihood,
 }
 
+impl SampleReport {
+    pub(super) fn codecs(&self) -> &[Quality] {
+        &self.rungs
+    }
+}
+
 impl TextReport {
     /// Creates a report without rows.
     pub const fn of(summary: ReadSummary) -> Self {
@@ -157,7 +163,7 @@ impl Report {
             text += &format!(
                 "\n{}: {heads} heads x {tokens} tokens x {dims} dimensions, {queries} queries per head\n{}\n",
                 sample.name,
-                codecs(&sample.rungs)
+                codecs(sample.codecs())
             );
             if !sample.contracts.is_empty() {
                 text += &format!("{}\n", contracts(&sample.contracts));

@@ -225,7 +225,7 @@ fn measure_reading(
     reading: &Reading,
     progress: &mut dyn FnMut(&str),
 ) -> Result<SampleReport, CodecsError> {
-    let name = &reading.facts.model;
+    let name = &reading.summary().model;
     let subject = Subject {
         name,
         sample: &reading.sample,
@@ -308,7 +308,7 @@ impl Subject<'_> {
             reading,
         } = *self;
         let exact = quality::exact_results(sample);
-        let mut text = reading.map(|reading| TextReport::of(reading.facts.clone()));
+        let mut text = reading.map(|reading| TextReport::of(reading.summary().clone()));
         let mut score = |row: StoredAs, back: &ReadBack| -> Result<(), CodecsError> {
             if let (Some(reading), Some(text)) = (reading, &mut text) {
                 text.add(row, blocks, back, &reading.score(&back.plain)?);

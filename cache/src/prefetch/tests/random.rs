@@ -222,7 +222,7 @@ proptest! {
             again.step(*step);
         }
         prop_assert_eq!(&world.all, &again.all);
-        prop_assert_eq!(world.fixture.prefetcher.figures(), again.fixture.prefetcher.figures());
+        prop_assert_eq!(world.fixture.prefetcher.stats(), again.fixture.prefetcher.stats());
         // Once all fetches and hold times have expired, nothing is at risk.
         for _ in 0..40 {
             world.step(Step::Pass { ms: 40_000 });

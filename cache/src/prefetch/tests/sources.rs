@@ -133,7 +133,7 @@ fn a_block_is_timely_late_wasted_or_known_and_nothing_else() {
     assert!((tally.timeliness() - 0.5).abs() < 1e-9);
     // Another request needs a block that was not prefetched.
     fixture.demand(vec![address(2, 0)], REMOTE, true);
-    let coverage = fixture.prefetcher.figures().coverage(Source::Arrival);
+    let coverage = fixture.prefetcher.stats().coverage(Source::Arrival);
     assert!((coverage - 2.0 / 3.0).abs() < 1e-9);
     assert_eq!(fixture.prefetcher.at_risk_bytes(Source::Arrival), 0);
 }

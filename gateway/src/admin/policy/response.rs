@@ -51,7 +51,7 @@ pub(super) struct PolicyResponse {
     summary: &'static str,
     /// The policy's original source.
     source: &'static str,
-    /// Each shard.
+    /// Each shard's policy.
     shards: Vec<ShardPolicyResponse>,
 }
 

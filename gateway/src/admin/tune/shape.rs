@@ -187,7 +187,7 @@ pub(super) struct BudgetResponse {
     entry_bytes: u64,
     /// Whether every shard is within its share. If not, the excess is leased, and is evicted when its readers release it.
     is_settled: bool,
-    /// Each shard.
+    /// Each shard's limits and usage.
     shards: Vec<ShardBudgetResponse>,
 }
 

@@ -61,7 +61,7 @@ pub(crate) struct ChatCompletion {
     system_fingerprint: String,
 }
 
-/// The choice.
+/// The generated message, and why it ended.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct ChatChoice {
     /// Always 0.

@@ -64,7 +64,7 @@ pub(crate) struct Completion {
     system_fingerprint: String,
 }
 
-/// The choice.
+/// The text generated for one prompt, and why it ended.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct CompletionChoice {
     /// The position of its prompt.
