@@ -5,18 +5,18 @@
 
 use crate::problem::{Origin, Problem};
 
-/// One line that sets a variable.
+/// One line of an environment file that sets a variable.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Line {
-    /// Line number, from 1.
+    /// The line's number in the environment file, from 1.
     pub(crate) number: u64,
-    /// Variable name.
+    /// The environment variable's name.
     pub(crate) name: String,
     /// The variable's value, without quotes.
     pub(crate) value: String,
 }
 
-/// Reads every line of `text`, which came from the file `path`.
+/// Parses the environment file `path`, whose content is `text`, into its variables and its problems.
 pub(crate) fn read(path: &str, text: &str) -> (Vec<Line>, Vec<Problem>) {
     let (mut lines, mut problems) = (Vec::new(), Vec::new());
     for (number, line) in (1_u64..).zip(text.lines()) {

@@ -40,7 +40,7 @@ pub fn is_prefixed(name: &str) -> bool {
     PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// Reads one variable. An empty value counts as unset, so that templates can leave blanks.
+/// Reads one environment variable as a setting. An empty value counts as unset, so that templates can leave blanks.
 pub(crate) fn read(
     name: &str,
     value: &str,
@@ -141,8 +141,8 @@ fn unknown(name: &str, location: InputLocation, collector: &mut Collector) {
     });
 }
 
-/// Returns whether this is a variable that Kubernetes injects into every pod for a service in its namespace. A service's name in
-/// upper case can start with one of our prefixes.
+/// Returns whether `name` is a variable that Kubernetes injects into every pod for a service in its namespace. A service's name in upper
+/// case can start with one of our prefixes.
 ///
 /// # Source
 /// "Discovering services", and the Docker links format it imitates: `X_SERVICE_HOST`, `X_SERVICE_PORT[_name]`,

@@ -23,21 +23,21 @@ pub(crate) use self::service::{ServiceKey, find as find_service_key, keys as ser
 
 /// A configuration key.
 pub(crate) struct Key {
-    /// Dotted path in a file, such as `cache.bytes_max`, or the variable name if there is no file key.
+    /// The key's dotted path in a settings file, such as `cache.bytes_max`, or the variable name if there is no file key.
     pub(crate) path: &'static str,
-    /// Accepted type and bounds.
+    /// The type and bounds of the values that the configuration key accepts.
     pub(crate) kind: Kind,
-    /// One-sentence description for the operator.
+    /// A one-sentence description of the configuration key, for the operator.
     pub(crate) doc: &'static str,
-    /// Effect of the key.
+    /// The effect of the configuration key's value.
     pub(crate) meaning: Meaning,
-    /// Whether the value must never be displayed.
+    /// Whether the configuration key's value must never be displayed.
     pub(crate) secret: bool,
 }
 
 /// The effect of a key's value.
 pub(crate) enum Meaning {
-    /// A native UltraKV setting.
+    /// A key for one of UltraKV's own settings, as opposed to a key kept for compatibility.
     Setting {
         /// Reads the setting.
         get: fn(&Settings) -> Value,
@@ -46,25 +46,25 @@ pub(crate) enum Meaning {
     },
     /// The original system's name for a native setting.
     Alias {
-        /// Path of the native setting.
+        /// The path of the native setting that the alias stands for.
         of: &'static str,
         /// Converts from the alias's unit to the setting's.
         convert: fn(Value) -> Value,
     },
-    /// Selects a preset, whose values override the defaults and are overridden by files.
+    /// A key that selects a preset, whose values override the defaults and are overridden by files.
     Preset,
     /// A model dimension, used only by `config plan`: a loaded model has its own shape.
     Shape,
     /// A key of the original system whose feature is not implemented.
     NotYet {
-        /// What happens instead, as a sentence.
+        /// A sentence on what happens in place of the unimplemented feature.
         instead: &'static str,
     },
     /// A key of the original system whose behavior is fixed.
     Always {
-        /// The value that matches the fixed behavior; `None` if the value makes no difference.
+        /// The one value of the key that matches the fixed behavior; `None` if the value makes no difference.
         only: Option<&'static str>,
-        /// Why other values have no effect, as a sentence.
+        /// A sentence on why other values of the key have no effect.
         because: &'static str,
     },
 }
@@ -108,12 +108,12 @@ pub(crate) fn settings() -> impl Iterator<Item = &'static Key> {
         .filter(|key| matches!(key.meaning, Meaning::Setting { .. }))
 }
 
-/// The key with this path in a file.
+/// The configuration key with this dotted path in a settings file.
 pub(crate) fn find(path: &str) -> Option<&'static Key> {
     file_keys().find(|key| key.path == path)
 }
 
-/// The sections of a file, in table order.
+/// The names of a settings file's sections, in the order of the key table.
 pub(crate) fn sections() -> Vec<&'static str> {
     let mut sections = Vec::new();
     for section in file_keys()
@@ -143,7 +143,7 @@ pub(crate) fn find_variable(name: &str) -> Option<&'static Key> {
         .or_else(|| file_keys().find(|key| variable_name(key.path).as_deref() == Some(name)))
 }
 
-/// Every variable with one of our prefixes, for suggestions.
+/// The name of every environment variable with one of UltraKV's prefixes, for suggestions after a typo.
 pub(crate) fn variable_names() -> Vec<String> {
     let derived = file_keys().filter_map(|key| variable_name(key.path));
     let aliases = variables::ALIASES

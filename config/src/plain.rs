@@ -14,9 +14,9 @@ use crate::value::{Rate, Value};
 
 /// A type that stores a setting.
 pub(crate) trait Plain: Sized {
-    /// Returns the value that converts back to `self`.
+    /// Converts a setting to the parsed `Value` that converts back to `self`.
     fn to_value(&self) -> Value;
-    /// Returns `None` if the value has the wrong type, which the key table's test rules out.
+    /// Converts a parsed value to a setting; `None` if the value has the wrong type, which the key table's test rules out.
     fn from_value(value: &Value) -> Option<Self>;
 }
 

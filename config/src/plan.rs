@@ -11,11 +11,11 @@ use crate::settings::{CacheSettings, KvDtype, Settings, Strategy};
 /// 7B-class model: [`Shape::SEVEN_B`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Shape {
-    /// Decoder layers.
+    /// The number of decoder layers in the model.
     pub layers: u16,
     /// Key and value heads; fewer than the query heads under grouped-query attention.
     pub kv_heads: u16,
-    /// Numbers in one head.
+    /// The number of elements in one attention head's key or value vector.
     pub head_size: u16,
 }
 
@@ -45,7 +45,7 @@ pub struct PlanRequest<'a> {
     pub shape: Shape,
     /// Data type of keys and values.
     pub dtype: KvDtype,
-    /// The configured strategy. Blocks count at full size under every strategy, because their encoded size depends on their content.
+    /// The configured cache strategy. Blocks count at full size under every strategy, because their encoded size depends on their content.
     pub strategy: Strategy,
     /// Settings that contain the budgets.
     pub settings: &'a Settings,
@@ -54,11 +54,11 @@ pub struct PlanRequest<'a> {
 /// A capacity plan: the memory that the configured budgets require.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Plan {
-    /// The shape planned for.
+    /// The model shape that the capacity plan is for.
     pub shape: Shape,
-    /// The documented name of the dtype.
+    /// The name of the data type of keys and values, as in the settings.
     pub dtype: &'static str,
-    /// The documented name of the strategy.
+    /// The name of the cache strategy, as in the settings.
     pub strategy: &'static str,
     /// The effective eviction policy.
     pub policy: String,
@@ -76,7 +76,7 @@ pub struct Plan {
     pub tokens_by_bytes: u64,
     /// The budget that is reached first.
     pub binds: Binds,
-    /// Memory for each number of tokens.
+    /// The memory needed for each of several token counts.
     pub rows: Vec<PlanRow>,
     /// Warnings about the budgets.
     pub warnings: Vec<PlanWarning>,
@@ -92,27 +92,27 @@ pub enum Binds {
     Tokens,
 }
 
-/// Memory for a number of tokens.
+/// One row of a capacity plan: the memory needed for a number of tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct PlanRow {
     /// Number of cached tokens.
     pub tokens: u64,
     /// The number of whole blocks that this row's tokens fill.
     pub blocks: u64,
-    /// Memory of those blocks, in whole pages.
+    /// The memory that the row's blocks take, rounded up to whole arena pages.
     pub bytes: u64,
-    /// Whether this row is the configured budget.
+    /// Whether the row's token count is the configured budget.
     pub configured: bool,
 }
 
 /// Advice about a budget.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PlanWarning {
-    /// Stable, machine-readable code.
+    /// The warning's stable, machine-readable code.
     pub code: &'static str,
-    /// A sentence without its full stop.
+    /// The warning's text, as a sentence without its full stop.
     pub message: String,
-    /// Suggested fix.
+    /// The suggested fix for the warning.
     pub hint: String,
 }
 

@@ -5,13 +5,13 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-/// The main HTTP listener: the original system's routes, the OpenAI-compatible routes and the block routes.
+/// The default port of the main HTTP listener: the original system's routes, the OpenAI-compatible routes and the block routes.
 pub const HTTP: u16 = 7800;
-/// The admin listener: metrics, health, readiness, the actor tree.
+/// The default port of the admin listener: metrics, health, readiness, the actor tree.
 pub const ADMIN: u16 = 7801;
-/// Messages between nodes, over QUIC (UDP); only members of a cluster listen.
+/// The default port for messages between nodes, over QUIC (UDP); only members of a cluster listen.
 pub const CLUSTER: u16 = 7802;
-/// Block bytes between nodes, over TCP; only members of a cluster listen.
+/// The default port for block transfers between nodes, over TCP; only members of a cluster listen.
 pub const BULK: u16 = 7803;
 /// The usual port of `resp.bind`, the listener for Redis clients, which is off by default.
 pub const RESP: u16 = 7804;

@@ -4,20 +4,20 @@ use std::fmt;
 
 use serde::Serialize;
 
-/// The source of a value.
+/// The source of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case", tag = "from")]
 pub enum Origin {
     /// The built-in default.
     Default,
-    /// A preset.
+    /// The value comes from a preset, a named set of settings.
     Preset {
         /// The preset's name.
         name: String,
     },
     /// A position in a YAML file.
     File {
-        /// The path as it was given.
+        /// The YAML file's path, as the operator gave it.
         path: String,
         /// Line number, from 1; 0 if the parser reported none.
         line: u64,
@@ -26,19 +26,19 @@ pub enum Origin {
     },
     /// A line of a file of environment variables.
     EnvFile {
-        /// The path as it was given.
+        /// The environment file's path, as the operator gave it.
         path: String,
-        /// Line number, from 1.
+        /// The line's number in the environment file, from 1.
         line: u64,
-        /// Variable name.
+        /// The name of the variable that the environment file sets.
         name: String,
     },
     /// An environment variable of the process.
     Environment {
-        /// Variable name.
+        /// The environment variable's name.
         name: String,
     },
-    /// The command line.
+    /// The value comes from a command-line flag.
     Flag {
         /// The flag as it is typed, such as `--http`.
         name: String,
@@ -66,13 +66,13 @@ pub struct Problem {
     pub code: &'static str,
     /// The key as the operator wrote it; empty if the problem concerns a whole file.
     pub key: String,
-    /// Source of the value.
+    /// The source of the invalid value.
     pub origin: Origin,
     /// The value as written; `None` if it may be a secret or there is none.
     pub given: Option<String>,
     /// What is wrong, as a sentence without its full stop.
     pub reason: String,
-    /// Suggested fix.
+    /// The suggested fix for the configuration error.
     pub hint: Option<String>,
 }
 
@@ -81,13 +81,13 @@ pub struct Problem {
 pub struct Warning {
     /// Stable, machine-readable code, such as `config.not_yet`.
     pub code: &'static str,
-    /// The key as the operator wrote it.
+    /// The configuration key that the warning is about, as the operator wrote it.
     pub key: String,
-    /// Source of the value.
+    /// The source of the value that the warning is about.
     pub origin: Origin,
     /// Description of the issue and of the resulting behavior.
     pub message: String,
-    /// Suggested fix.
+    /// The suggested fix for the configuration warning.
     pub hint: Option<String>,
 }
 

@@ -29,25 +29,25 @@ pub struct LocalizedText {
 /// The definition of one service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Profile {
-    /// File name, for errors that are found later.
+    /// The name of the profile's file, for errors that are found later.
     pub file: String,
-    /// The file's text, verbatim.
+    /// The text of the profile's file, verbatim.
     pub text: String,
-    /// The name in settings, tokens, metrics and requests to other services.
+    /// The service's name in settings, tokens, metrics and requests to other services.
     pub name: String,
-    /// Display name.
+    /// The service's display name.
     pub title: LocalizedText,
-    /// One-sentence description.
+    /// A one-sentence description of the service.
     pub summary: LocalizedText,
     /// System prompt that starts every prompt of the service, so that requests share its keys and values.
     pub system: Option<String>,
-    /// Path prefixes; each route is served under each of them.
+    /// The service's URL path prefixes; every route is served under each prefix.
     pub prefixes: Vec<String>,
     /// Whether the service's listener also serves `/api/v1/kv-cache/*`.
     pub kv_cache: bool,
     /// Whether webhooks can be registered on the service's listener.
     pub webhooks: bool,
-    /// Other services whose routes are served here as well.
+    /// Other services whose routes are also served on this service's listener.
     pub mounts: Vec<Mount>,
     /// The service's routes.
     pub routes: Vec<Route>,
@@ -94,7 +94,7 @@ impl Method {
         }
     }
 
-    /// The method of that name, in any case.
+    /// The HTTP method named `name`, ignoring case.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL
@@ -106,13 +106,13 @@ impl Method {
 /// How a route's response is stored for later requests.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Keep {
-    /// Name to store it under, with `{{ expressions }}`; another route's `find` looks it up by this name.
+    /// The name under which the response is stored, with `{{ expressions }}`; another route's `find` looks it up by this name.
     pub name: String,
     /// The value to store, if it is not the response itself.
     pub value: Value,
-    /// Time to live; defaults to the service's response TTL.
+    /// The stored response's time to live; defaults to the service's response TTL.
     pub ttl: Option<Duration>,
-    /// Whether the value is exempt from eviction.
+    /// Whether the stored response is exempt from eviction.
     pub firmly: bool,
     /// The task kind that is reported to webhooks; if `None`, webhooks are not notified.
     pub told_as: Option<String>,
@@ -121,13 +121,13 @@ pub struct Keep {
 /// One route of a service.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Route {
-    /// Line number in the profile, from 1.
+    /// The route's line number in the profile, from 1.
     pub line: u64,
     /// HTTP method.
     pub method: Method,
     /// Paths below each prefix, such as `/task/{id}`. The first names the route; the others are aliases.
     pub paths: Vec<String>,
-    /// One-sentence description.
+    /// A one-sentence description of the route.
     pub summary: LocalizedText,
     /// Query parameters, and the types of path parameters that are not plain strings.
     pub query: Fields,

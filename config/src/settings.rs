@@ -80,13 +80,13 @@ pub struct Settings {
     pub database: DatabaseSettings,
     /// The model that serves requests.
     pub model: ModelSettings,
-    /// How requests are run.
+    /// The settings of the inference pipeline: concurrency, the response cache and length limits.
     pub process: ProcessSettings,
     /// The servers that the node may call.
     pub outbound: OutboundSettings,
     /// Request and connection limits of the listeners.
     pub limits: LimitSettings,
-    /// The configured callers, by name; [`DEFAULT_SERVICE`] is always among them.
+    /// The configured services (tenants), by name; [`DEFAULT_SERVICE`] is always among them.
     pub services: BTreeMap<String, ServiceSettings>,
     /// The per-service listeners.
     pub service_doors: ServiceListenerSettings,
@@ -101,7 +101,7 @@ pub struct Settings {
 /// The node's name and data folder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeSettings {
-    /// The name in logs, metrics and status.
+    /// The node's name in logs, metrics and status.
     pub name: String,
     /// The folder for persistent state; required for a cluster member.
     pub data: Option<PathBuf>,
@@ -118,7 +118,7 @@ pub struct CacheSettings {
     pub policy: Option<String>,
     /// Block encoding options that supplement or override the strategy.
     pub encoding: EncodingSettings,
-    /// The node's budget; never exceeded.
+    /// The node's memory budget for the cache, in bytes; never exceeded.
     pub bytes_max: u64,
     /// The node's budget in tokens of cached blocks; whichever budget is reached first binds.
     pub tokens_max: Option<u64>,
@@ -126,13 +126,13 @@ pub struct CacheSettings {
     pub entry_bytes_max: u64,
     /// Tokens in one block.
     pub block_tokens: u32,
-    /// How many shards, and on which devices.
+    /// The number of cache shards, and the devices that hold them.
     pub devices: Devices,
     /// Which GPUs to use: `auto`, `cpu`, `cuda`, `cuda:N` or a UUID.
     pub device: String,
     /// `true` requests the GPUs, and `false` turns them off.
     pub use_cuda: Option<bool>,
-    /// The budget of each GPU, beside `bytes_max`.
+    /// The cache's memory budget on each GPU, in addition to the host's `bytes_max`.
     pub gpu_bytes_max: u64,
     /// Whether copies to and from a GPU go through pinned host memory.
     pub pin_memory: bool,
@@ -159,11 +159,11 @@ pub enum Strategy {
     Lfu,
     /// Evicts the block with the least expected saving, learned from the traffic; stores new blocks raw.
     Adaptive,
-    /// As adaptive, in small pages.
+    /// Evicts like `Adaptive`, and stores blocks in small arena pages.
     Paged,
-    /// As adaptive, with lossless compression.
+    /// Evicts like `Adaptive`, and compresses blocks losslessly.
     Compressed,
-    /// As adaptive, with blocks quantized to as few bits as each service's error bound allows.
+    /// Evicts like `Adaptive`, and quantizes blocks to as few bits as each service's error bound allows.
     Quantized,
 }
 
@@ -178,7 +178,7 @@ impl Strategy {
         Self::Quantized,
     ];
 
-    /// The documented name.
+    /// The strategy's name in the settings.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -246,17 +246,17 @@ pub enum Devices {
 pub struct ModelSettings {
     /// Where the weights come from.
     pub source: ModelSource,
-    /// The name clients see; the model's own when none is given.
+    /// The model name that clients see; defaults to the model's own.
     pub name: Option<String>,
     /// How keys and values are stored.
     pub kv_dtype: KvDtype,
     /// A limit on the context length in tokens, below the model's own; `None` uses the model's.
     pub context_tokens_max: Option<u32>,
-    /// Threads for arithmetic; all cores when none is given.
+    /// The number of threads for the model's arithmetic; defaults to all cores.
     pub threads: Option<u32>,
     /// Outbound targets that serve the model; if there are any, no model is loaded locally.
     pub servers: Vec<String>,
-    /// Whether requests to those servers carry a cache salt for the calling service.
+    /// Whether requests to external model servers carry a cache salt for the calling service.
     pub server_salt: bool,
 }
 
@@ -265,7 +265,7 @@ pub struct ModelSettings {
 pub enum ModelSource {
     /// The small model inside the binary, which continues English text byte by byte.
     BuiltIn,
-    /// The reference model, made from a seed; its text has no meaning.
+    /// A test model whose random weights are generated from a seed; its text has no meaning.
     Reference {
         /// The random seed from which the reference model's weights are generated deterministically.
         seed: u64,
@@ -278,16 +278,16 @@ pub enum ModelSource {
 /// How keys and values are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KvDtype {
-    /// Four bytes a number.
+    /// 32-bit floats: four bytes a number.
     F32,
-    /// Two bytes, ten bits of mantissa.
+    /// 16-bit floats: two bytes a number, with ten bits of mantissa.
     F16,
-    /// Two bytes, seven bits of mantissa.
+    /// Bfloat16: two bytes a number, with seven bits of mantissa.
     Bf16,
 }
 
 impl KvDtype {
-    /// The documented name.
+    /// The data type's name in the settings.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -297,7 +297,7 @@ impl KvDtype {
         }
     }
 
-    /// Bytes of one number.
+    /// The size of one number of this data type, in bytes.
     #[must_use]
     pub const fn bytes(self) -> u64 {
         match self {
@@ -307,10 +307,10 @@ impl KvDtype {
     }
 }
 
-/// How requests are run.
+/// The settings of the inference pipeline: concurrency, the response cache and length limits.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProcessSettings {
-    /// Generations that compute at the same time.
+    /// The most text generations that compute at the same time.
     pub generations_concurrent_max: u32,
     /// Most requests queued for generation; further ones are rejected and may retry later.
     pub queue_max: u32,
@@ -349,7 +349,7 @@ pub struct LimitSettings {
     pub drain_timeout: Duration,
     /// Minimum time that a stopping node reports not ready before it closes its listeners.
     pub shutdown_delay: Duration,
-    /// Whether the rate limits below are enforced.
+    /// Whether the request rate limits are enforced.
     pub rates: bool,
     /// Cluster-wide rate limit per client on a service's listener.
     pub service_rate: Rate,
@@ -366,7 +366,7 @@ pub struct LimitSettings {
 /// Logging settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSettings {
-    /// Line format.
+    /// The format of log lines.
     pub format: LogFormat,
     /// Whether JSON lines use the field names of the Elastic Common Schema.
     pub ecs: bool,
@@ -377,7 +377,7 @@ pub struct LogSettings {
 /// The format of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// Text on a terminal, JSON elsewhere.
+    /// Logs text on a terminal, and JSON elsewhere.
     Auto,
     /// Human-readable text.
     Text,

@@ -104,7 +104,7 @@ fn refuse_conflicts(collector: &mut Collector) {
     collector.problems.extend(problems);
 }
 
-/// Returns the value converted to the unit of the setting that its alias refers to.
+/// Converts a value that was given under an alias to the unit of the native setting.
 fn converted(given: &Given) -> Value {
     match given.target.named {
         Named::Key(key::Key {
@@ -229,7 +229,7 @@ fn set_part(settings: &mut Settings, part: &str, value: &Value) {
     }
 }
 
-/// Returns the winning value of each setting; overridden values cause no warnings.
+/// Returns the value with the highest precedence for each setting; overridden values cause no warnings.
 fn winners(given: &[Given]) -> Vec<&Given> {
     let mut last: BTreeMap<String, &Given> = BTreeMap::new();
     for given in given {

@@ -17,13 +17,13 @@ pub struct Effective {
     pub key: String,
     /// The setting's value as JSON: sizes in bytes, durations in seconds, and null if it is unset.
     pub value: serde_json::Value,
-    /// The value as written in a file; `None` if unset.
+    /// The setting's value as written in a file; `None` if unset.
     pub text: Option<String>,
-    /// Source of the value.
+    /// The source of the setting's value.
     pub origin: Origin,
 }
 
-/// Every setting, in the order of the table, targets and services last.
+/// Returns every effective setting, in the order of the key table, with targets and services last.
 #[must_use]
 pub fn effective(loaded: &Loaded) -> Vec<Effective> {
     let origin_of = |path: &str| loaded.origins.get(path).cloned().unwrap_or(Origin::Default);
@@ -122,7 +122,7 @@ pub fn to_yaml(loaded: &Loaded) -> String {
     yaml
 }
 
-/// A scalar that reads back as this text, quoted wherever YAML could see something else in it.
+/// Formats `text` as a YAML scalar that reads back unchanged, quoted wherever YAML could see something else in it.
 fn quoted(text: &str) -> String {
     let plain = !text.is_empty()
         && text

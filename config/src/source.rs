@@ -17,7 +17,7 @@ pub struct Sources {
     pub files: Vec<PathBuf>,
     /// Files of `NAME=value` lines; the process's own variables win over them.
     pub env_files: Vec<PathBuf>,
-    /// The process's variables.
+    /// The process's environment variables.
     pub env: Vec<(String, String)>,
     /// Settings from the command line.
     pub flags: Vec<FlagValue>,
@@ -28,9 +28,9 @@ pub struct Sources {
 /// A setting given on the command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FlagValue {
-    /// The key, such as `http.bind`.
+    /// The configuration key that the flag sets, such as `http.bind`.
     pub key: String,
-    /// The value as typed.
+    /// The flag's value as typed.
     pub value: String,
     /// The flag as typed, such as `--http`.
     pub flag: String,
@@ -39,24 +39,24 @@ pub struct FlagValue {
 /// Precedence of a source; the greater layer wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Layer {
-    /// A service's profile.
+    /// The settings in a service's profile.
     Profile,
     /// The chosen preset.
     Preset,
     /// A YAML file, by its position on the command line.
     File(usize),
-    /// A file of variables, by its position.
+    /// A file of environment variables, by its position on the command line.
     EnvFile(usize),
-    /// The process's variables.
+    /// The process's environment variables.
     Environment,
     /// The command line.
     Flag,
 }
 
-/// One parsed input value.
+/// One parsed value of a setting, as a source gave it.
 #[derive(Debug, Clone)]
 pub(crate) struct Given {
-    /// The setting that it sets.
+    /// The setting that the value is for.
     pub(crate) target: Target,
     /// The key as the operator wrote it.
     pub(crate) written: String,
@@ -64,14 +64,14 @@ pub(crate) struct Given {
     pub(crate) value: Value,
     /// Source of the value.
     pub(crate) origin: Origin,
-    /// Precedence of the source.
+    /// The precedence of the value's source.
     pub(crate) layer: Layer,
 }
 
 /// The kind of item that a value sets.
 #[derive(Clone, Copy)]
 pub(crate) enum Named {
-    /// A key of the table.
+    /// A configuration key with a fixed path, from the key table.
     Key(&'static Key),
     /// The declaration of a service by its name, rather than one of its settings.
     Service,
@@ -79,16 +79,16 @@ pub(crate) enum Named {
     ServiceKey(&'static ServiceKey),
     /// The declaration of an outbound target by its name, rather than one of its settings.
     Target,
-    /// A setting of a target.
+    /// A setting of an outbound target.
     TargetKey(&'static TargetKey),
 }
 
 /// The item that a value sets, with the name of its service or target, if any.
 #[derive(Clone)]
 pub(crate) struct Target {
-    /// The kind of item, and its key.
+    /// The kind of configuration item that a value sets, and its key.
     pub(crate) named: Named,
-    /// The name of the service or target; empty for keys of the table.
+    /// The name of the service or target; empty for keys with a fixed path.
     pub(crate) service: String,
 }
 
@@ -99,7 +99,7 @@ impl std::fmt::Debug for Target {
 }
 
 impl Target {
-    /// Looks up a path among the keys of the table, of targets and of services.
+    /// Looks up a dotted path among the fixed configuration keys and those of outbound targets and services.
     pub(crate) fn find(path: &str) -> Option<Self> {
         if let Some(key) = key::find(path) {
             return Some(Self {
@@ -142,7 +142,7 @@ impl Target {
         }
     }
 
-    /// Returns the accepted type and bounds.
+    /// Returns the type and bounds that the setting accepts.
     pub(crate) fn kind(&self) -> Kind {
         match self.named {
             Named::Key(key) => key.kind,
@@ -160,7 +160,7 @@ impl Target {
 /// Collects values, problems and warnings from all sources.
 #[derive(Debug, Default)]
 pub(crate) struct Collector {
-    /// Values, in the order read.
+    /// The setting values from all sources, in the order read.
     pub(crate) given: Vec<Given>,
     /// Errors that prevent startup.
     pub(crate) problems: Vec<Problem>,
@@ -178,7 +178,7 @@ pub(crate) struct InputLocation {
     pub(crate) written: String,
     /// Source of the value.
     pub(crate) origin: Origin,
-    /// Precedence of the source.
+    /// The precedence of the value's source.
     pub(crate) layer: Layer,
 }
 

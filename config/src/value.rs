@@ -12,10 +12,10 @@ use crate::suggest::closest;
 
 pub use rate::{Rate, RateError};
 
-/// The type and bounds that a key accepts.
+/// The type and bounds that a configuration key accepts.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Kind {
-    /// Yes or no.
+    /// A Boolean setting.
     Flag,
     /// A whole number within bounds, both included.
     Count { min: u64, max: u64 },
@@ -25,7 +25,7 @@ pub(crate) enum Kind {
     Ratio { min: f64, max: f64 },
     /// A span of time with its unit, within bounds in milliseconds.
     Time { min_ms: u64, max_ms: u64 },
-    /// Requests over a span of time.
+    /// A rate limit: a number of requests in a span of time.
     Rate,
     /// An IP address and a port.
     Address,
@@ -33,34 +33,34 @@ pub(crate) enum Kind {
     Host,
     /// A host, by name or address, and a port.
     Endpoint,
-    /// A list of endpoints.
+    /// A list of `host:port` endpoints.
     Endpoints,
     /// The base URL of a server.
     Url,
-    /// Several networks.
+    /// A list of IP networks or addresses.
     Networks,
-    /// Several names.
+    /// A list of model server names.
     Names,
-    /// Origins of web pages.
+    /// A list of CORS origins.
     Origins,
-    /// A path; not opened during parsing.
+    /// A file system path; not opened during parsing.
     Path,
     /// Free text that is not empty.
     Text,
     /// A short lower-case name, fit for metrics and file names.
     Name,
-    /// One of these names.
+    /// One of a fixed list of names.
     Choice(&'static [&'static str]),
     /// `auto`, or a number of devices.
     Devices,
 }
 
-/// A parsed value.
+/// The parsed value of a setting.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Value {
-    /// Nothing is set.
+    /// The setting has no value.
     Absent,
-    /// Yes or no.
+    /// A Boolean value.
     Flag(bool),
     /// A count or a number of bytes.
     Count(u64),
@@ -70,13 +70,13 @@ pub(crate) enum Value {
     Ratio(f64),
     /// A span of time.
     Time(Duration),
-    /// Requests over a span of time.
+    /// A rate limit: a number of requests in a span of time.
     Rate(Rate),
-    /// An address.
+    /// An IP address and a port.
     Address(SocketAddr),
     /// An IP address.
     Host(IpAddr),
-    /// A path.
+    /// A file system path.
     Path(PathBuf),
     /// Text, or a name or choice in its canonical spelling.
     Text(String),
@@ -87,9 +87,9 @@ pub(crate) enum Value {
 /// Why a value failed to parse.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Refusal {
-    /// `config.wrong_type` or `config.out_of_range`.
+    /// The error code: `config.wrong_type` or `config.out_of_range`.
     pub(crate) code: &'static str,
-    /// A sentence without its full stop.
+    /// Why the value was refused, as a sentence without its full stop.
     pub(crate) reason: String,
     /// Advice on what to write instead.
     pub(crate) hint: Option<String>,
@@ -111,7 +111,7 @@ impl Kind {
         )
     }
 
-    /// Reads `text` as this kind.
+    /// Parses `text` as a setting value of this type, within its bounds.
     pub(crate) fn parse(self, text: &str) -> Result<Value, Refusal> {
         let text = text.trim();
         if text.len() > TEXT_BYTES_MAX {

@@ -14,9 +14,8 @@ use crate::source::{Collector, InputLocation, Layer, Named, Target, shown};
 /// Most entries in one mapping or list; services and targets are the only open-ended mappings.
 const ENTRIES_MAX: usize = 10_000;
 
-/// Nesting limit. It exceeds what settings need (a target's key is at level four) and is low enough for any thread's stack: the
-/// parser's own
-/// limit of 64 takes two mebibytes in an unoptimised build.
+/// The nesting limit of a settings file. It exceeds what settings need (a target's key is at level four) and is low enough for any thread's
+/// stack: the parser's own limit of 64 takes two mebibytes in an unoptimised build.
 const LEVELS_MAX: usize = 16;
 
 /// Nesting limit of a profile, whose request fields nest deeper than settings.
@@ -36,7 +35,7 @@ enum Node {
     Map(Vec<(Spanned<String>, Spanned<Self>)>),
 }
 
-/// One file being read.
+/// The state of reading one YAML settings file.
 struct Reader<'a> {
     name: &'a str,
     text: &'a str,
@@ -44,7 +43,7 @@ struct Reader<'a> {
     collector: &'a mut Collector,
 }
 
-/// Reads `text`, which came from the file `name`.
+/// Collects the settings in the YAML `text`, which came from the file `name`.
 pub(crate) fn read(name: &str, text: &str, layer: Layer, collector: &mut Collector) {
     let known_problems = collector.problems.len();
     match parse(text, LEVELS_MAX) {

@@ -18,7 +18,7 @@ struct Section<'s> {
     path: String,
     strategy: Option<Strategy>,
     options: StrategyOptions,
-    /// The services to which this section's `bits` and `ratio` options apply, by name.
+    /// The services to which a settings section's `bits` and `ratio` options apply, by name.
     services: Vec<(&'s str, ServiceStorage)>,
 }
 
@@ -126,8 +126,8 @@ impl Section<'_> {
         bound.into_iter().filter_map(beyond).collect()
     }
 
-    /// Returns the services whose error limits must allow this section's target. For a service's section, that is the service
-    /// itself if its error limit applies. For the node's section, it is the quantized services with an explicit limit, or else one
+    /// Returns the services whose error limits must allow a settings section's target bits or ratio. For a service's section, that is the
+    /// service itself if its error limit applies. For the node's section, it is the quantized services with an explicit limit, or else one
     /// with the default limit.
     fn bound_services(&self) -> Vec<(&str, ServiceStorage)> {
         let services = self.services.iter().copied();

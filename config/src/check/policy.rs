@@ -7,7 +7,7 @@ use crate::settings::Strategy;
 use crate::settle::Loaded;
 use crate::suggest::closest;
 
-/// The largest page that the strategy `paged` accepts.
+/// The largest arena page, in bytes, that the cache strategy `paged` accepts.
 const PAGED_PAGE_BYTES: u32 = 16 << 10;
 
 /// Rejects an unknown policy, and services that need another page size.
@@ -63,7 +63,7 @@ fn unknown(loaded: &Loaded, name: &str, policies: &[&'static str]) -> Problem {
 mod tests {
     use crate::source::{FlagValue, Sources};
 
-    /// Loads the flags and returns the policy's name, or the formatted problems.
+    /// Loads the flags and returns the eviction policy's name, or the formatted problems.
     fn found(flags: &[(&str, &str)]) -> Result<String, Vec<String>> {
         let flag = |(key, value): &(&str, &str)| FlagValue {
             key: (*key).to_owned(),

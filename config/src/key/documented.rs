@@ -19,13 +19,13 @@ const TOKENS: Kind = Kind::Count {
     min: 128,
     max: 1 << 48,
 };
-/// Bounds of a generic small count.
+/// The bounds of settings that are small counts.
 const SMALL: Kind = Kind::Count {
     min: 0,
     max: 1 << 20,
 };
 
-/// Defines a key for one dimension of the model's shape.
+/// Defines a configuration key for one dimension of the model's shape.
 const fn shape(path: &'static str, doc: &'static str) -> Key {
     Key {
         path,

@@ -72,7 +72,7 @@ macro_rules! bytes {
 
 pub(super) use {bytes, setting};
 
-/// Returns the kind for a 32-bit count from 1 to `max`.
+/// Returns the value type of a setting that is a 32-bit count from 1 to `max`.
 pub(super) const fn count(max: u32) -> Kind {
     // Widening; `u64::from` is not const.
     #[expect(clippy::as_conversions, reason = "u32 to u64 never loses anything")]
@@ -82,7 +82,7 @@ pub(super) const fn count(max: u32) -> Kind {
     }
 }
 
-/// A duration from one millisecond to twelve hours.
+/// The value type of a setting that is a duration from one millisecond to twelve hours.
 pub(super) const TIME: Kind = Kind::Time {
     min_ms: 1,
     max_ms: HALF_DAY_MS,

@@ -9,11 +9,11 @@ use crate::value::{Kind, Value};
 
 /// A per-service configuration key.
 pub(crate) struct ServiceKey {
-    /// Key name.
+    /// The key's name within a service's settings section.
     pub(crate) name: &'static str,
-    /// Accepted type and bounds.
+    /// The type and bounds of the values that the per-service key accepts.
     pub(crate) kind: Kind,
-    /// One-sentence description for the operator.
+    /// A one-sentence description of the per-service key, for the operator.
     pub(crate) doc: &'static str,
     /// Reads the setting.
     pub(crate) get: fn(&ServiceSettings) -> Value,
@@ -201,7 +201,7 @@ pub(crate) const fn keys() -> &'static [ServiceKey] {
     KEYS
 }
 
-/// Returns the key with this name.
+/// Returns the per-service configuration key with this name.
 pub(crate) fn find(name: &str) -> Option<&'static ServiceKey> {
     KEYS.iter().find(|key| key.name == name)
 }

@@ -12,11 +12,11 @@ pub(crate) const TARGETS_PATH: &str = "outbound.targets";
 
 /// A configuration key of an outbound target.
 pub(crate) struct TargetKey {
-    /// Key name.
+    /// The key's name within an outbound target's settings section.
     pub(crate) name: &'static str,
-    /// Accepted type and bounds.
+    /// The type and bounds of the values that the target's key accepts.
     pub(crate) kind: Kind,
-    /// One-sentence description for the operator.
+    /// A one-sentence description of the target's key, for the operator.
     pub(crate) doc: &'static str,
     /// Reads the setting.
     pub(crate) get: fn(&TargetSettings) -> Value,
@@ -39,7 +39,7 @@ macro_rules! target_key {
     };
 }
 
-/// Every key of a target.
+/// Every configuration key of an outbound target.
 pub(crate) const TARGET_KEYS: &[TargetKey] = &[
     target_key!(
         url,
@@ -92,7 +92,7 @@ pub(crate) const TARGET_KEYS: &[TargetKey] = &[
     },
 ];
 
-/// Returns the key with this name.
+/// Returns the outbound target's configuration key with this name.
 pub(crate) fn find(name: &str) -> Option<&'static TargetKey> {
     TARGET_KEYS.iter().find(|key| key.name == name)
 }

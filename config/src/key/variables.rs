@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{DATABASE_URL, Key, Meaning, alias, always, backup, not_yet};
 use crate::value::{Kind, Value};
 
-/// The original system's variable names for keys in the table.
+/// The original system's environment variables, each paired with the configuration key that it sets.
 pub(super) const ALIASES: &[(&str, &str)] = &[
     ("KV_CACHE_STRATEGY", "kv_cache.cache_strategy"),
     ("KV_CACHE_MODE", "kv_cache.cache_mode"),

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::LocalizedText;
 
-/// Fields by name.
+/// The definitions of a request's fields, by name.
 pub type Fields = BTreeMap<String, Field>;
 
 /// The JSON type of a field.
@@ -26,9 +26,9 @@ pub enum FieldKind {
     Number,
     /// `true` or `false`.
     Boolean,
-    /// A list of `items`.
+    /// A JSON array, whose element type is given by the field's `items`.
     Array,
-    /// An object with the given `properties`, or with any if none are given.
+    /// A JSON object with the field's `properties`, or with any properties if none are given.
     Object,
     /// Any JSON.
     Any,
@@ -38,7 +38,7 @@ pub enum FieldKind {
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Field {
-    /// JSON type.
+    /// The request field's JSON type.
     #[serde(default, rename = "type")]
     pub kind: FieldKind,
     /// Whether the field must be present.
@@ -47,13 +47,13 @@ pub struct Field {
     /// Value used if the field is absent.
     #[serde(default)]
     pub default: Option<Value>,
-    /// One-sentence description.
+    /// A one-sentence description of the request field.
     #[serde(default)]
     pub description: Option<LocalizedText>,
     /// Allowed string values.
     #[serde(default, rename = "enum")]
     pub choices: Vec<String>,
-    /// Those of `choices` that are documented but not implemented; they get status 501.
+    /// The allowed values of the field that are documented but not implemented; they get status 501.
     #[serde(default)]
     pub not_built: Vec<String>,
     /// Minimum length of a string, in characters.
@@ -80,7 +80,7 @@ pub struct Field {
     /// An object's properties; no others are allowed.
     #[serde(default)]
     pub properties: Option<Fields>,
-    /// Example value for the documentation.
+    /// An example value of the request field, for the documentation.
     #[serde(default)]
     pub example: Option<Value>,
 }

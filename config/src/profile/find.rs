@@ -115,7 +115,7 @@ fn files(folder: &Path, collector: &mut Collector) -> Vec<PathBuf> {
     files
 }
 
-/// Reads one profile.
+/// Parses one service profile and adds it to `found`.
 fn add(file: &str, text: &str, found: &mut Vec<Profile>, collector: &mut Collector) {
     match read::read(file, text) {
         Ok(profile) => found.push(profile),

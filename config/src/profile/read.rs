@@ -39,7 +39,7 @@ struct RawProfile {
     webhooks: bool,
     #[serde(default)]
     mounts: Vec<Mount>,
-    /// Parsed separately as settings; see the `find` module.
+    /// The profile's `settings` section, which is parsed separately; see the `find` module.
     #[serde(default, rename = "settings")]
     _settings: Option<IgnoredAny>,
     routes: Vec<Spanned<RawRoute>>,

@@ -13,7 +13,7 @@ pub struct ClusterSettings {
     pub certs: Option<PathBuf>,
     /// The `host:port` where peers reach this node, from which the addresses of its listeners follow.
     pub address: Option<String>,
-    /// Where Raft, control messages and the mesh listen, over QUIC (UDP); port 0 lets the system choose.
+    /// The address of the listener for Raft and other messages between nodes, over QUIC (UDP); port 0 lets the system choose.
     pub bind: SocketAddr,
     /// Address of the listener for block transfers, over TCP; port 0 lets the system choose.
     pub bulk_bind: SocketAddr,

@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DatabaseSettings {
-    /// Connection URL.
+    /// The PostgreSQL connection URL.
     pub url: Option<DatabaseUrl>,
 }
 
@@ -18,7 +18,7 @@ impl DatabaseUrl {
     /// Placeholder that is displayed instead of the URL.
     pub(crate) const HIDDEN: &str = "(hidden)";
 
-    /// Returns `None` unless the scheme is PostgreSQL's. A driver name, as in `postgresql+asyncpg://`, is dropped.
+    /// Wraps a database URL; `None` unless its scheme is PostgreSQL's. A driver name, as in `postgresql+asyncpg://`, is dropped.
     pub(crate) fn new(text: &str) -> Option<Self> {
         let (scheme, rest) = text.split_once("://")?;
         let scheme = scheme.split_once('+').map_or(scheme, |(name, _)| name);

@@ -18,7 +18,7 @@ pub struct EncodingSettings {
     pub quantize: Option<bool>,
     /// Whether `adaptive` encodes raw blocks before evicting them: losslessly, unless their service sets an error bound.
     pub shrink: bool,
-    /// Fewest bits per number: 8 or 4.
+    /// The fewest bits per number of a quantized block: 8 or 4.
     pub bits: Option<u32>,
     /// Target ratio of stored to original bytes. Encoding stops at the first codec level that reaches it.
     pub ratio: Option<f64>,
@@ -43,9 +43,9 @@ pub enum CodecLevel {
     Exponent,
     /// Lossless: the numbers are split into byte planes, which are compressed.
     Planes,
-    /// Eight bits a number.
+    /// Lossy: quantized to eight bits a number.
     Int8,
-    /// Four bits a number.
+    /// Lossy: quantized to four bits a number.
     Int4,
     /// Quantization in steps of half a standard deviation, entropy-coded.
     Entropy,
@@ -54,9 +54,9 @@ pub enum CodecLevel {
 /// How a service's blocks are encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockEncoding {
-    /// Not encoded.
+    /// Blocks are stored without encoding.
     Raw,
-    /// Compressed losslessly.
+    /// Blocks are compressed losslessly.
     Exact {
         /// The coarsest codec level to use.
         coarsest: CodecLevel,
@@ -70,7 +70,7 @@ pub enum BlockEncoding {
     },
     /// Blocks are stored raw, and encoded only when memory runs short and they would otherwise be evicted.
     Late {
-        /// The accepted error of that encoding, in millionths; 0 is lossless.
+        /// The accepted error when blocks are encoded to avoid their eviction, in millionths; 0 is lossless.
         error_ppm: u32,
         /// The coarsest codec level to use.
         coarsest: CodecLevel,
@@ -78,12 +78,12 @@ pub enum BlockEncoding {
 }
 
 impl CodecLevel {
-    /// The lossless levels.
+    /// The lossless codec levels.
     pub(crate) const EXACT: [Self; 2] = [Self::Exponent, Self::Planes];
-    /// The lossy levels.
+    /// The lossy codec levels.
     pub(crate) const LOSSY: [Self; 3] = [Self::Int8, Self::Int4, Self::Entropy];
 
-    /// Returns the level with this many bits per number.
+    /// Returns the codec level with this many bits per number.
     pub(crate) const fn of_bits(bits: u32) -> Option<Self> {
         match bits {
             8 => Some(Self::Int8),
@@ -92,7 +92,7 @@ impl CodecLevel {
         }
     }
 
-    /// The name in `docs/codecs.md`.
+    /// The codec level's name in `docs/codecs.md`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -104,7 +104,7 @@ impl CodecLevel {
         }
     }
 
-    /// Stored bytes over original bytes, typically.
+    /// The codec level's typical ratio of stored bytes to original bytes.
     #[must_use]
     pub const fn ratio(self, dtype: KvDtype) -> f64 {
         match (self, dtype) {
@@ -122,8 +122,8 @@ impl CodecLevel {
         }
     }
 
-    /// The accepted error, in millionths, at which nearly all blocks of a trained model reach this level: `ultrakv lab codecs
-    /// --built-in`.
+    /// The accepted error, in millionths, at which nearly all blocks of a trained model reach this codec level:
+    /// `ultrakv lab codecs --built-in`.
     #[must_use]
     pub const fn error_ppm(self) -> u32 {
         match self {
@@ -138,10 +138,10 @@ impl CodecLevel {
 /// A service's effective storage settings. A runtime override takes precedence over the service's settings, and those over the node's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServiceStorage {
-    /// The node's options. Kept apart from the service's in `own`, because an override resets only the latter.
+    /// The node's strategy options. Kept apart from the service's in `own`, because a runtime override resets only the latter.
     node: StrategyOptions,
     own: (Option<Strategy>, StrategyOptions),
-    /// The effective strategy, from both layers.
+    /// The service's effective cache strategy: its own if it has one, or else the node's.
     strategy: Strategy,
     pub(crate) options: StrategyOptions,
     shrink: bool,
@@ -182,7 +182,7 @@ impl Settings {
 }
 
 impl ServiceStorage {
-    /// Returns these settings with `strategy` and `options` applied on top.
+    /// Returns the service's storage settings with `strategy` and `options` applied on top.
     #[must_use]
     pub fn under(self, strategy: Option<Strategy>, options: StrategyOptions) -> Self {
         let (own_strategy, own_options) = self.own;
@@ -266,7 +266,7 @@ impl ServiceStorage {
         requested.min().unwrap_or(CodecLevel::Entropy)
     }
 
-    /// Returns the first of these levels that reaches the target ratio, if one is set.
+    /// Returns the first of `levels` that reaches the target compression ratio, if one is set.
     fn first_to_reach(&self, levels: &[CodecLevel]) -> Option<CodecLevel> {
         let wanted = self.options.ratio()?;
         let mut levels = levels.iter().copied();

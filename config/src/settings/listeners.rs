@@ -12,7 +12,7 @@ pub struct ListenerSettings {
     pub bind: SocketAddr,
     /// Server certificate with its chain; if `None`, the listener serves plain HTTP.
     pub tls_cert: Option<PathBuf>,
-    /// The certificate's key.
+    /// The file with the private key of the server certificate.
     pub tls_key: Option<PathBuf>,
     /// CAs for client certificates; if set, every client must present one.
     pub tls_client_ca: Option<PathBuf>,
@@ -69,7 +69,7 @@ impl ListenerSettings {
 pub struct BinarySettings {
     /// The host and port where clients reach this node; derived from `http.bind` if `None`.
     pub advertise: Option<String>,
-    /// Whether the Unix socket is opened.
+    /// Whether the binary protocol's Unix socket is opened.
     pub local: bool,
     /// Path of the Unix socket; if `None`, a name in the abstract namespace is used.
     pub socket: Option<PathBuf>,
@@ -88,11 +88,11 @@ impl Default for BinarySettings {
 /// The listener for Redis clients, which has the TLS and the allowed networks of the main listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RespSettings {
-    /// Bind address; `None` disables the listener.
+    /// The Redis listener's bind address; `None` disables the listener.
     pub bind: Option<SocketAddr>,
     /// Address where cluster clients reach the listener; derived from `bind` if `None`.
     pub advertise: Option<SocketAddr>,
-    /// Most open connections, including idle ones.
+    /// The most open connections of the Redis listener, including idle ones.
     pub connections_max: u32,
 }
 
@@ -109,7 +109,7 @@ impl Default for RespSettings {
 /// Authentication settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AuthSettings {
-    /// Lines of `service token`, or `scopes token`.
+    /// The file of bearer tokens, with lines of `service token` or `scopes token`.
     pub token_file: Option<PathBuf>,
     /// File of `name scopes digest` lines: users with password login.
     pub user_file: Option<PathBuf>,
@@ -117,13 +117,13 @@ pub struct AuthSettings {
     pub signer_file: Option<PathBuf>,
     /// URL or file of the public keys with which an external issuer's JWTs are verified.
     pub jwt_keys: Option<String>,
-    /// Required `iss` claim.
+    /// The `iss` claim that a JWT must have.
     pub jwt_issuer: Option<String>,
-    /// Required `aud` claim.
+    /// The `aud` claim that a JWT must have.
     pub jwt_audience: Option<String>,
-    /// Dotted path of the claim that lists the scopes; `scope` by default.
+    /// Dotted path of the JWT claim that lists the scopes; `scope` by default.
     pub jwt_claim: Option<String>,
-    /// Maps other values of that claim to scopes: `editors=bul:write ops=admin:write`.
+    /// Maps other values of the JWT's scope claim to scopes: `editors=bul:write ops=admin:write`.
     pub jwt_scopes: Option<String>,
 }
 
@@ -141,11 +141,11 @@ impl AuthSettings {
 /// Settings of the audit log, which records refusals, logins and changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditSettings {
-    /// File of JSON lines; if `None`, records go to the node's log.
+    /// The audit log's file of JSON lines; if `None`, records go to the node's log.
     pub file: Option<PathBuf>,
-    /// The size at which the file is rotated.
+    /// The size at which the audit log's file is rotated.
     pub bytes_max: u64,
-    /// Files to keep, including the current one.
+    /// The number of audit log files to keep, including the current one.
     pub files_max: u32,
 }
 

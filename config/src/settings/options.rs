@@ -16,7 +16,7 @@ pub struct StrategyOptions {
     pub compress: Option<bool>,
     /// Whether blocks are quantized within the service's error bound.
     pub quantize: Option<bool>,
-    /// Fewest bits per number: 8 or 4.
+    /// The fewest bits per number of a quantized block: 8 or 4.
     pub bits: Option<u32>,
     /// Target ratio of stored to original bytes, in millionths.
     pub ratio_ppm: Option<u32>,

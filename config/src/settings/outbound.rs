@@ -10,7 +10,7 @@ use url::Url;
 /// The servers that a node may call. It calls no others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OutboundSettings {
-    /// The servers, by name.
+    /// The external servers that the node may call, by name.
     pub targets: BTreeMap<String, TargetSettings>,
 }
 
@@ -19,9 +19,9 @@ pub struct OutboundSettings {
 pub struct TargetSettings {
     /// Base URL: scheme, host, port, and the path prefix of all calls. Always set in loaded settings.
     pub url: Option<Url>,
-    /// Private networks that the host may resolve to.
+    /// Private networks that the external server's host name may resolve to.
     pub networks: Vec<IpNet>,
-    /// File with the bearer token to send.
+    /// The file with the bearer token that is sent to the external server.
     pub token_file: Option<PathBuf>,
     /// File with the secrets that sign messages to the target.
     pub secret_file: Option<PathBuf>,
@@ -29,11 +29,11 @@ pub struct TargetSettings {
     pub timeout: Duration,
     /// Retries of a call that is safe to repeat.
     pub retries: u32,
-    /// Most concurrent calls.
+    /// The most concurrent calls to the external server.
     pub calls_max: u32,
-    /// Largest response.
+    /// The size limit of a response from the external server.
     pub answer_bytes_max: u64,
-    /// Whether clients may select this target, where a service lets them choose one.
+    /// Whether clients may select the external server as a target, where a service lets them choose one.
     pub system: bool,
 }
 

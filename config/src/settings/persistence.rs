@@ -10,9 +10,9 @@ use super::Settings;
 pub struct PersistenceSettings {
     /// Whether the disk tier is enabled.
     pub enabled: bool,
-    /// The configured folder, if any; see [`Settings::persistence_path`].
+    /// The disk tier's configured folder, if any; see [`Settings::persistence_path`].
     pub path: Option<PathBuf>,
-    /// The configured budget, if any.
+    /// The disk tier's configured size limit, if any.
     pub bytes_max: Option<u64>,
 }
 

@@ -18,7 +18,7 @@ pub struct ServiceSettings {
     pub share_group: Option<String>,
     /// Overrides the node's strategy (block encoding and eviction policy) for this service.
     pub strategy: Option<Strategy>,
-    /// Options that accompany the strategy.
+    /// The encoding and read-ahead options that accompany the service's cache strategy.
     pub options: StrategyOptions,
     /// Port of the service's listener; 0 lets the system choose.
     pub port: Option<u16>,
@@ -26,11 +26,11 @@ pub struct ServiceSettings {
     pub response_ttl: Option<Duration>,
     /// Name of the default queue priority of the service's generations.
     pub priority: Option<String>,
-    /// Most concurrent requests.
+    /// The most concurrent requests of the service.
     pub requests_concurrent_max: Option<u32>,
-    /// Cluster-wide quota of bytes for blocks and entries.
+    /// The service's cluster-wide quota of bytes for blocks and entries.
     pub bytes_max: Option<u64>,
-    /// Cluster-wide quota of cached tokens.
+    /// The service's cluster-wide quota of cached tokens.
     pub tokens_max: Option<u64>,
     /// Rate limit per client; overrides the listener's.
     pub rate: Option<Rate>,
@@ -56,9 +56,9 @@ pub struct ServiceSettings {
 /// Settings of the listeners of services that have a profile.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceListenerSettings {
-    /// Whether these listeners are opened.
+    /// Whether the listeners of the business services are opened.
     pub open: bool,
-    /// The address on which all of them listen, each on its port.
+    /// The IP address on which all business services listen, each on its own port.
     pub host: IpAddr,
     /// Folder of profiles that add to or replace the built-in ones.
     pub profiles: Option<PathBuf>,

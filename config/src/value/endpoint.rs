@@ -10,7 +10,7 @@ use crate::source::shown;
 
 /// The length limit of a DNS name.
 const HOST_BYTES_MAX: usize = 253;
-/// The longest part of a name between two dots.
+/// The length limit of a DNS label, the part of a name between two dots.
 const LABEL_BYTES_MAX: usize = 63;
 /// Most endpoints in a list; one reachable seed is enough.
 pub(super) const ENDPOINTS_MAX: usize = 64;
@@ -18,7 +18,7 @@ pub(super) const ENDPOINTS_MAX: usize = 64;
 const HINT: &str =
     "use a host and a port, such as `node-1:7802`, `10.0.0.7:7802` or `[fd00::7]:7802`";
 
-/// One host and port.
+/// Parses one `host:port` endpoint.
 pub(super) fn parse_one(text: &str) -> Result<Value, Refusal> {
     if is_endpoint(text) {
         Ok(Value::Text(text.to_owned()))
@@ -27,7 +27,7 @@ pub(super) fn parse_one(text: &str) -> Result<Value, Refusal> {
     }
 }
 
-/// Hosts and ports, separated by commas; none at all is an empty list.
+/// Parses `host:port` endpoints, separated by commas; an empty text is an empty list.
 pub(super) fn parse_list(text: &str) -> Result<Value, Refusal> {
     if text.is_empty() {
         return Ok(Value::List(Vec::new()));

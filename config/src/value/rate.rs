@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Refusal, Value, out_of_range, parse_count, wrong_type};
 
-/// The longest window: beyond a day a rate is a quota.
+/// The longest window of a rate limit: beyond a day a rate is a quota.
 const WINDOW_MAX: Duration = Duration::from_secs(86_400);
 
 /// Requests that one client may make in a span of time.
@@ -14,7 +14,7 @@ const WINDOW_MAX: Duration = Duration::from_secs(86_400);
 pub struct Rate {
     /// Requests per window; at least one.
     pub requests: u32,
-    /// Length of the window, from one second to one day.
+    /// The length of the rate limit's window, from one second to one day.
     pub window: Duration,
 }
 
@@ -32,7 +32,7 @@ impl Rate {
 /// Error from parsing a [`Rate`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RateError {
-    /// The reason, worded to follow "the text".
+    /// Why the rate failed to parse, worded to follow "the text".
     pub reason: String,
 }
 

@@ -36,7 +36,7 @@ pub(super) fn parse_url(text: &str) -> Result<Value, Refusal> {
     Ok(Value::Text(url.into()))
 }
 
-/// Networks or single addresses, separated by commas.
+/// Parses IP networks or single addresses, separated by commas.
 pub(super) fn parse_networks(text: &str) -> Result<Value, Refusal> {
     let hint = "use an address or a network, such as `127.0.0.1`, `10.0.0.0/8` or `fd00::/8`";
     list(text, |item| {
@@ -50,7 +50,7 @@ pub(super) fn parse_networks(text: &str) -> Result<Value, Refusal> {
     })
 }
 
-/// Names of model servers, separated by commas.
+/// Parses names of model servers, separated by commas.
 pub(super) fn parse_names(text: &str) -> Result<Value, Refusal> {
     list(text, |item| {
         parse_name(item.strip_prefix(crate::PREFILL_PREFIX).unwrap_or(item))
@@ -62,7 +62,7 @@ pub(super) fn parse_names(text: &str) -> Result<Value, Refusal> {
     })
 }
 
-/// Origins of web pages, as browsers write them, separated by commas.
+/// Parses CORS origins, as browsers write them, separated by commas.
 pub(super) fn parse_origins(text: &str) -> Result<Value, Refusal> {
     let hint = "use an origin as browsers send it, such as `https://tools.example.com`";
     list(text, |item| {

@@ -11,7 +11,7 @@ fn chapter() -> String {
     .expect("the chapter")
 }
 
-/// Returns a description as it appears in the book, where references to other chapters are links.
+/// Returns a setting's description as it appears in the book, where references to other chapters are links.
 fn linked(sentence: &str) -> String {
     let chapters = [
         "codecs", "limits", "outbound", "policies", "security", "services",
