@@ -37,7 +37,7 @@ async fn next_in_time(mut chunks: Chunks) -> Result<Option<(Bytes, Chunks)>, Bac
 /// Reads an archive to its end, and checks all of it.
 ///
 /// # Errors
-/// If it is not intact, or cannot be read.
+/// If the archive is not intact, or cannot be read.
 pub async fn verify(mut chunks: Chunks) -> Result<Summary, BackupError> {
     let mut verifier = Verifier::default();
     while let Some(chunk) = chunks.next().await {

@@ -29,7 +29,7 @@ enum Holder {
 struct Certificate {
     /// The certificate's label in the metrics.
     name: &'static str,
-    /// The setting that names its file.
+    /// The setting that names the certificate's file.
     key: &'static str,
     path: PathBuf,
     holder: Holder,

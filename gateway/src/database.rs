@@ -34,7 +34,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(16);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why nothing was written. No message quotes the URL.
+/// Why nothing was written to PostgreSQL. No message quotes the URL.
 #[derive(Debug, thiserror::Error)]
 enum DatabaseError {
     #[error("database.url cannot be used: {0}")]
@@ -76,7 +76,7 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Starts the task if a database is configured. An unusable URL is only reported. The current error is published to `error`.
+    /// Starts the writer task if a database is configured. An unusable URL is only reported. The current error is published to `error`.
     pub(crate) fn start(
         settings: &Settings,
         audit: Option<mpsc::Receiver<String>>,
@@ -116,7 +116,7 @@ impl Database {
         Some(Self { stop, task })
     }
 
-    /// Writes what is left, for at most [`FLUSH_TIMEOUT`].
+    /// Writes the remaining records to the database, for at most [`FLUSH_TIMEOUT`].
     pub(crate) async fn stop(self) {
         self.stop.cancel();
         if let Err(error) = self.task.await {
@@ -218,7 +218,8 @@ impl Writer {
         }
     }
 
-    /// Writes one batch of each kind. If it fails or is cancelled, the connection is closed and the batches are kept.
+    /// Writes one batch each of usage rows and audit records. If it fails or is cancelled,
+    /// the connection is closed and the batches are kept.
     async fn write(&mut self) -> Result<(), DatabaseError> {
         let session = match self.session.take().filter(Session::is_open) {
             Some(session) => session,

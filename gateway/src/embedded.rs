@@ -9,7 +9,7 @@ use ultrakv_gateway_inference::backend::{
 use ultrakv_gateway_inference::process::{Fault, Finish, ProcessError, Prompt, Sampling};
 use ultrakv_model as model;
 
-/// The embedded engine.
+/// The model backend that runs the inference engine in this process.
 #[derive(Debug)]
 pub struct EmbeddedBackend {
     engine: model::Engine,

@@ -118,9 +118,9 @@ pub enum StartError {
     /// An address could not be bound.
     #[error("the {} listener cannot bind {address}: {source}", .door.name())]
     Bind {
-        /// The listener.
+        /// The listener whose address could not be bound.
         door: ListenerKind,
-        /// The requested address.
+        /// The address that could not be bound.
         address: SocketAddr,
         /// The operating system's error.
         source: io::Error,
@@ -130,9 +130,9 @@ pub enum StartError {
         "the {} listener would be reachable from other machines on {address} without requiring a token", .door.name()
     )]
     Exposed {
-        /// The listener.
+        /// The listener that would be reachable from other machines without tokens.
         door: ListenerKind,
-        /// The requested address.
+        /// The non-loopback address that the listener would be bound to.
         address: SocketAddr,
     },
     /// The authentication configuration is invalid.
@@ -150,7 +150,7 @@ pub enum StartError {
     /// The audit log could not be opened.
     #[error("cannot write the audit log {path}: {source}", path = .path.display())]
     Audit {
-        /// The file.
+        /// The path of the audit log that could not be opened.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
@@ -158,7 +158,7 @@ pub enum StartError {
     /// A listener's certificates are invalid.
     #[error("cannot set up TLS for the {} listener: {source}", .door.name())]
     Tls {
-        /// The listener.
+        /// The listener whose certificates are invalid.
         door: ListenerKind,
         /// The TLS error.
         source: TlsError,

@@ -30,24 +30,24 @@ pub struct Overview {
     pub findings: Vec<Finding>,
 }
 
-/// One node.
+/// One node's row in the cluster overview.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct NodeOverview {
     /// The node's id.
     pub node_id: String,
-    /// Its name and the start of its id, since names need not be unique.
+    /// The node's name and the start of its id, since names need not be unique.
     pub label: String,
-    /// `joining`, `up`, `draining` or `down`.
+    /// The node's state: `joining`, `up`, `draining` or `down`.
     pub state: String,
-    /// `leader`, `voter` or `learner`; empty before it is a member.
+    /// The node's Raft role: `leader`, `voter` or `learner`; empty before it is a member.
     pub role: String,
-    /// Slots that it owns.
+    /// The number of slots that the node owns.
     pub slots_owned: u32,
-    /// Slots that it replicates for another owner.
+    /// The number of slots that the node replicates for another owner.
     pub slots_followed: u32,
-    /// Its statistics; none if it did not report them in time.
+    /// The node's statistics; none if it did not report them in time.
     pub stats: Option<NodeStats>,
 }
 
@@ -58,17 +58,17 @@ pub struct NodeOverview {
 pub struct NodeStats {
     /// The id of this run of the node. It changes when the node restarts, which also resets the counters.
     pub boot_id: String,
-    /// Time since it started.
+    /// The time since the node started.
     pub uptime_ms: u64,
     /// The node's counters.
     pub counters: Counters,
     /// The lookups of engines, by service and model.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub models: Vec<ModelLookups>,
-    /// The model servers, as it sees them.
+    /// The model servers, as the reporting node sees them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub servers: Vec<ServerReport>,
-    /// The tiers that it has.
+    /// The usage of each of the node's storage tiers: GPU, host memory and disk.
     pub tiers: Vec<TierUsage>,
     /// The node's GPUs.
     pub gpus: Vec<GpuUsage>,
@@ -119,30 +119,30 @@ pub struct Counters {
 #[serde(default)]
 #[non_exhaustive]
 pub struct TierUsage {
-    /// `gpu`, `host` or `disk`.
+    /// The storage tier's name: `gpu`, `host` or `disk`.
     pub name: String,
-    /// Bytes in use.
+    /// The bytes in use in the storage tier.
     pub used_bytes: u64,
-    /// The budget.
+    /// The storage tier's budget.
     pub limit_bytes: u64,
-    /// The number of blocks.
+    /// The number of blocks in the storage tier.
     pub blocks: u64,
 }
 
-/// One GPU.
+/// The cache usage of one GPU.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
 pub struct GpuUsage {
-    /// Its number on its node, and its product name.
+    /// The GPU's number on its node, and its product name.
     pub name: String,
-    /// `ready` or `lost`.
+    /// The GPU's status: `ready` or `lost`.
     pub status: String,
-    /// Bytes in use.
+    /// The bytes of GPU memory that the cache uses.
     pub used_bytes: u64,
-    /// The budget.
+    /// The cache's memory budget on the GPU.
     pub limit_bytes: u64,
-    /// Blocks that were read from it.
+    /// The number of blocks that were read from the GPU.
     pub hits: u64,
 }
 
@@ -151,13 +151,13 @@ pub struct GpuUsage {
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceUsage {
-    /// The services' names.
+    /// The name of the service, or the names of a share group's services.
     pub name: String,
-    /// Bytes of blocks and entries.
+    /// The bytes of the service's blocks and entries.
     pub used_bytes: u64,
     /// The cluster-wide quota, if there is one.
     pub quota_bytes: Option<u64>,
-    /// The number of blocks.
+    /// The number of the service's blocks.
     pub blocks: u64,
 }
 
@@ -168,11 +168,11 @@ pub struct ServiceUsage {
 pub struct Finding {
     /// The finding's stable code.
     pub code: String,
-    /// `caching`, `memory`, `hits`, `gpu`, `quorum`, `certificates`, `round_trips`, `disk` or `upstreams`.
+    /// The check that made the finding: `caching`, `memory`, `hits`, `gpu`, `quorum`, `certificates`, `round_trips`, `disk` or `upstreams`.
     pub check: String,
     /// False for an informational finding, which needs no action.
     pub is_problem: bool,
-    /// The label of the node; none if it concerns the cluster.
+    /// The label of the node that the finding concerns; none if it concerns the cluster.
     pub node: Option<String>,
     /// A description of the finding.
     pub detail: String,

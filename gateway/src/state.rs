@@ -22,7 +22,7 @@ use crate::certificates::Certificates;
 /// The state behind the admin, login and inference routes.
 #[derive(Clone)]
 pub struct AppState {
-    /// The inference path.
+    /// The inference pipeline.
     pub processor: Processor,
     /// The store of background tasks, which outlive their requests.
     pub tasks: Tasks,

@@ -30,11 +30,11 @@ use crate::workflow::WorkflowStore;
 pub struct BusinessState {
     /// The inference pipeline.
     pub processor: Processor,
-    /// Work that outlives its request.
+    /// The store of background tasks, for work that outlives its request.
     pub tasks: Tasks,
     /// Webhook delivery, if any is configured.
     pub webhooks: Option<Webhooks>,
-    /// Blocks, entries and the cluster's metadata.
+    /// The handle to the cluster's blocks, entries and metadata.
     pub cluster: ClusterHandle,
     /// The external servers that may be called.
     pub outbound: Outbound,

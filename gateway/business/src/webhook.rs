@@ -45,11 +45,11 @@ use crate::task::{
     TaskFilter, TaskId, TaskRecord, Tasks, TasksPlan, Work,
 };
 
-/// The name of the store for registered webhooks and for messages to configured targets.
+/// The name of the task store for registered webhooks and for messages to configured targets.
 const STORE: &str = "webhooks";
-/// The name of the store for messages to registered webhooks.
+/// The name of the task store for messages to registered webhooks.
 const STORE_REGISTERED: &str = "webhooks_registered";
-/// The deliveries of a store are budgeted a node's entry capacity divided by this, because they are small.
+/// The webhook deliveries in a task store may use a node's entry capacity divided by this; they are small.
 const ENTRIES_PART: u64 = 8;
 /// The length of a service's overflow queue of deliveries: an hour's worth if a task ends every two seconds. A full index then
 /// takes a third of the maximum entry size.
@@ -65,9 +65,9 @@ const LOST: &str = "ultrakv_webhooks_lost_total";
 /// Sends the webhook notifications of all services. Cheap to clone; clones share state.
 #[derive(Clone)]
 pub struct Webhooks {
-    /// Messages to configured targets.
+    /// The task store that queues messages to configured targets.
     to_targets: Tasks,
-    /// Messages to registered webhooks.
+    /// The task store that queues messages to registered webhooks.
     to_registered: Tasks,
     /// The targets from the settings, by service.
     targets: Arc<BTreeMap<String, String>>,
@@ -78,10 +78,10 @@ pub struct Webhooks {
 /// The delivery status of the webhook messages for one service's tasks.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct WebhookReport {
-    /// The service.
+    /// The name of the service that the webhook report is about.
     #[schema(example = "bul")]
     service: String,
-    /// The target that is configured in the settings.
+    /// The service's webhook target, as configured in the settings.
     #[schema(example = "hooks")]
     target: Option<String>,
     /// Webhooks registered by callers, oldest first.
@@ -99,15 +99,15 @@ pub(crate) struct WebhookReport {
 /// A webhook that a caller registered.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 struct RegisteredReport {
-    /// The webhook's id, used to remove it.
+    /// The webhook's id, by which the webhook can be removed.
     #[schema(example = "0198f7a0-0000-7000-8000-0000000000ab")]
     webhook_id: String,
     /// The destination URL without its query string, which may contain a secret.
     url: String,
-    /// The identity that registered it.
+    /// The identity of the caller that registered the webhook.
     #[schema(example = "token ci")]
     created_by: String,
-    /// When it was registered.
+    /// When the webhook was registered.
     created_at: String,
 }
 
@@ -117,19 +117,19 @@ struct DeliveryReport {
     /// The message's `webhook-id`: the task's id, or a separate id if the message is for a registered webhook.
     #[schema(example = "0198f7a0-0000-7000-8000-0000000000ab")]
     id: String,
-    /// The registered webhook that it is for.
+    /// The id of the registered webhook that the message is for.
     webhook_id: Option<String>,
     /// What happened to the task.
     #[schema(example = "task.completed")]
     event: String,
-    /// `queued` (also between retries), `running` while being sent, `completed` or `failed`.
+    /// The delivery's status: `queued` (also between retries), `running` while being sent, `completed` or `failed`.
     #[schema(example = "completed")]
     status: &'static str,
     /// The number of delivery attempts.
     attempts: u32,
-    /// The time of the next attempt, in RFC 3339 format.
+    /// The time of the next delivery attempt, in RFC 3339 format.
     next_attempt_at: Option<String>,
-    /// Why the last attempt failed.
+    /// Why the last delivery attempt failed.
     last_error: Option<String>,
 }
 
@@ -185,7 +185,7 @@ impl Webhooks {
         futures::join!(targets.leave(deadline), registered.leave(deadline));
     }
 
-    /// Reports work that was done within its request as a completed task.
+    /// Notifies webhooks of work that was done within its request, as a completed task.
     ///
     /// # Errors
     /// If the entry store is unavailable.
@@ -319,7 +319,7 @@ impl Listener for Webhooks {
 }
 
 impl Webhooks {
-    /// Queues a message. Its id is always the same for this event and recipient.
+    /// Queues a webhook message. Its id is always the same for this event and recipient.
     async fn deliver(
         &self,
         service: &str,

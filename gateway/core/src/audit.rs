@@ -19,24 +19,24 @@ use ultrakv_config::AuditSettings;
 // Earlier names, which released programs use.
 pub use self::AuditWriter as Writing;
 
-/// The limit on lines queued for the file.
+/// The limit on lines queued for the audit log's file.
 const WAITING_MAX: usize = 4_096;
 /// The limit on lines per second written to the node's log, if no file is configured.
 const LOGGED_MAX: u32 = 100;
 /// How long a stopping node waits for queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Counter of records that did not reach the database. Labels: `kind`.
+/// Counter: records that did not reach the database. Labels: `kind` (`audit` or `usage`).
 pub const DATABASE_LOST: &str = "ultrakv_database_lost_total";
 
 /// One line of the audit log.
 #[derive(Debug, Serialize)]
 pub(crate) struct Record<'r> {
-    /// Milliseconds since 1970.
+    /// The time of the audited request, in Unix milliseconds.
     pub(crate) at_unix_ms: u64,
-    /// `allowed`, `refused` or `failed`.
+    /// The audited request's outcome: `allowed`, `refused` or `failed`.
     pub(crate) outcome: &'static str,
-    /// The stable code of the problem, where there was one.
+    /// The stable error code of the audited request, if it failed or was refused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) code: Option<&'static str>,
     /// The authenticated identity, if any.
@@ -63,14 +63,14 @@ pub(crate) struct Record<'r> {
 /// A handle to the audit log. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct Audit {
-    /// The queue of the file writer. Without one, lines go to the node's log.
+    /// The queue of the audit file's writer; if `None`, lines go to the node's log.
     file: Option<mpsc::Sender<Vec<u8>>>,
-    /// Receives a copy of each line.
+    /// The queue that receives a copy of each audit line for the database.
     database: Option<mpsc::Sender<String>>,
     recent: Arc<Recent>,
 }
 
-/// The current second, and the number of lines logged in it.
+/// The current second, and the number of audit lines logged during it.
 #[derive(Debug, Default)]
 struct Recent {
     second: AtomicU64,

@@ -63,7 +63,7 @@ pub const SERVICE: HeaderName = HeaderName::from_static("x-ultrakv-service");
 /// An authenticated caller, and the service on whose behalf it makes a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// A name from `services` in the settings.
+    /// The service on whose behalf the caller acts: a name from `services` in the settings.
     pub service: String,
     /// The identity used in rate limits and logs.
     pub identity: Identity,
@@ -128,7 +128,7 @@ impl ListenerKind {
         }
     }
 
-    /// The setting that chooses its port.
+    /// The name of the setting that chooses the listener's port.
     pub fn port_key(self) -> String {
         match self {
             Self::Http | Self::Admin => self.address_key(),
@@ -136,7 +136,7 @@ impl ListenerKind {
         }
     }
 
-    /// The setting that chooses its address.
+    /// The name of the setting that chooses the listener's address.
     pub fn address_key(self) -> String {
         match self {
             Self::Http | Self::Admin => format!("{}.bind", self.name()),

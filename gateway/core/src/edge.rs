@@ -31,7 +31,7 @@ pub use self::FromUpstream as Elsewhere;
 /// The header that carries a request's id, in both directions.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// The longest id that is taken from a client.
+/// The longest request id that is accepted from a client.
 const REQUEST_ID_CHARS_MAX: usize = 128;
 
 /// The routes whose duration is the documented `kv_cache_request_duration_seconds`.
@@ -51,7 +51,7 @@ const ENTRY_ROUTE: &str = "/v1/kv/entries/{key}";
 pub struct RequestId(HeaderValue);
 
 impl RequestId {
-    /// Uses the client's id if it is short and plain, and otherwise generates one. An invalid id is not an error, since it only
+    /// Uses the client's request id if it is short and plain, and otherwise generates one. An invalid id is not an error, since it only
     /// serves the client's own logs.
     fn of(headers: &HeaderMap, clock: &Clock) -> Self {
         let plain = |value: &&HeaderValue| {
@@ -71,7 +71,7 @@ impl RequestId {
         )
     }
 
-    /// The id as text.
+    /// The request id as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         self.0.to_str().unwrap_or_default()

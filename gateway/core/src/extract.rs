@@ -42,7 +42,7 @@ pub struct Params<T>(pub T);
 /// A whole body as bytes, within the listener's limits.
 #[derive(Debug)]
 pub struct Body {
-    /// The bytes themselves.
+    /// The bytes of the request body.
     pub bytes: Bytes,
     /// The body's share of the listener's memory budget, held while the handler works on it.
     reservation: BodyReservation,

@@ -31,7 +31,7 @@ pub struct Credential {
 pub struct Gate {
     /// The access check.
     pub access: Access,
-    /// Rates and quotas.
+    /// The limiter that enforces request rates and quotas.
     pub rates: RateGate,
     /// The limit on requests in progress.
     pub limits: Limits,
@@ -53,7 +53,7 @@ impl Account {
     }
 }
 
-/// An admitted request. It counts as in progress until this is dropped, and its bytes are charged then.
+/// An admitted request. It counts as in progress until the guard is dropped, and its bytes are charged then.
 pub struct Admitted {
     meter: Option<ByteMeter>,
     _permit: OwnedSemaphorePermit,

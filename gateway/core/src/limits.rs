@@ -137,7 +137,7 @@ impl Limits {
         self
     }
 
-    /// A permit for one more request in progress.
+    /// Takes a permit for one more request in progress on the listener.
     pub(crate) fn enter(&self) -> Result<OwnedSemaphorePermit, Problem> {
         Arc::clone(&self.requests).try_acquire_owned().map_err(|_| {
             let most = self.requests_max;
@@ -147,7 +147,7 @@ impl Limits {
         })
     }
 
-    /// Requests in progress.
+    /// The number of requests in progress on the listener.
     #[must_use]
     pub fn requests_in_progress(&self) -> usize {
         self.requests_max

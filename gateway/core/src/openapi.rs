@@ -71,7 +71,7 @@ pub const TIMEOUT_PARAMETER: &str = "#/components/parameters/RequestTimeout";
 /// Media types of bodies that are bytes.
 const BYTES: [&str; 2] = ["application/octet-stream", "application/vnd.ultrakv.blocks"];
 
-/// The document of the main HTTP listener.
+/// The OpenAPI document of the main HTTP listener.
 #[derive(OpenApi)]
 #[openapi(
     info(
@@ -96,7 +96,7 @@ const BYTES: [&str; 2] = ["application/octet-stream", "application/vnd.ultrakv.b
 )]
 struct HttpDocument;
 
-/// The document of the admin listener.
+/// The OpenAPI document of the admin listener.
 #[derive(OpenApi)]
 #[openapi(
     info(
@@ -254,7 +254,7 @@ pub fn page() -> SwaggerUi {
     SwaggerUi::new("/docs").config(Config::from("/openapi.json").validator_url("none"))
 }
 
-/// Adds what all routes have in common.
+/// Adds to a listener's OpenAPI document what all of its routes have in common.
 fn complete(listener: ListenerKind, document: &mut utoipa::openapi::OpenApi) {
     for (path, item) in &mut document.paths.paths {
         let shape = Shape::of(path);

@@ -83,7 +83,7 @@ pub struct ProblemBody {
 /// The error object of the `OpenAI` protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct OpenAiErrorBody {
-    /// The error itself.
+    /// The error's message, type, parameter and code.
     pub error: OpenAiError,
 }
 
@@ -105,14 +105,14 @@ pub struct OpenAiError {
 /// The format of an error body, determined only by the request's path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
-    /// `application/problem+json`.
+    /// Errors are sent as `application/problem+json`.
     Problem,
     /// `OpenAI`'s error object.
     OpenAi,
 }
 
 impl Shape {
-    /// The shape of errors on `path`.
+    /// The format of error bodies for requests to `path`.
     #[must_use]
     pub fn of(path: &str) -> Self {
         const OPENAI_ROUTES: [&str; 6] = [
@@ -281,7 +281,7 @@ impl Problem {
         value.to_str().ok()?.parse().ok()
     }
 
-    /// The body in RFC 9457's shape.
+    /// The error's response body in the format of RFC 9457.
     #[must_use]
     pub fn body(&self, request_id: Option<&str>) -> ProblemBody {
         ProblemBody {
@@ -297,7 +297,7 @@ impl Problem {
         }
     }
 
-    /// The body in `OpenAI`'s shape.
+    /// The error's response body in `OpenAI`'s format.
     #[must_use]
     pub fn openai_body(&self) -> OpenAiErrorBody {
         let message = if self.0.hint.is_empty() {

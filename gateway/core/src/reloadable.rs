@@ -14,7 +14,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// The polling interval. The files are few and small.
+/// The interval at which reloadable files are checked for changes. The files are few and small.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A file's digest, or the kind of error that reading it gave.
@@ -22,7 +22,7 @@ type Fingerprint = Result<[u8; 32], io::ErrorKind>;
 
 /// A value that is rebuilt when its files change.
 pub(crate) struct Reloadable<T> {
-    /// The setting that names the files.
+    /// The setting that names the reloadable files.
     key: &'static str,
     files: Vec<PathBuf>,
     value: ArcSwap<T>,
@@ -42,7 +42,7 @@ pub(crate) enum ReloadOutcome {
 }
 
 impl<T: Send + Sync + 'static> Reloadable<T> {
-    /// Builds the initial value.
+    /// Builds the reloadable value from its files for the first time.
     ///
     /// # Errors
     /// If `make` fails.
@@ -75,7 +75,7 @@ impl<T: Send + Sync + 'static> Reloadable<T> {
         })
     }
 
-    /// The current value.
+    /// The value as last built from its files.
     pub(crate) fn now(&self) -> Arc<T> {
         self.value.load_full()
     }

@@ -70,7 +70,7 @@ pub struct ListenerPlan {
     pub bind: SocketAddr,
     /// The TLS configuration; `None` for plain HTTP.
     pub tls: Option<Tls>,
-    /// Connections open at the same time, idle ones included.
+    /// The most connections that may be open at the same time, idle ones included.
     pub connections_max: usize,
     /// The time from accepting a connection to the end of its first request's headers.
     pub header_timeout: Duration,
@@ -88,7 +88,7 @@ pub struct OpenConnections(Arc<AtomicUsize>);
 struct Counted(OpenConnections);
 
 impl OpenConnections {
-    /// Returns the current count.
+    /// Returns the number of open connections.
     pub fn now(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
@@ -126,7 +126,7 @@ pub struct ListeningSocket {
 #[derive(Debug)]
 pub struct RunningListener {
     address: SocketAddr,
-    /// Cancelled to stop accepting connections, and further requests on open ones.
+    /// Cancelled to stop the listener from accepting connections, and further requests on open connections.
     draining: CancellationToken,
     /// Cancelled to drop the requests in progress.
     dropping: CancellationToken,
@@ -268,7 +268,7 @@ impl RunningListener {
     }
 }
 
-/// The accept loop.
+/// The accept loop of a listener.
 struct Acceptor {
     plan: ListenerPlan,
     permits: Arc<Semaphore>,

@@ -34,7 +34,7 @@ pub struct Stack {
     pub limits: Limits,
     /// The per-client rate limits.
     pub rates: RateGate,
-    /// The clock.
+    /// The clock that the middleware reads.
     pub clock: Clock,
 }
 

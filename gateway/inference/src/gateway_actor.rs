@@ -17,7 +17,7 @@ use ultrakv_actors::ChildSpec;
 use crate::admission::{Admission, Queue, Ticket, Waiter};
 use crate::service_actor::{ServiceActor, Services};
 
-/// Returns the gateway's branch, for the node's supervisor to start and restart.
+/// Returns the gateway's branch of the supervision tree, for the node's supervisor to start and restart.
 #[must_use]
 pub fn branch(admission: &Admission, services: &Services, service_names: &[String]) -> ChildSpec {
     let admission = admission.clone();
@@ -42,9 +42,9 @@ pub fn branch(admission: &Admission, services: &Services, service_names: &[Strin
 pub(crate) enum GatewayMessage {
     /// A request for a generation slot.
     Admit(Ticket, Waiter),
-    /// A slot became free, or a waiter left.
+    /// A generation slot became free, or a queued request left.
     Recheck,
-    /// Panics while handling the message.
+    /// Makes the gateway actor panic while it handles the message.
     #[cfg(test)]
     Panic,
 }
@@ -55,7 +55,7 @@ impl ractor::Message for GatewayMessage {}
 #[derive(Debug)]
 pub(crate) struct GatewayActor;
 
-/// The actor's state.
+/// The state of the gateway actor.
 #[derive(Debug)]
 pub(crate) struct QueueState {
     admission: Admission,

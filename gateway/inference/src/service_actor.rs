@@ -44,11 +44,11 @@ pub struct ServiceStats {
     pub tokens_generated: u64,
     /// Finished requests to the routes of the service's profile.
     pub asked: u64,
-    /// Of these, rejected because they were invalid or the service was busy.
+    /// The requests to the service's own routes that were rejected because they were invalid or the service was busy.
     pub refused: u64,
     /// Requests that failed with a server error.
     pub failed: u64,
-    /// The requests' total duration, in microseconds.
+    /// The total duration of the requests to the service's own routes, in microseconds.
     pub asked_us: u64,
     /// Successful responses by route.
     pub routes: BTreeMap<&'static str, u64>,
@@ -73,20 +73,20 @@ pub(crate) enum RequestOutcome {
 pub struct RouteOutcome {
     /// The route's method and path, as the profile lists them.
     pub route: &'static str,
-    /// The response status.
+    /// The HTTP status of the response.
     pub status: u16,
-    /// How long it took.
+    /// The duration of the HTTP request.
     pub elapsed_us: u64,
 }
 
 /// A message to a service's actor.
 #[derive(Debug)]
 pub(crate) enum ServiceMessage {
-    /// A request ended.
+    /// One of the service's inference requests ended.
     Ended(RequestOutcome),
     /// A request to the service's own routes ended.
     RouteEnded(RouteOutcome),
-    /// A request for the statistics.
+    /// A request for the service's statistics.
     Stats(oneshot::Sender<ServiceStats>),
 }
 

@@ -31,7 +31,7 @@ pub const GATHERERS_MAX: usize = 8;
 /// The parts of a node that report statistics; cheap to clone.
 #[derive(Clone)]
 pub struct StatsSources {
-    /// The inference path.
+    /// The inference pipeline.
     pub processor: Processor,
     /// The shards and the readiness checks.
     pub cluster: ClusterHandle,
@@ -47,7 +47,7 @@ pub struct StatsSources {
     pub gatherers: Arc<Semaphore>,
     /// Cancelled when the node begins to shut down.
     pub draining: CancellationToken,
-    /// Runs since the gateway started.
+    /// Measures the time since the gateway started.
     pub uptime: Stopwatch,
 }
 
@@ -62,9 +62,9 @@ pub struct StatsSnapshot {
     pub disk: Option<DiskReport>,
     /// The state of persistence: `none`, `loading`, `healthy` or `unhealthy`.
     pub persistence: &'static str,
-    /// The budget of the node.
+    /// The node's memory budget for the cache, in bytes.
     pub bytes_max: u64,
-    /// The budget in tokens, when there is one.
+    /// The node's cache budget in tokens, if it has one.
     pub tokens_max: Option<u64>,
     /// The readiness checks.
     pub checks: Vec<Check>,
@@ -103,7 +103,7 @@ fn describe_disk(disk: Option<&DiskReport>) -> String {
 }
 
 impl StatsSnapshot {
-    /// Gathers a snapshot.
+    /// Gathers a snapshot of the node's statistics and health checks.
     pub async fn gather(sources: &StatsSources) -> Self {
         // The semaphore is never closed, and waiting is bounded by the request's own time.
         let permit = sources.gatherers.acquire().await.ok();
@@ -171,7 +171,7 @@ impl StatsSnapshot {
         }
     }
 
-    /// Whether every check holds.
+    /// Whether every readiness check of the node passes.
     pub fn ready(&self) -> bool {
         self.readiness() == ReadinessStatus::Ready
     }
@@ -196,12 +196,12 @@ impl StatsSnapshot {
         sum
     }
 
-    /// Used bytes as a part of the budget.
+    /// The cache's used bytes as a fraction of its budget.
     pub fn memory_ratio(&self) -> f64 {
         ratio(self.cache().usage.bytes, self.bytes_max)
     }
 
-    /// Requests on the process path now: the sessions that are active.
+    /// The number of requests in the inference pipeline, reported as active sessions.
     pub fn sessions_active(&self) -> u64 {
         let process = &self.process;
         let active = process
@@ -222,7 +222,7 @@ impl StatsSnapshot {
 /// The readiness status of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadinessStatus {
-    /// All requests are served.
+    /// The node is ready and serves all requests.
     Ready,
     /// Blocks are read and stored; entries, and changes to the cluster, are refused for now.
     Degraded,

@@ -20,10 +20,10 @@ use crate::KvState;
 use crate::name::{Name, Scope};
 use crate::store::{Content, Store, is_guarded};
 
-/// The entry's class: `kept` or `cached`.
+/// The header with an entry's class: `kept` or `cached`.
 const CLASS: HeaderName = HeaderName::from_static("x-ultrakv-class");
 
-/// The remaining TTL in milliseconds.
+/// The header with an entry's remaining TTL, in milliseconds.
 const TTL: HeaderName = HeaderName::from_static("x-ultrakv-ttl-ms");
 
 /// Returns the entry routes.
@@ -35,10 +35,10 @@ pub(crate) fn router() -> OpenApiRouter<KvState> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum Class {
-    /// Never evicted; the write fails if the quota is full.
+    /// An entry that is never evicted; its write fails if the quota is full.
     #[default]
     Kept,
-    /// Can be evicted to free memory.
+    /// An entry that can be evicted to free memory.
     Cached,
 }
 
@@ -55,9 +55,9 @@ impl From<Class> for EntryClass {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum Ack {
-    /// When every copy has it in memory.
+    /// Acknowledges a write when every copy of the entry is in memory.
     All,
-    /// When every copy has synced it to disk.
+    /// Acknowledges a write when every copy of the entry is synced to disk.
     Disk,
 }
 
@@ -86,7 +86,7 @@ struct PutParams {
     ttl_ms: Option<u64>,
     /// The acknowledgement level; the service's default when absent.
     ack: Option<Ack>,
-    /// Whether the value may be stored in parts.
+    /// Whether a large value may be split across several entries.
     #[serde(default)]
     parts: bool,
 }
@@ -95,7 +95,7 @@ struct PutParams {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = EntryPutAnswer)]
 struct EntryPutResponse {
-    /// The version that was written; also the entity tag.
+    /// The entry version that was written; also the entity tag.
     #[schema(example = 7)]
     version: u64,
 }

@@ -12,10 +12,10 @@ use ultrakv_gateway_core::problem::Problem;
 
 use crate::KvState;
 
-/// The longest name.
+/// The length limit of a block's or entry's name, in bytes.
 pub(crate) const NAME_BYTES_MAX: usize = 512;
 
-/// The longest salt.
+/// The length limit of the salt in the `x-ultrakv-salt` header, in bytes.
 pub(crate) const SALT_BYTES_MAX: usize = 256;
 
 /// The header that separates key spaces within a service: equal names under different salts are different blocks.

@@ -28,7 +28,7 @@ pub(crate) const VALUE_BYTES_MAX: usize = 64 << 20;
 
 /// The number of Redis databases. They are the key spaces 0 to 15; internal key spaces follow.
 pub(crate) const DATABASES: u8 = 16;
-/// The internal key space of transaction records. Those for the parts of large values, for scripts and for `CONFIG SET` follow.
+/// The internal key space of transaction records. The key spaces for the parts of large values, for scripts and for `CONFIG SET` follow.
 const RECORDS: u8 = DATABASES;
 const PARTS: u8 = DATABASES + 1;
 pub(crate) const SCRIPTS: u8 = DATABASES + 2;

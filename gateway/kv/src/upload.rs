@@ -133,7 +133,7 @@ enum Sink {
     Pages(Box<BlockWriter>),
     /// A heap buffer, which can be longer than the bytes received.
     Heap(Vec<u8>),
-    /// The outcome is known already; the bytes are dropped.
+    /// The block's outcome is known already, so the uploaded bytes are dropped.
     Discard(Stored),
 }
 
@@ -151,13 +151,13 @@ pub(crate) struct Upload<'a> {
     /// The blocks' write requests, with unsealed headers and empty payloads.
     puts: Vec<BlockPut>,
     blocks: Vec<Incoming>,
-    /// The block that is being received.
+    /// The index of the block that is being received.
     current: usize,
     ack: Ack,
     deadline: Deadline,
     /// The running checksum to compare with the client's; `None` if the client sends none.
     checksum: Option<Checksum>,
-    /// The share of the reservable memory, held while the sender is fast.
+    /// The upload's share of the reservable memory, held while the sender is fast.
     share: Option<OwnedSemaphorePermit>,
     /// The deadline for the current `STRIDE_BYTES` of the upload. A sender that misses it counts as slow and is buffered on the heap.
     stride_ends: Instant,

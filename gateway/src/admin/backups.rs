@@ -43,7 +43,7 @@ struct Selection {
 /// Archives in `backup.target`.
 #[derive(Debug, Serialize, ToSchema)]
 struct BackupList {
-    /// Each one's `name`, `created_unix_ms`, `service` and `bytes`.
+    /// The `name`, `created_unix_ms`, `service` and `bytes` of each archive.
     #[schema(value_type = Vec<Object>)]
     archives: Vec<Archive>,
 }
@@ -54,7 +54,7 @@ struct BackupList {
 struct BackupResponse {
     /// The archive's name in `backup.target`.
     name: String,
-    /// Its `created_unix_ms`, `services`, `tokens`, `entries`, `blocks`, `missed_blocks` and `bytes`.
+    /// The archive's `created_unix_ms`, `services`, `tokens`, `entries`, `blocks`, `missed_blocks` and `bytes`.
     #[schema(value_type = Object)]
     contents: Summary,
 }
@@ -63,7 +63,7 @@ struct BackupResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = RestoreAnswer)]
 struct RestoreResponse {
-    /// The `services`, and the numbers of `tokens`, `entries`, `blocks`, `expired` records and `refused_blocks`.
+    /// What was restored: the `services`, and the numbers of `tokens`, `entries`, `blocks`, `expired` records and `refused_blocks`.
     #[schema(value_type = Object)]
     restored: Restored,
 }

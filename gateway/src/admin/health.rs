@@ -41,7 +41,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Word)]
 struct ProbeStatus {
-    /// `alive`, `healthy` or `unhealthy`.
+    /// The probe's result: `alive`, `healthy` or `unhealthy`.
     #[schema(example = "healthy")]
     status: &'static str,
 }
@@ -49,8 +49,8 @@ struct ProbeStatus {
 /// The node's readiness.
 #[derive(Debug, Serialize, ToSchema)]
 struct Readiness {
-    /// `ready`; `degraded` (no quorum, so blocks are served but entries are not); `draining` (still serving, but about to stop);
-    /// or `not_ready`.
+    /// The node's readiness: `ready`; `degraded` (no quorum, so blocks are served but entries are not); `draining` (still serving, but
+    /// about to stop); or `not_ready`.
     #[schema(example = "ready")]
     status: &'static str,
     /// What was checked; only with `?verbose`, or when a check fails.
@@ -68,11 +68,11 @@ struct WarningResponse {
     /// The stable code of this kind of warning.
     #[schema(example = "config.not_yet")]
     code: &'static str,
-    /// The setting.
+    /// The setting that the warning is about.
     key: String,
     /// Where the setting was defined.
     origin: String,
-    /// What does not happen, and what happens instead.
+    /// The warning's text: what does not happen, and what happens instead.
     message: String,
     /// Advice on how to resolve the problem.
     hint: Option<String>,
@@ -106,9 +106,9 @@ struct StatusResponse {
     policy: String,
     /// Tokens in one block.
     block_tokens: u32,
-    /// Used bytes.
+    /// The bytes of memory that the node's cache uses.
     used_bytes: u64,
-    /// The budget.
+    /// The memory budget of the node's cache.
     limit_bytes: u64,
     /// The disk tier; null without one.
     #[schema(value_type = Option<Object>)]
@@ -130,11 +130,11 @@ struct StatusResponse {
 struct ModelResponse {
     /// The model's name.
     name: String,
-    /// Its parameter count; null if external servers run the model.
+    /// The model's parameter count; null if external servers run the model.
     parameters: Option<u64>,
     /// The model's context length in tokens, if known.
     context_tokens: Option<usize>,
-    /// Whether it is the seeded reference model, whose text has no meaning.
+    /// Whether the model is the reference model, whose weights are random and whose text has no meaning.
     reference: bool,
 }
 

@@ -32,7 +32,7 @@ struct ServerList {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ServerBody {
-    /// Whether it gets no new requests.
+    /// Whether the model server gets no new requests.
     #[serde(default)]
     draining: bool,
 }

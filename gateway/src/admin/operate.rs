@@ -42,7 +42,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 /// The timeout for gathering the members' reports.
 const REPORTS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// The members' reports.
+/// The reports of all cluster members.
 #[derive(serde::Serialize)]
 struct NodesResponse {
     nodes: Vec<ultrakv_cluster::NodeReportResult>,

@@ -27,14 +27,14 @@ const SAMPLE_TIME: Duration = Duration::from_millis(2_500);
 /// The timeout for fetching another node's statistics.
 const GATHER_TIME: Duration = Duration::from_secs(3);
 
-/// The state of the route. It owns the reporter, so other nodes get statistics for as long as the admin listener is open.
+/// The state of the overview route. It owns the reporter, so other nodes get statistics for as long as the admin listener is open.
 #[derive(Clone)]
 struct Sources {
     cluster: ClusterHandle,
     reporter: Arc<StatsReporter>,
 }
 
-/// Returns the route. From this call on, the node also reports its statistics to other nodes.
+/// Returns the overview route. From this call on, the node also reports its statistics to other nodes.
 pub(crate) fn router(state: &AppState) -> OpenApiRouter<AppState> {
     let (cluster, state) = (state.cluster.clone(), state.clone());
     let reporter: Arc<StatsReporter> = Arc::new(move || report(state.clone()).boxed());

@@ -42,7 +42,7 @@ struct PinBody {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = PinAnswer)]
 struct PinResponse {
-    /// For each key: `pinned`, `absent` (no node has the block), or `no_room` (the service's pin quota, or the pin capacity of
+    /// The result for each key: `pinned`, `absent` (no node has the block), or `no_room` (the service's pin quota, or the pin capacity of
     /// the nodes that hold the block, is exhausted).
     pins: Vec<&'static str>,
 }

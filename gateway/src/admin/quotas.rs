@@ -27,7 +27,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = QuotasAnswer)]
 struct QuotasResponse {
-    /// One item per service, or per share group.
+    /// The quota and usage of each service, or of each share group.
     #[schema(value_type = Vec<Object>)]
     services: Vec<ServiceUse>,
 }
@@ -36,13 +36,13 @@ struct QuotasResponse {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct QuotaBody {
-    /// Bytes of blocks and entries.
+    /// The service's quota of bytes for blocks and entries.
     bytes_max: Option<u64>,
-    /// Tokens of cached blocks.
+    /// The service's quota of tokens in cached blocks.
     tokens_max: Option<u64>,
-    /// Requests per minute, over all of its clients.
+    /// The service's limit on requests per minute, over all of its clients.
     requests_per_minute_max: Option<u64>,
-    /// Bytes of hard-pinned blocks.
+    /// The service's quota of bytes for hard-pinned blocks.
     pinned_bytes_max: Option<u64>,
 }
 

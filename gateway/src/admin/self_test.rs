@@ -49,7 +49,7 @@ pub(super) struct TestBody {
     /// Requests to send, 1 to 200.
     #[schema(minimum = 1, maximum = 200, default = 10)]
     iterations: u32,
-    /// How many of them at once, 1 to 16.
+    /// How many requests the self-test sends at once, 1 to 16.
     #[schema(minimum = 1, maximum = 16, default = 2)]
     concurrent: u32,
 }
@@ -69,14 +69,14 @@ impl Default for TestBody {
 pub(super) struct TestResponse {
     /// Whether every request succeeded.
     success: bool,
-    /// Requests sent.
+    /// The number of requests that the self-test sent.
     iterations: u32,
-    /// How many at once.
+    /// How many requests the self-test sent at once.
     concurrent: u32,
-    /// Successful requests.
+    /// The number of the self-test's requests that succeeded.
     #[serde(rename = "answered")]
     succeeded: u64,
-    /// Failed requests.
+    /// The number of the self-test's requests that failed.
     errors: u64,
     /// The stable code of the first error.
     first_error: Option<&'static str>,
@@ -92,11 +92,11 @@ pub(super) struct TestResponse {
     duration_ms: f64,
     /// Responses per second.
     throughput_rps: f64,
-    /// Median latency.
+    /// The median latency of the self-test's requests.
     p50_latency_ms: f64,
-    /// 95th percentile of latency.
+    /// The 95th percentile of the latency of the self-test's requests.
     p95_latency_ms: f64,
-    /// 99th percentile of latency.
+    /// The 99th percentile of the latency of the self-test's requests.
     p99_latency_ms: f64,
 }
 
@@ -174,7 +174,7 @@ async fn run(
     state.processor.run(caller, request, deadline).await
 }
 
-/// The outcomes so far.
+/// The outcomes of the self-test's requests so far.
 #[derive(Debug, Default)]
 struct Tally {
     succeeded: u64,

@@ -67,9 +67,9 @@ struct TokenResponse {
     name: String,
     /// The token's scopes.
     scopes: BTreeSet<String>,
-    /// When it expires; null for never.
+    /// When the token expires; null for never.
     expires_unix_ms: Option<u64>,
-    /// Whether it has expired.
+    /// Whether the token has expired.
     expired: bool,
 }
 
@@ -77,7 +77,7 @@ struct TokenResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = NewTokenAnswer)]
 struct NewTokenResponse {
-    /// The token itself.
+    /// The new bearer token, which is secret.
     #[schema(example = "ukv_0f3a…")]
     token: String,
     /// The token's metadata.
@@ -87,7 +87,7 @@ struct NewTokenResponse {
     enforced: bool,
 }
 
-/// Every token.
+/// The list of all API tokens, without their secrets.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = TokensAnswer)]
 struct TokensResponse {

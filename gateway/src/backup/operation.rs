@@ -18,11 +18,11 @@ use super::{
     Archive, BackupError, Chunks, Location, Restored, Retention, Summary, Verifier, verify,
 };
 
-/// The progress of the running operation.
+/// The progress of the running backup or restore.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 #[schema(as = BackupProgress)]
 pub(crate) struct Progress {
-    /// `idle`, `preparing`, `exporting`, `verifying` or `restoring`.
+    /// The phase of the backup operation: `idle`, `preparing`, `exporting`, `verifying` or `restoring`.
     phase: &'static str,
     /// Bytes of the archive that this phase has handled.
     done_bytes: u64,

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::BackupError;
 use super::operation::Backups;
 
-/// Counter: scheduled backups. Labels: `outcome`.
+/// Counter: scheduled backups. Labels: `outcome` (`done` or `failed`).
 const SCHEDULED: &str = "ultrakv_scheduled_backups_total";
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(600);

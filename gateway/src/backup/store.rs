@@ -40,7 +40,7 @@ const CREDENTIAL_VARIABLES: [&[&str]; 5] = [
     &["AWS_METADATA_ENDPOINT"],
 ];
 
-/// An archive, or a folder of archives.
+/// The location of an archive or of a folder of archives, on disk or in S3.
 #[derive(Clone)]
 pub struct Location(Backend);
 
@@ -56,9 +56,9 @@ enum Backend {
 pub struct Archive {
     /// The archive's name in the folder.
     pub name: String,
-    /// When it was begun.
+    /// When the backup was begun.
     pub created_unix_ms: u64,
-    /// Its service; none if it is of the whole cluster.
+    /// The service that the archive holds; `None` if it is of the whole cluster.
     pub service: Option<String>,
     /// The archive's size in bytes.
     pub bytes: u64,
@@ -83,7 +83,7 @@ impl Archive {
         name.replace(|letter: char| !is_plain(letter), "_")
     }
 
-    /// The archive that a name describes, if it is one of [`Archive::name_for`].
+    /// Parses an archive's file name, if it has the form that [`Archive::name_for`] gives.
     pub(crate) fn parse(name: &str, bytes: u64) -> Option<Self> {
         let middle = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?;
         let (time, rest) = middle.split_at_checked(TIME_BYTES)?;

@@ -56,7 +56,7 @@ const DATA_EXCEPTION: &str = "22";
 /// The node and the run that wrote a row.
 pub(super) struct Source {
     pub(super) node: String,
-    /// A UUID, new for each start of the node.
+    /// The UUID of the node's run, new for each start of the node.
     pub(super) run: String,
 }
 

@@ -8,7 +8,7 @@ use tokio_postgres::config::SslMode;
 
 use super::DatabaseError;
 
-/// Where to connect, and which servers to accept.
+/// The PostgreSQL server to connect to, and which server certificates to accept.
 pub(super) struct Target {
     pub(super) config: Config,
     pub(super) trust: Trust,

@@ -17,7 +17,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 use super::DatabaseError;
 use super::target::Trust;
 
-/// Reads the authorities from disk, so a renewed file applies to the next connection.
+/// Builds the TLS connector. It reads the CA certificates from disk, so a renewed file applies to the next connection.
 pub(super) fn connector(trust: &Trust) -> Result<MakeRustlsConnect, DatabaseError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let verifier = Verifier {
@@ -40,7 +40,7 @@ pub(super) fn connector(trust: &Trust) -> Result<MakeRustlsConnect, DatabaseErro
     Ok(MakeRustlsConnect::new(config))
 }
 
-/// The authorities in a file, or else those of the system.
+/// The trusted CA certificates in `file`, or else those of the system.
 fn roots(file: Option<&Path>) -> Result<RootCertStore, DatabaseError> {
     let certificates = match file {
         Some(file) => CertificateDer::pem_file_iter(file)

@@ -27,7 +27,7 @@ struct Total {
     is_written: bool,
 }
 
-/// Totals by hour and service.
+/// A node's usage totals by hour and service.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     /// Each service's counters at its last sample.

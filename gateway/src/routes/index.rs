@@ -17,7 +17,7 @@ pub(crate) fn router() -> OpenApiRouter<AppState> {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = IndexAnswer)]
 struct IndexResponse {
-    /// Always `UltraKV`.
+    /// The server's product name; always `UltraKV`.
     name: &'static str,
     /// A description of the server.
     description: &'static str,

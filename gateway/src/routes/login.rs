@@ -43,9 +43,9 @@ impl fmt::Debug for LoginBody {
 #[derive(Serialize, ToSchema)]
 #[schema(as = LoginAnswer)]
 struct LoginResponse {
-    /// To be sent as `authorization: Bearer …`.
+    /// The session token, to be sent as `authorization: Bearer …`.
     access_token: String,
-    /// Always `bearer`.
+    /// The token's type; always `bearer`.
     #[schema(example = "bearer")]
     token_type: &'static str,
     /// The token's lifetime in seconds.

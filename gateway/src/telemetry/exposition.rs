@@ -9,7 +9,7 @@ use std::fmt::Write;
 
 use ultrakv_gateway_inference::stats::float;
 
-/// The media type of the format.
+/// The media type of the Prometheus text format.
 pub(crate) const TEXT_FORMAT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// A metrics text under construction. A family that is already in it is not written again, because a duplicate family makes the
@@ -109,7 +109,7 @@ impl Exposition {
         self.sample(&format!("{name}_count"), &[], float(count));
     }
 
-    /// The finished text.
+    /// Returns the finished metrics text.
     pub(crate) fn finish(self) -> String {
         self.text
     }

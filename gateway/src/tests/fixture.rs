@@ -115,7 +115,7 @@ impl Fixture {
         read(self.post(PROCESS, body)).await
     }
 
-    /// Reads the metric of that name from the admin listener.
+    /// Reads the metric `name` from the admin listener.
     pub(super) async fn metric(&self, name: &str) -> f64 {
         let url = format!("http://{}/metrics", self.gateway.admin());
         let text = self
@@ -134,7 +134,7 @@ impl Fixture {
         line.rsplit(' ').next().unwrap().parse().unwrap()
     }
 
-    /// Waits until a metric has that value.
+    /// Waits until the metric `name` equals `value`.
     pub(super) async fn wait_for_metric(&self, name: &str, value: f64) {
         let wait = async {
             while self.metric(name).await != value {

@@ -16,7 +16,7 @@ const BLOCK_TOKENS: usize = 64;
 const DIMS: usize = 32;
 const HEADS: usize = 2;
 const LAYERS: usize = 2;
-/// Held-out queries per head.
+/// The number of test queries per attention head, none of which was used to choose a codec.
 const QUERIES: usize = 32;
 
 fn model() -> ReferenceConfig {
@@ -123,7 +123,7 @@ fn attention(query: &[f64], [keys, values]: &[Vec<f64>; 2]) -> Vec<f64> {
     output
 }
 
-/// The largest relative error of a layer's attention output, over queries that no probe was made from.
+/// The largest relative error of a layer's attention output, over queries that were not used to choose a codec.
 fn output_error(exact: &[Vec<u8>], coarse: &[Vec<u8>]) -> f64 {
     let mut state = 1_u64;
     let mut uniform = move || {

@@ -196,7 +196,7 @@ impl Fixture {
         self.node.kill(path)
     }
 
-    /// The id of its node.
+    /// The id of the fixture's node.
     pub(crate) const fn node_id(&self) -> NodeId {
         self.node_id
     }

@@ -15,38 +15,38 @@ use ultrakv_gateway_core::outbound::OutboundError;
 
 use super::stored::CachedResponse;
 
-/// The caller's domain and the digest of the request.
+/// Identifies identical upstream calls: the caller's domain and the digest of the request.
 type Key = (EffectiveDomain, [u8; 32]);
 
 /// The result of a coalesced upstream call.
 #[derive(Debug, Clone)]
 pub(super) enum FlightResult {
-    /// A response that all followers can share, and its age.
+    /// A response that all callers waiting for the same upstream call can share, and its age.
     Shared(Arc<CachedResponse>, Duration),
-    /// A response for the leader only; each follower must make its own call.
+    /// A response only for the caller that made the upstream call; each waiting caller must make its own call.
     Private,
-    /// The call failed.
+    /// The upstream call failed.
     Failed(OutboundError),
 }
 
 type ResultSender = watch::Sender<Option<FlightResult>>;
 
-/// The table of calls in progress. Cheap to clone; clones share state.
+/// The table of upstream calls in progress, which identical requests join. Cheap to clone; clones share state.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flights {
     table: Arc<Mutex<BTreeMap<Key, watch::Receiver<Option<FlightResult>>>>>,
 }
 
-/// The caller's role after joining.
+/// A caller's role in a coalesced upstream call: making the call, or waiting for it.
 #[derive(Debug)]
 pub(super) enum Joined {
-    /// The caller must make the call.
+    /// The caller must make the upstream call.
     Lead(Lead),
-    /// Another caller is making it.
+    /// Another caller is already making the same upstream call.
     Follow(Follower),
 }
 
-/// The handle of the caller that makes the call.
+/// The handle of the caller that makes a coalesced upstream call.
 #[derive(Debug)]
 pub(super) struct Lead {
     flights: Flights,
@@ -54,7 +54,7 @@ pub(super) struct Lead {
     sender: ResultSender,
 }
 
-/// The handle of a caller that waits for another's call.
+/// The handle of a caller that waits for another caller's identical upstream call.
 #[derive(Debug)]
 pub(super) struct Follower(watch::Receiver<Option<FlightResult>>);
 
@@ -75,7 +75,7 @@ impl Flights {
 }
 
 impl Lead {
-    /// Sends the result to all followers. Later requests start a new call.
+    /// Sends the upstream call's result to all waiting callers. Later requests start a new call.
     pub(super) fn finish(&self, result: FlightResult) {
         self.flights.table.lock().remove(&self.key);
         self.sender.send_replace(Some(result));
@@ -91,7 +91,7 @@ impl Drop for Lead {
 }
 
 impl Follower {
-    /// Waits for the call's result; `None` if its leader was dropped first.
+    /// Waits for the upstream call's result; `None` if the caller that made the call was dropped first.
     pub(super) async fn result(mut self) -> Option<FlightResult> {
         let result = self.0.wait_for(Option::is_some).await.ok()?;
         result.clone()

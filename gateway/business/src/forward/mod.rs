@@ -40,9 +40,10 @@ pub(crate) use self::rules::{Defaults, is_hop};
 use self::rules::{allowance, end_to_end};
 use self::stored::{CachedResponse, build_response, ms};
 
-/// The key prefix that separates these entries from others of the domain. It is not UTF-8, so no client's key begins with it.
+/// The key prefix that separates cached upstream responses from the domain's other entries. It is not UTF-8,
+/// so no client's key begins with it.
 const PREFIX: &[u8] = b"\xffultrakv:forward:";
-/// The longest body that is kept: an entry holds a mebibyte, headers and name included.
+/// The longest response body that is cached: an entry holds a mebibyte, headers and name included.
 const BODY_BYTES_MAX: usize = 1_000_000;
 /// The timeout for reading or writing a cached response. A read that times out counts as a miss.
 const CACHE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,7 +71,7 @@ pub(crate) struct Fetch {
     pub(crate) path: String,
     /// The headers that the response may depend on. They are part of the cache key, so `Vary` is always satisfied.
     pub(crate) headers: HeaderMap,
-    /// The body.
+    /// The body of the request to forward.
     pub(crate) body: Bytes,
     /// The freshness that applies if the upstream response specifies none.
     pub(crate) defaults: Defaults,
@@ -275,8 +276,7 @@ impl Forwarder {
         }
     }
 
-    /// Rechecks the cache, because an identical flight may have finished since the first lookup. On a fresh hit, finishes this
-    /// flight with it.
+    /// Rechecks the cache, because an identical call may have finished since the first lookup. A fresh hit goes to all waiting callers.
     async fn found_meanwhile(
         &self,
         fetch: &Fetch,
@@ -295,7 +295,7 @@ impl Forwarder {
         Some(response)
     }
 
-    /// Calls the upstream service as the flight's leader, and caches the response if allowed.
+    /// Calls the upstream service on behalf of all identical requests, and caches the response if allowed.
     async fn lead(
         &self,
         fetch: &Fetch,
@@ -345,7 +345,7 @@ impl Forwarder {
         Ok(cached.response(Duration::ZERO, "ultrakv; fwd=uri-miss; stored"))
     }
 
-    /// Passes the error to the followers, unless the leader's own deadline has passed. In that case one of them retries.
+    /// Passes the error to the waiting callers, unless the deadline of the failed call has passed. In that case one of them retries.
     fn fail(&self, fetch: &Fetch, lead: &Lead, error: &OutboundError) {
         if !self.cluster.clock().remaining(fetch.deadline).is_zero() {
             lead.finish(FlightResult::Failed(error.clone()));

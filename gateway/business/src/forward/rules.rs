@@ -31,18 +31,18 @@ pub(crate) fn is_hop(name: &HeaderName) -> bool {
 pub(crate) struct Defaults {
     /// How long a response is fresh.
     pub(crate) fresh: Duration,
-    /// How long after that it may be served while it is revalidated or the service is down.
+    /// How long past its freshness a response may be served while it is revalidated or the service is down.
     pub(crate) stale: Duration,
 }
 
 /// How long a cached response may be served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Freshness {
-    /// How long it is fresh.
+    /// How long the cached response is fresh.
     pub(super) fresh: Duration,
-    /// How long after that it may be served while it is revalidated.
+    /// How long past its freshness the response may be served while it is revalidated.
     pub(super) stale_while: Duration,
-    /// How long after that it may be served while the service is down.
+    /// How long past its freshness the response may be served while the upstream service is down.
     pub(super) stale_if: Duration,
 }
 

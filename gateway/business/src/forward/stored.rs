@@ -21,13 +21,13 @@ const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CachedResponse {
     pub(super) status: StatusCode,
-    /// The end-to-end headers.
+    /// The cached response's end-to-end headers.
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
     pub(super) allowance: Freshness,
 }
 
-/// The metadata stored before the body.
+/// The metadata that is stored before the body of a cached response.
 #[derive(Debug, Serialize, Deserialize)]
 struct Head {
     form: u32,

@@ -123,7 +123,7 @@ impl Rig {
         }
     }
 
-    /// Forwards a request, and returns the body and the `Cache-Status` header.
+    /// Forwards a request, and returns the response's body and the `Cache-Status` header.
     async fn send(&self, fetch: Fetch) -> (String, String) {
         let response = self.forwarder.forward(fetch).await.expect("an answer");
         assert_eq!(response.status(), StatusCode::OK);

@@ -15,9 +15,9 @@ pub(super) const PARAMETER_CHARS_MAX: usize = 255;
 /// A request before validation.
 #[derive(Debug, Clone)]
 pub(super) struct RawRequest {
-    /// The parameters of its path.
+    /// The parameters of the request's path.
     pub(super) path: Vec<(String, String)>,
-    /// The parameters of its query string.
+    /// The parameters of the request's query string.
     pub(super) query: Vec<(String, String)>,
     /// The request's body; `null` for none.
     pub(super) body: Value,

@@ -15,36 +15,36 @@ const ERROR_CHARS_MAX: usize = 300;
 pub(crate) struct JournalEntry {
     /// The request's id.
     pub(crate) id: String,
-    /// The calling system.
+    /// The name of the calling service.
     pub(crate) source_system: String,
-    /// The called system.
+    /// The name of the called service or external server.
     pub(crate) target_system: &'static str,
     /// The operation's name, or a method and a path.
     pub(crate) operation: String,
-    /// `completed` or `failed`.
+    /// The request's outcome: `completed` or `failed`.
     pub(crate) status: &'static str,
-    /// Why it failed.
+    /// Why the request between services failed.
     pub(crate) error: Option<String>,
     /// When the request arrived.
     pub(crate) created_at: String,
-    /// How long it took, in seconds.
+    /// The duration of the request between services, in seconds.
     pub(crate) processing_time: f64,
 }
 
-/// Totals since the node started.
+/// Totals of the requests between services since the node started.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct JournalTotals {
-    /// Requests passed on.
+    /// The number of requests that one service passed on to another.
     pub(crate) total_requests: u64,
     /// The requests that failed.
     pub(crate) failed_requests: u64,
-    /// Seconds that they took together.
+    /// The total duration of the requests between services, in seconds.
     pub(crate) seconds: f64,
-    /// Requests by target system.
+    /// The number of requests to each called service or external server.
     pub(crate) requests_by_system: BTreeMap<&'static str, u64>,
 }
 
-/// The journal of a node.
+/// A node's record of recent requests between services.
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
     inner: Mutex<Inner>,
@@ -57,7 +57,7 @@ struct Inner {
 }
 
 impl Journal {
-    /// Records a request.
+    /// Records a request between services in the journal.
     pub(crate) fn record(&self, mut entry: JournalEntry) {
         entry.error = entry
             .error
@@ -86,7 +86,7 @@ impl Journal {
             .collect()
     }
 
-    /// Returns the totals.
+    /// Returns the totals of the requests between services.
     pub(crate) fn totals(&self) -> JournalTotals {
         self.inner.lock().totals.clone()
     }

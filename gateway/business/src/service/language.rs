@@ -21,7 +21,7 @@ pub(crate) const fn language(text_language: OutputLanguage) -> Language {
     }
 }
 
-/// The tag of a language.
+/// The language tag, such as `en`, of an output language.
 pub(crate) const fn tag(text_language: OutputLanguage) -> &'static str {
     match text_language {
         OutputLanguage::Spanish => "es",

@@ -48,11 +48,11 @@ pub struct Catalogue {
 
 /// A service with a validated profile, ready to serve requests.
 pub struct Service {
-    /// Its name, which lives as long as the process.
+    /// The service's name, which lives as long as the process.
     pub name: &'static str,
     /// The service's profile.
     pub profile: Arc<Profile>,
-    /// All of its endpoints.
+    /// All endpoints of the service.
     served: Vec<Endpoint>,
     /// Maps each path to the indices of its endpoints in `served`, to route requests that come from other services.
     paths: matchit::Router<Vec<usize>>,
@@ -64,14 +64,14 @@ pub(crate) struct RouteMatch<'a> {
     parameters: Vec<(String, String)>,
 }
 
-/// One method at one path.
+/// An endpoint of a business service: one HTTP method at one path.
 #[derive(Clone)]
 pub(crate) struct Endpoint {
     /// The whole path, with its parameters in braces.
     pub(crate) path: String,
-    /// The service that owns the route, which is another one if its routes are mounted here.
+    /// The service that owns the route; for a mounted route, this differs from the service that serves it.
     pub(crate) service: Arc<Profile>,
-    /// The route that handles it.
+    /// The route that handles the endpoint's requests.
     pub(crate) route: Arc<Prepared>,
 }
 
@@ -116,7 +116,7 @@ impl Catalogue {
         &self.journal
     }
 
-    /// The service of that name.
+    /// Returns the business service named `name`.
     pub fn find(&self, name: &str) -> Option<&Arc<Service>> {
         self.services.get(name)
     }

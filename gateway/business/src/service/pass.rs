@@ -15,7 +15,7 @@ use super::check::RawRequest;
 use super::request::{ServiceRequest, ServiceResponse};
 use super::{RouteMatch, Service, WARNING};
 
-/// The largest file that is handed on inside JSON.
+/// The size limit of a file that one service returns to another inside JSON.
 const FILE_BYTES_MAX: usize = 8 << 20;
 
 /// A request from one service to a route of another.

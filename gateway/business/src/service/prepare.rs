@@ -42,9 +42,9 @@ const NAMES: [&str; 4] = ["id", "now", "language", "service"];
 pub struct ProfileError {
     /// The name of the profile's file.
     pub file: String,
-    /// The line of the route, from 1.
+    /// The line of the invalid route in the profile, from 1.
     pub line: u64,
-    /// A description of the defect.
+    /// A description of the error in the profile.
     pub reason: String,
 }
 

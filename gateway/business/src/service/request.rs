@@ -39,7 +39,7 @@ pub(super) struct ServiceRequest {
     pub(super) headers: HeaderMap,
 }
 
-/// A complete response.
+/// A complete response of a business service.
 pub(super) enum ServiceResponse {
     /// JSON, with its status.
     Json(StatusCode, Value),
@@ -234,7 +234,7 @@ impl Endpoint {
     }
 }
 
-/// The result of an attempt.
+/// The result of one attempt to handle a request.
 enum Outcome {
     /// A complete response.
     Complete(ServiceResponse),
@@ -250,7 +250,7 @@ impl From<ServiceResponse> for Outcome {
 
 /// Why an attempt produced no response.
 pub(super) enum AttemptError {
-    /// The stored value that it read has been modified since.
+    /// The stored value that the attempt read has been modified since.
     Changed,
     /// A failure that a retry would not fix.
     Refused(Problem),

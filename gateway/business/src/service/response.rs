@@ -35,7 +35,7 @@ pub(super) struct Finisher {
     pub(super) webhooks: Option<Webhooks>,
     /// The service in whose domain the value is stored.
     pub(super) service: String,
-    /// The variables of expressions, except the result.
+    /// The variables for the profile's template expressions, except the action's result.
     pub(super) values: Value,
     /// The name and version of the stored value that the route's `find` loaded, if any.
     pub(super) found: Option<(String, u64)>,
@@ -47,7 +47,7 @@ pub(super) struct Finisher {
 /// A response that is streamed while it is generated.
 pub(super) struct StreamingResponse {
     pub(super) pieces: BoxStream<'static, Result<Piece, Problem>>,
-    /// The finisher; `None` once the stream has ended.
+    /// Builds and stores the final response; `None` once the stream has ended.
     pub(super) finisher: Option<Finisher>,
     pub(super) request_id: String,
 }
@@ -166,7 +166,7 @@ fn with_warnings(mut body: Value, result: &Value) -> Value {
     body
 }
 
-/// Sets a variable for expressions.
+/// Sets a variable for the profile's template expressions.
 pub(super) fn put(values: &mut Value, name: &str, value: Value) {
     if let Some(values) = values.as_object_mut() {
         values.insert(name.to_owned(), value);

@@ -92,7 +92,7 @@ impl Shape {
         }
     }
 
-    /// The value with its expressions filled in.
+    /// Evaluates the template's expressions, and returns the resulting JSON.
     ///
     /// # Errors
     /// When an expression fails on these values, or gives something that JSON does not have.

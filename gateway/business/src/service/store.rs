@@ -24,20 +24,20 @@ pub(crate) struct ServiceStore<'a> {
 
 /// A stored value with its version.
 pub(crate) struct Found {
-    /// The value.
+    /// The stored JSON value.
     pub(crate) value: Value,
-    /// The version, for a conditional replace.
+    /// The stored value's version, for a conditional replace.
     pub(crate) version: u64,
 }
 
 /// How a value is stored.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PutOptions {
-    /// Whether it may be evicted when space is needed.
+    /// Whether the stored value may be evicted when space is needed.
     pub(crate) class: EntryClass,
-    /// The time after which it expires.
+    /// The time after which the stored value expires.
     pub(crate) ttl: Duration,
-    /// The condition on the current entry.
+    /// The condition that the current entry must meet for the write to happen.
     pub(crate) only_if: OnlyIf,
 }
 
@@ -80,7 +80,7 @@ impl<'a> ServiceStore<'a> {
     /// Stores a value under a name.
     ///
     /// # Errors
-    /// When it was refused, or when it is not known whether it is there.
+    /// When the write was refused, or its outcome is unknown.
     pub(crate) async fn put(
         &self,
         name: &str,

@@ -48,7 +48,7 @@ impl ractor::Message for TaskMessage {}
 #[derive(Debug)]
 pub(super) struct TaskActor;
 
-/// The actor's state.
+/// The state of the task runner actor.
 pub(super) struct RunnerState {
     tasks: Tasks,
     me: Incarnation,
@@ -59,7 +59,7 @@ pub(super) struct RunnerState {
     has_left: bool,
 }
 
-/// An attempt in progress; it stops when this is dropped.
+/// A task attempt in progress; dropping the handle stops the attempt.
 struct Running {
     service: String,
     attempt: u64,
@@ -225,7 +225,7 @@ impl RunnerState {
         self.running.insert(row.id, running);
     }
 
-    /// Stops everything and gives up every claim.
+    /// Stops all running tasks, and gives up this runner's claims on them.
     async fn leave(&mut self, deadline: Deadline) {
         self.has_left = true;
         let mut services: BTreeMap<String, Vec<TaskId>> = BTreeMap::new();
@@ -267,11 +267,11 @@ impl RunnerState {
 struct IndexPoll<'a> {
     tasks: &'a Tasks,
     me: Incarnation,
-    /// The number of tasks of this service that can still start.
+    /// The number of tasks of the polled service that can still start.
     service_capacity: usize,
     /// The number of tasks of any service that can still start, shared with the concurrent polls.
     capacity: &'a AtomicUsize,
-    /// Whether a heartbeat is due.
+    /// Whether the runner must write a heartbeat to the task index in this poll.
     is_heartbeat_due: bool,
 }
 

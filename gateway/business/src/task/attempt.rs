@@ -29,9 +29,9 @@ const DEATHS_MAX: u32 = 3;
 /// Counter: tasks removed from the index although their end could not be reported. Labels: `service`.
 const UNREPORTED: &str = "ultrakv_tasks_untold_total";
 
-/// The outcome of starting an attempt.
+/// The outcome of starting an attempt at a task.
 enum StartOutcome {
-    /// The work can begin.
+    /// The attempt owns the task, whose work can begin.
     Started(Box<TaskRecord>),
     /// The task has ended and must be finalized.
     Ended(Box<TaskRecord>),

@@ -16,17 +16,17 @@ use super::{Tasks, index};
 /// A task to be made.
 #[derive(Clone, Debug)]
 pub struct NewTask {
-    /// The kind of work.
+    /// The task's kind of work, such as `document` or `export`.
     pub kind: &'static str,
     /// The input for the task's work.
     pub input: Bytes,
-    /// The metadata that listings show.
+    /// The metadata that task listings show.
     pub about: Value,
-    /// The area of business it is for; may be empty.
+    /// The business area that the task is for; may be empty.
     pub area: String,
-    /// 1 goes first, 5 last.
+    /// The task's priority: 1 goes first, 5 last.
     pub priority: u8,
-    /// Whether it must not be begun a second time: it fails when its node dies.
+    /// Whether the task must not be started a second time, and so fails when its node dies.
     pub is_once: bool,
 }
 

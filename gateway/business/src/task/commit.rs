@@ -18,12 +18,12 @@ use super::{Tasks, ended, index};
 
 /// How long the write of an attempt's outcome or state is retried while the store is unavailable.
 const RETRY_FOR: Duration = Duration::from_secs(60);
-/// The timeout of each try.
+/// The timeout of each try to write a task's outcome or state.
 const TRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between tries.
+/// The pause between tries to write a task's outcome or state.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Counter: tasks that ended. Labels: `kind`, `status`.
+/// Counter: tasks that ended. Labels: `kind` (the kind of work) and `status` (the final task status).
 const ENDED: &str = "ultrakv_tasks_ended_total";
 
 impl Tasks {
@@ -158,7 +158,7 @@ impl Tasks {
         removed.await
     }
 
-    /// Takes tasks off the list of ended ones.
+    /// Removes tasks from the service's list of ended tasks.
     pub(super) async fn forget(
         &self,
         service: &str,
@@ -270,7 +270,7 @@ impl Tasks {
         }
     }
 
-    /// Releases one claim of an incarnation, or all.
+    /// Releases a runner's claim on one task, or on all of its tasks.
     pub(super) async fn release(
         &self,
         service: &str,

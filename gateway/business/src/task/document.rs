@@ -29,11 +29,11 @@ use crate::placeholder;
 
 /// The task kind of document generation.
 pub const DOCUMENT: &str = "document";
-/// How long one document may take, waiting for a slot included.
+/// How long writing one document may take, including the wait for a generation slot.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// The first backoff when the generation queue is full; each further one is twice as long.
 const BUSY_WAIT: Duration = Duration::from_millis(500);
-/// The longest of these waits.
+/// The longest backoff when the generation queue is full.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The characters of a document that its task record keeps as an excerpt.
 const EXCERPT_CHARACTERS: usize = 200;
@@ -59,13 +59,13 @@ pub struct Order {
     /// The document's language, as a language tag.
     #[serde(default)]
     pub language: Option<String>,
-    /// Tokens to generate at most.
+    /// The most tokens to generate for the document.
     #[serde(default)]
     pub max_length: Option<u32>,
-    /// 0 is greedy.
+    /// The sampling temperature; 0 is greedy.
     #[serde(default)]
     pub temperature: Option<f64>,
-    /// 1 goes first, 5 last.
+    /// The generation's priority: 1 goes first, 5 last.
     #[serde(default)]
     pub priority: Option<u8>,
     /// The caller whose quotas are charged for the computed tokens.
@@ -77,18 +77,18 @@ const fn markdown() -> Format {
     Format::Markdown
 }
 
-/// A document that was written.
+/// A document that the model generated.
 #[derive(Clone, Debug)]
 pub struct Written {
     /// The model's text.
     pub text: String,
     /// The document's metadata and token usage, as JSON.
     pub facts: Value,
-    /// Its files: the Markdown text, and the requested format if that is another.
+    /// The document's files: the Markdown text, and the requested format if that is another.
     pub files: Vec<OutputFile>,
 }
 
-/// Writes documents.
+/// Generates documents with the model.
 #[derive(Clone)]
 pub struct Writer {
     processor: Processor,
@@ -97,7 +97,7 @@ pub struct Writer {
     is_interactive: bool,
     /// Whether a used-up quota is returned as an error, so that the caller can defer the task, instead of waited out.
     defers_on_quota: bool,
-    /// The warning that its model's text is a placeholder, if it is.
+    /// The warning that the model's text is a placeholder; `None` for a real model.
     placeholder: Option<&'static str>,
 }
 
@@ -121,7 +121,7 @@ impl Writer {
         self
     }
 
-    /// Makes this a writer for interactive requests, which fail at once if the wait would be too long.
+    /// Configures the document writer for interactive requests, which fail at once if the wait would be too long.
     #[must_use]
     pub fn awaited(mut self) -> Self {
         self.is_interactive = true;

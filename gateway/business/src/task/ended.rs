@@ -14,10 +14,10 @@ use super::task_record::{Status, TaskRecord};
 
 /// The maximum length of a service's list of ended tasks. A full list is one entry of about 60 KiB.
 pub const ENDED_MAX: usize = 400;
-/// Most areas of business that are counted apart; further ones count as `other`.
+/// The most business areas that the task totals count separately; further ones count as `other`.
 const AREAS_MAX: usize = 32;
 
-/// A task that has ended.
+/// One row of a service's list of ended tasks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EndedRow {
     pub(crate) id: TaskId,
@@ -37,13 +37,13 @@ pub struct Totals {
     pub failed: u64,
     /// Tasks that were cancelled.
     pub cancelled: u64,
-    /// Milliseconds that completed ones took from their begin to their end.
+    /// The total run time of the completed tasks, in milliseconds.
     pub busy_ms: u64,
     /// The total prompt tokens of the ended tasks.
     pub prompt_tokens: u64,
     /// The prompt tokens of the ended tasks that were found in the cache instead of computed.
     pub reused_tokens: u64,
-    /// Tasks by area of business.
+    /// The number of ended tasks in each business area.
     pub areas: BTreeMap<String, u64>,
 }
 
@@ -56,12 +56,12 @@ pub(crate) struct Ended {
 }
 
 impl Ended {
-    /// The tasks that can be found, the oldest first.
+    /// The ended tasks that are still listed, oldest first.
     pub(crate) const fn rows(&self) -> &VecDeque<EndedRow> {
         &self.rows
     }
 
-    /// Returns the totals.
+    /// Returns the totals over the service's ended tasks.
     pub(crate) const fn totals(&self) -> &Totals {
         &self.totals
     }

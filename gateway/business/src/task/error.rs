@@ -35,7 +35,7 @@ pub enum TaskError {
     /// There is no such workflow.
     #[error("there is no such workflow")]
     WorkflowMissing,
-    /// The service keeps as many workflows as it may.
+    /// The service already stores the maximum number of workflows.
     #[error("the service is at its limit of {WORKFLOWS_MAX} workflows")]
     ShelfFull,
     /// A task's input, checkpoint or file exceeds the payload size limit.

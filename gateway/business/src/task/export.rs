@@ -19,21 +19,21 @@ pub const EXPORT: &str = "export";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Quality {
-    /// Any score is accepted.
+    /// Accepts a document with any quality score.
     Basic,
-    /// An overall score of 0.5.
+    /// Requires an overall quality score of 0.5.
     #[default]
     Standard,
-    /// Requires an overall score of 0.65.
+    /// Requires an overall quality score of 0.65.
     Professional,
-    /// Requires an overall score of 0.8.
+    /// Requires an overall quality score of 0.8.
     Premium,
-    /// Requires an overall score of 0.9.
+    /// Requires an overall quality score of 0.9.
     Enterprise,
 }
 
 impl Quality {
-    /// The least overall score.
+    /// The lowest overall score that meets this quality level.
     #[must_use]
     pub const fn score_min(self) -> f64 {
         match self {
@@ -49,11 +49,11 @@ impl Quality {
 /// The request for an export.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
-    /// The document.
+    /// The document to export.
     pub source: Source,
     /// The output format.
     pub format: Format,
-    /// The minimum quality.
+    /// The minimum quality of the exported document.
     #[serde(default)]
     pub quality_level: Quality,
     /// Whether warnings are in Spanish.

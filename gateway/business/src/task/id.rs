@@ -11,13 +11,13 @@ use uuid::{Builder, Uuid};
 pub struct TaskId(Uuid);
 
 impl TaskId {
-    /// Generates a new id, ordered after all earlier ones from this machine.
+    /// Generates a new task id, ordered after all earlier ones from this machine.
     #[must_use]
     pub fn draw() -> Self {
         Self(Uuid::now_v7())
     }
 
-    /// Derives an id deterministically from two others, with the timestamp `unix_ms`.
+    /// Derives a task id deterministically from two others, with the timestamp `unix_ms`.
     #[must_use]
     pub(crate) fn joined(unix_ms: u64, [first, second]: [Self; 2]) -> Self {
         let mut hash = blake3::Hasher::new();
@@ -27,7 +27,7 @@ impl TaskId {
         Self(Builder::from_unix_timestamp_millis(unix_ms, &rest).into_uuid())
     }
 
-    /// Parses an id in its canonical form only.
+    /// Parses a task id in its canonical form only.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let id = Self(Uuid::try_parse(text).ok()?);

@@ -26,24 +26,24 @@ pub const OPEN_MAX: usize = 256;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) id: TaskId,
-    /// The kind of work.
+    /// The task's kind of work, such as `document` or `export`.
     pub(crate) kind: String,
-    /// The area of business it is for; may be empty.
+    /// The business area that the task is for; may be empty.
     pub(crate) area: String,
-    /// 1 goes first, 5 last.
+    /// The task's priority: 1 goes first, 5 last.
     pub(crate) priority: u8,
     /// Whether the task is paused, so that no runner may start it.
     pub(crate) is_paused: bool,
-    /// The incarnation that has claimed it.
+    /// The incarnation of the task runner that has claimed the task.
     pub(crate) claim: Option<Incarnation>,
-    /// How often it was claimed.
+    /// The number of times that the task has been claimed.
     pub(crate) attempt: u32,
-    /// How long it is deferred, counted from the last release of its claim.
+    /// How long the task is deferred, counted from the last release of its claim.
     #[serde(default)]
     pub(crate) pause_ms: u64,
 }
 
-/// The heartbeat counter of one incarnation.
+/// The heartbeat counter of one incarnation of a task runner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
     #[serde(rename = "life")]
@@ -64,12 +64,12 @@ pub(crate) struct TaskIndex {
     is_halted: bool,
 }
 
-/// The index is full.
+/// The error that a service's task index has no room for another task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IndexFull;
 
 impl TaskIndex {
-    /// The rows that may be claimed, the oldest first.
+    /// The rows of the tasks that a runner may claim, oldest first.
     pub(crate) fn rows(&self) -> &[Row] {
         &self.rows
     }
@@ -84,7 +84,7 @@ impl TaskIndex {
         self.rows.iter().find(|row| row.id == id)
     }
 
-    /// Returns the heartbeats of the incarnations that have claims.
+    /// Returns the heartbeats of the task runners that have claimed tasks.
     pub(crate) fn beats(&self) -> &[Heartbeat] {
         &self.beats
     }
@@ -134,14 +134,14 @@ impl TaskIndex {
         self.is_halted
     }
 
-    /// Increments an incarnation's heartbeat, if it has claims.
+    /// Increments the heartbeat of the task runner `me`, if it has claimed any task.
     pub(crate) fn beat(&mut self, me: Incarnation) {
         if let Some(beat) = self.beats.iter_mut().find(|beat| beat.incarnation == me) {
             beat.count += 1;
         }
     }
 
-    /// Claims up to `capacity` rows that are free or whose runner is gone, ordered by priority, then by ready time, then by age.
+    /// Claims up to `capacity` tasks that are free or whose runner is gone, ordered by priority, then by ready time, then by age.
     /// `ready_at` returns when a row became ready, or `None` while it is deferred.
     pub(crate) fn claim(
         &mut self,
@@ -178,7 +178,7 @@ impl TaskIndex {
         }
     }
 
-    /// Releases one claim of an incarnation, or all.
+    /// Releases the claim of the task runner `me` on the task `only`, or on all of its tasks.
     pub(crate) fn release(&mut self, me: Incarnation, only: Option<TaskId>) {
         for row in &mut self.rows {
             if row.claim == Some(me) && only.is_none_or(|id| id == row.id) {
@@ -199,7 +199,7 @@ impl TaskIndex {
         self.forget_idle();
     }
 
-    /// Removes the heartbeats of incarnations without claims.
+    /// Removes the heartbeats of task runners that have claimed no task.
     fn forget_idle(&mut self) {
         let rows = &self.rows;
         self.beats

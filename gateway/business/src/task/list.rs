@@ -20,7 +20,7 @@ pub struct TaskFilter {
     pub kind: Option<&'static str>,
     /// Lists only tasks of this business area.
     pub area: Option<String>,
-    /// Only tasks that succeeded.
+    /// Whether to list only tasks that succeeded.
     pub is_completed: bool,
     /// The number of newest tasks to skip.
     pub skip: usize,
@@ -33,7 +33,7 @@ pub struct TaskFilter {
 pub struct TaskPage {
     /// The tasks of the page, the newest first.
     pub cards: Vec<TaskRecord>,
-    /// How many there are on all pages.
+    /// The number of matching tasks on all pages.
     pub total: usize,
 }
 

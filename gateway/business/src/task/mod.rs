@@ -79,7 +79,7 @@ pub use self::{
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Tasks of one service that one node runs at the same time.
 pub const RUNNING_SERVICE_MAX: usize = 4;
-/// Tasks that one node runs at the same time. Their generations use the same slots as all other requests.
+/// Tasks that one node runs at the same time. Their generations use the same generation slots as all other requests.
 pub const RUNNING_NODE_MAX: usize = 16;
 /// How long a task is kept after its last change, whether it has ended or is paused.
 pub const KEPT_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -104,7 +104,7 @@ struct Inner {
     poll_interval: Duration,
     /// The services whose index this node has changed since the actor's last poll.
     changed: Mutex<BTreeSet<String>>,
-    /// The current incarnation of the actor.
+    /// The current incarnation of the task runner actor.
     actor: ArcSwapOption<ActorRef<TaskMessage>>,
 }
 
@@ -131,7 +131,7 @@ pub struct TasksPlan {
 }
 
 impl Tasks {
-    /// Starts the store on a node: its actor joins the node's tree under this name.
+    /// Starts the task store on a node: its actor joins the node's tree under this name.
     ///
     /// # Errors
     /// When the actor does not start.
@@ -206,7 +206,7 @@ impl Tasks {
         &self.inner.records
     }
 
-    /// The time now, in Unix milliseconds, for reports.
+    /// The current time in Unix milliseconds, for task reports.
     pub(crate) fn now_ms(&self) -> u64 {
         self.inner.clock.unix().0
     }

@@ -27,7 +27,7 @@ const PIECE_BYTES_MAX: usize = 512 << 10;
 const TEXT_BYTES_MAX: usize = 16 << 10;
 /// The maximum number of tries of an update that conflicts with others.
 const CONFLICTS_MAX: u32 = 64;
-/// The longest wait between two of these tries.
+/// The longest wait between two tries of a conflicting update.
 const CONFLICT_WAIT_MS_MAX: u64 = 32;
 /// The number of striped locks, which serialize this node's updates of a record so that they do not conflict.
 const LOCKS: usize = 32;
@@ -60,7 +60,7 @@ impl<'a> RecordRef<'a> {
     }
 }
 
-/// The records of all services.
+/// The storage layer for the task records of all services.
 pub(crate) struct Records {
     cluster: ClusterHandle,
     /// The store's name, which separates its records from those of other stores.

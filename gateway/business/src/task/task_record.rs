@@ -17,7 +17,7 @@ use super::id::TaskId;
 pub enum Status {
     /// The task is waiting for a runner.
     Queued,
-    /// A runner is working on it.
+    /// A runner is working on the task.
     Running,
     /// The task is paused until it is resumed.
     Paused,
@@ -30,7 +30,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// The status's name.
+    /// The name of the task status.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -53,7 +53,7 @@ impl Status {
 /// Why a task failed, for programs and for people.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
-    /// A stable name.
+    /// The stable, machine-readable code of the task's failure.
     pub code: Cow<'static, str>,
     /// A description of the failure.
     pub detail: String,
@@ -96,9 +96,9 @@ impl Fault {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Payload {
-    /// The text itself.
+    /// A short text, stored inline in the task record.
     Text(String),
-    /// Chunks in entries whose names are `stem` and an index from 0.
+    /// A payload stored as chunks, in entries whose names are `stem` and an index from 0.
     Pieces {
         stem: String,
         count: u32,
@@ -118,7 +118,7 @@ impl Payload {
 /// A file that a task made.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRecord {
-    /// A safe name: it names no folder, device or option.
+    /// A safe file name, which names no folder, device or option.
     pub name: String,
     /// The file's media type.
     pub media_type: String,
@@ -139,37 +139,37 @@ impl FileRecord {
 pub struct TaskRecord {
     /// The task's id.
     pub id: TaskId,
-    /// The kind of work.
+    /// The task's kind of work, such as `document` or `export`.
     pub kind: String,
     /// The task's status.
     pub status: Status,
-    /// Its progress, 0..1; 1 only when it is completed.
+    /// The task's progress, 0..1; 1 only when it is completed.
     pub progress: f64,
-    /// 1 goes first, 5 last.
+    /// The task's priority: 1 goes first, 5 last.
     pub priority: u8,
-    /// The area of business it is for; may be empty.
+    /// The business area that the task is for; may be empty.
     pub area: String,
-    /// The metadata that listings show, as given at creation.
+    /// The metadata that task listings show, as given at creation.
     pub about: Value,
-    /// When it was made, in Unix milliseconds, as all times here.
+    /// When the task was created, in Unix milliseconds.
     pub created_ms: u64,
-    /// When its first attempt began.
+    /// When the task's first attempt began, in Unix milliseconds.
     pub began_ms: Option<u64>,
-    /// When it ended.
+    /// When the task ended, in Unix milliseconds.
     pub ended_ms: Option<u64>,
-    /// Which attempt it is at; 0 before the first.
+    /// The number of the task's current attempt; 0 before the first.
     pub attempt: u32,
     /// The task's result; null until it has one.
     pub result: Value,
-    /// The files that it made.
+    /// The files that the task produced.
     pub files: Vec<FileRecord>,
-    /// Why it failed.
+    /// Why the task failed.
     pub error: Option<Fault>,
-    /// The incarnation that runs it, or ran it last.
+    /// The incarnation of the runner that runs the task, or ran it last.
     pub(crate) runner: Option<Incarnation>,
-    /// How many nodes were lost while running it.
+    /// How many nodes were lost while running the task.
     pub(crate) deaths: u32,
-    /// Whether it must not be begun a second time.
+    /// Whether the task must not be started a second time.
     pub(crate) is_once: bool,
     pub(crate) input: Payload,
     /// The checkpoint saved by the current or last attempt, for the next one.
@@ -179,7 +179,7 @@ pub struct TaskRecord {
 }
 
 impl TaskRecord {
-    /// A task that waits for its first attempt.
+    /// Creates the record of a task that waits for its first attempt.
     pub(crate) fn new(kind: &str, input: String) -> Self {
         Self {
             id: TaskId::draw(),
@@ -205,19 +205,19 @@ impl TaskRecord {
         }
     }
 
-    /// The node that runs it, or ran it last.
+    /// The node that runs the task, or ran it last.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         self.runner.map(|runner| runner.node)
     }
 
-    /// Returns the milliseconds from its start to its end.
+    /// Returns the milliseconds from the task's start to its end.
     #[must_use]
     pub fn busy_ms(&self) -> Option<u64> {
         Some(self.ended_ms?.saturating_sub(self.began_ms?))
     }
 
-    /// Returns its approximate size in the store, in bytes.
+    /// Returns the task's approximate size in the store, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         /// The estimated fixed size of a stored task record: its small fields and the store's per-entry overhead.
         const OVERHEAD_BYTES: u64 = 1024;
@@ -226,7 +226,7 @@ impl TaskRecord {
         OVERHEAD_BYTES + payloads + result
     }
 
-    /// Returns all of its payloads: the input, the checkpoint and the files.
+    /// Returns all payloads of the task: the input, the checkpoint and the files.
     pub(crate) fn payloads(&self) -> impl Iterator<Item = &Payload> {
         let files = self.files.iter().map(|file| &file.payload);
         std::iter::once(&self.input).chain(&self.saved).chain(files)

@@ -17,7 +17,7 @@ use ultrakv_config::{Devices, Settings};
 use super::attempt::FINALIZE_TRIES_MAX;
 use super::*;
 
-/// Longer than anything here takes; a test that reaches it has failed.
+/// A timeout longer than any step of these tests takes; a test that reaches it has failed.
 const WITHIN: Duration = Duration::from_secs(60);
 const SERVICE: &str = "default";
 

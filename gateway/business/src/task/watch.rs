@@ -19,17 +19,17 @@ use super::index::{Heartbeat, Row};
 /// taken over 10 to 14 seconds after its node died; a node that stalls for less keeps it.
 pub(crate) const MISSED_POLLS_MAX: u32 = 5;
 
-/// The last observation of an incarnation's heartbeat.
+/// The last observation of a task runner's heartbeat.
 #[derive(Clone, Copy, Debug)]
 struct Observation {
     beat: Heartbeat,
-    /// When it was last checked.
+    /// When the task runner's heartbeat was last checked.
     at: Now,
     /// Polls since the heartbeat last changed.
     silent: u32,
 }
 
-/// One node's view of the others that run tasks of a service, and of the tasks that wait.
+/// One node's view of the other nodes that run a service's tasks, and of the tasks that wait.
 #[derive(Debug)]
 pub(crate) struct Watch {
     period_ms: u64,
@@ -39,7 +39,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Creates a detector without observations. Polls less than a period apart count as one.
+    /// Creates a failure detector for task runners, without observations. Polls less than a period apart count as one.
     pub(crate) const fn new(period_ms: u64) -> Self {
         Self {
             period_ms,
@@ -90,7 +90,7 @@ impl Watch {
         (ready_at <= now).then_some(ready_at)
     }
 
-    /// Whether an incarnation is considered dead.
+    /// Whether an incarnation of a task runner is considered dead.
     pub(crate) fn is_gone(&self, incarnation: Incarnation) -> bool {
         let seen = self
             .seen

@@ -19,17 +19,17 @@ use super::commit::insist;
 use super::error::TaskError;
 use super::task_record::{Fault, TaskRecord};
 
-/// A kind of work.
+/// A kind of work that background tasks perform, such as document generation.
 pub trait Work: Send + Sync + 'static {
-    /// Returns its name in task records.
+    /// Returns the name of this kind of work in task records.
     fn kind(&self) -> &'static str;
 
-    /// Whether it watches [`Job::paused`] and can pause.
+    /// Whether this kind of work watches [`Job::paused`] and can pause.
     fn can_rest(&self) -> bool {
         false
     }
 
-    /// Does the work. The future may be dropped at any await, and the work may be repeated from the last checkpoint.
+    /// Performs a task's work. The future may be dropped at any await, and the work may be repeated from the last checkpoint.
     fn run(&self, job: Job) -> BoxFuture<'static, Result<TaskOutput, Stop>>;
 }
 
@@ -50,7 +50,7 @@ pub trait Listener: Send + Sync + 'static {
 pub struct TaskOutput {
     /// The result for the task record: a small JSON object.
     pub result: Value,
-    /// The files that it made.
+    /// The files that the task produced.
     pub files: Vec<OutputFile>,
 }
 
@@ -74,7 +74,7 @@ pub enum Stop {
     Rests,
     /// The work must wait for something external and has saved a checkpoint. A node restarts it after this time.
     Later(Duration),
-    /// The task is no longer this attempt's.
+    /// This attempt no longer owns the task.
     Lost,
 }
 
@@ -86,17 +86,17 @@ impl From<Fault> for Stop {
 
 /// One attempt at a task, as passed to the work.
 pub struct Job {
-    /// The service whose task it is.
+    /// The service that the task belongs to.
     pub service: String,
     /// The task's record when the attempt began.
     pub card: TaskRecord,
     /// The task's input.
     pub input: Bytes,
-    /// The checkpoint that the last attempt saved.
+    /// The checkpoint that the task's previous attempt saved.
     pub saved: Option<Bytes>,
     /// Whether the task should pause.
     pub paused: watch::Receiver<bool>,
-    /// The store itself, for work that makes tasks.
+    /// The task store, for work that creates further tasks.
     pub tasks: Tasks,
     pub(super) progress: Progress,
 }
@@ -113,7 +113,7 @@ impl Job {
         })
     }
 
-    /// Reports the progress, 0..1. This is cheap: progress is written periodically, and never decreases.
+    /// Reports the task's progress, 0..1. This is cheap: progress is written periodically, and never decreases.
     pub fn progressed(&self, part: f64) {
         self.progress.raise(part);
     }
@@ -151,7 +151,7 @@ impl Job {
 pub(super) struct Progress(Arc<AtomicU32>);
 
 impl Progress {
-    /// Raises the progress, but keeps it below 1, which is reserved for completion.
+    /// Raises a task's progress, but keeps it below 1, which is reserved for completion.
     #[expect(clippy::as_conversions, reason = "the number is from 0 to 999")]
     pub(super) fn raise(&self, part: f64) {
         let thousandths = (part * 1000.0).clamp(0.0, 999.0) as u32;

@@ -22,9 +22,9 @@ pub(super) const DELIVERY: &str = "delivery";
 
 /// The maximum number of attempts to send a message. With the pauses, that takes about an hour.
 const ATTEMPTS_MAX: u32 = 20;
-/// The first pause; each further one is twice as long.
+/// The pause before the first retry of a webhook delivery; each further pause is twice as long.
 const PAUSE_MS_MIN: u64 = 1_000;
-/// The longest pause, which bounds how late a recovered receiver gets a missed message.
+/// The longest pause between delivery attempts, which bounds how late a recovered receiver gets a missed message.
 const PAUSE_MS_MAX: u64 = 300_000;
 /// The timeout for a receiver, which only has to acknowledge the message.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,7 +44,7 @@ pub(super) enum Recipient {
 pub(super) struct DeliveryOrder {
     #[serde(flatten)]
     pub(super) to: Recipient,
-    /// JSON, sent byte for byte as it was signed.
+    /// The message's JSON body, sent byte for byte as it was signed.
     pub(super) body: String,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct DeliveryOrder {
 pub(super) struct RetryState {
     /// The number of failed attempts.
     pub(super) attempts: u32,
-    /// When it is sent again, in Unix milliseconds: for reports.
+    /// The time of the next delivery attempt, in Unix milliseconds, for reports.
     pub(super) next_ms: Option<u64>,
     /// Why the last attempt failed.
     pub(super) last_error: Option<String>,
@@ -78,7 +78,7 @@ pub(super) struct DeliveryWorker {
 }
 
 impl RetryState {
-    /// Decodes the saved state; the default if there is none or another version wrote it.
+    /// Decodes a delivery's saved retry state; the default if there is none or another version wrote it.
     pub(super) fn read(saved: Option<&[u8]>) -> Self {
         let saved = saved.and_then(|saved| serde_json::from_slice(saved).ok());
         saved.unwrap_or_default()

@@ -35,11 +35,11 @@ pub(crate) enum TaskEvent {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Registered {
     pub(super) id: TaskId,
-    /// The service of the caller that registered it.
+    /// The service of the caller that registered the webhook.
     pub(super) owner: String,
     /// The identity of the caller that registered the webhook.
     pub(super) by: String,
-    /// That caller's credential; the webhook is valid only as long as the credential is.
+    /// The credential of the caller that registered the webhook, which is valid only as long as the credential is.
     #[serde(rename = "proof")]
     pub(super) credential: CredentialRef,
     pub(super) url: String,

@@ -19,7 +19,7 @@ use crate::BusinessState;
 use crate::service::not_found;
 use crate::task::TaskId;
 
-/// The longest URL that is kept.
+/// The length limit of a webhook's URL, in bytes.
 const URL_BYTES_MAX: usize = 2_000;
 
 /// A webhook to register.
@@ -51,7 +51,7 @@ pub(crate) struct WebhookResponse {
     /// The services whose tasks are reported.
     #[schema(example = json!(["bul"]))]
     services: Vec<String>,
-    /// When it was registered.
+    /// When the webhook was registered.
     created_at: String,
 }
 

@@ -21,7 +21,7 @@ pub struct AgentRequest<'a> {
     pub inputs: &'a Map<String, Value>,
     /// The language of the response.
     pub tongue: OutputLanguage,
-    /// Tokens to generate at most.
+    /// The most tokens that the agent may generate.
     pub max_length: Option<u32>,
     /// The caller whose quotas are charged for the computed tokens.
     pub payer: Option<Payer>,
@@ -34,7 +34,7 @@ pub fn find(name: &str) -> Option<&'static Agent> {
     agent(name).or_else(of_area)
 }
 
-/// The capability of that name, or why there is none.
+/// Returns the capability `name` of the agent `agent_name`.
 ///
 /// # Errors
 /// A fault that lists the valid agents or capabilities.

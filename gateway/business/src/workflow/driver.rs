@@ -24,13 +24,13 @@ use crate::task::{Fault, Job, Stop, TaskError, TaskOutput, Work};
 
 /// The task kind of workflow runs.
 pub const WORKFLOW: &str = "workflow";
-/// The longest sleep between two rounds; waking earlier than needed changes nothing.
+/// The longest sleep between two rounds of a workflow run's event loop; waking earlier than needed changes nothing.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
 /// The request for a workflow run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
-    /// The workflow, checked.
+    /// The validated workflow to run.
     pub workflow: Workflow,
     /// Values that override the workflow's variables.
     #[serde(default)]
@@ -51,7 +51,7 @@ pub struct Order {
 pub struct Workflows {
     steps: Steps,
     clock: Clock,
-    /// The permit for the one blocking thread that all runs share. Callers write the expressions, so a round may take seconds and
+    /// The permit for the one blocking thread that all workflow runs share. Callers write the expressions, so a round may take seconds and
     /// must not run on the threads that serve requests.
     thread: Arc<Semaphore>,
 }
@@ -157,7 +157,7 @@ impl Driver {
         })
     }
 
-    /// Wall-clock time that does not jump while this attempt lasts.
+    /// Wall-clock time in Unix milliseconds, which does not jump during one attempt at a workflow run.
     fn now_ms(&self) -> u64 {
         let (now, unix_ms) = self.began;
         unix_ms.saturating_add(self.clock.now().since_ms(now))

@@ -25,9 +25,9 @@ pub struct OutboundStep {
 /// Why a step failed.
 #[derive(Clone, Debug)]
 pub struct StepFailure {
-    /// The cause of the failure.
+    /// The cause of the workflow step's failure.
     pub fault: Fault,
-    /// Whether another attempt may succeed.
+    /// Whether another attempt at the step may succeed.
     pub may_retry: bool,
 }
 

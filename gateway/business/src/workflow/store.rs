@@ -17,9 +17,9 @@ pub struct StoredWorkflow {
     pub id: TaskId,
     /// The workflow's definition.
     pub definition: Definition,
-    /// When it was made, in Unix milliseconds.
+    /// When the workflow was created, in Unix milliseconds.
     pub created_ms: u64,
-    /// How often it was run.
+    /// How often the workflow was run.
     pub runs: u64,
     /// The workflow's last run.
     pub last_run: Option<TaskId>,

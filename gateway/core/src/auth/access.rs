@@ -50,13 +50,13 @@ pub struct Access {
     services: Arc<BTreeSet<String>>,
     /// The credential sources; `None` if none is configured, in which case every listener is on loopback.
     sources: Option<Arc<CredentialSources>>,
-    /// `None` until the cluster is up; no listener is open before that.
+    /// The cluster's registry of tokens, keys and nonces; `None` until the cluster is up, and no listener is open before that.
     registry: Option<Arc<dyn Registry>>,
     /// The network policies of the client listeners and of the admin listener.
     network_policies: [Arc<NetworkPolicy>; 2],
     /// The allow and deny lists of each service, which apply on every listener.
     networks: Arc<ServiceNetworks>,
-    /// The limit on failed attempts. `None` until the listeners open.
+    /// The limit on failed authentication attempts. `None` until the listeners open.
     attempts: Option<Arc<AttemptLimiter>>,
     audit: Audit,
 }
@@ -243,7 +243,7 @@ impl Access {
         self.authenticate(listener, token, named, request.verb, request.address)
     }
 
-    /// As [`Self::caller`], for a token and a service name that came by any protocol.
+    /// Authenticates and authorizes like [`Self::caller`], given a token and a service name that came by any protocol.
     pub(crate) fn authenticate(
         &self,
         listener: ListenerKind,
@@ -370,7 +370,7 @@ impl Access {
         grant
     }
 
-    /// Fails if the attempt is blocked by earlier failures.
+    /// Fails if an authentication attempt is blocked by earlier failures.
     fn check(&self, attempt: &Attempt) -> Result<(), Problem> {
         let attempts = self.attempts.as_ref();
         attempts.map_or(Ok(()), |attempts| attempts.check(attempt))

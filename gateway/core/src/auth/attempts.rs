@@ -21,7 +21,7 @@ use crate::problem::Problem;
 // Earlier names, which released programs use.
 pub use self::AttemptLimiter as Tries;
 
-/// The limit on remembered addresses, which bounds their memory at 1.5 MiB.
+/// The limit on addresses whose failed authentications are remembered, which bounds their memory at 1.5 MiB.
 const ADDRESSES_MAX: usize = 1 << 16;
 /// The limit on remembered pairs of credential and address (2.5 MiB).
 const CREDENTIALS_MAX: usize = 1 << 16;
@@ -85,12 +85,12 @@ impl Record for CredentialHistory {
 }
 
 impl Attempt {
-    /// An attempt with a token from an address.
+    /// Identifies an authentication attempt with a token from an address.
     pub(super) fn token(address: IpAddr, token: &str) -> Self {
         Self::new(address, ("token", token))
     }
 
-    /// An attempt with a signature of the named key from an address.
+    /// Identifies an authentication attempt with a signature of the named key from an address.
     pub(super) fn signature(address: IpAddr, name: &str) -> Self {
         Self {
             has_name: true,
@@ -175,7 +175,7 @@ impl AttemptLimiter {
 }
 
 impl FailureBucket {
-    /// Adds one failure.
+    /// Adds one failed authentication to the leaky bucket.
     fn add(&mut self, rate: Rate, now: Now) {
         let now_us = now.0.saturating_mul(1_000);
         let from_us = self.until_us.max(now_us);
@@ -183,7 +183,7 @@ impl FailureBucket {
         self.until_us = from_us.saturating_add(each_us(rate)).min(most_us);
     }
 
-    /// Microseconds until another attempt is within the rate; 0 if it already is.
+    /// Microseconds until another authentication attempt is within the rate limit; 0 if it already is.
     fn pause_us(self, rate: Rate, now: Now) -> u64 {
         let owed_us = self.until_us.saturating_sub(now.0.saturating_mul(1_000));
         owed_us

@@ -86,7 +86,7 @@ impl Jwt {
         }))
     }
 
-    /// Keeps the keys up to date with their source.
+    /// Keeps the JWT issuer's keys up to date with their source.
     pub(crate) fn follow(&self, stop: CancellationToken) {
         self.source.follow(stop);
     }

@@ -25,13 +25,13 @@ pub const PATH: &str = "/api/v1/auth/login";
 
 /// The limit on concurrent password checks.
 const TRIED_MAX: usize = 2;
-/// The limit on requests waiting for a check. At tens of milliseconds each, the last one waits about a second.
+/// The limit on requests waiting for a password check. At tens of milliseconds each, the last one waits about a second.
 const WAITING_MAX: usize = 32;
 /// The number of failed logins after which an address is blocked.
 const FAILURES_MAX: u32 = 10;
 /// How long an address is blocked, and how long failures are remembered.
 const PAUSE: Duration = Duration::from_secs(300);
-/// The limit on remembered addresses.
+/// The limit on addresses whose failed logins are remembered.
 const ADDRESSES_MAX: usize = 4_096;
 /// The longest name or password that is read.
 const TEXT_BYTES_MAX: usize = 1_024;
@@ -53,7 +53,7 @@ struct FailedLogins {
 }
 
 impl LoginHandler {
-    /// Creates a handler with no recorded failures.
+    /// Creates a login handler with no recorded failures.
     pub fn new(clock: Clock) -> Self {
         Self {
             clock,

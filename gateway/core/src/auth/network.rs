@@ -28,9 +28,9 @@ pub struct ClientAddress(pub IpAddr);
 /// The network policy of a listener: allow and deny lists, trusted proxies and CORS origins.
 #[derive(Debug, Clone, Default)]
 pub struct NetworkPolicy {
-    /// The allowed networks. If empty, all are allowed.
+    /// The client networks that the listener allows. If empty, all are allowed.
     allow: Vec<IpNet>,
-    /// The denied networks, which take precedence.
+    /// The client networks that the listener denies, even if they are also allowed.
     deny: Vec<IpNet>,
     /// The proxies whose `x-forwarded-for` entries are trusted.
     proxies: Vec<IpNet>,
@@ -39,7 +39,7 @@ pub struct NetworkPolicy {
 }
 
 impl NetworkPolicy {
-    /// Builds the policy from a listener's settings.
+    /// Builds the network policy from a listener's settings.
     pub fn new(settings: &ListenerSettings) -> Self {
         Self {
             allow: settings.allow.clone(),
@@ -129,7 +129,7 @@ impl NetworkPolicy {
 pub struct ServiceNetworks(BTreeMap<String, [Vec<IpNet>; 2]>);
 
 impl ServiceNetworks {
-    /// Builds the lists from the settings of each service.
+    /// Builds the allow and deny lists from the settings of each service.
     pub fn new(settings: &Settings) -> Self {
         let services = settings.services.iter();
         let named = services.filter(|(_, it)| !(it.allow.is_empty() && it.deny.is_empty()));
@@ -137,7 +137,7 @@ impl ServiceNetworks {
         Self(networks.collect())
     }
 
-    /// Checks an address against a service's lists.
+    /// Checks an address against a service's allow and deny lists.
     ///
     /// # Errors
     /// 403 if it is not allowed.

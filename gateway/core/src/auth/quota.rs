@@ -11,7 +11,7 @@ use super::{Caller, Identity, ScopeItem, Scopes};
 /// The quantity that a quota limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Measure {
-    /// Requests, counted on arrival.
+    /// A quota on the number of requests, counted on arrival.
     Requests,
     /// Computed tokens: uncached prompt tokens and generated tokens.
     Tokens,
@@ -19,7 +19,7 @@ pub enum Measure {
     Kibibytes,
 }
 
-/// Each unit's suffix, measure and size. Within a measure, the largest unit is first.
+/// Each quota unit's suffix, measure and size. Within a measure, the largest unit is first.
 const UNITS: [(&str, Measure, u32); 6] = [
     ("", Measure::Requests, 1),
     ("tokens", Measure::Tokens, 1),
@@ -34,7 +34,7 @@ const UNITS: [(&str, Measure, u32); 6] = [
 pub struct Quota {
     /// The limited quantity.
     pub measure: Measure,
-    /// The amount and the window.
+    /// The amount that the quota allows, and its time window.
     pub rate: Rate,
 }
 
@@ -69,7 +69,7 @@ impl FromStr for Quota {
 }
 
 impl fmt::Display for Quota {
-    /// Formats without spaces, which separate fields in credential files.
+    /// Formats the quota without spaces, which separate fields in credential files.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let requests = self.rate.requests;
         let whole = |(_, measure, size): &(&str, Measure, u32)| {

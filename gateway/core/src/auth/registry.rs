@@ -27,7 +27,7 @@ pub trait Registry: Send + Sync {
     /// A secret key for one purpose, the same on every node; none before the cluster is founded.
     fn key(&self, purpose: &'static str) -> Option<[u8; 32]>;
 
-    /// Records a name for `seconds`, and returns whether it was new across the whole cluster.
+    /// Records a request's nonce `name` for `seconds`, and returns whether it was new across the whole cluster.
     fn is_first<'a>(&'a self, name: &'a str, seconds: u64) -> BoxFuture<'a, Result<bool, Problem>>;
 }
 

@@ -26,12 +26,12 @@ const RATE: &str = "rate:";
 pub enum Verb {
     /// A request that changes nothing and computes nothing.
     Read,
-    /// Any other request. It includes `Read`.
+    /// A request that changes or computes something. Write access includes `Read`.
     Write,
 }
 
 impl Verb {
-    /// The verb's name in scopes.
+    /// The name of this kind of access in scopes: `read` or `write`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -52,7 +52,7 @@ pub struct Scope {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{given:?} is not SERVICE:read, SERVICE:write or rate:AMOUNT/TIME")]
 pub struct ScopeError {
-    /// The given text, truncated to 80 characters.
+    /// The invalid scope or quota, truncated to 80 characters.
     pub given: String,
 }
 
@@ -64,7 +64,7 @@ impl ScopeError {
 
     /// The stable name of this kind of error.
     pub const CODE: &'static str = "scope_invalid";
-    /// A hint on the valid syntax.
+    /// A hint on the valid syntax of scopes and quotas.
     pub const HINT: &'static str = "use scopes such as bul:read, bul:write, *:read for every service, admin:write for the admin listener, rate:100/minute, rate:200000tokens/day or rate:1GiB/day";
 }
 
@@ -76,7 +76,7 @@ impl Scope {
         service == EVERY_SERVICE || service == ADMIN_SERVICE || known.contains(service)
     }
 
-    /// The service as it was written.
+    /// The name of the scope's service, as it was written.
     #[must_use]
     pub fn service(&self) -> &str {
         &self.service
@@ -115,7 +115,7 @@ impl fmt::Display for Scope {
 /// One item of a scope list: a scope or a quota.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScopeItem {
-    /// A verb on a service.
+    /// A permission to read or write one service.
     Scope(Scope),
     /// A quota, which applies across all services and listeners.
     Quota(Quota),
@@ -208,7 +208,7 @@ impl Scopes {
         items.filter_map(Result::transpose).collect()
     }
 
-    /// Whether nothing is allowed.
+    /// Whether the scopes allow nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.on.is_empty()
@@ -219,13 +219,13 @@ impl Scopes {
         self.on.iter()
     }
 
-    /// The quotas, all of which apply.
+    /// The caller's quotas, all of which apply.
     #[must_use]
     pub fn quotas(&self) -> &[Quota] {
         &self.quotas
     }
 
-    /// The strongest verb allowed on a service.
+    /// The strongest access (read or write) that the scopes allow on a service.
     #[must_use]
     pub fn on(&self, service: &str) -> Option<Verb> {
         let covering = self.on.iter().filter(|scope| scope.covers(service));

@@ -24,13 +24,13 @@ use crate::problem::Problem;
 
 /// The header that names the key with which a request is signed.
 pub(crate) const KEY: HeaderName = HeaderName::from_static("x-ultrakv-key");
-/// When it was signed: seconds since 1970.
+/// The header with the time at which a request was signed, in Unix seconds.
 pub(crate) const TIME: HeaderName = HeaderName::from_static("x-ultrakv-time");
-/// A nonce that is unique among the requests of this key.
+/// The header with a signed request's nonce, which is unique among the requests of its key.
 pub(crate) const NONCE: HeaderName = HeaderName::from_static("x-ultrakv-nonce");
-/// SHA-256 of the body, in lower-case hexadecimal digits.
+/// The header with the SHA-256 of a signed request's body, in lower-case hexadecimal digits.
 pub(crate) const BODY: HeaderName = HeaderName::from_static("x-ultrakv-body-sha256");
-/// HMAC-SHA-256 of the string to sign, in lower-case hexadecimal digits.
+/// The header with the HMAC-SHA-256 of the string to sign, in lower-case hexadecimal digits.
 pub(crate) const SIGNATURE: HeaderName = HeaderName::from_static("x-ultrakv-signature");
 
 /// The tolerated difference between a request's time and this node's, in seconds.
@@ -61,9 +61,9 @@ pub enum SignerFileError {
     /// A line is not `name scopes secret`.
     #[error("line {line} of the signer file is not \"name scopes secret\": {reason}")]
     Malformed {
-        /// The line, from 1.
+        /// The number of the malformed line in the signer file, from 1.
         line: usize,
-        /// The reason.
+        /// Why the line of the signer file is malformed.
         reason: &'static str,
     },
 }
@@ -101,7 +101,7 @@ impl Signers {
         Self::parse(&text)
     }
 
-    /// Parses the text of such a file.
+    /// Parses the text of a file of signers.
     ///
     /// # Errors
     /// [`SignerFileError::Malformed`], with the line.

@@ -44,7 +44,7 @@ pub enum TokenFileError {
     /// The file could not be read.
     #[error("cannot read the token file {path}: {source}", path = path.display())]
     Unreadable {
-        /// The file.
+        /// The path of the token file that could not be read.
         path: PathBuf,
         /// The I/O error.
         source: io::Error,
@@ -55,29 +55,29 @@ pub enum TokenFileError {
     /// A line is not `service token`.
     #[error("line {line} of the token file is not \"service token\"")]
     Malformed {
-        /// The line, from 1.
+        /// The number of the malformed line in the token file, from 1.
         line: usize,
     },
     /// A token is short enough to be guessed.
     #[error("line {line} of the token file has a token of fewer than {TOKEN_CHARS_MIN} characters")]
     TooShort {
-        /// The line, from 1.
+        /// The number of the token file's line whose token is too short, from 1.
         line: usize,
     },
     /// A line names a service that is not configured.
     #[error("line {line} of the token file names the service {service}, which is not configured")]
     UnknownService {
-        /// The line, from 1.
+        /// The number of the token file's line that names an unknown service, from 1.
         line: usize,
-        /// The service.
+        /// The service name in the token file that is not configured.
         service: String,
     },
     /// Two lines have the same token, so it would not identify its caller.
     #[error("line {line} of the token file repeats the token of line {first}")]
     Repeated {
-        /// The line, from 1.
+        /// The number of the token file's line that repeats a token, from 1.
         line: usize,
-        /// The line that had it first.
+        /// The number of the line on which the repeated token first appears.
         first: usize,
     },
     /// The file has no token, so no caller could authenticate.

@@ -23,9 +23,9 @@ pub const PASSWORD_CHARS_MIN: usize = 12;
 /// The largest user file that is read.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The limit on a digest's memory cost: sixteen times the default, so that no line can exhaust a node's memory.
+/// The limit on a password digest's memory cost: sixteen times the default, so that no line can exhaust a node's memory.
 const MEMORY_KIB_MAX: u32 = 16 * Params::DEFAULT_M_COST;
-/// The limit on a digest's number of passes.
+/// The limit on a password digest's number of Argon2 passes.
 const PASSES_MAX: u32 = 16;
 
 /// A dummy digest for unknown users. No password matches it, and verifying it takes as long as any other.
@@ -54,9 +54,9 @@ pub enum UserFileError {
     /// A line is not `name scopes digest`.
     #[error("line {line} of the user file is not \"name scopes digest\": {reason}")]
     Malformed {
-        /// The line, from 1.
+        /// The number of the malformed line in the user file, from 1.
         line: usize,
-        /// The reason.
+        /// Why the line of the user file is malformed.
         reason: String,
     },
 }
@@ -86,7 +86,7 @@ impl UserFileError {
 /// An error creating a line for the user file.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum UserError {
-    /// The name is not valid in the user file.
+    /// The user name is not valid in the user file.
     #[error("a user name must be 1 to 63 letters, digits, `.`, `-`, `_` or `@`")]
     Name,
     /// The password is too short.
@@ -95,7 +95,7 @@ pub enum UserError {
     /// A scope is missing or invalid.
     #[error(transparent)]
     Scope(#[from] ScopeError),
-    /// The digest could not be made.
+    /// The password could not be hashed.
     #[error("cannot hash the password: {0}")]
     Digest(String),
 }
@@ -159,7 +159,7 @@ impl Users {
         Ok(Self(users))
     }
 
-    /// The user of that name.
+    /// Returns the user named `name`.
     pub(crate) fn find(&self, name: &str) -> Option<&User> {
         self.0.get(name)
     }

@@ -12,7 +12,7 @@ use crate::auth::signature;
 use crate::limits::{BodyGate, discard};
 use crate::problem::Problem;
 
-/// A body that is being read. What is left of it when this is dropped is discarded, so that the sender can read a refusal.
+/// A body that is being read. Its unread rest is discarded on drop, so that the sender can read a refusal.
 #[derive(Debug)]
 pub struct Streamed {
     left_bytes: u64,
@@ -52,7 +52,7 @@ impl Streamed {
         })
     }
 
-    /// Bytes that were not read yet.
+    /// The number of the body's bytes that were not read yet.
     #[must_use]
     pub const fn left_bytes(&self) -> u64 {
         self.left_bytes
@@ -64,7 +64,7 @@ impl Streamed {
         self.whole.as_ref().map(|body| &body.bytes)
     }
 
-    /// The next bytes: at least one, and at most `bytes_max`. With 0 it only waits until some have arrived.
+    /// Polls for the body's next bytes: at least one, and at most `bytes_max`. With 0 it only waits until some have arrived.
     ///
     /// # Errors
     /// 400 if the body has ended or its connection is lost.
@@ -87,7 +87,7 @@ impl Streamed {
         Poll::Ready(Ok(bytes))
     }
 
-    /// The next `length` bytes.
+    /// Reads the next `length` bytes of the body.
     ///
     /// # Errors
     /// As [`Self::poll_next`].

@@ -30,7 +30,7 @@ const POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 /// The routes that count against `limits.block_rate`.
 const BLOCK_ROUTES: &str = "/v1/kv/";
 
-/// Counter: requests beyond their client's rate. Labels: `door`, `service`.
+/// Counter: requests beyond their client's rate. Labels: `door` (the listener), `service`.
 const LIMITED: &str = "ultrakv_rate_limited_total";
 
 /// The counter behind rate limits and quotas.
@@ -82,15 +82,15 @@ pub struct RateGate {
     counting: Arc<dyn Counting>,
 }
 
-/// The buckets that a request counts against.
+/// The rate limit buckets that a request counts against.
 pub(crate) struct Claim {
     service: String,
     first: Bucket,
-    /// Further buckets, all of which must also admit the request.
+    /// Further rate limit buckets, all of which must also admit the request.
     more: Vec<Bucket>,
 }
 
-/// The configured rates.
+/// The configured request rate limits.
 struct Rates {
     service: Rate,
     engine: Rate,
@@ -189,7 +189,7 @@ impl RateGate {
         self.claim(caller, BLOCK_ROUTES)
     }
 
-    /// Counts a request for blocks that did not come by HTTP. A refusal comes with the time until one is within the rate.
+    /// Counts a request for blocks that did not come by HTTP. A refusal comes with the time until the rate allows another.
     pub(crate) async fn count_blocks(&self, claim: &Claim) -> Result<(), (Problem, Duration)> {
         let (rate, allowance) = self.count(claim).await;
         if allowance.is_granted {

@@ -30,16 +30,16 @@ const BREAKERS_MAX: usize = 1_024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Circuit {
-    /// Calls go through.
+    /// The circuit breaker lets calls through.
     Closed,
-    /// Calls are refused without being sent.
+    /// The circuit breaker refuses calls without sending them.
     Open,
     /// One probe call is testing the server; other calls are refused.
     Probing,
 }
 
 impl Circuit {
-    /// The state's name.
+    /// The name of the circuit breaker's state.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -50,7 +50,7 @@ impl Circuit {
     }
 }
 
-/// One server's breaker.
+/// The circuit breaker of one external server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Breaker {
     circuit: Circuit,
@@ -111,7 +111,7 @@ impl Breaker {
         *self = Self::new();
     }
 
-    /// Records a failure.
+    /// Records a failed call in the circuit breaker.
     pub(super) fn failed(&mut self, now: Now) {
         match self.circuit {
             // The call started before the circuit opened, so it adds no information.

@@ -52,7 +52,7 @@ impl Call {
         }
     }
 
-    /// Sets the body.
+    /// Sets the body of the outbound request.
     #[must_use]
     pub fn body(mut self, body: impl Into<Bytes>) -> Self {
         self.body = body.into();
@@ -67,14 +67,14 @@ impl Call {
         self.header(header::CONTENT_TYPE, json).body(body)
     }
 
-    /// Sets a header.
+    /// Sets a header of the outbound request.
     #[must_use]
     pub fn header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.insert(name, value);
         self
     }
 
-    /// Adds headers.
+    /// Adds headers to the outbound request.
     #[must_use]
     pub fn headers(mut self, headers: HeaderMap) -> Self {
         self.headers.extend(headers);
@@ -121,9 +121,9 @@ impl Call {
 /// A target's response, with a streamed body. Dropping it ends the call.
 #[derive(Debug)]
 pub struct Reply {
-    /// The status.
+    /// The HTTP status of the target's response.
     pub status: StatusCode,
-    /// The headers.
+    /// The headers of the target's response.
     pub headers: HeaderMap,
     pub(super) body: Body,
 }
@@ -135,7 +135,7 @@ pub(super) struct Body {
     pub(super) target: Target,
     pub(super) deadline: Deadline,
     pub(super) policy: Policy,
-    /// The bytes left until the size limit.
+    /// The bytes left until the response body reaches its size limit.
     pub(super) left: u64,
     /// The call's concurrency permit.
     pub(super) _permit: OwnedSemaphorePermit,
@@ -164,7 +164,7 @@ impl Reply {
         Ok(Some(piece))
     }
 
-    /// The whole body.
+    /// Reads the whole body of the response.
     ///
     /// # Errors
     /// As [`Self::next`].

@@ -15,7 +15,7 @@ pub enum OutboundError {
     /// No target of this name is configured.
     #[error("`{target}` is not a configured target")]
     UnknownTarget {
-        /// The requested name.
+        /// The requested target name, which is not configured.
         target: String,
     },
     /// The URL is not under any configured target.
@@ -70,13 +70,13 @@ pub enum OutboundError {
     TooLong {
         /// The target's name.
         target: String,
-        /// The size limit.
+        /// The target's size limit for responses, in bytes.
         bytes_max: u64,
     },
 }
 
 impl OutboundError {
-    /// A stable, machine-readable name.
+    /// The stable, machine-readable code of the outbound call's error.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -93,7 +93,7 @@ impl OutboundError {
         }
     }
 
-    /// A suggested fix.
+    /// A suggested fix for the outbound call's error.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -142,7 +142,7 @@ impl OutboundError {
         }
     }
 
-    /// Seconds after which a retry makes sense, where it does.
+    /// The seconds after which a retry of the failed call makes sense; `None` if it does not.
     fn retry_after_s(&self) -> Option<u32> {
         match self {
             Self::Open { pause, .. } => {
@@ -174,23 +174,23 @@ pub enum TargetError {
     Token {
         /// The target's name.
         target: String,
-        /// What is wrong with the file.
+        /// What is wrong with the target's token file.
         reason: String,
     },
-    /// The secrets that its messages are signed with cannot be read.
+    /// The secrets that sign messages to the target cannot be read.
     #[error("the secret file of target `{target}` cannot be used: {reason}")]
     Secret {
         /// The target's name.
         target: String,
-        /// What is wrong with the file.
+        /// What is wrong with the target's file of secrets.
         reason: String,
     },
-    /// TLS cannot be set up for it.
+    /// TLS cannot be set up for the target.
     #[error("calls to target `{target}` cannot be set up: {reason}")]
     Setup {
         /// The target's name.
         target: String,
-        /// The cause.
+        /// Why TLS cannot be set up for the target.
         reason: String,
     },
 }

@@ -60,7 +60,7 @@ impl Outbound {
         })
     }
 
-    /// The target of that name.
+    /// Returns the outbound target named `name`.
     ///
     /// # Errors
     /// [`OutboundError::UnknownTarget`].
@@ -72,7 +72,7 @@ impl Outbound {
             })
     }
 
-    /// Returns the target of that name, if callers may use it. Other targets are reserved for the node, since they trust its token
+    /// Returns the outbound target named `name`, if callers may use it. Other targets are reserved for the node, since they trust its token
     /// or signature and callers must not act with those.
     ///
     /// # Errors

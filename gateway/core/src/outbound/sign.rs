@@ -12,11 +12,11 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-/// The message id. It is the same on every retry, so that the receiver can deduplicate.
+/// The header with a webhook message's id. The id is the same on every retry, so that the receiver can deduplicate.
 const ID: HeaderName = HeaderName::from_static("webhook-id");
-/// When it was sent: seconds since 1970.
+/// The header with the time at which a webhook message was sent, in Unix seconds.
 const TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
-/// The signatures, one per secret.
+/// The header with a webhook message's signatures, one per secret.
 const SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
 
 /// The prefix of an encoded secret.
@@ -94,7 +94,7 @@ impl Secrets {
     }
 }
 
-/// Parses a secret in the specification's format.
+/// Parses a signing secret in the format of the Standard Webhooks specification.
 fn secret(text: &str) -> Option<hmac::Key> {
     let bytes = STANDARD.decode(text.strip_prefix(PREFIX)?).ok()?;
     let is_long = (24..=64).contains(&bytes.len());
@@ -111,7 +111,7 @@ impl fmt::Debug for Secrets {
 mod tests {
     use super::*;
 
-    /// The secret from the example in the specification's libraries.
+    /// The secret from the example in the libraries of the Standard Webhooks specification.
     const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
     const SIGNED: &str = "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=";
 

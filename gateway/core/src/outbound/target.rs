@@ -84,9 +84,9 @@ pub struct TargetReport {
     pub circuit: Circuit,
     /// Milliseconds until the next call is allowed; 0 if it is allowed now.
     pub pause_ms: u64,
-    /// Calls in progress.
+    /// The number of calls to the target that are in progress.
     pub in_progress: usize,
-    /// Calls sent, including retries.
+    /// The number of calls sent to the target, including retries.
     pub calls: u64,
     /// Calls that got no response or a 5xx status.
     pub failures: u64,
@@ -94,7 +94,7 @@ pub struct TargetReport {
     pub repeats: u64,
     /// Calls not sent, because the circuit was open or the concurrency limit was reached.
     pub refused: u64,
-    /// The code of its last failure.
+    /// The error code of the target's last failed call.
     #[schema(example = "target_unreachable")]
     pub last_error: Option<&'static str>,
 }
@@ -168,8 +168,8 @@ impl Target {
         Ok(target)
     }
 
-    /// The same server with a separate circuit for a caller-chosen path, so that failures there do not block other calls. Equal
-    /// names share a circuit.
+    /// Returns the target with a separate circuit breaker for a caller-chosen path, so that failures there do not block other calls.
+    /// Equal names share a circuit.
     pub fn apart(&self, name: &str) -> Self {
         Self {
             apart: Some(self.inner.breakers_apart.lock().of(name)),
@@ -241,7 +241,7 @@ impl Target {
         self.inner.is_system
     }
 
-    /// Whether the path of its URL ends with `path`.
+    /// Whether the path of the target's URL ends with `path`.
     #[must_use]
     pub fn ends_with(&self, path: &str) -> bool {
         self.endpoint
@@ -251,14 +251,14 @@ impl Target {
             .ends_with(path)
     }
 
-    /// Whether a call would be sent now, as far as its circuit is concerned.
+    /// Whether the target's circuit breaker would let a call through now.
     #[must_use]
     pub fn is_available(&self) -> bool {
         let now = self.inner.clock.now();
         self.breaker().lock().would_admit(now)
     }
 
-    /// The state of its circuit breaker.
+    /// The state of the target's circuit breaker.
     #[must_use]
     pub fn circuit(&self) -> Circuit {
         self.breaker().lock().circuit()
@@ -282,7 +282,7 @@ impl Target {
         });
     }
 
-    /// Calls in progress.
+    /// The number of calls to the target that are in progress.
     #[must_use]
     pub fn in_progress(&self) -> usize {
         permits(self.inner.calls_max).saturating_sub(self.inner.permits.available_permits())

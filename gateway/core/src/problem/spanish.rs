@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 // Earlier names, which released programs use.
 pub use self::translate as said;
 
-/// One line per code, with the code, the detail and the hint.
+/// The Spanish error texts: one line per error code, with the code, the detail and the hint.
 const LINES: &str = include_str!("spanish.txt");
 
 static TEXTS: LazyLock<BTreeMap<&str, [&str; 2]>> = LazyLock::new(|| {

@@ -63,11 +63,11 @@ struct State {
 /// The phase of a connection, which selects its timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// No request has begun yet.
+    /// No request has begun on the connection yet.
     New,
-    /// Between two requests.
+    /// The connection is between two requests.
     Idle,
-    /// At least one request is in progress; this is the earliest of their deadlines.
+    /// At least one request is in progress on the connection; holds the earliest of their deadlines.
     Busy(Deadline),
 }
 
@@ -79,7 +79,7 @@ pub struct InProgress {
 }
 
 impl Activity {
-    /// A new connection, idle from now on.
+    /// Creates the activity record of a new connection, idle from now on.
     pub(crate) fn new(idle: IdleList) -> Arc<Self> {
         let evicted = Arc::new(Notify::new());
         let idle_id = Some(idle.join(Arc::clone(&evicted)));

@@ -18,9 +18,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Stream for T {}
 
 /// How a client is connected.
 pub enum Transport {
-    /// By TCP, with or without TLS.
+    /// A connection by TCP, with or without TLS.
     Network(Box<dyn Stream>),
-    /// By the Unix socket.
+    /// A connection by the Unix socket.
     Local(UnixStream),
 }
 

@@ -57,7 +57,7 @@ impl LocalSocket {
         }
     }
 
-    /// Its path, or `@` and its abstract name.
+    /// The socket's path, or `@` and its abstract name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name

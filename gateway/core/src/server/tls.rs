@@ -36,7 +36,7 @@ pub enum TlsError {
     /// A file cannot be read, or does not hold what it should.
     #[error("cannot read a {what} from {path}: {reason}", path = .path.display())]
     File {
-        /// The file.
+        /// The path of the TLS file that cannot be used.
         path: PathBuf,
         /// The expected content, such as "certificate".
         what: &'static str,
@@ -81,14 +81,14 @@ impl TlsError {
 #[derive(Debug, Clone)]
 pub struct Tls(Arc<Reloadable<Loaded>>);
 
-/// The configuration loaded from one version of the files.
+/// The TLS configuration loaded from one version of the certificate and key files.
 struct Loaded {
     config: Arc<ServerConfig>,
     expiry: Option<UnixMs>,
 }
 
 impl Tls {
-    /// Reads the files; `key` is the setting that names the certificate.
+    /// Reads a listener's TLS files; `key` is the setting that names the certificate.
     ///
     /// # Errors
     /// [`TlsError`] if a file is unreadable or the certificate cannot be used.
@@ -105,7 +105,7 @@ impl Tls {
         self.0.now().expiry
     }
 
-    /// Reads the files again when they change.
+    /// Reloads the TLS files when they change.
     pub(super) fn follow(&self, stop: CancellationToken) {
         self.0.follow(stop);
     }

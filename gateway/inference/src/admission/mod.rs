@@ -43,13 +43,13 @@ use crate::process::{Priority, ProcessError};
 /// Counter: generation requests that were refused. Labels: `service`, and `code`, the error code returned.
 const REFUSED: &str = "ultrakv_generations_refused_total";
 
-/// Histogram: how long admitted requests waited for their slot.
+/// Histogram: how long admitted requests waited for a generation slot.
 const WAITED: &str = "ultrakv_generation_wait_seconds";
 
-/// Histogram: the wait that was estimated for the same requests on arrival.
+/// Histogram: the wait for a generation slot that was estimated for admitted requests on arrival.
 const ESTIMATED_WAIT: &str = "ultrakv_generation_wait_foreseen_seconds";
 
-/// Gauge: the recent speed of one slot, in tokens per second. Labels: `phase`.
+/// Gauge: the recent speed of one generation slot, in tokens per second. Labels: `phase` (`prefill` or `decode`).
 const SPEED: &str = "ultrakv_generation_tokens_per_second";
 
 /// The assumed maximum speedup over recent generations. A queued request is rejected only if it would be late even at that speed.
@@ -58,13 +58,13 @@ const SPEEDUP_MAX: u32 = 2;
 /// The configuration of admission control.
 #[derive(Debug, Clone)]
 pub struct AdmissionPlan {
-    /// Generations at the same time; at least one.
+    /// The most generations that run at the same time; at least one.
     pub slots_max: usize,
-    /// Requests that may wait.
+    /// The most requests that may wait for a generation slot.
     pub queue_max: usize,
     /// The scheduling weight of each service.
     pub weights: BTreeMap<String, u32>,
-    /// The time, for deadlines and for how long generations take.
+    /// The clock for deadlines and for the duration of generations.
     pub clock: Clock,
 }
 
@@ -106,7 +106,7 @@ struct Shared {
     pace: Mutex<SpeedEstimate>,
     /// The outstanding generation permits.
     slots: Mutex<Slots>,
-    /// The current incarnation of the actor.
+    /// The current incarnation of the gateway actor.
     actor: ArcSwapOption<ActorRef<GatewayMessage>>,
 }
 
@@ -122,7 +122,7 @@ pub(crate) struct QueuePermit {
 pub(crate) struct SlotRequest {
     /// The priority among the requests of the same service.
     pub(crate) priority: Priority,
-    /// The tokens to compute.
+    /// The numbers of prompt and output tokens that the request will compute.
     pub(crate) work: Work,
     /// The deadline for the complete response.
     pub(crate) deadline: Deadline,
@@ -161,7 +161,7 @@ impl GenerationPermit {
         self.waited
     }
 
-    /// Frees the slot and adds the generation's timings to the speed estimate.
+    /// Frees the generation slot and adds the generation's timings to the speed estimate.
     pub(crate) fn done(self, spent: &Spent) {
         let held = self.running_for.elapsed();
         let mut pace = self.admission.shared.pace.lock();
@@ -216,7 +216,7 @@ impl Admission {
         })
     }
 
-    /// Waits for a slot. Dropping the future releases the queue permit.
+    /// Waits for a generation slot. Dropping the future releases the queue permit.
     ///
     /// # Errors
     /// [`ProcessError::TooLate`] if the response would miss the deadline, and [`ProcessError::QueueTooLong`] if the wait would
@@ -255,12 +255,12 @@ impl Admission {
         permit
     }
 
-    /// Generations running now.
+    /// The number of generations that are running.
     pub(crate) fn running(&self) -> usize {
         self.shared.slots.lock().running()
     }
 
-    /// Requests waiting for a slot now.
+    /// The number of requests that are waiting for a generation slot.
     pub(crate) fn queued(&self) -> usize {
         self.shared
             .queue_permits
@@ -268,12 +268,12 @@ impl Admission {
             .saturating_sub(self.running())
     }
 
-    /// Registers a new incarnation of the actor, replacing the previous one.
+    /// Registers a new incarnation of the gateway actor, replacing the previous one.
     pub(crate) fn register_actor(&self, actor: ActorRef<GatewayMessage>) {
         self.shared.actor.store(Some(Arc::new(actor)));
     }
 
-    /// Unregisters this incarnation of the actor after a clean stop.
+    /// Unregisters this incarnation of the gateway actor after a clean stop.
     pub(crate) fn unregister_actor(&self, actor: &ActorRef<GatewayMessage>) {
         let current = self.shared.actor.load();
         if current
@@ -336,7 +336,7 @@ impl Admission {
         }
     }
 
-    /// Rejects the waiters that will miss their deadline, and grants free slots to the next ones. Called by the actor only.
+    /// Rejects the waiters that will miss their deadline, and grants free generation slots to the next ones. Called by the actor only.
     pub(crate) fn grant(&self, queue: &mut Queue<Waiter>) {
         queue.retain(|waiter| !waiter.reply.is_closed());
         // While there is a slot for every waiter, none is rejected as late; see `estimate_wait`.
@@ -389,7 +389,7 @@ impl Admission {
         }
     }
 
-    /// Removes and returns the waiters that would be late even if their service had every slot from now on.
+    /// Removes and returns the waiters that would be late even if their service had every generation slot from now on.
     fn late(&self, queue: &mut Queue<Waiter>) -> Vec<(Ticket, Waiter)> {
         let slots = u32::try_from(self.shared.slots_max).unwrap_or(u32::MAX);
         let now = self.shared.clock.now();
@@ -425,7 +425,7 @@ impl Drop for GenerationPermit {
     }
 }
 
-/// Counts a refusal.
+/// Counts a refused generation request in the metrics.
 fn refused(service: &str, refusal: ProcessError) -> ProcessError {
     let labels = [
         ("service", service.to_owned()),

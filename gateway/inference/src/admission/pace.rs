@@ -19,7 +19,7 @@ const DECAY: f64 = 15.0 / 16.0;
 pub(crate) struct Work {
     /// Tokens of the prompt that are not cached.
     pub(crate) prompt_tokens: u64,
-    /// Tokens that it may generate.
+    /// The most tokens that the request may generate.
     pub(crate) output_tokens: u64,
 }
 
@@ -86,7 +86,7 @@ impl Mean {
 }
 
 impl SpeedEstimate {
-    /// Records a generation: the work requested, the work done, and how long it held its slot.
+    /// Records a generation: the work requested, the work done, and how long it held its generation slot.
     pub(super) fn observe(&mut self, work: Work, spent: &Spent, held: Duration) {
         let overhead = held
             .saturating_sub(spent.prefill)
@@ -102,7 +102,7 @@ impl SpeedEstimate {
         self.observed = self.observed.saturating_add(1);
     }
 
-    /// Estimates how long a generation will hold its slot. Returns zero until enough generations have been observed.
+    /// Estimates how long a generation will hold its generation slot. Returns zero until enough generations have been observed.
     pub(super) fn forecast(&self, work: Work) -> Duration {
         if self.observed < OBSERVED_MIN {
             return Duration::ZERO;
@@ -114,7 +114,7 @@ impl SpeedEstimate {
         Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
     }
 
-    /// Returns the prefill and decode speeds of one slot, in tokens per second.
+    /// Returns the prefill and decode speeds of one generation slot, in tokens per second.
     pub(super) fn tokens_per_second(&self) -> [f64; 2] {
         [self.prompt, self.output].map(|mean| {
             let seconds = mean.value().filter(|seconds| *seconds > 0.0);

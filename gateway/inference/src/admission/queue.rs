@@ -16,14 +16,14 @@ use std::sync::Arc;
 
 use crate::process::Priority;
 
-/// Later arrivals of the same service that may overtake a waiter, per priority level that they are above it. It equals the default
-/// queue length, so within one full queue higher priorities always go first.
+/// How many later requests of the same service may overtake a queued request, per priority level above it. It equals the default queue
+/// length, so within one full queue higher priorities always go first.
 const OVERTAKEN_MAX: u64 = 256;
 
 /// The virtual time that one token costs at weight 1 in the fair queue. It equals the largest weight, so that no token costs zero.
 const TOKEN_TIME: u64 = 1 << 16;
 
-/// The scheduling parameters of a waiter.
+/// The scheduling parameters of a request that waits for a generation slot.
 #[derive(Debug, Clone)]
 pub(crate) struct Ticket {
     /// The service that the request is charged to.
@@ -44,7 +44,7 @@ pub(crate) struct Queue<W> {
     queue_time: u64,
 }
 
-/// The waiters of one service.
+/// The queued generation requests of one service.
 #[derive(Debug)]
 struct ServiceQueue<W> {
     virtual_time: u64,

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use ultrakv_actors::clock::{Deadline, Now};
 
-/// The slots of a node.
+/// A node's generation slots, each of which runs one generation at a time.
 #[derive(Debug)]
 pub(super) struct Slots {
     slots_max: usize,
     taken: u64,
     /// The estimated finish time of each running generation.
     ends: BTreeMap<u64, Deadline>,
-    /// The slots occupied by background work.
+    /// The generation slots that background work occupies.
     background: BTreeSet<u64>,
 }
 
 impl Slots {
-    /// Creates `slots_max` free slots, at least one.
+    /// Creates `slots_max` free generation slots, at least one.
     pub(super) fn new(slots_max: usize) -> Self {
         Self {
             slots_max: slots_max.max(1),
@@ -27,7 +27,7 @@ impl Slots {
         }
     }
 
-    /// Occupies a slot until it is freed, and returns its id.
+    /// Occupies a generation slot until it is freed, and returns its id.
     pub(super) fn take(&mut self, ends: Deadline, is_background: bool) -> u64 {
         self.taken += 1;
         self.ends.insert(self.taken, ends);
@@ -42,17 +42,17 @@ impl Slots {
         self.background.remove(&slot);
     }
 
-    /// Whether a free slot may go to background work.
+    /// Whether a free generation slot may go to background work.
     pub(super) fn accepts_background(&self) -> bool {
         self.background.len() < (self.slots_max - 1).max(1)
     }
 
-    /// Slots that are taken now.
+    /// The number of occupied generation slots.
     pub(super) fn running(&self) -> usize {
         self.ends.len()
     }
 
-    /// Estimates the wait for a slot behind `before` of queued work, which is divided among the slots as they become free.
+    /// Estimates the wait for a generation slot behind `before` of queued work, which is divided among the slots as they become free.
     pub(super) fn wait(&self, before: Duration, now: Now) -> Duration {
         let busy = self.ends.values().map(|ends| ends.remaining(now));
         let free = self.slots_max.saturating_sub(self.ends.len());

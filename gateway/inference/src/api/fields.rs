@@ -6,7 +6,7 @@
 use serde_json::{Map, Value};
 use ultrakv_gateway_core::problem::Problem;
 
-/// The fields of one object that have not been read yet.
+/// The fields of a JSON object in a request body that have not been read yet.
 #[derive(Debug)]
 pub(crate) struct Fields {
     map: Map<String, Value>,
@@ -15,7 +15,7 @@ pub(crate) struct Fields {
 }
 
 impl Fields {
-    /// A body, which must be one JSON object.
+    /// Wraps a request body, which must be one JSON object.
     ///
     /// # Errors
     /// 400 when it is not.
@@ -23,7 +23,7 @@ impl Fields {
         Self::nested(body, String::new())
     }
 
-    /// An object inside a body, found at `path` (which ends in a dot).
+    /// Wraps an object inside a request body, found at `path` (which ends in a dot).
     ///
     /// # Errors
     /// 400 when the value is no object.
@@ -61,7 +61,7 @@ impl Fields {
         self.map.remove(name).filter(|value| !value.is_null())
     }
 
-    /// A field that must be given.
+    /// Takes a field that the request must have.
     ///
     /// # Errors
     /// 400 when it is not.
@@ -74,7 +74,7 @@ impl Fields {
         })
     }
 
-    /// Takes a string.
+    /// Takes a string field.
     ///
     /// # Errors
     /// 400 when it is something else.
@@ -86,7 +86,7 @@ impl Fields {
         }
     }
 
-    /// Takes a boolean.
+    /// Takes a boolean field.
     ///
     /// # Errors
     /// 400 when it is something else.
@@ -98,7 +98,7 @@ impl Fields {
         }
     }
 
-    /// Takes an integer within bounds.
+    /// Takes an integer field within bounds.
     ///
     /// # Errors
     /// 400 when it is something else or outside.
@@ -118,7 +118,7 @@ impl Fields {
         }
     }
 
-    /// Takes a number within inclusive bounds.
+    /// Takes a numeric field within inclusive bounds.
     ///
     /// # Errors
     /// 400 when it is something else or outside.
@@ -202,7 +202,7 @@ impl Fields {
             .ok_or_else(|| self.invalid("stop", &expected, &value))
     }
 
-    /// Takes a string of at most `chars_max` characters.
+    /// Takes a string field of at most `chars_max` characters.
     ///
     /// # Errors
     /// 400 when it is something else or longer.

@@ -32,9 +32,9 @@ pub fn cache_control(headers: &HeaderMap) -> CacheControl {
 /// The media types that the caller accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Accepted {
-    /// JSON, or anything.
+    /// Whether the caller accepts JSON, explicitly or through a wildcard.
     pub json: bool,
-    /// Server-sent events, requested explicitly.
+    /// Whether the caller explicitly accepts server-sent events.
     pub events: bool,
 }
 

@@ -40,11 +40,11 @@ impl Model {
 /// The author of a chat message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChatRole {
-    /// System instructions.
+    /// The role of chat messages that hold system instructions.
     System,
-    /// The user.
+    /// The role of chat messages that the user wrote.
     User,
-    /// The model.
+    /// The role of chat messages that the model wrote.
     Assistant,
 }
 
@@ -74,11 +74,11 @@ pub struct ChatMessage {
 /// The public metadata of a served model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModelCard {
-    /// The name it is served under.
+    /// The name that the model is served under.
     pub name: String,
     /// The context length in tokens, prompt and output together, if known.
     pub context_tokens: Option<usize>,
-    /// Whether a GPU computes.
+    /// Whether the model runs on a GPU.
     pub gpu: bool,
 }
 
@@ -97,7 +97,7 @@ pub enum Prefill {
 /// One generated token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// The text it added: valid UTF-8, maybe empty.
+    /// The text that the generated token added: valid UTF-8, maybe empty.
     pub text: String,
     /// Why the generation ended with this token, if it did.
     pub finish: Option<Finish>,
@@ -106,9 +106,9 @@ pub struct Step {
 /// A whole block whose K/V has been computed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedBlock {
-    /// Its index in the chain; it starts at token `index * block_tokens`.
+    /// The block's index in the chain; the block starts at token `index * block_tokens`.
     pub index: usize,
-    /// Its K/V, in the payload order of the model's layout.
+    /// The block's K/V, in the payload order of the model's layout.
     pub payload: Vec<u8>,
 }
 
@@ -123,7 +123,7 @@ pub struct Filters {
     pub frequency_penalty: f64,
 }
 
-/// One prompt being continued.
+/// One text generation in progress: a prompt that the model continues.
 pub trait Generation: Send {
     /// Applies filters to sampling. Called at most once, before the first [`Generation::step`].
     ///
@@ -178,10 +178,10 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the model's public metadata.
     fn card(&self) -> &ModelCard;
 
-    /// Everything besides tokens that decides the contents of its blocks.
+    /// Everything besides tokens that decides the contents of the model's blocks.
     fn key_inputs(&self) -> &KeyInputs;
 
-    /// A digest of its tokenizer, chat template and end tokens, on which cached responses depend.
+    /// A digest of the model's tokenizer, chat template and end tokens, on which cached responses depend.
     fn text_identity(&self) -> [u8; 32] {
         [0; 32]
     }
@@ -198,7 +198,7 @@ pub trait Backend: Send + Sync + 'static {
     /// [`ProcessError::Unsuitable`] when it cannot be tokenized.
     fn encode(&self, prompt: &Prompt) -> Result<Vec<u32>, ProcessError>;
 
-    /// Starts to continue these tokens.
+    /// Starts a generation that continues a tokenized prompt.
     ///
     /// # Errors
     /// [`ProcessError::PromptEmpty`], [`ProcessError::PromptTooLong`], [`ProcessError::Unsuitable`].

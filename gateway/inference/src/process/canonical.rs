@@ -10,7 +10,7 @@ use crate::backend::ChatMessage;
 use crate::process::extension::Extension;
 use crate::process::request::{ProcessRequest, Prompt, Sampling};
 
-/// Changes when the encoding or the meaning of a stored response does.
+/// The version tag in the keys of cached responses. Changes when the encoding or the meaning of a stored response does.
 const VERSION: &[u8] = b"ultrakv response 1";
 
 /// The digest of a canonical request. Requests with equal digests can share a response.
@@ -23,7 +23,7 @@ impl RequestKey {
         Self(*blake3::hash(&canonical_form(model, request)).as_bytes())
     }
 
-    /// The key of the same request with an extension.
+    /// Derives the key of a request that also has an extension: sampling filters, a relayed body or texts to score.
     pub(crate) fn extended(self, extension: &Extension) -> Self {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.0);
@@ -52,8 +52,8 @@ impl RequestKey {
     }
 }
 
-/// Writes the canonical form. Cache directives, priority and salt do not affect the response. The session does not either, but it
-/// is included because sessions are documented never to share responses.
+/// Writes the canonical form of a request, which is hashed to its cache key. Cache directives, priority and salt do not affect the
+/// response. The session does not either, but it is included because sessions are documented never to share responses.
 fn canonical_form(model: &[u8], request: &ProcessRequest) -> Vec<u8> {
     let mut form = Form(Vec::with_capacity(256));
     form.bytes(VERSION);
@@ -67,7 +67,7 @@ fn canonical_form(model: &[u8], request: &ProcessRequest) -> Vec<u8> {
     form.0
 }
 
-/// A builder of a canonical form.
+/// A builder of a request's canonical form, the bytes that are hashed to its cache key.
 struct Form(Vec<u8>);
 
 impl Form {

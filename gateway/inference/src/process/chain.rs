@@ -71,7 +71,7 @@ impl Chain {
             && u64::try_from(block.payload.len()) == Ok(payload_bytes)
     }
 
-    /// A sealed block ready to be stored, or `None` for one that `tokens` does not cover.
+    /// Prepares a completely computed block for storing; `None` if `tokens` does not cover the block.
     pub(crate) fn seal(&mut self, block: SealedBlock, tokens: &[u32]) -> Option<NewBlock> {
         self.extend(block.index, tokens)?;
         let address = *self.addresses.get(block.index)?;

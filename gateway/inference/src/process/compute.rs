@@ -30,10 +30,10 @@ use crate::process::store::{
 };
 use crate::process::{Extension, Inner, response};
 
-/// How long a lookup may take before we compute instead.
+/// How long a cache lookup may take before the request is computed instead.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// After waiting this long for a slot, the response cache is checked again, because identical requests on other nodes may have
-/// finished.
+/// After waiting this long for a generation slot, the response cache is checked again,
+/// because identical requests on other nodes may have finished.
 pub(super) const RECHECK_AFTER: Duration = Duration::from_millis(20);
 /// How long storing one block or one response may take before it is given up.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,15 +47,15 @@ pub(super) struct RequestContext {
     pub(super) domain: Domain,
     pub(super) key: RequestKey,
     pub(super) deadline: Deadline,
-    /// The limit on the wait for a slot, in addition to the deadline.
+    /// The limit on the wait for a generation slot, in addition to the deadline.
     pub(super) wait_max: Option<Duration>,
-    /// Whether this is background work, with no interactive client waiting for it.
+    /// Whether the request is background work, with no interactive client waiting for it.
     pub(super) is_background: bool,
     /// The quotas that computed tokens are charged to.
     pub(super) quotas: Vec<Bucket>,
-    /// Runs since the request arrived.
+    /// Measures the time since the request arrived.
     pub(super) stopwatch: Stopwatch,
-    /// The TTL of its cached response.
+    /// The TTL of the request's cached response.
     pub(super) response_ttl: Duration,
 }
 
@@ -73,7 +73,7 @@ struct Prepared {
 }
 
 impl RequestContext {
-    /// Computes the flight. Whatever happens, `lead` is settled when this returns or is dropped.
+    /// Computes the response for all identical requests. Whatever happens, `lead` is settled when this returns or is dropped.
     pub(super) async fn compute(self, backend: Arc<dyn Backend>, lead: Lead) {
         let lead = Arc::new(lead);
         let abandoned = lead.abandoned();
@@ -125,8 +125,8 @@ impl RequestContext {
         })
     }
 
-    /// Waits for a slot. The prompt is tokenized first, so that the request's cost is known and its blocks can be prefetched during
-    /// the wait.
+    /// Waits for a generation slot. The prompt is tokenized first,
+    /// so that the request's cost is known and its blocks can be prefetched during the wait.
     async fn wait_for_slot(
         &self,
         backend: &Arc<dyn Backend>,
@@ -168,7 +168,7 @@ impl RequestContext {
         }
     }
 
-    /// Tokens that may be generated.
+    /// The most tokens that the request may generate.
     pub(super) fn output_tokens_max(&self) -> u64 {
         let requested = self.request.sampling.tokens_max;
         requested
@@ -318,7 +318,7 @@ impl RequestContext {
         }
     }
 
-    /// Charges computed tokens to the quotas of the flight's leader, in the background. Followers are not charged.
+    /// Charges computed tokens, in the background, to the quotas of the request that started the computation, and not to those that joined.
     pub(super) fn charge_quotas(&self, tokens: u64) {
         let tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
         // Without a runtime, the node is shutting down and charges nothing.
@@ -366,7 +366,7 @@ impl RequestContext {
         unwanted.cancel();
     }
 
-    /// Finishes the flight. The response is cached first, so that any request after the flight finds it.
+    /// Finishes a computation that identical requests share. The response is cached first, so that any later request finds it.
     pub(super) async fn finish_flight(
         &self,
         output: ModelOutput,

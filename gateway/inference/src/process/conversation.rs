@@ -28,7 +28,7 @@ const HISTORY_BYTES_MAX: usize = 512 << 10;
 pub(super) struct Conversation {
     domain: Domain,
     key: Vec<u8>,
-    /// The version that was read; `None` for a new conversation.
+    /// The version of the conversation's entry when it was read; `None` for a new conversation.
     version: Option<u64>,
     /// The whole history, including the request's own text.
     history: String,

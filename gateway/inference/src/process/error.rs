@@ -15,19 +15,19 @@ pub enum ProcessError {
     /// Every generation slot is taken and the queue is full.
     #[error("all {running} generation slots are in use and {queued} requests are queued")]
     Busy {
-        /// Generations running.
+        /// The number of generations that were running when the request was refused.
         running: usize,
-        /// Requests waiting.
+        /// The number of requests that were waiting when the request was refused.
         queued: usize,
         /// The estimated time until a queue permit is free.
         room_in: Duration,
     },
-    /// The request would wait longer for a slot than its service lets callers wait.
+    /// The request would wait longer for a generation slot than its service lets callers wait.
     #[error(
         "the estimated wait for a generation slot is {wait:.1?}; the service's limit is {wait_max:?}"
     )]
     QueueTooLong {
-        /// How long it would wait.
+        /// How long the request would wait for a generation slot.
         wait: Duration,
         /// The service's wait limit.
         wait_max: Duration,
@@ -58,7 +58,7 @@ pub enum ProcessError {
     PromptTooLong {
         /// Tokens of the prompt.
         tokens: usize,
-        /// Tokens the context holds.
+        /// The model's context length, in tokens.
         context_tokens: usize,
     },
     /// The prompt has no token.
@@ -108,7 +108,7 @@ pub enum ProcessError {
 }
 
 impl ProcessError {
-    /// A stable, machine-readable name.
+    /// The stable, machine-readable code of the inference error.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -132,7 +132,7 @@ impl ProcessError {
         }
     }
 
-    /// The code of the documented lists (E, S, A) that fits best.
+    /// The original system's error code that fits best: E (engine), S (system) or A (API).
     #[must_use]
     pub const fn documented_code(&self) -> Option<&'static str> {
         match self {
@@ -297,9 +297,9 @@ impl ProcessError {
 /// Which part of a request does not suit the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The prompt, whatever the API calls it.
+    /// The request's prompt is at fault, whatever the API calls that field.
     Prompt,
-    /// The parameter of that name.
+    /// The named request parameter is at fault.
     Parameter(&'static str),
 }
 

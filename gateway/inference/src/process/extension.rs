@@ -11,8 +11,8 @@ pub(crate) enum Extension {
     None,
     /// Further sampling controls for the embedded engine.
     Filters(Filters),
-    /// The request goes to a model server as it is. The stream's text is then lines of [`Relayed`], and the output's text is the
-    /// whole response as JSON.
+    /// The request goes to a model server unchanged. The stream's text is then lines of [`Relayed`],
+    /// and the output's text is the whole response as JSON.
     Relay(RawRequest),
     /// The embedded engine scores these texts instead of generating. The output's text is their probabilities as JSON.
     Score(Vec<String>),

@@ -24,15 +24,15 @@ use crate::process::output::{CacheUse, ModelOutput};
 /// Identifies a flight, the one computation that identical concurrent requests share: a request digest under the caller's domain.
 pub(crate) type FlightKey = [u8; 32];
 
-/// How a flight ended.
+/// How a flight, the computation that identical requests share, ended.
 pub(crate) type FlightOutcome = Result<FlightResult, ProcessError>;
 
 /// The result that a finished flight gives to all its subscribers.
 #[derive(Debug, Clone)]
 pub(crate) struct FlightResult {
-    /// The output.
+    /// The output of the shared computation.
     pub(crate) output: Arc<ModelOutput>,
-    /// What the cache contributed to computing it.
+    /// What the cache contributed to computing the response.
     pub(crate) cache: CacheUse,
     /// The time to the first token, counted from the arrival of the leading request.
     pub(crate) first_token_us: u64,
@@ -41,9 +41,9 @@ pub(crate) struct FlightResult {
 /// The next event that a subscriber of a running generation sees.
 #[derive(Debug, Clone)]
 pub(crate) enum Progress {
-    /// More text.
+    /// The next piece of generated text.
     Delta(String),
-    /// The end; nothing follows.
+    /// The final result of the generation; nothing follows.
     Done(FlightResult),
 }
 
@@ -73,14 +73,14 @@ struct Log {
 /// The caller's role after joining a flight.
 #[derive(Debug)]
 pub(crate) enum Joined {
-    /// The caller must compute.
+    /// The caller must compute the response for all identical requests.
     Lead(Lead, Subscription),
-    /// Another request is already computing.
+    /// An identical request is already computing the response.
     Follow(Subscription),
 }
 
 impl Flights {
-    /// Joins the flight of that key, or starts it.
+    /// Joins the computation that identical requests with `key` share, or starts it.
     pub(crate) fn join(&self, key: FlightKey) -> Joined {
         let mut table = self.table.lock();
         if let Some(flight) = table.get(&key)
@@ -108,7 +108,7 @@ impl Flights {
         self.table.lock().len()
     }
 
-    /// Subscriptions to flights that could be joined now.
+    /// The number of subscriptions to running computations that an equal request could join.
     #[cfg(test)]
     pub(super) fn subscriptions(&self) -> usize {
         self.table
@@ -167,14 +167,14 @@ pub(crate) struct Lead {
 }
 
 impl Lead {
-    /// Adds to the text. Never blocks.
+    /// Appends to the generated text that subscribers read. Never blocks.
     pub(crate) fn push(&self, delta: &str) {
         if !delta.is_empty() {
             self.flight.log.send_modify(|log| log.text.push_str(delta));
         }
     }
 
-    /// Records the model server that computes it, without waking the readers.
+    /// Records the model server that computes the response, without waking the readers.
     pub(crate) fn set_placement(&self, placement: Placement) {
         self.flight.log.send_if_modified(|log| {
             log.placement = Some(placement);
@@ -187,7 +187,7 @@ impl Lead {
         self.settle(outcome);
     }
 
-    /// Whether all subscriptions have been dropped.
+    /// Whether every request that waited for the computation has left.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.flight.abandoned.is_cancelled()
     }

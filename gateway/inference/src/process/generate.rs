@@ -26,7 +26,7 @@ pub(super) const BLOCKS_IN_FLIGHT_MAX: usize = 4;
 /// An event of a generation. The variants are in the order in which they occur.
 #[derive(Debug)]
 pub(super) enum GenerationEvent {
-    /// A whole block.
+    /// The generation has computed a whole block, ready to be stored.
     Block(NewBlock),
     /// The prompt is computed: `tokens` tokens after `before` restored ones, in `elapsed_us`.
     Prefilled {
@@ -56,7 +56,7 @@ pub(super) struct Job {
     pub(super) events: mpsc::Sender<GenerationEvent>,
     /// Cancelled when the cache takes no more blocks of this generation.
     pub(super) blocks_unwanted: CancellationToken,
-    /// Runs since the request arrived.
+    /// Measures the time since the request arrived.
     pub(super) stopwatch: Stopwatch,
 }
 

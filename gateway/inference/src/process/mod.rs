@@ -113,7 +113,7 @@ impl ProcessLimits {
     }
 }
 
-/// The process path's handle. Cheap to clone; clones share everything.
+/// The handle of the inference pipeline. Cheap to clone; clones share everything.
 #[derive(Clone)]
 pub struct Processor {
     inner: Arc<Inner>,
@@ -260,8 +260,8 @@ impl Processor {
         Ok(*opaque_key(&domain.effective, purpose).as_bytes())
     }
 
-    /// Like [`Processor::open`], for background work: the request waits for a slot until its deadline, regardless of the service's
-    /// wait limit.
+    /// Like [`Processor::open`], for background work: the request waits for a generation slot until its deadline,
+    /// regardless of the service's wait limit.
     ///
     /// # Errors
     /// As [`Processor::open`].

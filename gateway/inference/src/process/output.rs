@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Finish {
-    /// The model ended it, or one of the request's stop texts did.
+    /// The model ended the generation, or one of the request's stop sequences did.
     Stop,
     /// `tokens_max` or the model's context was reached.
     Length,
 }
 
 impl Finish {
-    /// Returns its name, the same in every API.
+    /// Returns the finish reason's name, which is the same in every API.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -34,25 +34,25 @@ pub struct ModelOutput {
     pub prompt_tokens: u32,
     /// Tokens generated.
     pub completion_tokens: u32,
-    /// Why it ended.
+    /// Why the generation ended.
     pub finish: Finish,
-    /// Prompt tokens whose K/V was read from the cache when it was computed.
+    /// Prompt tokens whose K/V was read from the cache when the output was computed.
     pub reused_tokens: u32,
 }
 
 /// What the cache contributed to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheUse {
-    /// The whole response: it was cached, or an identical request was already computing it.
+    /// The cache supplied the whole response: it was cached, or an identical request was already computing it.
     Response,
-    /// K/V of a prefix.
+    /// The cache held the K/V of a prefix of the prompt.
     Prefix,
     /// The cache contributed nothing.
     None,
 }
 
 impl CacheUse {
-    /// Returns its name, the same in every API.
+    /// Returns the name of this kind of cache use, which is the same in every API.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -66,17 +66,17 @@ impl CacheUse {
 /// A generation's output, and how this request obtained it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProcessOutcome {
-    /// The output.
+    /// The generation's output.
     pub answer: Arc<ModelOutput>,
-    /// What the cache contributed.
+    /// What the cache contributed to the request.
     pub cache: CacheUse,
-    /// Whether an equal request that was already running computed it.
+    /// Whether an equal request that was already running computed the response.
     pub coalesced: bool,
     /// Prompt tokens that this request did not have to compute.
     pub reused_tokens: u32,
     /// Prompt tokens that were computed for this request; with `reused_tokens` this is the prompt.
     pub computed_tokens: u32,
-    /// From the request's arrival to its first text.
+    /// The time from the request's arrival to its first text.
     pub first_token_us: u64,
     /// The time from the request's arrival to its complete response.
     pub latency_us: u64,

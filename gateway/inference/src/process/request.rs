@@ -17,7 +17,7 @@ pub enum InferenceApi {
 }
 
 impl InferenceApi {
-    /// A stable number for the canonical encoding; never renumber.
+    /// The API's stable number in the canonical form of a request; never renumber.
     #[must_use]
     pub const fn tag(self) -> u8 {
         match self {
@@ -46,9 +46,9 @@ pub enum Prompt {
 pub struct Sampling {
     /// Tokens to generate at most; `None`: until the model stops or its context is full.
     pub tokens_max: Option<u32>,
-    /// 0 is greedy.
+    /// The sampling temperature; 0 is greedy.
     pub temperature: f64,
-    /// Nucleus mass, in (0, 1].
+    /// The probability mass for nucleus sampling, in (0, 1].
     pub top_p: f64,
     /// Makes a sampled response reproducible.
     pub seed: Option<u64>,
@@ -80,16 +80,16 @@ pub enum CacheControl {
 /// The order in which queued generations of one service run. Ties are first come, first served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Priority {
-    /// Before everything else.
+    /// The priority of generations that run before all others.
     Critical,
-    /// Before normal requests.
+    /// The priority of generations that run before normal ones.
     High,
     /// The default priority.
     #[default]
     Normal,
-    /// After normal requests.
+    /// The priority of generations that run after normal ones.
     Low,
-    /// When nothing else waits.
+    /// The priority of generations that run when nothing else waits.
     Background,
 }
 
@@ -127,7 +127,7 @@ impl Priority {
         }
     }
 
-    /// The priority of that name, in any case.
+    /// The priority named `name`, ignoring case.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL
@@ -135,7 +135,7 @@ impl Priority {
             .find(|priority| priority.name().eq_ignore_ascii_case(name))
     }
 
-    /// The priority of that number: 1 is the most urgent, 5 the least.
+    /// The priority with the given number: 1 is the most urgent, 5 the least.
     #[must_use]
     pub fn from_number(number: u64) -> Option<Self> {
         let index = usize::try_from(number.checked_sub(1)?).ok()?;
@@ -143,7 +143,7 @@ impl Priority {
     }
 }
 
-/// One request to the process path.
+/// One request to the inference pipeline.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ProcessRequest {
     /// The API that received the request.
@@ -155,7 +155,7 @@ pub struct ProcessRequest {
     /// An opaque name the caller gives its conversation: echoed, and part of the response's key.
     /// It separates nothing else: equal prefixes share blocks whatever the session.
     pub session_id: Option<String>,
-    /// The priority in the queue.
+    /// The request's priority in the generation queue.
     pub priority: Priority,
     /// Partitions the service's domain: requests under different salts share
     /// neither blocks nor responses.
@@ -171,7 +171,7 @@ pub use ultrakv_gateway_core::limits::NEXT_USE_MS_MAX;
 /// A caller's retention hints and TTL for the blocks of its request. They affect neither the response nor its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct KeepHints {
-    /// New blocks are among the last to be evicted.
+    /// Whether the request's new blocks are among the last to be evicted.
     pub pin: bool,
     /// The TTL of new blocks, in milliseconds.
     pub ttl_ms: Option<u64>,

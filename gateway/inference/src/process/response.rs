@@ -22,12 +22,12 @@ struct Stored<A> {
     output: A,
 }
 
-/// The entry's key.
+/// The key of the entry that caches the response to a request.
 pub(super) fn entry_key(key: &RequestKey) -> Vec<u8> {
     [PREFIX, key.as_bytes()].concat()
 }
 
-/// Encodes the entry's value. Returns `None` if serialization fails, which is not expected.
+/// Encodes a response as the value of its cache entry. Returns `None` if serialization fails, which is not expected.
 pub(super) fn encode(output: &ModelOutput) -> Option<Bytes> {
     serde_json::to_vec(&Stored {
         form: FORMAT_VERSION,
@@ -37,7 +37,7 @@ pub(super) fn encode(output: &ModelOutput) -> Option<Bytes> {
     .map(Bytes::from)
 }
 
-/// Decodes an entry's value. Returns `None` if it is malformed or of another version.
+/// Decodes a cached response from its entry's value. Returns `None` if it is malformed or of another version.
 pub(super) fn decode(value: &[u8]) -> Option<ModelOutput> {
     let stored: Stored<ModelOutput> = serde_json::from_slice(value).ok()?;
     (stored.form == FORMAT_VERSION).then_some(stored.output)

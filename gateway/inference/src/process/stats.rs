@@ -28,15 +28,15 @@ pub const LATENCY_BOUNDS_US: [u64; 15] = [
 /// Percentiles of one kind of latency.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
 pub struct LatencyStats {
-    /// Requests measured.
+    /// The number of requests whose latency was measured.
     pub count: u64,
-    /// Mean, in milliseconds.
+    /// The mean latency, in milliseconds.
     pub mean_ms: f64,
-    /// Half of the requests took at most this, in milliseconds.
+    /// The median latency of requests, in milliseconds.
     pub p50_ms: f64,
-    /// 95 of 100 requests took at most this, in milliseconds.
+    /// The 95th percentile of request latency, in milliseconds.
     pub p95_ms: f64,
-    /// 99 of 100 requests took at most this, in milliseconds.
+    /// The 99th percentile of request latency, in milliseconds.
     pub p99_ms: f64,
     /// The sum of all latencies, in microseconds.
     pub sum_us: u64,

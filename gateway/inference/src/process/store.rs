@@ -38,7 +38,7 @@ pub(crate) struct NewBlock {
     pub(crate) depth: u32,
     pub(crate) header: BlockHeader,
     pub(crate) payload: Bytes,
-    /// The retention hints of its request.
+    /// The retention hints of the request that computed the block.
     pub(crate) hints: KeepHints,
 }
 
@@ -54,10 +54,10 @@ pub(crate) struct WrittenChain {
 /// The blocks that a newly arrived request will read.
 #[derive(Debug, Clone)]
 pub(crate) struct PrefetchHint {
-    /// The blocks, from the root on.
+    /// The blocks that the request will read, from the root of its chain on.
     pub(crate) chain: Vec<BlockAddress>,
     pub(crate) block_tokens: u32,
-    /// A digest of its conversation's name.
+    /// A digest of the request's session id.
     pub(crate) session: Option<u64>,
 }
 
@@ -88,8 +88,8 @@ pub(crate) trait Store: Send + Sync + 'static {
         false
     }
 
-    /// Reports that `tokens` tokens were computed after `before` others, and how long it took. Like [`Store::arriving`], it does
-    /// not wait.
+    /// Reports that `tokens` tokens were computed after `before` others, and how long the computation took. Like [`Store::arriving`],
+    /// it does not wait.
     fn computed(&self, _tokens: u32, _before: u32, _elapsed_us: u64) {}
 
     /// Charges computed tokens to a caller's quota, even if they exceed it. Returns `None` while the quota has tokens left, or else

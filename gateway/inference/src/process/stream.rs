@@ -20,7 +20,7 @@ use crate::service_actor::RequestOutcome;
 /// An event of a response stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProcessEvent {
-    /// More text; never empty.
+    /// The next piece of generated text; never empty.
     Delta(String),
     /// The last event: the complete result.
     Done(ProcessOutcome),
@@ -31,7 +31,7 @@ pub struct ProcessStream {
     inner: Arc<Inner>,
     service: String,
     deadline: Deadline,
-    /// If set, every piece moves the deadline this far ahead.
+    /// If set, every piece of the response moves the stream's deadline this far ahead.
     silence_max: Option<Duration>,
     stopwatch: Stopwatch,
     source: Source,
@@ -115,7 +115,7 @@ impl ProcessStream {
         };
     }
 
-    /// The next piece, or the end.
+    /// Waits for the next piece of the response, or its end.
     ///
     /// # Errors
     /// What the computation failed with, or [`ProcessError::Deadline`]. After the end or an error
@@ -206,7 +206,7 @@ impl ProcessStream {
         })
     }
 
-    /// Builds the final event. The leader reports what the flight computed; a follower reports a response hit.
+    /// Builds the final event. The request that started the computation reports what was computed; one that joined reports a response hit.
     fn done_from_flight(&self, result: FlightResult, follows: bool) -> ProcessEvent {
         let FlightResult {
             output,

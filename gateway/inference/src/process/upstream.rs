@@ -37,7 +37,8 @@ impl Drop for QuotaCharge<'_> {
 }
 
 impl RequestContext {
-    /// Computes the flight on the model servers. Whatever happens, `lead` is settled when this returns or is dropped.
+    /// Computes the response for all identical requests on the model servers. Whatever happens,
+    /// `lead` is settled when this returns or is dropped.
     pub(super) async fn compute_upstream(self, servers: Arc<Servers>, lead: Lead) {
         let abandoned = lead.abandoned();
         let result = tokio::select! {

@@ -108,7 +108,7 @@ impl GpuRegion {
         Ok(span)
     }
 
-    /// Checks that every item names a whole page of this region.
+    /// Checks that every item of a request names a whole page of the registered GPU region.
     pub(super) fn check(&self, items: &[Item]) -> Result<(), Problem> {
         let (pages, bytes) = (self.page_count, self.block_bytes);
         let is_outside = |item: &&Item| {

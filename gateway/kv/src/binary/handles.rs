@@ -48,7 +48,7 @@ pub(super) struct Handles(Mutex<Table>);
 
 #[derive(Default)]
 struct Table {
-    /// Each chain, with its key in `by_age`.
+    /// Each chain by its handle, with the chain's key in `by_age`.
     chains: BTreeMap<u64, (u64, Arc<Resolved>)>,
     by_age: BTreeMap<u64, u64>,
     created: u64,

@@ -125,7 +125,7 @@ impl Session {
     }
 }
 
-/// How many of these items are in the first window.
+/// The number of `items` in the first window, the batch of blocks that a `LOAD` handles at a time.
 pub(super) fn window_length(items: &[Item], window_bytes: u64) -> usize {
     let mut bytes = 0_u64;
     let fitting = items.iter().take(WINDOW_BLOCKS_MAX).take_while(|item| {
@@ -173,7 +173,7 @@ fn too_small(item: &Item, block_bytes: u64) -> Problem {
         .hint("pass buffers at least as large as the stored blocks")
 }
 
-/// One window's share of the bytes that are waiting to be written to sockets.
+/// The bytes of one batch of a `LOAD`'s blocks, reserved from the limit on bytes that wait to be written to sockets.
 struct SendReservation<'a> {
     total_bytes: &'a AtomicU64,
     own_bytes: u64,

@@ -41,7 +41,7 @@ struct Shared {
     regions: OpenRegions,
     handles: Arc<Handles>,
     entropy: Entropy,
-    /// Bytes of blocks that are leased until a socket has taken them.
+    /// The bytes of blocks that stay leased until they have been written to a socket.
     sending_bytes: AtomicU64,
 }
 
@@ -80,11 +80,11 @@ struct NodesResponse {
     version_max: u32,
     /// The id of the node that answers.
     node: String,
-    /// Whether its port needs TLS.
+    /// Whether the responding node's port needs TLS.
     tls: bool,
-    /// Its Unix socket; a leading `@` marks the abstract namespace.
+    /// The responding node's Unix socket; a leading `@` marks the abstract namespace.
     local: Option<String>,
-    /// The largest block that it stores.
+    /// The largest block that the responding node stores.
     block_bytes_max: u64,
     /// The UUIDs of the GPUs on which engines can register their pages; absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -102,7 +102,7 @@ struct NodesResponse {
 struct NodeAddress {
     /// The node's id.
     id: String,
-    /// `host:port` of its HTTP listener, which also speaks the binary protocol; empty if it advertises none.
+    /// `host:port` of the member's HTTP listener, which also speaks the binary protocol; empty if it advertises none.
     address: String,
 }
 

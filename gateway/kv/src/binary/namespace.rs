@@ -144,7 +144,7 @@ enum Tensor {
 
 /// The storage layout, block size and key encoding that follow from the tensor layout that a client declares.
 struct Shape {
-    /// The layout in which the cache stores these blocks.
+    /// The layout in which the cache stores the client's blocks.
     stored: BlockLayout,
     block_bytes: u64,
     /// The layout's encoding in keys. The format must never change.
@@ -199,7 +199,7 @@ pub(super) struct Request {
     resolved: Arc<Resolved>,
     length: usize,
     has_handle: bool,
-    /// `LOCATE`: the first position to look up, and whether to return a handle.
+    /// `LOCATE`: the first position in the chain to look up.
     pub(super) start: usize,
     pub(super) keep: bool,
     pub(super) items: Vec<Item>,
@@ -329,7 +329,7 @@ impl Request {
         )
     }
 
-    /// The address of an item's block, and the chain before it.
+    /// The address of the block that a request's item names, and the chain before that block.
     pub(super) fn block_of(&self, item: &Item) -> Option<(BlockAddress, &[BlockAddress])> {
         let chain = self.addresses().get(..=item.position())?;
         match self.attachments.first() {
@@ -338,7 +338,7 @@ impl Request {
         }
     }
 
-    /// The addresses of the items.
+    /// The addresses of the blocks that the request's items name.
     pub(super) fn item_addresses(&self) -> Vec<BlockAddress> {
         let blocks = self.items.iter().filter_map(|item| self.block_of(item));
         blocks.map(|(address, _)| address).collect()

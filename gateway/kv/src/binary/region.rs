@@ -30,16 +30,16 @@ const NODE_REGIONS_MAX: usize = 256;
 /// What `statfs` reports for an ordinary memfd. A write to a hole in a file of huge pages can raise `SIGBUS`.
 const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
 
-/// A part of a block in a region: its distance from the item's offset, and its length.
+/// A part of a block in a client's shared memory region: its distance from the item's offset, and its length.
 pub(super) type Segment = (usize, usize);
 
-/// A mapped memfd that cannot shrink.
+/// A shared memory region that a local client has registered: a mapped memfd that cannot shrink.
 struct Region {
     map: MmapRaw,
 }
 
-/// The regions of all connections by device, inode and size. Connections that register the same file share one mapping, and so
-/// pay for its page faults once.
+/// The shared memory regions of all connections by device, inode and size. Connections that register the same file share one mapping, and
+/// so pay for its page faults once.
 #[derive(Default)]
 pub(super) struct OpenRegions(Mutex<BTreeMap<[u64; 3], Weak<Region>>>);
 
@@ -87,7 +87,7 @@ impl OpenRegions {
     }
 }
 
-/// The regions of one connection, by the client's numbers.
+/// The shared memory regions of one connection, by the numbers that the client gave them.
 #[derive(Default)]
 pub(super) struct Regions(BTreeMap<u32, Arc<Region>>);
 
@@ -127,7 +127,7 @@ impl Regions {
         self.0.is_empty()
     }
 
-    /// The part of a region that an item names; none if its bytes travel on the socket.
+    /// The part of a shared memory region that a request's item names; `None` if the item's bytes travel on the socket.
     pub(super) fn range(&self, item: &Item) -> Result<Option<Range<'_>>, Problem> {
         self.segments(item, &[])
     }
@@ -168,18 +168,19 @@ impl Regions {
     }
 }
 
-/// A cursor over part of a region. `position <= end <= the length of the mapping`.
+/// A cursor over part of a shared memory region. `position <= end <= the length of the mapping`.
 pub(super) struct Range<'a> {
     region: &'a Region,
     position: usize,
     end: usize,
-    /// The item's offset, and the segments that follow `end`. All are inside the mapping.
+    /// The offset in the shared memory region at which the item starts, inside the mapping.
     start: usize,
     segments: &'a [Segment],
 }
 
 impl Range<'_> {
-    /// Appends bytes, as far as they fit, and adds them to the checksum. See [`Checksum::copy_raw`] for `is_streamed`.
+    /// Writes bytes to the shared memory range, as far as they fit, and adds them to the checksum.
+    /// See [`Checksum::copy_raw`] for `is_streamed`.
     pub(super) fn write(&mut self, mut bytes: &[u8], checksum: &mut Checksum, is_streamed: bool) {
         while !bytes.is_empty() {
             if self.position == self.end {

@@ -19,8 +19,8 @@ use crate::blocks::check_block;
 use crate::upload::{STRIDE_BYTES, Upload};
 
 const NOT_STORED: u8 = 2;
-/// The most small blocks that are reserved and committed together. Such a run is also limited to one upload stride, or a 32nd of the
-/// cache's budget.
+/// The most small blocks that are reserved and committed together. Such a batch is also limited to one upload stride,
+/// or a 32nd of the cache's budget.
 const RUN_BLOCKS_MAX: usize = 64;
 
 impl Session {
@@ -109,7 +109,7 @@ impl Session {
         Ok(())
     }
 
-    /// Receives and stores the leading items of a run, at least one.
+    /// Receives and stores the leading items of a batch of small blocks, at least one.
     async fn store_run(
         &mut self,
         state: &KvState,

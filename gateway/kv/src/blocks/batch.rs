@@ -39,7 +39,7 @@ pub(super) struct PutBatchParams {
 pub(super) struct PutResult {
     /// Whether the block can be read now.
     stored: bool,
-    /// The outcome, unless the block was refused.
+    /// The outcome of storing the block, unless the block was refused.
     outcome: Option<PutOutcome>,
     /// The error code, if the block was refused.
     #[schema(example = "no_room")]

@@ -39,7 +39,7 @@ pub(super) struct ExistsResponse {
     present: Vec<bool>,
     /// The number of leading keys that are cached without a gap.
     prefix_blocks: usize,
-    /// The lease on that prefix, if one was requested and the prefix is not empty.
+    /// The lease on the cached prefix, if one was requested and the prefix is not empty.
     lease: Option<LeaseResponse>,
 }
 
@@ -47,9 +47,9 @@ pub(super) struct ExistsResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = LeaseAnswer)]
 pub(super) struct LeaseResponse {
-    /// For `DELETE /v1/kv/leases/{id}`, which releases it early. Blocks on other nodes stay leased until it expires.
+    /// The lease's id, for `DELETE /v1/kv/leases/{id}`, which releases it early. Blocks on other nodes stay leased until it expires.
     id: String,
-    /// Milliseconds until it expires.
+    /// Milliseconds until the lease expires.
     expires_in_ms: u32,
 }
 

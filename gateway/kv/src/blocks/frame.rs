@@ -14,29 +14,29 @@
 use bytes::{Buf, Bytes};
 use thiserror::Error;
 
-/// The media type of a body of frames.
+/// The media type of an HTTP body that holds several blocks, each in a frame.
 pub(crate) const FRAMES: &str = "application/vnd.ultrakv.blocks";
 
-/// Bytes of a found frame before its payload.
+/// The length of the header before the payload, in the response frame of a block that was found.
 pub(crate) const FOUND_HEAD_BYTES: usize = 24;
 
-/// Bytes of an offered frame before its name.
+/// The length of the header before the block's name, in a frame that a client uploads.
 pub(crate) const OFFERED_HEAD_BYTES: usize = 32;
 
 const FLAG_CHECKSUM: u16 = 1;
 const FLAG_PARENT: u16 = 2;
 
-/// The fixed-size header of an offered frame.
+/// The fixed-size header of a frame in which a client uploads one block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) name_bytes: usize,
     /// The length of the parent's name; `None` without a parent.
     pub(crate) parent_bytes: Option<usize>,
     pub(crate) tokens: u32,
-    /// The number of blocks before this one in its chain.
+    /// The number of blocks before the uploaded block in its chain.
     pub(crate) depth: u32,
     pub(crate) checksum: Option<u64>,
-    /// Bytes of the payload.
+    /// The length of the block's payload, in bytes.
     pub(crate) length: u64,
     /// Bytes of the whole frame.
     pub(crate) frame_bytes: u64,
@@ -48,19 +48,19 @@ pub(crate) enum FrameError {
     /// The body ends inside a frame.
     #[error("the body ends inside frame {frame}")]
     Truncated {
-        /// The zero-based index of the frame.
+        /// The zero-based index of the truncated frame.
         frame: usize,
     },
-    /// A reserved bit is set.
+    /// A reserved bit is set in a frame's header.
     #[error("frame {frame} sets reserved bits")]
     Reserved {
-        /// The zero-based index of the frame.
+        /// The zero-based index of the frame that has a reserved bit set.
         frame: usize,
     },
     /// There are more frames than one body may have.
     #[error("the body has more than {frames_max} frames")]
     TooMany {
-        /// The maximum number of frames.
+        /// The maximum number of frames in one request body.
         frames_max: usize,
     },
 }

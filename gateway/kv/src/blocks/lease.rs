@@ -93,7 +93,7 @@ impl HeldLeases {
         Ok(name)
     }
 
-    /// Releases a lease of that service. Returns false if there is none.
+    /// Releases a lease of `service`. Returns false if there is none.
     pub(super) fn release(&self, service: &str, name: LeaseName) -> bool {
         self.held.lock().end(name, Some(service)).is_some()
     }

@@ -35,7 +35,7 @@ pub(super) struct Offer<'a> {
 }
 
 impl Offer<'_> {
-    /// Validates the offer, and stores the next bytes of `body` as its block.
+    /// Validates a submitted block, and stores the next bytes of `body` as its payload.
     pub(super) async fn store(
         self,
         state: &KvState,
@@ -168,12 +168,12 @@ impl From<PinOption> for Pin {
 #[serde(rename_all = "snake_case")]
 #[schema(as = AckWish)]
 pub(super) enum AckOption {
-    /// As soon as one node has the block; further copies follow.
+    /// Acknowledges a write as soon as one node has the block; further copies follow.
     #[default]
     One,
-    /// When every copy was attempted; `copies` in the response counts those that exist.
+    /// Acknowledges a write when every copy was attempted; `copies` in the response counts those that exist.
     All,
-    /// When one node has it and its location is committed to the cluster's directory, so that every node finds it.
+    /// Acknowledges a write when one node has the block and the directory has committed its location, so that every node finds it.
     Committed,
 }
 
@@ -205,7 +205,7 @@ pub(super) enum PutOutcome {
 pub(super) struct PutResponse {
     /// Whether the block can be read now.
     pub(super) stored: bool,
-    /// The outcome.
+    /// The outcome of storing the block.
     pub(super) outcome: PutOutcome,
     /// If this request stored the block, the number of nodes known to hold it so far; with `ack=all`, the final number.
     pub(super) copies: Option<u32>,

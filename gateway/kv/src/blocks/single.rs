@@ -18,10 +18,10 @@ use super::range::{self, RequestedRange};
 use crate::KvState;
 use crate::name::{self, Target};
 
-/// XXH3-64 of the payload, as 16 hexadecimal digits.
+/// The header with the XXH3-64 of a block's payload, as 16 hexadecimal digits.
 const CHECKSUM: HeaderName = HeaderName::from_static("x-ultrakv-checksum");
 
-/// Tokens the block covers.
+/// The header with the number of tokens that a block covers.
 const TOKENS: HeaderName = HeaderName::from_static("x-ultrakv-tokens");
 
 /// The query parameters for storing a block.
@@ -30,11 +30,11 @@ const TOKENS: HeaderName = HeaderName::from_static("x-ultrakv-tokens");
 pub(super) struct PutParams {
     /// Tokens the block covers, counted against the token budget; the node's block size when absent.
     tokens: Option<u32>,
-    /// The name of the block before this one in its chain, so that chains are evicted from their ends.
+    /// The name of the block before the stored block in its chain, so that chains are evicted from their ends.
     parent: Option<String>,
-    /// Blocks before this one in its chain: deeper ones cost more to compute again.
+    /// The number of blocks before the stored block in its chain: deeper ones cost more to compute again.
     depth: Option<u32>,
-    /// `soft`: among the last to be evicted.
+    /// The block's pin level; `soft` puts it among the last to be evicted.
     pin: Option<PinOption>,
     /// The block is dropped after this time.
     ttl_ms: Option<u64>,

@@ -17,10 +17,10 @@ use super::value::is_plain;
 use super::{Outcome, Reply, Scope, transaction};
 use crate::store::ttl_ms;
 
-/// The maximum calls per batch. With the largest entries, their replies fill one buffer.
+/// The maximum number of entry operations per batch. With the largest entries, their replies fill one buffer.
 const CALLS_MAX: usize = 64;
 
-/// One call for one key.
+/// One entry operation on one key, into which a Redis command is translated.
 pub(super) struct Call {
     name: Bytes,
     call: EntryCall,

@@ -28,13 +28,13 @@ pub(super) enum Keys {
     Second,
     Two,
     All,
-    /// Keys and values alternate.
+    /// The command's arguments alternate between keys and values.
     Pairs,
-    /// A key count, then the keys.
+    /// The command's arguments are a key count, then the keys.
     Counted,
-    /// A destination key, a key count, then the keys.
+    /// The command's arguments are a destination key, a key count, then the keys.
     StoreCounted,
-    /// A script, a key count, then the keys.
+    /// The command's arguments are a script, a key count, then the keys.
     Script,
 }
 
@@ -42,13 +42,13 @@ pub(super) enum Keys {
 pub(super) struct Command {
     /// The command name in lower case.
     pub(super) name: &'static str,
-    /// Its position among all commands.
+    /// The command's index in the table of all Redis commands.
     pub(super) index: usize,
     arity: i8,
     pub(super) access: Access,
     pub(super) layout: Keys,
     pub(super) run: Option<Run>,
-    /// The name as it was sent, then the arguments.
+    /// The command's name as it was sent, then its arguments.
     pub(super) argv: Vec<Bytes>,
 }
 

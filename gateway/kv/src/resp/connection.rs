@@ -24,13 +24,13 @@ const READ_BYTES: usize = 16 << 10;
 const IDLE_READ_BYTES: usize = 256;
 /// The maximum slices in one vectored write.
 const SLICES_MAX: usize = 256;
-/// How long a connection stays marked as busy. Marking it for each window of commands would cost a wake-up and a lock that all
-/// connections share.
+/// How long a connection stays marked as busy.
+/// Marking it for each batch of pipelined commands would cost a wake-up and a lock that all connections share.
 const BUSY_TIME: Duration = Duration::from_millis(100);
 /// How long a closing connection is drained, so that a TCP reset does not discard the last reply.
 const CLOSE_TIME: Duration = Duration::from_secs(2);
 
-/// The busy mark. While it exists, the listener neither evicts the connection nor closes it for a shutdown.
+/// Marks a Redis connection as busy. While the mark exists, the listener neither evicts the connection nor closes it for a shutdown.
 struct Busy {
     _in_progress: InProgress,
     until: Deadline,
@@ -89,7 +89,7 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Clears an expired busy mark, so that a shutdown can close the connection between two windows of commands.
+    /// Clears an expired busy mark, so that a shutdown can close the connection between two batches of commands.
     pub(super) async fn end_window(&mut self) {
         let now = self.shared.state.clock.now();
         if self

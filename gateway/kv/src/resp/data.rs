@@ -17,7 +17,7 @@ use super::number::{at_least, number, random_below};
 use super::options::keyword;
 use super::{Outcome, Reply};
 
-/// The most elements that are drawn with repeats.
+/// The most elements that `SRANDMEMBER` and similar commands may draw with repeats.
 const DRAWS_MAX: usize = 1 << 20;
 /// The most comparisons that a pattern may need for one collection.
 const MATCH_STEPS_MAX: usize = 1 << 28;

@@ -132,7 +132,7 @@ fn command_stats(service: &Service) -> String {
     lines
 }
 
-/// The lines on used memory and on keys; none while some slots cannot be counted.
+/// The lines of `INFO` on used memory and on keys; none while some slots cannot be counted.
 async fn counts(scope: &Scope<'_>) -> Option<(String, String)> {
     let domains: Result<Vec<_>, _> = (0..DATABASES)
         .chain([SCRIPTS])

@@ -15,7 +15,7 @@ use super::{Outcome, Reply, Scope, batch};
 use crate::name;
 use crate::store::DATABASES;
 
-/// The maximum names requested per page.
+/// The maximum number of key names requested per page of a listing.
 const PAGE_NAMES_MAX: usize = 1_024;
 /// The memory overhead of a listed name, in addition to its bytes.
 const NAME_OVERHEAD_BYTES: usize = 96;
@@ -43,7 +43,7 @@ pub(super) async fn run(scope: &Scope<'_>, command: &Command, budget: &mut Budge
     }
 }
 
-/// Pages of names, from a cursor to the end.
+/// Pages of Redis key names, from a cursor to the end.
 struct Pages<'a>(Scope<'a>, Option<u64>);
 
 impl Pages<'_> {
@@ -205,7 +205,7 @@ pub(super) async fn scan(scope: &Scope<'_>, arguments: &[Bytes]) -> Outcome {
     ]))
 }
 
-/// Refuses a pattern that is longer than a key may be, which bounds the cost of matching.
+/// Refuses a glob pattern that is longer than a key may be, which bounds the cost of matching.
 pub(super) fn checked(pattern: &[u8]) -> Outcome<&[u8]> {
     if !pattern.is_empty() {
         name::check(pattern, "pattern").map_err(failed)?;

@@ -11,7 +11,7 @@ use ultrakv_gateway_core::problem::Problem;
 use super::error::failed;
 use super::{Outcome, Reply};
 
-/// The limit for all buffers together, excluding the `FREE_BYTES` of each.
+/// The limit for the buffers of all Redis connections together, excluding the `FREE_BYTES` of each.
 pub(super) const TOTAL_BYTES_MAX: usize = 512 << 20;
 /// The bytes that each buffer may hold regardless of the total, so that small commands always work.
 const FREE_BYTES: usize = 32 << 10;
@@ -33,7 +33,7 @@ pub(super) async fn until_scarce(total: &Semaphore) {
     }
 }
 
-/// The bytes of one buffer, counted against the limits.
+/// The bytes of one buffer of a Redis connection, counted against the memory limits.
 pub(super) struct Budget {
     total: Arc<Semaphore>,
     bytes: usize,

@@ -55,7 +55,7 @@ type Outcome<T = Reply> = Result<T, Reply>;
 /// Serves the Redis protocol for a node.
 pub struct RespProtocol {
     shared: Arc<Shared>,
-    /// The slots that commands over all keys cover.
+    /// The hash slots that commands over all keys, such as `KEYS` and `SCAN`, cover.
     slots: EntrySlots,
 }
 
@@ -68,8 +68,8 @@ struct Shared {
     address: SocketAddr,
     /// The state of each service, in a fixed-size table that fills from the front as services first authenticate.
     services: Vec<OnceLock<Box<Service>>>,
-    /// Limits the command windows in progress. Redis clients do not retry, so they wait here, and leave half of the node's
-    /// concurrency limit to HTTP.
+    /// Limits the batches of commands in progress. Redis clients do not retry, so they wait here,
+    /// and leave half of the node's concurrency limit to HTTP.
     window_permits: Semaphore,
     buffer_bytes: Arc<Semaphore>,
     next_client_id: AtomicI64,
@@ -209,7 +209,7 @@ impl<'a> Scope<'a> {
         self.service.store(&self.shared.state, self.deadline)
     }
 
-    /// Returns this scope for another database or key space.
+    /// Returns the command's context for another database or key space.
     fn in_space(&self, database: u8) -> Outcome<Self> {
         let domain = self.store().domain(database).map_err(error::failed)?;
         Ok(Self {

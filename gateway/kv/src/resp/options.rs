@@ -46,7 +46,7 @@ impl Unit {
         instant.ok_or_else(|| invalid_time(command))
     }
 
-    /// As `instant`, from an argument that must be a positive number.
+    /// Converts a time argument, which must be a positive number, to milliseconds since 1970.
     pub(super) fn positive(self, arg: &[u8], now_ms: i64, command: &str) -> Outcome<i64> {
         match number(arg)? {
             time @ 1.. => self.instant(time, now_ms, command),

@@ -69,7 +69,7 @@ impl Reply {
         Self::Map(fields.into_iter().flat_map(pair).collect())
     }
 
-    /// About how much memory its strings and lists hold.
+    /// The approximate memory that the reply's strings and lists hold, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         match self {
             Self::Bulk(bytes) => bytes.len(),

@@ -12,18 +12,18 @@ use ultrakv_cluster::{EntryAck, EntryError, EntryOptions, EntryRouter};
 use crate::KvState;
 use crate::store::{OPTIONS, Store};
 
-/// The number of locks that the hash slots are striped over.
+/// The number of transaction locks that the hash slots are striped over.
 pub(super) const LOCKS: usize = 1_024;
-/// The maximum number of concurrent scripts.
+/// The maximum number of a service's Lua scripts that run concurrently.
 const SCRIPTS_MAX: usize = 8;
 
 /// The name of the entry that `CONFIG SET` writes.
 pub(super) const POLICY: &str = "maxmemory-policy";
-/// The refresh interval and the read timeout for that entry.
+/// The refresh interval and the read timeout for the entry that stores the `maxmemory-policy` setting.
 const POLICY_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const POLICY_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Which keys may be evicted.
+/// A Redis `maxmemory-policy`: which keys may be evicted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Policy {
     NoEviction,
@@ -48,7 +48,7 @@ impl Policy {
             .find(|it| name.eq_ignore_ascii_case(it.name().as_bytes()))
     }
 
-    /// The class for a value that would otherwise have `class`.
+    /// The entry class that the eviction policy gives a value that would otherwise have `class`.
     pub(super) const fn class(self, class: EntryClass, has_ttl: bool) -> EntryClass {
         match (self, has_ttl) {
             (Self::NoEviction, _) => class,
@@ -81,7 +81,7 @@ pub(super) struct Service {
     pub(super) locks: Vec<Mutex<()>>,
     pub(super) scripts: Semaphore,
     default_policy: Policy,
-    /// The policy, and when it must be read again.
+    /// The service's cached `maxmemory-policy`, and when it must be read again.
     policy: parking_lot::Mutex<(Policy, Option<Deadline>)>,
     pub(super) logins: Counter,
     pub(super) logouts: Counter,

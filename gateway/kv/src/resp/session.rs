@@ -32,7 +32,7 @@ const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 /// The route name in audit records.
 const OPERATION: &str = "resp";
 
-/// The admission state of the current window.
+/// The admission state of the current window, a group of pipelined commands that are admitted together.
 struct WindowAdmission<'a> {
     scope: Scope<'a>,
     may_write: bool,
@@ -60,7 +60,7 @@ pub(super) struct Session<'a> {
     pub(super) id: i64,
     pub(super) name: Option<Bytes>,
     credential: Credential,
-    /// Set once the client is authenticated.
+    /// The client's identity and rate limit buckets; set once the client is authenticated.
     pub(super) account: Option<Account>,
     login: Option<Login<'a>>,
     has_blocks: bool,
@@ -71,7 +71,7 @@ pub(super) struct Session<'a> {
     reply_budget: Budget,
     queue: Option<Queue>,
     watched: Watched,
-    /// Set after a script, which may have used up the window's time.
+    /// Whether the current group of pipelined commands must end: set after a script, which may have used up the group's time.
     ends_window: bool,
     is_closing: bool,
 }
@@ -122,7 +122,7 @@ pub(super) async fn serve(
 }
 
 impl<'a> Session<'a> {
-    /// Runs windows until the connection must end; false if the client has disconnected.
+    /// Runs groups of pipelined commands until the connection must end; false if the client has disconnected.
     async fn run(&mut self) -> bool {
         let mut needs_input = true;
         while !self.is_closing && (!needs_input || self.receive().await) {
@@ -432,7 +432,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Returns a scope without admission, for commands that health checks send and rate limits must not delay.
+    /// Returns a command context without admission, for commands that health checks send and rate limits must not delay.
     async fn unadmitted(&mut self) -> Outcome<Scope<'a>> {
         let service = self.login.as_ref().ok_or_else(not_authenticated)?.0;
         self.shared.scope(service, self.database, self.slots).await
@@ -482,7 +482,7 @@ impl<'a> Session<'a> {
         Ok(scope)
     }
 
-    /// Ends the admission, and charges what the window used.
+    /// Ends the admission of a group of pipelined commands, and charges what they used to the limits.
     async fn settle(&mut self) {
         let Some(admission) = self.admission.take() else {
             return;

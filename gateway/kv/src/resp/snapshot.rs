@@ -16,7 +16,7 @@ use super::value::{COLLECTION_BYTES_MAX, Collection, Data};
 use super::{Outcome, Reply, offload};
 use crate::store::{Change, Content, Name, Parts, Step, Store};
 
-/// Keys that are read together, before their sizes are known and counted.
+/// The most keys that are read together, before their sizes are known and counted.
 const READ_KEYS_MAX: usize = 16;
 /// The memory overhead of a key in a snapshot, in addition to its name and value.
 const KEY_OVERHEAD_BYTES: usize = 256;
@@ -46,7 +46,7 @@ pub(super) struct Snapshot {
     pub(super) database: u8,
     pub(super) now_ms: i64,
     pub(super) budget: Budget,
-    /// Set if the budget ran out in the middle of a command, whose changes must then not be written.
+    /// The error reply, if the memory budget ran out in the middle of a command, whose changes must then not be written.
     pub(super) failure: Option<Reply>,
     /// The numbers of key lookups that hit and that missed.
     pub(super) lookups: (u64, u64),
@@ -132,7 +132,7 @@ impl Snapshot {
         key.count(held_bytes, &mut self.budget)
     }
 
-    /// The bytes that these keys hold.
+    /// The bytes that the keys `names` hold in the snapshot.
     pub(super) fn held_bytes(&self, names: &[Name]) -> usize {
         let keys = names.iter().filter_map(|name| self.keys.get(name));
         keys.map(|key| key.counted_bytes).sum()
@@ -157,7 +157,7 @@ impl Snapshot {
         self.keys.get(name)?.value.as_ref()
     }
 
-    /// Replaces a key's value. One that has expired or is empty is removed.
+    /// Replaces a key's value. An expired or empty value removes the key.
     pub(super) fn write(&mut self, name: Name, value: Option<Value>) -> Outcome<()> {
         let is_live =
             |it: &Value| !it.data.is_empty() && it.expires.is_none_or(|at| at > self.now_ms);

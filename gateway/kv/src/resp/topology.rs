@@ -12,7 +12,7 @@ use super::options::keyword;
 use super::{Outcome, Reply, Scope};
 use crate::KvState;
 
-/// Each node's ranges of slots.
+/// The ranges of hash slots that each node owns.
 type Owners = BTreeMap<(String, SocketAddr), Vec<(u16, u16)>>;
 
 /// Returns the address that is advertised to clients for this node.

@@ -25,14 +25,15 @@ use crate::store::{Name, too_large};
 const WATCHED_KEYS_MAX: usize = 512;
 /// The memory overhead of a queued argument, in addition to its bytes.
 const ARG_OVERHEAD_BYTES: usize = 64;
-/// Conflicts that are retried at once. After each further one, the random delay may be twice as long, up to a limit.
+/// The number of transaction conflicts that are retried at once. After each further one, the random delay may be twice as long,
+/// up to a limit.
 const CONFLICTS_WITHOUT_DELAY: u32 = 2;
 const DELAY_DOUBLINGS_MAX: u32 = 6;
 
 /// Keys and the versions that they must still have; none for a key that was absent.
 pub(super) type Watched = BTreeMap<Name, Option<u64>>;
 
-/// The commands since `MULTI`.
+/// The commands that a Redis client has queued since `MULTI`.
 pub(super) struct Queue {
     pub(super) commands: Vec<Command>,
     /// Whether a command was refused, so that `EXEC` must fail.

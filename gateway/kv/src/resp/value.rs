@@ -23,7 +23,7 @@ pub(super) const ELEMENT_OVERHEAD_BYTES: usize = 48;
 pub(super) type Hash = IndexMap<Bytes, Bytes>;
 pub(super) type List = VecDeque<Bytes>;
 pub(super) type Set = IndexSet<Bytes>;
-/// Ordered by score, then by member.
+/// A Redis sorted set: members with their scores, ordered by score and then by member.
 pub(super) type SortedSet = IndexMap<Bytes, f64>;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -37,7 +37,7 @@ pub(super) enum Data {
     SortedSet(SortedSet),
 }
 
-/// A type of value with elements. A key never holds an empty one.
+/// A type of Redis value that has elements, such as a list or a hash. A key never holds an empty collection.
 pub(super) trait Collection: Clone + Default {
     fn of(data: &Data) -> Option<&Self>;
     fn of_mut(data: &mut Data) -> Option<&mut Self>;
@@ -64,7 +64,7 @@ macro_rules! collection {
 
 collection!(Hash List Set SortedSet);
 
-/// Whether an entry's value is a plain string, with no type mark or guard mark.
+/// Whether an entry's value is a plain string, and not marked as a Redis collection, a transaction's lock or a value in parts.
 pub(super) fn is_plain(value: &[u8]) -> bool {
     !value.starts_with(TYPE_MARK) && !is_guarded(value)
 }
@@ -172,14 +172,14 @@ impl Data {
         }
     }
 
-    /// About how much memory it holds.
+    /// The approximate memory that the Redis value holds, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         let mut bytes = 0;
         self.for_each(|element| bytes += element.len() + ELEMENT_OVERHEAD_BYTES);
         bytes
     }
 
-    /// Whether it is a collection without elements.
+    /// Whether the Redis value is a collection without elements.
     pub(super) fn is_empty(&self) -> bool {
         match self {
             Self::Unread | Self::String(_) => false,

@@ -26,7 +26,7 @@ pub(crate) enum Change {
     Put(Content),
 }
 
-/// One key of a commit.
+/// What a transaction's commit checks and writes for one key.
 pub(crate) struct Step {
     pub(crate) name: Name,
     /// The entry that was read, and its version.
@@ -86,7 +86,7 @@ impl Step {
 }
 
 impl Store<'_> {
-    /// Commits the steps atomically. Returns false if nothing was written and the keys must be read again.
+    /// Commits a transaction's per-key checks and writes atomically. Returns false if nothing was written and the keys must be read again.
     pub(crate) async fn commit(&self, steps: Vec<Step>) -> Result<bool, Problem> {
         if let []
         | [

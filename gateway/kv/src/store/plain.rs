@@ -8,7 +8,7 @@ use ultrakv_gateway_core::problem::Problem;
 use super::{Change, Content, DATABASES, Name, Parts, Step, Store, VALUE_BYTES_MAX, is_guarded};
 
 impl Store<'_> {
-    /// Returns the key's name if the domain is a Redis database. No other domain has guarded values.
+    /// Returns the key's name if the domain is a Redis database. No other domain has locked values or values in parts.
     fn name(&self, domain: &Domain, key: &[u8]) -> Option<Name> {
         let is_domain = |it: &u8| {
             self.domain(*it)

@@ -9,7 +9,7 @@ use ultrakv_gateway_core::problem::Problem;
 use super::format::{Lock, Parts};
 use super::{Name, Store};
 
-/// Entries that are read together, before their sizes are known.
+/// The most entries that are read together, before their sizes are known.
 pub(super) const READ_KEYS_MAX: usize = 16;
 
 impl Store<'_> {

@@ -63,8 +63,8 @@ impl Store<'_> {
         }
     }
 
-    /// Waits until the record is on disk. A decision can be read before it is synced, and a lock's release must not reach the disks
-    /// first.
+    /// Waits until a transaction's record is on disk. A decision can be read before it is synced,
+    /// and a lock's release must not reach the disks first.
     async fn await_disks(&self, id: &Id, version: u64) -> Result<(), EntryError> {
         if !self.is_durable() {
             return Ok(());
@@ -91,7 +91,8 @@ impl Store<'_> {
         Ok(Some((found.version, record)))
     }
 
-    /// Changes a pending record of this version. Returns its new version, or `None` if another decision came first.
+    /// Changes a pending transaction record that still has the expected version. Returns its new version,
+    /// or `None` if another decision came first.
     pub(super) async fn decide(
         &self,
         id: &Id,
@@ -112,7 +113,7 @@ impl Store<'_> {
         }
     }
 
-    /// Releases the locks. Returns false if another caller had already released one of them.
+    /// Releases a transaction's locks. Returns false if another caller had already released one of them.
     async fn release(&self, locks: Vec<HeldLock>, state: State) -> Result<bool, EntryError> {
         let call = |(name, version, lock): HeldLock| {
             let content = match state {

@@ -31,11 +31,11 @@ pub(super) struct StatsResponse {
     memory_usage: f64,
     /// Mean latency of complete responses.
     average_latency_ms: f64,
-    /// Median latency.
+    /// The median latency of complete responses.
     p50_latency_ms: f64,
-    /// 95th percentile of latency.
+    /// The 95th percentile of the latency of complete responses.
     p95_latency_ms: f64,
-    /// 99th percentile of latency.
+    /// The 99th percentile of the latency of complete responses.
     p99_latency_ms: f64,
     /// Responses per second over the last minute.
     throughput_rps: f64,
@@ -47,11 +47,11 @@ pub(super) struct StatsResponse {
     settings: SettingsResponse,
     /// Inference statistics.
     process: InferenceStatsResponse,
-    /// Blocks and entries in detail.
+    /// Detailed statistics of the cached blocks and entries.
     cache: CacheResponse,
-    /// Memory in detail.
+    /// Detailed statistics of the node's memory use.
     memory: MemoryResponse,
-    /// Each GPU shard.
+    /// The statistics of each GPU shard.
     #[schema(value_type = Vec<Object>)]
     gpus: Vec<GpuShardReport>,
 }
@@ -90,29 +90,29 @@ pub(super) struct InferenceStatsResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = LatencyAnswer)]
 pub(super) struct LatencyResponse {
-    /// Requests measured.
+    /// The number of requests whose latency was measured.
     count: u64,
-    /// The mean, in milliseconds.
+    /// The mean latency, in milliseconds.
     mean_ms: f64,
-    /// The median, in milliseconds.
+    /// The median latency, in milliseconds.
     p50_ms: f64,
-    /// 95th percentile.
+    /// The 95th percentile of latency, in milliseconds.
     p95_ms: f64,
-    /// 99th percentile.
+    /// The 99th percentile of latency, in milliseconds.
     p99_ms: f64,
 }
 
-/// Blocks and entries.
+/// The statistics of a node's cached blocks and entries.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = CacheAnswer)]
 pub(super) struct CacheResponse {
-    /// Shards that responded.
+    /// The number of shards that reported their statistics.
     shards: usize,
-    /// Readable blocks.
+    /// The number of cached blocks that can be read.
     blocks: u64,
-    /// Tokens they cover.
+    /// The number of tokens that the cached blocks cover.
     tokens: u64,
-    /// The budget in tokens, when there is one.
+    /// The cache's budget in tokens, if it has one.
     tokens_max: Option<u64>,
     /// Entries, such as cached responses.
     entries: u64,
@@ -128,7 +128,7 @@ pub(super) struct CacheResponse {
     blocks_evicted: u64,
     /// Blocks that expired.
     blocks_expired: u64,
-    /// Leases open.
+    /// The number of open leases on blocks.
     leases: u64,
 }
 
@@ -138,11 +138,11 @@ pub(super) struct CacheResponse {
 pub(super) struct MemoryResponse {
     /// Bytes of blocks and entries.
     used_bytes: u64,
-    /// The budget; never exceeded.
+    /// The cache's memory budget; never exceeded.
     limit_bytes: u64,
     /// The part of `used_bytes` that entries take.
     entry_bytes: u64,
-    /// The part of `used_bytes` that is pinned hard.
+    /// The part of `used_bytes` that hard-pinned blocks take, which are never evicted.
     pinned_bytes: u64,
     /// Physical memory that the arenas hold.
     resident_bytes: u64,
@@ -158,9 +158,9 @@ pub(super) struct ClearResponse {
     shares: String,
     /// The domain's new generation. Data stored under earlier generations is unreachable.
     generation: u64,
-    /// Blocks dropped.
+    /// The number of blocks that clearing the cache dropped.
     blocks: u64,
-    /// Entries dropped.
+    /// The number of entries that clearing the cache dropped.
     entries: u64,
 }
 
@@ -168,24 +168,24 @@ pub(super) struct ClearResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = HealthAnswer)]
 pub(super) struct HealthResponse {
-    /// `healthy` or `unhealthy`. A cold cache is healthy.
+    /// The node's health: `healthy` or `unhealthy`. A cold cache is healthy.
     #[schema(example = "healthy")]
     status: &'static str,
     /// The status of each component.
     components: Components,
-    /// Key metrics.
+    /// The key metrics of the health report.
     metrics: HealthMetrics,
-    /// The checks and their results.
+    /// The node's health checks and their results.
     checks: Vec<CheckResponse>,
 }
 
-/// The status of each component.
+/// The health of each component of a node.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct Components {
-    /// `healthy` or `unhealthy`.
+    /// The cache's health: `healthy` or `unhealthy`.
     #[schema(example = "healthy")]
     cache: &'static str,
-    /// `absent` without a GPU shard, `healthy`, or `unhealthy` if a GPU is lost or failed to start.
+    /// The GPUs' health: `absent` without a GPU shard, `healthy`, or `unhealthy` if a GPU is lost or failed to start.
     #[schema(example = "absent")]
     gpu: &'static str,
     /// The disk tier: `none`, `loading`, `healthy`, or `unhealthy` if new blocks or entries are in memory only.
@@ -193,18 +193,18 @@ pub(super) struct Components {
     persistence: &'static str,
 }
 
-/// Key metrics.
+/// The key metrics of a health report.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct HealthMetrics {
     /// Used bytes as a fraction of the budget, 0 to 1.
     memory_usage: f64,
-    /// Blocks and entries.
+    /// The number of cached blocks and entries.
     cache_size: u64,
     /// Inference requests running or queued.
     active_sessions: u64,
 }
 
-/// One check.
+/// The result of one health check.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = CheckAnswer)]
 pub(crate) struct CheckResponse {
@@ -219,7 +219,7 @@ pub(crate) struct CheckResponse {
 /// A one-word health status.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct ShortHealth {
-    /// `healthy` or `unhealthy`.
+    /// The node's health: `healthy` or `unhealthy`.
     #[schema(example = "healthy")]
     pub(super) status: &'static str,
 }

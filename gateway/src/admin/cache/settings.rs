@@ -15,9 +15,9 @@ pub(super) struct SettingsResponse {
     service: String,
     /// Whether the cache is used.
     enabled: bool,
-    /// The budget in tokens, if there is one.
+    /// The cache's budget in tokens, if it has one.
     max_tokens: Option<u64>,
-    /// The budget in MiB.
+    /// The cache's memory budget in MiB.
     max_memory_mb: u64,
     /// Tokens per block.
     block_size: u32,

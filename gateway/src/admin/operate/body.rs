@@ -9,7 +9,7 @@ use ultrakv_cluster::{JobId, NodeId};
 use ultrakv_gateway_core::problem::Problem;
 use utoipa::ToSchema;
 
-/// The maximum seeds per request. It is generous: one that responds is enough.
+/// The most seed addresses in a join request. It is generous: one that responds is enough.
 const SEEDS_MAX: usize = 64;
 
 /// The member id in the request path.
@@ -60,7 +60,7 @@ async fn id<S: Send + Sync>(parts: &mut Parts, state: &S) -> Result<String, Prob
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DrainBody {
-    /// Whether it leaves the cluster once it is drained.
+    /// Whether the node leaves the cluster once it is drained.
     #[serde(default)]
     pub(super) leave: bool,
     /// The job's transfer limit per node, in bytes per second; each node's own setting if omitted.
@@ -122,7 +122,7 @@ pub(super) struct JoinBody {
 }
 
 impl JoinBody {
-    /// Returns the seeds.
+    /// Returns the addresses of the members to join through.
     ///
     /// # Errors
     /// 400 if there are none, or too many.

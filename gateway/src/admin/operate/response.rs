@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 pub(super) struct LayoutResponse {
     /// The responding node.
     node_id: String,
-    /// The number of the current plan; 0 before the first.
+    /// The number of the current plan for assigning slots to nodes; 0 before the first.
     plan: u64,
     /// Slots that do not match the plan yet.
     unsettled: u32,
@@ -22,26 +22,26 @@ pub(super) struct LayoutResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = NodeLayoutAnswer)]
 struct NodeLayoutResponse {
-    /// The node.
+    /// The id of the node that this part of the slot layout describes.
     #[schema(example = "5b0f1c2d3e4f5a6b7c8d9e0f1a2b3c4d")]
     node_id: String,
-    /// The name it was configured with.
+    /// The node's configured name.
     #[schema(example = "node-1")]
     name: String,
-    /// Its failure zone; empty when it has no label.
+    /// The node's failure zone; empty when it has no label.
     zone: String,
-    /// `joining`, `up`, `draining` or `down`.
+    /// The node's state: `joining`, `up`, `draining` or `down`.
     #[schema(example = "up")]
     state: String,
-    /// Slots that its capacity entitles it to own.
+    /// The number of slots that the node's capacity entitles it to own.
     quota: u32,
-    /// Slots that it owns, of 16 384.
+    /// The number of slots that the node owns, of 16 384.
     owned: u32,
-    /// Slots of which it is an in-sync replica for another owner.
+    /// The number of slots of which the node is an in-sync replica for another owner.
     followers: u32,
-    /// Slots that the plan assigns to it.
+    /// The number of slots that the plan assigns to the node.
     target_owned: u32,
-    /// Its current or planned slots that do not match the plan yet.
+    /// The number of the node's current or planned slots that do not match the plan yet.
     unsettled: u32,
 }
 
@@ -49,32 +49,32 @@ struct NodeLayoutResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = JobsAnswer)]
 pub(super) struct JobsResponse {
-    /// Newest first.
+    /// The cluster's jobs that move slots, newest first.
     jobs: Vec<JobResponse>,
 }
 
-/// A job and its progress.
+/// A job that moves slots between nodes, and its progress.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = JobAnswer)]
 pub(super) struct JobResponse {
     /// The job's id.
     #[schema(example = "3f0b1c2d3e4f5a6b7c8d9e0f1a2b3c4d")]
     id: String,
-    /// `join`, `drain` or `rebalance`.
+    /// The job's kind: `join`, `drain` or `rebalance`.
     #[schema(example = "drain")]
     kind: &'static str,
     /// The member that the job concerns; null if it concerns all.
     node_id: Option<String>,
     /// Whether the member leaves the cluster once it is drained.
     leave: bool,
-    /// `running`, `cancelling`, `done`, `cancelled` or `failed`.
+    /// The job's state: `running`, `cancelling`, `done`, `cancelled` or `failed`.
     #[schema(example = "running")]
     state: &'static str,
-    /// The reason for its state.
+    /// The reason for the job's state.
     reason: String,
-    /// Slots that are settled, of `total`.
+    /// The number of the job's slots that already match the plan, of `total`.
     done: u32,
-    /// Slots that it has to settle.
+    /// The number of slots that the job has to bring in line with the plan.
     total: u32,
     /// The job's transfer limit per node, in bytes per second; null if each node's own setting applies.
     throttle_bytes_per_second: Option<u64>,
@@ -86,7 +86,7 @@ pub(super) struct JobResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = JoinAnswer)]
 pub(super) struct JoinResponse {
-    /// The node that joined: this one.
+    /// The id of the node that joined, which is the responding node.
     node_id: String,
     /// The cluster's name, as in its certificates.
     cluster: String,

@@ -9,7 +9,7 @@ use ultrakv_gateway_inference::stats::{StatsSnapshot, ratio};
 use crate::overview::Finding;
 use crate::state::AppState;
 
-/// The fraction of a limit from which it counts as reached.
+/// The fraction of a limit from which the limit counts as reached.
 const FULL: f64 = 0.9;
 
 /// The fewest writes refused for lack of space, or blocks dropped by the disk tier, that the diagnosis reports as a problem.

@@ -10,7 +10,7 @@ use super::{SAMPLE_TIME, node_checks};
 use crate::overview::{Counters, GpuUsage, Histogram, NodeStats, ServiceUsage, TierUsage};
 use crate::state::AppState;
 
-/// The upper bound of the last, catch-all bucket: an hour.
+/// The upper bound of the last, catch-all latency bucket: an hour.
 const LAST_BOUND_US: u64 = 3_600_000_000;
 
 /// This node's statistics; none if its shards do not respond.

@@ -49,7 +49,7 @@ pub(super) struct PolicyResponse {
     policy: &'static str,
     /// A description of the policy, in one sentence.
     summary: &'static str,
-    /// The policy's original source.
+    /// The origin of the eviction policy's algorithm, such as a paper.
     source: &'static str,
     /// Each shard's policy.
     shards: Vec<ShardPolicyResponse>,
@@ -63,17 +63,17 @@ struct ShardPolicyResponse {
     shard: usize,
     /// The shard's active policy.
     policy: &'static str,
-    /// Readable blocks.
+    /// The number of readable blocks in the shard.
     blocks: u64,
-    /// Used bytes.
+    /// The bytes of memory that the shard uses.
     used_bytes: u64,
     /// The shard's part of the budget.
     limit_bytes: u64,
     /// Blocks evicted to free memory since the shard started.
     blocks_evicted: u64,
-    /// Blocks that were re-encoded to a smaller size instead.
+    /// The number of blocks that were re-encoded to a smaller size instead of being evicted.
     blocks_shrunk: u64,
-    /// Bytes that this freed.
+    /// The bytes that were freed by re-encoding blocks to a smaller size.
     shrunk_bytes: u64,
     /// The policy's own statistics, under its own names.
     #[schema(value_type = Object)]
@@ -101,29 +101,29 @@ struct PolicyClassResponse {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = StandingAnswer)]
 pub(super) struct BlockStatusResponse {
-    /// `block` or `entry`.
+    /// The kind of cached item: `block` or `entry`.
     #[schema(example = "block")]
     kind: &'static str,
     /// A block's key, an entry's name.
     key: String,
-    /// The services that own it; several in a share group.
+    /// The services that own the block or entry; several in a share group.
     services: Vec<String>,
-    /// Its class in the policy; `kept` or `cached` for an entry.
+    /// The block's class in the eviction policy; `kept` or `cached` for an entry.
     class: String,
-    /// Its score in the policy; the lowest is evicted first. Null for an entry.
+    /// The block's score in the eviction policy; the lowest is evicted first. Null for an entry.
     score: Option<f64>,
     /// The score's inputs under the policy's own names, such as uses, idle time and value.
     #[schema(value_type = Object)]
     because: Numbers,
-    /// Whether it can be evicted now.
+    /// Whether the block or entry can be evicted now.
     can_go: bool,
-    /// Why it can or cannot be evicted.
+    /// Why the block or entry can or cannot be evicted.
     reason: String,
-    /// Its size in bytes; for a block, the size of its pages.
+    /// The size of the entry in bytes; for a block, the size of its pages.
     bytes: u64,
-    /// Its remaining TTL in milliseconds; null if it has none.
+    /// The remaining TTL of the block or entry, in milliseconds; null if it has none.
     ttl_ms: Option<u64>,
-    /// Fields that only blocks have.
+    /// The eviction details that only blocks have, and entries do not.
     #[serde(flatten)]
     #[schema(value_type = EvictionRankResponse)]
     block: Option<EvictionRankResponse>,
@@ -140,7 +140,7 @@ pub(super) struct ChainPartResponse {
     node_id: String,
     /// The node's name.
     node: String,
-    /// How many of the chain's blocks it holds.
+    /// How many of the chain's blocks the node holds.
     blocks: usize,
 }
 
@@ -154,34 +154,34 @@ impl From<ChainPart> for ChainPartResponse {
     }
 }
 
-/// Fields that only blocks have. They are absent for an entry, so the schema requires none of them.
+/// The eviction details that only blocks have. They are absent for an entry, so the schema requires none of them.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = BlockStandingAnswer)]
 struct EvictionRankResponse {
-    /// The shard that holds it.
+    /// The shard that holds the block.
     #[schema(required = false)]
     shard: usize,
-    /// Its parent block, if that is on this node.
+    /// The block's parent, if that is on this node.
     parent: Option<String>,
-    /// The number of blocks before it in its chain, as reported by the writer.
+    /// The number of earlier blocks in the block's chain, as reported by the writer.
     #[schema(required = false)]
     depth: u16,
     /// The number of the block's children on this node.
     #[schema(required = false)]
     children: u32,
-    /// Readers that hold it.
+    /// The number of readers that hold a lease on the block.
     #[schema(required = false)]
     leases: u32,
-    /// `none`, `soft` or `hard`.
+    /// The block's pin level: `none`, `soft` or `hard`.
     #[schema(example = "none", required = false)]
     pin: &'static str,
-    /// Tokens it covers.
+    /// The number of tokens that the block covers.
     #[schema(required = false)]
     tokens: u32,
-    /// The codec that it is stored with.
+    /// The codec that the block is stored with.
     #[schema(example = "raw", required = false)]
     codec: &'static str,
-    /// Whether it may be re-encoded to a smaller size under memory pressure.
+    /// Whether the block may be re-encoded to a smaller size under memory pressure.
     #[schema(required = false)]
     shrinks: bool,
 }

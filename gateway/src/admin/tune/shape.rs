@@ -85,9 +85,9 @@ impl StrategyBody {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = StrategyAnswer)]
 pub(super) struct StrategyResponse {
-    /// The service.
+    /// The name of the service whose storage strategy is reported.
     service: String,
-    /// Its strategy: the override, or else this node's setting for the service, or else the node's default.
+    /// The service's strategy: the override, or else this node's setting for the service, or else the node's default.
     #[schema(example = "quantized")]
     strategy: String,
     /// Whether the strategy was set through the API rather than in the settings.
@@ -141,15 +141,15 @@ impl StrategyResponse {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct BudgetBody {
-    /// Bytes of blocks and entries together.
+    /// The node's new budget in bytes, for blocks and entries together.
     #[serde(default)]
     #[schema(example = 1_073_741_824)]
     bytes: Option<u64>,
-    /// Tokens of cached blocks; null to limit only bytes.
+    /// The node's new budget in tokens of cached blocks; null to limit only bytes.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<u64>)]
     tokens: Option<Option<u64>>,
-    /// The part of the bytes that entries may take.
+    /// The part of the node's byte budget that entries may take.
     #[serde(default)]
     entry_bytes: Option<u64>,
 }
@@ -179,11 +179,11 @@ impl BudgetBody {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = BudgetAnswer)]
 pub(super) struct BudgetResponse {
-    /// Bytes of blocks and entries together.
+    /// The node's budget in bytes, for blocks and entries together.
     bytes: u64,
-    /// Tokens of cached blocks; null if only bytes are limited.
+    /// The node's budget in tokens of cached blocks; null if only bytes are limited.
     tokens: Option<u64>,
-    /// The part of the bytes that entries may take.
+    /// The part of the node's byte budget that entries may take.
     entry_bytes: u64,
     /// Whether every shard is within its share. If not, the excess is leased, and is evicted when its readers release it.
     is_settled: bool,
@@ -197,13 +197,13 @@ pub(super) struct BudgetResponse {
 struct ShardBudgetResponse {
     /// The shard's index.
     shard: usize,
-    /// Used bytes.
+    /// The bytes of memory that the shard uses.
     used_bytes: u64,
-    /// Bytes that it may use now.
+    /// The bytes that the shard may use now.
     limit_bytes: u64,
     /// Bytes that hard pins take.
     pinned_bytes: u64,
-    /// Tokens of its blocks.
+    /// The number of tokens in the shard's blocks.
     used_tokens: u64,
 }
 

@@ -39,7 +39,7 @@ struct Parameters {
     session_id: Option<String>,
     priority: Option<String>,
     stream: Option<bool>,
-    /// The labels of which the model must choose one, each with its other spellings.
+    /// The classification labels of which the model must choose one, each with its other spellings.
     #[serde(default)]
     labels: Labels,
 }

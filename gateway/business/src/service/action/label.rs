@@ -13,10 +13,10 @@ use ultrakv_services::analysis::named_label;
 use super::Call;
 use super::generate::PROMPT;
 
-/// Each label, with its other spellings.
+/// The classification labels, each with its other spellings.
 pub(super) type Labels = BTreeMap<String, Vec<String>>;
 
-/// The label that the model chose.
+/// The classification label that the model chose.
 pub(super) struct Choice {
     pub(super) label: String,
     /// The probability of each label; they add up to 1. Model servers give none.

@@ -45,7 +45,7 @@ pub(crate) trait Action: Send + Sync {
     /// Returns the parameters that a profile may pass and the result fields that it may use. Anything else is refused at startup.
     fn signature(&self) -> ActionSignature;
 
-    /// Validates the unevaluated `with` of a profile, before any listener opens.
+    /// Validates the action's unevaluated parameters (a route's `with` section), before any listener opens.
     fn check(&self, _with: &Value) -> Result<(), String> {
         Ok(())
     }
@@ -67,9 +67,9 @@ pub(crate) trait Action: Send + Sync {
 /// The kind of response that an action gives on success.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplyKind {
-    /// Data, which the profile's response template may shape.
+    /// The action returns JSON data, which the profile's response template may shape.
     Data,
-    /// A document as a file, in any of the formats.
+    /// The action returns a document as a file, in any export format.
     File,
     /// An upstream server's response, including its status.
     Upstream,
@@ -80,18 +80,18 @@ pub(crate) enum ReplyKind {
 /// The parameters that an action takes and the result fields that a profile may use.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ActionSignature {
-    /// Parameters that `with` must have.
+    /// The action's parameters that a route's `with` section must have.
     pub(crate) required: &'static [&'static str],
-    /// Parameters that it may have.
+    /// The action's parameters that a route's `with` section may have.
     pub(crate) optional: &'static [&'static str],
     /// The fields of `result` that the profile's response template may use; empty if they are not known in advance.
     pub(crate) result_fields: &'static [&'static str],
 }
 
-/// A validated request.
+/// A validated request to a business service, as its action receives it.
 #[derive(Clone)]
 pub(crate) struct Call {
-    /// Everything that a handler may reach.
+    /// The shared state of the business services.
     pub(crate) state: BusinessState,
     /// The service that was called.
     pub(crate) service: Arc<Profile>,
@@ -101,7 +101,7 @@ pub(crate) struct Call {
     pub(crate) caller: Caller,
     /// The fields of path, query and body together, with their defaults; `null` where nothing was given.
     pub(crate) request: Value,
-    /// The parameters of `with`, filled in.
+    /// The action's parameters, from the route's `with` section, with their expressions evaluated.
     pub(crate) with: Value,
     /// The deadline for the response.
     pub(crate) deadline: Deadline,
@@ -115,7 +115,7 @@ pub(crate) struct Call {
     pub(crate) now: String,
     /// The caller's `Cache-Control`.
     pub(crate) cache: CacheControl,
-    /// Whether the caller reads events.
+    /// Whether the caller reads server-sent events.
     pub(crate) events: Events,
     /// The request's headers.
     pub(crate) headers: HeaderMap,
@@ -124,11 +124,11 @@ pub(crate) struct Call {
 /// Whether a caller reads server-sent events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Events {
-    /// The caller is another service, which reads a single response.
+    /// The response is never streamed: the caller is another service, which reads a single response.
     Never,
-    /// Only if the request sets `stream`.
+    /// The response is streamed only if the request sets `stream`.
     Possible,
-    /// The `Accept` header lists events and not JSON.
+    /// The caller asks for a stream: its `Accept` header lists server-sent events and not JSON.
     Wanted,
 }
 
@@ -144,14 +144,14 @@ pub(crate) enum Reply {
 
 /// An item of an action's streamed result.
 pub(crate) enum Piece {
-    /// More text.
+    /// The next piece of streamed text.
     Text(String),
     /// The result data; nothing follows.
     Result(Value),
 }
 
 impl Events {
-    /// Reads the preference from the `Accept` header.
+    /// Reads from the `Accept` header whether the caller wants server-sent events.
     pub(crate) fn of(headers: &HeaderMap) -> Self {
         // A client that accepts neither JSON nor events may still accept a file.
         let accepted = accepted(headers);
@@ -191,7 +191,7 @@ impl Call {
     }
 }
 
-/// The action of that name.
+/// Returns the route action named `name`.
 pub(crate) fn find(name: &str) -> Option<&'static dyn Action> {
     let (_, action) = ACTIONS.iter().find(|(known, _)| *known == name)?;
     Some(*action)

@@ -32,16 +32,16 @@ use crate::service::{Endpoint, RouteMatch, Service, intern};
 /// The `systems` action: describes the other services, or one of them, with their health and operations.
 pub(super) struct Systems;
 
-/// The `route` action: calls a system at one of its paths.
+/// The `route` action: calls another service or an external server at one of its paths.
 pub(super) struct Route;
 
-/// The `operate` action: calls one of a system's operations by name.
+/// The `operate` action: calls an operation of another service or an external server by name.
 pub(super) struct Operate;
 
 /// The `passages` action: lists recent requests between services and their outcomes.
 pub(super) struct RecentRequests;
 
-/// The `recall` action: returns stored data of a system to callers that may read that system.
+/// The `recall` action: returns stored data of another service to callers that may read that service.
 pub(super) struct Recall;
 
 impl Action for Systems {
@@ -364,7 +364,7 @@ fn find<'a>(call: &'a Call, name: &str, param: &'static str) -> Result<&'a Arc<S
         })
 }
 
-/// Checks one system's health, and returns its name and description.
+/// Checks the health of another service, and returns its name and description.
 async fn describe_system(
     call: &Call,
     service: &Service,

@@ -36,9 +36,9 @@ enum Operation {
     Download,
     /// Returns the totals over all tasks.
     Totals,
-    /// Lets new tasks begin.
+    /// Lets the service's queued tasks begin.
     Start,
-    /// Lets no further task begin; those that run go on.
+    /// Lets no further task of the service begin; running tasks go on.
     Stop,
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Workflow;
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Operation {
-    /// Stores a definition.
+    /// Stores a workflow definition.
     Create,
     /// Returns all stored workflows.
     List,
@@ -33,7 +33,7 @@ enum Operation {
     Read,
     /// Deletes a workflow and cancels its runs.
     Delete,
-    /// Runs one.
+    /// Runs a workflow.
     Execute,
     /// Pauses a workflow's runs.
     Pause,

@@ -38,7 +38,7 @@ fn task_index(priorities: &[u8]) -> TaskIndex {
     task_index
 }
 
-/// Treats every row as ready.
+/// Treats every task as ready to start.
 fn at_once(_: &Row) -> Option<Now> {
     Some(Now(0))
 }

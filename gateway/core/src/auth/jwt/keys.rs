@@ -15,12 +15,12 @@ pub enum KeysError {
     /// The file could not be read.
     #[error("cannot read the keys in {path}: {reason}", path = .path.display())]
     Unreadable {
-        /// The file.
+        /// The path of the key file that could not be read.
         path: PathBuf,
         /// The operating system's error message.
         reason: String,
     },
-    /// The source has no usable public key.
+    /// The source of the JWT issuer's keys has no usable public key.
     #[error("auth.jwt_keys has no usable public key: {0}")]
     NoKey(String),
     /// The keys' URL is remote and has no TLS, so they could be altered in transit.
@@ -56,7 +56,7 @@ impl KeysError {
     }
 }
 
-/// One public key.
+/// One public key of a JWT issuer.
 pub(super) struct Key {
     id: Option<String>,
     pub(super) algorithm: Algorithm,

@@ -18,11 +18,11 @@ use crate::reloadable::Reloadable;
 
 /// The interval of the periodic key refresh.
 const FETCH_EVERY: Duration = Duration::from_secs(600);
-/// The pause after a fetch that failed or that a token caused; shorter in tests.
+/// The pause after a fetch of the JWT issuer's keys that failed or that a token caused; shorter in tests.
 pub(super) const PAUSE: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 10_000 });
-/// The timeout of one fetch.
+/// The timeout of one fetch of the JWT issuer's keys.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a request waits for a fetch; in tests, longer than the busiest machine takes.
+/// How long a request waits for a fetch of the JWT issuer's keys; in tests, longer than the busiest machine takes.
 const WAIT_MAX: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 3 });
 
 /// The source of an issuer's keys: a file or a URL.
@@ -37,12 +37,12 @@ pub(super) struct Fetched {
     client: reqwest::Client,
     keys: ArcSwap<KeySet>,
     missed: Notify,
-    /// Whether fetching is paused. Sent after every fetch, changed or not.
+    /// Whether fetching the issuer's keys is paused. Sent after every fetch, changed or not.
     paused: watch::Sender<bool>,
 }
 
 impl Source {
-    /// Creates a source from an `https://` URL or a file path.
+    /// Creates a source of JWT verification keys from an `https://` URL or a file path.
     ///
     /// # Errors
     /// [`KeysError`]. A URL that is not yet reachable is not an error.
@@ -92,7 +92,7 @@ impl Source {
         })))
     }
 
-    /// The current keys; empty before the first successful fetch.
+    /// The JWT issuer's current keys; empty before the first successful fetch.
     pub(super) fn now(&self) -> Arc<KeySet> {
         match self {
             Self::File(file) => file.now(),
@@ -100,14 +100,14 @@ impl Source {
         }
     }
 
-    /// Requests a fetch, because a key is missing.
+    /// Requests a fetch of the JWT issuer's keys, because a key is missing.
     pub(super) fn request_refresh(&self) {
         if let Self::Address(fetched) = self {
             fetched.missed.notify_one();
         }
     }
 
-    /// Requests a fetch and waits for it, unless the keys suffice. Returns at once while fetching is paused.
+    /// Fetches the JWT issuer's keys and waits, unless the current keys suffice. Returns at once while fetching is paused.
     pub(super) async fn refresh_unless(&self, suffice: impl Fn(&KeySet) -> bool) {
         let Self::Address(fetched) = self else { return };
         let mut paused = fetched.paused.subscribe();

@@ -27,7 +27,7 @@ use crate::limits::rate::{Counting, RateGate};
 use crate::server::{BoundListener, ListenerPlan, RunningListener};
 use crate::stack::Stack;
 
-/// Longer than anything here takes; a test that reaches it has failed.
+/// A timeout longer than any step of these tests takes; a test that reaches it has failed.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct RigPlan {

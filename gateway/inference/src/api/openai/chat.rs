@@ -46,14 +46,14 @@ request_schema! {
 pub(crate) struct ChatCompletion {
     /// The completion's id.
     id: String,
-    /// Always `chat.completion`.
+    /// The response's object type; always `chat.completion`.
     #[schema(example = "chat.completion")]
     object: &'static str,
     /// Creation time, in Unix seconds.
     created: u64,
-    /// The model that generated it.
+    /// The model that generated the chat completion.
     model: String,
-    /// One choice.
+    /// The generated messages; always exactly one.
     choices: Vec<ChatChoice>,
     /// Token usage.
     usage: Usage,
@@ -64,14 +64,14 @@ pub(crate) struct ChatCompletion {
 /// The generated message, and why it ended.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct ChatChoice {
-    /// Always 0.
+    /// The index of the choice; always 0.
     index: u32,
     /// The assistant's message.
     message: AssistantMessage,
     /// Always null: log probabilities are not offered.
     #[schema(value_type = Option<Object>)]
     logprobs: Option<Value>,
-    /// `stop` or `length`.
+    /// Why the generation ended: `stop` or `length`.
     #[schema(example = "stop")]
     finish_reason: &'static str,
 }
@@ -79,12 +79,12 @@ pub(crate) struct ChatChoice {
 /// The assistant's message.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct AssistantMessage {
-    /// Always `assistant`.
+    /// The message's role; always `assistant`.
     #[schema(example = "assistant")]
     role: &'static str,
     /// The message's text.
     content: String,
-    /// Always null.
+    /// The model's refusal message in `OpenAI`'s protocol; always null.
     refusal: Option<String>,
 }
 

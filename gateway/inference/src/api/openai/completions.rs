@@ -49,12 +49,12 @@ request_schema! {
 pub(crate) struct Completion {
     /// The completion's id.
     id: String,
-    /// Always `text_completion`.
+    /// The response's object type; always `text_completion`.
     #[schema(example = "text_completion")]
     object: &'static str,
     /// Creation time, in Unix seconds.
     created: u64,
-    /// The model that generated it.
+    /// The model that generated the completion.
     model: String,
     /// One choice for each prompt.
     choices: Vec<CompletionChoice>,
@@ -67,14 +67,14 @@ pub(crate) struct Completion {
 /// The text generated for one prompt, and why it ended.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct CompletionChoice {
-    /// The position of its prompt.
+    /// The position of the choice's prompt in the request.
     index: usize,
     /// The generated text, without the prompt.
     text: String,
     /// Always null: log probabilities are not offered.
     #[schema(value_type = Option<Object>)]
     logprobs: Option<Value>,
-    /// `stop` or `length`.
+    /// Why the generation ended: `stop` or `length`.
     #[schema(example = "length")]
     finish_reason: &'static str,
 }

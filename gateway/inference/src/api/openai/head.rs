@@ -45,7 +45,7 @@ impl Head {
 }
 
 impl Chunks {
-    /// A chunk with this choice.
+    /// Returns the event for a streamed chunk that contains `choice`.
     pub(super) fn choice(&self, choice: &Value) -> Event {
         self.chunk(&json!([choice]), None)
     }

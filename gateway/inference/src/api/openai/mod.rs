@@ -26,7 +26,7 @@ use utoipa_axum::routes;
 
 use crate::process::Processor;
 
-/// Returns the routes of this API.
+/// Returns the routes of the `OpenAI`-compatible API.
 pub fn router<S>() -> OpenApiRouter<S>
 where
     S: Clone + Send + Sync + 'static,

@@ -11,17 +11,17 @@ use super::model_not_found;
 use crate::backend::Servers;
 use crate::process::Processor;
 
-/// A model.
+/// A served model, as `/v1/models` lists it.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct Model {
-    /// The name to use in requests.
+    /// The model's name, for use in requests.
     id: String,
-    /// Always `model`.
+    /// The object type in `OpenAI`'s protocol; always `model`.
     #[schema(example = "model")]
     object: &'static str,
-    /// When this node loaded it, in Unix seconds.
+    /// When this node loaded the model, in Unix seconds.
     created: u64,
-    /// Always `ultrakv`.
+    /// The model's owner in `OpenAI`'s protocol; always `ultrakv`.
     #[schema(example = "ultrakv")]
     owned_by: &'static str,
     /// The context length in tokens, prompt and output together, if known (a vLLM extension).
@@ -29,13 +29,13 @@ pub(crate) struct Model {
     max_model_len: Option<usize>,
 }
 
-/// The models.
+/// The response of `/v1/models`: the list of served models.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct ModelList {
-    /// Always `list`.
+    /// The object type in `OpenAI`'s protocol; always `list`.
     #[schema(example = "list")]
     object: &'static str,
-    /// The models.
+    /// The served models.
     data: Vec<Model>,
 }
 

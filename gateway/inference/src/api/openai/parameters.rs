@@ -27,7 +27,7 @@ macro_rules! request_schema {
             /// Sampling temperature; 0 is greedy.
             #[schema(minimum = 0.0, maximum = 2.0, default = 1.0)]
             temperature: Option<f64>,
-            /// Nucleus mass, above 0 and at most 1.
+            /// The probability mass for nucleus sampling, above 0 and at most 1.
             #[schema(default = 1.0)]
             top_p: Option<f64>,
             /// Draws only among this many of the likeliest tokens; 0 or -1 for all.
@@ -44,7 +44,7 @@ macro_rules! request_schema {
             /// A stop sequence, or a list of up to four.
             #[schema(value_type = Option<Vec<String>>)]
             stop: Option<Value>,
-            /// Whether to stream.
+            /// Whether the response is streamed as server-sent events.
             #[schema(default = false)]
             stream: Option<bool>,
             /// `include_usage`: whether the stream ends with a usage chunk.
@@ -113,15 +113,15 @@ impl Route {
     }
 }
 
-/// The parameters common to both routes.
+/// The request parameters that the chat and text completion routes have in common.
 #[derive(Debug, PartialEq)]
 pub(super) struct Parameters {
     /// The requested model.
     pub(super) model: String,
-    /// How to sample.
+    /// The request's sampling parameters, such as the temperature.
     pub(super) sampling: Sampling,
     filters: Filters,
-    /// Whether to stream.
+    /// Whether the response is streamed as server-sent events.
     pub(super) stream: bool,
     /// Whether the stream ends with a usage chunk.
     pub(super) include_usage: bool,
@@ -129,7 +129,7 @@ pub(super) struct Parameters {
     pub(super) cache_salt: Option<String>,
 }
 
-/// A parameter that changes nothing at the values accepted here.
+/// A request parameter that is accepted only at neutral values, at which it has no effect.
 struct NoOp {
     name: &'static str,
     accepted: fn(&Value) -> bool,

@@ -35,7 +35,7 @@ where
         .routes(routes!(embeddings))
 }
 
-/// Defines the handler of a route that is passed through.
+/// Defines the handler of a route whose requests are passed through to a model server.
 macro_rules! route {
     ($name:ident, $api:expr, $path:literal, $summary:literal) => {
         #[utoipa::path(post, path = $path, tag = "openai", summary = $summary, request_body = Object,
@@ -176,7 +176,7 @@ impl Ids {
         }
     }
 
-    /// Verifies a sealed id, and returns the response's server and its id on that server.
+    /// Verifies a signed response id, and returns the response's server and its id on that server.
     fn open<'a>(
         &self,
         processor: &Processor,

@@ -67,7 +67,7 @@ pub(super) async fn relay(
     Ok(opened.respond(writer, Writer::whole))
 }
 
-/// A relayed request whose status is known.
+/// A request relayed to a model server, once the status of its response is known.
 pub(super) struct Opened {
     stream: ProcessStream,
     /// A stream's first event, or the end of a response that is not streamed.

@@ -43,11 +43,11 @@ pub(crate) struct BatchBody {
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = BatchAnswer)]
 pub(crate) struct BatchResponse {
-    /// One for each request.
+    /// One result for each request of the batch.
     results: Vec<BatchResult>,
-    /// Requests that succeeded.
+    /// The number of the batch's requests that succeeded.
     succeeded: usize,
-    /// Requests that failed.
+    /// The number of the batch's requests that failed.
     failed: usize,
     /// Time from the batch's arrival to its last response, in milliseconds.
     latency_ms: f64,

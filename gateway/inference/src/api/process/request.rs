@@ -14,9 +14,9 @@ use crate::process::{
     Sampling,
 };
 
-/// Characters a session's name may have, as documented.
+/// The maximum length of `session_id`, in characters, as documented.
 pub(crate) const SESSION_CHARS_MAX: usize = 255;
-/// Characters a salt may have.
+/// The maximum length of `cache_salt`, in characters.
 pub(crate) const SALT_CHARS_MAX: usize = 255;
 /// The most stop sequences in a request.
 pub(crate) const STOP_COUNT_MAX: usize = 4;
@@ -88,7 +88,7 @@ pub(crate) struct ProcessBody {
     /// Queue priority when the node is busy: `critical`, `high`, `normal`, `low`, `background`, or 1 (most urgent) to 5.
     #[schema(value_type = Option<String>, example = "normal")]
     priority: Option<Value>,
-    /// Nucleus mass, above 0 and at most 1.
+    /// The probability mass for nucleus sampling, above 0 and at most 1.
     #[schema(default = 1.0)]
     top_p: Option<f64>,
     /// Makes a sampled response reproducible.
@@ -125,7 +125,7 @@ pub(crate) struct Parsed {
     pub(crate) continues: bool,
 }
 
-/// Reads a body.
+/// Parses the body of a `process` request.
 ///
 /// # Errors
 /// 400 naming the field that is missing, wrong or unknown.

@@ -21,13 +21,13 @@ pub(crate) struct ProcessResponseBody {
     cache_hit: bool,
     /// Time from the request's arrival to the complete response, in milliseconds.
     latency_ms: f64,
-    /// The same as `latency_ms`, for compatibility.
+    /// The request's latency in milliseconds, repeated from `latency_ms` for compatibility.
     latency: f64,
     /// The latency in seconds.
     processing_time: f64,
     /// The request's `session_id`, or null.
     session_id: Option<String>,
-    /// Whether a GPU of this node computed the response, or caches the prefixes of which it reused one.
+    /// Whether a GPU of this node computed the response, or holds the cache from which the request reused a prefix.
     gpu_used: bool,
     /// Always null; failures are returned as problems.
     error: Option<String>,

@@ -22,7 +22,7 @@ const MODELS_MAX: usize = 1_024;
 pub(super) enum AttemptError {
     /// The request was not sent.
     Unsent,
-    /// The server hangs.
+    /// The model server hangs without responding.
     Silent,
     /// The response broke off, or is not in `OpenAI`'s protocol.
     Broken,
@@ -188,7 +188,7 @@ impl Attempt {
         })
     }
 
-    /// Returns the object, unless it reports a failure.
+    /// Returns a JSON object of a model server's response, unless the object reports a failure.
     fn checked(&self, object: Option<Value>) -> Result<Value, AttemptError> {
         let object = object.ok_or(AttemptError::Broken)?;
         if let Some(rejection) = Rejection::inside(&object) {

@@ -23,14 +23,14 @@ pub(super) const SERVERS_MAX: usize = 256;
 /// How many failed DNS lookups a host's addresses are kept through. After that they may belong to another machine.
 const FAILED_LOOKUPS_MAX: u32 = 3;
 
-/// An operator's override for a server.
+/// An operator's override for a model server: whether the server was added, and whether it is draining.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Override {
     pub(super) added: bool,
     pub(super) draining: bool,
 }
 
-/// The overrides, by server name.
+/// The operators' overrides of model servers, by server name.
 pub(super) type Overrides = BTreeMap<String, Override>;
 
 /// A model server, as one node sees it.
@@ -40,19 +40,19 @@ pub(super) type Overrides = BTreeMap<String, Override>;
 pub struct ServerReport {
     /// The server's name: that of its outbound target, or `TARGET@ADDRESS` if the target has several addresses.
     pub name: String,
-    /// `up`, `draining` or `down`.
+    /// The model server's state: `up`, `draining` or `down`.
     pub state: String,
-    /// Whether it only prefills.
+    /// Whether the model server only prefills.
     pub prefill: bool,
-    /// The models that it lists.
+    /// The models that the server lists.
     pub models: Vec<String>,
-    /// Requests in progress, from all nodes.
+    /// The requests in progress on the model server, from all nodes.
     pub active: u32,
     /// The estimated uncached tokens of the requests that are waiting for their first token.
     pub pending_tokens: u64,
     /// The requests from this node that the server completed.
     pub requests: u64,
-    /// The prompt tokens of these requests.
+    /// The prompt tokens of the requests from this node that the server completed.
     pub prompt_tokens: u64,
     /// The prompt tokens that the server reported as cached.
     pub cached_tokens: u64,
@@ -65,7 +65,7 @@ pub(super) struct Server {
     pub(super) target: Target,
     pub(super) is_prefill: bool,
     is_draining: AtomicBool,
-    /// Whether the last request for its model list got no response.
+    /// Whether the last request for the server's model list got no response.
     is_unresponsive: AtomicBool,
     /// The server's models; empty until it has listed them.
     pub(super) models: Mutex<Vec<ModelCard>>,
@@ -146,7 +146,7 @@ impl Server {
 #[derive(Debug)]
 struct Group {
     server: Arc<Server>,
-    /// What its host name last resolved to. Of several addresses, each is a server.
+    /// The addresses that the target's host name last resolved to. If there are several, each is a model server.
     addresses: Mutex<Vec<SocketAddr>>,
     failed_lookups: AtomicU32,
 }
@@ -235,7 +235,7 @@ impl Fleet {
         removed.for_each(|server| server.publish_load(Load::default()));
     }
 
-    /// Resolves the host names.
+    /// Resolves the host names of the model servers.
     pub(super) async fn resolve(&self) {
         let resolve = async |group: &Group| {
             let mut found = group.server.target.addresses().await;

@@ -107,7 +107,7 @@ impl Servers {
         }
     }
 
-    /// Every server, by name.
+    /// Returns the status of every model server, in order of name.
     #[must_use]
     pub fn reports(&self) -> Vec<ServerReport> {
         let loads = self.routing.with(|router, now_ms| router.loads(now_ms));
@@ -215,7 +215,7 @@ fn domain(cluster: &ClusterHandle) -> Result<Domain, EntryError> {
         .ok_or(RequestError::Stopped)?)
 }
 
-/// Reads the stored overrides, and returns them with the condition for replacing them.
+/// Reads the operators' stored overrides of model servers, and returns them with the condition for replacing them.
 async fn read(
     cluster: &ClusterHandle,
     deadline: Deadline,

@@ -46,7 +46,7 @@ use crate::process::{Finish, ModelOutput, ProcessError, Prompt, Sampling};
 
 /// How many times all servers are tried: enough to outlast a restart behind a load balancer, too few to cause a retry storm.
 const ROUNDS_MAX: u32 = 3;
-/// The pause before the second round; it doubles before the third.
+/// The pause before all model servers are tried a second time; it doubles before the third.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
 /// The uncached prompt bytes above which a prefill server is used. The decode server computes less itself: about 256 tokens.
 const PREFILL_BYTES_MIN: u64 = 1_024;
@@ -57,7 +57,7 @@ pub struct Servers {
     card: ModelCard,
     salted: bool,
     fleet: Fleet,
-    /// The overrides as last read from the cluster, with their version.
+    /// The operators' overrides of model servers, as last read from the cluster, with their version.
     overrides: tokio::sync::Mutex<(OnlyIf, Overrides)>,
     routing: Arc<Routing>,
 }
@@ -93,7 +93,7 @@ pub(crate) enum UpstreamEvent<'a> {
 /// A server's response.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Completed {
-    /// The output. For a relayed request, its text is the whole response as JSON.
+    /// The model server's output. For a relayed request, its text is the whole response as JSON.
     pub(crate) output: ModelOutput,
     /// Whether every choice ended normally, so that the response may be cached.
     pub(crate) is_cacheable: bool,
@@ -117,7 +117,7 @@ pub(crate) enum Failure {
 }
 
 impl Servers {
-    /// The servers that the settings name; none when they name none.
+    /// Sets up the model servers that the settings name; `None` if they name none.
     ///
     /// # Errors
     /// [`OutboundError::UnknownTarget`] for a name that no target has.
@@ -325,7 +325,7 @@ impl Servers {
     }
 }
 
-/// A request that the router counts as in progress on a server, until this is dropped.
+/// A request that the router counts as in progress on a server, until the ticket is dropped.
 struct Ticket<'a> {
     routing: &'a Routing,
     number: u64,
@@ -335,7 +335,7 @@ struct Ticket<'a> {
 }
 
 impl Ticket<'_> {
-    /// Makes the attempt, and lets the router learn from it.
+    /// Sends the request to its model server, and lets the router learn from the outcome.
     async fn run(
         self,
         attempt: &Attempt,

@@ -23,7 +23,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// For this long after its start, a node requests the peers' whole event logs, which include the events of its own previous run.
 const HISTORY_PERIOD: Duration = Duration::from_secs(30);
-/// Events per update, which makes an update at most 2 MiB.
+/// The most routing events in one update to a peer, which makes an update at most 2 MiB.
 const PAGE_EVENTS: usize = 256;
 
 /// A position in the routing event log of one incarnation of a peer node.
@@ -44,7 +44,7 @@ struct Update {
     has_connectors: bool,
 }
 
-/// The router of a node.
+/// A node's router, which chooses a model server for each request, with its change notifications for other nodes.
 #[derive(Debug)]
 pub(super) struct Routing {
     router: Mutex<Router>,
@@ -73,7 +73,7 @@ impl Routing {
         result
     }
 
-    /// Serves a peer's long poll. `boot` identifies this run.
+    /// Serves a peer's long poll for routing events and load. `boot` identifies this run of the node.
     pub(super) async fn serve(self: Arc<Self>, boot: u64, request: Bytes) -> Bytes {
         let mut cursor: Cursor = rmp_serde::from_slice(&request).unwrap_or_default();
         if cursor.boot != boot {

@@ -64,7 +64,7 @@ impl Prefixes {
     }
 }
 
-/// The last use of a prefix.
+/// The last use of a prompt prefix, in the router's model of a cache.
 #[derive(Clone, Copy, Debug)]
 struct Use {
     /// The cache's count of written bytes, [`Cache::written`], when the prefix was last used.

@@ -41,7 +41,7 @@ impl Api {
         }
     }
 
-    /// Whether its responses consist of choices. Only those are cached, and continued on another server.
+    /// Whether the API's responses consist of choices. Only those are cached, and continued on another server.
     pub(crate) const fn has_choices(self) -> bool {
         matches!(self, Self::Chat | Self::Completions)
     }

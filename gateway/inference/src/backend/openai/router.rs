@@ -40,9 +40,9 @@ pub(super) struct Address {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Event {
     Sent(Address, Prefixes),
-    /// A server on this host has computed the prompt, so a shared cache has it.
+    /// A model server on the host with this digest has computed the prompt, so a shared cache has the prompt.
     Computed(u64, Prefixes),
-    /// The server failed before it computed these prefixes.
+    /// A model server failed before it computed the prompt prefixes with these digests.
     Withdrawn(u64, Vec<u64>),
     /// A measurement of a server's prefill speed: it computed `bytes` of prompts in the `ms` until the first token.
     Timed {
@@ -60,7 +60,7 @@ pub(super) enum Event {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Load {
-    /// The uncached bytes of the requests that wait for their first token.
+    /// The uncached prompt bytes of a model server's requests that wait for their first token.
     pub(super) pending: u64,
     pub(super) active: u32,
 }
@@ -83,7 +83,7 @@ pub(super) struct Choice {
     shared: Match,
 }
 
-/// A request of this node in progress.
+/// A request that this node sent to a model server and that is still in progress.
 #[derive(Debug)]
 struct Open {
     choice: Choice,
@@ -120,9 +120,9 @@ pub(super) struct Router {
     has_connectors: bool,
     open: BTreeMap<u64, Open>,
     next_request: u64,
-    /// The load that each other node causes.
+    /// The load that each other node puts on the model servers.
     pub(super) peers: BTreeMap<u64, Loads>,
-    /// The latest events with their numbers, and whether they are this node's own.
+    /// The latest routing events with their numbers, and whether each is this node's own.
     pub(super) log: VecDeque<(u64, bool, Event)>,
 }
 
@@ -157,7 +157,7 @@ impl Router {
         self.servers.retain(|server, _| is_kept(*server));
     }
 
-    /// The load that this node causes.
+    /// The load that this node puts on the model servers.
     pub(super) fn own_loads(&self, now_ms: u64) -> Loads {
         let mut loads = Loads::new();
         for open in self.open.values() {

@@ -14,7 +14,7 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// The objects that these bytes complete; `None` for data that is no JSON object.
+    /// Returns the JSON objects that `bytes` complete in the event stream; `None` for data that is no JSON object.
     pub(super) fn read(&mut self, bytes: &[u8]) -> Vec<Option<Value>> {
         let Some(end) = bytes.iter().rposition(|byte| *byte == b'\n') else {
             self.rest.extend_from_slice(bytes);
@@ -49,7 +49,7 @@ pub(crate) struct Rejection {
 }
 
 impl Rejection {
-    /// The most that is kept of a message that is not relayed as JSON.
+    /// The most characters that are kept of a server's error message that is not relayed as JSON.
     const CHARS_MAX: usize = 500;
 
     pub(super) fn new(status: StatusCode, retry_after_s: Option<u64>, body: &[u8]) -> Self {

@@ -31,7 +31,7 @@ pub(super) struct Turnstile {
     opened: Condvar,
     /// Chunks and tokens computed by all generations.
     pub(super) passed: AtomicUsize,
-    /// Generations held now.
+    /// The number of generations that are paused at the test's gate.
     pub(super) held: AtomicUsize,
 }
 

@@ -19,7 +19,7 @@ enum By {
 
 /// The members that `ZRANGE` or one of its older forms selects.
 pub(super) struct Selection {
-    /// The ranks, in ascending order.
+    /// The ranks of the selected sorted-set members, in ascending order.
     pub(super) ranks: Range<usize>,
     pub(super) is_reversed: bool,
     pub(super) has_scores: bool,

@@ -87,7 +87,7 @@ impl Snapshot {
         self.string(key).map(Option::unwrap_or_default)
     }
 
-    /// Changes the string, and keeps the expiry time and the class.
+    /// Changes a key's string value, and keeps the expiry time and the class.
     fn replace(&mut self, key: &Bytes, bytes: Bytes) -> Outcome<()> {
         let old = self.value(key);
         let value = Value {
@@ -98,7 +98,7 @@ impl Snapshot {
         self.write(self.name(key), Some(value))
     }
 
-    /// Sets the string if the condition holds, and returns whether it did.
+    /// Sets a key's string value if the condition holds, and returns whether it did.
     fn set(&mut self, key: &Bytes, bytes: &Bytes, options: Options<'_>) -> Outcome<bool> {
         let old = self.value(key);
         let holds = match options.condition {
@@ -130,7 +130,7 @@ impl Snapshot {
         })
     }
 
-    /// Writes bytes at an offset, after zeros if the string is shorter, and returns the length.
+    /// Writes bytes at an offset of a key's string, after zeros if the string is shorter, and returns the length.
     pub(super) fn overwrite(&mut self, key: &Bytes, offset: usize, new: &[u8]) -> Outcome {
         let (old, end) = (self.bytes(key)?, offset.saturating_add(new.len()));
         if end > VALUE_BYTES_MAX {

@@ -8,7 +8,7 @@ use crate::resp::number::format_float;
 use crate::resp::{Outcome, Reply};
 
 const DEPTH_MAX: usize = 64;
-/// The longest status or error.
+/// The length limit of a status or error reply from a Lua script, in bytes.
 const LINE_BYTES_MAX: usize = 4 << 10;
 
 /// Converts the Lua arguments of `redis.call` to bytes, one at a time: Rust can refer to fewer Lua values than a call can have.
@@ -125,7 +125,7 @@ impl Converter {
         })
     }
 
-    /// Reads the table without its metamethods.
+    /// Converts a Lua table to a reply, ignoring its metamethods.
     fn table(&mut self, table: &Table, depth: usize) -> Option<Reply> {
         let field = |name: &str| table.raw_get::<Value>(name).unwrap_or_default();
         let lines: [fn(String) -> Reply; 3] = [Reply::Error, Reply::Line, Reply::BigNumber];

@@ -5,10 +5,10 @@ use std::fmt;
 use mlua::{Lua, Value};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-/// The deepest nesting, which bounds the stack.
+/// The deepest nesting of JSON or MessagePack that a Lua script may decode, which bounds the stack.
 const DEPTH_MAX: usize = 127;
 
-/// Returns the decoded value, or nil and the error message.
+/// Decodes JSON for a Lua script. Returns the decoded value, or nil and the error message.
 pub(super) fn json(
     lua: &Lua,
     (text, depth_max): (&[u8], usize),

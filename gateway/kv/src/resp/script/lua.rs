@@ -18,7 +18,7 @@ use crate::resp::error::shown;
 use crate::resp::{Outcome, Reply};
 
 const SANDBOX: &str = include_str!("sandbox.lua");
-/// The libraries that are compiled when a script first uses them.
+/// The Lua libraries that are compiled when a script first uses them.
 const LIBRARIES: [(&str, &str); 4] = [
     ("bit", include_str!("bit.lua")),
     ("cjson", include_str!("cjson.lua")),

@@ -5,7 +5,7 @@ use rmp::encode;
 
 use super::MEMORY_BYTES_MAX;
 
-/// A table that is nested more deeply, as in a cycle, is encoded as nil.
+/// The nesting limit for encoding Lua tables as MessagePack; a deeper table, as in a cycle, is encoded as nil.
 const DEPTH_MAX: usize = 16;
 
 pub(super) fn pack(value: &Value, is_stopped: &dyn Fn() -> bool) -> Result<Vec<u8>> {

@@ -6,7 +6,7 @@ use mlua::{Error, Lua, LuaString, MultiValue, Value};
 use super::lua::stop;
 
 const CAPTURES_MAX: usize = 32;
-/// The recursion limit. Each capture and each repetition takes a level.
+/// The recursion limit of Lua pattern matching. Each capture and each repetition takes a level.
 const DEPTH_MAX: usize = 200;
 /// Bytes compared between two deadline checks.
 const STEPS_PER_CHECK: usize = 1 << 16;
@@ -26,7 +26,7 @@ struct Matcher<'a> {
     is_stopped: &'a dyn Fn() -> bool,
 }
 
-/// Where a match ends, if there is one.
+/// The offset at which a Lua pattern's match ends, if there is a match.
 type Matched = mlua::Result<Option<usize>>;
 
 /// Implements `string.find`, from a zero-based offset.
