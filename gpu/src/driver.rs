@@ -282,7 +282,7 @@ impl Context {
         unsafe { call!(cuMemHostUnregister(ptr::without_provenance_mut(address))) }
     }
 
-    /// Queues copies, which may run in any order. Their host memory belongs to a slot or a job.
+    /// Queues copies, which may run in any order. Their host memory belongs to a staging buffer or a job.
     pub(crate) fn copy(&self, stream: Stream, moves: &[Move]) -> Result<(), Failure> {
         if let Some(copy_batch) = self.copy_batch.get().filter(|_| moves.len() > 1) {
             let (to, from): (Vec<u64>, Vec<u64>) = moves.iter().map(|it| (it.to, it.from)).unzip();
@@ -347,7 +347,7 @@ impl Context {
         Ok(wide(free))
     }
 
-    /// Device memory that lives as long as the context.
+    /// Allocates device memory that lives as long as the CUDA context.
     pub(crate) fn allocate(&mut self, bytes: u64) -> Result<u64, Failure> {
         let mut address = 0;
         // SAFETY: the pointer is to a local.
@@ -393,7 +393,7 @@ impl Context {
         Ok(Stream(stream))
     }
 
-    /// A slot for copies on `stream`; in ordinary memory if pinning is not wanted or fails.
+    /// Creates a host staging buffer for copies on `stream`; in ordinary memory if pinning is not wanted or fails.
     pub(crate) fn slot(
         &mut self,
         stream: Stream,
@@ -486,7 +486,7 @@ impl Slot {
         result: CUresult::CUDA_ERROR_INVALID_VALUE,
     };
 
-    /// A part of the buffer; fails from the first queued copy until [`Slot::is_done`].
+    /// A part of the staging buffer; fails from the first queued copy until [`Slot::is_done`].
     pub(crate) fn bytes(&mut self, range: Range<usize>) -> Result<&mut [u8], Failure> {
         if self.is_busy {
             return Err(Self::MISUSED);
@@ -505,7 +505,7 @@ impl Slot {
         fits.then_some(wide(start)).ok_or(Self::MISUSED)
     }
 
-    /// Marks the end of this slot's work on the stream.
+    /// Records the CUDA event that marks the end of the staging buffer's work on the stream.
     pub(crate) fn record(&mut self) -> Result<(), Failure> {
         // SAFETY: event and stream live as long as the context.
         unsafe { call!(cuEventRecord(self.event, self.stream.0)) }

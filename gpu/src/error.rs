@@ -8,10 +8,10 @@ pub enum Unavailable {
     /// No CUDA library could be loaded.
     #[error("no NVIDIA driver is installed")]
     NoDriver,
-    /// The library is the CUDA toolkit's stub for linking.
+    /// The loaded CUDA library is the toolkit's stub for linking.
     #[error("the CUDA library is a stub")]
     Stub,
-    /// The library lacks this function.
+    /// The CUDA library lacks the named function.
     #[error("the CUDA library has no function {0}")]
     MissingSymbol(&'static str),
     /// The driver works and sees no GPU.
@@ -70,7 +70,7 @@ pub enum GpuError {
     /// An IPC handle was refused.
     #[error("the CUDA IPC handle cannot be opened: {0}")]
     Import(String),
-    /// A piece lies outside its memory, or source and target differ in length.
+    /// A range of a GPU transfer lies outside its memory, or source and target differ in length.
     #[error("a range lies outside its GPU memory, or source and target differ in length")]
     Range,
     /// The transfer exceeds [`PIECES_MAX`](crate::PIECES_MAX) pieces or [`TRANSFER_BYTES_MAX`](crate::TRANSFER_BYTES_MAX) bytes.

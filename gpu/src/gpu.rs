@@ -18,7 +18,7 @@ use crate::{
     Buffer, DeviceRanges, GpuError, GpuInfo, HANDLE_BYTES, IMPORTS_MAX, Import, Unavailable,
 };
 
-/// Most bytes of one download, or of a block to encode or decode.
+/// The most bytes of one download from the GPU, or of a block to encode or decode.
 pub const TRANSFER_BYTES_MAX: u64 = 1 << 30;
 /// Most operations that are queued or running. Further callers wait.
 const QUEUE_MAX: usize = 256;
@@ -92,12 +92,12 @@ impl Gpu {
         self.shared().is_pinned.load(Relaxed)
     }
 
-    /// The bytes that buffers may take. Shrinks on [`GpuError::OutOfMemory`].
+    /// The bytes of GPU memory that buffers may take. Shrinks on [`GpuError::OutOfMemory`].
     pub fn budget(&self) -> u64 {
         self.shared().pool.lock().budget
     }
 
-    /// The bytes that buffers take, in whole pages.
+    /// The bytes of GPU memory that buffers take, in whole pages.
     pub fn used(&self) -> u64 {
         self.shared().pool.lock().used
     }
@@ -261,7 +261,7 @@ impl Gpu {
             .map(drop)
     }
 
-    /// Copies from the device.
+    /// Copies ranges of GPU memory into a new host buffer.
     ///
     /// # Errors
     /// [`GpuError::TooLarge`], [`GpuError::OtherGpu`] or [`GpuError::Lost`].

@@ -25,7 +25,7 @@ pub const PIN_BYTES: usize = 16 << 20;
 /// The registered arenas, by start address. Pinning applies to the whole process.
 static ARENAS: Mutex<BTreeMap<usize, Arc<Arena>>> = Mutex::new(BTreeMap::new());
 
-/// Memory that a download fills.
+/// Host memory that a download from the GPU fills.
 pub trait Target: Send + 'static {
     /// The target's parts, in order.
     fn parts(&mut self) -> Vec<&mut [u8]>;
@@ -67,7 +67,7 @@ impl Span {
         Self { address, len }
     }
 
-    /// Removes and returns up to `len` bytes.
+    /// Splits off and returns the first `len` bytes of the host range, or all of it if it is shorter.
     pub(crate) fn split_front(&mut self, len: usize) -> Self {
         let (address, len) = (self.address, len.min(self.len));
         (self.address, self.len) = (address + len, self.len - len);

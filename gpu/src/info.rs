@@ -7,11 +7,11 @@ use std::fmt;
 pub struct GpuInfo {
     /// The GPU's UUID, which is the same in every process.
     pub uuid: Uuid,
-    /// The driver's number for it in this process; depends on `CUDA_VISIBLE_DEVICES`.
+    /// The driver's number for the GPU in this process; depends on `CUDA_VISIBLE_DEVICES`.
     pub ordinal: u32,
-    /// The product name.
+    /// The GPU's product name.
     pub name: String,
-    /// The size of its memory.
+    /// The size of the GPU's memory.
     pub total_bytes: u64,
 }
 

@@ -10,13 +10,13 @@ use crate::{Gpu, GpuError};
 
 /// Most pieces in one [`DeviceRanges`], after neighbours are merged.
 pub const PIECES_MAX: usize = 1 << 20;
-/// Most imports that one GPU has open.
+/// The most allocations of other processes that one GPU has mapped through CUDA IPC.
 pub const IMPORTS_MAX: usize = 4096;
 
 /// A range of device memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Piece {
-    /// Where its allocation starts. One copy must not span two allocations, even adjacent ones.
+    /// The start of the GPU allocation that contains the range. One copy must not span two allocations, even adjacent ones.
     base: u64,
     pub(crate) address: u64,
     pub(crate) len: u64,
@@ -31,7 +31,7 @@ impl Piece {
         }
     }
 
-    /// Removes and returns up to `len` bytes.
+    /// Splits off and returns the first `len` bytes of the device range, or all of it if it is shorter.
     pub(crate) fn split_front(&mut self, len: u64) -> Self {
         let len = len.min(self.len);
         let front = Self { len, ..*self };
@@ -95,17 +95,17 @@ impl Buffer {
         Self { owner, len }
     }
 
-    /// Returns the requested length.
+    /// Returns the GPU buffer's requested length, in bytes.
     pub const fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether the length is 0.
+    /// Whether the GPU buffer's length is 0.
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The GPU that holds it.
+    /// The GPU that holds the buffer.
     pub fn gpu(&self) -> &Gpu {
         &self.owner.gpu
     }
@@ -146,12 +146,12 @@ impl Import {
         self.range.end.saturating_sub(self.range.start)
     }
 
-    /// Whether the length is 0.
+    /// Whether the imported allocation's length is 0.
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The GPU that mapped it.
+    /// The GPU that mapped the imported allocation.
     pub fn gpu(&self) -> &Gpu {
         &self.owner.gpu
     }
@@ -167,7 +167,7 @@ pub struct DeviceRanges {
 }
 
 impl DeviceRanges {
-    /// Creates an empty list.
+    /// Creates an empty list of GPU memory ranges.
     pub fn new() -> Self {
         Self::default()
     }
@@ -208,7 +208,7 @@ impl DeviceRanges {
         self.len
     }
 
-    /// Whether the length is 0.
+    /// Whether the ranges of GPU memory have a total length of 0.
     pub const fn is_empty(&self) -> bool {
         self.len == 0
     }

@@ -9,7 +9,7 @@ use crate::memory::Piece;
 pub const PAGE_BYTES: u64 = 4096;
 /// The unit in which memory is taken from the driver. It is not given back while the GPU is open.
 pub const CHUNK_BYTES: u64 = 64 << 20;
-/// Free runs that are searched for one that holds a whole buffer, before the buffer is split over several.
+/// The most free ranges of pages that are searched for one that holds a whole buffer, before the buffer is split over several.
 const SEARCH_MAX: usize = 64;
 
 pub(crate) enum Taken {
@@ -23,7 +23,7 @@ pub(crate) struct Pool {
     pub(crate) budget: u64,
     pub(crate) held: u64,
     pub(crate) used: u64,
-    /// Free runs, by address.
+    /// The free ranges of GPU pages, by address.
     free: BTreeMap<u64, Piece>,
 }
 

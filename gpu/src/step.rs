@@ -6,7 +6,7 @@ use crate::driver::{narrow, wide};
 use crate::host::Span;
 use crate::memory::{DeviceRanges, Piece};
 
-/// Most bytes that a step moves between host and device.
+/// The most bytes that one step of a transfer moves between host and device.
 pub const STEP_BYTES: u64 = 16 << 20;
 /// The size of the decoding kernel's `Row`.
 const ROW_BYTES: usize = 8;
@@ -32,12 +32,12 @@ impl Move {
     }
 }
 
-/// The tiles of one launch of the decoding kernel.
+/// The tiles (separately encoded parts of a block) of one launch of the decoding kernel.
 #[derive(Default)]
 pub(crate) struct Tiles {
     /// The kernel's `dtype`, `tokens`, `exact` and `dims`.
     pub(crate) shape: [u64; 4],
-    /// The encoded tiles, each with its scheme.
+    /// The encoded tiles of blocks, each with the number of its quantization scheme.
     pub(crate) encoded: Vec<(u32, Span)>,
     pub(crate) plain: Vec<Piece>,
 }
@@ -72,7 +72,7 @@ impl Remaining {
         Self(ranges.pieces.iter().copied().collect())
     }
 
-    /// The next piece, cut to `bytes_max`.
+    /// Takes the next range of device memory, cut to `bytes_max`.
     fn next(&mut self, bytes_max: u64) -> Option<Piece> {
         let front = self.0.front_mut().filter(|_| bytes_max > 0)?;
         let piece = front.split_front(bytes_max);
@@ -82,7 +82,7 @@ impl Remaining {
         Some(piece)
     }
 
-    /// The pieces of the next `bytes` bytes.
+    /// Takes the ranges of device memory that cover the next `bytes` bytes.
     pub(crate) fn take(&mut self, mut bytes: u64) -> impl Iterator<Item = Piece> {
         std::iter::from_fn(move || self.next(bytes).inspect(|piece| bytes -= piece.len))
     }

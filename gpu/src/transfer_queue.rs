@@ -36,7 +36,7 @@ pub(crate) struct Job {
 /// Resources that a step holds until the GPU has finished it.
 #[derive(Default)]
 struct Queued {
-    /// Host memory that receives the slot's data when the step has finished.
+    /// Host memory that receives the staging buffer's data when the step has finished.
     staged_for: Vec<Span>,
     _pins: Vec<Arc<Pin>>,
 }
@@ -111,7 +111,7 @@ impl TransferQueue {
         Ok(true)
     }
 
-    /// Queues the next step, if there is one and a slot is free.
+    /// Queues the next step of a transfer, if there is one and a staging buffer is free.
     pub(crate) fn start_step(&mut self, context: &Context) -> Result<bool, Failure> {
         if let Some(job) = self.jobs.iter_mut().find(|job| !job.steps.is_empty())
             && let Some(mut slot) = self.idle.pop()
@@ -271,7 +271,7 @@ fn stage(slot: &mut Slot, spans: impl Iterator<Item = Span>) -> Result<usize, Fa
     Ok(at)
 }
 
-/// Returns the host-to-device moves from a slot that holds the spans back to back.
+/// Returns the host-to-device moves from a staging buffer that holds the spans back to back.
 fn staged(slot: &mut Slot, copies: &[(Span, u64)]) -> Result<Vec<Move>, Failure> {
     let mut at = 0;
     let moves = copies.iter().map(|(span, to)| {

@@ -20,7 +20,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the streams of a lost GPU are polled until they have stopped.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The kinds of work that make progress independently.
+/// The kinds of GPU work that make progress independently.
 #[derive(Clone, Copy)]
 pub(crate) enum Track {
     Up,
@@ -43,7 +43,7 @@ pub(crate) struct Shared {
     pub(crate) info: GpuInfo,
     pub(crate) pool: Mutex<Pool>,
     pub(crate) loss: watch::Sender<Option<GpuError>>,
-    /// Set after a loss, once no queued work can run any more.
+    /// Set after the GPU is lost, once no queued work can run any more.
     pub(crate) is_settled: watch::Sender<bool>,
     pub(crate) is_pinned: AtomicBool,
     pub(crate) has_batches: AtomicBool,

@@ -64,7 +64,7 @@ impl SavingStats {
 #[derive(Debug)]
 pub struct Cache {
     nodes: Vec<Node>,
-    /// The node that received each request's new blocks, by the key of the first one.
+    /// The node that received each request's new blocks, by the key of the first new block.
     placements: BTreeMap<BlockKey, usize>,
     cost: Cost,
     saved: SavingStats,

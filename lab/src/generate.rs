@@ -37,16 +37,16 @@ pub enum Mix {
     Templates,
     /// Questions about popular documents, behind a common prompt.
     Documents,
-    /// The four above in phases that follow each other.
+    /// Chat, agent, template and document traffic, in phases that follow each other.
     Phases,
     /// Chat users, plus batch jobs that read long texts that are never requested again.
     Scans,
-    /// All of them at once.
+    /// All kinds of traffic at once.
     Everything,
 }
 
 impl Mix {
-    /// Every mix.
+    /// Every traffic mix.
     pub const ALL: [Self; 7] = [
         Self::Chat,
         Self::Agents,
@@ -70,7 +70,7 @@ impl Mix {
         }
     }
 
-    /// The mix with this name.
+    /// The traffic mix named `name`.
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|mix| mix.name() == name)
     }

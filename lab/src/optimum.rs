@@ -12,7 +12,7 @@ use crate::trace::Trace;
 /// The next-use position of a block that is never requested again.
 const NEVER: usize = usize::MAX;
 
-/// Returns the optimum's contiguous hits with a capacity of `capacity` blocks.
+/// Returns the contiguous hits of the offline optimal eviction policy with a capacity of `capacity` blocks.
 pub fn hits(trace: &Trace, capacity: usize) -> u64 {
     let next = next_uses(trace);
     // Ordered by next use, then depth: among blocks with the same next use, the deepest is evicted first.

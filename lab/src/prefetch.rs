@@ -77,14 +77,14 @@ impl NodeConfig {
     }
 }
 
-/// Statistics of one prefetch source.
+/// The statistics of one reason for prefetching: request arrival, read-ahead or session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct SourceReport {
-    /// Blocks requested.
+    /// The number of blocks that were requested for prefetching.
     pub asked_blocks: u64,
     /// Fraction of the prefetched blocks that were used, among those with a known outcome.
     pub accuracy: f64,
-    /// Fraction of the needed remote blocks that this source prefetched.
+    /// The fraction of the needed remote blocks that were prefetched for this reason (arrival, read-ahead or session).
     pub coverage: f64,
     /// Fraction of the used blocks that arrived in time.
     pub timeliness: f64,
@@ -107,17 +107,17 @@ pub struct Report {
     pub computed: u64,
     /// Mean wait of a request after it left the queue, in milliseconds.
     pub wait_ms_mean: f64,
-    /// Median of that wait, among requests that reuse at least one block.
+    /// The median wait after leaving the queue, among requests that reuse at least one block.
     pub wait_ms_median: f64,
     /// Bytes transferred over the link.
     pub link_bytes: u64,
     /// Bytes that were prefetched but not used.
     pub wasted_bytes: u64,
-    /// Statistics by prefetch source.
+    /// Statistics by the reason for prefetching: request arrival, read-ahead or session.
     pub sources: BySourceReport,
 }
 
-/// A report for each source.
+/// A report for each reason for prefetching: request arrival, read-ahead and session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct BySourceReport {
     /// Prefetches on request arrival.

@@ -38,7 +38,7 @@ pub struct Contender {
     pub name: String,
     /// The eviction policy.
     pub kind: PolicyKind,
-    /// Stored bytes over original bytes; the capacity in blocks is divided by it.
+    /// The ratio of stored bytes to original bytes, by which the capacity in blocks is divided.
     pub stored: f64,
 }
 
@@ -154,7 +154,7 @@ pub struct Cell {
     pub hit_ratio: f64,
     /// Fraction of the prefill's operations saved; `None` for the optimum, which maximises only hits.
     pub cost_ratio: Option<f64>,
-    /// Blocks hit.
+    /// The number of requested blocks that were cache hits.
     pub hits: u64,
     /// Unencoded bytes of the hits, which need no recomputation.
     pub hit_bytes: u64,
@@ -167,20 +167,20 @@ pub struct Cell {
 /// The replay throughput of a policy.
 #[derive(Clone, Debug, Serialize)]
 pub struct Throughput {
-    /// The policy.
+    /// The name of the eviction policy.
     pub policy: String,
     /// Requested blocks handled per second of CPU time, over all capacities, including eviction and insertion on misses.
     pub touches_per_second: f64,
 }
 
-/// All cells of a trace.
+/// The replay results of one trace, for every policy and capacity.
 #[derive(Clone, Debug, Serialize)]
 pub struct Table {
     /// The trace's name.
     pub trace: String,
     /// The number of requests in the trace.
     pub requests: usize,
-    /// Blocks requested.
+    /// The number of block accesses in the trace.
     pub touches: usize,
     /// Distinct blocks.
     pub unique_blocks: usize,
@@ -188,7 +188,7 @@ pub struct Table {
     pub block_tokens: u32,
     /// Bytes of an unencoded block.
     pub block_bytes: u64,
-    /// Policies in the plan's order, each at every capacity, then the optimum.
+    /// The results: policies in the plan's order, each at every capacity, then the offline optimum.
     pub cells: Vec<Cell>,
     /// Throughput of each policy, in the plan's order. It depends on the machine; all other results are deterministic.
     pub paces: Vec<Throughput>,

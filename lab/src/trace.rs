@@ -14,7 +14,7 @@ use ultrakv_cache::BlockKey;
 pub struct Request {
     /// Milliseconds since the trace began.
     pub at_ms: u64,
-    /// Numbers of its blocks in [`Trace::keys`], root first.
+    /// The numbers of the request's blocks in [`Trace::keys`], root first.
     pub blocks: Vec<u32>,
 }
 

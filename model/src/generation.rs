@@ -50,11 +50,11 @@ pub enum PrefillStep {
 /// One generated token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// The token.
+    /// The id of the generated token.
     pub token: u32,
     /// Text that this token completed: valid UTF-8, possibly empty, and never part of a stop sequence.
     pub text: String,
-    /// Set on the last token of the output.
+    /// Why the generation ended; set only on its last token.
     pub finish: Option<Finish>,
 }
 
@@ -101,7 +101,7 @@ pub struct Generation {
     engine: Engine,
     tokens: Vec<u32>,
     prompt_tokens: usize,
-    /// Limit on the number of tokens, including the prompt.
+    /// The generation's limit on the number of tokens, including the prompt.
     tokens_end: usize,
     kv: KvBlocks,
     /// Tokens whose keys and values are in `kv`.

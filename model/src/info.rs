@@ -31,7 +31,7 @@ impl Architecture {
 /// Metadata of a loaded model.
 #[derive(Clone, Debug)]
 pub struct ModelInfo {
-    /// The folder's name, `ultrakv-austen` or `ultrakv-reference`.
+    /// The model's name: that of its folder, `ultrakv-austen` or `ultrakv-reference`.
     pub name: String,
     /// Family of the decoder.
     pub architecture: Architecture,
@@ -47,11 +47,11 @@ pub struct ModelInfo {
     pub heads: usize,
     /// Key and value heads.
     pub kv_heads: usize,
-    /// Numbers in one head.
+    /// The number of elements in one attention head's vector.
     pub head_size: usize,
     /// Most tokens of prompt and output together.
     pub context_tokens: usize,
-    /// Token ids are below this.
+    /// The vocabulary size; token ids are below it.
     pub vocab: usize,
     /// Tokens in a block.
     pub block_tokens: usize,

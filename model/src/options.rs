@@ -51,9 +51,9 @@ pub struct SamplingOptions {
     /// Most tokens to generate, at least 1. When prompt and output reach the context's end first,
     /// the generation finishes there with [`Finish::Length`](crate::Finish::Length).
     pub tokens_max: usize,
-    /// 0 takes the most likely token; otherwise logits are divided by it. At most 100.
+    /// The sampling temperature, by which logits are divided; 0 takes the most likely token. At most 100.
     pub temperature: f32,
-    /// Nucleus: draw among the fewest tokens whose probabilities add up to this, in (0, 1].
+    /// The mass for nucleus sampling, in (0, 1]: tokens are drawn among the fewest whose probabilities add up to that mass.
     pub top_p: f32,
     /// Seed of the draws. Equal seed, prompt and model give equal text.
     pub seed: u64,

@@ -16,7 +16,7 @@ pub(crate) trait Mask {
     fn allows(&self, token: u32) -> bool;
 }
 
-/// Draws tokens.
+/// Samples the next token from logits.
 pub(crate) struct Sampler {
     temperature: f32,
     top_p: f32,

@@ -11,7 +11,7 @@ use crate::memory::Memory;
 use crate::ptx::{Access, Kernel, Operation, SPECIAL};
 use crate::{Result, Status, narrow, require};
 
-/// Instructions that a thread may run.
+/// The most PTX instructions that one simulated GPU thread may run.
 const INSTRUCTIONS_MAX: u32 = 1 << 28;
 
 pub(crate) struct Launch {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use memmap2::MmapMut;
 
-/// The counters; the file has a little-endian `u64` for each.
+/// The test driver's usage counters; the file has a little-endian `u64` for each.
 #[derive(Clone, Copy)]
 pub(crate) enum Count {
     /// The bytes of the context and its allocations; 0 without a context.

@@ -12,7 +12,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::{Result, Status, narrow, require};
 
-/// Bytes are stored XOR this, so that new memory does not read as zeros.
+/// The byte with which the test driver XORs stored device memory, so that new memory does not read as zeros.
 const MASK: u8 = 0xa5;
 /// Unmapped gap between allocations, which catches overruns.
 const GAP: u64 = 2 << 20;

@@ -28,7 +28,7 @@ type Function = fn(u64, u64, u64) -> u64;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Access {
-    /// Bytes of one element.
+    /// The size of one element of a PTX load or store, in bytes.
     pub(crate) width: usize,
     pub(crate) lanes: usize,
     pub(crate) base: usize,

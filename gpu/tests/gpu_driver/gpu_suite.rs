@@ -18,7 +18,7 @@ use bytes::Bytes;
 use ultrakv_gpu::{DeviceRanges, Gpu, Unavailable, discover};
 
 const CONTROL: &str = "ULTRAKV_TEST_GPU_CONTROL";
-/// Set in the process that runs a test's body.
+/// The environment variable that is set in the child process that runs a test's body.
 const ISOLATED: &str = "ULTRAKV_GPU_TEST_ISOLATED";
 const MIB: u64 = 1 << 20;
 

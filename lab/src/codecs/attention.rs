@@ -9,9 +9,9 @@ use serde::Serialize;
 // Earlier names, which released programs use.
 pub use self::AttentionResult as Answer;
 
-/// How many of the heaviest tokens are compared.
+/// How many of the tokens with the largest attention weights are compared.
 const TOP: usize = 8;
-/// Lanes of a sum, so that the compiler vectorises it.
+/// The number of parallel accumulators of a sum, so that the compiler vectorises it.
 const LANES: usize = 16;
 
 /// One head's keys and values.
@@ -87,11 +87,11 @@ pub struct Distance {
     pub divergence: f64,
     /// Root mean square error of a logit, after subtracting each query's common shift, which does not affect softmax.
     pub logit_rms: f64,
-    /// The largest logit error, measured in the same way.
+    /// The largest error of an attention logit, after subtracting each query's common shift.
     pub logit_max: f64,
-    /// Share of queries whose heaviest token stays the same.
+    /// The share of queries for which the token with the largest attention weight stays the same.
     pub top_one: f64,
-    /// Mean share of the eight heaviest tokens that stay among them.
+    /// The mean share of the eight tokens with the largest attention weights that stay among those eight.
     pub top_eight: f64,
 }
 
@@ -157,7 +157,7 @@ impl Comparison {
         self.top_eight += other.top_eight;
     }
 
-    /// The distance so far.
+    /// The distance between decoded and original attention, over the queries added so far.
     pub fn distance(&self) -> Distance {
         let share = |sum: f64, of: f64| if of > 0.0 { sum / of } else { 0.0 };
         Distance {
@@ -171,7 +171,7 @@ impl Comparison {
     }
 }
 
-/// The heaviest tokens, heaviest first.
+/// The tokens with the largest attention weights, largest first.
 fn heaviest(weights: &[f32]) -> Vec<usize> {
     let mut top: Vec<(f32, usize)> = Vec::with_capacity(TOP + 1);
     for (token, weight) in weights.iter().enumerate() {

@@ -70,7 +70,7 @@ impl Blocks {
         })
     }
 
-    /// Whole blocks of `block_tokens` tokens, in order, as a model sealed them.
+    /// Wraps whole blocks of `block_tokens` tokens, in order, as a model produced them.
     pub fn sealed(layout: BlockLayout, block_tokens: usize, plain: Vec<Vec<u8>>) -> Self {
         Self {
             layout,
@@ -111,17 +111,17 @@ impl Blocks {
         self.shape
     }
 
-    /// Bytes of all numbers.
+    /// The total size of the blocks' unencoded numbers, in bytes.
     pub fn plain_bytes(&self) -> usize {
         self.plain.iter().map(Vec::len).sum()
     }
 
-    /// The blocks' bytes.
+    /// The blocks' unencoded bytes.
     pub fn plain(&self) -> &[Vec<u8>] {
         &self.plain
     }
 
-    /// Original bytes over stored bytes.
+    /// The compression ratio: original bytes over stored bytes.
     pub fn ratio(&self, back: &ReadBack) -> f64 {
         self.plain_bytes() as f64 / back.stored_bytes as f64
     }

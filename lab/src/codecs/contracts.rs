@@ -15,22 +15,22 @@ use super::quality::{compare, pooled};
 // Earlier names, which released programs use.
 pub use self::ContractResult as Held;
 
-/// The result of one contract on one sample.
+/// The result of encoding one sample under one contract, a limit on the attention error.
 #[derive(Clone, Debug, Serialize)]
 pub struct ContractResult {
     /// The contract's limit on the error of the attention output.
     pub accepted: f32,
     /// Number of blocks per codec.
     pub rungs: BTreeMap<&'static str, usize>,
-    /// Original bytes over stored bytes.
+    /// The compression ratio: original bytes over stored bytes.
     pub ratio: f64,
-    /// The error measured by the probes: root mean square over blocks.
+    /// The attention error that the encoder's test queries measured: root mean square over blocks.
     pub probed: f64,
-    /// The promised error of the worst block.
+    /// The attention error that the encoder promised for the worst block.
     pub promised: f64,
     /// The error of the worst layer, measured with held-out queries over the whole sequence.
     pub held_out: f64,
-    /// The worst block's bound.
+    /// The worst block's bound on the attention error, for any query with the norm of the encoder's test queries.
     pub bound: f64,
     /// Whether the held-out error is within the contract's limit.
     pub kept: bool,

@@ -83,7 +83,7 @@ pub enum DumpError {
     /// A file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
-        /// The file.
+        /// The path of the sample's file that cannot be read.
         path: PathBuf,
         /// The I/O error.
         source: std::io::Error,
@@ -91,7 +91,7 @@ pub enum DumpError {
     /// `shape.json` is invalid.
     #[error("{} does not specify heads, tokens, dims and queries", path.display())]
     Shape {
-        /// The file.
+        /// The path of the invalid `shape.json`.
         path: PathBuf,
         /// The parser's error.
         source: serde_json::Error,
@@ -99,17 +99,17 @@ pub enum DumpError {
     /// The shape has no values, or too many.
     #[error("{} specifies zero values, or more than {} per file", path.display(), SampleShape::NUMBERS_MAX)]
     Size {
-        /// The file.
+        /// The path of the `shape.json` whose shape has no values, or too many.
         path: PathBuf,
     },
     /// A file's length does not match the shape.
     #[error("{} has {bytes} bytes, but its shape requires {wanted}", path.display())]
     Length {
-        /// The file.
+        /// The path of the file whose length does not match the sample's shape.
         path: PathBuf,
-        /// Bytes found.
+        /// The actual length of the sample's file, in bytes.
         bytes: usize,
-        /// Bytes that the shape requires.
+        /// The file length that the sample's shape requires, in bytes.
         wanted: usize,
     },
 }

@@ -44,7 +44,7 @@ pub enum CodecsError {
     /// The chart could not be written.
     #[error("cannot write {}", path.display())]
     Write {
-        /// The file.
+        /// The path of the chart that could not be written.
         path: PathBuf,
         /// The I/O error.
         source: std::io::Error,

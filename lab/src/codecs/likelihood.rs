@@ -66,7 +66,7 @@ impl Comparison {
         self.nll / self.tokens
     }
 
-    /// Returns the results so far.
+    /// Returns the change in prediction quality over the positions added so far.
     pub fn likelihood(&self) -> Likelihood {
         let mean = self.delta / self.tokens;
         let spread = self.delta_square / self.tokens - mean * mean;

@@ -25,11 +25,11 @@ const RANK: usize = 32;
 const ROTARY_BASE: f32 = 500_000.0;
 /// Number of attention sinks: the first tokens of a sequence, which attract attention.
 const SINKS: usize = 4;
-/// Norm of the sinks' values.
+/// The norm of the attention sinks' value vectors.
 const SINK_NORM: f32 = 0.05;
 /// Noise that is added to a query's target, in standard deviations.
 const AIM_NOISE: f32 = 2.0;
-/// Target mean weight of the heaviest token.
+/// The target for the mean of a synthetic query's largest attention weight.
 const TOP_WEIGHT: f32 = 0.35;
 
 /// A kind of synthetic model, which determines the outliers in its keys.
@@ -45,7 +45,7 @@ pub enum Profile {
 }
 
 impl Profile {
-    /// All synthetic profiles.
+    /// All profiles (statistical models) of synthetic keys and values.
     pub const ALL: [Self; 3] = [Self::Noout, Self::Llama, Self::Qwen];
 
     /// Returns the profile's name.
@@ -66,7 +66,7 @@ impl Profile {
     }
 }
 
-/// The dimensions of a sample.
+/// The dimensions of a sample of keys, values and queries.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct SampleShape {
     /// K/V heads, of all layers together.
@@ -97,13 +97,13 @@ impl SampleShape {
 /// Keys, values and queries of one layer, or of a model with the heads of its layers in sequence. Generated keys and values are
 /// representable in bf16.
 pub struct Sample {
-    /// The dimensions.
+    /// The sample's dimensions.
     pub shape: SampleShape,
     /// The keys, laid out as `[head][token][dim]`.
     pub keys: Vec<f32>,
     /// The values, laid out as `[head][token][dim]`.
     pub values: Vec<f32>,
-    /// `[head][query][dim]`; each attends to all tokens.
+    /// The attention queries, laid out as `[head][query][dim]`; each attends to all tokens.
     pub queries: Vec<f32>,
 }
 
@@ -233,7 +233,7 @@ fn values(rng: &mut SampleRng, shape: SampleShape) -> Vec<f32> {
     values
 }
 
-/// Queries that each aim at one random token, sharp enough that the heaviest token has [`TOP_WEIGHT`] on average.
+/// Queries that each aim at one random token, sharp enough that the largest attention weight is [`TOP_WEIGHT`] on average.
 fn queries(
     rng: &mut SampleRng,
     shape: SampleShape,

@@ -20,19 +20,19 @@ pub use self::exact_results as answers;
 pub struct Quality {
     /// The requested codec.
     pub codec: &'static str,
-    /// Original bytes over stored bytes.
+    /// The compression ratio: original bytes over stored bytes.
     pub ratio: f64,
     /// Stored bits per number.
     pub bits: f64,
     /// Whether the round trip was bit-exact.
     pub exact: bool,
-    /// Tiles that a lossy codec kept exact.
+    /// The number of tiles (separately encoded parts of a block) that a lossy codec kept exact.
     pub kept_tiles: usize,
     /// The encoder's stated bound on the error of any element.
     pub error_bound: f32,
     /// The largest error of any element.
     pub error_max: f32,
-    /// Attention distance over all heads.
+    /// The distance between decoded and original attention, over all heads.
     pub all: Distance,
     /// Error of the attention output by head: median, 95th percentile, largest.
     pub heads: [f64; 3],

@@ -23,7 +23,7 @@ const RESULT_NUMBERS_MAX: usize = 1 << 26;
 /// Tokens whose logits are held at a time; each has one logit per vocabulary entry.
 const LOGITS_TOKENS: usize = 64;
 
-/// Limits on the tokens to read and the queries to keep.
+/// Limits on how many tokens of a text the model processes, and on how many attention queries are kept.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadLimits {
     /// Most tokens of the text; the model's context is another limit.
@@ -43,15 +43,15 @@ pub struct ReadSummary {
     pub parameters: u64,
     /// Tokens of the whole text.
     pub text_tokens: usize,
-    /// Tokens that were read, from the text's start.
+    /// The number of tokens from the text's start that the model processed.
     pub read_tokens: usize,
     /// Tokens read whose keys and values are encoded and decoded.
     pub stored_tokens: usize,
-    /// Tokens after the stored ones whose successors are predicted.
+    /// The number of tokens after the stored prefix whose successors are predicted.
     pub scored_tokens: usize,
 }
 
-/// A text that was read once, with its keys and values as they were computed.
+/// A text that the model has processed once, with its keys and values as they were computed.
 pub struct Reading {
     engine: Engine,
     tokens: Vec<u32>,
@@ -205,13 +205,13 @@ struct QuerySampler {
     step: usize,
     /// Tokens still to be sampled.
     left: usize,
-    /// Queries that each K/V head will have.
+    /// The number of queries that will be sampled for each K/V head.
     queries: usize,
     kv_heads: usize,
     head_size: usize,
     /// Query heads that share a K/V head.
     group: usize,
-    /// The K/V heads of all layers, each `[query][dim]`.
+    /// The sampled queries of each K/V head of all layers, each `[query][dim]`.
     by_head: Vec<Vec<f32>>,
 }
 

@@ -14,13 +14,13 @@ use super::speed::Speed;
 /// Everything measured on one sample.
 #[derive(Clone, Debug, Serialize)]
 pub struct SampleReport {
-    /// The profile, the model, or where the numbers came from.
+    /// The sample's name: its synthetic profile, its model, or where its numbers came from.
     pub name: String,
     /// The sample's dimensions, counting the heads of all layers of a model.
     pub shape: SampleShape,
-    /// One row per codec.
+    /// The quality of each codec on the sample.
     pub rungs: Vec<Quality>,
-    /// One row per contract.
+    /// The sample's result under each contract, a limit on the attention error.
     pub contracts: Vec<ContractResult>,
     /// Prediction quality on the rest of the text; only for a sample from a model.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -38,7 +38,7 @@ pub struct TextReport {
     pub facts: ReadSummary,
     /// Mean negative log-likelihood per token over the original keys and values, in nats.
     pub nll: f64,
-    /// One row per codec, then one per contract.
+    /// One row per codec, then one per contract, a limit on the attention error.
     pub rows: Vec<TextRow>,
 }
 
@@ -52,7 +52,7 @@ pub enum StoredAs {
     Accepting(f32),
 }
 
-/// One way to store the blocks.
+/// The size and prediction quality of one way to store the blocks.
 #[derive(Clone, Debug, Serialize)]
 pub struct TextRow {
     /// How the codec was selected.
@@ -60,7 +60,7 @@ pub struct TextRow {
     pub stored_as: StoredAs,
     /// The codec of each block, in order.
     pub blocks: Vec<&'static str>,
-    /// Original bytes over stored bytes.
+    /// The compression ratio: original bytes over stored bytes.
     pub ratio: f64,
     /// Stored bits per number.
     pub bits: f64,
@@ -105,12 +105,12 @@ impl TextReport {
     }
 }
 
-/// Everything measured.
+/// The results of the codec lab, for all samples.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Tokens per block.
     pub block_tokens: usize,
-    /// Element type.
+    /// The element type of the keys and values.
     pub dtype: String,
     /// Seed of the synthetic samples.
     pub seed: u64,

@@ -18,11 +18,11 @@ use crate::core_time::thread_cpu_seconds;
 pub struct Speed {
     /// The codec's name, or `memcpy`.
     pub codec: &'static str,
-    /// Encoding, including the payload's checksum and, for lossless codecs, that of the original.
+    /// The encoding speed in GB/s, including the payload's checksum and, for lossless codecs, that of the original.
     pub encode_gbs: f64,
     /// The decoding speed, in GB/s.
     pub decode_gbs: f64,
-    /// Verifying the payload's checksum, and then decoding.
+    /// The speed of verifying the payload's checksum and then decoding, in GB/s.
     pub checked_gbs: f64,
 }
 

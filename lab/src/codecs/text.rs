@@ -50,7 +50,7 @@ pub enum TextError {
     /// The file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
-        /// The file.
+        /// The path of the text file that cannot be read.
         path: PathBuf,
         /// The I/O error.
         source: std::io::Error,
@@ -58,13 +58,13 @@ pub enum TextError {
     /// The file exceeds the size limit.
     #[error("{} has more than {BYTES_MAX} bytes", path.display())]
     Large {
-        /// The file.
+        /// The path of the text file that exceeds the size limit.
         path: PathBuf,
     },
     /// The file is not UTF-8.
     #[error("{} is not UTF-8 text", path.display())]
     Encoding {
-        /// The file.
+        /// The path of the text file that is not UTF-8.
         path: PathBuf,
     },
 }

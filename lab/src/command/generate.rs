@@ -78,7 +78,7 @@ pub fn generate(args: &GenerateArgs, to: &mut dyn Write) -> Result<String, Gener
 #[derive(Debug, Error)]
 #[error("cannot write {}", path.as_ref().map_or("to standard output".into(), |path| path.display().to_string()))]
 pub struct GenerateError {
-    /// The file; none for standard output.
+    /// The output file that could not be written; none for standard output.
     pub path: Option<PathBuf>,
     /// The I/O error.
     pub source: io::Error,

@@ -188,7 +188,7 @@ pub enum ReplayError {
     /// The trace cannot be opened.
     #[error("cannot open {}", path.display())]
     Open {
-        /// The file.
+        /// The path of the trace that cannot be opened.
         path: PathBuf,
         /// The I/O error.
         source: io::Error,
@@ -196,7 +196,7 @@ pub enum ReplayError {
     /// The trace cannot be read.
     #[error("cannot read {}", path.display())]
     Trace {
-        /// The file.
+        /// The path of the trace that cannot be parsed.
         path: PathBuf,
         /// The parser's error.
         source: TraceError,
@@ -207,7 +207,7 @@ pub enum ReplayError {
     /// The picture cannot be written.
     #[error("cannot write {}", path.display())]
     Write {
-        /// The file.
+        /// The path of the chart that cannot be written.
         path: PathBuf,
         /// The I/O error.
         source: io::Error,

@@ -92,12 +92,12 @@ impl Shared {
     }
 }
 
-/// One session.
+/// One simulated client session, whose requests extend one prompt.
 pub(super) struct Session {
     kind: Kind,
-    /// Full blocks so far.
+    /// The numbers of the session's full blocks so far.
     blocks: Vec<u32>,
-    /// Tokens in the block that is not full.
+    /// The tokens in the session's last block, which is not full.
     open_tokens: f64,
     turns: u32,
     turns_max: u32,

@@ -26,12 +26,12 @@ pub const OURS_BEGINS: &[u8] = b"{\"ultrakv_trace\"";
 /// A trace file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// `{"timestamp": ms, "hash_ids": [..], ..}` per line; equal ids mean equal prefixes, a block has 512 tokens.
+    /// Mooncake's trace format: `{"timestamp": ms, "hash_ids": [..], ..}` per line; equal ids mean equal prefixes, a block has 512 tokens.
     Mooncake,
     /// CSV with a header that includes the columns `time` and `obj_id`. Every object is one block without a parent; other columns,
     /// such as sizes, are ignored.
     CacheSimCsv,
-    /// A line `{"ultrakv_trace": 1, "block_tokens": n}`, then Mooncake's lines.
+    /// UltraKV's trace format: a line `{"ultrakv_trace": 1, "block_tokens": n}`, then Mooncake's lines.
     Ours,
 }
 
@@ -41,7 +41,7 @@ pub enum TraceError {
     /// The file or pipe failed.
     #[error("line {line}: reading failed")]
     Io {
-        /// Line number, from 1.
+        /// The number of the trace's line that could not be read, from 1.
         line: usize,
         /// The I/O error.
         #[source]
@@ -50,21 +50,21 @@ pub enum TraceError {
     /// A line does not match the format.
     #[error("line {line}: {what}")]
     Malformed {
-        /// Line number, from 1.
+        /// The number of the trace's malformed line, from 1.
         line: usize,
-        /// A description of the defect.
+        /// Why the trace's line is malformed.
         what: String,
     },
-    /// An id has two different parents, so the ids identify single blocks and not prefixes.
+    /// A block id has two different parents, so the ids identify single blocks and not prefixes.
     #[error(
         "line {line}: block {id} follows {after:?} here but had a different parent earlier; an id must identify a whole prefix"
     )]
     NotChained {
-        /// Line number, from 1.
+        /// The number of the trace's line that gives a block id a second parent, from 1.
         line: usize,
-        /// The id.
+        /// The block id that has two different parents.
         id: u64,
-        /// The id's parent on this line.
+        /// The parent that the block id has on the offending line.
         after: Option<u64>,
     },
     /// The trace has no requests.

@@ -91,7 +91,7 @@ enum OneOrMany {
     Many(Vec<i64>),
 }
 
-/// The fields that the engine reads. Everything else in the file is about training or other runtimes.
+/// The fields of `config.json` that the engine reads. Everything else in the file is about training or other runtimes.
 #[derive(Deserialize)]
 struct Raw {
     model_type: Option<String>,
@@ -120,7 +120,7 @@ struct Raw {
     quantization_config: Option<serde_json::Value>,
 }
 
-/// What Transformers assumes if the field is absent; `null` means no window.
+/// The `sliding_window` that Transformers assumes if the field is absent; `null` means no window.
 const fn sliding_window_default() -> Option<u64> {
     Some(4096)
 }
@@ -180,14 +180,14 @@ impl DecoderConfig {
     }
 }
 
-/// Counts of heads, checked against each other.
+/// The counts of attention heads, checked against each other.
 struct Heads {
     query: usize,
     key: usize,
     size: usize,
 }
 
-/// Validates values, and names the file in every error.
+/// Validates the values of `config.json`, and names the file in every error.
 struct Check {
     file: PathBuf,
 }

@@ -62,12 +62,12 @@ impl DecoderConfig {
         self.windows.len()
     }
 
-    /// Width of all queries of a row.
+    /// The width of one token's queries, over all heads.
     pub(crate) fn query_width(&self) -> usize {
         self.heads * self.head_size
     }
 
-    /// Width of all keys of a row, which is that of its values.
+    /// The width of one token's keys over all heads, which equals that of its values.
     pub(crate) fn key_width(&self) -> usize {
         self.kv_heads * self.head_size
     }

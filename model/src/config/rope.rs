@@ -8,19 +8,19 @@ use core::f32::consts::TAU;
 /// A rotary embedding over whole heads.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Rope {
-    /// Base of the frequencies.
+    /// The base of the RoPE frequencies.
     pub(crate) theta: f32,
     /// How the frequencies are changed for contexts longer than the training's.
     pub(crate) scaling: RopeScaling,
 }
 
-/// Changes to the frequencies.
+/// How the RoPE frequencies are scaled for longer contexts.
 ///
 /// # Source
 /// `modeling_rope_utils.py` of Transformers 5.23.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum RopeScaling {
-    /// No scaling.
+    /// The RoPE frequencies are not scaled.
     Default,
     /// Linear position interpolation: every frequency is divided by `factor`.
     Linear { factor: f32 },

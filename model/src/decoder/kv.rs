@@ -27,12 +27,12 @@ pub(crate) struct KvGeometry {
 }
 
 impl KvGeometry {
-    /// Numbers of one head in one block: `[token][head_size]`.
+    /// The element count of one head in one block: `[token][head_size]`.
     fn head_floats(&self) -> usize {
         self.block_tokens * self.head_size
     }
 
-    /// Numbers of one block: `[layer][keys, values][head][token][head_size]`.
+    /// The element count of one block: `[layer][keys, values][head][token][head_size]`.
     pub(crate) fn block_floats(&self) -> usize {
         self.layers * 2 * self.kv_heads * self.head_floats()
     }
@@ -63,7 +63,7 @@ pub(crate) struct KvBlocks {
 }
 
 impl KvBlocks {
-    /// Creates an empty cache.
+    /// Creates the empty K/V storage of a sequence.
     pub(crate) fn new(geometry: KvGeometry) -> Self {
         Self {
             geometry,

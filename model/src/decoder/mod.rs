@@ -43,7 +43,7 @@ struct Layer {
 struct Rows {
     /// Hidden states, `[count, hidden]`.
     x: Vec<f32>,
-    /// Position of the first row.
+    /// The sequence position of the first token in the forward pass.
     first: usize,
     /// The RoPE cosines of the rows' positions, `[count, head_size / 2]`; `sin` has the sines.
     cos: Vec<f32>,

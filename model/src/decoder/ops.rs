@@ -50,7 +50,7 @@ pub(crate) struct Attention<'a> {
     pub(crate) heads: usize,
     pub(crate) kv_heads: usize,
     pub(crate) head_size: usize,
-    /// Position of the first row.
+    /// The sequence position of the first query.
     pub(crate) first: usize,
     /// How many positions, its own included, a query sees.
     pub(crate) window: Option<usize>,

@@ -20,7 +20,7 @@ pub enum BeginError {
     PromptTooLong {
         /// Tokens of the prompt.
         tokens: usize,
-        /// Tokens of the context.
+        /// The model's context length, in tokens.
         context: usize,
     },
     /// A token is not in the vocabulary.
@@ -29,11 +29,11 @@ pub enum BeginError {
     /// A sampling option is invalid.
     #[error("{option} is {value}: {why}")]
     BadOption {
-        /// The option.
+        /// The name of the invalid sampling option.
         option: &'static str,
-        /// The given value.
+        /// The given value of the invalid sampling option.
         value: String,
-        /// The requirement that it violates.
+        /// The requirement that the sampling option violates.
         why: String,
     },
 }
@@ -72,7 +72,7 @@ pub enum RestoreError {
     /// A payload has the wrong size.
     #[error("block {index} has {bytes} bytes, but this engine's blocks have {expected}")]
     WrongSize {
-        /// Index among the given blocks.
+        /// The index of the wrongly sized payload among the given blocks.
         index: usize,
         /// The block's size in bytes.
         bytes: usize,

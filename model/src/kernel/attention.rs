@@ -24,7 +24,7 @@ pub(crate) struct HeadBlocks<'a> {
     pub(crate) values_at: usize,
     /// Tokens in a block.
     pub(crate) block_tokens: usize,
-    /// Numbers in a head.
+    /// The number of elements in one attention head's vector.
     pub(crate) head_size: usize,
 }
 
@@ -45,7 +45,7 @@ impl HeadBlocks<'_> {
 pub(crate) struct Query<'a> {
     /// The rotated query, one head.
     pub(crate) vector: &'a [f32],
-    /// Positions that it attends to, up to and including its own.
+    /// The positions that the query attends to, up to and including its own.
     pub(crate) span: Range<usize>,
     /// Factor of the scores, usually one over the root of the head size.
     pub(crate) scale: f32,

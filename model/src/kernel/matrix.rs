@@ -11,7 +11,7 @@ use rayon::prelude::*;
 
 use super::isa::{Isa, Kernel, LANES, Lanes};
 
-/// Columns of a panel: two 512-bit or four 256-bit vectors.
+/// The columns of a panel, the slice of a weight matrix that the kernel reads at a time: two 512-bit or four 256-bit vectors.
 const PANEL: usize = VECTORS * LANES;
 /// The width of a weight panel, in SIMD vectors of sixteen lanes.
 const VECTORS: usize = 2;

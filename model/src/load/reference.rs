@@ -35,7 +35,7 @@ pub struct ReferenceConfig {
     pub heads: usize,
     /// Key and value heads; divides `heads`.
     pub kv_heads: usize,
-    /// Numbers in a head; even.
+    /// The number of elements in one attention head's vector; even.
     pub head_size: usize,
     /// Most tokens of prompt and output together.
     pub context_tokens: usize,

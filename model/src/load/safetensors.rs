@@ -16,9 +16,9 @@ use crate::config::{read_bounded, read_json};
 use crate::decoder::WeightSource;
 use crate::files;
 
-/// Most shards of one model; the largest published ones have a few hundred.
+/// The most weights files of one model; the largest published ones have a few hundred.
 const SHARDS_MAX: usize = 4096;
-/// Largest shard. Publishers cut at 5 to 50 GB.
+/// The size limit of one weights file. Publishers split weights at 5 to 50 GB.
 const SHARD_BYTES_MAX: u64 = 256 << 30;
 
 /// The weights of a folder, in memory.
@@ -79,7 +79,7 @@ impl Shards {
         .checked()
     }
 
-    /// Parses every header once, so that a corrupt shard is reported by name.
+    /// Parses every header once, so that a corrupt weights file is reported by name.
     fn checked(self) -> Result<Self, LoadError> {
         for (file, bytes) in &self.files {
             parse(file, bytes)?;

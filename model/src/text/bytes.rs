@@ -5,9 +5,9 @@
 
 use crate::sampling::Mask;
 
-/// Marks the start of a text.
+/// The special token that marks the start of a text.
 pub(crate) const START: u32 = 256;
-/// Marks the end of a text. It is never sampled, so the output always has the requested length.
+/// The special token that marks the end of a text. It is never sampled, so the output always has the requested length.
 pub(crate) const END: u32 = 257;
 /// Vocabulary size: 256 bytes and two special tokens.
 pub(crate) const VOCAB: usize = 258;

@@ -69,7 +69,7 @@ pub enum ChatError {
     /// The template failed.
     #[error("the model's chat template failed: {why}")]
     Failed {
-        /// What went wrong, and where.
+        /// What went wrong in the chat template, and where.
         why: String,
     },
 }
@@ -104,7 +104,7 @@ impl ChatError {
 pub(crate) enum Chat {
     /// The reference model: each message as `role: content` on a line of its own, then `assistant: `.
     Plain,
-    /// The checkpoint's template.
+    /// The checkpoint's chat template.
     Template {
         environment: Box<Environment<'static>>,
         special_tokens: BTreeMap<String, String>,

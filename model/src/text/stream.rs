@@ -19,7 +19,7 @@ pub(crate) struct TextStream {
 
 /// The text that one token added.
 pub(crate) struct Piece {
-    /// New text; maybe empty.
+    /// The text that the token added; maybe empty.
     pub(crate) text: String,
     /// Whether a stop sequence matched.
     pub(crate) stopped: bool,

@@ -31,7 +31,7 @@ pub enum TokenizeError {
     /// A token is not in the vocabulary.
     #[error("token {token} is outside the vocabulary of {vocab} tokens")]
     UnknownToken {
-        /// The token.
+        /// The token id that is not in the vocabulary.
         token: u32,
         /// The vocabulary size.
         vocab: usize,
@@ -63,7 +63,7 @@ pub(crate) struct Text {
     vocabulary: Vocabulary,
     chat: Chat,
     eos: BTreeSet<u32>,
-    /// A digest of the other fields' sources.
+    /// A digest of the sources of the tokenizer, the chat format and the end tokens.
     pub(crate) identity: [u8; 32],
 }
 
@@ -198,9 +198,9 @@ fn guarded<T>(call: impl FnOnce() -> tokenizers::Result<T>) -> Result<T, String>
 
 /// The mask of tokens that may be generated next.
 pub(crate) enum Guide {
-    /// Bytes that keep the text valid.
+    /// Allows only the bytes that keep the output valid UTF-8.
     Utf8(Utf8Guide),
-    /// Tokens that the tokenizer knows: embeddings are often padded beyond them.
+    /// Allows only the tokens that the tokenizer knows: embeddings are often padded beyond them.
     Known(u32),
 }
 

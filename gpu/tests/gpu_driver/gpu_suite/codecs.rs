@@ -22,7 +22,7 @@ pub(super) const fn layout(
     }
 }
 
-/// Random numbers: each has the bits `set`, and random ones within `random`.
+/// Returns a block of random numbers: each has the bits `set`, and random ones within `random`.
 pub(super) fn numbers(layout: BlockLayout, tokens: u32, random: u32, set: u32) -> Bytes {
     let width = usize::try_from(layout.dtype.bytes()).unwrap();
     let [random, set] = [random, set].map(u32::to_le_bytes);

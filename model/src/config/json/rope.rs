@@ -28,7 +28,7 @@ pub(super) struct RawRope {
     sliding_attention: Option<serde_json::Value>,
 }
 
-/// Reads the rotary embedding.
+/// Reads the settings of the rotary position embedding (RoPE).
 pub(super) fn read(check: &Check, raw: &Raw, context_tokens: usize) -> Result<Rope, LoadError> {
     check.rope(raw, context_tokens)
 }
