@@ -121,7 +121,7 @@ impl TestCluster {
         Ok(at)
     }
 
-    /// The earlier name of [`Self::prepare`].
+    /// The earlier name of [`Self::prepare`], which creates the next node's files.
     ///
     /// # Errors
     /// As that method.
@@ -133,7 +133,7 @@ impl TestCluster {
     /// Adds a node and waits until it is ready. It receives its slots afterwards.
     ///
     /// # Errors
-    /// If it does not start.
+    /// If the node does not start.
     pub fn add(&mut self) -> Result<usize> {
         let at = self.prepare()?;
         let started = self.process_mut(at)?.start();
@@ -144,7 +144,7 @@ impl TestCluster {
     /// Starts a node without seeds, which waits for a join command.
     ///
     /// # Errors
-    /// If it does not start.
+    /// If the node does not start.
     pub fn add_waiting(&mut self) -> Result<usize> {
         let at = self.prepare()?;
         let arguments = arguments(&self.options, self.process(at)?, false, &[]);
@@ -157,7 +157,7 @@ impl TestCluster {
     /// Starts a node again, on the data that it has.
     ///
     /// # Errors
-    /// When it runs, or does not become ready.
+    /// When the node is running, or does not become ready.
     pub fn restart(&mut self, at: usize) -> Result<()> {
         self.configure(at)?;
         let started = self.process_mut(at)?.start();

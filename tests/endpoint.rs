@@ -13,13 +13,13 @@ use anyhow::{Result, bail};
 // Earlier names, which released programs use.
 pub use self::NodeEndpoint as Seat;
 
-/// The main HTTP listener.
+/// The port of a test node's main HTTP listener.
 pub const HTTP_PORT: u16 = 7800;
-/// The admin listener.
+/// The port of a test node's admin listener.
 pub const ADMIN_PORT: u16 = 7801;
-/// Messages between nodes (UDP).
+/// The port for messages between test nodes (UDP).
 pub const CLUSTER_PORT: u16 = 7802;
-/// Block bytes between nodes (TCP).
+/// The port for block transfers between test nodes (TCP).
 pub const BULK_PORT: u16 = 7803;
 /// The maximum number of attempts to find a free loopback address.
 const ADDRESS_TRIES_MAX: u32 = 1_000;
@@ -33,9 +33,9 @@ pub struct NodeEndpoint {
     pub address: IpAddr,
     /// The command prefix before the program, such as `ip netns exec NAME`.
     pub launcher: Vec<String>,
-    /// Its data folder; by default, a folder beside its log.
+    /// The test node's data folder; by default, a folder beside its log.
     pub data: Option<PathBuf>,
-    /// Its advertised address for cluster messages: its own, or that of a test relay.
+    /// The test node's advertised address for cluster messages: its own, or that of a test relay.
     pub cluster: SocketAddr,
     /// The endpoint's advertised address for block transfers.
     pub bulk: SocketAddr,
@@ -74,7 +74,7 @@ impl NodeEndpoint {
         self.address(port)
     }
 
-    /// A command that runs `program` here.
+    /// A command that runs `program` at this endpoint, through its launcher prefix.
     #[must_use]
     pub fn command(&self, program: &Path) -> Command {
         let mut prefix = self.launcher.iter();

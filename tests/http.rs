@@ -30,11 +30,11 @@ pub struct HttpClient {
 /// A complete HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpResponse {
-    /// The status.
+    /// The HTTP status code of the response.
     pub status: u16,
     /// The header lines, without the status line.
     pub head: String,
-    /// The body.
+    /// The body of the HTTP response.
     pub body: Vec<u8>,
 }
 
@@ -122,7 +122,7 @@ impl HttpClient {
     /// The earlier name of [`Self::call_json`].
     ///
     /// # Errors
-    /// As that method.
+    /// As [`Self::call_json`].
     #[deprecated = "use `call_json`"]
     pub fn ask(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
         self.call_json(method, path, body)

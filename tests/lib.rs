@@ -300,7 +300,7 @@ impl Drop for Node {
 
 /// A command's exit code and output.
 pub struct CommandOutput {
-    /// The exit code; `None` when a signal ended it.
+    /// The command's exit code; `None` if a signal ended the command.
     pub code: Option<i32>,
     /// Standard output.
     pub out: String,

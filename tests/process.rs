@@ -110,31 +110,31 @@ impl Process {
         self.endpoint()
     }
 
-    /// The folder of its files.
+    /// The folder of the node process's files.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Whether it was started and no exit has been observed. A paused process counts as running.
+    /// Whether the node process was started and no exit has been observed. A paused process counts as running.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Whether it is paused, and so cannot respond.
+    /// Whether the node process is paused, and so cannot respond.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         self.is_paused
     }
 
-    /// The process's process id, while it runs.
+    /// The node's process id, while it runs.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Returns its exit status if it exited by itself; `None` while it runs, or if it was stopped through this handle.
+    /// Returns the node process's exit status if it exited by itself; `None` while it runs, or if it was stopped through this handle.
     ///
     /// # Errors
     /// If the status cannot be queried.
@@ -149,7 +149,7 @@ impl Process {
         Ok(ended)
     }
 
-    /// Starts it, and returns when `/readyz` succeeds.
+    /// Starts the node process, and returns when `/readyz` succeeds.
     ///
     /// # Errors
     /// If it is already running, exits, or does not become ready; the error includes its log.
@@ -158,7 +158,7 @@ impl Process {
         self.wait_ready()
     }
 
-    /// Starts it and does not wait.
+    /// Starts the node process and does not wait.
     ///
     /// # Errors
     /// When it runs already, or cannot be started.
@@ -227,19 +227,19 @@ impl Process {
         }
     }
 
-    /// The address of one of its listeners.
+    /// The address of one of the node's listeners.
     #[must_use]
     pub fn address(&self, port: u16) -> SocketAddr {
         self.endpoint.address(port)
     }
 
-    /// Returns a client for its main HTTP listener, with a valid token.
+    /// Returns a client for the node's main HTTP listener, with a valid token.
     #[must_use]
     pub fn http(&self) -> HttpClient {
         self.client(HTTP_PORT, Some(TOKEN))
     }
 
-    /// Returns a client for its admin listener, with a valid token.
+    /// Returns a client for the node's admin listener, with a valid token.
     #[must_use]
     pub fn admin(&self) -> HttpClient {
         self.client(ADMIN_PORT, Some(ADMIN_TOKEN))
@@ -251,7 +251,7 @@ impl Process {
         fs::read_to_string(self.folder.join("node.log")).unwrap_or_default()
     }
 
-    /// The end of what it logged.
+    /// The end of the node process's log.
     #[must_use]
     pub fn log_end(&self) -> String {
         let log = self.log();
@@ -262,7 +262,7 @@ impl Process {
         log.get(from..).unwrap_or_default().to_owned()
     }
 
-    /// Kills it with SIGKILL.
+    /// Kills the node process with SIGKILL.
     ///
     /// # Errors
     /// If it is not running.
@@ -271,7 +271,7 @@ impl Process {
         self.wait_gone()
     }
 
-    /// Sends SIGTERM, and waits until it has exited.
+    /// Sends SIGTERM, and waits until the node process has exited.
     ///
     /// # Errors
     /// If it is not running, or does not exit.
@@ -280,7 +280,7 @@ impl Process {
         self.wait_gone()
     }
 
-    /// Sends SIGSTOP, and returns when the kernel reports it as stopped.
+    /// Sends SIGSTOP, and returns when the kernel reports the node process as stopped.
     ///
     /// # Errors
     /// If it is not running, or does not stop.
@@ -290,7 +290,7 @@ impl Process {
         self.wait_state(|state| state == 'T')
     }
 
-    /// Resumes it with SIGCONT.
+    /// Resumes the node process with SIGCONT.
     ///
     /// # Errors
     /// If it is not running.
@@ -300,7 +300,7 @@ impl Process {
         self.wait_state(|state| state != 'T')
     }
 
-    /// Deletes its data, as a lost disk does. Its settings and log stay.
+    /// Deletes the node's data, as a lost disk does. Its settings and log stay.
     ///
     /// # Errors
     /// When it runs, or the folder cannot be emptied.
@@ -320,7 +320,7 @@ impl Process {
         Ok(())
     }
 
-    /// Where it keeps its data; also its working folder.
+    /// The node's data folder, which is also its working folder.
     #[must_use]
     pub fn data(&self) -> PathBuf {
         let own = || self.folder.join("data");
@@ -339,7 +339,7 @@ impl Process {
         kill_process(Pid::from_child(child), signal).context("sending a signal")
     }
 
-    /// Waits until it has exited, for whatever reason.
+    /// Waits until the node process has exited, for whatever reason.
     ///
     /// # Errors
     /// If it is not running, or does not exit.

@@ -11,7 +11,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use ultrakv_cluster::NodeId;
 
-/// The content of the announce file.
+/// The content of the announce file, in which a ready node publishes its addresses and ids.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Announcement {
     /// The address of the main HTTP listener.
@@ -38,7 +38,7 @@ pub(crate) struct Announcement {
 }
 
 impl Announcement {
-    /// Writes the file atomically, by renaming a temporary file next to it.
+    /// Writes the announce file atomically, by renaming a temporary file next to it.
     pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(format!(".{}", self.pid));
@@ -49,7 +49,7 @@ impl Announcement {
         })
     }
 
-    /// Reads the file; `None` while it does not exist.
+    /// Reads the announce file; `None` while it does not exist.
     pub(crate) fn read(path: &Path) -> io::Result<Option<Self>> {
         match fs::read(path) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),

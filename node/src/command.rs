@@ -27,7 +27,7 @@ use std::future::Future;
 use crate::args::{Arguments, Command};
 use crate::exit::{Failure, Status};
 
-/// Runs the command.
+/// Runs the subcommand that the command line selects.
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     match &arguments.command {
         Command::Start(arguments) => match arguments.nodes {

@@ -34,7 +34,7 @@ pub(crate) enum Part {
     Whole,
 }
 
-/// A model in the cache.
+/// A model's files at one commit, in the local Hugging Face cache.
 #[derive(Debug, Serialize)]
 pub(crate) struct Snapshot {
     /// The model's name, as requested.
@@ -98,7 +98,7 @@ async fn resolve(
     Ok(cached.folder)
 }
 
-/// A model, with its hub settings and its local cache.
+/// A model on the Hugging Face hub, with its hub settings and its local cache.
 struct Hub {
     name: ModelName,
     environment: HubEnvironment,

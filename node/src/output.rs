@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::args::Output;
 use crate::exit::{Failure, Status};
 
-/// Writes a line of data.
+/// Writes a line of a command's output to stdout.
 pub(crate) fn data(text: &str) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     let written = out.write_all(text.as_bytes()).and_then(|()| {

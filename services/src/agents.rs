@@ -32,7 +32,7 @@ pub struct Agent {
     pub name_es: &'static str,
     /// The agent's name, in English.
     pub name_en: &'static str,
-    /// The area of business it works in.
+    /// The business area that the agent works in.
     pub business_area: &'static str,
     /// The role description that begins the prompt. It is the same for all capabilities, so that their prompts share a prefix.
     pub role: &'static str,
@@ -45,18 +45,18 @@ pub struct Agent {
 pub struct Capability {
     /// The capability's name in routes: `campaign_planning`.
     pub name: &'static str,
-    /// A description in Spanish.
+    /// The capability's description in Spanish.
     pub description_es: &'static str,
-    /// A description in English.
+    /// The capability's description in English.
     pub description_en: &'static str,
-    /// The inputs that it accepts.
+    /// The inputs that the capability accepts.
     pub inputs: &'static [Input],
     /// The task instruction for the model.
     #[serde(skip)]
     pub task: &'static str,
     /// The section headings of the model's response, in order.
     pub sections: &'static [&'static str],
-    /// The agent it belongs to.
+    /// The id of the agent that the capability belongs to.
     #[serde(skip)]
     pub agent: &'static str,
 }

@@ -53,11 +53,11 @@ pub use self::TextStyle as Look;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
-    /// Pages with embedded fonts.
+    /// A PDF, with embedded fonts.
     Pdf,
     /// Office Open XML.
     Docx,
-    /// One self-contained page.
+    /// One self-contained HTML page.
     Html,
     /// CommonMark with tables.
     Markdown,
@@ -142,7 +142,7 @@ impl Format {
 pub struct File {
     /// The file's bytes.
     pub bytes: Vec<u8>,
-    /// A safe name: it names no folder, device or option.
+    /// A safe file name, which names no folder, device or option.
     pub name: String,
     /// The file's media type.
     pub media_type: &'static str,

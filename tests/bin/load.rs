@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail};
 use clap::Parser;
 use hdrhistogram::Histogram;
 
-/// Latencies are kept in microseconds, up to this many.
+/// The largest latency that is recorded, in microseconds.
 const LATENCY_US_MAX: u64 = 120_000_000;
 
 /// Sends requests in a closed loop and prints one JSON object with the percentiles.

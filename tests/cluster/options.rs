@@ -23,7 +23,7 @@ pub struct Options {
     pub name: String,
     /// Settings of every node, as `--set` takes them.
     pub settings: Vec<String>,
-    /// The model's folder; without one, the built-in model.
+    /// The model's folder; `None` selects the built-in model.
     pub model: Option<PathBuf>,
     /// The nodes' network endpoints, in order; further nodes get loopback addresses.
     pub seats: Vec<NodeEndpoint>,

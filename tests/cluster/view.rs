@@ -28,11 +28,11 @@ pub struct View {
 pub struct Member {
     /// The member's id.
     pub id: String,
-    /// The boot id of its current incarnation.
+    /// The boot id of the member's current incarnation.
     pub boot: String,
-    /// The name it was configured with.
+    /// The member's configured name.
     pub name: String,
-    /// `joining`, `up`, `draining`, `down` or `left`.
+    /// The member's state: `joining`, `up`, `draining`, `down` or `left`.
     pub state: String,
 }
 
@@ -43,11 +43,11 @@ pub struct Range {
     pub first: u16,
     /// The last slot of the range, inclusive.
     pub last: u16,
-    /// The node that orders writes to their entries; `None` while all copies are lost.
+    /// The node that orders writes to the range's entries; `None` while all copies are lost.
     pub owner: Option<String>,
     /// The nodes that hold every acknowledged write.
     pub in_sync: Vec<String>,
-    /// The version of the record.
+    /// The epoch of the slots' ownership record.
     pub epoch: u64,
 }
 
@@ -56,18 +56,18 @@ pub struct Range {
 pub struct LayoutLine {
     /// The node's id.
     pub id: String,
-    /// Slots that its capacity entitles it to own.
+    /// The number of slots that the node's capacity entitles it to own.
     pub quota: u64,
-    /// Slots that it owns.
+    /// The number of slots that the node owns.
     pub owned: u64,
-    /// The slots that it owns in the target plan.
+    /// The number of slots that the node owns in the target plan.
     pub target_owned: u64,
 }
 
 /// The response of `/v1/cluster/layout`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
-    /// The number of the plan.
+    /// The number of the current plan for assigning slots to nodes.
     pub plan: u64,
     /// The slots that do not match the plan yet.
     pub unsettled: u64,
@@ -75,18 +75,18 @@ pub struct Layout {
     pub nodes: Vec<LayoutLine>,
 }
 
-/// A job and its progress.
+/// A job that moves slots between nodes, and its progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
     /// The job's id.
     pub id: String,
-    /// `join`, `drain` or `rebalance`.
+    /// The job's kind: `join`, `drain` or `rebalance`.
     pub kind: String,
-    /// `running`, `cancelling`, `done`, `cancelled` or `failed`.
+    /// The job's state: `running`, `cancelling`, `done`, `cancelled` or `failed`.
     pub state: String,
-    /// The reason for its state.
+    /// The reason for the job's state.
     pub reason: String,
-    /// Slots that are settled.
+    /// The number of the job's slots that already match the plan.
     pub done: u64,
 }
 
@@ -126,7 +126,7 @@ impl View {
         Ok(view)
     }
 
-    /// The record of a slot.
+    /// The ownership record of a slot.
     #[must_use]
     pub fn record(&self, slot: u16) -> Option<&Range> {
         let at = self.ranges.partition_point(|range| range.last < slot);
@@ -238,7 +238,7 @@ impl Range {
         })
     }
 
-    /// How many slots it spans.
+    /// The number of slots in the range.
     #[must_use]
     pub fn slots(&self) -> u64 {
         u64::from(self.last.saturating_sub(self.first)) + 1
@@ -269,7 +269,7 @@ impl Layout {
         })
     }
 
-    /// The line of a node.
+    /// The layout's line for the node with this id.
     #[must_use]
     pub fn node(&self, id: &str) -> Option<&LayoutLine> {
         self.nodes.iter().find(|line| line.id == id)

@@ -29,15 +29,15 @@ const SERVICES: [&str; 6] = [
 const FIRST_PORT: u16 = 8000;
 /// The repository folders that the commands use.
 const USED: [&str; 3] = ["bulk", "config", "python"];
-/// The timeout of a block, in seconds.
+/// The timeout for running one code block of the FAQ, in seconds.
 const WITHIN: &str = "180";
 /// The wildcard in expected output.
 const WILDCARD: &str = "...";
 
-/// One fenced block of a page.
+/// One fenced code block of a FAQ page.
 #[derive(Debug)]
 struct Block {
-    /// The line on which the block begins.
+    /// The line of the FAQ page on which the code block begins.
     line: usize,
     language: String,
     text: String,
@@ -207,7 +207,7 @@ impl FaqFixture {
         })
     }
 
-    /// Runs a block and returns its stdout, or `None` if other tests cover it.
+    /// Runs a code block of the FAQ and returns its stdout, or `None` if other tests cover it.
     fn run(&self, block: &Block) -> Option<String> {
         let text = &block.text;
         let mut command = Command::new("timeout");
@@ -250,7 +250,7 @@ impl FaqFixture {
         Some(out)
     }
 
-    /// Adapts a block's shell commands to the fixture.
+    /// Adapts a code block's shell commands to the fixture.
     fn script(&self, text: &str) -> String {
         // The package is installed from the repository, without any downloads.
         let install = format!(
@@ -265,7 +265,8 @@ impl FaqFixture {
     }
 }
 
-/// Whether a block is left to other tests, because it needs a container engine or cargo. Asserts that the files it names exist.
+/// Whether a code block of the FAQ is left to other tests, because it needs a container engine or cargo.
+/// Asserts that the files it names exist.
 fn is_covered_elsewhere(text: &str) -> bool {
     let words = || text.split(['=', ' ', '\n']);
     let is_script = |word: &&str| word.starts_with("./scripts/");

@@ -100,7 +100,7 @@ struct Pure {
     folder: &'static str,
     /// The only dependencies that this deterministic crate's manifest may name.
     dependencies: &'static [&'static str],
-    /// What its sources must not name, beyond [`BANNED`].
+    /// What the deterministic crate's sources must not name, beyond [`BANNED`].
     banned: &'static [&'static str],
 }
 

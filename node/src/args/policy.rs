@@ -173,7 +173,7 @@ pub(crate) enum ExplainKind {
 }
 
 impl ExplainKind {
-    /// Returns its name as a query parameter value.
+    /// Returns the kind of item to explain (block or entry) as a query parameter value.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Block => "block",

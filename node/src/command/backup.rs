@@ -20,7 +20,7 @@ use crate::{format, output};
 const BAR: &str = "{bar:40} {bytes}/{total_bytes} {bytes_per_sec}";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The progress of a node's operation.
+/// The progress of a node's backup or restore.
 #[derive(Deserialize)]
 struct Progress {
     phase: String,

@@ -51,7 +51,7 @@ struct Samples {
 struct Cluster<'a> {
     options: &'a Options,
     seed: Connection,
-    /// The connections to members, by node id.
+    /// The connections to cluster members, by node id.
     members: BTreeMap<String, Connection>,
 }
 
@@ -138,7 +138,7 @@ fn address(url: &str) -> Result<String, Failure> {
 }
 
 impl Cluster<'_> {
-    /// Returns the connection for a member. The seed relays for a member that has no reachable address.
+    /// Returns the connection for a member. The first node contacted relays for a member that has no reachable address.
     fn connection(&mut self, member: &Member) -> Result<&mut Connection, Failure> {
         Ok(match self.members.entry(member.id.clone()) {
             Entry::Occupied(known) => known.into_mut(),

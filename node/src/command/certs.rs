@@ -102,13 +102,13 @@ fn node_files(made: &Credentials, folder: &Path) -> Created {
 
 /// The options for issuing a node's certificate.
 pub(super) struct NodeCertOptions<'a> {
-    /// The authority's folder.
+    /// The certificate authority's folder.
     pub(super) ca: &'a Path,
-    /// The node's folder.
+    /// The output folder for the node's certificate.
     pub(super) out: &'a Path,
     /// The node id.
     pub(super) id: NodeId,
-    /// The validity in days.
+    /// The certificate's validity in days.
     pub(super) days: u32,
     /// Whether files may be overwritten.
     pub(super) force: bool,

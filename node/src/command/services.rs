@@ -7,7 +7,7 @@ use crate::args::ServicesArguments;
 use crate::exit::{Failure, Status};
 use crate::{output, settings};
 
-/// One service as it is listed.
+/// One service in the output of `ultrakv services`.
 #[derive(Serialize)]
 struct Listed<'a> {
     name: &'a str,
@@ -17,7 +17,7 @@ struct Listed<'a> {
     routes: Vec<ListedRoute<'a>>,
 }
 
-/// One of its routes.
+/// One route of a service in the output of `ultrakv services`.
 #[derive(Serialize)]
 struct ListedRoute<'a> {
     method: &'static str,

@@ -21,7 +21,7 @@ use super::progress::DownloadProgress;
 /// one on any 404. `huggingface_hub` only checks that a marker exists.
 const CONFIRMED: &str = "confirmed\n";
 
-/// The cache paths of one model.
+/// The paths of one model in the local Hugging Face cache.
 pub(super) struct ModelCache {
     folder: PathBuf,
     locks: PathBuf,

@@ -26,7 +26,7 @@ pub(super) enum HubError {
     /// The model does not exist or is private: the hub does not distinguish the two.
     #[error("{model} is not a local directory, and {hub} has no model with that name")]
     UnknownModel { model: String, hub: String },
-    /// No such branch, tag or commit.
+    /// The model has no such branch, tag or commit on the hub.
     #[error("{model} has no such revision")]
     UnknownRevision { model: String },
     /// Access to the model is restricted.
@@ -61,7 +61,7 @@ pub(super) enum HubError {
         needed: u64,
         free: u64,
     },
-    /// The cache cannot be used.
+    /// The local model cache cannot be used.
     #[error("cannot use {}", path.display())]
     Cache { path: PathBuf, source: io::Error },
     /// The engine does not support this model.

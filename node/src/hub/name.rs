@@ -13,7 +13,7 @@ const REVISION_DEFAULT: &str = "main";
 pub(crate) struct ModelName {
     /// The model's id, as `org/name`.
     pub(super) id: String,
-    /// A branch, a tag or a commit.
+    /// The model's revision: a branch, a tag or a commit.
     pub(super) revision: String,
 }
 
@@ -48,12 +48,12 @@ impl fmt::Display for ModelName {
     }
 }
 
-/// Whether this is a full commit hash, whose meaning never changes.
+/// Whether `revision` is a full commit hash, whose meaning never changes.
 pub(super) fn is_commit(revision: &str) -> bool {
     revision.len() == 40 && revision.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether this is a safe file name, and not that of a hidden file.
+/// Whether `text` is a safe file name, and not that of a hidden file.
 pub(super) fn is_plain(text: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     !text.is_empty() && !text.starts_with('.') && text.bytes().all(fits)

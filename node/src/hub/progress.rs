@@ -12,7 +12,7 @@ pub(super) trait DownloadProgress {
     fn received(&mut self, done: u64, total: u64);
 }
 
-/// Reports on stderr.
+/// Reports download progress on stderr.
 pub(super) struct StderrProgress(Gauge);
 
 impl StderrProgress {
@@ -37,7 +37,7 @@ impl DownloadProgress for StderrProgress {
     }
 }
 
-/// Reports to the log.
+/// Reports download progress to the log.
 #[derive(Default)]
 pub(super) struct LogProgress(Tenths);
 

@@ -31,7 +31,7 @@ pub(super) struct Remote<'a> {
 pub(super) struct FileHead {
     /// The commit that the requested revision resolves to.
     pub(super) commit: String,
-    /// Identifies the content: equal bytes have equal `ETag`s. For large files it is their SHA-256.
+    /// Identifies the file's content: equal bytes have equal `ETag`s. For large files it is their SHA-256.
     pub(super) etag: String,
     /// The file's size.
     pub(super) bytes: u64,
@@ -153,7 +153,7 @@ impl<'a> Remote<'a> {
         url
     }
 
-    /// Converts a timeout or a connection error.
+    /// Converts a timeout or a connection error into a hub error.
     pub(super) fn unreachable(&self, error: &reqwest::Error) -> HubError {
         HubError::Unreachable {
             hub: self.hub(),
@@ -173,7 +173,7 @@ impl<'a> Remote<'a> {
         }
     }
 
-    /// Converts an error response.
+    /// Converts the hub's error response into a hub error.
     fn refusal(&self, response: &Response, file: &str) -> HubError {
         let (hub, model, status) = (self.hub(), self.model(), response.status());
         let why = match header_value(response, "x-error-message") {

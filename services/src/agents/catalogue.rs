@@ -16,7 +16,7 @@ pub const AREAS: &[&str] = &[
     "customer_service",
 ];
 
-/// The agents.
+/// The catalogue of built-in business agents.
 pub const AGENTS: &[Agent] = &[
     Agent {
         id: "marketing_001",

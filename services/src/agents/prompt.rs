@@ -26,7 +26,7 @@ pub enum AgentError {
     /// Inputs that the capability does not declare.
     #[error("unknown: {}", names.join(", "))]
     InputsUnknown {
-        /// Up to eight of their names, each truncated to 64 characters.
+        /// Up to eight names of undeclared inputs, each truncated to 64 characters.
         names: Vec<String>,
     },
     /// The inputs exceed [`INPUT_CHARACTERS_MAX`].
@@ -61,7 +61,7 @@ impl AgentError {
 /// A prompt for the model, with the lengths of its shared prefixes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Prompt {
-    /// The text.
+    /// The prompt's text.
     pub text: String,
     /// The length of the prefix shared by all requests to the agent.
     pub agent_prefix_bytes: usize,

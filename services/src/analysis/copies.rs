@@ -18,9 +18,9 @@ const PARAGRAPH_WORDS: usize = 20;
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Containment {
-    /// The share of its words found in any source, 0..1.
+    /// The share of the text's words that are found in any source, 0..1.
     pub overall: f64,
-    /// The share found in each source.
+    /// The share of the text's words that are found in each source.
     pub by_source: Vec<f64>,
 }
 

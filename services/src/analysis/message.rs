@@ -13,7 +13,7 @@ pub enum OutputLanguage {
 }
 
 impl Suggestion {
-    /// All suggestions.
+    /// All suggestions for improving a text.
     pub const ALL: [Self; 10] = [
         Self::AddWords,
         Self::AddDetail,

@@ -18,7 +18,7 @@ use super::text::{AnalysisError, Text};
 use super::vocabulary::Vocabulary;
 use super::work::{Work, real, share};
 
-/// The number of positions in a signature. 2 KiB per text gives a standard error of 0.032; halving that would take 8 KiB.
+/// The number of positions in a MinHash signature. 2 KiB per text gives a standard error of 0.032; halving that would take 8 KiB.
 pub const SIGNATURE_LEN: usize = 256;
 
 /// The MinHash signature of a text.
@@ -99,13 +99,14 @@ impl Signature {
 /// An estimated similarity.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Estimate {
-    /// The estimate, 0..1.
+    /// The estimated Jaccard similarity of two texts, 0..1.
     pub value: f64,
-    /// The standard error. Two in three estimates are within this of the true value, and nineteen in twenty within twice this.
+    /// The similarity estimate's standard error. Two in three estimates are that close to the truth,
+    /// and nineteen in twenty within twice that.
     pub standard_error: f64,
 }
 
-/// Returns the per-position constants: consecutive outputs of splitmix64.
+/// Returns the hash constant of each position of a MinHash signature: consecutive outputs of splitmix64.
 fn constants(seed: u64) -> Vec<u64> {
     const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
     (1..=SIGNATURE_LEN)

@@ -72,7 +72,7 @@ pub enum Suggestion {
     SplitParagraphs,
     /// Suggested if most of the text's letters are capitals.
     AvoidCapitals,
-    /// The language has no readability formula here.
+    /// Reported if there is no readability formula for the text's language.
     LanguageUnknown,
 }
 

@@ -23,9 +23,9 @@ use super::work::{Work, real, share};
 /// A text's readability score.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Readability {
-    /// The formula's value, clamped to 0..100; higher is easier.
+    /// The readability formula's value, clamped to 0..100; higher is easier.
     pub score: f64,
-    /// The formula's value before clamping.
+    /// The readability formula's value before clamping.
     pub raw: f64,
     /// The formula's name: `flesch` or `szigriszt_pazos`.
     pub formula: &'static str,

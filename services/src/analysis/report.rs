@@ -24,14 +24,14 @@ pub const THRESHOLD_DEFAULT: f64 = 0.8;
 pub struct Options {
     /// Words per shingle.
     pub width: Width,
-    /// The score from which a text is redundant, or two texts are similar: 0..1.
+    /// The score at or above which a text is redundant, or two texts are similar: 0..1.
     pub threshold: f64,
     /// The text's language; guessed where it is not given.
     pub language: Option<Language>,
     /// The seed of the hash tables. It does not affect results. With untrusted callers, use a per-process secret so that they
     /// cannot choose colliding words.
     pub table_seed: u64,
-    /// The seed of signatures. Signatures are comparable only if it is the same.
+    /// The seed of MinHash signatures, which are comparable only if their seeds are equal.
     pub signature_seed: u64,
 }
 
@@ -75,10 +75,10 @@ pub struct Analysis {
     pub unique_words: usize,
     /// The fraction of shingles that already occurred, 0..1.
     pub redundancy_score: f64,
-    /// Whether that score, or the share of words in passages that occur twice, reaches the threshold; or a paragraph is repeated
-    /// word for word.
+    /// Whether the text is redundant: its redundancy score, or the share of words in passages that occur twice, reaches the threshold; or a
+    /// paragraph is repeated word for word.
     pub is_redundant: bool,
-    /// The threshold that was applied.
+    /// The redundancy threshold that was applied.
     pub threshold: f64,
     /// Words per shingle.
     pub shingle_words: usize,
@@ -88,7 +88,7 @@ pub struct Analysis {
     pub common_words: Vec<CommonWord>,
     /// The language given or guessed.
     pub language: Language,
-    /// Elementary steps taken.
+    /// The number of elementary steps that the analysis took, a machine-independent measure of its cost.
     pub steps: u64,
 }
 
@@ -101,11 +101,11 @@ pub struct QualityReport {
     pub readability: Option<Readability>,
     /// The complexity of the prose, 0..1: LIX divided by 80.
     pub complexity_score: f64,
-    /// The LIX value.
+    /// The text's LIX readability index: words per sentence, plus the percentage of long words.
     pub lix: f64,
-    /// The rating's score, 0..100.
+    /// The text's quality score, 0..100, from which its rating follows.
     pub quality_score: f64,
-    /// The rating.
+    /// The text's quality rating, on a four-level scale.
     pub quality_rating: Rating,
     /// Suggestions to raise the score.
     pub suggestions: Vec<Suggestion>,
@@ -119,7 +119,7 @@ pub struct QualityReport {
     pub unique_ratio: f64,
     /// The language given or guessed.
     pub language: Language,
-    /// Elementary steps taken.
+    /// The number of elementary steps that the analysis took, a machine-independent measure of its cost.
     pub steps: u64,
 }
 

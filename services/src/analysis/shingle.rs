@@ -22,7 +22,7 @@ pub const SHINGLE_WORDS_MAX: usize = 8;
 pub struct Width(usize);
 
 impl Width {
-    /// A width of this many words.
+    /// Creates a shingle width of `words` words.
     ///
     /// # Errors
     /// [`AnalysisError::BadWidth`] outside 1..=[`SHINGLE_WORDS_MAX`].

@@ -22,13 +22,13 @@ pub const COMMON_WORDS_MAX: usize = 20;
 pub struct Similarity {
     /// Jaccard similarity of the texts' shingles, 0..1.
     pub similarity_score: f64,
-    /// The standard error of the value; 0 if it is `exact`.
+    /// The standard error of the similarity score; 0 if the score is `exact`.
     pub standard_error: f64,
     /// Whether the score is exact rather than estimated.
     pub exact: bool,
-    /// Whether the score reaches the threshold.
+    /// Whether the similarity score reaches the threshold.
     pub is_similar: bool,
-    /// The threshold that was applied.
+    /// The similarity threshold that was applied.
     pub threshold: f64,
     /// The shingle width used, which is less than requested if a text has fewer words.
     pub shingle_words: usize,
@@ -36,7 +36,7 @@ pub struct Similarity {
     pub word_similarity: f64,
     /// Words that both texts use, function words left out; the most used first.
     pub common_words: Vec<CommonWord>,
-    /// Elementary steps taken.
+    /// The number of elementary steps that the comparison took, a machine-independent measure of its cost.
     pub steps: u64,
 }
 

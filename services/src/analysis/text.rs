@@ -11,28 +11,28 @@ pub const TEXT_CHARACTERS_MAX: usize = 50_000;
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AnalysisError {
-    /// Fewer code points than [`TEXT_CHARACTERS_MIN`].
+    /// The text has fewer code points than [`TEXT_CHARACTERS_MIN`].
     #[error("the text has {characters} characters, fewer than {TEXT_CHARACTERS_MIN}")]
     TooShort {
         /// The text's length, without surrounding whitespace.
         characters: usize,
     },
-    /// More code points than [`TEXT_CHARACTERS_MAX`].
+    /// The text has more code points than [`TEXT_CHARACTERS_MAX`].
     #[error("the text has more than {TEXT_CHARACTERS_MAX} characters")]
     TooLong,
     /// A shingle's width outside 1..=8.
     #[error("a shingle width of {words} words is out of range")]
     BadWidth {
-        /// The requested width.
+        /// The requested number of words per shingle, which is out of range.
         words: usize,
     },
     /// A threshold outside 0..=1.
     #[error("a threshold of {threshold} is out of range")]
     BadThreshold {
-        /// The requested threshold.
+        /// The requested threshold, which is outside 0..=1.
         threshold: f64,
     },
-    /// Signatures of different widths or seeds were compared.
+    /// MinHash signatures of different widths or seeds were compared.
     #[error("the signatures were made with different widths or seeds")]
     OtherSignature,
 }

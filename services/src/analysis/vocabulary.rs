@@ -99,7 +99,7 @@ impl Vocabulary {
         at(&self.words, number).unwrap_or_default()
     }
 
-    /// The same words, each replaced by the first word of the vocabulary that differs from it at most in accents.
+    /// Returns `words`, each replaced by the first word of the vocabulary that differs from it at most in accents.
     pub(crate) fn ignoring_accents(&self, words: &[u32], work: &mut Work) -> Vec<u32> {
         let mut first = BTreeMap::new();
         let numbered = (0_u32..).zip(&self.words);

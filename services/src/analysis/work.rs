@@ -9,14 +9,14 @@ pub struct Work {
 }
 
 impl Work {
-    /// Adds this many steps.
+    /// Adds `steps` to the count of elementary steps.
     pub(crate) fn add(&mut self, steps: usize) {
         self.steps = self
             .steps
             .saturating_add(u64::try_from(steps).unwrap_or(u64::MAX));
     }
 
-    /// The steps counted so far.
+    /// The elementary steps of text analysis counted so far.
     #[must_use]
     pub const fn steps(self) -> u64 {
         self.steps

@@ -8,26 +8,27 @@ use serde::Serialize;
 pub enum Block {
     /// A heading below the section's own.
     Heading {
-        /// 3 to 6: the document's title is 1, a section's heading 2. Never more than one deeper than the heading before.
+        /// The heading's level, 3 to 6: the document's title is 1, a section's heading 2.
+        /// Never more than one deeper than the heading before.
         level: u8,
-        /// The block's text.
+        /// The heading's text.
         spans: Vec<Span>,
     },
     /// A paragraph.
     Paragraph {
-        /// The block's text.
+        /// The paragraph's text.
         spans: Vec<Span>,
     },
     /// A list.
     List {
         /// The first item's number; `None` for bullets.
         start: Option<u64>,
-        /// The blocks of each item.
+        /// The document elements, such as paragraphs, of each list item.
         items: Vec<Vec<Self>>,
     },
     /// A quotation.
     Quote {
-        /// The quoted blocks.
+        /// The document elements, such as paragraphs, inside the quotation.
         blocks: Vec<Self>,
     },
     /// Code, to be shown as it is.
@@ -69,7 +70,7 @@ pub enum Align {
 /// A run of text in one style. A line break within it is a hard break.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Span {
-    /// The text.
+    /// The text of the span.
     pub text: String,
     /// The text's style.
     #[serde(flatten)]

@@ -38,14 +38,14 @@ pub struct Source {
     pub branding: Branding,
     /// The type of document.
     pub document_type: Option<DocumentType>,
-    /// Its language as a tag: `es`, `en-GB`. Without one, it is guessed from the text, or else Spanish.
+    /// The document's language as a tag: `es`, `en-GB`. Without one, it is guessed from the text, or else Spanish.
     pub language: Option<String>,
     /// The creation time in Unix seconds. It is written only if given, so that equal documents give equal files.
     pub created_s: Option<u64>,
 }
 
 impl Source {
-    /// Its language tag: the one given, or else the one guessed from the beginning of its text, or else `fallback`.
+    /// The document's language tag: the one given, or else the one guessed from the beginning of its text, or else `fallback`.
     #[must_use]
     pub fn language_or<'a>(&'a self, fallback: &'a str) -> &'a str {
         const SAMPLE_CHARACTERS: usize = 4000;
@@ -115,7 +115,7 @@ impl DocumentType {
         Self::Catalog,
     ];
 
-    /// Its name in the document's language, where that is Spanish, or else in English.
+    /// The document type's name: in Spanish if that is the document's language, or else in English.
     #[must_use]
     pub fn label(self, language: &str) -> &'static str {
         let (spanish, english) = match self {
@@ -218,7 +218,7 @@ impl Colour {
 pub struct Section {
     /// The section's heading; may be empty.
     pub heading: String,
-    /// The section's content.
+    /// The section's content, as document elements such as paragraphs and lists.
     pub blocks: Vec<Block>,
 }
 

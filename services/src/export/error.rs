@@ -13,29 +13,29 @@ pub enum ExportError {
     /// A part of the document exceeds its limit.
     #[error("{field} has more than {max} {unit}")]
     TooLarge {
-        /// The part that is too large.
+        /// The part of the document that is too large.
         field: &'static str,
-        /// The unit of the limit.
+        /// The unit of the size limit that the document exceeds.
         unit: &'static str,
-        /// The limit.
+        /// The size limit that a part of the document exceeds.
         max: usize,
     },
     /// A colour not of the form `#rrggbb`.
     #[error("`{colour}` is not a colour")]
     BadColour {
-        /// The given value, truncated to 16 characters.
+        /// The invalid colour, truncated to 16 characters.
         colour: String,
     },
     /// A malformed language tag.
     #[error("`{language}` is not a language tag")]
     BadLanguage {
-        /// The given value, truncated to 16 characters.
+        /// The malformed language tag, truncated to 16 characters.
         language: String,
     },
     /// An unknown format name.
     #[error("`{name}` is not a format")]
     UnknownFormat {
-        /// The given value, truncated to 16 characters.
+        /// The unknown format name, truncated to 16 characters.
         name: String,
     },
     /// Characters that the format's fonts lack. No writer returns this: they are replaced, and listed by [`super::warnings`].
@@ -47,13 +47,13 @@ pub enum ExportError {
     /// The file would have more pages than allowed.
     #[error("the document has more than {max} pages")]
     TooManyPages {
-        /// The limit.
+        /// The maximum number of pages of an exported file.
         max: usize,
     },
     /// A format's writer failed, which is an internal error.
     #[error("{format} could not be written: {reason}")]
     Writer {
-        /// The format.
+        /// The name of the export format whose writer failed.
         format: &'static str,
         /// The writer's error message.
         reason: String,

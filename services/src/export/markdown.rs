@@ -26,7 +26,7 @@ pub(crate) fn write(document: &Document) -> Vec<u8> {
     out.into_bytes()
 }
 
-/// Renders blocks as Markdown, each followed by an empty line.
+/// Renders document elements as Markdown, each followed by an empty line.
 pub(crate) fn blocks(blocks: &[Block]) -> String {
     let mut out = String::new();
     let mut after_list = false;

@@ -70,7 +70,7 @@ pub(crate) fn markdown(content: &str, stats: &mut ParseStats) -> Result<Vec<Bloc
     Ok(reader.finish())
 }
 
-/// The kind of an open container.
+/// The kind of an open Markdown container, such as a list or a quotation.
 enum Kind {
     Root,
     Quote,

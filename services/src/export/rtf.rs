@@ -117,7 +117,7 @@ impl Rtf {
         }
     }
 
-    /// Writes one block. `mark` is the list marker that precedes its first line.
+    /// Writes one document element as RTF. `mark` is the list marker that precedes its first line.
     fn block(&mut self, block: &Block, depth: usize, mark: Option<&str>) {
         let indent = depth * INDENT_TWIPS;
         match block {

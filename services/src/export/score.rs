@@ -272,7 +272,7 @@ fn share(part: usize, whole: usize) -> f64 {
     real(part) / real(whole.max(1))
 }
 
-/// Counts a document's blocks at all depths, as a measure of its rendering cost.
+/// Counts a document's block-level elements at all depths, as a measure of its rendering cost.
 #[must_use]
 pub fn blocks(document: &Document) -> usize {
     let mut count = 0;
@@ -283,7 +283,7 @@ pub fn blocks(document: &Document) -> usize {
 }
 
 impl Fault {
-    /// All faults.
+    /// All quality issues that a document can have.
     pub const ALL: [Self; 16] = [
         Self::SectionWithoutHeading,
         Self::SectionWithoutContent,

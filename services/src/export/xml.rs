@@ -4,7 +4,7 @@ use super::block::{Align, Block, Span, Table};
 use super::document::Document;
 use super::markup::Markup;
 
-/// Writes XML.
+/// Renders a document as XML.
 pub(crate) fn write(document: &Document) -> Vec<u8> {
     let mut xml = Markup::new();
     xml.open("document", &[("xml:lang", &document.language)]);

@@ -33,9 +33,9 @@ pub enum StepType {
     Condition,
     /// Runs nested steps concurrently, and continues when all are done.
     Parallel,
-    /// Runs nested steps in order.
+    /// A workflow step that runs nested steps in order.
     Sequence,
-    /// Runs nested steps in order, repeatedly.
+    /// A workflow step that runs nested steps in order, repeatedly.
     Loop,
     /// A call to a configured target.
     ApiCall,

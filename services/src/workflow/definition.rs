@@ -16,7 +16,7 @@ pub struct Definition {
     /// A description of the workflow.
     #[serde(default)]
     pub description: String,
-    /// The area of business it belongs to.
+    /// The business area that the workflow belongs to.
     #[serde(default)]
     pub business_area: String,
     /// The steps. A run starts with the first.
@@ -30,7 +30,7 @@ pub struct Definition {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StepSource {
-    /// The name by which other steps refer to this one.
+    /// The name by which other workflow steps refer to the step.
     pub name: String,
     /// The step's type; see [`super::StepType`].
     pub step_type: String,
@@ -87,7 +87,7 @@ impl StepSource {
         }
     }
 
-    /// The names of all steps that this one refers to.
+    /// The names of all steps that this step refers to.
     pub(crate) fn targets(&self) -> impl Iterator<Item = &str> {
         let branches = self.conditions.iter().filter_map(Condition::next_step);
         let named = self
@@ -103,11 +103,11 @@ impl StepSource {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged, deny_unknown_fields)]
 pub enum Condition {
-    /// An expression.
+    /// A condition that is only an expression, without a branch target.
     Holds(String),
     /// An expression with a branch target.
     Branch {
-        /// The expression.
+        /// The expression that decides whether the branch is taken.
         expression: String,
         /// The step to run if the expression is true.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -116,7 +116,7 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// The expression.
+    /// The condition's expression.
     #[must_use]
     pub fn expression(&self) -> &str {
         match self {

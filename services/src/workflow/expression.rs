@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 
 /// Longest expression in bytes.
 pub const EXPRESSION_BYTES_MAX: usize = 1000;
-/// The limit on evaluation steps. An expression of the largest size that calls nothing takes a few hundred.
+/// The limit on the evaluation steps of one expression. An expression of the largest size that calls nothing takes a few hundred.
 const FUEL: u64 = 10_000;
 /// The largest result in bytes of JSON. Outputs and parameters are stored with their run.
 pub const RESULT_BYTES_MAX: usize = 64 * 1024;

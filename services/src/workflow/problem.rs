@@ -5,9 +5,9 @@ use serde::Serialize;
 /// A validation problem in a definition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Problem {
-    /// The kind of problem.
+    /// The kind of validation problem.
     pub kind: ProblemKind,
-    /// The step that it concerns, if any.
+    /// The workflow step that the validation problem concerns, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub step: Option<String>,
     /// A description of the problem.

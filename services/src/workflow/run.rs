@@ -23,17 +23,17 @@ pub const OUTPUTS_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
-    /// Not started.
+    /// The workflow run has not started.
     Pending,
-    /// Steps start as they become ready.
+    /// The workflow run is active: steps start as they become ready.
     Running,
-    /// No step starts, but running ones may finish.
+    /// The workflow run is paused: no step starts, but running ones may finish.
     Paused,
-    /// All steps are done.
+    /// All steps of the workflow run are done.
     Completed,
     /// A step failed permanently, or the run exceeded a limit.
     Failed,
-    /// Cancelled.
+    /// The workflow run was cancelled.
     Cancelled,
 }
 
@@ -51,7 +51,7 @@ impl Status {
 pub enum Event {
     /// Starts the run.
     Begin,
-    /// An attempt succeeded.
+    /// An attempt at a workflow step succeeded.
     Finished {
         /// The id of the step attempt that succeeded.
         ticket: u64,
@@ -62,9 +62,9 @@ pub enum Event {
     Failed {
         /// The id of the step attempt that failed.
         ticket: u64,
-        /// A human-readable reason.
+        /// A human-readable reason why the step's attempt failed.
         reason: String,
-        /// Whether a retry may succeed.
+        /// Whether a retry of the failed step may succeed.
         may_retry: bool,
     },
     /// Advances time: attempts past their deadline fail, and retries that are due start.
@@ -92,7 +92,7 @@ pub enum Effect {
     },
     /// The run has ended.
     Ended {
-        /// The final status.
+        /// The final status of the workflow run.
         status: Status,
     },
 }
@@ -110,7 +110,7 @@ pub struct Start {
     pub agent_type: Option<String>,
     /// The parameters, with expressions resolved.
     pub parameters: Map<String, Value>,
-    /// 1 for the first attempt.
+    /// The number of the attempt at the step; 1 for the first.
     pub attempt: u32,
     /// When the attempt times out, in milliseconds on the clock passed to [`Run::handle`].
     pub deadline_ms: u64,
@@ -124,7 +124,7 @@ pub struct RunError {
     pub code: String,
     /// The name of the step at which the run failed.
     pub step: String,
-    /// A human-readable reason.
+    /// A human-readable reason why the workflow run failed.
     pub detail: String,
 }
 
@@ -155,22 +155,22 @@ impl RunError {
 pub struct Record {
     /// How often the step started, not counting retries.
     pub runs: u32,
-    /// How often it was skipped, as its conditions did not hold.
+    /// How often the step was skipped because its conditions did not hold.
     pub skips: u32,
-    /// Attempts that failed.
+    /// The number of the step's attempts that failed.
     pub failures: u32,
-    /// When it last began, in milliseconds.
+    /// When the step last began, in milliseconds.
     pub began_ms: Option<u64>,
-    /// When it last succeeded, in milliseconds.
+    /// When the step last succeeded, in milliseconds.
     pub ended_ms: Option<u64>,
-    /// The reason for its most recent failure.
+    /// The reason for the step's most recent failure.
     pub error: Option<String>,
 }
 
 /// A branch of execution, whose steps run in order. A run has one, plus one for each step nested in a running `parallel` step.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Branch {
-    /// The branch that waits for this one.
+    /// The parent execution branch, which waits for this branch to finish.
     pub(super) parent: Option<u32>,
     /// The stack of pending work; the last frame is next.
     pub(super) frames: Vec<Frame>,
@@ -191,9 +191,9 @@ pub(super) enum Frame {
 /// The wait state of a branch.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) enum Wait {
-    /// Ready to advance.
+    /// The execution branch is ready to advance.
     Turn,
-    /// Waiting for an attempt to end.
+    /// The execution branch is waiting for a step's attempt to end.
     Step {
         step: String,
         ticket: u64,
@@ -272,13 +272,13 @@ impl Run {
         self.status
     }
 
-    /// Why it failed.
+    /// Why the workflow run failed.
     #[must_use]
     pub const fn error(&self) -> Option<&RunError> {
         self.error.as_ref()
     }
 
-    /// The workflow.
+    /// The workflow that the run executes.
     #[must_use]
     pub const fn workflow(&self) -> &Workflow {
         &self.workflow
@@ -318,7 +318,7 @@ impl Run {
         waits.min()
     }
 
-    /// The ticket and step of each running attempt.
+    /// The id and the step name of each running attempt.
     #[must_use]
     pub fn at_work(&self) -> Vec<(u64, &str)> {
         let waits = self

@@ -18,7 +18,7 @@ const BACKOFF_MS_MAX: u64 = 60_000;
 /// The limit on the cost of all expressions evaluated for one event, as [`expression::effort`] counts it. It is a few CPU seconds
 /// at worst, and allows a thousand 32-byte expressions that each refer to an output of the largest size.
 const EFFORT_MAX: usize = 1 << 31;
-/// Longest reason kept, in characters.
+/// The length limit of a step's stored failure reason, in characters.
 const REASON_CHARACTERS_MAX: usize = 500;
 
 /// The state of applying one event to a run.

@@ -20,7 +20,7 @@ pub(crate) const TRY_WITHIN: Duration = Duration::from_secs(10);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The initial backoff between two attempts; it doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// The maximum backoff.
+/// The maximum backoff between two attempts of a request.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The interval between two polls of a warm-up task.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -43,7 +43,7 @@ pub(crate) struct Plan {
     pub(crate) subjects: Subjects,
 }
 
-/// The subjects of requests, with a Zipf distribution.
+/// The topics of generation requests, with a Zipf distribution.
 pub(crate) struct Subjects {
     /// The cumulative popularity of the subjects by rank, from which one is sampled.
     sums: Vec<f64>,
@@ -73,7 +73,7 @@ struct RequestResult {
 
 enum Outcome {
     Succeeded(Value),
-    /// A limit was reached.
+    /// The request was refused because a limit was reached.
     Refused,
     /// The node is overloaded; holds its `Retry-After` delay.
     Overloaded(Duration),

@@ -14,7 +14,7 @@ pub(crate) struct Service {
     cache_hit: Option<&'static str>,
 }
 
-/// A request.
+/// An HTTP request to a business service.
 pub(crate) struct ServiceCall {
     pub(crate) path: String,
     /// The body; `None` for a GET request.

@@ -7,7 +7,7 @@ use anyhow::Result;
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
-/// Latencies are kept in microseconds, up to this many.
+/// The largest latency that is recorded, in microseconds.
 const LATENCY_US_MAX: u64 = 120_000_000;
 
 /// The request statistics of one service.

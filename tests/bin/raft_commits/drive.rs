@@ -46,7 +46,7 @@ pub(crate) struct Arguments {
     log_bytes_min: u64,
 }
 
-/// A member's process. It ends when its input does.
+/// A Raft member's process, which ends when its standard input closes.
 struct Member {
     process: Child,
     stdin: Option<ChildStdin>,
@@ -98,7 +98,7 @@ impl Drop for Member {
     }
 }
 
-/// All members.
+/// The processes of all Raft members in the benchmark.
 struct Members(Vec<Member>);
 
 impl Members {

@@ -12,7 +12,7 @@ use ultrakv_cluster::directory::{
 use ultrakv_cluster::metadata::{Command, DirectoryBatch, Done, Outcome};
 use ultrakv_cluster::raft::Consensus;
 
-/// Latencies are kept in microseconds, up to this many.
+/// The largest latency that is recorded, in microseconds.
 const LATENCY_US_MAX: u64 = 120_000_000;
 /// A batch is sent when it is full or after this time, as on a real node.
 const GATHER: Duration = Duration::from_millis(5);

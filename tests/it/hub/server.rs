@@ -12,7 +12,7 @@ use std::thread;
 use aws_lc_rs::digest::{SHA256, digest};
 use parking_lot::Mutex;
 
-/// The model's name.
+/// The name of the mock hub's model.
 pub(super) const MODEL: &str = "acme/tiny";
 /// The commit of the model's `main` branch.
 pub(super) const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
@@ -48,20 +48,20 @@ pub(super) struct MockFile {
 /// How the next response with weights is cut short.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Cut {
-    /// After so many bytes the connection is closed.
+    /// The mock hub closes the connection after this many bytes.
     Close(usize),
-    /// After so many bytes the connection stalls.
+    /// The mock hub stalls the connection after this many bytes.
     Hang(usize),
 }
 
-/// A recorded request.
+/// A request that the mock hub received.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RecordedRequest {
-    /// `HEAD` or `GET`.
+    /// The request's HTTP method: `HEAD` or `GET`.
     pub(super) method: String,
     /// The request path.
     pub(super) path: String,
-    /// Its headers, by their names in lower case.
+    /// The request's headers, by their names in lower case.
     pub(super) headers: BTreeMap<String, String>,
 }
 

@@ -5,7 +5,7 @@ use ultrakv_cluster::{JobReport, LayoutReport, NodeId, NodeLayout};
 
 use crate::format;
 
-/// The columns of a layout.
+/// The column headers of the slot layout table.
 pub(super) const LAYOUT: &[&str] = &[
     "node",
     "id",
@@ -17,7 +17,7 @@ pub(super) const LAYOUT: &[&str] = &[
     "followed",
     "unsettled",
 ];
-/// The number of leading text columns in a layout; the rest are numeric.
+/// The number of leading text columns in the slot layout table; the rest are numeric.
 pub(super) const LAYOUT_TEXT_COLUMNS: usize = 4;
 /// The columns of a list of jobs.
 pub(super) const JOBS: &[&str] = &[
@@ -70,7 +70,7 @@ pub(super) fn settled(layout: &LayoutReport) -> String {
     }
 }
 
-/// One job in full.
+/// Returns the table rows with all details of one job.
 pub(super) fn job(job: &JobReport) -> Vec<Vec<String>> {
     let row = |label: &str, value: String| vec![label.to_owned(), value];
     let (done, total) = (u64::from(job.done), u64::from(job.total));
@@ -91,7 +91,7 @@ pub(super) fn job(job: &JobReport) -> Vec<Vec<String>> {
     rows
 }
 
-/// One job in a line.
+/// Returns the table row that summarizes one job.
 pub(super) fn job_line(job: &JobReport) -> Vec<String> {
     vec![
         job.id.to_string(),

@@ -8,7 +8,7 @@ use crate::args::PlanArguments;
 use crate::exit::Failure;
 use crate::{format, output, settings};
 
-/// The plan and where its shape came from.
+/// A capacity plan, and the source of the model shape that it is for.
 #[derive(Serialize)]
 struct Planned<'a> {
     model: &'a str,

@@ -14,11 +14,11 @@ use crate::hub::{self, Part};
 /// No model's `config.json` is this long.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
-/// A shape and where it came from.
+/// A model shape and where it came from.
 pub(crate) struct Found {
-    /// The shape.
+    /// The model's dimensions that determine the size of its keys and values.
     pub(crate) shape: Shape,
-    /// A description of its source.
+    /// A description of where the model shape came from.
     pub(super) from: String,
 }
 

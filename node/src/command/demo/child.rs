@@ -58,9 +58,9 @@ pub(super) struct DemoNodeSpec<'a> {
     pub(super) name: String,
     /// The demo's folder.
     pub(super) folder: &'a Path,
-    /// The folder of its certificates.
+    /// The folder of the node's certificates.
     pub(super) certs: PathBuf,
-    /// The folder of its model, if not the built-in one.
+    /// The folder of the node's model, if not the built-in one.
     pub(super) model: Option<&'a Path>,
     /// The members to join through. Without any, the node founds the cluster.
     pub(super) seeds: Vec<SocketAddr>,
@@ -70,7 +70,7 @@ pub(super) struct DemoNodeSpec<'a> {
     pub(super) files: Option<&'a [OsString]>,
 }
 
-/// A node: starting, running, or killed.
+/// A node process of the demo: starting, running, or killed.
 pub(super) struct DemoNode {
     child: Child,
     announce: PathBuf,
@@ -159,7 +159,7 @@ impl DemoNode {
         })
     }
 
-    /// Waits until it is ready.
+    /// Waits until the demo node is ready.
     pub(super) async fn ready(&mut self) -> Result<(), Failure> {
         let deadline = self.clock.deadline(READY_TIMEOUT);
         loop {

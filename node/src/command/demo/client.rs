@@ -14,7 +14,7 @@ use crate::exit::{Failure, Status};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
 /// The timeout for an entry request. The node itself waits for a new owner, so a healthy cluster never reaches it.
 const ENTRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The documented route.
+/// The path of the native `process` inference route.
 const PROCESS: &str = "/api/v1/kv-cache/process";
 /// The OpenAI-compatible route.
 const CHAT: &str = "/v1/chat/completions";
@@ -29,13 +29,13 @@ const SEED: u64 = 1;
 pub(super) struct Generated {
     /// The generated text.
     pub(super) text: String,
-    /// `response`, `prefix` or `none`.
+    /// What the cache contributed to the response: `response`, `prefix` or `none`.
     pub(super) cache: String,
     /// Tokens of the prompt that were not computed.
     pub(super) reused_tokens: u64,
     /// Tokens of the prompt that were computed.
     pub(super) computed_tokens: u64,
-    /// From sending the request to its first event.
+    /// The time from sending the request to its first event.
     pub(super) first_token: Duration,
 }
 
@@ -48,7 +48,7 @@ pub(super) enum Caching<'a> {
     NoResponseCache,
     /// The request is isolated under its own salt, and stores nothing.
     Off {
-        /// The salt.
+        /// The cache salt that isolates the request.
         salt: &'a str,
     },
 }
@@ -150,7 +150,7 @@ impl DemoClient {
         self.get_at(&self.admin, "/v1/cluster/status").await
     }
 
-    /// Generates a continuation of `text` through the documented route, as a stream.
+    /// Generates a continuation of `text` through the `process` route, as a stream.
     pub(super) async fn process(
         &self,
         text: &str,

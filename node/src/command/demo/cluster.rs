@@ -62,7 +62,7 @@ const WITH_SERVICES: [&str; 6] = [
 
 /// The nodes, in the order of their start; killed ones stay.
 pub(super) struct DemoCluster {
-    /// Declared first, so that the nodes end before the folder is removed.
+    /// The demo's nodes. Declared first, so that they end before the folder is removed.
     nodes: Vec<DemoNode>,
     folder: Folder,
     /// The folder of the model that the nodes load, if not the built-in one.

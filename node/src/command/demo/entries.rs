@@ -35,7 +35,7 @@ struct Expected {
 pub(super) enum WriteOutcome {
     /// The write was acknowledged.
     Done,
-    /// Its outcome was unknown; the entry was read and found valid, and the write was repeated.
+    /// The write's outcome was unknown; the entry was read and found valid, and the write was repeated.
     DoneAgain,
 }
 

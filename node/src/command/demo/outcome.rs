@@ -61,15 +61,15 @@ pub(super) struct NodeTally {
 pub(super) struct Kill {
     /// The name of the killed node.
     pub(super) node: String,
-    /// Slots that it owned.
+    /// The number of slots that the killed node owned.
     pub(super) slots_owned: u32,
-    /// Entries of the demo that it owned.
+    /// The number of the demo's entries that the killed node owned.
     pub(super) entries_owned: u64,
     /// Entry requests that were retried because no node could serve them at the time.
     pub(super) tried_again: u64,
-    /// The counts before the kill.
+    /// The request counts before the node was killed.
     pub(super) before: Window,
-    /// The counts after the kill.
+    /// The request counts after the node was killed.
     pub(super) after: Window,
 }
 

@@ -31,7 +31,7 @@ pub(super) struct Report {
     prefix_hits: u64,
     /// Tokens reused from the cache.
     tokens_reused: u64,
-    /// Tokens computed, in the requests over the documented route.
+    /// Tokens computed, in the requests over the `process` route.
     tokens_computed: u64,
     /// Responses that equalled the one computed with the cache off; a single difference fails the demo.
     answers_equal: u64,
@@ -49,22 +49,22 @@ pub(super) struct Report {
     time_to_first_token_warm_ms: f64,
     /// Median time to the first token of cached responses, in milliseconds.
     time_to_first_token_stored_ms: f64,
-    /// The cold time divided by the warm time.
+    /// The median time to the first token with the cache off, divided by that with a cached prefix.
     time_to_first_token_ratio: f64,
     /// The time from the start of the first process to the last response.
     seconds: f64,
 }
 
-/// One node.
+/// One node's row in the demo's report.
 #[derive(Debug, Serialize)]
 struct NodeLine {
     name: String,
     node_id: Option<String>,
-    /// `up`, or `killed`.
+    /// The node's state at the end of the demo: `up` or `killed`.
     state: &'static str,
-    /// Slots that it owned with three nodes.
+    /// The number of slots that the node owned while the cluster had its first three nodes.
     slots_before: u32,
-    /// Slots that it owns at the end.
+    /// The number of slots that the node owns at the end of the demo.
     slots: u32,
     /// Memory of blocks and entries.
     memory_used_bytes: Option<u64>,

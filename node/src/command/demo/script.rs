@@ -56,13 +56,13 @@ pub(super) trait Progress {
 
 /// The slot layouts before and after the membership changes.
 pub(super) struct Layouts {
-    /// With three nodes.
+    /// The slot layout with the first three nodes.
     pub(super) before: LayoutReport,
-    /// With one of them killed and a fourth added.
+    /// The slot layout after one node was killed and a fourth added.
     pub(super) after: LayoutReport,
 }
 
-/// Runs the scenario.
+/// Runs the demo's cluster scenario.
 pub(super) async fn run(
     cluster: &mut DemoCluster,
     clock: &Clock,

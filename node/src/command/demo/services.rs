@@ -26,7 +26,7 @@ pub(super) const DONE_WITHIN: Duration = Duration::from_secs(900);
 /// Nodes of the cluster.
 const NODES: usize = 3;
 
-/// Runs the scenario, and leaves the cluster running.
+/// Runs the business services scenario, and leaves the cluster running.
 pub(super) async fn demo(
     clock: &Clock,
     model: Option<&Path>,

@@ -19,7 +19,7 @@ const PHASE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The interval between two entry writes.
 const ENTRY_EVERY: Duration = Duration::from_millis(10);
 
-/// The phase of the stream, relative to the kill.
+/// The phase of the demo's request stream, relative to the killing of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
     #[default]
@@ -28,7 +28,7 @@ enum Phase {
     Over,
 }
 
-/// The results so far.
+/// The results of the demo's request stream so far.
 #[derive(Debug, Default)]
 struct StreamResults {
     phase: Phase,

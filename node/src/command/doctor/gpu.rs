@@ -154,7 +154,7 @@ async fn examine(info: GpuInfo, report: &mut GpuReport) -> Result<(), Problem> {
     })
 }
 
-/// The child process that plays an inference engine in the CUDA IPC check. It is killed when this is dropped.
+/// The child process that plays an inference engine in the CUDA IPC check. The process is killed on drop.
 struct Engine(Child);
 
 impl Drop for Engine {

@@ -10,13 +10,13 @@ use crate::format;
 /// The traffic of one period.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct Rates {
-    /// Inference requests.
+    /// The hit rate, throughput and latency of inference requests.
     pub(super) requests: Traffic,
-    /// The hit rate of blocks; the throughput and latency of operations on blocks and entries.
+    /// The rates of block traffic: the hit rate of blocks, and the throughput and latency of operations on blocks and entries.
     pub(super) blocks: Traffic,
 }
 
-/// One kind of traffic. Without any, it has no hit rate and no latency.
+/// The hit rate, throughput and latency of one kind of traffic. Without any traffic there is no hit rate and no latency.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct Traffic {
     pub(super) hit_rate: Option<f64>,

@@ -16,7 +16,7 @@ use super::{
     describe, gpu_cells, model_cells, node_cells, printable, server_cells, summary, usage,
 };
 
-/// Samples that are kept: more than a chart has columns.
+/// The most traffic samples that the dashboard keeps: more than a chart has columns.
 const HISTORY_MAX: usize = 256;
 const MODELS_MAX: usize = 8;
 const SERVERS_MAX: usize = 16;

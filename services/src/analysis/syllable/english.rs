@@ -32,7 +32,7 @@ const AFTER_SILENT_E: &[&str] = &[
     "ments", "ment", "less", "ness", "fully", "ful", "ly", "where", "thing", "body",
 ];
 
-/// The syllables of a folded word.
+/// Counts the syllables of a case-folded English word.
 pub(super) fn count(word: &str) -> usize {
     if let Some((_, syllables)) = IRREGULAR.iter().find(|(listed, _)| *listed == word) {
         return *syllables;

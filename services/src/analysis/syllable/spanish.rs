@@ -5,7 +5,7 @@
 //! vowel next to an open one, and two equal vowels are separate syllables; all other pairs join. An `h` between them has no
 //! effect.
 
-/// The syllables of a folded word.
+/// Counts the syllables of a case-folded Spanish word.
 pub(super) fn count(word: &str) -> usize {
     let letters: Vec<char> = word
         .chars()

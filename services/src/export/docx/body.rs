@@ -68,13 +68,13 @@ impl Body {
     }
 }
 
-/// The nesting context of a block.
+/// The list nesting context of a document element, such as a paragraph.
 #[derive(Clone, Copy, Default)]
 struct Nesting {
     /// The number of enclosing lists.
     depth: usize,
     quoted: bool,
-    /// The index of the list, if the block begins one of its items.
+    /// The index of the list, if the paragraph begins one of that list's items.
     begins: Option<usize>,
 }
 

@@ -18,7 +18,7 @@ const COMPOUND_WIDTH_MAX: f32 = 12.0;
 pub(super) struct Layout {
     /// The font size.
     pub(super) size: f32,
-    /// The tables that it is split into, each as its columns' indices and widths.
+    /// The tables that a wide table is split into, each as its columns' indices and widths.
     pub(super) parts: Vec<Vec<(usize, f32)>>,
 }
 

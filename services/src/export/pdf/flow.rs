@@ -143,7 +143,7 @@ impl<'a> Flow<'a> {
         }
     }
 
-    /// Starts a new page if less than `height` is left on this one.
+    /// Starts a new page if less than `height` is left on the current page.
     fn ensure_space(&mut self, height: f32) {
         if self.top + height > HEIGHT - MARGIN && self.top > MARGIN {
             self.pages.push(std::mem::take(&mut self.page));

@@ -22,7 +22,7 @@ pub(super) struct Typeface {
     units_per_em: f32,
 }
 
-/// Selects one of the four faces.
+/// Selects one of the four font faces: regular, bold, italic or monospace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Style {
     Regular,

@@ -111,7 +111,7 @@ impl ServiceClient {
         })
     }
 
-    /// How many nodes there are.
+    /// The number of nodes in the demo cluster.
     pub(super) const fn len(&self) -> usize {
         self.nodes.len()
     }

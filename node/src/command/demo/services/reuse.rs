@@ -11,7 +11,7 @@ use super::super::script::Progress;
 use super::client::{Request, ServiceClient};
 use crate::exit::{Failure, Status};
 
-/// The subjects of the first request and of the different one.
+/// The topics of two generation requests: the first one, and a different one that shares only the prompt prefix.
 const SUBJECTS: [&str; 2] = ["Letters from the river", "A market for cheese"];
 /// How often the request is repeated. The median time counts, since a busy machine can delay any single request.
 const REPEATS: usize = 3;
@@ -62,13 +62,13 @@ const WRITERS: [Writer; 4] = [
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Reuse {
     pub(super) service: String,
-    /// A request that was not sent before.
+    /// The cache use and latency of a request that was not sent before.
     pub(super) first: CacheSample,
-    /// The same request at the same node: the median of several repeats.
+    /// The cache use and latency of the first request when it is repeated at the same node: the median of several repeats.
     pub(super) again: CacheSample,
-    /// The result of the same request at another node.
+    /// The cache use and latency of the first request when it is repeated at another node.
     pub(super) elsewhere: CacheSample,
-    /// A different request: its reused tokens are the prefix that all prompts of the service share.
+    /// The cache use and latency of a different request, which reuses only the prefix that all prompts of the service share.
     pub(super) other: CacheSample,
 }
 
