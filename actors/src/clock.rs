@@ -22,7 +22,7 @@ pub use ultrakv_cache::Now;
 pub struct UnixMs(pub u64);
 
 impl UnixMs {
-    /// The same instant in whole seconds, as most protocols write it.
+    /// Returns this wall-clock time in whole seconds, as most protocols write it.
     #[must_use]
     pub const fn seconds(self) -> u64 {
         self.0 / 1000
@@ -34,7 +34,7 @@ impl UnixMs {
 /// An instant, not a duration: it can be passed on unchanged, and time spent in one stage is deducted from the next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Deadline {
-    /// The first instant that is too late.
+    /// The instant at which the deadline passes.
     pub at: Now,
 }
 
@@ -42,13 +42,13 @@ impl Deadline {
     /// A deadline that never passes, for background work.
     pub const NEVER: Self = Self { at: Now(u64::MAX) };
 
-    /// The time left, zero when there is none.
+    /// The time left until the deadline, or zero once it has passed.
     #[must_use]
     pub const fn remaining(self, now: Now) -> Duration {
         Duration::from_millis(self.at.0.saturating_sub(now.0))
     }
 
-    /// Whether the time is up.
+    /// Whether the deadline has passed.
     #[must_use]
     pub const fn passed(self, now: Now) -> bool {
         self.at.0 <= now.0
@@ -74,7 +74,7 @@ enum Source {
 }
 
 impl Clock {
-    /// The machine's clock; its zero is this call.
+    /// Creates a clock that follows the machine's time, with its zero at this call.
     #[must_use]
     pub fn machine() -> Self {
         Self {
@@ -133,7 +133,7 @@ impl Clock {
         UnixMs(since_epoch.map_or(0, millis))
     }
 
-    /// The deadline of a request that may take this long from now.
+    /// The deadline of a request that may take `within` from now.
     #[must_use]
     pub fn deadline(&self, within: Duration) -> Deadline {
         Deadline {
@@ -169,7 +169,7 @@ pub struct Stopwatch {
 }
 
 impl Stopwatch {
-    /// The time since the start.
+    /// The time since the stopwatch was started.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.started.elapsed()

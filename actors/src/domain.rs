@@ -16,11 +16,11 @@ pub struct Domain {
     pub effective: EffectiveDomain,
     /// The arena of the caller's blocks; there is one per share group and purge generation.
     pub arena: ArenaId,
-    /// The cluster-wide identifier of that arena's domain and generation.
+    /// The cluster-wide identifier of the caller's domain and its purge generation.
     pub tag: DomainTag,
     /// Most blocks to read ahead for the caller; `None` uses the node's setting.
     pub read_ahead_blocks_max: Option<u32>,
-    /// Private, so that a lossy encoding is only ever set together with its own keys in `effective`.
+    /// How the domain's blocks are stored. Private, so that a lossy encoding is only ever set together with its own keys in `effective`.
     encoding: Encoding,
 }
 

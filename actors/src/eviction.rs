@@ -22,29 +22,29 @@ const STEP_MS_MAX: u64 = 2_000;
 /// Most consecutive eviction steps per shard before other messages are handled: 64 batches of 64 blocks.
 const STEPS_MAX: u32 = 64;
 
-/// Messages of the eviction actor.
+/// A message to the eviction actor.
 pub(crate) enum EvictionMsg {
-    /// A shard crossed its high watermark. At most one per shard is pending.
+    /// A shard crossed its high watermark. At most one such message per shard is pending.
     Pressure { shard: usize },
-    /// A shard's victims were shrunk or evicted. At most one per shard is pending.
+    /// A shard's victims were shrunk or evicted. At most one such message per shard is pending.
     Shrunk { shard: usize },
-    /// The periodic check of all shards.
+    /// Triggers the periodic eviction check of all shards.
     Tick,
-    /// Panic, in the middle of handling a message.
+    /// Makes the actor panic while it handles a message, for fault injection.
     #[cfg(any(test, feature = "chaos"))]
     Panic,
 }
 
 impl ractor::Message for EvictionMsg {}
 
-/// The handle through which shards reach the actor's current incarnation.
+/// The handle through which shards reach the eviction actor's current incarnation.
 #[derive(Debug, Default)]
 pub(crate) struct EvictionPort {
     actor: ArcSwapOption<ActorRef<EvictionMsg>>,
 }
 
 impl EvictionPort {
-    /// Reports memory pressure. If the actor is restarting, its first tick detects the pressure.
+    /// Reports a shard's memory pressure. If the eviction actor is restarting, its first tick detects the pressure.
     pub(crate) fn pressure(&self, shard: usize) {
         self.send(EvictionMsg::Pressure { shard });
     }

@@ -62,7 +62,7 @@ pub trait ExtensionFactory: fmt::Debug + Send + Sync {
 
 /// A message for a shard extension.
 pub struct ExtensionMessage {
-    /// The payload, of a type that the extension defines.
+    /// The message's payload, of a type that the shard extension defines.
     pub body: Box<dyn Any + Send>,
     /// The message's admission permit. An extension that replies later keeps it until then.
     pub permit: ExtensionPermit,
@@ -121,8 +121,8 @@ impl ExtensionPort {
         permit.map(|held| ExtensionPermit { _held: held })
     }
 
-    /// Puts a message into the current incarnation's inbox without waiting. When an incarnation ends, it drops its inbox and the
-    /// reply channels in it.
+    /// Puts a message into the inbox of the shard's current incarnation without waiting. When an incarnation ends, it drops its inbox and
+    /// the reply channels in it.
     ///
     /// # Errors
     /// If the shard is not running.

@@ -31,22 +31,22 @@ use crate::supervise::{
 };
 use crate::{BootId, CacheHandle, Coder, Disk, Entropy, EntropyError, Gpus, telemetry};
 
-/// The root's path in the tree.
+/// The path of the root supervisor in the supervision tree.
 const ROOT: &str = "node";
 
-/// An error starting a node or one of its branches.
+/// An error starting a node or one of its supervision branches.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The entropy source for boot ids failed.
     #[error(transparent)]
     Entropy(#[from] EntropyError),
-    /// The plan names no device.
+    /// The node's plan names no memory device.
     #[error("a node needs at least one device")]
     NoDevice,
     /// An actor did not start.
     #[error("an actor did not start: {reason}")]
     Actor {
-        /// The actor and the cause of its failure.
+        /// The actor that did not start, and the cause of its failure.
         reason: String,
     },
     /// The node is stopping, or has stopped.
@@ -168,10 +168,10 @@ impl Node {
         })
     }
 
-    /// Adds a branch under the root and starts it; it is restarted and stopped with the others.
+    /// Adds a branch of actors under the root supervisor and starts it; it is restarted and stopped with the others.
     ///
     /// # Errors
-    /// When an actor of it does not start, or the node is stopping.
+    /// When an actor of the branch does not start, or the node is stopping.
     pub async fn attach(&self, branch: ChildSpec) -> Result<(), StartError> {
         let (reply, response) = oneshot::channel();
         let message = SupervisorMsg::Attach {
@@ -213,7 +213,7 @@ impl Node {
         self.inner.boot_id
     }
 
-    /// Every actor, parents before their children.
+    /// Lists every actor of the node, parents before their children.
     #[must_use]
     pub fn tree(&self) -> Vec<ActorInfo> {
         self.inner.tree.list()
@@ -244,8 +244,8 @@ impl Node {
         reason.unwrap_or_else(|| StopReason::Failed("the node's task is gone".to_owned()))
     }
 
-    /// Stops the branches in reverse start order, and kills any that are still running at the deadline. Returns whether all stopped
-    /// gracefully.
+    /// Stops the node's supervision branches in reverse start order, and kills any that are still running at the deadline. Returns whether
+    /// all stopped gracefully.
     pub async fn stop(&self, deadline: Deadline) -> bool {
         let inner = &self.inner;
         let left = inner

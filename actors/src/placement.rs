@@ -18,7 +18,7 @@ pub(crate) struct Placement {
 
 #[derive(Clone, Copy, Debug)]
 struct Share {
-    /// Seeds the shard's scores; its index, so that a shard keeps its keys over restarts.
+    /// The seed of the shard's placement scores: the shard's index, so that the shard keeps its keys over restarts.
     seed: u64,
     weight: f64,
 }

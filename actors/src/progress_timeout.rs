@@ -9,9 +9,9 @@ use crate::clock::Now;
 /// Time limits on a wait: one without progress, and one overall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProgressTimeout {
-    /// The longest time without a change of state.
+    /// The longest time that a wait may last without a change of the observed state.
     pub still_max: Duration,
-    /// The longest total time.
+    /// The longest total time that a wait may last.
     pub total_max: Duration,
 }
 
@@ -27,10 +27,10 @@ pub struct Wait<T> {
 /// A wait exceeded one of its time limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProgressTimeoutError {
-    /// The state has not changed for this long.
+    /// The awaited work's state has not changed for this long.
     #[error("nothing has changed for {0:?}")]
     Still(Duration),
-    /// The total time limit was reached.
+    /// The wait reached its total time limit.
     #[error("not within {0:?}")]
     Late(Duration),
 }

@@ -52,31 +52,32 @@ pub const PERMITS_USED: &str = "ultrakv_permits_used";
 pub const BUSY: &str = "ultrakv_busy_total";
 /// Counter: replication messages from other nodes dropped because the shard's queue was full. Labels: `shard`.
 pub const REPLICATION_MESSAGES_DROPPED: &str = "ultrakv_notes_lost_total";
-/// Counter: failures of a device. Labels: `shard`, `code`.
+/// Counter: failures of a shard's memory device. Labels: `shard`, `code` (the error code).
 pub const TIER_ERRORS: &str = "ultrakv_tier_errors_total";
-/// Counter: prefetched blocks, by outcome. Labels: `source`, `outcome`.
+/// Counter: prefetched blocks, by outcome. Labels: `source` (the reason for the prefetch), `outcome`.
 pub const PREFETCH_BLOCKS: &str = "ultrakv_prefetch_blocks_total";
-/// Counter: bytes prefetched and stored. Labels: `source`.
+/// Counter: bytes prefetched and stored. Labels: `source` (the reason for the prefetch).
 pub const PREFETCH_BYTES: &str = "ultrakv_prefetch_stored_bytes_total";
-/// Counter: bytes prefetched and never used. Labels: `source`.
+/// Counter: bytes prefetched and never used. Labels: `source` (the reason for the prefetch).
 pub const PREFETCH_WASTED_BYTES: &str = "ultrakv_prefetch_wasted_bytes_total";
-/// Counter: blocks evicted by unused prefetched blocks and then requested again. Labels: `source`.
+/// Counter: blocks evicted by unused prefetched blocks and then requested again. Labels: `source` (the reason for the prefetch).
 pub const PREFETCH_POLLUTED: &str = "ultrakv_prefetch_polluted_blocks_total";
 /// Counter: remote blocks that requests needed and that were not prefetched.
 pub const PREFETCH_MISSED: &str = "ultrakv_prefetch_missed_blocks_total";
-/// Gauge: the share of prefetched blocks that were used, among those whose outcome is known. Labels: `source`.
+/// Gauge: the share of prefetched blocks that were used, among those whose outcome is known. Labels: `source` (the reason for the
+/// prefetch).
 pub const PREFETCH_ACCURACY: &str = "ultrakv_prefetch_accuracy_ratio";
-/// Gauge: the share of needed remote blocks that were prefetched. Labels: `source`.
+/// Gauge: the share of needed remote blocks that were prefetched. Labels: `source` (the reason for the prefetch).
 pub const PREFETCH_COVERAGE: &str = "ultrakv_prefetch_coverage_ratio";
-/// Gauge: the share of used prefetched blocks that arrived in time. Labels: `source`.
+/// Gauge: the share of used prefetched blocks that arrived in time. Labels: `source` (the reason for the prefetch).
 pub const PREFETCH_TIMELINESS: &str = "ultrakv_prefetch_timeliness_ratio";
-/// Gauge: prefetched bytes in flight or not yet used. Labels: `source`.
+/// Gauge: prefetched bytes in flight or not yet used. Labels: `source` (the reason for the prefetch).
 pub const PREFETCH_AT_RISK_BYTES: &str = "ultrakv_prefetch_at_risk_bytes";
-/// Gauge: the limit on prefetched bytes in flight or not yet used. Labels: `source`.
+/// Gauge: the limit on prefetched bytes in flight or not yet used. Labels: `source` (the reason for the prefetch).
 pub const PREFETCH_ALLOWANCE_BYTES: &str = "ultrakv_prefetch_allowance_bytes";
 /// Gauge: prefetched bytes in flight.
 pub const PREFETCH_IN_FLIGHT_BYTES: &str = "ultrakv_prefetch_in_flight_bytes";
-/// Counter: actor restarts. Labels: `kind`.
+/// Counter: actor restarts. Labels: `kind` (the actor's type).
 pub const RESTARTS: &str = "ultrakv_actor_restarts_total";
 /// Counter: blocks stored, by codec and by the reason for that codec. Labels: `codec`, `reason`.
 pub const CODEC_BLOCKS: &str = "ultrakv_codec_blocks_total";
@@ -89,11 +90,11 @@ pub const CODEC_RATIO: &str = "ultrakv_codec_stored_ratio";
 pub const ROUTE: &str = "ultrakv_route";
 /// Counter: blocks refused because their codec is coarser than the reader accepts.
 pub const CODEC_REFUSED: &str = "ultrakv_codec_refused_total";
-/// Counter: stored blocks that could not be decoded. Labels: `code`.
+/// Counter: stored blocks that could not be decoded. Labels: `code` (the error code).
 pub const CODEC_FAILURES: &str = "ultrakv_codec_failures_total";
 /// Histogram: seconds that encoding a block, or decoding a request's blocks on one thread, took. Labels: `operation`.
 pub const CODEC_SECONDS: &str = "ultrakv_codec_seconds";
-/// Histogram: seconds from a call on the handle to its response. Labels: `operation`.
+/// Histogram: seconds from a call on the cache handle to its response. Labels: `operation`.
 pub const REQUEST_SECONDS: &str = "ultrakv_request_seconds";
 
 /// Each counter with its help text.

@@ -8,7 +8,7 @@ use ultrakv_cache::{
     PolicyDescriptor, PolicyKind, PolicyStats, Rank, Setup,
 };
 
-/// Oldest leaf first.
+/// An eviction policy that evicts the oldest leaf (a block without children) first.
 #[derive(Debug, Default)]
 struct Fifo {
     next: u32,

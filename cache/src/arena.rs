@@ -15,14 +15,14 @@ mod ranges;
 /// Consecutive pages of an arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PageRange {
-    /// First page.
+    /// The index of the range's first page.
     pub first: u32,
-    /// Number of pages.
+    /// The number of pages in the range.
     pub pages: u32,
 }
 
 impl PageRange {
-    /// One past the last page.
+    /// The index one past the range's last page.
     pub const fn end(&self) -> u32 {
         self.first.saturating_add(self.pages)
     }
@@ -31,14 +31,14 @@ impl PageRange {
 /// The pages of a block: almost always one range, sometimes several.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Extents {
-    /// One contiguous range.
+    /// The block's pages form one contiguous range.
     One(PageRange),
-    /// Several ranges, in payload order.
+    /// The block's pages form several ranges, listed in payload order.
     Many(Arc<[PageRange]>),
 }
 
 impl Extents {
-    /// The ranges, in payload order.
+    /// The block's page ranges, in payload order.
     pub fn as_slice(&self) -> &[PageRange] {
         match self {
             Self::One(range) => std::slice::from_ref(range),
@@ -46,7 +46,7 @@ impl Extents {
         }
     }
 
-    /// Pages of all ranges together.
+    /// The number of pages in all of the block's ranges together.
     pub fn pages(&self) -> u32 {
         self.as_slice()
             .iter()
@@ -59,7 +59,7 @@ impl Extents {
     }
 }
 
-/// Pages of one region.
+/// The page allocator of one arena, which tracks its free and resident pages.
 #[derive(Debug)]
 pub struct Arena {
     pages: u32,
@@ -67,12 +67,12 @@ pub struct Arena {
     group: u32,
     /// All free pages, resident or not.
     free: Ranges,
-    /// The resident part of `free`.
+    /// The free pages that are still backed by physical memory.
     resident_free: Ranges,
 }
 
 impl Arena {
-    /// A region of `pages` pages, all absent.
+    /// Creates an arena of `pages` pages, none of them backed by physical memory yet.
     pub fn new(pages: u32) -> Self {
         Self::in_groups(pages, 1)
     }
@@ -89,7 +89,7 @@ impl Arena {
         }
     }
 
-    /// Pages of the region.
+    /// The number of pages in the arena.
     pub const fn pages(&self) -> u32 {
         self.pages
     }
@@ -151,8 +151,8 @@ impl Arena {
         }
     }
 
-    /// Marks whole groups of resident-free pages as absent, until `pages` pages are reached or no group is found. Appends their
-    /// ranges to `discarded` and returns the number of pages.
+    /// Marks whole groups of free but resident pages as no longer resident, until `pages` pages are reached or no group is found. Appends
+    /// their ranges to `discarded` and returns the number of pages.
     pub fn discard(&mut self, pages: u32, discarded: &mut Vec<PageRange>) -> u32 {
         let mut done = 0;
         while let Some(found) = self.resident_free.longest().filter(|_| done < pages) {

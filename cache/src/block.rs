@@ -13,23 +13,23 @@ pub const HEADER_BYTES: usize = 40;
 /// Bytes of the header that the checksum covers: everything before the checksum itself.
 const HEADER_COVERED_BYTES: usize = 32;
 
-/// First byte of every encoded header.
+/// The format version, which is the first byte of every encoded block header.
 const HEADER_VERSION: u8 = 1;
 
 /// A block's metadata, apart from its key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BlockHeader {
-    /// Shape of the decoded payload.
+    /// The shape of the block's decoded payload.
     pub layout: BlockLayout,
     /// Tokens the block covers; counted against the token budget.
     pub tokens: u32,
-    /// Encoding of the payload.
+    /// The codec in which the block's payload is encoded.
     pub codec: Codec,
-    /// Guaranteed bound of the absolute error of any element; 0 means exact.
+    /// Guaranteed bound of the absolute error of any element of the block's payload; 0 means exact.
     pub error_max: f32,
-    /// Length of the encoded payload.
+    /// The length of the block's encoded payload, in bytes.
     pub payload_bytes: u64,
-    /// XXH3-64 over key, header and payload; see [`BlockHeader::verify`].
+    /// The block's checksum: XXH3-64 over key, header and payload; see [`BlockHeader::verify`].
     pub checksum: u64,
 }
 
@@ -83,7 +83,7 @@ impl BlockHeader {
         header
     }
 
-    /// Whether the values are bit-exact: neither this encoding nor an earlier one was lossy.
+    /// Whether the block's values are bit-exact: neither this encoding nor an earlier one was lossy.
     pub fn is_exact(&self) -> bool {
         self.codec.is_exact() && self.error_max == 0.0
     }
@@ -94,9 +94,9 @@ impl BlockHeader {
             && self.checksum == self.checksum_of(key, payload)
     }
 
-    /// Whether length, tokens, layout and codec agree. A raw payload has exactly the size that its layout requires, a losslessly
-    /// compressed one is smaller, and no payload is empty. An error bound is allowed only with a lossy codec, or on raw values that
-    /// were decoded from one.
+    /// Whether the header's length, tokens, layout and codec agree. A raw payload has exactly the size that its layout requires, a
+    /// losslessly compressed one is smaller, and no payload is empty. An error bound is allowed only with a lossy codec, or on raw values
+    /// that were decoded from one.
     pub fn is_consistent(&self) -> bool {
         let bytes_agree = match self.layout.payload_bytes(self.tokens) {
             Some(bytes) if self.codec == Codec::Raw => bytes == self.payload_bytes,
@@ -199,35 +199,35 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     out
 }
 
-/// Why bytes are not a header.
+/// Why bytes are not a valid block header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum HeaderError {
     /// The input does not have the fixed length of a header.
     #[error("a block header has {HEADER_BYTES} bytes, not {bytes}")]
     Length {
-        /// Length given.
+        /// The length of the input that was given as a block header, in bytes.
         bytes: usize,
     },
-    /// Written by another version of the format.
+    /// The block header was written in another version of the format.
     #[error("unknown block header version {version}")]
     Version {
-        /// Version found.
+        /// The unsupported format version found in the block header.
         version: u8,
     },
-    /// Unknown codec.
+    /// The block header names an unknown codec.
     #[error("unknown block codec {codec}")]
     Codec {
-        /// Code found.
+        /// The unknown codec number found in the block header.
         codec: u8,
     },
-    /// Unknown kind or element type.
+    /// The block header names an unknown tensor kind or element type.
     #[error("the block's kind or element type is unknown")]
     Layout,
-    /// Bytes that must be zero are not.
+    /// Reserved bytes of the block header, which must be zero, are not.
     #[error("reserved bytes of the block header are not zero")]
     Reserved,
-    /// The error bound is negative, infinite or not a number.
+    /// The block header's error bound is negative, infinite or not a number.
     #[error("the block's error bound is negative or not finite")]
     ErrorBound,
 }

@@ -3,17 +3,17 @@
 /// A shard's resource limits. Every limit is hard: used ≤ limit after every event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Budget {
-    /// Bytes of blocks and entries together.
+    /// The limit on the bytes of blocks and entries together.
     pub bytes_max: u64,
-    /// Tokens of blocks; `None` when bytes alone decide.
+    /// The limit on the tokens of all blocks; `None` when only bytes are limited.
     pub tokens_max: Option<u64>,
-    /// Part of `bytes_max` that entries may take.
+    /// The part of the byte budget (`bytes_max`) that entries may take.
     pub entry_bytes_max: u64,
     /// Maximum number of blocks, visible and reserved. Bounds the memory of index, forest, policy and block table: at most 128
     /// bytes per block, and more under policies that track evicted blocks (`tests/memory.rs` has their limits). When a new block is
     /// admitted, removed blocks that still have a record in the forest count too.
     pub blocks_max: u32,
-    /// Part of `bytes_max` that hard-pinned blocks may take.
+    /// The part of the byte budget (`bytes_max`) that hard-pinned blocks may take.
     pub pin_bytes_max: u64,
     /// Fraction of a limit above which the shard requests eviction.
     ///
@@ -43,10 +43,10 @@ impl Budget {
     }
 }
 
-/// Outcome of applying new limits.
+/// The outcome of applying new budget limits to a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
-    /// The new limits are in force.
+    /// The new budget limits are fully in force.
     Whole,
     /// Readers and writers hold more than the new limits allow. Everything evictable was evicted, and the current usage is the
     /// limit for now. Applying the limits again after releases lowers it further.
@@ -59,15 +59,15 @@ pub enum Fit {
 /// A shard's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Bytes of blocks (whole pages) and entries.
+    /// The bytes in use by blocks (in whole pages) and entries.
     pub bytes: u64,
-    /// Tokens of blocks.
+    /// The tokens of the blocks that the shard holds.
     pub tokens: u64,
-    /// Part of `bytes` that entries take.
+    /// The part of the used bytes that entries take.
     pub entry_bytes: u64,
-    /// Blocks that are visible, reserved, or removed but still leased.
+    /// The number of blocks that are visible, reserved, or removed but still leased.
     pub blocks: u32,
-    /// Part of `bytes` that hard-pinned blocks take.
+    /// The part of the used bytes that hard-pinned blocks take.
     pub pin_bytes: u64,
 }
 
@@ -84,7 +84,7 @@ impl Usage {
         }
     }
 
-    /// Whether every limit holds.
+    /// Whether this usage is within every limit of `budget`.
     pub fn is_within(&self, budget: &Budget) -> bool {
         self.bytes <= budget.bytes_max
             && budget

@@ -41,7 +41,7 @@ impl Checksum {
         Self(Hasher::Library(XxHash3_64::with_seed(seed)))
     }
 
-    /// Adds the next bytes.
+    /// Adds the next bytes to the checksum.
     pub fn update(&mut self, bytes: &[u8]) {
         match &mut self.0 {
             Hasher::Library(hasher) => hasher.write(bytes),
@@ -57,9 +57,9 @@ impl Checksum {
         unsafe { self.copy_raw((from.as_ptr(), to.as_mut_ptr()), length, true) };
     }
 
-    /// Copies `length` bytes and adds them, in one pass. Each byte is read once, so the checksum is that of the copy even if the
-    /// source changes meanwhile. With `is_streamed` the copy bypasses the processor's cache, which is faster unless the
-    /// destination is in it.
+    /// Copies `length` bytes and adds them to the checksum, in one pass. Each byte is read once, so the checksum is that of the copy even
+    /// if the source changes meanwhile. With `is_streamed` the copy bypasses the processor's cache, which is faster unless the destination
+    /// is in it.
     ///
     /// # Safety
     /// `from` is valid for reading and `to` for writing `length` bytes, and the two do not overlap.

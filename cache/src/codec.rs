@@ -63,19 +63,20 @@ pub use isa::Isa;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Codec {
-    /// Unchanged values in layout order, without a frame.
+    /// No codec: the values are stored unchanged in layout order, without a frame.
     Raw = 0,
-    /// The sixteen most frequent exponents take four bits; the others are escaped. Exact.
+    /// A lossless codec: the sixteen most frequent floating-point exponents take four bits, and the others are escaped.
     Exponent = 1,
-    /// One plane per byte of the element, each compressed if that saves space. Exact; the only codec besides raw for opaque bytes.
+    /// A lossless codec: one plane per byte of the element, each compressed if that saves space. The only codec besides raw for opaque
+    /// bytes.
     Planes = 2,
-    /// Eight bits per value: keys by channel, values by token.
+    /// A lossy codec with eight bits per number: keys are scaled by channel, values by token.
     Int8 = 3,
-    /// Eight-bit floating point (e4m3) with one scale per token, keys centred.
+    /// A lossy codec: eight-bit floating point (e4m3) with one scale per token, and keys centred.
     Fp8 = 4,
-    /// Four bits per value: keys by channel, values rotated and by token.
+    /// A lossy codec with four bits per number: keys are scaled by channel, values are rotated and scaled by token.
     Int4 = 5,
-    /// Lossy: quantized in steps of about half a standard deviation, then entropy-coded.
+    /// A lossy codec: numbers are quantized in steps of about half a standard deviation, then entropy-coded.
     Entropy = 6,
     /// As [`Codec::Entropy`], with values in steps of a whole standard deviation. Opt-in, for archives.
     Archive = 7,
@@ -134,7 +135,7 @@ impl Codec {
         self.is_exact() || (!to.is_exact() && to.code() > self.code())
     }
 
-    /// The name used in settings and output.
+    /// The codec's name in settings and output.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Raw => "raw",

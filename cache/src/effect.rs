@@ -15,15 +15,15 @@ use crate::key::BlockKey;
 /// A block leased to a reader.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Lent {
-    /// The lease. Release it when the last reader is done.
+    /// The lease on the block. Release it when the last reader is done.
     pub lease: LeaseId,
     /// The block's header.
     pub header: BlockHeader,
     /// The arena that holds the block's pages.
     pub arena: ArenaId,
-    /// Remaining TTL in milliseconds, `None` for no limit.
+    /// The block's remaining TTL in milliseconds, `None` for no limit.
     pub ttl_ms: Option<u64>,
-    /// Its pages, in payload order; the last one is filled only up to `header.payload_bytes`.
+    /// The block's pages, in payload order; the last one is filled only up to `header.payload_bytes`.
     pub extents: Extents,
 }
 
@@ -34,7 +34,7 @@ pub struct Shrinkable {
     pub key: BlockKey,
     /// Whether the block has no known predecessor in its chain.
     pub is_first: bool,
-    /// The quality contract under which it may be re-encoded.
+    /// The quality contract under which the block may be re-encoded.
     pub leeway: ContractId,
     /// The block's pages, leased during the re-encoding.
     pub lent: Lent,
@@ -43,21 +43,21 @@ pub struct Shrinkable {
 /// A block in a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed {
-    /// The block.
+    /// The listed block's key.
     pub key: BlockKey,
     /// The slot of the first block of this block's run.
     pub slot: u16,
-    /// The head of its run; `None` if the blocks in between are not on this shard.
+    /// The key of the first block of this block's run; `None` if the blocks in between are not on this shard.
     pub run: Option<BlockKey>,
     /// The block's parent, if that is on this shard and linked.
     pub parent: Option<BlockKey>,
-    /// Number of blocks before it in its chain, as reported by its writer.
+    /// Number of blocks before this block in its chain, as reported by its writer.
     pub depth: u16,
-    /// The arena that holds it.
+    /// The arena that holds the block.
     pub arena: ArenaId,
     /// The block's pin.
     pub pin: Pin,
-    /// Remaining TTL in milliseconds, `None` for no limit.
+    /// The block's remaining TTL in milliseconds, `None` for no limit.
     pub ttl_ms: Option<u64>,
     /// Bytes of the block's payload.
     pub payload_bytes: u64,
@@ -131,79 +131,79 @@ impl PutRefusal {
 /// An output of a shard: a response, a notification or an action for the caller.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// Response to `Match`.
+    /// The shard's response to `Event::Match`: how many leading blocks of a chain are present.
     Matched {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
-        /// Number of leading blocks that are present.
+        /// The number of the chain's leading blocks that are present.
         blocks: usize,
-        /// A lease on all of them, if one was requested and `blocks` is not zero.
+        /// A lease on all matched blocks, if one was requested and any block matched.
         lease: Option<LeaseId>,
     },
-    /// Response to `Get`: one element per key, in order.
+    /// The shard's response to `Event::Get`: the leased blocks, one element per key, in order.
     Lent {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
         /// The leased blocks; `None` for a miss.
         blocks: Vec<Option<Lent>>,
     },
     /// Response to `Reserve`: the pages to fill before `Commit` or `Abort`.
     Reserved {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
         /// The reservation to commit or abort.
         reservation: ReservationId,
-        /// Arena of the pages.
+        /// The arena that holds the reserved pages.
         arena: ArenaId,
-        /// The pages, in payload order.
+        /// The reserved pages, in payload order.
         extents: Extents,
     },
     /// Response to `Commit`: the block is now visible.
     Stored {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
     },
-    /// Response to `Reserve` or `Commit`: another writer was first. Equal keys mean equal values, so nothing is lost.
+    /// Response to `Reserve` or `Commit`: another writer stored the block first. Equal keys mean equal values, so nothing is lost.
     Known {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
     },
     /// Response to `Reserve`: the block was not admitted. Not an error.
     NotAdmitted {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
     },
     /// Response to `Reserve` or `Commit`: the block was not stored.
     Refused {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
-        /// The reason for the refusal.
+        /// Why the shard refused to store the block.
         why: PutRefusal,
     },
-    /// Response to `Pin`.
+    /// The shard's response to `Event::Pin`: the outcome of changing each block's pin.
     Pinned {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
-        /// One outcome per key, in order.
+        /// The outcome of the pin request for each key, in order.
         outcomes: Vec<PinOutcome>,
     },
-    /// Response to `Remove`.
+    /// The shard's response to `Event::Remove`: how many blocks were removed.
     Removed {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
-        /// Number of blocks that were present.
+        /// The number of blocks that were present and have been removed.
         blocks: u32,
     },
     /// Response to `Purge`: the domain's data is now unreachable. Its pages are freed as leases end.
     Purged {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
-        /// Blocks that were visible.
+        /// The number of visible blocks that the purge dropped.
         blocks: u64,
     },
-    /// Response to `Evict`.
+    /// The shard's response to `Event::Evict`: what the eviction freed.
     Evicted {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
         /// Number of evicted blocks.
         blocks: u32,
@@ -216,71 +216,71 @@ pub enum Effect {
         /// Blocks to re-encode in fewer bytes before more are evicted.
         shrinkable: Vec<Shrinkable>,
     },
-    /// Response to `Gather`.
+    /// The shard's response to `Event::Gather`: leased blocks whose pages are not contiguous.
     Scattered {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
         /// Blocks that are stored in several extents.
         blocks: Vec<(BlockKey, Lent)>,
     },
-    /// Response to `List`.
+    /// The shard's response to `Event::List`: one page of its blocks.
     Listed {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
-        /// Blocks that are present and readable.
+        /// The listed blocks, which are present and readable.
         blocks: Vec<Listed>,
         /// Cursor for the next page; `None` at the end.
         next: Option<u32>,
     },
-    /// Response to `Resize`.
+    /// The shard's response to `Event::Resize`: whether the new budget is in force.
     Resized {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
-        /// Whether the new limits are in force.
+        /// Whether the new budget limits are in force.
         fit: Fit,
     },
-    /// Response to `Adopt`.
+    /// The shard's response to `Event::Adopt`: the eviction policy was switched.
     Adopted {
-        /// The request's ticket.
+        /// The id of the request that this response answers.
         ticket: Ticket,
-        /// Number of blocks registered with the new policy.
+        /// Number of blocks registered with the new eviction policy.
         blocks: u64,
     },
     /// A block became visible. Emitted only with [`crate::ShardConfig::tells_changes`].
     Appeared {
-        /// The block.
+        /// The key of the block that became visible.
         key: BlockKey,
-        /// The first block of its run, as reported by its writer.
+        /// The key of the first block of the new block's run, as reported by its writer.
         run: BlockKey,
         /// How the block's payload is encoded.
         codec: Codec,
     },
     /// A block reported by `Appeared` was removed. Emitted only with [`crate::ShardConfig::tells_changes`].
     Vanished {
-        /// The block.
+        /// The key of the block that was removed.
         key: BlockKey,
-        /// The slot of the head of its run.
+        /// The slot of the first block of the removed block's run.
         slot: u16,
     },
     /// A block reported by `Appeared` was re-encoded. Emitted only with [`crate::ShardConfig::tells_changes`].
     Recast {
-        /// The block.
+        /// The key of the block that was re-encoded.
         key: BlockKey,
-        /// The slot of the head of its run.
+        /// The slot of the first block of the re-encoded block's run.
         slot: u16,
         /// The block's codec after the re-encoding.
         codec: Codec,
     },
     /// Release the physical memory of these free pages (punch a hole). They read as zeros on their next use.
     Discard {
-        /// Arena of the pages.
+        /// The arena that holds the pages to release.
         arena: ArenaId,
-        /// The pages.
+        /// The free pages whose physical memory is to be released.
         pages: PageRange,
     },
     /// The arena is empty and the shard has dropped it: unmap it. A later `Reserved` with the same id refers to a new arena.
     ArenaClosed {
-        /// The arena.
+        /// The empty arena to unmap.
         arena: ArenaId,
     },
     /// The high watermark was crossed: evict this much to reach the low one.

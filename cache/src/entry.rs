@@ -25,17 +25,17 @@ pub const ENTRY_OVERHEAD_BYTES: u64 = 256;
 /// Most entries that a box (a partition of entries) may have to be listed without a sorted index.
 const UNORDERED_ENTRIES_MAX: usize = 64;
 
-/// A partition of entries. Its keys are ordered, listed and cleared together. The caller numbers boxes; they are unrelated to block
-/// arenas.
+/// A box: a numbered partition of entries. Its keys are ordered, listed and cleared together. The caller numbers boxes; they are unrelated
+/// to block arenas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EntryBox(pub u16);
 
 /// Whether an entry may be evicted when the quota is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EntryClass {
-    /// Never evicted; a full quota refuses the write.
+    /// The entry is never evicted; a full quota refuses the write.
     Kept,
-    /// Evicted when space is needed, least recently used first.
+    /// The entry is evicted when space is needed, least recently used first.
     Cached,
 }
 
@@ -49,9 +49,9 @@ pub struct Entry {
     pub value: EntryValue,
     /// The version that the writer assigned to this write.
     pub version: u64,
-    /// Kept or cached.
+    /// Whether the entry is `kept` (never evicted) or `cached` (evictable).
     pub class: EntryClass,
-    /// Expiry time, if any.
+    /// When the entry expires, if ever.
     pub expires: Option<Now>,
 }
 
@@ -70,9 +70,9 @@ impl fmt::Debug for Entry {
 /// A page of a box's entries, in key order.
 #[derive(Clone, PartialEq, Eq)]
 pub struct EntryPage {
-    /// Keys and entries.
+    /// The keys and entries on this page of the listing.
     pub entries: Vec<(Arc<[u8]>, Entry)>,
-    /// Whether this is the last page.
+    /// Whether this is the last page of the entry listing.
     pub is_last: bool,
 }
 
@@ -139,7 +139,7 @@ struct BoxIndex {
     listing: Listing,
 }
 
-/// The entries of one owner.
+/// The LRU order and charged bytes of one owner's entries.
 #[derive(Debug, Default)]
 struct OwnerUsage {
     cached: BTreeMap<u64, EntryId>,
@@ -151,13 +151,13 @@ struct OwnerUsage {
 #[derive(Debug, Default)]
 pub(crate) struct Entries {
     boxes: BTreeMap<EntryBox, BoxIndex>,
-    /// Every entry with the hash of its box and key, so that the index grows without reading keys.
+    /// A hash index of every entry, with the hash of its box and key, so that the index grows without reading keys.
     index: HashTable<(u64, EntryId)>,
     records: Vec<Option<StoredEntry>>,
     vacant: Vec<EntryId>,
-    /// Cached entries by last use.
+    /// The evictable (`cached`) entries, ordered by last use.
     cached: BTreeMap<u64, EntryId>,
-    /// The LRU order and charged bytes of each owner.
+    /// The LRU order and charged bytes of each owner's entries.
     owned: BTreeMap<EntryOwner, OwnerUsage>,
     /// Boxes that have entries with a TTL, by earliest expiry.
     due: BTreeSet<(Now, EntryBox)>,

@@ -21,7 +21,7 @@ pub struct ArenaId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseId(pub u64);
 
-/// Pages that a writer may fill, ended by [`Event::Commit`], [`Event::Abort`] or by its term.
+/// The id of a reservation: pages that a writer may fill, ended by [`Event::Commit`], [`Event::Abort`] or by its term.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReservationId(pub u64);
 
@@ -34,7 +34,7 @@ pub enum Term {
     /// The pages are held for a limited time, or until released. For holders that read only through further events and just need the blocks
     /// to stay present. The duration is capped at the shard's limit.
     Timed {
-        /// Milliseconds from the event.
+        /// The duration of the lease or reservation, in milliseconds from the event that opens it.
         ms: u32,
     },
 }
@@ -42,12 +42,12 @@ pub enum Term {
 /// A block's protection from eviction, set by an operator.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Pin {
-    /// Not pinned: evicted in policy order.
+    /// The block is not pinned, and is evicted in policy order.
     #[default]
     None,
-    /// Evicted only when nothing unpinned can be.
+    /// The block is evicted only when nothing unpinned can be.
     Soft,
-    /// Never evicted; counted against a quota.
+    /// The block is never evicted, and counts against the quota of hard pins.
     Hard,
 }
 
@@ -60,7 +60,7 @@ impl ContractId {
     /// No contract: the block is never re-encoded to save space.
     pub const NONE: Self = Self(0);
 
-    /// The largest id. A block record has three bits for it.
+    /// The largest quality contract id. A block record has three bits for it.
     pub const TERMS_MAX: u8 = 7;
 
     /// Returns the id `number` if it is from 1 to [`ContractId::TERMS_MAX`], else [`ContractId::NONE`].
@@ -81,11 +81,11 @@ impl ContractId {
 /// Retention options of a new block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retain {
-    /// The initial pin.
+    /// The new block's initial pin, its protection from eviction.
     pub pin: Pin,
-    /// TTL in milliseconds; `None` for no limit. A block never outlives its parent, without which no prefix match reaches it.
+    /// The block's TTL in milliseconds; `None` for no limit. A block never outlives its parent, without which no prefix match reaches it.
     pub ttl_ms: Option<u64>,
-    /// The contract under which it may be re-encoded when space is short.
+    /// The quality contract under which the block may be re-encoded when space is short.
     pub leeway: ContractId,
 }
 
@@ -94,17 +94,18 @@ pub struct Retain {
 pub struct ReserveBlock {
     /// The block's key.
     pub key: BlockKey,
-    /// The first block of its run; its own key if it is that block or stands alone.
+    /// The key of the first block of this block's run; the block's own key if it is first or stands alone.
     pub run: BlockKey,
-    /// Its predecessor in the chain. The shard never infers a parent that is not declared here.
+    /// The block's predecessor in the chain. The shard never infers a parent that is not declared here.
     pub parent: Option<BlockKey>,
-    /// Number of blocks before it in its chain; 0 if unknown. If the parent is present, the depth is derived from it instead.
+    /// Number of blocks before this block in its chain; 0 if unknown. If the parent is present, the depth is derived from the parent's
+    /// instead.
     pub depth: u32,
     /// The arena that the block's pages come from.
     pub arena: ArenaId,
     /// The block's header. Its `payload_bytes` determines how many pages are reserved.
     pub header: BlockHeader,
-    /// The block's retention once committed.
+    /// The block's pin, TTL and quality contract once it is committed.
     pub retain: Retain,
     /// How long the reservation may stay open.
     pub term: Term,
@@ -122,9 +123,9 @@ pub struct Shrink {
 /// A request to replace a present block with another encoding.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Recast {
-    /// The block.
+    /// The key of the block to re-encode.
     pub key: BlockKey,
-    /// The new header. The values may stay the same or become coarser, never finer.
+    /// The re-encoded block's header. The values may stay the same or become coarser, never finer.
     pub header: BlockHeader,
     /// How long the reservation may stay open.
     pub term: Term,
@@ -133,18 +134,18 @@ pub struct Recast {
 /// Selects one page of a shard's block listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListPage {
-    /// Cursor: 0 at first, then `next` from the previous response.
+    /// The listing's cursor: 0 at first, then `next` from the previous response.
     pub from: u32,
-    /// Maximum number of blocks.
+    /// The most blocks to list on one page.
     pub blocks_max: u32,
 }
 
-/// An input of a shard.
+/// An input to a shard's state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// Counts the leading blocks of `chain` that are present, without recording a use. The response is `Matched`.
     Match {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
         /// Consecutive blocks of one chain, or several such pieces one after another.
         chain: Vec<BlockKey>,
@@ -153,25 +154,25 @@ pub enum Event {
     },
     /// Leases each of `keys`. The response is `Lent`.
     Get {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
-        /// Blocks wanted.
+        /// The keys of the blocks to lease.
         keys: Vec<BlockKey>,
-        /// Whether this counts as a use. False if the blocks are only held for a later read, or policies would count that use twice.
+        /// Whether the read counts as a use. False if the blocks are only held for a later read, or policies would count that use twice.
         is_use: bool,
-        /// Term of each block's lease.
+        /// How long each block's lease lasts.
         term: Term,
     },
     /// Reserves pages for a new block. The response is `Reserved`, `Known`, `NotAdmitted` or `Refused`.
     Reserve {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
         /// The block to reserve pages for.
         block: Box<ReserveBlock>,
     },
     /// Makes a block visible after its reserved pages were filled. The response is `Stored`, `Known` or `Refused`.
     Commit {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
         /// The reservation to commit.
         reservation: ReservationId,
@@ -188,7 +189,7 @@ pub enum Event {
     },
     /// Records that the deepest of these blocks, and so its ancestors, was used elsewhere (a request served from a copy).
     Touch {
-        /// Blocks used.
+        /// The keys of the blocks that were used elsewhere.
         keys: Vec<BlockKey>,
     },
     /// Hints that the deepest of these blocks will be used again in about `ms`, for example after a tool call or in the next step
@@ -196,39 +197,39 @@ pub enum Event {
     Expect {
         /// The blocks expected to be used.
         keys: Vec<BlockKey>,
-        /// Milliseconds from the event.
+        /// The time until the blocks' expected use, in milliseconds from the event.
         ms: u64,
     },
     /// Changes the pins of blocks. The response is `Pinned`.
     Pin {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
-        /// The blocks to change.
+        /// The keys of the blocks whose pin is to be changed.
         keys: Vec<BlockKey>,
-        /// New pin.
+        /// The blocks' new pin.
         pin: Pin,
     },
     /// Removes blocks, even pinned ones. Leased pages are freed by the last release. The response is `Removed`.
     Remove {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
         /// The blocks to remove.
         keys: Vec<BlockKey>,
     },
     /// Removes all blocks of a domain, and prevents its open reservations from committing. The response is `Purged`.
     Purge {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
         /// The arena of the domain to purge.
         arena: ArenaId,
     },
     /// Frees space before it is needed. The response is `Evicted`.
     Evict {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
-        /// Bytes to free. Eviction stops when both goals are met.
+        /// Bytes to free. Eviction stops when both the byte goal and the token goal are met.
         bytes_goal: u64,
-        /// Tokens to free.
+        /// The tokens that the eviction should free.
         tokens_goal: u64,
         /// Maximum number of blocks to evict.
         batch_max: u32,
@@ -238,29 +239,29 @@ pub enum Event {
     /// Reserves pages for another encoding of a block, only if they are free: nothing is evicted. The response is `Reserved` or
     /// `NotAdmitted`. After the commit, current readers keep the old pages until they are done.
     Recast {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
-        /// The block and its new header.
+        /// The block to re-encode, and its new header.
         recast: Box<Recast>,
     },
     /// Reports that a block leased for re-encoding could not be made smaller. It keeps its encoding until it is removed.
     KeepRaw {
-        /// The block.
+        /// The key of the block that could not be made smaller.
         key: BlockKey,
     },
     /// Leases fragmented blocks that would fit into one free range, so that the caller can move them there ([`Event::Recast`] with
     /// their current header). Skips blocks that are being read. The response is `Scattered`.
     Gather {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
-        /// Maximum number of blocks.
+        /// The limit on the number of fragmented blocks to lease for moving.
         blocks_max: u32,
     },
     /// Lists a page of the present blocks. The response is `Listed`.
     List {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
-        /// The page to list.
+        /// The page of the block listing to return.
         page: ListPage,
     },
     /// Periodic timer. Drives expiry and purges when there are no other events.
@@ -268,21 +269,21 @@ pub enum Event {
     /// Sets the domains' quotas; domains that are not listed are unlimited. There is no response. A domain's excess is evicted at
     /// once, as far as it is evictable.
     Quotas {
-        /// The complete set of quotas.
+        /// The complete set of the domains' quotas.
         quotas: Vec<(DomainLocation, Quota)>,
     },
-    /// Applies new limits. The response is `Resized`.
+    /// Applies new budget limits. The response is `Resized`.
     Resize {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
-        /// New limits.
+        /// The shard's new budget limits.
         budget: Budget,
     },
     /// Switches the eviction policy, also for the blocks that are present. The response is `Adopted`.
     Adopt {
-        /// Request id.
+        /// The request's id, which the shard repeats in its response.
         ticket: Ticket,
-        /// The new policy.
+        /// The shard's new eviction policy.
         policy: PolicyKind,
     },
 }

@@ -46,13 +46,13 @@ pub struct BlockId(pub(crate) u32);
 /// Result of [`Forest::insert`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Inserted {
-    /// The block is new.
+    /// The block was not in the forest, and has been inserted.
     New(BlockId),
     /// The block was already present.
     Known(BlockId),
 }
 
-/// The prefix forest. Usable alone: keys in, lengths of prefixes out.
+/// The prefix forest, which links each cached block to its parent. It can be used alone, to find how long a prefix of keys is present.
 #[derive(Debug)]
 pub struct Forest {
     index: Index,
@@ -89,7 +89,7 @@ impl Forest {
         }
     }
 
-    /// Blocks present.
+    /// The number of blocks present in the forest.
     pub const fn len(&self) -> usize {
         self.len
     }
@@ -241,7 +241,8 @@ impl Forest {
         self.slots
     }
 
-    /// Stores `key` after `parent`. `found` is the result of an earlier lookup. Returns the vertex and whether the block is new.
+    /// Stores `key` in the forest as a child of `parent`. `found` is the result of an earlier lookup. Returns the vertex and whether the
+    /// block is new.
     fn append_or_revive(&mut self, found: u32, key: &BlockKey, parent: Option<u32>) -> (u32, bool) {
         // Look again: if the list has a key twice, it was stored after the batched lookup.
         let id = match found {

@@ -19,7 +19,7 @@ use crate::layout::{BlockLayout, LAYOUT_VERSION};
 /// Maximum blocks in a run: consecutive blocks of a chain that share one slot, and so one table of the directory.
 pub const PLACEMENT_RUN_BLOCKS: usize = 16;
 
-/// Whether the block at `depth` is the head of a run.
+/// Whether the block at `depth` is the first of a run.
 ///
 /// Runs are short near the root, where chains mostly diverge. Stored formats depend on these boundaries.
 pub const fn begins_run(depth: usize) -> bool {
@@ -68,7 +68,7 @@ impl BlockKey {
         &self.0
     }
 
-    /// The slot this key falls into when it heads a run; a block lives in the slot of its run's head.
+    /// The slot this key falls into when it is the first of a run; a block lives in the slot of its run's first block.
     pub const fn slot(&self) -> u16 {
         // The last bytes, because tables inside a shard hash by the first ones: keys of one slot still spread there.
         let [.., a, b] = self.0;
@@ -119,13 +119,13 @@ impl FromStr for BlockKey {
 /// Why a text is not a block key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum ParseKeyError {
-    /// The text does not have 64 digits.
+    /// The text does not have the 64 digits of a block key.
     #[error("a block key has 64 hexadecimal digits, not {digits}")]
     Length {
-        /// The length of the text, in bytes.
+        /// The length of the text that was given as a block key, in bytes.
         digits: usize,
     },
-    /// Something other than `0-9a-fA-F`.
+    /// The text has a character other than the hexadecimal digits `0-9a-fA-F`.
     #[error("a block key must contain only hexadecimal digits")]
     Digit,
 }
@@ -240,24 +240,24 @@ impl fmt::Debug for EffectiveDomain {
 /// Everything besides the tokens that determines the values that a model computes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyInputs {
-    /// Digest of the weights.
+    /// The digest of the model's weights.
     pub weights: [u8; 32],
-    /// Digest of the adapter; zeros for none.
+    /// The digest of the model's adapter, such as a LoRA; zeros for none.
     pub adapter: [u8; 32],
     /// Digest of the rotary embedding's configuration, scaling included.
     pub rope: [u8; 32],
-    /// Shape and element type.
+    /// The shape and element type of the model's blocks.
     pub layout: BlockLayout,
     /// Tokens a block covers.
     pub block_tokens: u32,
 }
 
-/// Where a block lives: its key, and the key of its run's head, which decides the slot.
+/// Where a block lives: its key, and the key of its run's first block, which decides the slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockAddress {
     /// Key of the block.
     pub key: BlockKey,
-    /// Key of the first block of its run.
+    /// The key of the first block of this block's run.
     pub run: BlockKey,
 }
 

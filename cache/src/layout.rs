@@ -9,11 +9,11 @@ pub const LAYOUT_VERSION: u8 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Dtype {
-    /// IEEE 754 binary32.
+    /// 32-bit floats (IEEE 754 binary32).
     F32 = 1,
-    /// IEEE 754 binary16.
+    /// 16-bit floats (IEEE 754 binary16).
     F16 = 2,
-    /// The upper half of a binary32.
+    /// 16-bit floats in bfloat16 format: the upper half of a binary32.
     Bf16 = 3,
 }
 
@@ -96,11 +96,11 @@ impl BlockKind {
 /// little-endian. Layer-major, so that a transfer can feed a model layer by layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockLayout {
-    /// Kind of tensor.
+    /// The kind of tensor that the block holds.
     pub kind: BlockKind,
-    /// Element type.
+    /// The element type of the block's payload.
     pub dtype: Dtype,
-    /// Decoder layers.
+    /// The number of the model's decoder layers in the block.
     pub layers: u16,
     /// K/V heads per layer (fewer than query heads under grouped-query attention).
     pub kv_heads: u16,

@@ -16,7 +16,7 @@ pub(crate) struct Claim {
     pub(crate) allocation: AllocationId,
 }
 
-/// Identifies one block's allocation, by arena slot and first page.
+/// Identifies one block's allocation, by the arena's index and first page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AllocationId {
     pub(crate) arena: u16,

@@ -20,7 +20,7 @@ pub const SHARED_CHILDREN_MIN: u32 = 4;
 pub const LAG_MAX: f64 = 1.0;
 
 // Placement costs, in turnovers.
-/// Cost of evicting at all while another node has free capacity.
+/// The placement cost of evicting at all while another node has free capacity.
 const FULL: f64 = 0.25;
 /// Cost of placing new blocks away from the full node that holds their parent, if the parent is not shared.
 const MOVE: f64 = 0.5;
@@ -36,7 +36,7 @@ const FORGET: f64 = 0.25;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Affinity {
-    /// The blocks would cross the network.
+    /// The node is on another machine than the writer, so the blocks would cross the network.
     #[default]
     None,
     /// The node is on the writer's machine.
@@ -49,7 +49,7 @@ pub enum Affinity {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Candidate {
-    /// Bytes offered to the node so far, divided by its capacity.
+    /// The node's turnover: the bytes offered to it so far, divided by its capacity.
     pub turnover: f64,
     /// Whether the node would have to evict to take the blocks.
     pub is_full: bool,

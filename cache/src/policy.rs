@@ -66,20 +66,20 @@ pub use self::{
     victim_excluding as victim_sparing,
 };
 
-/// A block's eviction tier. No block of the second tier is evicted while one of the first can be.
+/// A block's eviction rank. No soft-pinned block is evicted while a normal one can be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Rank {
-    /// Evicted first.
+    /// The rank of unpinned blocks, which are evicted first.
     #[default]
     Normal,
-    /// Evicted last: soft-pinned blocks.
+    /// The rank of soft-pinned blocks, which are evicted last.
     Last,
 }
 
 /// A block's size, depth and recompute cost.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BlockInfo {
-    /// Stored size in bytes, after encoding.
+    /// The block's stored size in bytes, after encoding.
     pub bytes: u64,
     /// Number of blocks before this one in its chain, including those that are absent or on other nodes.
     pub depth: u32,

@@ -74,10 +74,10 @@ const FETCH_TIMEOUT_MS: u64 = 30_000;
 /// Blocks fetched to measure a link that may have become faster.
 const TRIAL_BLOCKS: usize = 4;
 
-/// How long a block of an arrived request may wait for budget.
+/// How long a block of an arrived request may wait for prefetch budget.
 const ARRIVAL_WAIT_MS: u64 = 30_000;
 
-/// How long a read-ahead block may wait for budget.
+/// How long a read-ahead block may wait for prefetch budget.
 const READ_AHEAD_WAIT_MS: u64 = 5_000;
 
 /// Initial read-ahead window, in blocks.
@@ -204,17 +204,17 @@ impl Prefetcher {
         self.stats()
     }
 
-    /// Bytes in flight, of all sources.
+    /// The bytes that all prefetch sources together have in flight.
     pub fn in_flight_bytes(&self) -> u64 {
         self.ledger.in_flight_bytes()
     }
 
-    /// Bytes of a source that are in flight, or stored but not used yet.
+    /// Bytes of a prefetch source that are in flight, or stored but not used yet.
     pub const fn at_risk_bytes(&self, source: Source) -> u64 {
         self.ledger.at_risk_bytes(source)
     }
 
-    /// Bytes that a source may have in flight or stored unused; 0 while its throttle allows only probes.
+    /// Bytes that a prefetch source may have in flight or stored unused; 0 while its throttle allows only probes.
     pub const fn allowance_bytes(&self, source: Source) -> u64 {
         self.throttles.of(source).allowance_bytes()
     }

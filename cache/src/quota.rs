@@ -11,9 +11,9 @@ pub use self::DomainLocation as DomainPlace;
 /// A domain's limits in one shard. Blocks (in whole pages) and entries (as charged) count together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {
-    /// Bytes of blocks and entries.
+    /// The limit on the bytes of the domain's blocks and entries together.
     pub bytes_max: u64,
-    /// Tokens of blocks; `None` when bytes alone decide.
+    /// The limit on the tokens of the domain's blocks; `None` when only bytes are limited.
     pub tokens_max: Option<u64>,
     /// The eviction policy for the domain's blocks; `None` for the shard's.
     pub policy: Option<PolicyKind>,
@@ -55,13 +55,13 @@ pub struct DomainLocation {
 /// A domain's usage of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DomainUse {
-    /// Bytes of blocks in whole pages, including reserved ones and removed ones that are still leased.
+    /// Bytes of the domain's blocks in whole pages, including reserved ones and removed ones that are still leased.
     pub block_bytes: u64,
     /// Tokens of the blocks that `block_bytes` counts.
     pub tokens: u64,
-    /// Blocks that can be found.
+    /// The number of the domain's blocks that a lookup can find.
     pub blocks: u64,
-    /// Bytes of entries.
+    /// The bytes charged for the domain's entries.
     pub entry_bytes: u64,
 }
 
@@ -76,7 +76,7 @@ impl DomainUse {
     }
 }
 
-/// One domain that has a quota.
+/// The quota and eviction order of one domain that has a quota.
 #[derive(Debug)]
 pub(crate) struct Account {
     pub(crate) location: DomainLocation,
@@ -89,7 +89,7 @@ pub(crate) struct Account {
     pub(crate) working: f64,
 }
 
-/// Every domain that has a quota.
+/// The accounts of all domains that have a quota.
 #[derive(Debug, Default)]
 pub(crate) struct Quotas {
     accounts: BTreeMap<ArenaId, Account>,

@@ -33,7 +33,7 @@ pub(crate) struct Record {
     expires: U40,
     /// Slot of the first block of this block's run, stored so that it is known even if the blocks in between are gone.
     pub(crate) slot: u16,
-    /// Slot of the arena in the shard's table.
+    /// The index of the block's arena in the shard's arena table.
     pub(crate) arena: u16,
     /// Number of open leases on the block.
     pub(crate) leases: u16,
@@ -50,11 +50,11 @@ const STATE_PIN: u8 = 3;
 const STATE_STORED: u8 = 4;
 const STATE_MANY: u8 = 8;
 const STATE_HEAD: u8 = 16;
-/// The upper three bits of the state are the contract id.
+/// The bit offset of the quality contract id, which takes the upper three bits of a block record's state.
 const STATE_CONTRACT_SHIFT: u32 = 5;
 const _: () = assert!(ContractId::TERMS_MAX == u8::MAX >> STATE_CONTRACT_SHIFT);
 
-/// The inputs for a new record.
+/// The inputs for a new block record.
 pub(crate) struct NewRecord<'a> {
     pub(crate) header: &'a BlockHeader,
     pub(crate) extents: &'a Extents,
@@ -87,7 +87,7 @@ impl Record {
         }
     }
 
-    /// Whether a block is stored here at all.
+    /// Whether this record holds a block at all.
     pub(crate) const fn is_stored(&self) -> bool {
         self.state & STATE_STORED != 0
     }
@@ -109,7 +109,7 @@ impl Record {
         self.state &= !(ContractId::TERMS_MAX << STATE_CONTRACT_SHIFT);
     }
 
-    /// First page of the payload. Together with the arena, it identifies the allocation.
+    /// First page of the block's payload. Together with the arena, it identifies the allocation.
     pub(crate) const fn first(&self) -> u32 {
         self.first
     }
@@ -131,7 +131,7 @@ impl Record {
         self.state = self.state & !STATE_PIN | bits;
     }
 
-    /// Expiry time; [`Now`]`(u64::MAX)` for never.
+    /// The block's expiry time; [`Now`]`(u64::MAX)` for never.
     pub(crate) fn expires(&self) -> Now {
         match self.expires.get() {
             PAYLOAD_BYTES_MAX => Now(u64::MAX),

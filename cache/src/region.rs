@@ -17,11 +17,11 @@ pub(crate) struct Region {
     pub(crate) arena: Arena,
     /// Blocks of this arena in the block table. Excludes reservations, and removed blocks that are still leased.
     pub(crate) blocks: u64,
-    /// Tokens of everything that has pages here.
+    /// The tokens of everything that has pages in this arena.
     pub(crate) tokens: u64,
-    /// Whether a purge is in progress, which hides the region's blocks from lookups.
+    /// Whether a purge is in progress, which hides the arena's blocks from lookups.
     pub(crate) is_purging: bool,
-    /// Whether the region is to be closed once its last page is free.
+    /// Whether the arena is to be closed once its last page is free.
     pub(crate) is_retired: bool,
 }
 
@@ -53,7 +53,7 @@ impl Regions {
         self.resident_free_pages
     }
 
-    /// Creates a region for `id`, which must have none. Returns `None` if all 16-bit slots are taken.
+    /// Creates a region for `id`, which must have none. Returns `None` if all 16-bit table indices are taken.
     pub(crate) fn open(&mut self, id: ArenaId, arena: Arena) -> Option<u16> {
         let index = self
             .slots

@@ -10,7 +10,7 @@ use crate::time::Now;
 #[derive(Debug)]
 pub(crate) struct Reservation {
     pub(crate) block: ReserveBlock,
-    /// Slot of the arena in the shard's table.
+    /// The index of the reservation's arena in the shard's arena table.
     pub(crate) arena: u16,
     pub(crate) extents: Extents,
     /// Whether the reservation is for re-encoding a block that is present.

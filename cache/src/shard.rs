@@ -65,13 +65,13 @@ const SWEEP_STEP: u32 = 16_384;
 /// How a shard is set up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardConfig {
-    /// Limits to start with.
+    /// The shard's initial budget.
     pub budget: Budget,
-    /// Bytes of a page.
+    /// The size of a page, the shard's allocation unit, in bytes.
     pub page_bytes: u32,
     /// Virtual size of each arena's region. Blocks of one domain never exceed it, whatever the budget grows to.
     pub arena_bytes: u64,
-    /// Maximum number of arenas.
+    /// The most arenas that the shard may have open.
     pub arenas_max: u16,
     /// The initial eviction policy.
     pub policy: PolicyKind,
@@ -110,7 +110,7 @@ impl ShardConfig {
 pub struct ShardStats {
     /// The shard's current usage.
     pub usage: Usage,
-    /// The limits that hold now.
+    /// The shard's budget limits that are in force now.
     pub budget: Budget,
     /// Bytes of physical memory that arenas hold, free pages that are still resident included.
     pub resident_bytes: u64,
@@ -120,29 +120,29 @@ pub struct ShardStats {
     pub scattered: u64,
     /// Blocks that a lookup can find, including expired ones that have not been removed yet.
     pub blocks_visible: u64,
-    /// Entries stored.
+    /// The number of entries that the shard holds.
     pub entries: u64,
-    /// Leases open.
+    /// The number of open leases.
     pub leases: u64,
-    /// Reservations open.
+    /// The number of open reservations of pages.
     pub reservations: u64,
-    /// Arenas known.
+    /// The number of arenas that the shard has open.
     pub arenas: u32,
     /// Block lookups (one per key of `Match` and `Get`) since the start.
     pub lookups: u64,
-    /// Lookups that found their block.
+    /// The number of block lookups that found their block.
     pub hits: u64,
-    /// Blocks committed.
+    /// The number of blocks committed since the shard's creation.
     pub stored: u64,
     /// Blocks evicted to free space.
     pub evicted: u64,
     /// Blocks that were re-encoded in fewer bytes instead of being evicted.
     pub shrunk: u64,
-    /// Bytes freed by re-encoding.
+    /// The bytes freed by re-encoding blocks.
     pub shrunk_bytes: u64,
-    /// Blocks that expired.
+    /// The number of blocks that were removed because their TTL ran out.
     pub expired: u64,
-    /// Entries that clients looked up.
+    /// The number of entry lookups by clients.
     pub entry_lookups: u64,
     /// Entry lookups that found an entry.
     pub entry_hits: u64,
@@ -172,15 +172,15 @@ pub struct Shard {
     entries: Entries,
     quotas: Quotas,
     working: orders::WorkingSet,
-    /// Blocks with a time to live.
+    /// The number of blocks that have a time to live.
     timed_blocks: u64,
     /// The last stored block, if it continues a chain and is still present.
     newest: Option<BlockId>,
     /// Number of regions with a purge in progress.
     purging: u32,
-    /// Regions to check for closing.
+    /// The table indices of retired arenas, to be closed once they are empty.
     retired: Vec<u16>,
-    /// Next block id that the sweep checks.
+    /// The next block id that the sweep for expired and purged blocks checks.
     sweep_at: u32,
     /// Change notifications of the current event that are not emitted yet.
     changes: Vec<Effect>,
@@ -320,7 +320,7 @@ impl Shard {
         self.settle(is_tick, effects);
     }
 
-    /// Counters and gauges.
+    /// Returns the shard's counters and current usage.
     pub fn stats(&self) -> ShardStats {
         let resident_free = self.resident_free_bytes();
         let hidden: u64 = self
@@ -358,7 +358,7 @@ impl Shard {
         }
     }
 
-    /// Brings memory under the budget, closes what is empty, and checks that every limit holds.
+    /// Brings memory under the budget, closes empty retired arenas, and checks that every limit holds.
     fn settle(&mut self, is_tick: bool, effects: &mut Vec<Effect>) {
         effects.append(&mut self.changes);
         self.close_retired(effects);

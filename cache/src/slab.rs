@@ -12,7 +12,7 @@ use crate::near;
 
 const CHUNK_BITS: u32 = 12;
 
-/// Records per chunk: large enough that the chunk list is negligible, small enough that allocating one causes no pause.
+/// Records per chunk of the slab: large enough that the chunk list is negligible, small enough that allocating one causes no pause.
 pub(crate) const CHUNK_RECORDS: usize = 1 << CHUNK_BITS;
 
 /// Fixed-size records addressed by `u32`.

@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 
 use crate::key::BlockKey;
 
-/// Chain ends per generation. Two generations are kept; a chain that has been dropped is linked by direct parents only.
+/// The most ends of chains being written that one generation remembers. Two generations are kept; a chain that has been dropped is linked
+/// by direct parents only.
 const TIPS_MAX: usize = 2_048;
 
 /// The state of a chain being written, up to one of its blocks.
 #[derive(Clone, Debug)]
 pub struct Tip<P> {
-    /// The chain's deepest block at each location.
+    /// The chain's deepest block at each location (shard or node).
     deepest: Vec<(P, BlockKey)>,
     /// The chain's last block, if that was not stored.
     missing: Option<BlockKey>,
@@ -36,12 +37,12 @@ impl<P: PartialEq> Tip<P> {
         self.missing.or(deepest.map(|(_, key)| *key))
     }
 
-    /// Whether the last block was not stored.
+    /// Whether the chain's last block was not stored.
     pub const fn is_broken(&self) -> bool {
         self.missing.is_some()
     }
 
-    /// Appends a block, which is stored in `location` or nowhere.
+    /// Appends a block to the chain, which is stored in `location` or nowhere.
     pub fn push(&mut self, key: BlockKey, location: Option<P>) {
         self.missing = location.is_none().then_some(key);
         if let Some(location) = location {

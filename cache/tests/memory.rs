@@ -24,9 +24,9 @@ use ultrakv_cache::{
 const BYTES_PER_BLOCK_MAX: f64 = 128.0;
 const BLOCKS: usize = 1_000_000;
 
-/// Policies that exceed the target in a full shard: the name, the block count at which the cost peaks (just after the ghost table
-/// has doubled), and the limit in bytes per block. The limits follow from the record sizes: a ghost takes 8 to 16 bytes in the
-/// ring, a quarter more while that grows, and up to 22 in the table.
+/// Policies that exceed the memory target in a full shard: the name, the block count at which the cost peaks (just after the ghost table
+/// has doubled), and the limit in bytes per block. The limits follow from the record sizes: a ghost takes 8 to 16 bytes in the ring, a
+/// quarter more while that grows, and up to 22 in the table.
 const LIMITS: &[(&str, u32, f64)] = &[
     // Ghosts for nine tenths of the capacity.
     ("s3-fifo", 110_000, 156.0),
@@ -41,7 +41,7 @@ const LIMITS: &[(&str, u32, f64)] = &[
     ("adaptive", 79_000, 336.0),
 ];
 
-/// Block count for the other policies: just below a whole number of record chunks.
+/// The block count for measuring the policies that are not in `LIMITS`: just below a whole number of record chunks.
 const FULL_BLOCKS: u32 = 131_000;
 
 /// Rounds in which a full shard is offered as many new blocks as it holds: one more than the most ghosts per block.
@@ -106,7 +106,7 @@ fn key(number: usize) -> BlockKey {
     BlockKey::pseudorandom(number as u64)
 }
 
-/// Bytes per block: the worst from half full onwards, and at the end.
+/// The measured memory overhead in bytes per block: the worst from half full onwards, and at the end.
 struct Measured {
     worst: f64,
     worst_at: usize,

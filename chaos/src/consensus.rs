@@ -115,7 +115,7 @@ impl<C: Clone> Consensus<C> {
         self.durable.clone()
     }
 
-    /// The commands of its log after an index, committed or not, with their indices.
+    /// The commands of the member's log after an index, committed or not, with their indices.
     #[must_use]
     pub fn commands_after(&self, index: u64) -> Vec<(u64, &C)> {
         self.durable.commands_after(index)
@@ -152,7 +152,7 @@ impl<C: Clone> Consensus<C> {
         self.role
     }
 
-    /// The current term.
+    /// The member's current Raft term.
     #[must_use]
     pub const fn term(&self) -> u64 {
         self.durable.term
@@ -164,14 +164,14 @@ impl<C: Clone> Consensus<C> {
         self.leader
     }
 
-    /// The highest index known to be committed.
+    /// The highest log index known to be committed.
     #[must_use]
     #[deprecated = "nothing in UltraKV uses it"]
     pub const fn commit_index(&self) -> u64 {
         self.commit
     }
 
-    /// The highest index that has been applied.
+    /// The highest log index that has been applied.
     #[must_use]
     pub const fn applied_index(&self) -> u64 {
         self.applied
@@ -226,12 +226,12 @@ impl<C: Clone> Consensus<C> {
         values.get(self.majority() - 1).copied().unwrap_or(0)
     }
 
-    /// The latest send time that a majority has acknowledged.
+    /// The send time of the leader's latest message that a majority has acknowledged.
     fn quorum_acked_us(&self, now_us: u64) -> u64 {
         self.reached_by_majority(now_us, |peer| peer.acked_us.unwrap_or(0))
     }
 
-    /// Refuses all votes, including its own, for the promise period.
+    /// Makes the member refuse all votes, including its own, for the promise period.
     fn promise(&mut self, now_us: u64) {
         let until_us = now_us.saturating_add(self.timing().promise_us);
         self.promised_until_us = self.promised_until_us.max(until_us);

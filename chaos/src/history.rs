@@ -7,18 +7,18 @@ use crate::network::Us;
 /// One operation of a client on one key. Written values are unique within a history, and below `u64::MAX`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
-    /// Reads the value.
+    /// A read of the key's value.
     Read,
-    /// Sets the value.
+    /// A write that sets the key's value.
     Write(u64),
-    /// Sets the value if the present one is as expected.
+    /// A write that sets the key's value only if the present one is as expected.
     CompareAndSet {
-        /// The value that must be present; `None` means absent.
+        /// The value that the compare-and-set expects to find; `None` means absent.
         expected: Option<u64>,
-        /// The new value.
+        /// The value that the compare-and-set writes.
         value: u64,
     },
-    /// Removes the value, whether one is there or not.
+    /// A write that removes the key's value, whether there is one or not.
     Delete,
 }
 
@@ -44,21 +44,21 @@ pub struct CallId(usize);
 /// One call: a client's request and its response, with their times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Call {
-    /// The calling client.
+    /// The id of the client that made the call.
     pub client: u32,
-    /// The key.
+    /// The number of the key that the call operates on.
     pub key: u32,
-    /// The operation.
+    /// The operation that the client requested.
     pub op: Op,
-    /// The time of the invocation.
+    /// The time at which the client made the call.
     pub invoked: Us,
-    /// The response.
+    /// The response that the client received.
     pub outcome: Outcome,
     /// The time of the response; `None` until there is one.
     pub completed: Option<Us>,
-    /// The invocation's position among all events, which is unique even where times are equal.
+    /// The invocation's position among all events of the history, which is unique even where times are equal.
     pub(crate) began: u64,
-    /// The response's position among all events.
+    /// The response's position among all events of the history.
     pub(crate) ended: Option<u64>,
 }
 
@@ -77,7 +77,7 @@ impl fmt::Display for Call {
     }
 }
 
-/// A recorded history.
+/// A recorded history of clients' calls and their responses.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     calls: Vec<Call>,
@@ -107,7 +107,7 @@ impl History {
         CallId(self.calls.len() - 1)
     }
 
-    /// Records a response. Only a call's first response counts; returns whether this was it.
+    /// Records a response. Only a call's first response counts; returns whether this one was the first.
     pub fn complete(&mut self, id: CallId, outcome: Outcome, at: Us) -> bool {
         let Some(call) = self.calls.get_mut(id.0) else {
             return false;

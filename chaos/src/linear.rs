@@ -25,10 +25,10 @@ const SHRINK_CALLS_MAX: usize = 600;
 /// The maximum number of calls in a counterexample.
 const WINDOW_CALLS_MAX: usize = 24;
 
-/// The counts of a successful check.
+/// The counts of a successful linearizability check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Checked {
-    /// The number of keys checked.
+    /// The number of keys whose history was checked for linearizability.
     pub keys: usize,
     /// The calls that were checked, which excludes refused calls and reads without a response.
     pub calls: usize,
@@ -37,18 +37,18 @@ pub struct Checked {
 /// Why a history was not accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ViolationKind {
-    /// No order explains all responses.
+    /// No sequential order of the calls explains all responses.
     NotLinearizable,
     /// A call has a response that its operation cannot produce.
     Unfitting,
-    /// The search exceeded its limit: the history is neither refuted nor verified.
+    /// The search for a linearization exceeded its limit: the history is neither refuted nor verified.
     Undecided,
 }
 
 /// One key whose calls no order explains.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The key.
+    /// The key whose calls no sequential order explains.
     pub key: u32,
     /// The kind of violation.
     pub kind: ViolationKind,

@@ -27,20 +27,20 @@ pub type NodeIndex = u8;
 /// The maximum number of pending messages and timers; any excess is dropped and counted.
 pub const WAITING_MAX: usize = 1 << 17;
 
-/// How a link behaves.
+/// The delay, loss and duplication of a simulated link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LinkShape {
-    /// The shortest delay.
+    /// The shortest delay of a message on the link, in microseconds.
     pub delay_us_min: u64,
-    /// The longest ordinary delay.
+    /// The longest ordinary delay of a message on the link, in microseconds.
     pub delay_us_max: u64,
-    /// Messages lost, of a million.
+    /// The share of messages that the link loses, per million.
     pub loss_ppm: u32,
-    /// Messages that arrive twice, of a million; each copy has its own delay.
+    /// The share of messages that arrive twice, per million; each copy has its own delay.
     pub duplicate_ppm: u32,
     /// Messages with a long tail delay, per million.
     pub tail_ppm: u32,
-    /// The maximum tail delay.
+    /// The maximum delay of a message with a long tail delay, in microseconds.
     pub tail_us_max: u64,
 }
 
@@ -62,22 +62,22 @@ impl LinkShape {
 /// A delivered message or an expired timer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrival<M> {
-    /// The arrival time.
+    /// The simulated time at which the message arrives or the timer fires.
     pub at: Us,
-    /// The receiver.
+    /// The node or client that receives the message or timer.
     pub to: NodeIndex,
-    /// The sender; `None` for a timer.
+    /// The message's sender; `None` for a timer.
     pub from: Option<NodeIndex>,
-    /// The message.
+    /// The delivered message, or the timer's payload.
     pub message: M,
 }
 
 /// The network's message counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NetworkCounts {
-    /// Messages and timers that arrived.
+    /// The number of messages and timers that arrived.
     pub delivered: u64,
-    /// Messages the link lost.
+    /// The number of messages that their simulated link lost.
     pub lost: u64,
     /// Messages that were given a second copy.
     pub duplicated: u64,
@@ -192,26 +192,26 @@ impl<M: Clone> Network<M> {
         None
     }
 
-    /// The present moment.
+    /// The current simulated time.
     #[must_use]
     pub const fn now(&self) -> Us {
         self.now
     }
 
-    /// Cuts one direction. Messages that are sent or would arrive meanwhile are lost; an earlier message that is slow enough
-    /// arrives after the healing.
+    /// Cuts one direction of the link between two nodes. Messages that are sent or would arrive meanwhile are lost; an earlier message that
+    /// is slow enough arrives after the healing.
     pub fn cut(&mut self, from: NodeIndex, to: NodeIndex) {
         if from != to {
             self.cuts.insert((from, to));
         }
     }
 
-    /// Heals one direction.
+    /// Heals one direction of the link between two nodes.
     pub fn heal(&mut self, from: NodeIndex, to: NodeIndex) {
         self.cuts.remove(&(from, to));
     }
 
-    /// Heals every direction.
+    /// Heals every cut link.
     pub fn heal_all(&mut self) {
         self.cuts.clear();
     }

@@ -49,25 +49,25 @@ pub use self::CoverageEvent as Seen;
 const SPARES: u8 = 3;
 const CLIENTS: u8 = 4;
 
-/// How a seed is run.
+/// The parameters with which the simulation of a seed is run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Voters; drawn from the seed when none are given.
+    /// The number of Raft voters; drawn from the seed if not given.
     pub voters: Option<u8>,
     /// The simulated duration; a run ends with the first fault-free period after it.
     pub seconds: u64,
-    /// A planted bug.
+    /// The bug to plant in the simulated cluster, if any.
     pub bug: Option<Bug>,
 }
 
-/// The result of one seed.
+/// The result of simulating one seed.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
-    /// The seed.
+    /// The seed that was simulated.
     pub seed: u64,
     /// A hash of all events; the same seed gives the same digest.
     pub digest: u64,
-    /// Simulated time.
+    /// The run's simulated duration, in microseconds.
     pub simulated_us: u64,
     /// The number of messages and timers handled.
     pub steps: u64,
@@ -79,32 +79,32 @@ pub struct Report {
     pub is_undecided: bool,
     /// The faults and events that the run exercised.
     pub coverage: Coverage,
-    /// The violation, if there was one.
+    /// The violated invariant, if there was one.
     pub violation: Option<Violation>,
 }
 
 /// A violated invariant, and the events that led to it.
 #[derive(Clone, Debug, Serialize)]
 pub struct Violation {
-    /// The slot concerned, if any.
+    /// The slot that the violation concerns, if any.
     pub slot: Option<u16>,
-    /// Whether it is a liveness violation: nothing forbidden happened, but something that was due did not.
+    /// Whether the violation is one of liveness: nothing forbidden happened, but something that was due did not.
     pub is_missing: bool,
     /// When the violation occurred, in simulated microseconds.
     pub at_us: u64,
     /// A description of the violation.
     pub what: String,
-    /// The slot's preceding events; filled by [`replay`].
+    /// The slot's events before the violation; filled by [`replay`].
     pub trace: Vec<String>,
 }
 
-/// Runs a seed.
+/// Runs the simulation for one seed.
 #[must_use]
 pub fn run(seed: u64, plan: &Plan) -> Report {
     run_traced(seed, plan, Trace::default())
 }
 
-/// Runs a seed, and runs it again with a trace if there is a violation.
+/// Runs the simulation for one seed, and runs it again with a trace if there is a violation.
 #[must_use]
 pub fn replay(seed: u64, plan: &Plan) -> Report {
     let report = run(seed, plan);

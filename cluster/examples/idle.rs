@@ -56,7 +56,7 @@ async fn main() {
     println!("{{\"seconds\": {seconds}, \"percent_of_a_core_a_node\": {each:.2}}}");
 }
 
-/// A member that founds the cluster, or joins it.
+/// Starts a member that founds the cluster, or joins it.
 async fn start(home: &Path, founder: Option<String>) -> (Node, ClusterHandle) {
     let text = |path: &str| home.join(path).display().to_string();
     let flags = [

@@ -15,7 +15,7 @@ use crate::block::domain_of;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("there is no service named {service:?}")]
 pub struct UnknownService {
-    /// The name that was given.
+    /// The service name that was given, and that the cluster does not have.
     pub service: String,
 }
 
@@ -51,7 +51,7 @@ pub(crate) struct LocalDomain {
 pub(crate) struct EndedDomain {
     pub(crate) sharing: Sharing,
     pub(crate) held: LocalDomain,
-    /// The next generation; `None` if no service uses the domain any more.
+    /// The domain's next purge generation; `None` if no service uses the domain any more.
     pub(crate) next: Option<u64>,
 }
 

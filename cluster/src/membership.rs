@@ -48,11 +48,11 @@ use crate::network::addresses::PeerAddresses;
 use crate::network::dispatch::Transports;
 use crate::throttle::Throttle;
 
-/// The longest interval between passes.
+/// The longest interval between passes of the membership reconciler.
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
-/// The minimum pause between passes, so that a burst of changes is applied together.
+/// The minimum pause between passes of the membership reconciler, so that a burst of changes is applied together.
 const PASS_PAUSE: Duration = Duration::from_millis(2);
-/// The timeout for committing a proposal within a pass.
+/// The timeout for committing a proposal within a pass of the membership reconciler.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Slot states passed to the entry host at a time, which is a millisecond or two of work. The task yields in between.
 const SLOT_BATCH_MAX: usize = 2_048;
@@ -93,9 +93,9 @@ pub(crate) struct ReconcilerShared {
     pub(crate) purged: Mutex<BTreeMap<(String, u64), Purged>>,
     /// The purged data that this node has yet to free.
     pub(crate) leftovers: Mutex<Leftovers>,
-    /// What the last run saved in the disk tier.
+    /// What this node saved in its disk tier before it last stopped.
     pub(crate) disk: FoundDisk,
-    /// Held while the disk tier's state file is saved, so that saves stay in order.
+    /// A lock that is held while the disk tier's state file is saved, so that saves stay in order.
     pub(crate) saving: tokio::sync::Mutex<()>,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
@@ -113,7 +113,7 @@ impl ReconcilerShared {
 /// One incarnation of the membership reconciler.
 struct Reconciler {
     shared: Arc<ReconcilerShared>,
-    /// The slots that were last passed to the entry host, and a checksum of the members at that time.
+    /// The slots that were last passed to the host of this node's replicas, and a checksum of the members at that time.
     published: Option<(Slots, u64)>,
     live_members: Option<LiveMembers>,
     resolved_ms: Option<u64>,
@@ -124,7 +124,7 @@ struct Reconciler {
     settled: Option<u64>,
     /// Applies the committed pins to this node.
     pin_keeper: PinKeeper,
-    /// Loads the disk tier or applies deletions; at most one at a time.
+    /// The task that loads the disk tier or applies deletions; at most one at a time.
     disk_task: Option<JoinHandle<()>>,
 }
 
@@ -170,8 +170,8 @@ pub(crate) async fn run(shared: Arc<ReconcilerShared>) -> Failed {
 }
 
 impl Reconciler {
-    /// Runs one pass. While only directory records change, which happens hundreds of times a second, it only advances the log index
-    /// that the replicas are current with.
+    /// Runs one reconciliation pass. While only directory records change, which happens hundreds of times a second, it only advances the
+    /// log index that the replicas are current with.
     async fn reconcile(&mut self) {
         let view = self.shared.consensus.view();
         if self.settled == Some(view.revision()) {
@@ -440,7 +440,7 @@ fn slot_state(slot: u16, view: &View) -> Option<SlotState> {
     })
 }
 
-/// Returns the job's reason for a drain that has blocks left.
+/// Returns the status text of a drain job that has blocks left to move.
 fn drain_reason(progress: &Progress) -> String {
     let lacking = progress.lacks.reason();
     if lacking.is_empty() {

@@ -41,15 +41,15 @@ use crate::handle::ClusterHandle;
 /// The limit on clients that a node tracks: 1.5 MiB of meters and 4 MiB of local buckets, however many connect.
 const CLIENTS_MAX: usize = 1 << 16;
 
-/// The timeout of a request to the lender. It is longer than a healthy node needs, and short compared to client requests. Tests use
-/// a value that suits a shared machine.
+/// The timeout of a request to the lender, the node that keeps a client's rate bucket. It is longer than a healthy node needs, and short
+/// compared to client requests. Tests use a value that suits a shared machine.
 const LOAN_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 30_000 } else { 500 });
 
-/// The number of locks that serialize loan requests. One client's requests wait for each other's loans, and occasionally for
-/// another client's.
+/// The number of locks that serialize requests to borrow rate tokens from other nodes. One client's requests wait for each other's loans,
+/// and occasionally for another client's.
 const LOAN_LOCKS: usize = 256;
 
-/// Counter: loan requests. Labels: `outcome`.
+/// Counter: requests to borrow rate-limit tokens from another node. Labels: `outcome`.
 const LOANS: &str = "ultrakv_rate_loans_total";
 
 /// A client's identity for rate limiting: a digest of whatever distinguishes it from others.
@@ -61,7 +61,7 @@ pub struct ClientKey(pub [u8; 16]);
 pub struct Allowance {
     /// Whether this request is within the rate.
     pub is_granted: bool,
-    /// Requests that may follow at once.
+    /// The number of further requests that the client may send at once.
     pub left: u32,
     /// Milliseconds until another request is within the rate; 0 if one is now.
     pub wait_ms: u64,
@@ -88,7 +88,7 @@ struct LoanRequest {
     window_ms: u64,
     /// The number of nodes over which the client may spread its requests.
     borrowers: u32,
-    /// Usage to charge afterwards, in which case nothing is lent. Older nodes do not know this field.
+    /// The client's past usage to charge afterwards, in which case nothing is lent. Older nodes do not know this field.
     #[serde(default)]
     used: Option<u32>,
 }
@@ -253,13 +253,13 @@ fn share(rate: Rate, nodes: u32) -> Rate {
     }
 }
 
-/// Returns the size of a loan, which shrinks with the tokens left and is at least one.
+/// Returns the size of a loan of rate tokens, which shrinks with the tokens left and is at least one.
 fn portion(left: u32, borrowers: u32) -> u32 {
     (left / borrowers.max(1).saturating_mul(2)).max(1)
 }
 
 impl Inner {
-    /// Returns the node that keeps a client's meter, and the number of nodes that a client can use.
+    /// Returns the node that keeps a client's rate bucket, and the number of nodes that a client can use.
     fn lender(&self, client: &ClientKey) -> (Option<NodeId>, u32) {
         let view = self.consensus.view();
         let record = view.slots().get(entry_slot(&client.0));

@@ -87,7 +87,7 @@ pub enum ClusterStartError {
     /// The data folder cannot be written, or another node uses it.
     #[error("the data folder {} cannot be used", .path.display())]
     Data {
-        /// The folder.
+        /// The data folder that cannot be used.
         path: PathBuf,
         /// The operating system's error.
         source: std::io::Error,

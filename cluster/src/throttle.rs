@@ -12,7 +12,8 @@ pub struct Throttle(Mutex<Budget>);
 #[derive(Debug, Default)]
 struct Budget {
     bytes_s: Option<u64>,
-    /// The unpaid debt in thousandths of a byte, so that one millisecond pays off `bytes_s` of them.
+    /// The bytes that were sent and that the rate limit has not yet paid off, in thousandths of a byte, so that one millisecond pays off
+    /// `bytes_s` of them.
     owed: u64,
     at: Now,
 }
@@ -37,7 +38,7 @@ impl Throttle {
         self.0.lock().bytes_s = bytes_s.map(|bytes_s| bytes_s.max(1));
     }
 
-    /// Whether there is a limit.
+    /// Whether transfers have a rate limit.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         self.0.lock().bytes_s.is_some()

@@ -22,14 +22,14 @@ const CHECKSUM_BYTES: usize = 8;
 const REPAIR_BYTES_MAX: usize = 16 << 10;
 const NO_KEY: BlockKey = BlockKey::from_bytes([0; 32]);
 
-/// The kinds of file.
+/// The kinds of file in the disk tier's folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum File {
     Blocks(u32),
     Index(u32),
-    /// Node state that is persisted beside the blocks.
+    /// The file of node state that is persisted beside the blocks.
     State,
-    /// The entry log.
+    /// The file of the entry log.
     Entries,
 }
 
@@ -63,7 +63,7 @@ impl File {
         candidates.into_iter().find(|file| file.name() == name)
     }
 
-    /// `magic 8 · version u32 · segment number u32 · checksum u64`. Every later version keeps this layout.
+    /// Encodes the file's header: `magic 8 · version u32 · segment number u32 · checksum u64`. Every later version keeps this layout.
     pub(crate) fn header(self, version: u32) -> Vec<u8> {
         let (magic, number) = match self {
             Self::Blocks(number) => (b"UKVBLOCK", number),
@@ -125,7 +125,7 @@ pub(crate) fn index(number: u32) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 
-/// The position of a row: its segment and row number.
+/// The position of a block's row in the disk index: its segment and row number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Position {
     pub(crate) segment: u32,
@@ -149,15 +149,15 @@ impl Position {
 pub struct Record {
     /// The block's key.
     pub key: BlockKey,
-    /// The first block of its run, if known.
+    /// The key of the first block of this block's run, if known.
     pub run: Option<BlockKey>,
     /// The preceding block in the chain, if known.
     pub parent: Option<BlockKey>,
     /// The slot of the block's run.
     pub slot: u16,
-    /// The number of blocks before it in its chain.
+    /// The number of blocks before this block in its chain.
     pub depth: u16,
-    /// The domain and purge generation that it belongs to.
+    /// The domain and purge generation that the block belongs to.
     pub domain: DomainTag,
     /// When the block expires; `u64::MAX` for never.
     pub expires_unix_ms: u64,

@@ -17,9 +17,9 @@ pub struct Summary {
     pub expires_unix_ms: u64,
     domain: [u8; 8],
     checksum: [u8; 4],
-    /// Offset of the payload in the blocks file.
+    /// The offset of the block's payload in its segment's blocks file.
     pub(crate) offset: u32,
-    /// The length of the payload.
+    /// The length of the block's payload, in bytes.
     pub length: u32,
     pub(crate) slot: u16,
     pub(crate) codec: Codec,
@@ -63,12 +63,12 @@ fn prefix<const N: usize>(bytes: &[u8]) -> [u8; N] {
 pub(crate) struct Segment {
     /// The combined length of the segment's blocks file and index file.
     pub(crate) bytes: u64,
-    /// `None` for rows that are erased, damaged, expired or replaced.
+    /// The summary of each block in the segment; `None` for rows that are erased, damaged, expired or replaced.
     pub(crate) rows: Vec<Option<Summary>>,
     pub(crate) live_rows: u32,
-    /// Lower bound of the rows' expiry times.
+    /// A lower bound on the expiry times of the segment's blocks.
     pub(crate) expires_unix_ms: u64,
-    /// Rows are numbered across segments for paging; this is the number of the first.
+    /// The number of the segment's first row, in a numbering of rows across all segments that is used for paging.
     first_ordinal: u64,
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct Index {
     tables: Vec<HashTable<Position>>,
     next_ordinal: u64,
     pub(crate) blocks: u64,
-    /// The length of all segments.
+    /// The total length of all segments, in bytes.
     pub(crate) bytes: u64,
 }
 

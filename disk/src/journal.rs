@@ -20,9 +20,9 @@ use crate::format::{File, HEADER_BYTES, VERSION, seal, wide};
 use crate::storage::{Folder, Storage};
 
 const MARK_BYTES: usize = 16;
-/// The file is compacted when it exceeds twice its compacted length by this much.
+/// The entry log's file is compacted when it exceeds twice its compacted length by this much.
 const SLACK_BYTES: u64 = 8 << 20;
-/// Bytes that are gathered for one write.
+/// The bytes of records that are gathered for one write to the entry log.
 const WRITE_BYTES: usize = 1 << 20;
 const DRAFT: &str = "entries.new";
 
@@ -30,7 +30,8 @@ const DRAFT: &str = "entries.new";
 #[derive(Debug)]
 pub struct Journal {
     storage: Arc<dyn Storage>,
-    /// The file's length; `None` until the first rewrite, and after an error: nothing is appended to a file whose tail is in doubt.
+    /// The length of the entry log's file; `None` until the first rewrite, and after an error: nothing is appended to a file whose tail is
+    /// in doubt.
     length: Option<u64>,
     length_max: u64,
 }
@@ -59,7 +60,7 @@ impl Journal {
         Ok(Some(Self::new(Arc::new(Folder::open(folder)?))))
     }
 
-    /// Appends four bytes to a long record, with which a flipped bit in it is repaired. They are read back as part of it.
+    /// Appends four bytes to a long record, with which a flipped bit in it is repaired. They are read back as part of the record.
     #[must_use]
     pub fn with_locator(mut record: Vec<u8>) -> Vec<u8> {
         if record.len() > PLAIN_RECORD_BYTES_MAX {
@@ -131,7 +132,7 @@ impl Journal {
         Ok(Some(bytes))
     }
 
-    /// The length of the file; 0 while it cannot be appended to.
+    /// The length of the entry log's file; 0 while it cannot be appended to.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.length.unwrap_or(0)

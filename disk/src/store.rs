@@ -38,53 +38,53 @@ pub trait Observer: Debug + Send + Sync {
     fn removed(&self, key: &BlockKey, slot: u16);
 }
 
-/// The store's operating state.
+/// The disk tier's operating state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Status {
-    /// The index is being read; no block is visible yet.
+    /// The disk tier's index is being read; no block is visible yet.
     #[default]
     Loading,
-    /// Blocks are read and written.
+    /// The disk tier is reading and writing blocks.
     Ready,
     /// Writes failed repeatedly. No block is accepted until [`Store::maintain`] finds that the disk works again.
     Failed,
 }
 
-/// The store's statistics. Counters start at zero with the process.
+/// The disk tier's statistics. Counters start at zero with the process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Report {
-    /// The store's operating state.
+    /// The disk tier's operating state.
     pub status: Status,
     /// The last I/O error of a write.
     pub last_error: Option<String>,
-    /// Segments that were found at the start.
+    /// The number of segments that were found on disk at startup.
     pub segments_found: u64,
     /// How many of the segments found at the start have been loaded.
     pub segments_loaded: u64,
-    /// Blocks on disk.
+    /// The number of blocks on disk.
     pub blocks: u64,
-    /// The length of all segments.
+    /// The total length of all segments on disk, in bytes.
     pub used_bytes: u64,
     /// The disk tier's budget in bytes.
     pub limit_bytes: u64,
-    /// Blocks that wait to be written.
+    /// The number of blocks that wait to be written to disk.
     pub queued_blocks: u64,
-    /// Blocks read.
+    /// The number of blocks that were read from disk.
     pub hits: u64,
-    /// The payload bytes of the blocks read.
+    /// The payload bytes of the blocks read from disk.
     pub read_bytes: u64,
-    /// Bytes written, including blocks kept from reclaimed segments.
+    /// Bytes written to disk, including blocks kept from reclaimed segments.
     pub written_bytes: u64,
-    /// Blocks that left memory without being written.
+    /// Blocks that left memory without being written to disk.
     pub dropped: u64,
-    /// Blocks evicted to stay within the budget.
+    /// Blocks evicted from disk to stay within the budget.
     pub evicted: u64,
     /// Blocks that could not be read back intact.
     pub damaged: u64,
-    /// Failed writes, syncs and removals.
+    /// The number of failed disk writes, syncs and file removals.
     pub write_errors: u64,
 }
 
@@ -92,12 +92,12 @@ pub struct Report {
 #[derive(Debug)]
 pub struct Store {
     storage: Arc<dyn Storage>,
-    /// The configured budget. The effective one is lower after the disk has filled up.
+    /// The disk tier's configured budget in bytes. The effective one is lower after the disk has filled up.
     bytes_max: u64,
-    /// Lets lookups return without the lock, which loading holds for a long time.
+    /// Whether the store has been activated. It lets lookups return without the lock, which loading holds for a long time.
     is_active: AtomicBool,
     state: Mutex<State>,
-    /// Held for all writing, and taken before `state`.
+    /// The writer's state. Its lock is held for all writing, and taken before `state`.
     writer: Mutex<Writer>,
 }
 
@@ -112,7 +112,7 @@ struct Block {
 struct State {
     index: Index,
     queued: BTreeMap<BlockKey, Arc<Block>>,
-    /// The keys of `queued`, oldest first. Keys that were forgotten meanwhile are skipped.
+    /// The keys of the blocks that are queued for writing, oldest first. Keys that were forgotten meanwhile are skipped.
     order: VecDeque<BlockKey>,
     /// Rows that are out of the index but still valid on disk, where a restart would find them.
     erasures: BTreeMap<Position, BlockKey>,

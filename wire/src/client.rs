@@ -6,13 +6,13 @@
 use bytes::{Buf as _, BufMut as _};
 use thiserror::Error;
 
-/// The first version, which every build supports.
+/// The first version of the binary client protocol, which every build supports.
 pub const VERSION: u32 = 1;
-/// The latest version that this build supports.
+/// The latest version of the binary client protocol that this build supports.
 pub const VERSION_MAX: u32 = 2;
 /// The first byte of every frame. No HTTP request and no TLS record begins with it.
 pub const MAGIC: u8 = 0xB5;
-/// The protocol's name in a TLS handshake.
+/// The binary client protocol's name in a TLS handshake.
 pub const ALPN: &[u8] = b"ultrakv/1";
 /// Bytes of a frame before its body.
 pub const HEAD_BYTES: usize = 8;
@@ -22,38 +22,38 @@ pub const BODY_BYTES_MAX: usize = 16 << 20;
 pub const JSON_BYTES_MAX: usize = 16 << 10;
 /// The most keys in a chain.
 pub const KEYS_MAX: usize = 65_536;
-/// The longest key.
+/// The maximum length of a client's block key, in bytes.
 pub const KEY_BYTES_MAX: usize = 512;
-/// The flag in a placement that marks the block as cached.
+/// The flag in a block's placement, as a `LOCATE` response gives it, that marks the block as cached.
 pub const CACHED: u16 = 1 << 15;
 
 /// The most tensors, and the most allocations, of one set of GPU pages.
 pub const GPU_TENSORS_MAX: usize = 512;
 
 const ITEM_BYTES: usize = 24;
-/// The longest `REGISTER`. It fits the largest set of GPU pages.
+/// The longest `REGISTER` request. It fits the largest set of GPU pages.
 const REGISTER_BYTES_MAX: usize = 64 << 10;
 
 /// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Opens a connection.
+    /// The client's frame that opens a connection.
     Hello,
-    /// Registers shared memory or GPU pages.
+    /// A client's request to register shared memory or GPU pages.
     Register,
-    /// Ends a registration.
+    /// A client's request to end a registration of shared memory or GPU pages.
     Unregister,
-    /// Looks up the locations of a chain's blocks.
+    /// A client's request to look up the locations of a chain's blocks.
     Locate,
-    /// Reads blocks.
+    /// A client's request to read blocks.
     Load,
-    /// Writes blocks.
+    /// A client's request to write blocks.
     Store,
-    /// Announces a use of a chain.
+    /// A client's hint that a chain will be used soon.
     Expect,
     /// One block of the response to a load.
     Block,
-    /// A refusal.
+    /// The node's refusal of a request.
     Error,
 }
 
@@ -104,27 +104,27 @@ impl Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum Malformed {
-    /// Wrong magic, reserved bytes that are not zero, or a kind that is no request.
+    /// The frame's head has the wrong magic byte, reserved bytes that are not zero, or a kind that is no request.
     #[error("the frame does not start with a version {VERSION} request header")]
     Head,
-    /// The body or its JSON is too long.
+    /// The request's body or its JSON is too long.
     #[error("the frame or its JSON is longer than {0} bytes")]
     TooLong(usize),
-    /// Counts and lengths do not add up to the body.
+    /// The request's counts and lengths do not add up to its body.
     #[error("the counts and lengths in the frame do not add up to its body")]
     Length,
-    /// No key, or too many.
+    /// The request's chain has no key, or too many.
     #[error("a chain must have 1 to {KEYS_MAX} keys")]
     KeyCount,
-    /// An empty key, or too long a one.
+    /// The request has a key that is empty or too long.
     #[error("a key must be 1 to {KEY_BYTES_MAX} bytes")]
     KeyLength,
-    /// Items out of order or beyond the chain, or an offset without a region.
+    /// The request's blocks to load or store are out of order or beyond the chain, or one has an offset without a region.
     #[error(
         "items must select keys of the chain in increasing order, and may have an offset only with a region"
     )]
     Item,
-    /// GPU pages with a count or a size out of range.
+    /// The GPU pages to register have a count or a size out of range.
     #[error(
         "GPU pages need a region number, at least one page, 1 to {GPU_TENSORS_MAX} handles and tensors, and 1 <= page_bytes <= page_stride"
     )]
@@ -164,7 +164,7 @@ pub fn parse_head(head: [u8; HEAD_BYTES]) -> Result<(Kind, usize), Malformed> {
 pub struct Chain<'a> {
     /// The namespace and the request's options, as JSON.
     pub options: &'a [u8],
-    /// The client's keys, from block 0.
+    /// The client's keys of the chain's blocks, from block 0.
     pub keys: Vec<&'a [u8]>,
     /// The blocks to load or store; none for the other kinds.
     pub items: Vec<Item>,
@@ -174,7 +174,7 @@ pub struct Chain<'a> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Prefix {
-    /// The node's number for the earlier chain; 0 for none.
+    /// The node's number for a chain that it resolved earlier and that this request continues; 0 for none.
     pub handle: u64,
     /// How many leading keys of the earlier chain precede the request's own.
     pub kept: usize,
@@ -185,7 +185,7 @@ pub struct Prefix {
 pub struct Item {
     /// The block's position in the chain.
     pub index: u32,
-    /// The registered region that has its bytes; 0 if they travel on the socket.
+    /// The registered memory region that has the block's bytes; 0 if they travel on the socket.
     pub region: u32,
     /// The offset in the region at which the block's bytes begin.
     pub offset: u64,
@@ -312,7 +312,7 @@ pub struct GpuPages {
     pub region: u32,
     /// The GPU's UUID.
     pub gpu: [u8; 16],
-    /// Pages in each tensor.
+    /// The number of K/V pages in each GPU tensor.
     pub page_count: u32,
     /// The CUDA IPC handle of each allocation.
     pub handles: Vec<[u8; 64]>,
@@ -320,14 +320,14 @@ pub struct GpuPages {
     pub tensors: Vec<GpuTensor>,
 }
 
-/// Pages at a constant distance in one allocation.
+/// One tensor of an engine's K/V pages: pages at a constant distance in one GPU allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GpuTensor {
     /// The index of the allocation's handle; not checked.
     pub handle: usize,
     /// The offset of page 0 in the allocation.
     pub offset: u64,
-    /// The length of a page.
+    /// The length of one of the tensor's pages, in bytes.
     pub page_bytes: u64,
     /// The distance in bytes from the start of one page to that of the next.
     pub page_stride: u64,

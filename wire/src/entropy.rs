@@ -88,13 +88,13 @@ impl BootId {
         entropy.draw().map(|bytes| Self(u128::from_le_bytes(bytes)))
     }
 
-    /// The id as stored in frames and records.
+    /// The boot id as stored in frames and records.
     #[must_use]
     pub const fn to_u128(self) -> u128 {
         self.0
     }
 
-    /// The id of a frame or a stored record.
+    /// Creates a boot id from its number in a frame or a stored record.
     #[must_use]
     pub const fn from_u128(id: u128) -> Self {
         Self(id)

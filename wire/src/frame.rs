@@ -38,11 +38,11 @@ pub const VERSION: u16 = 1;
 
 /// The magic bytes with which every frame begins.
 const MAGIC: [u8; 4] = *b"UKVf";
-/// Length of the prelude before its own checksum.
+/// Length of a frame's fixed prelude before its own checksum.
 const CHECKED_PRELUDE_BYTES: usize = 40;
-/// Length of the prelude: everything before the header.
+/// Length of a frame's fixed prelude: everything before the header.
 const PRELUDE_BYTES: usize = 48;
-/// Length of the trailing checksum.
+/// Length of a frame's trailing checksum.
 const TRAILER_BYTES: usize = 8;
 
 /// Bytes of a frame besides its header and payload.
@@ -51,21 +51,21 @@ pub const OVERHEAD_BYTES: usize = PRELUDE_BYTES + TRAILER_BYTES;
 /// The part of a frame that its trailing checksum covers. It is fixed per transport, so both ends know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cover {
-    /// Everything before the checksum.
+    /// The frame's trailing checksum covers everything before it.
     Whole,
-    /// Everything before the payload: for block bytes, which TLS protects on the way and whose own checksum is compared
-    /// on arrival. A second hash over them at each end would cost as much as moving them.
+    /// The frame's trailing checksum covers everything before the payload. This is for block bytes, which TLS protects on the way and whose
+    /// own checksum is compared on arrival. A second hash over them at each end would cost as much as moving them.
     Head,
 }
 
 /// A reader's size limits for frames, and the checksum's coverage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The longest header.
+    /// The longest header that a frame may have, in bytes.
     pub header_bytes_max: u32,
-    /// The longest payload.
+    /// The longest payload that a frame may have, in bytes.
     pub payload_bytes_max: u32,
-    /// The part that the trailing checksum covers.
+    /// The part of a frame that the trailing checksum covers.
     pub cover: Cover,
 }
 

@@ -17,7 +17,7 @@ pub fn parse(text: &str) -> Option<u128> {
     plain.then(|| u128::from_str_radix(text, 16).ok()).flatten()
 }
 
-/// Writes an id.
+/// Writes an id of 128 bits.
 ///
 /// # Errors
 /// When the serializer refuses.
@@ -29,7 +29,7 @@ pub fn serialize<S: Serializer>(id: u128, serializer: S) -> Result<S::Ok, S::Err
     }
 }
 
-/// Reads an id.
+/// Reads an id of 128 bits.
 ///
 /// # Errors
 /// When it is not 32 digits, or not 16 bytes.

@@ -19,13 +19,13 @@ impl NodeId {
         entropy.draw().map(|bytes| Self(u128::from_le_bytes(bytes)))
     }
 
-    /// The id as stored in frames.
+    /// The node id as stored in frames.
     #[must_use]
     pub const fn to_u128(self) -> u128 {
         self.0
     }
 
-    /// The id of a frame, a certificate or a stored record.
+    /// Creates a node id from its number in a frame, a certificate or a stored record.
     #[must_use]
     pub const fn from_u128(id: u128) -> Self {
         Self(id)
@@ -67,9 +67,9 @@ impl<'de> serde::Deserialize<'de> for NodeId {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
 pub struct Incarnation {
-    /// The node.
+    /// The node that this incarnation belongs to.
     pub node: NodeId,
-    /// The boot id of this run.
+    /// The boot id of this run of the node or shard.
     pub boot: BootId,
 }
 

@@ -13,19 +13,19 @@ pub enum Encoding {
     /// The block is stored without a codec.
     #[default]
     Raw,
-    /// Compressed losslessly, if that saves space.
+    /// The block is compressed losslessly, if that saves space.
     Exact {
         /// The coarsest codec to use: [`Codec::Exponent`] or [`Codec::Planes`].
         coarsest: Codec,
     },
-    /// Quantized within a contract's error bound.
+    /// The block is quantized within a quality contract's error bound.
     Lossy(Quality),
-    /// Unencoded until memory runs short, then encoded before eviction: within the contract's error bound, or losslessly if there
-    /// is none.
+    /// The block stays unencoded until memory runs short, then encoded before eviction: within the contract's error bound, or losslessly if
+    /// there is none.
     Late(Option<Quality>),
 }
 
-/// A service's quality contract.
+/// A service's quality contract: how much precision its blocks may lose when they are compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Quality {
     /// Largest relative error of a layer's attention output, in millionths: 10 000 for one percent.
@@ -35,7 +35,7 @@ pub struct Quality {
 }
 
 impl Quality {
-    /// Converts to the codec chooser's [`Contract`].
+    /// Converts the quality settings to the codec chooser's [`Contract`].
     #[must_use]
     pub fn contract(&self) -> Contract {
         #[expect(
@@ -90,7 +90,7 @@ impl Encoding {
         }
     }
 
-    /// Serializes to six bytes, for other nodes.
+    /// Serializes the encoding to six bytes, for other nodes.
     #[must_use]
     pub fn pack(&self) -> [u8; 6] {
         let (kind, error_ppm, coarsest) = match *self {
@@ -125,7 +125,7 @@ impl Encoding {
         (encoding.pack() == bytes).then_some(encoding)
     }
 
-    /// Returns the lossless counterpart, for opaque bytes on which the effect of an error is unknown.
+    /// Returns the lossless counterpart of this encoding, for opaque bytes on which the effect of an error is unknown.
     #[must_use]
     pub const fn exact(self) -> Self {
         match self {

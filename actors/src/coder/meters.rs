@@ -9,7 +9,7 @@ use ultrakv_cache::Codec;
 use super::worker::Reason;
 use crate::telemetry;
 
-/// The coder's metrics.
+/// The metrics of block encoding and decoding.
 pub(super) struct Meters {
     encode: Side,
     decode: Side,

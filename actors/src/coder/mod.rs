@@ -141,7 +141,7 @@ impl Coder {
         (put.header.codec != Codec::Raw).then_some(put)
     }
 
-    /// Returns the id of the contract under which blocks of this encoding may be shrunk later. The number of ids is limited; blocks
+    /// Returns the id of the quality contract under which blocks of this encoding may be shrunk later. The number of ids is limited; blocks
     /// of further contracts shrink losslessly, which every contract accepts.
     pub(crate) fn contract_id(&self, encoding: Encoding) -> ContractId {
         let under_pressure = encoding.under_pressure();
@@ -170,7 +170,7 @@ impl Coder {
         self.inner.pace.computed(tokens, before, elapsed);
     }
 
-    /// Returns the cost of decoding one byte, in the unit of the cache's prices.
+    /// Returns the cost of decoding one byte, in the cache's unit of cost: the time to compute one token at the start of a text.
     pub(crate) fn cost_per_byte(&self) -> f32 {
         self.inner.pace.cost_per_byte()
     }

@@ -51,7 +51,7 @@ impl Pace {
         update_mean(&mut self.0.lock().byte_us, bytes as f64, took);
     }
 
-    /// Returns the cost of decoding one byte, in tokens at the start of a text.
+    /// Returns the cost of decoding one byte, as a multiple of the time to compute one token at the start of a text.
     pub(super) fn cost_per_byte(&self) -> f32 {
         let means = self.0.lock();
         #[expect(

@@ -13,7 +13,7 @@ use crate::DomainTag;
 
 const PAGE: u32 = 4_096;
 const TOKENS: u32 = 64;
-/// 2 layers, K and V, 2 heads, 64 tokens, 64 numbers of 2 bytes: 16 pages.
+/// The layout of test blocks: 2 layers, K and V, 2 heads, 64 tokens, 64 numbers of 2 bytes: 16 pages.
 const LAYOUT: BlockLayout = BlockLayout {
     kind: BlockKind::Kv,
     dtype: Dtype::Bf16,

@@ -23,7 +23,7 @@ const PLANES_SAVE_PERCENT_MIN: usize = 5;
 /// Why a block got its codec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// The encoding is lossless.
+    /// The block's encoding setting allows only lossless codecs.
     Exact,
     /// A lossy codec was chosen because its worst-case error, for any query of ordinary norm, is within the accepted error.
     Bound,
@@ -31,7 +31,7 @@ pub(super) enum Reason {
     Promise,
     /// The contract allows loss, but no lossy codec meets it or suits the block, so the block is exact.
     Contract,
-    /// Encoding would not save a page.
+    /// Encoding would not save a page, so the block stays raw.
     Pages,
     /// No coder thread became free in time, so the block stays raw.
     Busy,
@@ -91,13 +91,13 @@ impl Coded {
 /// Why a stored payload cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Unreadable {
-    /// The bytes are not those that were stored under this key.
+    /// The payload's bytes are not those that were stored under the block's key.
     #[error("the stored bytes do not match the checksum for this key")]
     Checksum,
-    /// The header and the frame disagree.
+    /// The block's header and the encoded frame in its payload disagree.
     #[error("the block's header and its frame disagree")]
     Disagree,
-    /// The frame is invalid.
+    /// The encoded frame in the block's payload is invalid.
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// The encoded data is damaged.

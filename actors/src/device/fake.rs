@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::{Device, Memory, TierError, check_range};
 
-/// The fake's page size: the unit that a write makes resident.
+/// The fake device's page size: the unit that a write makes resident.
 const FAKE_PAGE_BYTES: u64 = 4096;
 
 /// A device that allocates on the heap and can inject failures.
@@ -36,7 +36,7 @@ impl FakeDevice {
         self.faults.write.store(fail, Ordering::SeqCst);
     }
 
-    /// How many memories were opened so far.
+    /// How many arena memories the fake device has opened so far.
     #[must_use]
     pub fn opened(&self) -> u64 {
         self.faults.opened.load(Ordering::SeqCst)

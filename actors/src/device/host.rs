@@ -83,10 +83,10 @@ struct HostMemory {
 /// Tracks which system pages are resident. Querying the kernel would take time proportional to the arena's size.
 #[derive(Debug, Default)]
 struct Residency {
-    /// One bit for each page, up to the last that was written.
+    /// One residency bit for each system page, up to the last that was written.
     bits: Vec<u64>,
     pages: u64,
-    /// The bytes that get huge pages when they are first written.
+    /// The range of the arena's bytes that get huge pages when they are first written.
     huge: Range<usize>,
     /// Where the last huge page that was written ends.
     huge_written: usize,

@@ -110,7 +110,7 @@ impl Mapping {
         fill(unsafe { std::slice::from_raw_parts_mut(to, range.len()) })
     }
 
-    /// The `len` bytes at `offset`, if they are inside the memory.
+    /// Returns the range of the `len` bytes at `offset`, if they are inside the mapping.
     pub(super) fn range(&self, offset: u64, len: u64) -> Result<Range<usize>, TierError> {
         check_range(offset, len, self.size_bytes)?;
         // The size is a `usize`.
@@ -126,7 +126,7 @@ pub(super) struct MappedSlice {
 }
 
 impl MappedSlice {
-    /// The bytes at `offset`. The caller's claim keeps writers away while they are used.
+    /// Creates a slice of the mapping's bytes at `offset`. The caller's claim keeps writers away while they are used.
     pub(super) fn new(mapping: Arc<Mapping>, offset: u64, len: u64) -> Result<Self, TierError> {
         let range = mapping.range(offset, len)?;
         Ok(Self { mapping, range })

@@ -36,11 +36,11 @@ pub enum TierError {
     /// A range is not inside the memory: a broken invariant of the caller.
     #[error("bytes {offset}..{offset}+{len} are outside a memory region of {size} bytes")]
     OutOfRange {
-        /// First byte.
+        /// The offset of the requested range's first byte.
         offset: u64,
-        /// Requested length.
+        /// The length of the requested range, in bytes.
         len: u64,
-        /// Size of the memory.
+        /// The size of the arena's memory, in bytes.
         size: u64,
     },
 }
@@ -102,8 +102,8 @@ pub trait Memory: Send + Sync + fmt::Debug {
     /// Outside the memory, or when the device refuses.
     fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), TierError>;
 
-    /// Lets `fill` write to the `len` bytes at `offset`. It returns how many it wrote, from the start. Devices that can
-    /// hand out their memory avoid the copy that this default makes.
+    /// Lets `fill` write to the `len` bytes at `offset`. `fill` returns how many it wrote, from the start. Devices that can hand out their
+    /// memory avoid the copy that this default makes.
     ///
     /// # Errors
     /// As [`Memory::write`].
@@ -143,7 +143,7 @@ pub trait Memory: Send + Sync + fmt::Debug {
     fn resident_bytes(&self) -> Result<u64, TierError>;
 }
 
-/// Checks a range against a size.
+/// Checks that the `len` bytes at `offset` lie within a memory of `size` bytes.
 fn check_range(offset: u64, len: u64, size: u64) -> Result<(), TierError> {
     match offset.checked_add(len) {
         Some(end) if end <= size => Ok(()),

@@ -23,7 +23,7 @@ const WRITER: u32 = u32::MAX;
 /// Page ranges of one object, in the order of its bytes.
 pub(crate) type Pages = Box<[Range<u32>]>;
 
-/// An arena's memory and its claims.
+/// An arena's memory, and the claims that readers and writers have on its pages.
 #[derive(Debug)]
 pub(crate) struct Region {
     memory: Arc<dyn Memory>,
@@ -55,7 +55,7 @@ impl Region {
         }
     }
 
-    /// Bytes that are being read or written.
+    /// The bytes of the region that are being read or written.
     pub(crate) fn claimed_bytes(&self) -> u64 {
         self.claims.lock().pages * u64::from(self.page_bytes)
     }
@@ -168,7 +168,7 @@ impl Claim {
         }
     }
 
-    /// The first `len` bytes of the pages, one piece for each extent. The claim must outlive them.
+    /// The first `len` bytes of the claimed pages, one piece for each extent. The claim must outlive them.
     pub(crate) fn extents(&self, len: u64) -> Result<Vec<Bytes>, TierError> {
         let mut extents = Vec::with_capacity(self.pages.len());
         self.each_piece(len, |offset, piece| {
@@ -189,7 +189,7 @@ impl Claim {
         Ok(parts)
     }
 
-    /// Lends `fill` up to `len` bytes from `position` on, fewer where an extent ends. It returns how many it wrote.
+    /// Lends `fill` up to `len` claimed bytes from `position` on, fewer where an extent ends. `fill` returns how many it wrote.
     pub(crate) fn write_with(
         &mut self,
         position: u64,

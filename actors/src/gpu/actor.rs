@@ -33,7 +33,7 @@ pub(crate) struct GpuActor(pub(crate) Arc<GpuShard>);
 #[derive(Default)]
 pub(crate) struct Promotions {
     tasks: JoinSet<()>,
-    /// Serializes promotions, so that none takes the space that another has freed.
+    /// A lock that serializes promotions to a GPU, so that none takes the space that another has freed.
     serial: Arc<Mutex<()>>,
 }
 

@@ -53,16 +53,16 @@ impl GpuBlock {
 
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    /// Each block, with its key in `order`.
+    /// The GPU's blocks, each with its position in the recency map `order`.
     blocks: BTreeMap<BlockKey, (u64, GpuBlock)>,
-    /// The least recently used block comes first.
+    /// The keys of the GPU's blocks by last use; the least recently used block comes first.
     order: BTreeMap<u64, BlockKey>,
     uses: u64,
-    /// Bytes of all blocks, rounded up to whole pages.
+    /// The bytes of all blocks on the GPU, rounded up to whole pages.
     pub(super) bytes: u64,
     /// A counter that changes with every deletion. A promotion that began under another value may carry a deleted block.
     pub(super) epoch: u64,
-    /// The actor's incarnation; none before its first start.
+    /// The incarnation of the GPU shard's actor; `None` before its first start.
     pub(super) incarnation: Option<BootId>,
     pub(super) watcher: Option<Arc<dyn BlockWatcher>>,
 }
@@ -133,8 +133,8 @@ impl Index {
         self.get(key)
     }
 
-    /// About `blocks_max` blocks in order of their keys, and the next cursor. A cursor is the first four bytes of a key, so it
-    /// stays valid whatever changes.
+    /// Lists about `blocks_max` blocks in order of their keys, and the next cursor. A cursor is the first four bytes of a key, so it stays
+    /// valid whatever changes.
     pub(super) fn page(&self, from: u32, blocks_max: u32) -> (Vec<GpuBlock>, Option<u32>) {
         let mut first = [0; 32];
         first.split_at_mut(4).0.copy_from_slice(&from.to_be_bytes());

@@ -48,11 +48,11 @@ pub(crate) struct GpuTier {
     pub(crate) shards: Vec<Arc<GpuShard>>,
     problems: Vec<GpuProblem>,
     read_bytes: Arc<Semaphore>,
-    /// The blocks that were read lately: the young generation, and the old.
+    /// The blocks that were read lately, in two generations: the newer set and the older set.
     recent: Mutex<[BTreeSet<Read>; 2]>,
 }
 
-/// A payload that counts against [`READ_BYTES_MAX`] until its last reader is done.
+/// A payload copied from a GPU, which counts against [`READ_BYTES_MAX`] until its last reader is done.
 struct Downloaded {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,

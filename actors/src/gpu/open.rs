@@ -10,13 +10,13 @@ use ultrakv_gpu::{Gpu, GpuInfo, Unavailable};
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct GpuProblem {
-    /// Stable, machine-readable code.
+    /// The problem's stable, machine-readable code.
     pub code: &'static str,
     /// A description of the problem.
     pub detail: String,
     /// Suggested fix for the operator.
     pub hint: &'static str,
-    /// Whether to log a warning: CUDA was requested, or is present but failed.
+    /// Whether to log the problem as a warning: CUDA was requested, or is present but failed.
     #[serde(skip)]
     pub is_warning: bool,
 }
@@ -31,7 +31,7 @@ pub(crate) struct SelectedGpu {
     /// Whether the settings request this GPU explicitly. Otherwise the node opens it only for an engine that runs on it.
     is_requested: bool,
     opened: OnceCell<Gpu>,
-    /// Why the last attempt to open it failed.
+    /// Why the last attempt to open the GPU failed.
     pub(super) problem: Mutex<Option<GpuProblem>>,
 }
 

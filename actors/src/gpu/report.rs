@@ -4,19 +4,19 @@ use serde::Serialize;
 
 use super::{GpuProblem, GpuTier};
 
-/// The GPUs of a node.
+/// A status report on the GPUs of a node.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct GpuReport {
-    /// `absent` without a GPU shard; `unhealthy` if a GPU is lost or failed to start; else `healthy`.
+    /// The GPU tier's health: `absent` without a GPU shard; `unhealthy` if a GPU is lost or failed to start; else `healthy`.
     pub status: &'static str,
     /// Why GPUs are not used.
     pub problems: Vec<GpuProblem>,
-    /// Each GPU shard.
+    /// The report of each GPU shard.
     pub devices: Vec<GpuShardReport>,
 }
 
-/// One GPU shard. Its counters run from the node's start.
+/// A status report on one GPU shard. Its counters run from the node's start.
 #[derive(Clone, Debug, Default, Serialize)]
 #[non_exhaustive]
 pub struct GpuShardReport {
@@ -26,7 +26,7 @@ pub struct GpuShardReport {
     pub uuid: String,
     /// The GPU's product name.
     pub name: String,
-    /// `ready` or `lost`.
+    /// The GPU's state: `ready` or `lost`.
     pub status: &'static str,
     /// Why the GPU was lost, or failed to open.
     pub error: Option<String>,
@@ -34,11 +34,11 @@ pub struct GpuShardReport {
     pub open: bool,
     /// Whether copies go through pinned host memory.
     pub pinned: bool,
-    /// The memory of the device.
+    /// The GPU's total memory, in bytes.
     pub total_bytes: u64,
     /// GPU memory that no process has allocated; 0 until the node has opened the GPU.
     pub free_bytes: u64,
-    /// The shard's budget.
+    /// The GPU shard's memory budget, in bytes.
     pub limit_bytes: u64,
     /// Bytes of the blocks on the GPU, in whole pages.
     pub used_bytes: u64,
@@ -52,9 +52,9 @@ pub struct GpuShardReport {
     pub evicted: u64,
     /// Evicted blocks that were copied to the host.
     pub demoted: u64,
-    /// Blocks that failed their checksum.
+    /// The number of blocks on the GPU that failed their checksum.
     pub damaged: u64,
-    /// Allocations that the driver refused.
+    /// The number of allocations that the GPU driver refused for lack of memory.
     pub out_of_memory: u64,
 }
 

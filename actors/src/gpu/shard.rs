@@ -52,7 +52,7 @@ impl GpuShard {
         }
     }
 
-    /// Starts a new incarnation, which is empty like that of a host shard.
+    /// Starts a new incarnation of the GPU shard, which is empty like that of a host shard.
     pub(super) fn begin(&self, incarnation: BootId, actor: ActorRef<GpuMsg>) {
         let mut index = self.index.lock();
         index.remove_where(|_| true);
@@ -84,7 +84,7 @@ impl GpuShard {
         block.filter(|block| !block.is_expired(self.clock.now()))
     }
 
-    /// Counts a use of the block, and returns whether it is here.
+    /// Counts a use of the block, and returns whether it is on this GPU.
     pub(crate) fn touch(&self, key: &BlockKey) -> bool {
         let (now, mut index) = (self.clock.now(), self.index.lock());
         index.touch(key);
@@ -106,7 +106,7 @@ impl GpuShard {
         }
     }
 
-    /// Runs `action` if the block is still here. A deletion waits until it has run.
+    /// Runs `action` if the block is still on this GPU. A deletion waits until it has run.
     pub(crate) fn if_present(&self, key: &BlockKey, action: impl FnOnce()) {
         let index = self.index.lock();
         if index.get(key).is_some() {
@@ -197,7 +197,7 @@ impl GpuShard {
         }
     }
 
-    /// One page of blocks, and the next cursor.
+    /// Lists one page of the GPU's blocks, and returns it with the next cursor.
     pub(crate) fn page(&self, from: u32, blocks_max: u32) -> (Vec<GpuBlock>, Option<u32>) {
         self.index.lock().page(from, blocks_max)
     }

@@ -20,7 +20,7 @@ pub(crate) struct NodeLimits {
     weights: Vec<u32>,
     page_bytes: u32,
     bytes_at_start: u64,
-    /// Serializes changes of the budget and the policy.
+    /// A lock that serializes changes of the node's budget and eviction policy.
     changing: tokio::sync::Mutex<()>,
 }
 
@@ -39,20 +39,20 @@ impl NodeLimits {
 /// Why a budget change failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BudgetError {
-    /// Less than a page for each shard.
+    /// The requested budget is less than a page for each shard.
     #[error("a budget of {bytes} bytes is below the minimum of {bytes_min}, one page per shard")]
     TooSmall {
-        /// The requested budget.
+        /// The requested cache budget, in bytes.
         bytes: u64,
         /// The smallest possible budget.
         bytes_min: u64,
     },
-    /// More than the arenas that were created at startup can hold.
+    /// The requested budget is more than the arenas that were created at startup can hold.
     #[error(
         "a budget of {bytes} bytes exceeds {bytes_max}, the most this node can grow to without a restart"
     )]
     TooLarge {
-        /// The requested budget.
+        /// The requested cache budget, in bytes.
         bytes: u64,
         /// The largest possible budget.
         bytes_max: u64,

@@ -21,16 +21,16 @@ const PREFETCH_WINDOW_BYTES: u64 = 16 << 20;
 /// Blocks that a shard hands to the disk in one step before a shutdown.
 const PERSIST_BLOCKS: u32 = 256;
 
-/// The disk tier of a handle.
+/// The disk tier as the cache handle uses it, with the state of promotions and prefetches from disk.
 pub(crate) struct DiskTier {
     disk: Disk,
     /// How many blocks are read ahead; 0 for none.
     read_ahead_blocks: u32,
     promotions: Arc<Semaphore>,
     prefetches: Arc<Semaphore>,
-    /// Prefetches run one at a time, so the request that was queued first is ready first.
+    /// A lock that makes prefetches from disk run one at a time, so that the request that was queued first is ready first.
     prefetch_order: Arc<Mutex<()>>,
-    /// Serializes promotions, so that each block of a chain finds its parent.
+    /// A lock that serializes promotions from disk to memory, so that each block of a chain finds its parent.
     order: Arc<Mutex<()>>,
 }
 
@@ -232,7 +232,7 @@ impl CacheHandle {
     /// Writes the blocks in host and GPU memory to disk and syncs it, as far as the time allows. Does nothing without a disk tier.
     ///
     /// # Errors
-    /// If it did not finish. What it wrote is kept.
+    /// If the writing did not finish. What was written is kept.
     pub async fn persist(&self, deadline: Deadline) -> Result<(), RequestError> {
         let Some(disk) = self.disk().filter(|disk| disk.store().is_writable()) else {
             return Ok(());

@@ -8,8 +8,8 @@ use super::CacheHandle;
 use crate::extension::{ExtensionFactory, ExtensionPort};
 
 impl CacheHandle {
-    /// Installs the extension factory for all shards, in their current and all later incarnations. Only a node's first call has an
-    /// effect; returns whether this was it.
+    /// Installs the extension factory for all shards, in their current and all later incarnations. Only a node's first call has an effect;
+    /// returns whether this call was the first.
     pub fn admit(&self, factory: Arc<dyn ExtensionFactory>) -> bool {
         let is_first = self.inner.extensions.set(factory).is_ok();
         for port in self.inner.shards.iter() {

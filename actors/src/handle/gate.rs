@@ -25,7 +25,7 @@ const REPLICATION_LIMITS: GateLimits = GateLimits {
     payload_in_flight_bytes_max: 64 << 20,
 };
 
-/// A shard's admission gate.
+/// A shard's admission gate, which limits the requests and payload bytes in flight.
 #[derive(Debug)]
 pub(crate) struct Gate {
     requests: Arc<Semaphore>,
@@ -119,7 +119,7 @@ impl Gate {
         })
     }
 
-    /// Requests in flight.
+    /// Returns the number of requests in flight through the gate.
     pub(crate) fn used(&self) -> usize {
         self.requests_max
             .saturating_sub(self.requests.available_permits())

@@ -202,7 +202,8 @@ impl CacheHandle {
         Some(())
     }
 
-    /// Evicts until `bytes` fit, and allocates them. The first failure for lack of memory shrinks the budget, so it tries twice.
+    /// Evicts blocks from the GPU until `bytes` fit, and allocates them. The first failure for lack of memory shrinks the budget, so it
+    /// tries twice.
     async fn allocate(&self, shard: &GpuShard, bytes: u64) -> Option<Buffer> {
         for _ in 0..2 {
             if bytes > shard.budget() {

@@ -44,7 +44,7 @@ use crate::shard::{
 };
 use crate::telemetry;
 
-/// The cache of this node.
+/// A handle to this node's cache, through which blocks are read and written.
 #[derive(Clone)]
 pub struct CacheHandle {
     inner: Arc<Inner>,

@@ -20,19 +20,20 @@ const GATE_BYTES_MAX: u64 = 64 << 20;
 /// A block to store.
 #[derive(Clone, Debug)]
 pub struct BlockPut {
-    /// The block's key and the key of its run.
+    /// The block's key, and the key of its run's first block.
     pub address: BlockAddress,
     /// The preceding block in the chain; `None` for the first.
     pub parent: Option<BlockKey>,
-    /// The number of blocks before it in its chain, or 0 if the writer does not know. A node that lacks the parent cannot derive it.
+    /// The number of blocks before this block in its chain, or 0 if the writer does not know. A node that lacks the parent cannot derive
+    /// the depth.
     pub depth: u32,
     /// The payload's header, made by [`BlockHeader::seal`].
     pub header: BlockHeader,
-    /// The payload, of the length that the header specifies.
+    /// The block's payload, of the length that its header specifies.
     pub payload: Bytes,
     /// Whether the block may be evicted.
     pub pin: Pin,
-    /// Time to live in milliseconds; `None` for no expiry.
+    /// The block's time to live in milliseconds; `None` for no expiry.
     pub ttl_ms: Option<u64>,
 }
 
@@ -81,7 +82,7 @@ impl PutError {
 /// A shard's response to a request for pages.
 #[derive(Debug)]
 pub enum Admission {
-    /// Pages to fill.
+    /// The shard reserved pages, which the writer fills with the block's payload.
     Pages(Box<BlockWriter>),
     /// No bytes are needed: the block is known, or not admitted.
     Settled(Stored),

@@ -17,7 +17,7 @@ use crate::clock::{Deadline, Stopwatch};
 use crate::device::TierError;
 use crate::shard::{Committed, Condition, Reservation, ShardPort};
 
-/// Reserved pages. Dropping the writer gives them back.
+/// A writer for the pages that are reserved for one block. Dropping the writer gives them back.
 #[derive(Debug)]
 pub struct BlockWriter {
     shard: Arc<ShardPort>,
@@ -81,7 +81,8 @@ impl BlockWriter {
         }
     }
 
-    /// Lends `fill` the next part of the pages, at most [`Checksum::CHUNK_BYTES`]. It returns how many bytes it wrote there.
+    /// Lends `fill` the next part of the block's reserved pages, at most [`Checksum::CHUNK_BYTES`]. `fill` returns how many bytes it wrote
+    /// there.
     ///
     /// # Errors
     /// When the device fails; the block cannot be stored then.
@@ -133,7 +134,7 @@ impl BlockWriter {
         })
     }
 
-    /// Gives the pages back, and returns a copy of the bytes written so far.
+    /// Gives the block's reserved pages back, and returns a copy of the bytes written so far.
     ///
     /// # Errors
     /// When the device fails.
@@ -145,7 +146,7 @@ impl BlockWriter {
             .concat())
     }
 
-    /// Makes the block visible. Once this was polled, the next block of the chain can be reserved without waiting for the
+    /// Makes the block visible. Once the returned future was polled, the next block of the chain can be reserved without waiting for the
     /// outcome: a shard handles its messages in order.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use ultrakv_disk::Store;
 
 use super::{Disk, meters};
 
-/// Time between two rounds of maintenance. What was written is synced by the next one.
+/// Time between two rounds of the disk tier's maintenance. What was written is synced by the next round.
 const TICK: Duration = Duration::from_secs(1);
 
 pub(crate) enum PersistenceMsg {

@@ -35,7 +35,7 @@ use crate::{BlockLease, BlockPage, BlockWatcher, BootId, Domain, DomainTag, Requ
 /// The default disk budget as a multiple of the memory budget. It is capped at `AVAILABLE_PERCENT` of the available disk space.
 const MEMORY_MULTIPLE: u64 = 10;
 const AVAILABLE_PERCENT: u64 = 80;
-/// Jobs in the actor's mailbox.
+/// The most jobs that may wait in the persistence actor's mailbox.
 const JOBS_MAX: usize = 256;
 
 /// A handle to a node's disk tier; clones share it. The tier is empty and accepts nothing until [`Disk::load`] has finished.
@@ -59,7 +59,7 @@ struct Inner {
     reads: read::Reads,
 }
 
-/// Reports the disk's blocks as those of one more shard, after the last real one.
+/// Reports the disk's blocks to the block watcher as those of one more shard, after the last real one.
 #[derive(Debug)]
 struct Announcer {
     /// The observer that is notified of the disk's blocks; `None` on a standalone node.
@@ -83,7 +83,8 @@ impl Observer for Announcer {
 }
 
 impl Disk {
-    /// Opens the folder and checks its format. Without `bytes_max`, the budget is derived from `memory_bytes`. Does blocking I/O.
+    /// Opens the disk tier's folder and checks its format. Without `bytes_max`, the budget is derived from `memory_bytes`. Does blocking
+    /// I/O.
     ///
     /// # Errors
     /// If the folder cannot be used, or has a newer format.
@@ -130,7 +131,7 @@ impl Disk {
         })
     }
 
-    /// Sets the node's incarnation, shard count and block watcher. Called once.
+    /// Gives the disk tier the node's incarnation, shard count and block watcher. Called once.
     pub(crate) fn attach(
         &self,
         incarnation: BootId,
@@ -150,8 +151,8 @@ impl Disk {
         self.inner.domains.store(Arc::new(domains));
     }
 
-    /// Loads the index, and makes the blocks visible except for those `deleted` while this node was away; `None` deletes all blocks.
-    /// Returns whether it succeeded; if not, nothing is visible and the call can be repeated.
+    /// Loads the disk tier's index, and makes the blocks visible except for those `deleted` while this node was away; `None` deletes all
+    /// blocks. Returns whether it succeeded; if not, nothing is visible and the call can be repeated.
     pub async fn load(&self, deleted: Option<Vec<BlockKey>>) -> bool {
         let disk = self.clone();
         let load = move |store: &Store| {
@@ -212,30 +213,30 @@ impl Disk {
             .map(drop)
     }
 
-    /// The file of the entry log. Only one may be in use.
+    /// Returns the journal, the file that holds the log of entries. Only one journal may be in use.
     #[must_use]
     pub fn journal(&self) -> Journal {
         self.inner.store.journal()
     }
 
-    /// Returns the state that [`Disk::save_state`] saved in an earlier run. Does blocking I/O.
+    /// Returns the state that [`Disk::save_state`] saved before the node restarted. Does blocking I/O.
     #[must_use]
     pub fn saved_state(&self) -> Option<Vec<u8>> {
         self.inner.store.saved_state()
     }
 
-    /// Saves a small state for the next run. Returns whether that run is guaranteed not to read an older state.
+    /// Saves a small state for the node's next start. Returns whether that start is guaranteed not to read an older state.
     pub async fn save_state(&self, state: Vec<u8>, deadline: Deadline) -> bool {
         let save = move |store: &Store| store.save_state(&state).is_ok();
         self.run(deadline, save).await == Ok(true)
     }
 
-    /// Removes all blocks, and returns whether it succeeded.
+    /// Removes all blocks from the disk tier, and returns whether it succeeded.
     pub async fn clear(&self, deadline: Deadline) -> bool {
         self.run(deadline, Store::clear).await == Ok(true)
     }
 
-    /// Returns the current statistics.
+    /// Returns the disk tier's current statistics.
     #[must_use]
     pub fn report(&self) -> Report {
         self.inner.store.report()
@@ -305,7 +306,7 @@ impl Disk {
         self.run(deadline, move |_| disk.drop_ended_domains()).await
     }
 
-    /// Waits until the queue is written, and with `sync` until it is durable.
+    /// Waits until the queued blocks are written to disk, and with `sync` until they are durable.
     pub(crate) async fn flush(&self, sync: bool, deadline: Deadline) -> Result<(), RequestError> {
         let now = self.now();
         while self
@@ -337,7 +338,7 @@ impl Disk {
         })
     }
 
-    /// Lists up to `blocks_max` blocks, starting at cursor `from`.
+    /// Lists up to `blocks_max` of the disk tier's blocks, starting at cursor `from`.
     pub(crate) async fn list(
         &self,
         from: u32,
@@ -405,7 +406,7 @@ impl Disk {
         outcome.map_err(|_| RequestError::Deadline)
     }
 
-    /// Runs a blocking job in the actor, between two writes.
+    /// Runs a blocking job in the persistence actor, between two writes.
     async fn run<T: Send + 'static>(
         &self,
         deadline: Deadline,

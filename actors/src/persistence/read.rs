@@ -15,7 +15,7 @@ use super::Disk;
 use crate::clock::Deadline;
 use crate::{Domain, RequestError};
 
-/// Limits on the buffer bytes held by all readers, and by one call. Blocks beyond a call's limit are misses.
+/// Limits on the bytes of disk read buffers held by all readers, and by one call. Blocks beyond a call's limit are misses.
 const BUFFER_BYTES_MAX: usize = 1 << 30;
 const CALL_BYTES_MAX: u32 = 1 << 29;
 const THREADS_MAX: usize = 16;

@@ -44,7 +44,7 @@ pub const BLOCK_BYTES_MAX: u64 = 256 << 20;
 /// How many requests and payload bytes may be in flight at one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GateLimits {
-    /// Limit on requests. Further requests fail with `Busy`.
+    /// The limit on a shard's requests in flight. Further requests fail with `Busy`.
     pub requests_in_flight_max: usize,
     /// Limit on the payload bytes of writes in flight.
     pub payload_in_flight_bytes_max: u64,
@@ -73,10 +73,10 @@ impl GateLimits {
 /// Settings of the eviction actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EvictionPlan {
-    /// Interval between checks of all shards.
+    /// The interval between the eviction actor's checks of all shards, in milliseconds.
     pub tick_ms: u64,
-    /// Victims per shard step, which bounds how long the shard's other requests wait. A victim costs about a microsecond, plus a
-    /// system call when its pages are released.
+    /// The most blocks evicted per shard step, which bounds how long the shard's other requests wait. A victim costs about a microsecond,
+    /// plus a system call when its pages are released.
     pub batch_blocks_max: u32,
 }
 
@@ -92,14 +92,14 @@ impl Default for EvictionPlan {
 /// Settings of the prefetch actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefetchPlan {
-    /// Limits, and which sources are on.
+    /// The prefetcher's limits, and which prefetch sources (arrival, read-ahead, session) are enabled.
     pub config: PrefetchConfig,
-    /// The assumed size of a block until one has been fetched.
+    /// The assumed size of a block, in bytes, until a block has been prefetched.
     pub block_bytes: u64,
 }
 
 impl PrefetchPlan {
-    /// The default plan for a cache of `bytes_max` bytes, with an assumed block size of 1/256 of that.
+    /// The default prefetch plan for a cache of `bytes_max` bytes, with an assumed block size of 1/256 of that.
     #[must_use]
     pub const fn of_bytes(bytes_max: u64) -> Self {
         Self {
@@ -109,7 +109,7 @@ impl PrefetchPlan {
     }
 }
 
-/// The device of one shard.
+/// The memory device of one shard, and the shard's weight.
 #[derive(Clone, Debug)]
 pub struct DevicePlan {
     /// The shard's share of the entries, relative to the other devices' weights.
@@ -121,13 +121,13 @@ pub struct DevicePlan {
 /// The startup configuration of a node's cache.
 #[derive(Clone, Debug)]
 pub struct NodePlan {
-    /// The whole node's limits.
+    /// The whole node's limits on cached bytes, tokens and entries.
     pub budget: Budget,
-    /// Bytes of a page.
+    /// The size of a page, the shards' allocation unit, in bytes.
     pub page_bytes: u32,
-    /// Eviction order.
+    /// The eviction policy of the node's shards.
     pub policy: PolicyKind,
-    /// The devices, one shard each; at least one. The first holds all blocks.
+    /// The memory devices, one shard each; at least one. The first holds all blocks.
     pub devices: Vec<DevicePlan>,
     /// Each shard's limits on requests in flight. The shard that holds the blocks gets them times the number of shards.
     pub gate: GateLimits,
@@ -143,11 +143,11 @@ pub struct NodePlan {
     pub entropy: Entropy,
     /// Settings of the prefetch actor.
     pub prefetch: PrefetchPlan,
-    /// Notified when blocks are added or removed. `None` on a node without peers.
+    /// The observer that is notified when blocks are added or removed. `None` on a node without peers.
     pub watcher: Option<Arc<dyn BlockWatcher>>,
 }
 
-/// The settings name a policy that is not registered.
+/// An error: the settings name an eviction policy that is not registered.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("there is no policy named {name:?}")]
 pub struct UnknownPolicy {
@@ -169,7 +169,7 @@ impl UnknownPolicy {
     }
 }
 
-/// One shard's part of the plan.
+/// One shard's part of the node's startup configuration.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ShardPlan {
     pub(crate) config: ShardConfig,
@@ -177,7 +177,7 @@ pub(crate) struct ShardPlan {
 }
 
 impl NodePlan {
-    /// A plan for host memory: this many shards over this budget, everything else by default.
+    /// Creates a node plan for host memory, with `shards` shards that share `budget` and defaults for everything else.
     #[must_use]
     pub fn host(budget: Budget, page_bytes: u32, shards: u32) -> Self {
         let device: Arc<dyn Device> = Arc::new(HostDevice::new(page_bytes));
@@ -265,7 +265,7 @@ impl NodePlan {
         self.devices.iter().map(|device| device.weight).collect()
     }
 
-    /// Each shard's part, in the devices' order.
+    /// Returns each shard's part of the node plan, in the devices' order.
     pub(crate) fn shards(&self) -> Vec<ShardPlan> {
         let budgets = budgets(&self.budget, &self.weights(), self.page_bytes);
         let shard = |(index, budget): (usize, Budget)| ShardPlan {
@@ -311,7 +311,7 @@ pub(crate) fn budgets(node: &Budget, weights: &[u32], page_bytes: u32) -> Vec<Bu
     entry_bytes.into_iter().enumerate().map(budget).collect()
 }
 
-/// One shard per core, or fewer for a small budget.
+/// Returns the automatic shard count: one shard per core, or fewer for a small budget.
 fn auto_shards(settings: &CacheSettings) -> u32 {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let shards = (settings.bytes_max / SHARD_BYTES_MIN).clamp(1, u64::try_from(cores).unwrap_or(1));

@@ -43,9 +43,9 @@ pub(crate) enum PrefetchMsg {
     BlocksRemoved,
     /// The result of a location query or a fetch, with the arena and size of a fetched block, if any.
     Completed(PrefetchEvent, Option<(ArenaId, u64)>),
-    /// The periodic tick.
+    /// The prefetch actor's periodic tick, which checks for sessions that are due and publishes statistics.
     Tick,
-    /// Panic, in the middle of handling a message.
+    /// Makes the actor panic while it handles a message, for fault injection.
     #[cfg(any(test, feature = "chaos"))]
     Panic,
 }
@@ -60,7 +60,7 @@ pub(crate) struct PrefetchActor {
     pub(crate) plan: PrefetchPlan,
 }
 
-/// The state of one incarnation of the actor.
+/// The state of one incarnation of the prefetch actor.
 pub(crate) struct PrefetchState {
     prefetcher: Prefetcher,
     domains: BTreeMap<ArenaId, Domain>,
@@ -184,8 +184,8 @@ impl PrefetchActor {
             .store(needs_demand_events, Ordering::Relaxed);
     }
 
-    /// Locates blocks through the sink. Its local view may be a few milliseconds stale; errors surface when a block is fetched or
-    /// requested.
+    /// Locates blocks through the prefetch sink, which reaches other nodes. Its local view may be a few milliseconds stale; errors surface
+    /// when a block is fetched or requested.
     fn locate(
         &self,
         myself: &ActorRef<PrefetchMsg>,

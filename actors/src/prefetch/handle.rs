@@ -20,7 +20,7 @@ use super::report::PrefetchReport;
 use super::sink::PrefetchSink;
 use crate::{Domain, RequestError};
 
-/// Limit on events queued for the actor. A thousand chains of a hundred blocks take 6 MiB and a few milliseconds to process.
+/// Limit on events queued for the prefetch actor. A thousand chains of a hundred blocks take 6 MiB and a few milliseconds to process.
 const EVENTS_MAX: usize = 1_024;
 
 /// Limit on queued keys of removed blocks (512 KiB). A removal that is dropped is noticed when the block is requested.
@@ -156,8 +156,8 @@ impl PrefetchHandle {
         self.notify(Some(*domain), PrefetchEvent::Listed { arena, chain })
     }
 
-    /// Whether [`PrefetchHandle::demanded`] is worth calling for a request of this many blocks. Single-block reads are frequent and
-    /// usually irrelevant.
+    /// Whether [`PrefetchHandle::demanded`] is worth calling for a request of `blocks` blocks. Single-block reads are frequent and usually
+    /// irrelevant.
     #[must_use]
     pub fn wants_demand(&self, blocks: usize) -> bool {
         self.is_connected() && (blocks > 1 || self.port.needs_demand_events.load(Ordering::Relaxed))

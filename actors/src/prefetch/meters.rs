@@ -6,7 +6,7 @@ use ultrakv_cache::prefetch::{BySource, Source};
 use super::report::{PrefetchReport, SourceReport};
 use crate::telemetry;
 
-/// Reads one count of a report.
+/// A function that reads one count from a prefetch source's report.
 type Read = fn(&SourceReport) -> u64;
 
 /// Each `outcome` label of a prefetched block, with the accessor of its count.
@@ -23,7 +23,7 @@ const OUTCOMES: [(&str, Read); 10] = [
     ("held_back", |of| of.held_back_blocks),
 ];
 
-/// Handles of one source's metrics.
+/// The metric handles of one prefetch source (arrival, read-ahead or session).
 struct SourceMeters {
     outcomes: [Counter; OUTCOMES.len()],
     stored_bytes: Counter,
@@ -74,7 +74,7 @@ impl SourceMeters {
     }
 }
 
-/// Metric handles of one incarnation of the actor.
+/// Metric handles of one incarnation of the prefetch actor.
 pub(super) struct PrefetchMeters {
     last: PrefetchReport,
     sources: BySource<SourceMeters>,

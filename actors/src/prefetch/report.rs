@@ -2,61 +2,61 @@
 
 use ultrakv_cache::prefetch::{BySource, Prefetcher, Source, Tally};
 
-/// Statistics and the current allowance of one prefetch source.
+/// Statistics and the current byte allowance of one prefetch source (arrival, read-ahead or session).
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize)]
 pub struct SourceReport {
-    /// Blocks requested.
+    /// Blocks that the prefetcher asked to fetch.
     pub asked_blocks: u64,
-    /// Blocks that were fetched and stored.
+    /// Blocks that were prefetched and stored.
     pub stored_blocks: u64,
-    /// Bytes of the stored blocks.
+    /// Bytes of the blocks that were prefetched and stored.
     pub stored_bytes: u64,
-    /// Blocks that were fetched but already present.
+    /// Blocks that were prefetched but already present.
     pub known_blocks: u64,
-    /// Blocks that could not be fetched or stored.
+    /// Blocks that could not be prefetched or stored.
     pub failed_blocks: u64,
-    /// Blocks that arrived before a request needed them.
+    /// Prefetched blocks that arrived before a request needed them.
     pub timely_blocks: u64,
-    /// Blocks that a request needed while they were in flight.
+    /// Prefetched blocks that a request needed while they were still in flight.
     pub late_blocks: u64,
-    /// Blocks that were evicted unused.
+    /// Prefetched blocks that were evicted unused.
     pub evicted_blocks: u64,
-    /// Blocks that were not requested within the time limit.
+    /// Prefetched blocks that no request asked for within the time limit.
     pub lapsed_blocks: u64,
-    /// Blocks that were evicted while this source's blocks were unused, and were then requested again.
+    /// Blocks that were evicted while this prefetch source's blocks lay unused, and were then requested again.
     pub polluted_blocks: u64,
-    /// Blocks that were cheaper to compute than to fetch.
+    /// Blocks that were not prefetched because they were cheaper to compute.
     pub declined_blocks: u64,
-    /// Blocks that were not fetched because of a budget or the throttle.
+    /// Blocks that were not prefetched because of a budget or the throttle.
     pub held_back_blocks: u64,
-    /// Bytes that were fetched needlessly.
+    /// Bytes that were prefetched needlessly.
     pub wasted_bytes: u64,
-    /// Used blocks as a share of the blocks whose outcome is known.
+    /// The share of prefetched blocks that were used, among those whose outcome is known.
     pub accuracy_ratio: f64,
-    /// The share of needed remote blocks that this source prefetched.
+    /// The share of needed remote blocks that this prefetch source fetched.
     pub coverage_ratio: f64,
-    /// The share of used blocks that arrived in time.
+    /// The share of used prefetched blocks that arrived in time.
     pub timeliness_ratio: f64,
-    /// Bytes in flight, or stored and not yet used.
+    /// Prefetched bytes that are in flight, or stored and not yet used.
     pub at_risk_bytes: u64,
-    /// The limit on `at_risk_bytes`; 0 while the source is throttled to probes only.
+    /// The limit on prefetched bytes in flight or unused (`at_risk_bytes`); 0 while the prefetch source is throttled to probes only.
     pub allowance_bytes: u64,
 }
 
 /// Prefetch statistics of this node since the prefetch actor last started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize)]
 pub struct PrefetchReport {
-    /// Prefetches for requests that have arrived.
+    /// Statistics of the prefetches for requests that have arrived.
     pub arrival: SourceReport,
-    /// Prefetches of the blocks that follow a read.
+    /// Statistics of the prefetches of the blocks that follow a read.
     pub read_ahead: SourceReport,
-    /// Prefetches for sessions that were likely to continue.
+    /// Statistics of the prefetches for sessions that were likely to continue.
     pub session: SourceReport,
     /// Remote blocks that requests needed and that were not prefetched.
     pub missed_blocks: u64,
-    /// Bytes being fetched.
+    /// The bytes that are being prefetched.
     pub in_flight_bytes: u64,
-    /// Events dropped because the actor's queue was full.
+    /// Events dropped because the prefetch actor's queue was full.
     pub unheard_total: u64,
 }
 
@@ -77,7 +77,7 @@ impl PrefetchReport {
         }
     }
 
-    /// Returns the report of one source.
+    /// Returns the report of one prefetch source (arrival, read-ahead or session).
     #[must_use]
     pub const fn of_source(&self, source: Source) -> &SourceReport {
         match source {

@@ -9,14 +9,14 @@ use ultrakv_cache::prefetch::{FetchOutcome, LinkId, Wanted};
 use crate::Domain;
 use crate::clock::Deadline;
 
-/// Where a block is, as far as the sink knows.
+/// Where a block is, as far as the prefetch sink knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PrefetchLocation {
-    /// On this node.
+    /// The block is on this node.
     Here,
-    /// On another node, reachable over this link.
+    /// The block is on another node, reachable over this link.
     There(LinkId),
-    /// No location is known.
+    /// No location of the block is known.
     Nowhere,
 }
 

@@ -370,7 +370,7 @@ fn evict(state: &mut ShardState, step: EvictionStep) -> EvictionOutcome {
     outcome
 }
 
-/// Returns scattered blocks that could be made contiguous.
+/// Returns blocks in non-contiguous pages that could be made contiguous.
 fn scattered(state: &mut ShardState) -> Vec<Candidate> {
     let effect = state.call(|ticket| Event::Gather {
         ticket,

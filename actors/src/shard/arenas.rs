@@ -17,7 +17,7 @@ pub(crate) type ShardQuotas = Vec<(DomainLocation, Quota)>;
 #[derive(Debug, Default)]
 pub(crate) struct Arenas {
     numbers: RwLock<Numbers>,
-    /// Each shard checks this before every event, so a restarted shard also gets the quotas.
+    /// The node's domain quotas. Each shard checks them before every event, so a restarted shard also gets them.
     quotas: ArcSwap<ShardQuotas>,
 }
 

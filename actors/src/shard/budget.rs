@@ -35,7 +35,7 @@ impl Excess {
         }
     }
 
-    /// Whether neither limit is exceeded.
+    /// Whether neither bytes nor tokens are above the watermark.
     pub(crate) fn is_none(self) -> bool {
         self.bytes == 0 && self.tokens == 0
     }

@@ -12,11 +12,11 @@ const FULL_MARGIN: u16 = 50;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capacity {
-    /// Bytes that fit in memory, by the tightest of the budget and the quota, in bytes, tokens and blocks.
+    /// Bytes of the domain's blocks that fit in memory, by the tightest of the budget and the quota, in bytes, tokens and blocks.
     pub memory_bytes: u64,
-    /// Bytes that the disk tier adds.
+    /// The bytes of capacity that the disk tier adds for the domain's blocks.
     pub disk_bytes: u64,
-    /// Whether the quota is the tightest limit.
+    /// Whether the domain's quota is the tightest limit on its blocks.
     pub is_quota: bool,
     /// Whether new blocks evict others from memory.
     pub is_full: bool,

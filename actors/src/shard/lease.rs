@@ -17,7 +17,7 @@ use crate::handle::Permit;
 /// A lease and the claim on its pages, which end together when this is dropped.
 #[derive(Debug)]
 pub(crate) struct Loan {
-    /// `None` only during the drop.
+    /// The reader's claim on the block's pages; `None` only while the loan is being dropped.
     claim: Option<Claim>,
     lease: LeaseId,
     incarnation: Arc<Incarnation>,
@@ -116,7 +116,7 @@ impl AsRef<[u8]> for LeasedBlock {
 pub struct BlockLease {
     /// The header that describes the payload.
     pub header: BlockHeader,
-    /// The payload, in order. The lease ends when the last clone of the last piece is dropped.
+    /// The pieces of the block's payload, in order. The lease ends when the last clone of the last piece is dropped.
     pub extents: Vec<Bytes>,
     /// The block's remaining time to live when it was leased, in milliseconds; `None` for no limit.
     pub ttl_ms: Option<u64>,
@@ -133,7 +133,7 @@ impl From<LeasedBlock> for BlockLease {
 }
 
 impl From<BlockLease> for LeasedBlock {
-    /// Several extents are copied together, which ends the lease.
+    /// Converts a lease to a contiguous block. Several extents are copied together, which ends the lease.
     fn from(lease: BlockLease) -> Self {
         let payload = match <[Bytes; 1]>::try_from(lease.extents) {
             Ok([only]) => only,
@@ -166,7 +166,7 @@ impl Reservation {
         }
     }
 
-    /// The claim on its pages.
+    /// The writer's claim on the reserved pages.
     pub(crate) fn pages(&mut self) -> &mut Claim {
         let claim = self.claim.as_mut();
         claim.unwrap_or_else(|| unreachable!("the claim ends only with the reservation"))

@@ -50,7 +50,7 @@ pub(crate) enum ShardMsg {
     Reserve(ShardRequest<Reserve, Vec<Reserved>>),
     /// Reserves pages for another encoding of a block, if they are free.
     Recast(ShardRequest<Box<Recast>, Reserved>),
-    /// Keeps a block raw because it could not be shrunk.
+    /// Keeps a block unencoded because it could not be shrunk.
     KeepRaw(ShardRequest<BlockKey, ()>),
     /// Commits filled pages. It has no deadline, since the work is already done.
     Commit {
@@ -58,7 +58,7 @@ pub(crate) enum ShardMsg {
         permit: Permit,
         reply: oneshot::Sender<Vec<Committed>>,
     },
-    /// Aborts a reservation. At most one per open reservation, and the cache limits those.
+    /// Aborts a reservation. There is at most one such message per open reservation, and the cache limits those.
     Abort { reservation: ReservationId },
     /// Readers have released leases. At most one such message is pending.
     Released,
@@ -74,7 +74,7 @@ pub(crate) enum ShardMsg {
     Purge(ShardRequest<ArenaId, ArenaPurge>),
     /// Wakes the shard extension to handle its inbox or other pending work. At most one such message is pending.
     WakeExtension,
-    /// A fast tick for the shard extension. At most one such message is pending.
+    /// A frequent timer tick for the shard extension. At most one such message is pending.
     ExtensionTick,
     /// Advances time and evicts one batch. Sent by the eviction actor, which waits for the response.
     Evict(ShardRequest<EvictionStep, EvictionOutcome>),
@@ -98,7 +98,7 @@ pub(crate) enum ShardMsg {
     Explain(ShardRequest<BlockKey, Option<BlockStatus>>),
     /// Returns the policy's statistics and up to this many of its next victims.
     Policy(ShardRequest<usize, PolicyReport>),
-    /// Panic, in the middle of handling a message.
+    /// Makes the shard actor panic while it handles a message, for fault injection.
     #[cfg(any(test, feature = "chaos"))]
     Panic,
     /// Stalls the shard: signals on the sender when the stall begins, and waits for the receiver.
@@ -128,9 +128,9 @@ impl ShardMsg {
 /// One page of the block list of a shard incarnation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockPage {
-    /// The incarnation that listed the blocks.
+    /// The shard incarnation that listed the blocks.
     pub life: BootId,
-    /// Blocks that can be read.
+    /// The readable blocks on this page of the listing.
     pub blocks: Vec<Listed>,
     /// The cursor of the next page; `None` after the last.
     pub next: Option<u32>,
@@ -148,7 +148,7 @@ pub(crate) struct GetBlocks {
 /// A request for the pages of consecutive blocks of a chain.
 pub(crate) struct Reserve {
     pub(crate) blocks: Vec<ReserveBlock>,
-    /// The condition on the first block.
+    /// What must hold for the first block to be reserved and committed.
     pub(crate) condition: Condition,
     /// Whether the writer prefers waiting for the disk to having victims dropped.
     pub(crate) may_wait: bool,
@@ -175,7 +175,7 @@ pub(crate) enum Condition {
 
 /// The outcome of a reservation.
 pub(crate) enum Reserved {
-    /// The pages to fill.
+    /// The pages that were reserved for the writer to fill.
     Pages(Reservation),
     /// The block is already present.
     Known,
@@ -205,9 +205,9 @@ pub struct ArenaPurge {
 /// The parameters of one eviction step.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct EvictionStep {
-    /// The maximum number of victims.
+    /// The most blocks that one eviction step evicts.
     pub(crate) batch_blocks_max: u32,
-    /// Whether this step continues earlier ones. If so, it evicts down to the low watermark; otherwise it starts only above the
+    /// Whether this eviction step continues earlier ones. If so, it evicts down to the low watermark; otherwise it starts only above the
     /// high one.
     pub(crate) is_continuation: bool,
     /// Limits on shrinking blocks instead of evicting them.
@@ -230,6 +230,6 @@ pub(crate) struct Candidate {
 pub(crate) struct EvictionOutcome {
     /// Whether the shard is still above its low watermark and another step may help.
     pub(crate) more: bool,
-    /// Blocks to shrink or compact. They stay leased until the move succeeds or fails.
+    /// Blocks to shrink or compact. The blocks stay leased until the move succeeds or fails.
     pub(crate) candidates: Vec<Candidate>,
 }

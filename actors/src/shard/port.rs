@@ -47,16 +47,16 @@ pub(crate) struct ShardPort {
     /// The gate for replication messages from other nodes' shard extensions.
     pub(crate) replication_gate: Gate,
     pub(crate) clock: Clock,
-    /// The lock on the shard's memory. A new incarnation waits until the previous one has released its arenas, so that two never
-    /// fill the same budget.
+    /// The lock on the shard's memory. A new incarnation waits until the previous one has released its arenas, so that two incarnations
+    /// never fill the same budget.
     pub(crate) memory: Arc<tokio::sync::Mutex<()>>,
     /// Counts writes that were not admitted, or that the device failed.
     pub(crate) not_admitted: NotAdmitted,
     /// Set from a pressure notification until the eviction actor handles it.
     pub(crate) is_pressure_signaled: AtomicBool,
-    /// Set while blocks are being shrunk, when the space that this frees is not yet known.
+    /// Set while blocks are being shrunk, when the space that shrinking frees is not yet known.
     pub(crate) shrinking: AtomicBool,
-    /// Notified when the disk tier has released pages.
+    /// Notifies waiting writers when the disk tier has released pages.
     pub(super) released: Notify,
     /// Set when a writer timed out waiting for the disk tier, until the tier releases pages. Writers do not wait while it is set.
     pub(super) is_disk_stalled: AtomicBool,
@@ -80,7 +80,7 @@ pub(crate) struct Incarnation {
     pub(crate) boot_id: BootId,
     actor: ActorRef<ShardMsg>,
     state: Weak<tokio::sync::Mutex<ShardState>>,
-    /// Closes when the incarnation's state is dropped.
+    /// A channel that closes when the shard incarnation's state is dropped.
     ended: watch::Receiver<()>,
     /// Leases whose readers are done. At most one `Released` message is pending for them, and the list is bounded by the number of
     /// leases granted.
@@ -127,17 +127,17 @@ impl ShardPort {
         }
     }
 
-    /// Returns the current settings.
+    /// Returns the shard's current settings.
     pub(crate) fn settings(&self) -> ShardSettings {
         *self.settings.lock()
     }
 
-    /// Changes the settings. They apply to the current incarnation once it is notified, and to all later ones.
+    /// Changes the shard's settings. They apply to the current incarnation once it is notified, and to all later ones.
     pub(crate) fn update_settings(&self, change: impl FnOnce(&mut ShardSettings)) {
         change(&mut self.settings.lock());
     }
 
-    /// Returns the current incarnation. Fails before the first one starts and after the node has stopped.
+    /// Returns the shard's current incarnation. Fails before the first one starts and after the node has stopped.
     pub(crate) fn incarnation(&self) -> Result<Arc<Incarnation>, RequestError> {
         self.incarnation.load_full().ok_or(RequestError::Stopped)
     }
@@ -154,14 +154,15 @@ impl ShardPort {
         }
     }
 
-    /// Installs a new current incarnation.
+    /// Installs the shard's new current incarnation.
     pub(crate) fn begin(&self, incarnation: Arc<Incarnation>) {
         self.is_pressure_signaled.store(false, Ordering::SeqCst);
         self.is_disk_stalled.store(false, Ordering::Relaxed);
         self.incarnation.store(Some(incarnation));
     }
 
-    /// Refuses all further requests. A shard that was killed would serve them on the caller's thread until its task has noticed.
+    /// Refuses all further requests to the shard. A shard that was killed would serve them on the caller's thread until its task has
+    /// noticed.
     pub(crate) fn close(&self) {
         self.incarnation.store(None);
     }
@@ -358,7 +359,7 @@ impl Incarnation {
         inbox.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// Closes the inbox and drops its messages, so that their senders stop waiting for a response.
+    /// Closes the shard extension's inbox and drops its messages, so that their senders stop waiting for a response.
     pub(crate) fn close_inbox(&self) {
         // Drop the messages outside the lock, since their destructors may run arbitrary code.
         let left = self.inbox.lock().take();

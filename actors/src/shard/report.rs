@@ -17,13 +17,13 @@ pub struct ShardReport {
     pub boot_id: BootId,
     /// The shard's limits, minus the bytes that readers still hold from an earlier incarnation.
     pub budget: Budget,
-    /// The state machine's counters.
+    /// The counters of the shard's cache state machine.
     pub stats: ShardStats,
     /// The resident memory of the shard's arenas, as reported by the operating system.
     pub memory_bytes: u64,
-    /// Memory that readers and writers hold at this moment.
+    /// The bytes of the shard's memory that readers and writers hold at this moment.
     pub claimed_bytes: u64,
-    /// Requests in flight.
+    /// The number of requests in flight at the shard.
     pub permits_used: usize,
 }
 
@@ -32,9 +32,9 @@ pub struct ShardReport {
 pub struct PolicyReport {
     /// The shard's statistics.
     pub report: ShardReport,
-    /// The policy in use.
+    /// The shard's current eviction policy.
     pub policy: PolicyKind,
-    /// The policy's statistics.
+    /// The eviction policy's statistics.
     pub figures: PolicyStats,
     /// The next victims if nothing changes, in eviction order.
     pub next: Vec<BlockStatus>,

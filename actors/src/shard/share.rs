@@ -26,9 +26,9 @@ const SPARE_OF_QUOTA: u64 = 64;
 #[derive(Debug, Default)]
 pub(super) struct EntryShare {
     used_bytes: AtomicU64,
-    /// The used bytes plus the spare bytes.
+    /// The bytes that the shard reserves for its entries: those in use plus a spare margin.
     reserved_bytes: AtomicU64,
-    /// The bytes used by each domain that has a byte quota.
+    /// The bytes that the shard's entries use in each domain that has a byte quota.
     domains: Mutex<Vec<(ArenaId, u64)>>,
 }
 

@@ -61,11 +61,11 @@ pub(crate) struct ShardState {
     pub(super) link: ShardLink,
     pub(super) incarnation: Arc<Incarnation>,
     pub(super) shard: Shard,
-    /// The effective limits: the configured ones, minus what readers hold from earlier incarnations.
+    /// The shard's effective limits: the configured ones, minus what readers hold from earlier incarnations.
     pub(super) budget: Budget,
-    /// The last requested limits if they were fully applied; `None` while something prevents that.
+    /// The shard's last requested limits if they were fully applied; `None` while something prevents that.
     settled: Option<Budget>,
-    /// The number of blocks stored when the limits were last lowered.
+    /// The number of blocks stored when the shard's limits were last lowered.
     stored_when_cut: Option<u64>,
     pub(super) meters: Meters,
     pub(super) timed: TimedLeases,
@@ -75,7 +75,7 @@ pub(crate) struct ShardState {
     pub(super) is_evicting: bool,
     /// Set while a tick of the shard extension is pending.
     pub(super) is_ticking: bool,
-    /// Set during a step, and so left set by a panic. The state is not used again after that.
+    /// Set during a shard step, and so left set by a panic. The shard's state is not used again after that.
     pub(super) is_in_step: bool,
     extension: Option<Box<dyn ShardExtension>>,
     /// The node's quotas. The state machine has this shard's part of them.
@@ -130,7 +130,7 @@ impl ShardState {
         }
     }
 
-    /// Feeds a request event, applies all effects, and returns the response.
+    /// Feeds a request event to the cache state machine, applies all effects, and returns the response.
     ///
     /// # Panics
     /// If the state machine violates its contract by not responding. The supervisor then restarts the shard, and the
@@ -141,7 +141,7 @@ impl ShardState {
         response.unwrap_or_else(|| unreachable!("a question to the shard was not answered"))
     }
 
-    /// Feeds an event, applies its effects, and returns the response effect, if any.
+    /// Feeds an event to the cache state machine, applies its effects, and returns the response effect, if any.
     pub(super) fn feed(&mut self, event: Event) -> Option<Effect> {
         self.refresh_quotas();
         self.handle_event(event)

@@ -19,16 +19,16 @@ const HASHES_MAX: u16 = 2048;
 pub struct WriteCounts {
     /// The number of writes of blocks that were in no tier.
     pub total: u64,
-    /// Writes that the cache did not admit.
+    /// The number of block writes that the cache did not admit.
     pub rejected: u64,
-    /// The estimated number of writes that were the first of their key.
+    /// The estimated number of block writes that were the first of their key.
     pub first: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Writes {
     counts: WriteCounts,
-    /// The smallest hashes seen.
+    /// The smallest hashes of the keys written, a sample from which the number of distinct keys is estimated.
     hashes: BTreeSet<u64>,
     /// The smallest key hash that was dropped from the sample; `None` until one was.
     bound: Option<u64>,

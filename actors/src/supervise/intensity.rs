@@ -8,8 +8,8 @@ use crate::clock::Now;
 pub const RESTARTS_MAX: usize = 10;
 /// The default restart window. Ten restarts in ten seconds indicate a fault that restarting does not fix.
 pub const RESTART_WINDOW_MS: u64 = 10_000;
-/// The factor by which the root's window is longer. The root restarts branches, which fail only after their own restarts and
-/// backoffs, so with the normal window a persistent fault would never reach the root's limit.
+/// The factor by which the root supervisor's restart window is longer. The root restarts branches, which fail only after their own restarts
+/// and backoffs, so with the normal window a persistent fault would never reach the root's limit.
 const ROOT_WINDOWS: u64 = 6;
 /// The wait before the second restart within a window; the first one is immediate.
 pub const RESTART_BACKOFF_MS: u64 = 10;
@@ -19,9 +19,9 @@ pub const RESTART_BACKOFF_MS_MAX: u64 = 500;
 /// A supervisor's restart limit and maximum backoff.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RestartLimit {
-    /// Restarts accepted within the window.
+    /// The most restarts that a supervisor accepts within its window.
     pub restarts_max: usize,
-    /// The length of the sliding window.
+    /// The length of the sliding window in which restarts are counted, in milliseconds.
     pub window_ms: u64,
     /// The longest wait before a restart.
     pub backoff_ms_max: u64,
@@ -53,7 +53,7 @@ impl RestartLimit {
 pub(crate) enum Verdict {
     /// Restart the child after this wait.
     Restart { after_ms: u64 },
-    /// The limit is exceeded: the supervisor itself must die.
+    /// The restart limit is exceeded: the supervisor itself must die.
     Escalate,
 }
 

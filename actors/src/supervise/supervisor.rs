@@ -27,7 +27,7 @@ pub(crate) struct SupervisorContext {
     pub(crate) limit: RestartLimit,
 }
 
-/// A supervisor of any children.
+/// An actor that starts its children and restarts them when they die.
 pub(crate) struct Supervisor;
 
 /// The startup arguments of a supervisor.
@@ -39,14 +39,14 @@ pub(crate) struct SupervisorArgs {
 
 /// A message to a supervisor.
 pub(crate) enum SupervisorMsg {
-    /// The wait before a restart is over.
+    /// The wait before the named child's restart is over.
     Restart { name: String },
     /// Starts and supervises one more child. Only for the root, since a restarted supervisor would forget the child.
     Attach {
         spec: ChildSpec,
         reply: oneshot::Sender<Result<(), String>>,
     },
-    /// Panic, in the middle of handling a message.
+    /// Makes the supervisor panic while it handles a message, for fault injection.
     #[cfg(any(test, feature = "chaos"))]
     Panic,
 }

@@ -26,7 +26,7 @@ impl ractor::Message for ExitCommand {}
 struct Victim {
     name: &'static str,
     starts: mpsc::UnboundedSender<(&'static str, BootId, ActorRef<ExitCommand>)>,
-    /// The number of starts that fail before one succeeds.
+    /// The number of the test actor's starts that fail before one succeeds.
     failing_starts: Arc<AtomicUsize>,
 }
 

@@ -16,15 +16,15 @@ use crate::clock::{Clock, UnixMs};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ActorState {
-    /// Running and handling messages.
+    /// The actor is running and handling messages.
     Running,
-    /// Exited; its supervisor restarts it shortly.
+    /// The actor has exited; its supervisor restarts it shortly.
     Restarting,
-    /// Stopped permanently, on purpose or together with its supervisor.
+    /// The actor has stopped permanently, on purpose or together with its supervisor.
     Stopped,
 }
 
-/// One actor of the tree.
+/// The status of one actor in the supervision tree.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct ActorInfo {
     /// The actor's path from the root, such as `node/cache/shard-0`.
@@ -33,13 +33,13 @@ pub struct ActorInfo {
     pub kind: &'static str,
     /// The actor's lifecycle state.
     pub status: ActorState,
-    /// The number of restarts at this path, including those caused by a restart of its supervisor.
+    /// The number of the actor's restarts, including those caused by a restart of its supervisor.
     pub restarts: u64,
-    /// The id of the current or most recent incarnation.
+    /// The id of the actor's current or most recent incarnation.
     pub boot_id: BootId,
-    /// When that incarnation started.
+    /// When the actor's current or most recent incarnation started.
     pub started_unix_ms: UnixMs,
-    /// Why the previous incarnation ended.
+    /// Why the actor's previous incarnation ended.
     pub last_failure: Option<String>,
 }
 
@@ -57,7 +57,7 @@ struct Record {
 pub(crate) struct Tree {
     records: Arc<Mutex<BTreeMap<String, Record>>>,
     fatal: Arc<Mutex<Option<String>>>,
-    /// Counts changes, so that they can be awaited.
+    /// Counts changes of the actors' status table, so that they can be awaited.
     revision: Arc<watch::Sender<u64>>,
     clock: Clock,
 }
@@ -78,7 +78,7 @@ impl Tree {
         records.values().map(|record| record.info.clone()).collect()
     }
 
-    /// Subscribes to changes of the table.
+    /// Subscribes to changes of the actors' status table.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }
@@ -100,12 +100,12 @@ impl Tree {
         }
     }
 
-    /// Why the root gave up.
+    /// Why the root supervisor gave up, if it did.
     pub(crate) fn fatal(&self) -> Option<String> {
         self.fatal.lock().clone()
     }
 
-    /// Records the start of an incarnation.
+    /// Records the start of an actor's incarnation.
     pub(crate) fn started(&self, path: &str, kind: &'static str, boot_id: BootId, cell: ActorCell) {
         let started_unix_ms = self.clock.unix();
         let mut records = self.records.lock();
@@ -127,7 +127,7 @@ impl Tree {
         self.changed();
     }
 
-    /// Records the end of an incarnation, and the actor's new state.
+    /// Records the end of an actor's incarnation, and the actor's new state.
     pub(crate) fn ended(&self, path: &str, status: ActorState, reason: &str) {
         if let Some(record) = self.records.lock().get_mut(path) {
             record.info.status = status;

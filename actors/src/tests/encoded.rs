@@ -7,7 +7,7 @@ use crate::{ActorState, Coder, Encoding, RequestError};
 
 const ROUNDS: u32 = 40;
 
-/// 32 tokens, so that a raw block takes 16 pages.
+/// The tokens per test block, chosen so that a raw block takes 16 pages.
 const MANY_TOKENS: u32 = 32;
 const EXACT: Encoding = Encoding::Exact {
     coarsest: Codec::Planes,

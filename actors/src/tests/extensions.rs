@@ -19,7 +19,7 @@ enum Command {
     Get(Vec<u8>, oneshot::Sender<Option<Bytes>>),
     Keep(ExtensionPermit),
     FastTicks(bool),
-    /// Has the extension report pending work for this many steps.
+    /// Makes the test extension report pending work for this many steps.
     Work(usize),
 }
 

@@ -29,7 +29,7 @@ use crate::{
 
 const PAGE: u32 = 4096;
 const BLOCK_TOKENS: u32 = 4;
-/// 2 layers, K and V, 2 heads, 4 tokens, 64 numbers of 4 bytes: two pages.
+/// The layout of test blocks: 2 layers, K and V, 2 heads, 4 tokens, 64 numbers of 4 bytes: two pages.
 const LAYOUT: BlockLayout = BlockLayout {
     kind: BlockKind::Kv,
     dtype: Dtype::F32,
@@ -39,7 +39,7 @@ const LAYOUT: BlockLayout = BlockLayout {
 };
 const BLOCK_BYTES: u64 = 8192;
 
-/// A node with one domain, and the key space of its blocks.
+/// A test fixture: a node with one domain, and the key space of its blocks.
 struct Rig {
     node: Node,
     cache: CacheHandle,

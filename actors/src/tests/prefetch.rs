@@ -73,7 +73,7 @@ struct Neighbour {
     theirs: (CacheHandle, Arc<KeyWatcher>),
     their_domain: Domain,
     fetched: AtomicU64,
-    /// Fetches wait while this is true.
+    /// Fetches from the neighbour node wait while this flag is true.
     held: watch::Sender<bool>,
     clock: crate::Clock,
 }

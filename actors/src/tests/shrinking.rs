@@ -7,7 +7,7 @@ use ultrakv_cache::{Codec, PolicyKind};
 use super::*;
 use crate::{Encoding, Quality};
 
-/// Blocks of 64 tokens, 32 pages each.
+/// The tokens per test block, which then takes 32 pages.
 const TOKENS: u32 = 64;
 const BLOCK: BlockLayout = BlockLayout {
     kind: BlockKind::Kv,

@@ -7,20 +7,20 @@ use crate::arena::PageRange;
 /// A set of pages as coalesced ranges.
 #[derive(Debug, Default)]
 pub(crate) struct Ranges {
-    /// First page → number of pages.
+    /// The ranges as a map from first page to number of pages.
     by_first: BTreeMap<u32, u32>,
-    /// (number of pages, first page): the best fit is the first from (n, 0).
+    /// The ranges as (number of pages, first page), so that the best fit for n pages is the first from (n, 0).
     by_length: BTreeSet<(u32, u32)>,
     pages: u32,
 }
 
 impl Ranges {
-    /// Pages in the set.
+    /// The number of pages in the set.
     pub(crate) const fn pages(&self) -> u32 {
         self.pages
     }
 
-    /// Ranges in the set.
+    /// The number of ranges in the set.
     pub(crate) fn ranges(&self) -> usize {
         self.by_first.len()
     }
@@ -40,7 +40,7 @@ impl Ranges {
         self.last_overlapping(page).is_some()
     }
 
-    /// The longest range.
+    /// The longest range of consecutive pages in the set.
     pub(crate) fn longest(&self) -> Option<PageRange> {
         let (pages, first) = *self.by_length.last()?;
         Some(PageRange { first, pages })

@@ -38,7 +38,8 @@ fn writes_the_golden_bytes() {
     assert!(header.is_consistent());
 }
 
-/// Computed independently with Python's `xxhash`; a change of this value orphans every stored block.
+/// The expected checksum of the test block, computed independently with Python's `xxhash`; a change of this value orphans every stored
+/// block.
 const GOLDEN_CHECKSUM: u64 = 0x5346_5a6f_4a79_5086;
 
 #[test]

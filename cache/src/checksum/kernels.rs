@@ -29,7 +29,7 @@ macro_rules! kernel {
             use super::super::vector::{PRIME32_1, Stripe, Sums};
             use super::{COPY, PREFETCH_STRIPES, ROUND_STRIPES, SCRAMBLE_AT, STREAM};
 
-            /// Adds `count` stripes to the sums.
+            /// Adds `count` XXH3 stripes (64 bytes each) to the hash's accumulators.
             ///
             /// # Safety
             /// `from` is valid for reading `count` stripes and, unless the mode is `HASH`, `to` for writing them. With `STREAM`,

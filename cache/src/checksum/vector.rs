@@ -33,7 +33,7 @@ const INITIAL: [u64; 8] = [
 
 pub(super) type Stripe = [u8; STRIPE_BYTES];
 
-/// An instruction set.
+/// The vector instruction set that the hasher uses.
 #[derive(Clone, Copy)]
 pub(super) enum Width {
     Avx2,
@@ -186,7 +186,7 @@ impl Hasher {
     }
 }
 
-/// A stripe at any address.
+/// One 64-byte XXH3 stripe of input, at an address of any alignment.
 #[derive(Clone, Copy)]
 #[repr(C, packed)]
 struct Unaligned([u64; 8]);

@@ -22,10 +22,10 @@ use crate::policy::rng::SplitMix64;
 /// values.
 pub const KEY_MARGIN: f32 = 2.0;
 
-/// Probes per head. Errors are summed over all heads of a layer, so a few per head are enough.
+/// The number of probe queries per attention head. Errors are summed over all heads of a layer, so a few per head are enough.
 const PROBES: usize = 8;
 
-/// The quality that a service requires.
+/// The quality contract: how much attention error a service accepts from lossy codecs.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Contract {
     /// Largest relative error of a layer's attention output, `sqrt(Σ‖o' − o‖² / Σ‖o‖²)` over its heads: 0.01 for one percent. 0
@@ -74,13 +74,13 @@ impl Contract {
 /// The measurements that justify a choice of codec.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Evidence {
-    /// Relative error of the worst layer's output under the probes; 0 for exact codecs.
+    /// Relative error of the worst layer's output under the probe queries; 0 for exact codecs.
     pub probed: f32,
     /// The probed error with [`KEY_MARGIN`] applied: the limit promised for queries over a whole sequence.
     pub promised: f32,
-    /// Worst-case error for any query with the probes' norm, relative to the probes' mean output, in the worst head.
+    /// Worst-case error for any query with the probe queries' norm, relative to their mean output, in the worst head.
     pub bound: f32,
-    /// Number of codecs that were tried and rejected first.
+    /// Number of codecs that were tried and rejected before the chosen one.
     pub refused: u8,
 }
 
@@ -106,7 +106,7 @@ pub struct Chooser {
 }
 
 impl Chooser {
-    /// A chooser that uses the instruction set `isa`.
+    /// Creates a codec chooser that uses the instruction set `isa`.
     pub fn new(isa: Isa) -> Self {
         Self {
             encoder: Encoder::new(isa),
@@ -192,7 +192,7 @@ impl Chooser {
 struct Evaluator<'a> {
     block: &'a RawBlock<'a>,
     shape: &'a Shape,
-    /// One entry per head, layer by layer.
+    /// The probe queries of each attention head, layer by layer.
     probes: Vec<Probes>,
 }
 

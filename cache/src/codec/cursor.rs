@@ -2,7 +2,7 @@
 
 use super::decode::DecodeError;
 
-/// The unread bytes.
+/// A reader over the unread bytes of an encoded payload.
 pub(super) struct Cursor<'a>(&'a [u8]);
 
 impl<'a> Cursor<'a> {

@@ -180,7 +180,7 @@ pub enum DecodeError {
     /// The output buffer's length differs from the frame's decoded length.
     #[error("the buffer's length differs from the frame's decoded length")]
     Output,
-    /// The codec does not support this shape.
+    /// The payload's codec does not support the block's shape.
     #[error("the frame's codec does not support the frame's shape")]
     Shape,
     /// A tile's tag is not known.
@@ -192,13 +192,13 @@ pub enum DecodeError {
     /// An escaped exponent's position is outside the tensor.
     #[error("an escaped exponent lies outside its tensor")]
     Escape,
-    /// A compressed plane is damaged.
+    /// A compressed byte plane of the payload is damaged.
     #[error("a compressed plane is corrupt")]
     Plane,
-    /// A frequency table is invalid.
+    /// A symbol frequency table of the entropy coder is invalid.
     #[error("a frequency table is invalid")]
     Table,
-    /// A coded stream is damaged.
+    /// An entropy-coded stream of the payload is damaged.
     #[error("an entropy-coded stream is corrupt")]
     Stream,
 }

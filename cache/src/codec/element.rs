@@ -11,15 +11,15 @@ pub(super) trait Element: Copy {
     type Bytes: Copy + Default;
     /// An integer that sorts like the value, with NaN beyond the infinities.
     type Key: Copy + Ord;
-    /// Bytes of one number.
+    /// The size of one element, in bytes.
     const BYTES: usize;
     /// Largest relative error of [`Element::store`], half a unit in the last place.
     const EPSILON: f32;
     /// Largest absolute error of [`Element::store`] below the normal range.
     const TINY: f32;
-    /// Below every key: the initial value for computing a maximum.
+    /// A sort key below that of every element: the initial value for computing a maximum.
     const LOWEST: Self::Key;
-    /// Above every key: the initial value for computing a minimum.
+    /// A sort key above that of every element: the initial value for computing a minimum.
     const HIGHEST: Self::Key;
 
     /// Views bytes as elements, ignoring an incomplete one at the end.
@@ -28,11 +28,11 @@ pub(super) trait Element: Copy {
     fn split_mut(raw: &mut [u8]) -> &mut [Self::Bytes];
     /// Returns an element's sort key.
     fn key(bytes: Self::Bytes) -> Self::Key;
-    /// Returns the value of a finite key.
+    /// Returns the value of a finite element from its sort key.
     fn from_key(key: Self::Key) -> f32;
-    /// Whether all numbers between two keys are finite.
+    /// Whether all numbers between two sort keys are finite.
     fn are_finite(low: Self::Key, high: Self::Key) -> bool;
-    /// Converts to `f32`. The result for NaN and infinities is unspecified.
+    /// Converts an element to `f32`. The result for NaN and infinities is unspecified.
     fn load(bytes: Self::Bytes) -> f32;
     /// Rounds a finite value to this type.
     fn store(value: f32) -> Self::Bytes;
@@ -55,15 +55,15 @@ pub(super) trait Element: Copy {
     fn from_rotated_bits(bits: u32) -> Self::Bytes;
 }
 
-/// The upper half of an `f32`.
+/// The bfloat16 element type: the upper half of an `f32`.
 #[derive(Clone, Copy)]
 pub(super) struct Bf16;
 
-/// IEEE 754 binary16.
+/// The IEEE 754 binary16 element type.
 #[derive(Clone, Copy)]
 pub(super) struct F16;
 
-/// IEEE 754 binary32.
+/// The IEEE 754 binary32 element type.
 #[derive(Clone, Copy)]
 pub(super) struct F32;
 

@@ -25,13 +25,13 @@ const ARCHIVE_VALUE_STEP: f32 = 1.0;
 /// An unencoded block: the encoder's input.
 #[derive(Clone, Copy, Debug)]
 pub struct RawBlock<'a> {
-    /// Shape and element type of the data.
+    /// The shape and element type of the block's data.
     pub layout: BlockLayout,
-    /// Tokens of the block.
+    /// The number of tokens that the block covers.
     pub tokens: u32,
     /// Leading tokens that a lossy codec stores exactly: the first four of a sequence, which are attention sinks.
     pub exact_tokens: u16,
-    /// The values, in layout order.
+    /// The block's unencoded values, in layout order.
     pub plain: &'a [u8],
     /// Number of earlier lossy encodings: [`Frame::generation`] of the source payload.
     pub generation: u8,
@@ -276,27 +276,27 @@ fn check(codec: Codec, block: &RawBlock<'_>) -> Result<(), EncodeError> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum EncodeError {
-    /// The data's length does not match the layout.
+    /// The length of the block's data does not match its layout.
     #[error("the layout requires {wanted} bytes, not {bytes}")]
     Length {
-        /// Bytes given.
+        /// The length of the data that was given to the encoder, in bytes.
         bytes: usize,
         /// Bytes that the layout and token count require.
         wanted: u64,
     },
-    /// The layout is invalid.
+    /// The block's layout is invalid.
     #[error("the block layout is invalid")]
     Layout,
-    /// Too large for a frame.
+    /// The block is too large for an encoded frame.
     #[error("{bytes} bytes exceed the maximum frame size")]
     Large {
-        /// Bytes given.
+        /// The length of the block that is too large to encode, in bytes.
         bytes: usize,
     },
     /// The requested codec would label an already lossy block as exact, or as more precise than it is.
     #[error("a lossy block must not be encoded as {codec}")]
     Upwards {
-        /// The requested codec.
+        /// The requested codec, which is more precise than the block's lossy data.
         codec: Codec,
     },
 }

@@ -25,15 +25,15 @@ use super::shape::{Role, Tensor};
 use super::tiles::{CODED, KEPT, Outcome, store_exact};
 use super::writer::PayloadWriter;
 
-/// Tag of a coded tile whose means have eight bits.
+/// Tag of a coded tile whose channel means have eight bits.
 const NARROW: u8 = 2;
 /// Maximum number of tokens whose keys share quantization steps.
 const SEGMENT_MAX: usize = 256;
 /// The entropy coder's symbol for a value equal to the mean.
 const MIDDLE: u32 = 64;
-/// Largest mean, in steps, that an 8-bit code holds.
+/// Largest channel mean, in quantization steps, that an 8-bit code holds.
 const NARROW_MAX: f32 = 127.0;
-/// Largest mean, in steps, that a 16-bit code holds.
+/// Largest channel mean, in quantization steps, that a 16-bit code holds.
 const WIDE_MAX: f32 = 32_767.0;
 /// Biased `f32` exponent of step code 0, with the step measured in scale units.
 const STEP_EXPONENT_MIN: u32 = 112;
@@ -55,7 +55,7 @@ fn step_of(code: u8, unit: Unit) -> f32 {
 struct Encode<'a, 'b, E: Element> {
     tensor: &'a Tensor,
     tile: &'a [E::Bytes],
-    /// Step width as a fraction of the standard deviation.
+    /// The quantization step as a fraction of the standard deviation.
     fraction: f32,
     scratch: &'a mut Scratch,
     symbols: &'a mut [u8],
@@ -402,7 +402,7 @@ impl<E: Element> Kernel for Decode<'_, E> {
     }
 }
 
-/// Bytes of a coded tile's steps and means.
+/// The bytes that a coded tile's quantization steps and channel means take.
 fn param_bytes(tensor: &Tensor, narrow: bool) -> usize {
     match tensor.role {
         Role::Value => tensor.coded(),
@@ -412,7 +412,7 @@ fn param_bytes(tensor: &Tensor, narrow: bool) -> usize {
     }
 }
 
-/// Reads a tensor into `plain`.
+/// Decodes an entropy-coded tensor into `plain`.
 pub(super) fn decode<E: Element>(
     isa: Isa,
     tensor: &Tensor,

@@ -17,7 +17,7 @@ use super::element::Element;
 use super::isa::{Isa, Kernel, LOOKUPS, RANKS, Simd};
 use super::writer::PayloadWriter;
 
-/// Values per group in the stream.
+/// The number of values that the exponent codec encodes together as one group.
 const GROUP: usize = 64;
 const _: () = assert!(GROUP == 2 * LOOKUPS && GROUP == RANKS);
 const TABLE: usize = 16;
@@ -268,7 +268,7 @@ fn expand<E: Element, S: Simd>(bytes: &[u8], table: &[u8; TABLE], numbers: &mut 
     }
 }
 
-/// Reads a tensor into `plain`.
+/// Decodes an exponent-coded tensor into `plain`.
 pub(super) fn decode<E: Element>(
     isa: Isa,
     body: &mut Cursor<'_>,

@@ -19,7 +19,7 @@ use super::writer::PayloadWriter;
 
 /// The largest e4m3 number.
 const LARGEST: f32 = 448.0;
-/// The code of `LARGEST`.
+/// The 8-bit e4m3 code of the largest e4m3 number, `LARGEST`.
 const LARGEST_CODE: u32 = 0x7e;
 /// Half a unit in the last place of the topmost binade.
 const HALF_STEP: f32 = 16.0;
@@ -29,7 +29,7 @@ const BIAS: u32 = (127 - 7) << 23;
 /// The `fp8` tile codec.
 pub(super) struct Fp8;
 
-/// The code nearest to a number of at most 448, ties to even.
+/// The e4m3 code nearest to a number of at most 448, ties to even.
 #[inline(always)]
 fn nearest(value: f32) -> u8 {
     let bits = value.to_bits();

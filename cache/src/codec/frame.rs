@@ -22,10 +22,10 @@ pub const FRAME_HEADER_BYTES: usize = 40;
 /// Bytes of one row of the table of layers.
 pub const LAYER_ROW_BYTES: usize = 20;
 
-/// Bytes of the header that its checksum covers, besides the rows.
+/// Bytes of the frame's header that its checksum covers, besides the rows of the layer table.
 const COVERED_BYTES: usize = 32;
 
-/// First byte of every frame.
+/// The format version, which is the first byte of every frame.
 const FRAME_VERSION: u8 = 1;
 
 /// How the values of a key tile share scales.
@@ -73,7 +73,7 @@ impl ScaleLayout {
 pub(super) struct LayerRow {
     /// Where the layer's body ends, counted from the end of the table.
     end: usize,
-    /// XXH3-64 of the body.
+    /// The XXH3-64 checksum of the layer's encoded body.
     body_checksum: u64,
     /// XXH3-64 of the decoded layer; 0 for lossy codecs.
     plain_checksum: u64,
@@ -82,15 +82,15 @@ pub(super) struct LayerRow {
 /// The header and layer table of an encoded payload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Frame {
-    /// Encoding of the bodies; never raw.
+    /// The codec in which the layers' bodies are encoded; never raw.
     pub codec: Codec,
     /// Shape of the decoded block.
     pub layout: BlockLayout,
-    /// Tokens of the block.
+    /// The number of tokens that the block covers.
     pub tokens: u32,
     /// Leading tokens that are stored exactly.
     pub exact_tokens: u16,
-    /// How keys share scales.
+    /// How the block's attention keys share quantization scales.
     pub scales: ScaleLayout,
     /// Number of lossy encodings applied to the data, including this one; 0 for exact data.
     pub generation: u8,
@@ -212,7 +212,7 @@ impl Frame {
         put(header, COVERED_BYTES, &sum.to_le_bytes());
     }
 
-    /// A frame whose rows are still to be pushed.
+    /// Creates a frame whose layer rows are still to be pushed.
     pub(super) fn begin(codec: Codec, layout: BlockLayout, tokens: u32, plain_bytes: u64) -> Self {
         Self {
             codec,
@@ -237,7 +237,7 @@ impl Frame {
         });
     }
 
-    /// Bodies in the payload: layers, or one for opaque bytes.
+    /// The number of encoded bodies in the payload: one per layer, or one in all for opaque bytes.
     pub fn layers(&self) -> usize {
         match self.layout.kind {
             BlockKind::Opaque => 1,
@@ -245,12 +245,12 @@ impl Frame {
         }
     }
 
-    /// Bytes of header and table: where the first body begins.
+    /// The bytes of the frame's header and layer table, which is where the first layer's body begins.
     pub fn head_bytes(&self) -> usize {
         FRAME_HEADER_BYTES + self.layers() * LAYER_ROW_BYTES
     }
 
-    /// Bytes of the whole payload.
+    /// The length of the whole encoded payload, in bytes.
     pub fn payload_bytes(&self) -> usize {
         self.head_bytes() + self.rows.last().map_or(0, |row| row.end)
     }
@@ -312,31 +312,31 @@ fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// The bytes end before the table does.
+    /// The bytes end before the frame's layer table does.
     #[error("the encoded payload ends inside its header or layer table")]
     Short,
-    /// Written by another version of the format.
+    /// The frame was written in another version of the format.
     #[error("unknown frame version {version}")]
     Version {
-        /// Version found.
+        /// The unsupported format version found in the frame.
         version: u8,
     },
-    /// Unknown codec, or raw, which has no frame.
+    /// The frame names an unknown codec, or raw, which has no frame.
     #[error("codec {codec} is not supported in a frame")]
     Codec {
-        /// Code found.
+        /// The invalid codec number found in the frame.
         codec: u8,
     },
-    /// Unknown kind or element type.
+    /// The frame names an unknown tensor kind or element type.
     #[error("the frame's layout is unknown")]
     Layout,
-    /// Fields that contradict each other.
+    /// Fields of the frame's header contradict each other.
     #[error("the frame's header is inconsistent")]
     Header,
-    /// The table's lengths overflow.
+    /// The lengths in the frame's layer table overflow.
     #[error("the frame's layer table is invalid")]
     Table,
-    /// Header or table are damaged.
+    /// The frame's header or layer table fails its checksum.
     #[error("the frame's checksum does not match")]
     Checksum,
 }

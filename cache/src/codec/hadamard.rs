@@ -5,7 +5,7 @@
 
 use super::isa::{LANES, Simd};
 
-/// A number type that the transform can add and subtract.
+/// A number type that the Hadamard transform can add and subtract.
 pub(super) trait Term: Copy + Default {
     fn plus(self, other: Self) -> Self;
     fn minus(self, other: Self) -> Self;

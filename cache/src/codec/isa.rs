@@ -24,7 +24,7 @@ pub(super) const RANKS: usize = 64;
 
 /// Vector operations that compilers do not auto-vectorize.
 pub(super) trait Simd: Copy {
-    /// Transposes a square in place.
+    /// Transposes a square matrix of 16-bit numbers in place.
     fn transpose(square: &mut [[u16; LANES]; LANES]);
     /// Replaces each index (0 to 15) with its table entry.
     fn look_up(table: &[u8; 16], indices: &mut [u8; LOOKUPS]);
@@ -59,9 +59,9 @@ pub struct Isa(Kind);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// What the compiler assumes of the target: SSE2 on x86-64, NEON on aarch64.
+    /// The instructions that the compiler assumes of the target: SSE2 on x86-64, NEON on aarch64.
     Portable,
-    /// 256-bit vectors of x86.
+    /// The AVX2 instruction set of x86, with 256-bit vectors.
     #[cfg(target_arch = "x86_64")]
     Avx2,
 }
@@ -126,7 +126,7 @@ fn run_avx2<K: Kernel>(kernel: K) -> K::Output {
     kernel.run::<Avx2>()
 }
 
-/// Plain loops, left to the compiler's auto-vectorizer.
+/// The portable implementation of `Simd`: plain loops, left to the compiler's auto-vectorizer.
 #[derive(Clone, Copy)]
 struct Portable;
 

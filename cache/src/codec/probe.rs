@@ -7,9 +7,9 @@
 use super::shape::Tensor;
 use crate::policy::rng::SplitMix64;
 
-/// Weight of a probe's noise, relative to its target key.
+/// Weight of a probe query's noise, relative to its target key.
 const NOISE: f32 = 2.0;
-/// Independent partial sums, so that the loop vectorizes.
+/// The number of independent partial sums, so that the loop vectorizes.
 const LANES: usize = 16;
 
 impl SplitMix64 {
@@ -34,7 +34,7 @@ impl SplitMix64 {
 pub(super) struct Head<'a> {
     /// The head's keys, laid out as `[token][dim]`.
     pub(super) keys: &'a [f32],
-    /// `[token][dim]`. For a latent, the same as `keys`.
+    /// The head's attention values, laid out as `[token][dim]`. For a latent, they are the same as the keys.
     pub(super) values: &'a [f32],
     pub(super) dims: usize,
 }
@@ -71,7 +71,7 @@ impl Head<'_> {
         self.mix(weights, output);
     }
 
-    /// Generates a probe whose logits over this head's tokens have the standard deviation `deviation`.
+    /// Generates a probe query whose logits over this head's tokens have the standard deviation `deviation`.
     fn aim(&self, moments: &[(f32, f32)], deviation: f32, rng: &mut SplitMix64) -> Vec<f32> {
         let token = rng.index(self.keys.len() / self.dims);
         let key = self
@@ -111,27 +111,27 @@ impl Head<'_> {
 pub(super) struct Probes {
     queries: Vec<f32>,
     outputs: Vec<f32>,
-    /// The largest query norm.
+    /// The largest norm among the head's probe queries.
     length_max: f32,
 }
 
 /// The attention output error caused by altering a head's keys and values.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Change {
-    /// `Σ‖o' − o‖²` over probes.
+    /// The squared error of the attention output, `Σ‖o' − o‖²`, summed over the probe queries.
     pub(super) error: f32,
-    /// The error from the altered keys alone, with the exact values.
+    /// The attention output error from the altered keys alone, with the exact values.
     pub(super) key_error: f32,
-    /// The error that the altered values add.
+    /// The attention output error that the altered values add.
     pub(super) value_error: f32,
-    /// `Σ‖o‖²` over probes.
+    /// The squared norm of the exact attention output, `Σ‖o‖²`, summed over the probe queries.
     pub(super) norm: f32,
-    /// Worst-case error for any query with the probes' norm, relative to the probes' mean output.
+    /// Worst-case error for any query with the probe queries' norm, relative to their mean output.
     pub(super) bound: f32,
 }
 
 impl Probes {
-    /// Generates `count` probes for a head.
+    /// Generates `count` probe queries for an attention head.
     pub(super) fn of(head: &Head<'_>, count: usize, deviation: f32, rng: &mut SplitMix64) -> Self {
         let dims = head.dims;
         let moments: Vec<(f32, f32)> = (0..dims)
@@ -152,12 +152,12 @@ impl Probes {
         }
     }
 
-    /// `Σ‖o‖²` over probes.
+    /// The squared norm of the exact attention output, `Σ‖o‖²`, summed over the probe queries.
     pub(super) fn norm(&self) -> f32 {
         dot(&self.outputs, &self.outputs)
     }
 
-    /// Measures how far the outputs move when `coded` replaces `exact`.
+    /// Measures how far the probe queries' attention outputs move when `coded` replaces `exact`.
     pub(super) fn change(&self, exact: &Head<'_>, coded: &Head<'_>) -> Change {
         let dims = exact.dims;
         let (mut weights, mut after, mut between) = (Vec::new(), vec![0.0; dims], vec![0.0; dims]);

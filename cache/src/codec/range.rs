@@ -10,7 +10,7 @@ use super::hadamard::Row;
 use super::half;
 use super::isa::LANES;
 
-/// Adding this to a number from 0 to 2^22 leaves its nearest integer in the lowest bits.
+/// Adding this constant to a number from 0 to 2^22 leaves its nearest integer in the lowest bits.
 pub(super) const ROUND: f32 = 12_582_912.0;
 /// Bytes of one encoded quantization range: a 16-bit zero point and a 16-bit scale.
 pub(super) const RANGE_BYTES: usize = 4;
@@ -55,7 +55,7 @@ impl Unit {
     }
 }
 
-/// The greatest code of this many bits.
+/// The greatest quantization code that fits in `bits` bits.
 pub(super) const fn levels(bits: usize) -> f32 {
     if bits == 8 { 255.0 } else { 15.0 }
 }
@@ -65,7 +65,7 @@ pub(super) struct Ranges {
     pub(super) zero_codes: [[u8; 2]; LANES],
     pub(super) scale_codes: [[u8; 2]; LANES],
     pub(super) zeros: Row<f32>,
-    /// Reciprocals of the scales; 0 where the scale is 0.
+    /// Reciprocals of the quantization scales; 0 where the scale is 0.
     pub(super) inverses: Row<f32>,
     pub(super) scale_max: f32,
 }
@@ -122,7 +122,7 @@ fn stored(codes: &[u16; LANES]) -> [[u8; 2]; LANES] {
     bytes
 }
 
-/// The largest magnitude.
+/// The largest magnitude among `numbers`.
 #[inline(always)]
 pub(super) fn largest(numbers: &[f32]) -> f32 {
     // Magnitudes sort like their bits. An integer maximum vectorizes, while a float maximum that must handle NaN does not.

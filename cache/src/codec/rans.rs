@@ -14,9 +14,9 @@ use super::cursor::Cursor;
 use super::decode::DecodeError;
 use super::writer::PayloadWriter;
 
-/// Size of the alphabet.
+/// The number of symbols in the rANS coder's alphabet.
 pub(super) const SYMBOLS: usize = 128;
-/// Frequencies sum up to `1 << SCALE_BITS`.
+/// The precision of the rANS coder: symbol frequencies sum to `1 << SCALE_BITS`.
 const SCALE_BITS: u32 = 12;
 const SCALE: u32 = 1 << SCALE_BITS;
 const SLOT_COUNT: usize = 1 << SCALE_BITS;

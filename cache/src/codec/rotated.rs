@@ -26,16 +26,16 @@ use super::shape::Tensor;
 use super::square;
 use super::writer::PayloadWriter;
 
-/// Maximum transform length: the sum of 128 8-bit codes still fits in 16 bits.
+/// Maximum length of a Hadamard transform: the sum of 128 8-bit codes still fits in 16 bits.
 const TRANSFORM_MAX: usize = 128;
 const _: () = assert!(TRANSFORM_MAX * 255 <= 32_767);
 
 /// How a tensor's dimensions are transformed and scaled.
 #[derive(Clone, Copy)]
 struct Plan {
-    /// Dimensions per transform: the largest power of two that divides the dimension count, up to `TRANSFORM_MAX`.
+    /// Dimensions per Hadamard transform: the largest power of two that divides the dimension count, up to `TRANSFORM_MAX`.
     transform: usize,
-    /// Dimensions that share a scale.
+    /// The number of dimensions that share a quantization scale.
     group: usize,
 }
 
@@ -46,7 +46,7 @@ impl Plan {
         Self { transform, group }
     }
 
-    /// The transform's length as an exact `f32`.
+    /// The Hadamard transform's length as an exact `f32`.
     fn length(self) -> f32 {
         let mut length = 1.0;
         for _ in 0..self.transform.trailing_zeros() {
@@ -55,12 +55,12 @@ impl Plan {
         length
     }
 
-    /// Whether a transform begins at this dimension. A range's zero point accumulates there and cancels out elsewhere.
+    /// Whether a Hadamard transform begins at this dimension. A range's zero point accumulates there and cancels out elsewhere.
     const fn begins_at(self, dim: usize) -> bool {
         dim & (self.transform - 1) == 0
     }
 
-    /// Returns 1 for each of sixteen dimensions at which a transform begins, else 0. Assumes that one begins at the first.
+    /// Returns 1 for each of sixteen dimensions at which a Hadamard transform begins, else 0. Assumes that one begins at the first.
     fn start_mask(self) -> [u16; LANES] {
         let mut start_mask = [0; LANES];
         for (first, dim) in start_mask.iter_mut().zip(0..) {
@@ -69,7 +69,7 @@ impl Plan {
         start_mask
     }
 
-    /// Base-2 logarithm of the largest factor by which a transform can enlarge values.
+    /// Base-2 logarithm of the largest factor by which a Hadamard transform can enlarge values.
     fn headroom_bits(self) -> u8 {
         u8::try_from(self.transform.trailing_zeros()).unwrap_or(0)
     }
@@ -143,7 +143,7 @@ pub(super) fn encode<E: Element, S: Simd, const BITS: usize>(
     Some(bound::<E>(largest * 2.0, scale_max))
 }
 
-/// Quantizes one group's rows and returns the largest scale.
+/// Quantizes the rows of one group of dimensions that share a scale, and returns the largest scale.
 #[inline(always)]
 fn quantize<const BITS: usize>(
     rows: &[Row<f32>],
@@ -240,7 +240,7 @@ pub(super) fn decode<E: Element, S: Simd, const BITS: usize>(
 
 /// Dimensions that share a scale, of up to sixteen tokens.
 struct Group<'a> {
-    /// The group's first dimension.
+    /// The first dimension of the group that shares a scale.
     from: usize,
     zeros: Row<f32>,
     scales: Row<f32>,

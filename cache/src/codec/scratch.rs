@@ -5,27 +5,27 @@ use super::isa::LANES;
 /// Buffers of one encoder or decoder.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
-    /// One value per channel or token, such as its minimum.
+    /// A scratch buffer with one value per channel or token, such as its minimum.
     pub(super) low: Vec<f32>,
-    /// One value per channel or token, such as its maximum.
+    /// A scratch buffer with one value per channel or token, such as its maximum.
     pub(super) high: Vec<f32>,
-    /// One factor per channel or token.
+    /// A scratch buffer with one factor per channel or token.
     pub(super) factor: Vec<f32>,
-    /// One row of numbers.
+    /// A scratch buffer for one row of numbers.
     pub(super) row: Vec<f32>,
-    /// Sixteen tokens, transposed: one row per dimension.
+    /// A scratch buffer for sixteen tokens, transposed: one row per dimension.
     pub(super) grid: Vec<[f32; LANES]>,
-    /// Like `grid`, as signed 16-bit integers.
+    /// A scratch buffer for the codes of sixteen tokens as signed 16-bit integers, transposed: one row per dimension.
     pub(super) codes: Vec<[u16; LANES]>,
-    /// A tensor as symbols.
+    /// A scratch buffer for a tensor as symbols of the entropy coder.
     pub(super) symbols: Vec<u8>,
-    /// A stream of the entropy coder.
+    /// A scratch buffer for a stream of the entropy coder.
     pub(super) words: Vec<u16>,
-    /// Escaped exponents.
+    /// A scratch buffer for the exponents that have no 4-bit code and are escaped.
     pub(super) escapes: Vec<u8>,
-    /// Bytes of a plane.
+    /// A scratch buffer for one byte plane.
     pub(super) plane: Vec<u8>,
-    /// Bytes of a plane, compressed.
+    /// A scratch buffer for one compressed byte plane.
     pub(super) packed: Vec<u8>,
 }
 

@@ -16,9 +16,9 @@ pub(super) const TENSOR_BYTES_MAX: usize = 1 << 31;
 /// A tensor's role in attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Keys, or a latent that serves as keys and values. A few channels have large means.
+    /// The tensor holds keys, or a latent that serves as keys and values. A few channels have large means.
     Key,
-    /// Values, which have no outlier channels.
+    /// The tensor holds attention values, which have no outlier channels.
     Value,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct Tensor {
 }
 
 impl Tensor {
-    /// Tokens that are encoded.
+    /// The number of tokens per head that the codec encodes, after those that are stored exactly.
     pub(super) const fn coded(&self) -> usize {
         self.tokens - self.exact
     }
@@ -62,11 +62,11 @@ impl Tensor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shape {
     pub(super) layers: usize,
-    /// Bytes of one layer.
+    /// The size of one unencoded layer of the block, in bytes.
     pub(super) layer_bytes: usize,
     /// The first tensor of a layer.
     pub(super) first: Tensor,
-    /// Whether a value tensor of the same size follows.
+    /// Whether a layer's key tensor is followed by a value tensor of the same size.
     pub(super) paired: bool,
 }
 

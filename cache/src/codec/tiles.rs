@@ -43,7 +43,7 @@ pub(super) trait TileCodec {
 /// Result of encoding a tensor.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Outcome {
-    /// Bound of the error of any number.
+    /// The upper bound on the error of any number in the encoded tensor.
     pub(super) error_max: f32,
     /// Number of tiles that were stored exactly.
     pub(super) kept: usize,
@@ -129,7 +129,7 @@ pub(super) fn store_exact<E: Element>(
     pack.encode::<E>(isa, coded, scratch, out);
 }
 
-/// Reads a tensor into `plain`.
+/// Decodes a tensor, tile by tile, into `plain`.
 pub(super) fn decode<E: Element, R: TileCodec>(
     isa: Isa,
     tensor: &Tensor,

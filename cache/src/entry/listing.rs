@@ -13,9 +13,9 @@ const DOMAIN_BYTES: usize = 32;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EntryCount {
-    /// All entries.
+    /// The number of all the domain's entries.
     pub entries: u64,
-    /// Entries that have a TTL.
+    /// The number of the domain's entries that have a TTL.
     pub expiring: u64,
 }
 
@@ -61,7 +61,7 @@ impl Listing {
         }
     }
 
-    /// Adds to the counts of a key's domain.
+    /// Adds to the entry counts of a key's domain.
     pub(super) fn add(&mut self, key: &[u8], entries: i64, expiring: i64) {
         let domain = domain_hash(key);
         let index = self.find(domain).unwrap_or_else(|index| {

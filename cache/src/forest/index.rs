@@ -30,7 +30,7 @@ const SHARES: usize = 4_096;
 
 const SLOTS: usize = 10;
 
-/// Average entries per group at which a table doubles. The two spare slots make full groups rare.
+/// Average entries per bucket at which a hash table doubles. The two spare places make full buckets rare.
 const LOAD_MAX: usize = 8;
 
 /// Hash bits stored per entry. The next higher bit marks an entry that was displaced from its full home group.
@@ -40,13 +40,13 @@ const DISPLACED: u16 = 1 << TAG_BITS;
 /// When a tag is down to this many bits, a growing table rehashes its keys. That happens once per 128-fold growth.
 const TAG_BITS_MIN: u32 = 8;
 
-/// Ten entries in one cache line.
+/// A hash table bucket of ten entries, in one cache line.
 #[derive(Clone, Copy, Default)]
 #[repr(align(64))]
 struct Group {
     ids: [u32; SLOTS],
     tags: [u16; SLOTS],
-    /// Number of entries that probed past this group because it was full. Once saturated, it is never decremented.
+    /// Number of entries that probed past this hash table bucket because it was full. Once saturated, it is never decremented.
     overflow: u16,
     len: u16,
 }
@@ -54,7 +54,7 @@ struct Group {
 const _: () = assert!(size_of::<Group>() == 64);
 
 impl Group {
-    /// A bit for each slot that may hold an entry with this tag.
+    /// Returns a bit for each place in this hash table bucket that may hold an entry with this tag.
     #[inline]
     fn candidates(&self, tag: u16) -> u32 {
         let mut mask = 0;
@@ -87,12 +87,12 @@ struct Part {
     /// The table's buckets, one cache line each. Empty, or a power of two in length.
     groups: Vec<Group>,
     len: usize,
-    /// Bits of each tag that hold hash; the upper ones are zero.
+    /// The number of bits of each entry's tag that hold hash bits; the upper ones are zero.
     tag_bits: u32,
 }
 
 impl Part {
-    /// Home group and tag of a hash: its lowest bits, and those above.
+    /// Returns a hash's home bucket (its lowest bits) and tag (the bits above).
     #[inline]
     fn home(&self, hash: u64) -> (usize, u16) {
         let size = self.groups.len();
@@ -133,7 +133,7 @@ impl Part {
         self.insert_probing(home, tag, id);
     }
 
-    /// Puts an entry into the first group with a free slot, starting at its home.
+    /// Puts an entry into the first hash table bucket with a free place, starting at its home bucket.
     fn insert_probing(&mut self, home: usize, tag: u16, id: u32) {
         let mut at = home;
         while self.groups[at].is_full() {
@@ -220,7 +220,7 @@ impl Index {
         Some(part.groups[at].ids[slot])
     }
 
-    /// Prefetches a key's home group.
+    /// Prefetches a key's home bucket into the CPU cache.
     pub(crate) fn prefetch(&self, key: &BlockKey) {
         let part = &self.parts[self.part(key)];
         if !part.groups.is_empty() {
@@ -229,7 +229,7 @@ impl Index {
         }
     }
 
-    /// Adds a key that is not there yet.
+    /// Adds a key that is not yet in the index.
     pub(crate) fn insert(&mut self, vertices: &Slab<Vertex>, key: &BlockKey, id: u32) {
         let part = self.part(key);
         self.parts[part].insert(hash_of(key), id, |id| hash_of(&vertices[id].key));
@@ -254,7 +254,7 @@ impl fmt::Debug for Index {
     }
 }
 
-/// A key's hash. Uses other bytes than those that select the part, or all keys of a part would share these bits.
+/// A key's hash. Uses other bytes than those that select one of the index's hash tables, or all keys of a table would share these bits.
 #[inline]
 fn hash_of(key: &BlockKey) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = *key.as_bytes();

@@ -8,7 +8,8 @@ use crate::forest::vertex::{NONE, Vertex};
 use crate::forest::{BlockId, Forest};
 use crate::key::BlockKey;
 
-/// Paths that a match follows before it switches to binary search. Enough for a prompt, a document and some turns of a conversation.
+/// Paths (unbranched pieces of a chain) that a prefix match follows before it switches to binary search. Enough for a prompt, a document
+/// and some turns of a conversation.
 const PATHS_FOLLOWED_MAX: usize = 12;
 
 impl Forest {

@@ -5,7 +5,7 @@ use crate::key::BlockKey;
 /// The sentinel for an absent vertex or path.
 pub(crate) const NONE: u32 = u32::MAX;
 
-/// Bit of `children` that marks a ghost.
+/// The bit of `children` that marks a ghost: a removed block that still has children.
 const GHOST: u32 = 1 << 31;
 
 /// A block's node in the forest, 48 bytes.
@@ -35,7 +35,7 @@ impl Vertex {
         }
     }
 
-    /// Number of linked children. Ghosts have no parent, so every child is present.
+    /// Number of the vertex's linked children. Ghosts have no parent, so every child is present.
     pub(crate) const fn children(&self) -> u32 {
         self.children_and_ghost & !GHOST
     }
@@ -67,7 +67,7 @@ impl Default for Vertex {
 /// Blocks that were stored one after another, each the first child of the one before: a chain without branches.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Path {
-    /// The vertex at offset 0; guaranteed to be on the path while `floor` is 0. In a free path, the next free one.
+    /// The vertex at offset 0 of the path; guaranteed to be on the path while `floor` is 0. In a free path, the next free one.
     pub(crate) head: u32,
     /// The offset from which the path has no gap: for a member at or above it, all members from this offset up to that one are present.
     pub(crate) floor: u16,

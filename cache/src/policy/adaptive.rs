@@ -66,7 +66,7 @@ pub(super) static DESCRIPTOR: PolicyDescriptor = PolicyDescriptor {
     make: |setup| Box::new(Adaptive::new(setup)),
 };
 
-/// Leaves sampled per draw, in addition to the pooled candidates.
+/// Leaves sampled in each random draw of eviction candidates, in addition to the pooled candidates.
 const SAMPLE_SIZE: u32 = 16;
 
 /// Records read per batch, so that their cache misses overlap.
@@ -75,32 +75,33 @@ const BATCH: usize = 16;
 /// Blocks of a path that are prefetched ahead of the one being updated.
 const PATH_AHEAD: usize = 8;
 
-/// Leaves sampled when the pool is empty.
+/// Leaves sampled when the pool of eviction candidates is empty.
 const FIRST_SAMPLE_SIZE: u32 = 64;
 
-/// Ghosts kept for each block present.
+/// Ghosts (histories of evicted blocks) kept for each block present.
 const GHOSTS_PER_BLOCK: usize = 5;
 
-/// Ghosts kept however few blocks are present.
+/// Ghosts (histories of evicted blocks) kept however few blocks are present.
 const GHOSTS_MIN: usize = 1_024;
 
-/// Minimum requests between two estimates.
+/// Minimum requests between two estimates of the reuse statistics.
 const ESTIMATE_REQUESTS: u32 = 128;
 
-/// Minimum blocks used and stored between two estimates, so that short requests do not pay for an estimate every few blocks.
+/// Minimum blocks used and stored between two estimates of the reuse statistics, so that short requests do not pay for an estimate every
+/// few blocks.
 const ESTIMATE_BLOCKS: u32 = 2_048;
 
-/// Between two estimates, at least one in this many present blocks must also be used or stored: a large cache's statistics change
-/// no faster.
+/// Between two reuse estimates, at least one in this many present blocks must also be used or stored: a large cache's statistics change no
+/// faster.
 const ESTIMATE_SHARE: u32 = 8;
 
 /// Sample size for counting the open reuse intervals at each estimate, once for blocks and once for ghosts.
 const ALIVE_SAMPLE: u32 = 1_000;
 
-/// Maximum classes reported in the statistics.
+/// The most block classes that the policy's statistics report.
 const CLASSES_SHOWN: usize = 32;
 
-/// Decay factor applied to past observations at each estimate.
+/// Decay factor applied to past observations of reuse at each new estimate.
 const DECAY: f32 = 0.99;
 
 /// After a run arrives whose parent is on another shard, this many blocks count as part of chains spread over shards. With two shards, the
@@ -280,8 +281,8 @@ impl Adaptive {
         }
     }
 
-    /// Returns a victim from one list, if that has a leaf. The loop terminates: a draw fails only if all candidates have gained
-    /// children, and it removes those from the list.
+    /// Returns a victim from one list of leaves (normal or soft-pinned), if that has a leaf. The loop terminates: a draw fails only if all
+    /// candidates have gained children, and it removes those from the list.
     fn lowest(&mut self, forest: &Forest, list: usize) -> Option<BlockId> {
         let oldest = self.oldest_queued(forest, list);
         let mut drawn = None;
@@ -664,7 +665,7 @@ impl Policy for Adaptive {
         found.iter().take(limit).map(|it| BlockId(it.id)).collect()
     }
 
-    /// Reports the classes with the most tracked blocks, with their index right after a use.
+    /// Reports the block classes with the most tracked blocks, with their expected uses per request right after a use.
     fn stats(&self) -> PolicyStats {
         let mut classes: Vec<(usize, ClassSummary)> = (0..CLASSES)
             .filter_map(|class| Some((class, self.curves.seen(class)?)))

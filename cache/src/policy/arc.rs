@@ -55,7 +55,7 @@ impl Arc {
         }
     }
 
-    /// Adapts the target if `hash` is a ghost, once per ghost hit.
+    /// Adapts the target size of the list of blocks used once if `hash` is a ghost, once per ghost hit.
     fn adapt_on_ghost_hit(&mut self, hash: u64) {
         if self
             .returning

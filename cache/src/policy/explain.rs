@@ -23,9 +23,9 @@ pub struct PolicyStats {
 /// Statistics of one class of blocks.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClassStats {
-    /// The class's name, as in explanations.
+    /// The name of the class of blocks, as in eviction explanations.
     pub name: String,
-    /// The class's named values.
+    /// The named statistics of the class of blocks.
     pub numbers: Vec<(&'static str, f64)>,
 }
 
@@ -47,9 +47,9 @@ pub(crate) fn leaves(
 pub struct Explanation {
     /// The block's group in the policy: a list, a queue, or a class of blocks that behave alike.
     pub class: String,
-    /// The policy's sort key; the lowest is evicted first.
+    /// The block's sort key in the policy; the lowest is evicted first.
     pub score: f64,
-    /// The numbers behind the score, as the policy names them.
+    /// The numbers behind the block's eviction score, as the policy names them.
     pub because: Vec<(&'static str, f64)>,
     /// Whether the block can be evicted now: it is a leaf that is neither leased nor pinned.
     pub can_go: bool,

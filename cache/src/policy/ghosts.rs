@@ -21,10 +21,10 @@ use crate::near;
 /// Marks an empty bucket. Never used as a sequence number.
 const NONE: u32 = u32::MAX;
 
-/// Minimum number of entries by which the ring grows.
+/// Minimum number of entries by which the ghost list's ring buffer grows.
 const RING_GROWTH_MIN: usize = 64;
 
-/// Marks a hole in the ring.
+/// Marks a hole, left by a removed ghost, in the ring buffer.
 const HOLE: u64 = 0;
 
 /// An entry's hash, split into two `u32` so that its alignment adds no padding to the value stored with it.
@@ -52,15 +52,15 @@ impl PackedHash {
 
 const _: () = assert!(size_of::<(PackedHash, ())>() == 8 && size_of::<(PackedHash, u32)>() == 12);
 
-/// Number of holes that are always tolerated without compaction.
+/// Number of holes in the ghost list's ring buffer that are always tolerated without compaction.
 const HOLES_TOLERATED: usize = 64;
 
 /// A hash table bucket, which points to a ring entry.
 #[derive(Clone, Copy)]
 struct Bucket {
-    /// 32 bits of the hash. The lowest select the home bucket.
+    /// 32 bits of the ghost's hash. The lowest select the home bucket.
     tag: u32,
-    /// The entry's sequence number in the ring, or [`NONE`].
+    /// The ghost's sequence number in the ring buffer, or [`NONE`].
     number: u32,
 }
 
@@ -83,9 +83,9 @@ const fn tag_of(hash: u64) -> u32 {
 /// A list of evicted blocks, oldest first, each with a `T`.
 pub(crate) struct Ghosts<T> {
     ring: VecDeque<(PackedHash, T)>,
-    /// Sequence number of the ring's first entry.
+    /// The sequence number of the oldest entry in the ghost list's ring buffer.
     first: u32,
-    /// Maps hashes to sequence numbers. Empty, or a power of two in length.
+    /// Maps ghosts' hashes to their sequence numbers in the ring. Empty, or a power of two in length.
     table: Vec<Bucket>,
     len: usize,
 }

@@ -44,7 +44,7 @@ const MERIT_MAX: u64 = (1 << MERIT_BITS) - 1;
 /// Use counts saturate at about two million. Beyond that, blocks count as equally popular and the latest use decides.
 const USES_MAX: u64 = (1 << 21) - 1;
 
-/// A block's record, 16 bytes. State, uses and merit share 64 bits, split into two `u32` for 4-byte alignment.
+/// A block's record, 16 bytes. State, uses and priority share 64 bits, split into two `u32` for 4-byte alignment.
 #[derive(Clone, Copy, Default)]
 struct Record {
     links: Links,
@@ -106,7 +106,7 @@ impl Record {
     }
 }
 
-/// Least frequently used first, with ageing.
+/// The LFUDA eviction policy: least frequently used first, with ageing.
 #[derive(Debug, Default)]
 pub struct Lfuda {
     records: Slab<Record>,
@@ -149,7 +149,7 @@ impl Lfuda {
         list.insert_after(&mut self.records, id, list.hottest);
     }
 
-    /// Updates a block's merit and, unless it is suspended, moves it to the matching list.
+    /// Updates a block's priority and, unless it is suspended, moves it to the matching list.
     fn revalue(&mut self, id: u32, age: u64, uses: u64) {
         self.unlist(id);
         self.records[id].value(age, uses);

@@ -7,11 +7,11 @@ pub(crate) const END: u32 = u32::MAX;
 
 /// A record that can be linked into a list.
 pub(crate) trait Linked {
-    /// The colder and the hotter neighbour.
+    /// The record's links to its colder and its hotter neighbour in the list.
     fn links(&mut self) -> &mut Links;
 }
 
-/// Neighbours in a list.
+/// A record's two neighbours in a doubly linked list.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Links {
     pub(crate) colder: u32,
@@ -27,7 +27,7 @@ impl Default for Links {
     }
 }
 
-/// Ends of a list.
+/// The cold and the hot end of a doubly linked list.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct List {
     pub(crate) coldest: u32,

@@ -31,7 +31,7 @@ const SEARCH_STEPS_MAX: u32 = 64;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum ListState {
-    /// In no list: removed, or an inner block that a victim search unlinked.
+    /// The block is in no LRU list: removed, or an inner block that a victim search unlinked.
     #[default]
     Unlisted,
     Listed,
@@ -105,7 +105,7 @@ impl Record {
 
 const _: () = assert!(size_of::<Record>() == 16);
 
-/// Least recently used first.
+/// The LRU eviction policy: least recently used first.
 #[derive(Debug)]
 pub struct Lru {
     records: Slab<Record>,
@@ -163,7 +163,7 @@ impl Lru {
         }
     }
 
-    /// Sets the last use to now and moves the block to the hot end.
+    /// Sets the block's last use to now, and moves it to the hot end of its list.
     fn renew(&mut self, id: u32) {
         self.unlist(id);
         self.records[id].set_used(self.clock);

@@ -28,7 +28,7 @@ const NAMES: &[&str] = &[
 /// Idle time, counted in uses of any block, after which a block moves down one queue.
 const LIFETIME: u64 = 10_000;
 
-/// Ghosts per block of capacity.
+/// The number of ghosts (histories of evicted blocks) kept per block of capacity.
 const GHOSTS_PER_BLOCK: usize = 4;
 
 /// A block's use count and demotion time. Packed into 12 bytes to avoid padding.

@@ -18,11 +18,11 @@ const LAST: u8 = 4;
 /// Bit offset of the queue number in the byte that it shares with the state.
 const QUEUE_SHIFT: u32 = 4;
 
-/// Number of queues that those bits can address.
+/// The number of queues that the bits of a block's queue number can address.
 const QUEUES_MAX: usize = 1 << (u8::BITS - QUEUE_SHIFT);
 
-/// Stamps saturate at 48 bits: nine years at a million moves per second. After that, relisted blocks get approximate positions; all
-/// others keep theirs.
+/// The largest logical timestamp of a block's move, 48 bits: nine years at a million moves per second. After that, relisted blocks get
+/// approximate positions; all others keep theirs.
 const STAMP_MAX: u64 = (1 << 48) - 1;
 
 /// A block's list node, 16 bytes. The stamp is split in two for 4-byte alignment.
@@ -78,9 +78,9 @@ impl Node {
 #[derive(Debug)]
 pub(crate) struct Queues {
     nodes: Slab<Node>,
-    /// One list per queue, then one for soft pins.
+    /// One linked list per queue, then one for soft-pinned blocks.
     lists: Vec<List>,
-    /// Members of each queue, listed or not, soft pins included.
+    /// The number of blocks in each queue, whether linked into its list or not, soft-pinned ones included.
     lens: Vec<usize>,
     clock: u64,
 }
@@ -151,7 +151,7 @@ impl Queues {
         self.nodes[id.0].set(SUSPENDED, true);
     }
 
-    /// Makes a block evictable again. If it was unlisted in the meantime, it returns to the position for its stamp.
+    /// Makes a block evictable again. If it was unlisted in the meantime, it returns to the position for the logical time of its last move.
     pub(crate) fn resume(&mut self, id: BlockId, rank: Rank) {
         let is_last = rank == Rank::Last;
         if self.nodes[id.0].has(LAST) != is_last {
@@ -205,7 +205,7 @@ impl Queues {
         self.coldest_of(forest, self.lens.len())
     }
 
-    /// The coldest block of a queue, leaf or not, that is listed.
+    /// The coldest block, leaf or not, that is linked into a queue's list.
     pub(crate) fn coldest_any(&self, queue: u8) -> Option<BlockId> {
         let id = self.lists[usize::from(queue)].coldest;
         (id != END).then_some(BlockId(id))
@@ -248,12 +248,12 @@ impl Queues {
         }
     }
 
-    /// The listed blocks of a queue, coldest first, evictable or not.
+    /// The blocks that are linked into a queue's list, coldest first, evictable or not.
     pub(crate) fn walk(&self, queue: u8) -> impl Iterator<Item = BlockId> {
         self.walk_list(usize::from(queue))
     }
 
-    /// The listed soft pins, coldest first.
+    /// The soft-pinned blocks that are linked into their list, coldest first.
     pub(crate) fn walk_last(&self) -> impl Iterator<Item = BlockId> {
         self.walk_list(self.lens.len())
     }
@@ -328,7 +328,8 @@ impl Queues {
         self.lists[list].insert_after(&mut self.nodes, id, colder);
     }
 
-    /// Inserts an unlisted block at the position for its stamp. Searches from the cold end, where blocks get unlisted.
+    /// Inserts an unlisted block at the position for the logical time of its last move. Searches from the cold end, where blocks get
+    /// unlisted.
     fn insert_by_stamp(&mut self, id: u32) {
         let stamp = self.nodes[id].stamp();
         let mut colder = END;

@@ -13,13 +13,13 @@ pub struct Setup {
 
 /// A policy's name, description and constructor.
 pub struct PolicyDescriptor {
-    /// The name used in configuration: lower case, with hyphens between words.
+    /// The policy's name in configuration: lower case, with hyphens between words.
     pub name: &'static str,
     /// A one-sentence description of the policy.
     pub summary: &'static str,
-    /// The original publication, or which part is new here.
+    /// The publication that the policy comes from, or which part of it is new here.
     pub source: &'static str,
-    /// Creates an empty instance.
+    /// Creates an empty instance of the policy.
     pub make: fn(&Setup) -> Box<dyn Policy>,
 }
 
@@ -53,9 +53,9 @@ static SELECTOR: PolicyDescriptor = PolicyDescriptor {
 pub struct PolicyKind(&'static PolicyDescriptor);
 
 impl PolicyKind {
-    /// Least recently used.
+    /// The LRU eviction policy: least recently used first.
     pub const LRU: Self = Self(&lru::DESCRIPTOR);
-    /// Least frequently used, with dynamic ageing.
+    /// The LFUDA eviction policy: least frequently used first, with dynamic ageing.
     pub const LFUDA: Self = Self(&lfuda::DESCRIPTOR);
 
     /// Wraps a descriptor, such as that of a custom policy.

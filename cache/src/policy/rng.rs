@@ -3,7 +3,7 @@
 //! # Source
 //! SplitMix64: Steele, Lea, Flood, "Fast splittable pseudorandom number generators", 2014.
 
-/// The generator's state.
+/// The state of a SplitMix64 random number generator.
 #[derive(Clone, Debug)]
 pub(crate) struct SplitMix64(u64);
 
@@ -20,7 +20,7 @@ impl SplitMix64 {
         mixed ^ mixed >> 31
     }
 
-    /// A number below `below`, which is not 0.
+    /// Returns a random number below `below`, which must not be 0.
     #[expect(
         clippy::as_conversions,
         reason = "the upper half of a product of 64 bits by 32 is below 2^32"

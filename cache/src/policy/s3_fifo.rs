@@ -26,7 +26,7 @@ const NAMES: &[&str] = &["small", "main"];
 
 /// Share of the capacity for the small (probationary) queue.
 const SMALL_SHARE: f64 = 0.1;
-/// Ghosts per block of capacity.
+/// The number of ghosts (histories of evicted blocks) kept per block of capacity.
 const GHOST_SHARE: f64 = 0.9;
 /// Uses in the small queue that promote a block to the main queue.
 const PROMOTION_USES: u8 = 2;

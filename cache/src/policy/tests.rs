@@ -20,7 +20,7 @@ fn key(number: usize) -> BlockKey {
     BlockKey::from_bytes(*blake3::hash(&number.to_le_bytes()).as_bytes())
 }
 
-/// The model's record of one block.
+/// The reference model's record of one block.
 #[derive(Clone, Copy, Debug, Default)]
 struct ModelBlock {
     parent: Option<BlockId>,

@@ -3,10 +3,10 @@
 /// Read-ahead may use the in-flight limit divided by this, because a waiting request comes first.
 const READ_AHEAD_SHARE: u64 = 2;
 
-/// Sessions may use the in-flight limit divided by this, so that a wrong guess never delays other fetches by much.
+/// Prefetches for sessions may use the in-flight limit divided by this, so that a wrong guess never delays other fetches by much.
 const SESSION_SHARE: u64 = 5;
 
-/// Limits of a prefetcher, and which of its sources are on.
+/// Limits of a prefetcher, and which of its sources (arrival, read-ahead, session) are on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefetchConfig {
     /// Whether to prefetch the chains of requests that have arrived.
@@ -15,9 +15,9 @@ pub struct PrefetchConfig {
     pub read_ahead_blocks_max: u32,
     /// Whether conversations are fetched ahead of their next turn.
     pub session: bool,
-    /// Maximum bytes in flight, of all sources together.
+    /// The most bytes that all prefetch sources together may have in flight.
     pub in_flight_bytes_max: u64,
-    /// Maximum bytes per source that could be wasted: in flight, or stored but not used yet.
+    /// Maximum bytes per prefetch source that could be wasted: in flight, or stored but not used yet.
     pub at_risk_bytes_max: u64,
     /// Milliseconds that a prefetched block may stay unused before it counts as wasted.
     pub hold_ms: u64,
@@ -26,8 +26,8 @@ pub struct PrefetchConfig {
 }
 
 impl PrefetchConfig {
-    /// Enables all sources for a cache of this size. Each source may have an eighth of it at risk, and a 64th may be in flight in
-    /// total.
+    /// Enables all prefetch sources for a cache of this size. Each may have an eighth of it in flight or unused, and a 64th may be in
+    /// flight in total.
     pub const fn of_bytes(local_bytes_max: u64) -> Self {
         Self {
             arrival: true,
@@ -40,7 +40,7 @@ impl PrefetchConfig {
         }
     }
 
-    /// The limit on total bytes in flight up to which this source may send.
+    /// The limit on total bytes in flight up to which this prefetch source may start fetches.
     pub(super) const fn in_flight_bytes_max_of(&self, source: super::Source) -> u64 {
         match source {
             super::Source::Arrival => self.in_flight_bytes_max,

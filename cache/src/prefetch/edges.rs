@@ -18,7 +18,7 @@ const TIMES_MAX: u16 = 64;
 #[derive(Clone, Copy, Debug)]
 struct Edge {
     child: BlockAddress,
-    /// How often `child` followed, and how often any block did.
+    /// How often `child` followed the block, and how often any block did.
     times: u16,
     all: u16,
 }

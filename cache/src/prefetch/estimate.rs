@@ -17,23 +17,23 @@ use crate::time::Now;
 /// Maximum links tracked. Further ones are estimated from the prior.
 const LINKS_MAX: usize = 256;
 
-/// A link that was idle for this long gets a trial load, whatever its estimate. Otherwise a link that looks slow would never be
-/// measured again.
+/// A link that was idle for this long gets a trial fetch, whatever its estimate. Otherwise a link that looks slow would never be measured
+/// again.
 const TRIAL_AFTER_MS: u64 = 30_000;
 
 /// Decay factor applied to earlier measurements at each new one.
 const DECAY: f64 = 0.95;
 
-/// Prior latency in microseconds: a round trip between two machines and a little work.
+/// A link's assumed latency before any measurement, in microseconds: a round trip between two machines and a little work.
 const LATENCY_US: f64 = 300.0;
 
-/// Prior bandwidth in bytes per microsecond: 1 GB/s.
+/// A link's assumed bandwidth before any measurement, in bytes per microsecond: 1 GB/s.
 const BANDWIDTH: f64 = 1_000.0;
 
-/// Weight of a prior point, relative to one measurement.
+/// The weight of each of the two assumed loads that seed a link's estimate, relative to one measurement.
 const PRIOR_WEIGHT: f64 = 0.02;
 
-/// Size of the larger of the two prior loads.
+/// The size of the larger of the two assumed loads that seed a link's estimate.
 const PRIOR_BYTES: f64 = 1_048_576.0;
 
 /// Prior compute time per token in microseconds: a model of a few billion parameters on an accelerator.
@@ -53,7 +53,7 @@ struct Line {
 }
 
 impl Line {
-    /// The line through the two prior loads.
+    /// The line through the two assumed loads that seed a link's estimate before any measurement.
     fn prior() -> Self {
         let mut line = Self {
             weight: 0.0,
@@ -107,7 +107,7 @@ impl Line {
     }
 }
 
-/// The estimate and current load of one link.
+/// The transfer time estimate and the bytes in flight of one link to another node or tier.
 #[derive(Clone, Copy, Debug)]
 struct Link {
     line: Line,
@@ -116,7 +116,7 @@ struct Link {
     tried: Option<Now>,
 }
 
-/// The estimates of all links.
+/// The transfer time estimates of all links to other nodes or tiers.
 #[derive(Debug, Default)]
 pub(super) struct Links {
     links: BTreeMap<LinkId, Link>,

@@ -15,16 +15,16 @@ pub struct SessionName(pub u64);
 /// A block's location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlockLocation {
-    /// In the memory that requests are served from.
+    /// The block is in the local memory that requests are served from.
     Here,
-    /// On another node or tier.
+    /// The block is on another node or tier.
     There {
-        /// The link over which it would be fetched.
+        /// The link over which the block would be fetched.
         link: LinkId,
-        /// The block's size.
+        /// The block's size in bytes.
         bytes: u64,
     },
-    /// No known location.
+    /// No location of the block is known.
     Nowhere,
 }
 
@@ -33,7 +33,7 @@ pub enum BlockLocation {
 pub enum FetchOutcome {
     /// The block was fetched and stored.
     Stored {
-        /// Bytes received.
+        /// The bytes received for the fetched block.
         bytes: u64,
     },
     /// The block was fetched, but was already present.
@@ -57,7 +57,7 @@ impl FetchOutcome {
 pub enum SessionHint {
     /// The conversation will continue in about `ms`, for example after a tool call or in the next step of a plan.
     Due {
-        /// Milliseconds from the event.
+        /// The time until the conversation continues, in milliseconds from the event.
         ms: u64,
     },
     /// The session has ended.
@@ -67,7 +67,7 @@ pub enum SessionHint {
 /// A request that has arrived but is not served yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Arrival {
-    /// The blocks' domain.
+    /// The arena of the domain whose blocks the request will read.
     pub arena: ArenaId,
     /// The blocks that the request will read, from the root on.
     pub chain: Vec<BlockAddress>,
@@ -80,13 +80,13 @@ pub struct Arrival {
 /// Blocks that a request needs now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Demand {
-    /// The blocks' domain.
+    /// The arena of the domain whose blocks the request needs.
     pub arena: ArenaId,
-    /// The blocks, in chain order as far as the requester knows it.
+    /// The blocks that the request needs, in chain order as far as the requester knows it.
     pub blocks: Vec<BlockAddress>,
     /// Where each block was found. Missing trailing elements mean nowhere.
     pub found: Vec<BlockLocation>,
-    /// Whether the request needs no further blocks. Otherwise this may be one piece of a chain that is still being read.
+    /// Whether the request needs no further blocks. Otherwise its blocks may be one piece of a chain that is still being read.
     pub is_whole: bool,
     /// This requester's read-ahead limit, which overrides the prefetcher's own. Ignored if the prefetcher has read-ahead disabled.
     pub read_ahead_blocks_max: Option<u32>,
@@ -97,59 +97,59 @@ pub struct Demand {
 pub enum PrefetchEvent {
     /// A request has arrived.
     Arrived(Arrival),
-    /// Response to [`PrefetchEffect::Locate`].
+    /// The response to [`PrefetchEffect::Locate`]: where each block is.
     Located {
-        /// The effect's ticket.
+        /// The ticket of the location query that this event answers.
         ticket: Ticket,
         /// Each block's location, in order. Missing trailing elements mean nowhere.
         held: Vec<BlockLocation>,
     },
     /// A client checked whether blocks exist, which reveals their order.
     Listed {
-        /// The blocks' domain.
+        /// The arena of the domain whose blocks the client checked.
         arena: ArenaId,
-        /// The blocks, in chain order.
+        /// The blocks that the client checked, in chain order.
         chain: Vec<BlockAddress>,
     },
     /// A request needs blocks now.
     Demanded(Demand),
-    /// Response to [`PrefetchEffect::Fetch`].
+    /// The response to [`PrefetchEffect::Fetch`]: the outcome of fetching each block.
     Landed {
-        /// The effect's ticket.
+        /// The ticket of the fetch that this event answers.
         ticket: Ticket,
-        /// Each block's outcome, in order. Missing trailing elements mean failure.
+        /// The outcome of fetching each block, in order. Missing trailing elements mean failure.
         landings: Vec<FetchOutcome>,
         /// Duration of the fetch in microseconds.
         elapsed_us: u64,
     },
     /// A block was evicted, whether or not it had been prefetched.
     Evicted {
-        /// The block's key.
+        /// The evicted block's key.
         key: BlockKey,
-        /// The block's size.
+        /// The evicted block's size in bytes.
         bytes: u64,
     },
     /// A measurement of prefill time.
     Computed {
-        /// Tokens computed.
+        /// The number of tokens that the measured prefill computed.
         tokens: u32,
         /// Length of the prefix before the computed tokens, in tokens.
         before: u64,
-        /// Duration in microseconds.
+        /// The duration of the measured prefill, in microseconds.
         elapsed_us: u64,
     },
     /// A client sent a hint about its conversation.
     Hinted {
-        /// The conversation's domain.
+        /// The arena of the conversation's domain.
         arena: ArenaId,
-        /// The conversation.
+        /// The conversation that the client's hint is about.
         session: SessionName,
-        /// The hint.
+        /// The client's hint: the conversation will continue soon, or has ended.
         hint: SessionHint,
     },
     /// A domain's blocks were purged.
     Purged {
-        /// The domain.
+        /// The arena of the purged domain.
         arena: ArenaId,
     },
     /// Periodic timer. Drives session prefetches and timeouts.
@@ -174,9 +174,9 @@ pub enum PrefetchEffect {
     Locate {
         /// The ticket to put in the reply.
         ticket: Ticket,
-        /// The blocks' domain.
+        /// The arena of the domain whose blocks are to be located.
         arena: ArenaId,
-        /// The blocks, in chain order.
+        /// The blocks to locate, in chain order.
         blocks: Vec<BlockAddress>,
     },
     /// Fetch these blocks, store them here as evictable copies, and reply with [`PrefetchEvent::Landed`]. Without a reply in 30
@@ -186,11 +186,11 @@ pub enum PrefetchEffect {
         ticket: Ticket,
         /// The reason for the prefetch.
         source: Source,
-        /// The blocks' domain.
+        /// The arena of the domain whose blocks are to be fetched.
         arena: ArenaId,
-        /// The link to fetch them over.
+        /// The link to the node or tier from which to fetch the blocks.
         link: LinkId,
-        /// The blocks, those nearest the root first.
+        /// The blocks to fetch, those nearest the root first.
         blocks: Vec<Wanted>,
     },
 }

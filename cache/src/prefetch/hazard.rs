@@ -14,7 +14,7 @@ use crate::policy::as_f64;
 /// Number of idle-time bins, two per octave: up to 17 minutes, with all longer times in the last.
 pub(super) const BINS: usize = 40;
 
-/// Number of classes.
+/// The number of conversation classes, by turns and length.
 const CLASSES: usize = TURNS * DEPTHS;
 const TURNS: usize = 4;
 const DEPTHS: usize = 3;
@@ -22,13 +22,13 @@ const DEPTHS: usize = 3;
 /// Weight, in observations, of the global estimate that serves as each class's prior.
 const PRIOR_WEIGHT: f64 = 16.0;
 
-/// Resume probability per bin before any observation.
+/// The probability that a conversation resumes in an idle-time bin, before any observation.
 const UNSEEN: f64 = 0.0;
 
 /// Decay factor applied to past observations at each estimate.
 const DECAY: f64 = 0.98;
 
-/// The class of a conversation.
+/// The class of a conversation, by its number of turns and blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Class(usize);
 
@@ -71,7 +71,7 @@ pub(super) fn bin(ms: u64) -> usize {
 
 type Counts = [f64; BINS];
 
-/// Idle periods of one class per bin: those that ended with a new turn, and those that were censored.
+/// The idle periods of one conversation class per idle-time bin: those that ended with a new turn, and those no longer tracked.
 #[derive(Clone, Copy, Debug)]
 struct Observations {
     resumed: Counts,
@@ -82,7 +82,7 @@ struct Observations {
 #[derive(Debug)]
 pub(super) struct Hazard {
     seen: [Observations; CLASSES],
-    /// Probability of resuming in each bin, given that the bin is reached.
+    /// For each conversation class, the probability of resuming in each idle-time bin, given that the bin is reached.
     probability: [Counts; CLASSES],
 }
 

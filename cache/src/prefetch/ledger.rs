@@ -14,7 +14,7 @@ use crate::event::ArenaId;
 use crate::key::BlockKey;
 use crate::time::Now;
 
-/// Maximum blocks tracked, in flight or stored but unused. About 8 MiB.
+/// Maximum prefetched blocks tracked, in flight or stored but unused. About 8 MiB.
 pub(super) const TRACKED_MAX: usize = 65_536;
 
 /// Maximum evicted blocks remembered as displaced by prefetching.
@@ -23,9 +23,9 @@ const DISPLACED_MAX: usize = 16_384;
 /// The state of a prefetched block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// In flight. `is_late` is set once a request has needed it.
+    /// The prefetched block is in flight. `is_late` is set once a request has needed it.
     InFlight { is_late: bool },
-    /// Stored but not used yet. Counts as wasted at `expires`.
+    /// The prefetched block is stored but not used yet. It counts as wasted at `expires`.
     Unused { expires: Now },
 }
 
@@ -42,7 +42,7 @@ struct Tracked {
 struct Bytes {
     in_flight: u64,
     unused: u64,
-    /// Evicted bytes charged to this source; at most its unused bytes.
+    /// Evicted bytes charged to this prefetch source; at most its unused bytes.
     charged: u64,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Whether a block is in flight, or stored but unused.
+    /// Whether a prefetched block is in flight, or stored but unused.
     pub(super) fn is_tracked(&self, key: &BlockKey) -> bool {
         self.tracked.contains_key(key)
     }
@@ -75,18 +75,18 @@ impl Ledger {
         self.tracked.is_empty() && self.displaced.is_empty()
     }
 
-    /// Whether another block can be tracked.
+    /// Whether another prefetched block can be tracked.
     pub(super) fn has_capacity(&self) -> bool {
         self.tracked.len() < TRACKED_MAX
     }
 
-    /// Bytes of a source that can still turn out to be wasted.
+    /// Bytes of a prefetch source that can still turn out to be wasted.
     pub(super) const fn at_risk_bytes(&self, source: Source) -> u64 {
         let bytes = self.bytes.of(source);
         bytes.in_flight + bytes.unused
     }
 
-    /// Bytes in flight, of all sources.
+    /// The bytes that all prefetch sources together have in flight.
     pub(super) fn in_flight_bytes(&self) -> u64 {
         let of = |source| self.bytes.of(source).in_flight;
         Source::ALL.into_iter().map(of).sum()
@@ -195,7 +195,7 @@ impl Ledger {
         }
     }
 
-    /// Records an eviction.
+    /// Records the eviction of a block, which may have been prefetched or displaced by a prefetch.
     pub(super) fn evict(&mut self, key: BlockKey, bytes: u64) -> Option<Verdict> {
         if let Some(tracked) = self.tracked.get(&key) {
             let is_unused = matches!(tracked.state, State::Unused { .. });
@@ -279,7 +279,7 @@ impl Ledger {
 
 #[cfg(test)]
 impl Ledger {
-    /// Returns a source's numbers of in-flight and unused blocks.
+    /// Returns a prefetch source's numbers of in-flight and unused blocks.
     fn open_blocks(&self, source: Source) -> (u64, u64) {
         let mut open = (0, 0);
         for tracked in self.tracked.values().filter(|of| of.source == source) {

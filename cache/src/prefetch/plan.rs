@@ -18,19 +18,19 @@ pub(super) struct Planned {
     pub(super) wanted: Wanted,
     pub(super) link: LinkId,
     pub(super) bytes: u64,
-    /// Deadline after which the block is no longer needed.
+    /// The deadline after which the block no longer needs to be fetched.
     pub(super) until: Now,
 }
 
-/// The waiting blocks of one source, in order.
+/// The blocks of one prefetch source that wait to be fetched, in order.
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<Planned>,
-    /// Number of blocks at the front that belong to a probe.
+    /// The number of blocks at the queue's front that belong to a probe, a trial fetch of a throttled prefetch source.
     probe: usize,
 }
 
-/// The queues of all sources.
+/// The fetch queues of all prefetch sources.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     queues: BySource<Queue>,
@@ -44,7 +44,7 @@ impl Queues {
             .all(|source| self.queues.of(source).waiting.is_empty())
     }
 
-    /// Appends blocks and returns how many did not fit.
+    /// Appends blocks to a prefetch source's queue and returns how many did not fit.
     pub(super) fn push(&mut self, source: Source, planned: Vec<Planned>) -> u64 {
         let waiting = &mut self.queues.of_mut(source).waiting;
         let free_slots = WAITING_MAX.saturating_sub(waiting.len());
@@ -53,7 +53,7 @@ impl Queues {
         crate::policy::count(refused)
     }
 
-    /// Puts up to `limit` of these blocks at the front, as a probe. A closed source may send nothing else.
+    /// Puts up to `limit` of these blocks at the front of the queue as a probe: the trial fetch that is all a throttled source may send.
     pub(super) fn probe(&mut self, source: Source, planned: &[Planned], limit: usize) {
         let queue = self.queues.of_mut(source);
         for planned in planned.iter().take(limit).rev() {
@@ -75,7 +75,7 @@ impl Queues {
         (None, dropped)
     }
 
-    /// Takes the next block out.
+    /// Removes the next block from a prefetch source's queue.
     pub(super) fn pop(&mut self, source: Source) {
         let queue = self.queues.of_mut(source);
         queue.waiting.pop_front();
@@ -87,7 +87,7 @@ impl Queues {
         self.retain(|planned| !keys.contains(&planned.wanted.address.key));
     }
 
-    /// Removes a domain's blocks.
+    /// Removes a domain's blocks from the fetch queues.
     pub(super) fn purge(&mut self, arena: ArenaId) {
         self.retain(|planned| planned.arena != arena);
     }

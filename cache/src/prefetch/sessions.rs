@@ -20,7 +20,7 @@ const BLOCKS_MAX: usize = 262_144;
 /// Maximum blocks per conversation. The first ones are kept, since a prefix is useless without its beginning.
 const CHAIN_BLOCKS_MAX: usize = 2_048;
 
-/// Turns seen between two estimates.
+/// The number of conversation turns between two estimates of the resume probabilities.
 const ESTIMATE_TURNS: u32 = 64;
 
 /// Maximum prefetch attempts per idle period. Fetched blocks may be evicted again before the conversation resumes.

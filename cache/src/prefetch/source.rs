@@ -12,10 +12,10 @@ pub enum Source {
 }
 
 impl Source {
-    /// Every source, in the order in which they are served.
+    /// Every prefetch source, in the order in which they are served.
     pub const ALL: [Self; 3] = [Self::Arrival, Self::ReadAhead, Self::Session];
 
-    /// The source's name in metrics and reports.
+    /// The prefetch source's name in metrics and reports.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Arrival => "arrival",
@@ -25,19 +25,19 @@ impl Source {
     }
 }
 
-/// One value per source.
+/// One value per prefetch source (arrival, read-ahead and session).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BySource<T> {
-    /// The value for arrivals.
+    /// The value for prefetches of requests that have arrived.
     pub arrival: T,
-    /// The value for read-ahead.
+    /// The value for prefetches that read ahead in a chain.
     pub read_ahead: T,
-    /// The value for sessions.
+    /// The value for prefetches of conversations that are likely to resume.
     pub session: T,
 }
 
 impl<T> BySource<T> {
-    /// Creates each source's value with `make`.
+    /// Creates each prefetch source's value with `make`.
     pub fn make(mut make: impl FnMut(Source) -> T) -> Self {
         Self {
             arrival: make(Source::Arrival),
@@ -46,7 +46,7 @@ impl<T> BySource<T> {
         }
     }
 
-    /// Returns a source's value.
+    /// Returns a prefetch source's value.
     pub const fn of(&self, source: Source) -> &T {
         match source {
             Source::Arrival => &self.arrival,
@@ -55,7 +55,7 @@ impl<T> BySource<T> {
         }
     }
 
-    /// Returns a source's value, mutably.
+    /// Returns a prefetch source's value, mutably.
     pub const fn of_mut(&mut self, source: Source) -> &mut T {
         match source {
             Source::Arrival => &mut self.arrival,

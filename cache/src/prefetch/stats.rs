@@ -12,33 +12,33 @@ use crate::policy::as_f64;
 /// `asked = in flight + stored + known + failed`, and `stored = unused + timely + late + evicted + lapsed + purged`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Blocks for which a fetch was issued.
+    /// Blocks for which a prefetch was issued.
     pub asked_blocks: u64,
-    /// Blocks that were fetched and stored.
+    /// Blocks that were prefetched and stored.
     pub stored_blocks: u64,
-    /// Bytes of the stored blocks.
+    /// Bytes of the blocks that were prefetched and stored.
     pub stored_bytes: u64,
-    /// Fetched blocks that were already present, and so wasted.
+    /// Prefetched blocks that were already present, and so wasted.
     pub known_blocks: u64,
-    /// Blocks whose fetch failed, or for which there was no space.
+    /// Blocks whose prefetch failed, or for which there was no space.
     pub failed_blocks: u64,
-    /// Blocks that arrived before a request needed them.
+    /// Prefetched blocks that arrived before a request needed them.
     pub timely_blocks: u64,
-    /// Blocks that a request needed while they were in flight.
+    /// Prefetched blocks that a request needed while they were still in flight.
     pub late_blocks: u64,
-    /// Blocks that were evicted unused.
+    /// Prefetched blocks that were evicted unused.
     pub evicted_blocks: u64,
-    /// Blocks that were not used within the hold time.
+    /// Prefetched blocks that were not used within the hold time.
     pub lapsed_blocks: u64,
-    /// Blocks whose domain was purged before they were used. They do not count as waste.
+    /// Prefetched blocks whose domain was purged before they were used. They do not count as waste.
     pub purged_blocks: u64,
-    /// Bytes fetched needlessly: those of known, evicted and lapsed blocks.
+    /// Bytes prefetched needlessly: those of blocks that were already present, evicted unused, or not used in time.
     pub wasted_bytes: u64,
-    /// Other blocks that were evicted while this source had unused blocks stored, and were then requested again.
+    /// Other blocks that were evicted while this prefetch source had unused blocks stored, and were then requested again.
     pub polluted_blocks: u64,
-    /// Blocks that were cheaper to compute than to fetch.
+    /// Blocks that were not prefetched because they were cheaper to compute.
     pub declined_blocks: u64,
-    /// Blocks that did not fit into a budget in time, or were held back by the throttle.
+    /// Blocks that were not prefetched because they did not fit into a budget in time, or the throttle held them back.
     pub held_back_blocks: u64,
 }
 
@@ -48,13 +48,13 @@ impl Tally {
         self.timely_blocks + self.late_blocks
     }
 
-    /// Fraction of blocks that were used, among fetched blocks with a known outcome; 1 if there are none.
+    /// The fraction of prefetched blocks that were used, among those with a known outcome; 1 if there are none.
     pub fn accuracy(&self) -> f64 {
         let wasted = self.evicted_blocks + self.lapsed_blocks + self.known_blocks;
         share(self.used_blocks(), self.used_blocks() + wasted, 1.0)
     }
 
-    /// Fraction of used blocks that arrived in time; 1 if none was used.
+    /// Fraction of used prefetched blocks that arrived in time; 1 if none was used.
     pub fn timeliness(&self) -> f64 {
         share(self.timely_blocks, self.used_blocks(), 1.0)
     }
@@ -70,7 +70,7 @@ pub struct PrefetchStats {
 }
 
 impl PrefetchStats {
-    /// Fraction of the remote blocks needed by requests that this source had prefetched.
+    /// Fraction of the remote blocks needed by requests that this prefetch source had fetched.
     pub fn coverage(&self, source: Source) -> f64 {
         let used = |source| self.by_source.of(source).used_blocks();
         let all: u64 = Source::ALL.into_iter().map(used).sum();

@@ -41,7 +41,7 @@ struct Fixture {
     effects: Vec<PrefetchEffect>,
 }
 
-/// A cache of 512 blocks: up to 64 at risk for each source (16 at first), and 8 in flight.
+/// The prefetch limits for a cache of 512 blocks: up to 64 in flight or unused for each source (16 at first), and 8 in flight.
 fn config() -> PrefetchConfig {
     PrefetchConfig::of_bytes(512 * BLOCK_BYTES)
 }

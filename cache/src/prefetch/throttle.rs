@@ -14,55 +14,55 @@
 use crate::policy::rng::SplitMix64;
 use crate::time::Now;
 
-/// Break-even accuracy, as (used, total). Below it, a source costs more than it saves.
+/// Break-even accuracy, as (used, total). Below it, a prefetch source costs more than it saves.
 const BREAK_EVEN: (u32, u32) = (1, 4);
 
-/// Outcomes per window, after which the allowance changes. Enough that an accuracy of one half is rarely mistaken for a quarter
-/// (binomial: below 0.3 %).
+/// Prefetch outcomes per window, after which the source's allowance changes. Enough that an accuracy of one half is rarely mistaken for a
+/// quarter (binomial: below 0.3 %).
 const WINDOW_BLOCKS: u32 = 32;
 
-/// Blocks per probe, and outcomes per window while the source is closed.
+/// The blocks in a probe (a trial fetch of a throttled source), and the outcomes per window while the source is throttled.
 pub(super) const PROBE_BLOCKS: u32 = 8;
 
-/// An open source's allowance is at least the maximum divided by this.
+/// The byte allowance of a prefetch source that is not throttled is at least the maximum divided by this.
 const MIN_DIVISOR: u64 = 64;
 
-/// Time until the first probe of a closed source.
+/// The time until a throttled prefetch source gets its first probe, a trial fetch.
 const PROBE_AFTER_MS: u64 = 5_000;
 
-/// The longest time until a probe.
+/// The longest time until a throttled prefetch source gets a probe, a trial fetch.
 const PROBE_AFTER_MS_MAX: u64 = 320_000;
 
-/// Once a probe is due, each prefetch of a closed source becomes the probe with a probability of one in this.
+/// Once a probe (trial fetch) is due, each prefetch of a throttled source becomes the probe with a probability of one in this.
 const PROBE_ONE_IN: u32 = 4;
 
 /// The throttle's decision on whether a prefetch source may fetch now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Grant {
-    /// The source may have up to this many bytes in flight or stored unused.
+    /// The prefetch source may have up to this many bytes in flight or stored unused.
     Bytes(u64),
-    /// The source is throttled, but may fetch `PROBE_BLOCKS` blocks once to measure its accuracy again.
+    /// The prefetch source is throttled, but may fetch `PROBE_BLOCKS` blocks once to measure its accuracy again.
     Probe,
-    /// The source is throttled, and may fetch nothing.
+    /// The prefetch source is throttled, and may fetch nothing.
     Closed,
 }
 
-/// Adapts one source's allowance of speculative bytes to its accuracy.
+/// Adapts one prefetch source's allowance of speculative bytes to its accuracy.
 #[derive(Clone, Debug)]
 pub(super) struct Throttle {
     bytes_max: u64,
-    /// The current allowance; 0 when closed.
+    /// The prefetch source's current allowance of speculative bytes; 0 while it is throttled.
     bytes: u64,
     outcomes: u32,
     used: u32,
     probe_at: Now,
     probe_after_ms: u64,
-    /// Whether a probe was granted since the source closed. Outcomes of earlier fetches are ignored.
+    /// Whether a trial fetch was granted since the source was throttled. Outcomes of earlier fetches are ignored.
     is_probed: bool,
 }
 
 impl Throttle {
-    /// Starts open, with a quarter of the maximum, since the allowance grows quickly.
+    /// Creates a throttle that allows a quarter of the maximum at first, since the allowance grows quickly.
     pub(super) const fn new(bytes_max: u64) -> Self {
         Self {
             bytes_max,
@@ -75,7 +75,7 @@ impl Throttle {
         }
     }
 
-    /// Bytes that may be at risk; 0 when closed.
+    /// The prefetched bytes that may be in flight or stored unused; 0 while the source is throttled.
     pub(super) const fn allowance_bytes(&self) -> u64 {
         self.bytes
     }

@@ -27,7 +27,7 @@ pub(super) struct Goal {
 }
 
 impl Shard {
-    /// Whether `need` fits beside what is used.
+    /// Whether the resources that a new block needs fit beside those in use.
     pub(super) fn fits(&self, need: &Need) -> bool {
         let with = |used: u64, more: u64| used.saturating_add(more);
         with(self.usage.bytes, need.bytes) <= self.budget.bytes_max
@@ -218,8 +218,8 @@ impl Shard {
         bytes
     }
 
-    /// Discards resident-free pages until used and resident pages together fit the budget. If those share operating system pages
-    /// with blocks, some of the blocks are evicted.
+    /// Discards free but resident pages until used and resident pages together fit the budget. If those share operating system pages with
+    /// blocks, some of the blocks are evicted.
     pub(super) fn discard_excess(&mut self, effects: &mut Vec<Effect>) {
         while self.excess_bytes() > 0 {
             let pages = self.pages(self.excess_bytes());
@@ -242,7 +242,7 @@ impl Shard {
         held.saturating_sub(self.budget.bytes_max)
     }
 
-    /// Closes the retired regions that are empty.
+    /// Closes the retired arenas that are empty.
     pub(super) fn close_retired(&mut self, effects: &mut Vec<Effect>) {
         while let Some(slot) = self.retired.pop() {
             let is_closable = self.regions.get_mut(slot).is_some_and(|region| {

@@ -33,9 +33,9 @@ pub enum Demotion {
 /// An evicted block that is leased to the lower tier.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Demoted {
-    /// The block's description.
+    /// The demoted block's key, position in its chain and other metadata.
     pub block: Listed,
-    /// The block's pages.
+    /// The demoted block's leased pages.
     pub lent: Lent,
 }
 
@@ -43,13 +43,13 @@ pub struct Demoted {
 pub(super) struct Demoting {
     pub(super) mode: Demotion,
     untaken: Vec<Demoted>,
-    /// The arena, bytes and tokens of each block that is still leased, and their sums.
+    /// The arena, bytes and tokens of each demoted block that is still leased, and their sums.
     leases: BTreeMap<LeaseId, (ArenaId, u64, u64)>,
     bytes: u64,
     tokens: u64,
     /// Victims that were dropped since the last call of `take_demoted`.
     pub(super) dropped: u64,
-    /// Run heads of blocks whose parent links do not reach the head, because the lower tier has those blocks.
+    /// The first key of the run of each block whose parent links do not reach it, because the lower tier has those blocks.
     pub(super) runs: BTreeMap<u32, BlockKey>,
 }
 

@@ -7,7 +7,7 @@ use crate::forest::BlockId;
 use crate::key::{BlockKey, PLACEMENT_RUN_BLOCKS};
 use crate::time::Now;
 
-/// Block ids scanned per event: 4 096 records are 180 KiB, and only found blocks need the walk to their run's head.
+/// Block ids scanned per event: 4 096 records are 180 KiB, and only found blocks need the walk to their run's first block.
 const LIST_STEP: u32 = 4_096;
 
 impl Shard {

@@ -103,7 +103,7 @@ impl Shard {
         }
     }
 
-    /// Adds one used or offered block to a policy's working set.
+    /// Adds one used or offered block to an eviction policy's working set.
     pub(super) fn count_working(&mut self, order: Order) {
         if self.has_one_order() {
             return;

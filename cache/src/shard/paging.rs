@@ -20,21 +20,21 @@ const STEPS_MAX: usize = 262_144;
 /// Page usage and prefix sharing of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Paging {
-    /// Bytes of a page.
+    /// The size of a page, the shard's allocation unit, in bytes.
     pub page_bytes: u32,
     /// Pages that blocks and writers hold.
     pub used_pages: u64,
-    /// Free pages. Most have never been backed by memory.
+    /// The number of free pages in the shard's arenas. Most have never been backed by memory.
     pub free_pages: u64,
-    /// Number of contiguous free ranges.
+    /// The number of contiguous ranges of free pages.
     pub free_ranges: u64,
     /// Pages of the longest free range.
     pub longest_free_pages: u32,
-    /// Sequences walked. A sequence is a leaf with its ancestors in this shard.
+    /// The number of sequences walked to measure prefix sharing. A sequence is a leaf with its ancestors in this shard.
     pub sequences: u64,
-    /// Blocks of the walked sequences, counted once per sequence.
+    /// The blocks of the sequences that were walked to measure prefix sharing, counted once per sequence.
     pub used_blocks: u64,
-    /// Distinct blocks of the walked sequences.
+    /// The distinct blocks of the sequences that were walked to measure prefix sharing.
     pub distinct_blocks: u64,
 }
 

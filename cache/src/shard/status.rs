@@ -10,11 +10,11 @@ use crate::policy::{Explanation, PolicyStats};
 /// A block's eviction status.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BlockStatus {
-    /// The block.
+    /// The block's key.
     pub key: BlockKey,
     /// The block's parent, if that is present and linked.
     pub parent: Option<BlockKey>,
-    /// The arena that holds it.
+    /// The arena that holds the block.
     pub arena: ArenaId,
     /// Number of blocks before this one in its chain, as reported by its writer.
     pub depth: u16,
@@ -24,7 +24,7 @@ pub struct BlockStatus {
     pub leases: u32,
     /// The block's pin.
     pub pin: Pin,
-    /// Remaining TTL in milliseconds, `None` for no limit.
+    /// The block's remaining TTL in milliseconds, `None` for no limit.
     pub ttl_ms: Option<u64>,
     /// Bytes of the block's pages.
     pub bytes: u64,
@@ -34,7 +34,7 @@ pub struct BlockStatus {
     pub codec: Codec,
     /// Whether the block may be re-encoded in fewer bytes when space is short.
     pub shrinks: bool,
-    /// The policy's explanation of its rank.
+    /// The policy's explanation of the block's place in the eviction order.
     pub explanation: Explanation,
 }
 

@@ -207,7 +207,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The slot of an arena that takes blocks; opens it, and closes an idle one when there are too many.
+    /// Returns the table index of an arena that takes blocks. Opens the arena, and closes an idle one when there are too many.
     fn region_for(&mut self, id: ArenaId, effects: &mut Vec<Effect>) -> Result<u16, Denied> {
         if let Some(slot) = self.regions.slot(id) {
             let region = self.regions.get_mut(slot).ok_or(Denied::NotAdmitted)?;

@@ -94,7 +94,7 @@ struct Batch {
     seeds: u64,
     simulated_hours: f64,
     wall_seconds: f64,
-    /// Simulated time over real time, of all cores together.
+    /// The simulation's speed: simulated time over real time, of all cores together.
     speed: f64,
     steps_per_second: f64,
     #[serde(skip)]
@@ -102,9 +102,9 @@ struct Batch {
     #[serde(skip)]
     steps: u64,
     calls: usize,
-    /// Seeds that ended early: a second fault came before the first was repaired.
+    /// The number of seeds that ended early: a second fault came before the first was repaired.
     excused: u64,
-    /// Seeds that ended early because their history was too complex to check; they are counted in `excused` too.
+    /// The number of seeds that ended early because their history was too complex to check; they are counted in `excused` too.
     undecided: u64,
     fault_kinds: usize,
     coverage: Coverage,

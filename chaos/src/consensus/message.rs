@@ -40,7 +40,7 @@ impl Timing {
     }
 }
 
-/// The members; fixed for a run.
+/// The voters and learners of the simulated Raft cluster; fixed for a run.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Membership {
     /// The members whose votes and acknowledgements count.
@@ -91,9 +91,9 @@ pub enum Role {
 /// One entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry<C> {
-    /// The term of the leader that wrote it.
+    /// The term of the leader that wrote the log entry.
     pub term: u64,
-    /// The command; `None` in the entry by which a leader begins its term.
+    /// The log entry's command; `None` in the entry by which a leader begins its term.
     pub command: Option<C>,
 }
 
@@ -109,7 +109,7 @@ pub struct Persisted<C> {
 }
 
 impl<C> Persisted<C> {
-    /// The commands of its log after an index, committed or not, with their indices.
+    /// The commands of the member's log after an index, committed or not, with their indices.
     #[must_use]
     pub fn commands_after(&self, index: u64) -> Vec<(u64, &C)> {
         let skipped = usize::try_from(index).unwrap_or(usize::MAX);
@@ -124,7 +124,7 @@ impl<C> Persisted<C> {
 pub enum Input<C> {
     /// A message from another member.
     Message(NodeIndex, ConsensusMsg<C>),
-    /// Time has passed.
+    /// A timer tick, which tells the member that time has passed.
     Tick,
     /// A local request to commit a command, with a ticket that identifies the request.
     Propose(C, u64),
@@ -139,9 +139,9 @@ pub enum Output<C> {
     Send(NodeIndex, ConsensusMsg<C>),
     /// The next committed command, in the order of their indices; indices of leaders' own entries are skipped.
     Committed {
-        /// The log index.
+        /// The log index of the committed command.
         index: u64,
-        /// The command.
+        /// The committed command.
         command: C,
     },
     /// The result of a proposal: the index at which it was committed and applied here. With `None` it may still commit, unless this
@@ -159,11 +159,11 @@ pub enum Output<C> {
 pub enum ConsensusMsg<C> {
     /// A candidate's request for a vote.
     RequestVote(VoteRequest),
-    /// A voter's response.
+    /// A voter's response to a request for its vote.
     Vote {
         /// The voter's term.
         term: u64,
-        /// Whether the vote was granted to the candidate in that term.
+        /// Whether the vote was granted to the candidate in the voter's term.
         granted: bool,
     },
     /// A leader's heartbeat, with entries or without.
@@ -188,7 +188,7 @@ pub struct VoteRequest {
 pub struct Append<C> {
     /// The leader's term.
     pub term: u64,
-    /// The index of the entry before those sent.
+    /// The index of the log entry before those that the leader sends.
     pub prev_index: u64,
     /// The term of the entry at `prev_index`.
     pub prev_term: u64,
@@ -203,12 +203,12 @@ pub struct Append<C> {
 /// A follower's response to an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Appended {
-    /// The responder's term.
+    /// The responding follower's term.
     pub term: u64,
-    /// The index up to which its log matches the leader's; `None` if it lacks the entry before those sent.
+    /// The index up to which the follower's log matches the leader's; `None` if it lacks the entry before those sent.
     pub matched: Option<u64>,
     /// If `matched` is `None`, the index up to which the logs may match.
     pub hint: u64,
-    /// The `sent_us` of the request.
+    /// The send time of the leader's append request, echoed by the follower.
     pub sent_us: u64,
 }

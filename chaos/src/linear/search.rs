@@ -9,10 +9,10 @@ use crate::history::{Call, Op, Outcome};
 /// Represents all values that no response depends on, since they are interchangeable.
 const UNSEEN_VALUE: u64 = u64::MAX;
 
-/// The maximum number of states that the search visits.
+/// The maximum number of states that the search for a linearization visits.
 const STATES_MAX: usize = 1_000_000;
 
-/// The result of the search.
+/// The result of the search for a linearization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Explained,
@@ -23,10 +23,10 @@ pub(super) enum Verdict {
 /// A search state: a partial order of the calls, and the resulting value.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Progress {
-    /// A bit for every call already placed.
+    /// A bit for every call that is already placed in the linearization order.
     placed: Vec<u64>,
     value: Option<u64>,
-    /// The last call placed has an unknown outcome, and nothing has depended on it yet.
+    /// Whether the last call placed in the order has an unknown outcome, and nothing has depended on it yet.
     unseen: bool,
 }
 
@@ -131,7 +131,7 @@ fn candidates<'a>(
         })
 }
 
-/// Places all calls that change nothing and fit the current value.
+/// Places in the linearization order all calls that change nothing and fit the current value.
 fn settle(calls: &[Call], progress: &mut Progress) {
     loop {
         let fitting: Vec<usize> = candidates(calls, progress)

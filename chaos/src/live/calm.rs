@@ -23,13 +23,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const KEYS: u32 = 400;
 /// A machine with a larger share of idle time was not saturated.
 const IDLE_PERCENT_MAX: u64 = 5;
-/// Changes that a report lists one by one.
+/// The most leader, member or owner changes that the report lists one by one.
 const CHANGES_SHOWN_MAX: usize = 20;
 
 /// The results of a false-failover test.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CalmReport {
-    /// The number of nodes.
+    /// The number of nodes in the watched cluster.
     pub nodes: usize,
     /// How long the cluster was watched, in seconds.
     pub seconds: u64,
@@ -37,11 +37,11 @@ pub struct CalmReport {
     pub spinners: usize,
     /// The share of the machine's CPU time that was idle during the test.
     pub idle_percent: u64,
-    /// The number of polls of the cluster.
+    /// The number of times that the cluster's status was polled.
     pub looks: u64,
-    /// The number of polls that got no response in time.
+    /// The number of status polls that got no response in time.
     pub unanswered: u64,
-    /// Every change that was seen; must be empty.
+    /// Every change of leader, members or slot owners that was seen; must be empty.
     pub changes: Vec<String>,
     /// The result of checking the load's history.
     pub judged: CheckCounts,

@@ -63,7 +63,7 @@ impl SmallDisk {
         bail!("{written} bytes fitted on a disk of {}", self.bytes_max)
     }
 
-    /// Frees the space again.
+    /// Frees the disk's space again by removing the file that filled it.
     ///
     /// # Errors
     /// If the ballast file is missing.

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::netns::{Host, INTERFACE, Network};
 use super::relay::Disorder;
 
-/// The table of our rules in each namespace.
+/// The name of the nftables table that holds the fault rules in each network namespace.
 const TABLE: &str = "chaos";
 /// One million: probabilities are given in parts per million.
 const PPM: u32 = 1_000_000;
@@ -20,7 +20,7 @@ const RATE_QUEUE_MS: u32 = 200;
 /// The rate limiter's burst size. It must exceed the largest packet that the kernel coalesces, or nothing passes.
 const RATE_BURST_BYTES: u32 = 128 * 1024;
 
-/// How packets between two hosts are treated; hosts are counted from 0.
+/// A network fault: how packets between hosts are treated. Hosts are counted from 0.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Shape {
     /// A partition between two sides. Hosts on neither side can reach all others.
@@ -30,11 +30,11 @@ pub enum Shape {
         /// The hosts on the other side of the partition.
         right: Vec<usize>,
     },
-    /// What `from` sends never reaches `to`; the other way is open.
+    /// A one-way partition: what host `from` sends never reaches `to`; the other way is open.
     OneWay {
         /// The sender whose packets are dropped.
         from: usize,
-        /// The receiver that drops them.
+        /// The receiving host that drops the sender's packets.
         to: usize,
     },
     /// A partition between two sides, with one host that can communicate with both.
@@ -62,7 +62,7 @@ pub enum Shape {
 }
 
 impl Shape {
-    /// The egress qdisc that implements this shape; `None` for shapes that drop packets on ingress.
+    /// The egress qdisc that implements this network fault; `None` for faults that drop packets on ingress.
     const fn queue(&self) -> Option<&'static str> {
         match self {
             Self::Rate { .. } => Some("tbf"),
@@ -246,7 +246,7 @@ fn table(rules: &[String]) -> String {
     )
 }
 
-/// The sum of all counters of a host's rules.
+/// The packets that a host's fault rules dropped: the sum of their counters.
 fn dropped(host: &Host) -> Result<u64> {
     let text = host.run("nft", &["-j", "list", "table", "inet", TABLE])?;
     let json: Value = serde_json::from_str(&text).context("the output of nft")?;

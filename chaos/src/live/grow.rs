@@ -21,7 +21,7 @@ use crate::rng::Rng;
 
 /// The number of measuring clients.
 const CLIENTS: u32 = 4;
-/// The time between a response and the next request.
+/// The time between a client's response and its next request.
 const THINK: Duration = Duration::from_millis(4);
 /// The number of entries that are written beforehand.
 const KEYS: u32 = 3_000;
@@ -31,9 +31,9 @@ const WITHIN: Duration = Duration::from_secs(5);
 /// The client latencies during one phase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct Phase {
-    /// Requests that succeeded.
+    /// The number of requests that succeeded during the phase.
     pub requests: usize,
-    /// Requests that failed.
+    /// The number of requests that failed during the phase.
     pub failed: usize,
     /// The median request latency, in microseconds.
     pub p50_us: u64,
@@ -50,27 +50,27 @@ pub struct Phase {
 pub struct GrowReport {
     /// The number of nodes before the join.
     pub nodes: usize,
-    /// Slots that have another owner now.
+    /// The number of slots whose owner changed because of the join.
     pub moved: u64,
     /// The minimum number of slots that had to move.
     pub moved_min: u64,
     /// For each node, the slots that it owns and its quota as this test computes it.
     pub owned_and_quota: Vec<(u64, u64)>,
-    /// For each node, the quota that the cluster reports.
+    /// For each node, the slot quota that the cluster reports.
     pub quota_told: Vec<u64>,
     /// The time from the start of the new process until all slots had settled.
     pub settled_ms: u64,
-    /// The phase before the join.
+    /// The client latencies before the new node joined.
     pub before: Phase,
-    /// The phase from the start of the new process until all slots had settled.
+    /// The client latencies from the start of the new process until all slots had settled.
     pub during: Phase,
-    /// The part of `during` in which the new process started, on the same cores as all others.
+    /// The client latencies while the new node's process started, on the same cores as all others; a part of `during`.
     pub starting: Phase,
-    /// The part of `during` after the new process had started, in which slots moved.
+    /// The client latencies while slots moved, after the new node's process had started; a part of `during`.
     pub moving: Phase,
-    /// The phase after the slots had settled.
+    /// The client latencies after the slots had settled.
     pub after: Phase,
-    /// The result of checking the history.
+    /// The result of checking the clients' history for linearizability.
     pub judged: CheckCounts,
 }
 
@@ -107,7 +107,7 @@ struct Timed {
     served: bool,
 }
 
-/// An instant between two phases.
+/// An instant between two phases of the scale-out test.
 #[derive(Debug, Clone, Copy)]
 struct Moment {
     at: Us,

@@ -33,7 +33,7 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The timeout of an entry request after each case.
 const SERVED_WITHIN: Duration = Duration::from_secs(2);
-/// Datagrams of the flood.
+/// The number of junk datagrams in the flood test.
 const FLOOD_DATAGRAMS: u32 = 30_000;
 /// The number of idle connections in the connection flood.
 const FLOOD_CONNECTIONS: usize = 400;
@@ -45,12 +45,12 @@ const UNTRUSTED_ERRORS: &[&str] = &["UnknownCA", "UnknownIssuer", "DecryptError"
 const DAYS: u32 = 1;
 const EXPIRED_MS: u64 = 3 * 86_400_000;
 
-/// The result of one case.
+/// The result of one case of the hostile-peer test.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Row {
-    /// A description of the attempt.
+    /// A description of the invalid peer's attempt.
     pub what: String,
-    /// The observed response.
+    /// The response that the invalid peer's attempt received.
     pub told: String,
     /// Whether the attempt was rejected with the expected reason, and the cluster is unharmed.
     pub ok: bool,
@@ -88,7 +88,7 @@ pub fn run(seed: u64, on_result: &mut dyn FnMut(&Row)) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// The results so far, and the initial state that the cluster must keep.
+/// The results of the hostile-peer test so far, and the initial state that the cluster must keep.
 struct Rows<'run> {
     testbed: &'run Testbed,
     before: View,
@@ -179,9 +179,9 @@ struct Impostors {
     expired: PathBuf,
     /// A folder with one node's certificate and another's key.
     mixed: PathBuf,
-    /// A client certificate from the cluster's own CA.
+    /// A folder with a client certificate from the cluster's own CA.
     client: PathBuf,
-    /// A valid certificate from the cluster's own CA, for a node that is not a member.
+    /// A folder with a valid certificate from the cluster's own CA, for a node that is not a member.
     non_member: PathBuf,
     non_member_id: NodeId,
 }

@@ -31,7 +31,7 @@ const FAILED: i32 = 1;
 /// A fault and its target.
 #[derive(Debug, Clone)]
 pub struct TargetedFault {
-    /// The fault.
+    /// The kind of fault to inject.
     pub blow: FaultKind,
     /// The targeted node, or the leader if the fault affects all nodes.
     pub victim: usize,

@@ -31,7 +31,7 @@ pub trait Traffic: Sync {
 /// Traffic through the HTTP listener of one node.
 #[derive(Debug, Clone)]
 pub struct HttpTraffic {
-    /// The HTTP client.
+    /// The HTTP client for the node under test.
     pub door: HttpClient,
     /// The run's seed, which makes its names and contents differ from every other run's.
     pub seed: u64,
@@ -156,19 +156,19 @@ pub fn block_bytes(seed: u64, name: &str, length: usize) -> Vec<u8> {
 /// The amount and kind of load.
 #[derive(Debug, Clone, Copy)]
 pub struct Load {
-    /// Decides names, contents and the order of operations.
+    /// The seed that decides the load's names, contents and order of operations.
     pub seed: u64,
     /// The number of concurrent clients.
     pub clients: u32,
-    /// The operations of each client; fewer if the load is stopped.
+    /// The number of operations that each client performs; fewer if the load is stopped.
     pub operations: u32,
-    /// Entries that all clients contend for.
+    /// The number of entries that all clients contend for.
     pub keys: u32,
     /// The number of the first key that the clients contend for.
     pub first_key: u32,
-    /// Blocks that each client writes and reads.
+    /// The number of blocks that each client writes and reads.
     pub blocks: u32,
-    /// Bytes of a block.
+    /// The size of each block of the load, in bytes.
     pub block_bytes: usize,
     /// The think time between two operations; without it, the load saturates the machine.
     pub think: Duration,

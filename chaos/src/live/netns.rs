@@ -23,7 +23,7 @@ use super::shell::run;
 
 /// The maximum number of hosts in a network: one octet of the address numbers them.
 pub const HOSTS_MAX: u8 = 100;
-/// The prefix of our namespaces; [`reap`] ignores all others.
+/// The prefix of the tests' network namespaces; [`reap`] ignores all others.
 const PREFIX: &str = "ukv-";
 /// The network interface of a host, inside its namespace.
 pub const INTERFACE: &str = "uplink";

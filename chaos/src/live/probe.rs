@@ -29,7 +29,7 @@ const FIRST_CLIENT: u32 = 1_000;
 /// Microseconds since a run began.
 pub type Us = u64;
 
-/// The shared clock of a run.
+/// The clock that all probing clients of a run share.
 #[derive(Debug, Clone, Copy)]
 pub struct Timeline {
     stopwatch: Stopwatch,
@@ -44,7 +44,7 @@ impl Timeline {
         }
     }
 
-    /// The time since its start.
+    /// The time since the timeline's start.
     #[must_use]
     pub fn now(&self) -> Us {
         u64::try_from(self.stopwatch.elapsed().as_micros()).unwrap_or(u64::MAX)
@@ -60,7 +60,7 @@ pub struct SchedulingMonitor {
 }
 
 impl SchedulingMonitor {
-    /// Samples until `stop` is set.
+    /// Samples the scheduling delay until `stop` is set.
     pub fn run(&self, timeline: Timeline, stop: &AtomicBool) {
         let pause = Us::try_from(SAMPLE_INTERVAL.as_micros()).unwrap_or(Us::MAX);
         while !stop.load(Ordering::Relaxed) {
@@ -82,14 +82,14 @@ impl SchedulingMonitor {
     }
 }
 
-/// The request that a probe makes.
+/// The request that a probe, a client that measures outages, makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeRequest {
-    /// Write this entry.
+    /// A probe request that writes the entry with this key.
     Write(u32),
-    /// Read this entry.
+    /// A probe request that reads the entry with this key.
     Read(u32),
-    /// Read the block with this index in the list of blocks.
+    /// A probe request that reads the block with this index in the list of blocks.
     Block(usize),
 }
 
@@ -98,7 +98,7 @@ pub enum ProbeRequest {
 pub struct ProbeSample {
     /// The index of the node that the request was sent to.
     pub door: usize,
-    /// The request.
+    /// The request that the probe made.
     pub wish: ProbeRequest,
     /// When the request was sent.
     pub began: Us,
@@ -116,15 +116,15 @@ pub struct ProbeSamples {
 
 /// The requests that are repeated against one node.
 pub struct Probe<'run> {
-    /// The node's index.
+    /// The index of the probed node.
     pub door: usize,
-    /// The client for the node.
+    /// The client for the probed node.
     pub traffic: &'run dyn Traffic,
     /// The keys of the entries to probe. Each is written and read by a client of its own.
     pub keys: Vec<u32>,
     /// The blocks that every node's probe reads in rotation.
     pub blocks: &'run [String],
-    /// The size of each block.
+    /// The size of each probed block, in bytes.
     pub block_bytes: usize,
     /// The seed from which the blocks' bytes are derived.
     pub seed: u64,
@@ -135,11 +135,11 @@ pub struct Probe<'run> {
 pub struct ProbeContext<'run> {
     /// The run's clock.
     pub timeline: Timeline,
-    /// The results so far.
+    /// The results of the probe requests so far.
     pub sightings: &'run ProbeSamples,
-    /// Records every response for the history check.
+    /// The recorder of every response, for the history check.
     pub record: &'run Recorder,
-    /// Set to stop the probes.
+    /// A flag that is set to stop the probes.
     pub stop: &'run AtomicBool,
 }
 
@@ -161,7 +161,7 @@ impl ProbeContext<'_> {
 }
 
 impl<'run> Probe<'run> {
-    /// Sends requests until stopped, on threads of `scope`.
+    /// Sends the probe's requests until stopped, on threads of `scope`.
     pub fn spawn<'scope>(
         self,
         scope: &'scope thread::Scope<'scope, '_>,

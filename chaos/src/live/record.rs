@@ -17,7 +17,7 @@ pub const CALLS_MAX: usize = 200_000;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("wrong bytes under {name}: {what}")]
 pub struct WrongBytes {
-    /// The requested name.
+    /// The name of the entry or block for which wrong bytes came back.
     pub name: String,
     /// A description of how the bytes are wrong.
     pub what: String,
@@ -28,13 +28,13 @@ pub struct WrongBytes {
 pub struct Verdict {
     /// The counts of the linearizability check.
     pub checked: Checked,
-    /// Writes that were acknowledged.
+    /// The number of writes that were acknowledged.
     pub acknowledged: usize,
-    /// Reads that found a value.
+    /// The number of reads that found a value.
     pub found: usize,
-    /// Calls with an unknown outcome.
+    /// The number of calls with an unknown outcome.
     pub unknown: usize,
-    /// Blocks whose bytes were compared and right.
+    /// The number of blocks whose bytes were compared and found right.
     pub blocks_right: u64,
 }
 

@@ -36,11 +36,11 @@ pub struct Disorder {
     pub delay_us: u64,
     /// The maximum random extra delay, drawn per datagram, which causes reordering.
     pub jitter_us: u64,
-    /// Datagrams that are sent twice.
+    /// The share of datagrams that are sent twice, in parts per million.
     pub duplicate_ppm: u32,
-    /// Datagrams or stream chunks in which one bit is flipped.
+    /// The share of datagrams or stream chunks in which one bit is flipped, in parts per million.
     pub corrupt_ppm: u32,
-    /// Datagrams that are lost.
+    /// The share of datagrams that are lost, in parts per million.
     pub loss_ppm: u32,
 }
 
@@ -57,9 +57,9 @@ pub struct Counts {
     pub duplicated: u64,
     /// The count of packets that were forwarded with a flipped bit.
     pub corrupted: u64,
-    /// Dropped on purpose.
+    /// The count of packets that the relay dropped on purpose.
     pub lost: u64,
-    /// Dropped because a limit was reached.
+    /// The count of packets that the relay dropped because a limit was reached.
     pub overflowed: u64,
 }
 
@@ -150,7 +150,7 @@ impl Shared {
     }
 }
 
-/// A running relay; it ends when dropped.
+/// A running relay, which forwards traffic between nodes and injects faults into it. It ends when dropped.
 pub struct Relay {
     address: SocketAddr,
     shared: Arc<Shared>,
@@ -203,7 +203,7 @@ impl Relay {
         *self.shared.disorder.lock() = disorder;
     }
 
-    /// Returns the counters so far.
+    /// Returns the relay's packet counters so far.
     #[must_use]
     pub fn counts(&self) -> Counts {
         let counters = &self.shared.counters;

@@ -11,14 +11,14 @@ use super::scenario::LatencyTargets;
 // Earlier names, which released programs use.
 pub use self::CheckCounts as Judged;
 
-/// One round.
+/// The results of one round of a scenario: one fault, and its effect on clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Round {
     /// The round's number, from 1.
     pub number: u32,
-    /// The fault.
+    /// The name of the fault that the round injected.
     pub blow: String,
-    /// The targeted node.
+    /// The node that the round's fault targeted.
     pub victim: String,
     /// How long the fault lasted.
     pub held_ms: u64,
@@ -34,21 +34,21 @@ pub struct Round {
     pub after: Outage,
     /// The time from the end of the fault until the cluster was healthy.
     pub whole_ms: u64,
-    /// The result of checking the history.
+    /// The result of checking the round's history for linearizability.
     #[serde(flatten)]
     pub judged: CheckCounts,
 }
 
-/// The counts of a history check.
+/// The counts of a check of the clients' history for linearizability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct CheckCounts {
-    /// Calls that were checked.
+    /// The number of client calls that the history check covered.
     pub calls: usize,
-    /// Writes that were acknowledged.
+    /// The number of writes that were acknowledged.
     pub acknowledged: usize,
-    /// Calls with an unknown outcome.
+    /// The number of client calls with an unknown outcome.
     pub unknown: usize,
-    /// Blocks whose every byte was compared and right.
+    /// The number of blocks whose every byte was compared and found right.
     pub blocks_right: u64,
 }
 
@@ -63,18 +63,18 @@ impl From<Verdict> for CheckCounts {
     }
 }
 
-/// A whole run.
+/// The results of a whole run of a fault scenario.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
 pub struct Report {
-    /// The scenario.
+    /// The name of the scenario that was run.
     pub scenario: String,
-    /// The number of nodes.
+    /// The number of nodes in the test cluster.
     pub nodes: usize,
-    /// The random seed.
+    /// The run's random seed.
     pub seed: u64,
     /// The results of each round.
     pub rounds: Vec<Round>,
-    /// The missed targets and the errors that ended the run; empty on success.
+    /// The missed latency targets and the errors that ended the run; empty on success.
     pub failures: Vec<String>,
 }
 
@@ -96,7 +96,7 @@ impl Report {
             .collect()
     }
 
-    /// Adds a failure for every missed target.
+    /// Adds a failure for every missed latency target.
     pub fn hold(&mut self, targets: LatencyTargets) {
         let entries = self.entries_ms();
         let mut failures = Vec::new();

@@ -16,9 +16,9 @@ use crate::rng::Rng;
 
 /// The port of every node's Redis listener.
 pub(super) const PORT: u16 = 7804;
-/// The clients' numbers in the history.
+/// The ids of the Redis clients in the history.
 const CLIENTS: [u32; 2] = [800, 801];
-/// The client that reads after the load has ended.
+/// The history id of the client that reads after the load has ended.
 const LAST_CLIENT: u32 = 802;
 /// Commands in one pipeline.
 const WINDOW_COMMANDS: usize = 4;
@@ -51,7 +51,7 @@ impl RespLoad {
         }
     }
 
-    /// Runs the clients until `stop` is set.
+    /// Runs the Redis clients until `stop` is set.
     pub(super) fn run(&self, nodes: &[(usize, HttpTraffic)], record: &Recorder, stop: &AtomicBool) {
         std::thread::scope(|scope| {
             for client in CLIENTS {
@@ -182,7 +182,7 @@ struct Counter {
 }
 
 impl Counter {
-    /// Returns whether the increment was acknowledged.
+    /// Increments the Redis counter, and returns whether that was acknowledged.
     fn increment(&self, connection: &mut Connection, record: &Recorder) -> bool {
         let mut pipeline = redis::pipe();
         for key in &self.keys {
@@ -210,9 +210,9 @@ impl Counter {
 /// The clients' record of their operations on one Redis counter.
 #[derive(Default)]
 struct Tally {
-    /// Increments that were sent and not refused.
+    /// The number of increments that were sent and not refused, and so may have been applied.
     possible: i64,
-    /// The values in the replies.
+    /// The counter values that the replies contained.
     seen: BTreeSet<i64>,
 }
 

@@ -23,13 +23,13 @@ use crate::rng::Rng;
 
 /// Size of each round's range of key numbers, which starts at the round's number times this.
 const KEYS_PER_ROUND: u32 = 10_000;
-/// Entries that the load contends for in one round.
+/// The number of entries that the load contends for in one round.
 const LOAD_KEYS: u32 = 24;
 /// The offset within a round's key numbers from which probe keys are chosen.
 const PROBE_KEYS_FROM: u32 = 100;
-/// Blocks that the probes of one round read.
+/// The number of blocks that the probes of one round read.
 const BLOCKS: usize = 24;
-/// The size of each block.
+/// The size of each block that the probes read, in bytes.
 const BLOCK_BYTES: usize = 32 * 1024;
 /// The request timeout of a load client.
 const LOAD_WITHIN: Duration = Duration::from_secs(2);
@@ -50,15 +50,15 @@ const REREADER: u32 = 900;
 /// The parameters of a scenario run.
 #[derive(Debug, Clone)]
 pub struct Setup {
-    /// The scenario.
+    /// The fault scenario to run.
     pub scenario: &'static Scenario,
-    /// The number of nodes.
+    /// The number of nodes in the test cluster.
     pub nodes: usize,
-    /// The number of rounds.
+    /// The number of rounds to run, each with one fault.
     pub rounds: u32,
-    /// Decides names, contents, faults and their lengths.
+    /// The seed that decides the run's names, contents, faults and their lengths.
     pub seed: u64,
-    /// Clients of the load.
+    /// The number of clients that generate load.
     pub clients: u32,
     /// Additional settings of every node, as `--set` takes them.
     pub settings: Vec<String>,

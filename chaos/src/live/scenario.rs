@@ -10,16 +10,16 @@ pub use self::{FaultKind as Blow, FaultTarget as Who, LatencyTargets as Promise}
 /// The node that a fault targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultTarget {
-    /// The leader.
+    /// The fault targets the Raft leader.
     Leader,
-    /// A node that owns slots and is not the leader.
+    /// The fault targets a node that owns slots and is not the leader.
     Owner,
 }
 
 /// A kind of network partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
-    /// One node alone, all others together.
+    /// A partition that isolates one node from all others.
     Alone(FaultTarget),
     /// The leader's packets do not reach one other node.
     LeaderUnheard,
@@ -34,7 +34,7 @@ pub enum Cut {
 pub enum FaultKind {
     /// The node is killed with SIGKILL, and restarted on the same data.
     Kill(FaultTarget),
-    /// SIGSTOP, and SIGCONT at the end.
+    /// The node is paused with SIGSTOP, and resumed with SIGCONT when the fault ends.
     Pause(FaultTarget),
     /// Packets between hosts are dropped.
     Cut(Cut),
@@ -83,32 +83,32 @@ impl FaultKind {
 /// The latency targets of a scenario, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LatencyTargets {
-    /// The median over the rounds of the longest entry outage at the unaffected nodes.
+    /// The target for the median over the rounds of the longest entry outage at the unaffected nodes.
     pub entries_median_ms: Option<u64>,
-    /// The maximum over the rounds of the longest entry outage at the unaffected nodes.
+    /// The target for the maximum over the rounds of the longest entry outage at the unaffected nodes.
     pub entries_worst_ms: Option<u64>,
-    /// The longest wait for a block at an unaffected node.
+    /// The target for the longest wait for a block at an unaffected node.
     pub blocks_worst_ms: Option<u64>,
 }
 
-/// A scenario.
+/// A named fault test: its environment, its faults and its latency targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Scenario {
     /// The scenario's name.
     pub name: &'static str,
-    /// A one-sentence description.
+    /// A one-sentence description of what the scenario shows.
     pub shows: &'static str,
     /// The test environment that the scenario needs.
     pub ground: EnvironmentSpec,
-    /// The faults; each round uses one, chosen at random or in rotation.
+    /// The scenario's faults; each round uses one, chosen at random or in rotation.
     pub blows: &'static [FaultKind],
     /// Whether the faults are used in rotation.
     pub in_turn: bool,
     /// The minimum and maximum duration of a fault.
     pub hold_ms: (u64, u64),
-    /// The default number of rounds.
+    /// The scenario's default number of rounds.
     pub rounds: u32,
-    /// The latency targets.
+    /// The scenario's latency targets.
     pub promise: LatencyTargets,
 }
 
@@ -159,19 +159,20 @@ const NETEM: EnvironmentSpec = EnvironmentSpec {
     ..HOSTS
 };
 
-/// The failover targets for a killed node.
+/// The failover latency targets for a killed node.
 const FAILOVER: LatencyTargets = LatencyTargets {
     entries_median_ms: Some(1_500),
     entries_worst_ms: Some(3_000),
     blocks_worst_ms: Some(200),
 };
-/// The targets for a paused node. Its connections stay open, so block reads wait for the hedged request and have no target.
+/// The latency targets for a paused node. Its connections stay open, so block reads wait for the hedged request and have no target.
 const PAUSED: LatencyTargets = LatencyTargets {
     entries_median_ms: Some(1_500),
     entries_worst_ms: Some(3_000),
     blocks_worst_ms: None,
 };
-/// The targets for a partitioned node. The median target applies only to crashes, since dropped packets are detected a little later.
+/// The latency targets for a partitioned node. The median target applies only to crashes, since dropped packets are detected a little
+/// later.
 const CUT_OFF: LatencyTargets = LatencyTargets {
     entries_median_ms: None,
     ..PAUSED

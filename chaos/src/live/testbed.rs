@@ -24,13 +24,13 @@ const DISK_BYTES: u64 = 192 << 20;
 /// The features that a test environment needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct EnvironmentSpec {
-    /// Each node on a simulated host, so that packets between them can be dropped. Needs root.
+    /// Whether each node runs on a simulated host, so that packets between them can be dropped. Needs root.
     pub hosts: bool,
-    /// All traffic between nodes goes through test relays.
+    /// Whether all traffic between nodes goes through test relays.
     pub relays: bool,
-    /// Each node's data on a disk that can be filled. Needs root.
+    /// Whether each node's data is on a disk that can be filled. Needs root.
     pub disks: bool,
-    /// The hosts' kernel must support netem.
+    /// Whether the hosts' kernel must support netem, Linux's network emulator.
     pub netem: bool,
 }
 
@@ -52,7 +52,7 @@ impl EnvironmentSpec {
 
 /// A test cluster with its fault tools. On drop, the processes stop before their environment is removed.
 pub struct Testbed {
-    /// The nodes.
+    /// The cluster of node processes under test.
     pub cluster: TestCluster,
     relays: Vec<[Relay; 2]>,
     disks: Vec<SmallDisk>,

@@ -33,7 +33,7 @@ const DISK_BYTES: u64 = 1 << 20;
 
 /// The self-test of one fault tool.
 pub struct Tool {
-    /// The tool's name.
+    /// The name of the fault tool.
     pub name: &'static str,
     /// Whether the self-test needs root and the system's tools.
     pub privileged: bool,
@@ -43,7 +43,7 @@ pub struct Tool {
     pub prove: fn(u64) -> Result<String>,
 }
 
-/// All self-tests.
+/// The self-tests of all fault tools.
 pub const TOOLS: &[Tool] = &[
     tool("partition.split", true, |_| partition(&split())),
     tool("partition.one-way", true, |_| {

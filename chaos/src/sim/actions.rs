@@ -18,7 +18,7 @@ use super::table::{self, Table, become_state, incarnation_of};
 use super::world::World;
 use crate::network::NodeIndex;
 
-/// The number of plans in a burst of plans, and the time between them.
+/// The number of slot plans in a burst of plans, and the time between them.
 const STORM_PLANS: u64 = 8;
 const STORM_US: u64 = 60_000;
 /// The share of faults that do not wait for the repair of the previous one, per million.
@@ -289,7 +289,7 @@ impl World {
         }
     }
 
-    /// Stages the first plan as an operator would, since the leader waits for all founding nodes and one may have been lost.
+    /// Stages the first slot plan as an operator would, since the leader waits for all founding nodes and one may have been lost.
     pub(super) fn force_first_plan(&mut self) {
         let members = self.reference.members();
         let up = members.filter(|(_, member)| member.state == MemberState::Up);
@@ -301,7 +301,7 @@ impl World {
         }
     }
 
-    /// Stages a different plan for the same nodes.
+    /// Stages a different slot plan for the same nodes.
     fn stage(&mut self) {
         let nodes = self.reference.planned().to_vec();
         let rng = self.scheduler.rng();

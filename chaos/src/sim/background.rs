@@ -18,7 +18,7 @@ use super::table::{self, Table, incarnation_of, shard_boot};
 const EARLY_DOWN_US: u64 = 120_000;
 
 impl Process {
-    /// The background work of every node.
+    /// Runs the background work that every simulated node does.
     pub(super) fn serve(&mut self, context: &mut StepContext) {
         if let Some(command) = self.registration_command(context.now_us) {
             self.propose(Arc::new(command), context);
@@ -85,7 +85,7 @@ impl Process {
         None
     }
 
-    /// The leader's background work, other than granting tenures.
+    /// Runs the leader's background work, other than granting tenures.
     pub(super) fn lead(&mut self, context: &mut StepContext) {
         let mut commands = self.down_commands(context.now_us);
         if self.granting.is_none() {

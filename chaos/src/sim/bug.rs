@@ -7,29 +7,29 @@ use ultrakv_cluster::Incarnation;
 use ultrakv_cluster::entry::InjectedFaults;
 use ultrakv_cluster::entry::{Replica, Timing};
 
-/// One planted bug.
+/// A bug that can be planted on purpose, to check that the simulation catches it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Bug {
-    /// Replicas accept messages of lower epochs, and owners accept such requests.
+    /// A planted bug: replicas accept messages of lower epochs, and owners accept such requests.
     EpochUnchecked,
-    /// The owner responds before all in-sync members have the write.
+    /// A planted bug: the owner responds before all in-sync members have the write.
     AnswerEarly,
-    /// The tenure is checked before the value is read, instead of after.
+    /// A planted bug: the tenure is checked before the value is read, instead of after.
     TenureFirst,
-    /// A restarted node acts as its previous incarnation.
+    /// A planted bug: a restarted node acts as its previous incarnation.
     BootForgotten,
-    /// The leader grants tenures without confirming its leadership.
+    /// A planted bug: the leader grants tenures without confirming its leadership.
     GrantUnconfirmed,
-    /// The leader grants tenures to nodes that have not yet applied their own transition to up.
+    /// A planted bug: the leader grants tenures to nodes that have not yet applied their own transition to up.
     GrantUnheard,
-    /// A restarted voter votes though it promised not to.
+    /// A planted bug: a restarted voter votes though it promised not to.
     PromiseForgotten,
-    /// The leader declares a node down while its tenure may still be valid.
+    /// A planted bug: the leader declares a node down while its tenure may still be valid.
     DownEarly,
-    /// The only member of a slot is removed while it is merely unresponsive, and the slot is reassigned.
+    /// A planted bug: the only member of a slot is removed while it is merely unresponsive, and the slot is reassigned.
     SoleClaimed,
-    /// The entry log reports a sync that it has not done.
+    /// A planted bug: the entry log reports a sync that it has not done.
     SyncSkipped,
 }
 
@@ -71,7 +71,7 @@ impl Bug {
         Self::ALL.into_iter().find(|bug| bug.name() == name)
     }
 
-    /// Whether this build can plant it: four of the bugs are inside the replica state machine and need the `sabotage` feature.
+    /// Whether this build can plant this bug: four of the bugs are inside the replica state machine and need the `sabotage` feature.
     #[must_use]
     pub const fn is_there(self) -> bool {
         let is_in_replica = matches!(

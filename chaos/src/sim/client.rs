@@ -22,7 +22,7 @@ use crate::rng::Rng;
 
 /// The number of keys per slot. The last key of each slot uses TTLs.
 pub(super) const SLOT_KEYS: u32 = 4;
-/// The usual timeout of one attempt.
+/// The usual timeout of one attempt of a client's request.
 const ATTEMPT_US: u64 = 400_000;
 /// The long timeout of some reads, as long as a node may be suspended, and their share per million.
 const LONG_TIMEOUT_US: u64 = 4_000_000;
@@ -43,7 +43,7 @@ pub(super) struct ClientProfile {
     pub(super) read_ppm: u32,
     /// The probability, per million, that a client keeps using a node after a timeout.
     pub(super) sticky_ppm: u32,
-    /// Each write of a key without a TTL is a commit that also writes the key's twin.
+    /// Whether each write of a key without a TTL is an atomic commit that also writes a second key, its twin.
     pub(super) commits: bool,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct ClientContext<'a> {
     pub(super) nodes: &'a [NodeIndex],
 }
 
-/// One client.
+/// One simulated client, which sends entry requests and records their outcomes.
 pub(super) struct Client {
     node_index: NodeIndex,
     slots: u16,
@@ -120,7 +120,7 @@ impl Client {
         self.is_quiet = is_quiet;
     }
 
-    /// Whether all its requests have completed or been abandoned.
+    /// Whether all the client's requests have completed or been abandoned.
     pub(super) fn is_idle(&self) -> bool {
         self.pending.is_empty()
     }

@@ -44,17 +44,17 @@ pub enum CoverageEvent {
     Leave,
     /// A shard restarted as a new incarnation while its node kept running.
     ShardRestart,
-    /// Plans followed each other faster than slots move.
+    /// Slot plans followed each other faster than slots move.
     Storm,
     /// Clocks ran at different rates.
     Drift,
-    /// A member became owner because the previous one was lost.
+    /// An in-sync member became its slot's owner because the previous one was lost.
     Promotion,
     /// A slot was handed over according to the plan.
     HandOver,
-    /// A joiner became a member.
+    /// A joining replica became an in-sync member of its slot.
     JoinDone,
-    /// A member was removed by its owner.
+    /// An in-sync member of a slot was removed by the slot's owner.
     Removal,
     /// A client was redirected.
     Moved,

@@ -34,14 +34,14 @@ pub(super) struct SimulatedLog {
 }
 
 impl SimulatedLog {
-    /// Persists the first `count` unsynced records, and drops the rest.
+    /// Persists the first `count` unsynced records of the entry log, and drops the rest.
     fn write(&mut self, count: usize) {
         for record in self.unsynced.drain(..).take(count) {
             self.on_disk.apply(&record);
         }
     }
 
-    /// The process ends. Of the unsynced records, none or a random prefix survives.
+    /// Simulates the end of the log's process. Of the unsynced records, none or a random prefix survives.
     pub(super) fn crash(&mut self, rng: &mut Rng) {
         let count = self
             .unsynced
@@ -85,7 +85,7 @@ impl Log for SimulatedLog {
 }
 
 impl Process {
-    /// Discards the copies that no slot needs, and sometimes finishes a sync.
+    /// Discards the entry log's slot copies that no slot needs, and sometimes finishes a sync.
     pub(super) fn tick_log(&mut self) {
         let Some(log) = &mut self.log else {
             return;

@@ -5,16 +5,17 @@ use std::collections::BTreeSet;
 use ultrakv_cluster::entry::{Event, Ownership, PlanAction, SlotTarget, next_action};
 use ultrakv_cluster::{Incarnation, NodeId};
 
-/// One step towards the plan.
+/// One step that moves a slot towards its planned placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// No node holds the slot: it starts empty here.
     Claim,
-    /// An event for the replica.
+    /// An event for the slot's replica, which moves the slot towards its planned placement.
     Event(Event),
 }
 
-/// Returns the next step for a shard's incarnation, if any. One that the metadata does not list as alive must not become a member.
+/// Returns a shard incarnation's next step towards the slot plan, if any. An incarnation that the metadata does not list as alive must not
+/// become a member.
 pub(super) fn next_step(
     me: Incarnation,
     is_listed: bool,

@@ -19,7 +19,7 @@ use crate::network::{NodeIndex, Us};
 pub(super) struct InvariantFailure {
     pub(super) slot: Option<u16>,
     pub(super) what: String,
-    /// Whether it is a liveness violation: nothing forbidden happened, but something that was due did not.
+    /// Whether the violation is one of liveness: nothing forbidden happened, but something that was due did not.
     pub(super) is_missing: bool,
     /// When the violation occurred, if that differs from when it was detected.
     pub(super) at: Option<Us>,

@@ -27,12 +27,12 @@ const TENURE_REQUEST_US: u64 = 100_000;
 /// The interval between two passes of background work.
 pub(super) const BACKGROUND_US: u64 = 50_000;
 
-/// The configuration that all incarnations of a run share.
+/// The configuration that all node incarnations of a simulation run share.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setup {
     pub(super) slots: u16,
     pub(super) voters: u8,
-    /// Nodes that must be up before slots are given out.
+    /// The number of nodes that must be up before slots are assigned.
     pub(super) founders: u8,
     pub(super) copies: usize,
     pub(super) election_us_max: u64,
@@ -51,7 +51,7 @@ impl Setup {
     }
 }
 
-/// An observation from a step, other than a sent message.
+/// Something that the simulation observes in a process's step, other than a sent message.
 #[derive(Debug)]
 pub(super) enum Observation {
     Committed {
@@ -102,7 +102,7 @@ pub(super) struct HostedReplica {
 pub(super) struct GrantState {
     pub(super) grantor: Grantor,
     round: Option<(u64, Round)>,
-    /// The time of each incarnation's last request; used only by a planted bug.
+    /// The time of each incarnation's last tenure request; used only by a planted bug.
     pub(super) last_requests: BTreeMap<Incarnation, u64>,
 }
 

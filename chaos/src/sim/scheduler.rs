@@ -31,7 +31,7 @@ pub(super) enum SimAction {
     Drain(NodeIndex),
     Undrain,
     Storm,
-    /// One plan of a burst of plans.
+    /// Stages one slot plan of a burst of plans.
     Stage,
 }
 

@@ -12,7 +12,7 @@ use ultrakv_cluster::entry::{Change, CopyEntry, Full, Key, Page, Store, Stored, 
 /// The number of entries in one part of a copy; small, so that copies take several parts.
 const PAGE_ENTRIES: usize = 2;
 
-/// A suspension of the thread within one event: at which access, and for how long.
+/// A simulated suspension of the thread within one event: at which access to the store or tenure, and for how long.
 #[derive(Debug, Default)]
 pub(super) struct Sleep {
     accesses: Cell<u64>,
@@ -72,7 +72,7 @@ impl Tenure for SuspendingTenure<'_> {
     }
 }
 
-/// What was applied to a store, for the oracle.
+/// A change that was applied to a replica's store, recorded for the invariant checks.
 #[derive(Clone, Debug)]
 pub(super) struct Applied {
     pub(super) key: Key,

@@ -15,11 +15,11 @@ use ultrakv_cluster::{Incarnation, NodeId};
 /// The one shard of a simulated node.
 const SHARD: u16 = 0;
 
-/// The members and slots after applying a prefix of the log.
+/// The members and slots after applying a prefix of the Raft log.
 pub(super) struct Table {
     state: State,
     view: Option<View>,
-    /// Nodes that the present plan was made for.
+    /// The nodes that the current slot plan was made for.
     planned: Vec<NodeId>,
 }
 

@@ -5,14 +5,14 @@ use std::collections::VecDeque;
 use super::messages::Msg;
 use crate::network::{NodeIndex, Us};
 
-/// Lines that are kept.
+/// The most lines that a trace keeps.
 const LINES_MAX: usize = 400;
 
-/// The last lines about a slot.
+/// The latest lines of the simulation's event trace about one slot.
 #[derive(Debug, Default)]
 pub(super) struct Trace {
     slot: Option<u16>,
-    /// Later events are not recorded; 0 if tracing is off.
+    /// The time after which the trace records no events; 0 if tracing is off.
     until: Us,
     lines: VecDeque<String>,
 }

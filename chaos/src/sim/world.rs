@@ -29,7 +29,7 @@ const TICK_US: u64 = 10_000;
 const SLEEP_US_MIN: u64 = 50_000;
 const SLEEP_US_MAX: u64 = 2_500_000;
 
-/// One machine; it outlives its processes.
+/// One simulated machine; it outlives its processes.
 pub(super) struct Host {
     pub(super) clock: Clock,
     pub(super) disk: Option<Persisted<Shared>>,
@@ -53,7 +53,7 @@ impl Host {
     }
 }
 
-/// The whole state of one run.
+/// The whole state of one simulation run.
 pub(super) struct World {
     pub(super) setup: Setup,
     pub(super) timing: Timing,
@@ -226,7 +226,7 @@ impl World {
         });
     }
 
-    /// A process ends at once; its disk stays.
+    /// Ends a node's process at once; its disk stays.
     pub(super) fn end(&mut self, node_index: NodeIndex) {
         let Some(host) = self.host_mut(node_index) else {
             return;
@@ -304,7 +304,7 @@ impl World {
         }
     }
 
-    /// Handles one arrival, and returns whether it is a scheduler tick.
+    /// Handles one message or timer, and returns whether it is a scheduler tick.
     pub(super) fn step(&mut self, arrival: Arrival<Msg>) -> bool {
         self.steps += 1;
         let Arrival {

@@ -51,11 +51,12 @@ pub use self::{
 
 /// Bytes charged per listed block: its row at the table's lowest fill (32 × 5 ÷ 2), plus its share of a partition.
 const RECORD_CHARGE_BYTES: u64 = 88;
-/// Bytes charged per overflow holder, including its share of the overflow list. A list of one is the worst case.
+/// Bytes charged per overflow holder (a holder that does not fit in its block's row), including its share of the overflow list. A list of
+/// one is the worst case.
 const OVERFLOW_CHARGE_BYTES: u64 = 128;
 
-/// A partition aligned to a cache line. Otherwise neighbouring locks would share a line, and one partition's writer would slow the
-/// other's readers.
+/// A directory partition aligned to a cache line. Otherwise neighbouring locks would share a line, and one partition's writer would slow
+/// the other's readers.
 #[derive(Debug)]
 #[repr(align(64))]
 struct Cell {
@@ -66,7 +67,7 @@ struct Cell {
 #[derive(Debug)]
 pub struct Directory {
     cells: Box<[Cell]>,
-    /// Read by every lookup. Written only when an incarnation begins or ends, never by an ordinary report.
+    /// The known shard incarnations. Read by every lookup. Written only when an incarnation begins or ends, never by an ordinary report.
     incarnations: RwLock<Incarnations>,
     writer: Mutex<Writer>,
 }
@@ -74,19 +75,19 @@ pub struct Directory {
 /// How much the directory holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct DirectoryStats {
-    /// Listed blocks, including those held only by invalidated incarnations and not yet swept.
+    /// The number of blocks that the directory lists, including those held only by invalidated incarnations and not yet swept.
     pub records: u64,
     /// Holders with a live incarnation, summed over all blocks.
     pub holders: u64,
     /// Holders with an invalidated incarnation that are not yet swept.
     pub void_holders: u64,
-    /// Live incarnations.
+    /// The number of live shard incarnations that the directory knows.
     pub lives: u64,
-    /// Bytes charged against the limit.
+    /// The bytes charged against the directory's memory limit.
     pub charged_bytes: u64,
     /// The directory's memory limit.
     pub bytes_max: u64,
-    /// Additions refused for lack of memory since this process started.
+    /// Additions of blocks that the directory refused for lack of memory since this process started.
     pub refused: u64,
 }
 
@@ -134,7 +135,7 @@ impl Directory {
         writer.stats(&incarnations)
     }
 
-    /// Bytes of memory of the tables, counted one by one; for reports and tests, since it visits every partition.
+    /// The bytes of memory of the directory's tables, counted one by one; for reports and tests, since it visits every partition.
     #[must_use]
     pub fn table_bytes(&self) -> usize {
         self.cells

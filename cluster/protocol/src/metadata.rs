@@ -40,9 +40,8 @@ pub use slots::{COPIES_MAX, SlotCounts, SlotRecord, Slots, SlotsStage};
 pub use snapshot::{CHUNK_BYTES_MAX, Freeze, Rebuild, SnapshotError};
 pub use state::{State, View};
 
-/// The newest commands that this build understands. Raised together with the first command that needs it
-/// ([`Command::since`]). Versions 4 and 5 add no command: they are [`crate::replica::GROUPS_SINCE`] and
-/// [`crate::replica::GUARDS_SINCE`].
+/// The newest version of metadata commands that this build understands. Raised together with the first command that needs it
+/// ([`Command::since`]). Versions 4 and 5 add no command: they are [`crate::replica::GROUPS_SINCE`] and [`crate::replica::GUARDS_SINCE`].
 pub const COMMANDS_VERSION: u16 = 5;
 
 /// Maximum length of a name, an address or a zone, in bytes.

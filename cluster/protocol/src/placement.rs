@@ -56,7 +56,7 @@ pub enum Share {
 /// A node that slots are planned for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanNode {
-    /// The node.
+    /// The id of the node that slots are planned for.
     pub node: NodeId,
     /// The node's capacity in bytes. Only the ratio to other nodes matters.
     pub capacity_bytes: u64,
@@ -69,22 +69,22 @@ pub struct PlanNode {
 /// How many slots a node is to have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quota {
-    /// The number of slots as owner.
+    /// The number of slots that the node is to own.
     pub owned: u32,
-    /// The number of slots as follower.
+    /// The number of slots of which the node is to be a follower.
     pub following: u32,
 }
 
-/// Why there is no plan.
+/// Why no slot plan can be made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     /// No node may be assigned slots.
     #[error("no member is eligible to hold slots")]
     NoNode,
-    /// The number of copies is out of range.
+    /// The number of copies per slot is out of range.
     #[error("a slot has 1 to {COPIES_MAX} copies, not {copies}")]
     Copies {
-        /// The requested number.
+        /// The requested number of copies per slot.
         copies: usize,
     },
 }
@@ -124,7 +124,7 @@ pub fn plan_nodes(members: &Members) -> Vec<PlanNode> {
     nodes.collect()
 }
 
-/// The present plan, slot by slot.
+/// The current plan's target nodes, slot by slot.
 #[must_use]
 pub fn present(slots: &Slots) -> Vec<Targets> {
     slots

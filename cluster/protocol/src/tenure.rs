@@ -55,7 +55,7 @@ pub use self::{REQUESTS_MAX as ASKS_MAX, TenureRequest as TenureAsk};
 pub struct TenureRequest {
     /// The requesting node's incarnation.
     pub holder: Incarnation,
-    /// The holder's number for this request.
+    /// The number that the requesting node gave this tenure request.
     pub number: u64,
     /// The log index up to which the node's replicas have been updated. They must know that the node came up before they serve.
     pub applied_index: u64,
@@ -66,7 +66,7 @@ pub struct TenureRequest {
 pub struct TenureGrant {
     /// The incarnation that may serve.
     pub holder: Incarnation,
-    /// The number of the request.
+    /// The number of the tenure request that is granted.
     pub number: u64,
     /// The tenure's length from when the request was sent, in microseconds.
     pub tenure_us: u64,

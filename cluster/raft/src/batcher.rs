@@ -25,7 +25,7 @@ const WAITING_MAX: usize = 16_384;
 const WAITING_BYTES_MAX: usize = 32 << 20;
 /// The maximum number of proposed but uncommitted log entries; each holds at most 64 KiB.
 const IN_FLIGHT_MAX: usize = 64;
-/// With this many entries in flight, the next one waits until it is full: further small entries would cost a flush each and gain
+/// With this many Raft log entries in flight, the next one waits until it is full: further small entries would cost a flush each and gain
 /// nothing.
 const EAGER_MAX: usize = 2;
 /// The size that is charged for a command, in addition to its records.
@@ -54,7 +54,7 @@ struct JobState {
 struct Job(Mutex<JobState>);
 
 impl Job {
-    /// Marks the job as taken for a log entry, unless its caller has cancelled. Returns whether it was taken.
+    /// Marks the call's commands as taken for a log entry, unless the caller has cancelled. Returns whether they were taken.
     fn take(&self) -> bool {
         let mut state = self.0.lock();
         state.is_taken = !state.is_cancelled;
@@ -257,13 +257,13 @@ impl Queue {
 #[derive(Default)]
 struct PendingItem {
     builder: EntryBuilder,
-    /// The result handles of its commands, in the order in which they were pushed.
+    /// The result handles of the log entry's commands, in the order in which they were pushed.
     handles: Vec<ResultHandle>,
     is_full: bool,
 }
 
 impl PendingItem {
-    /// Fills the entry from the queue.
+    /// Fills the Raft log entry with commands from the queue.
     fn fill(&mut self, queue: &Queue) {
         let mut waiting = queue.waiting.lock();
         while let Some(item) = waiting.pop() {

@@ -30,7 +30,7 @@ pub enum ControlError {
     /// Consensus stopped on this node, and so must the node.
     #[error("consensus stopped on this node: {reason}")]
     Fatal {
-        /// The cause.
+        /// Why consensus stopped on this node.
         reason: String,
     },
 }

@@ -54,14 +54,14 @@ enum ForwardRequest {
 struct ForwardHead {
     #[serde(rename = "ask")]
     request: ForwardRequest,
-    /// How long the caller waits, in milliseconds.
+    /// How long the caller waits for the response to a forwarded request, in milliseconds.
     within_ms: u64,
 }
 
 /// The response to a forwarded request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Reply {
-    /// The outcomes are in the payload.
+    /// The forwarded commands were committed, and their outcomes are in the payload.
     Outcomes,
     ReadPoint(u64),
     Joined(Box<Joined>),
@@ -73,7 +73,7 @@ enum Reply {
 /// The result of a join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
-    /// The cluster.
+    /// The id of the cluster that the node asked to join.
     pub cluster: ClusterId,
     /// The outcome of the join command: admitted or refused.
     pub outcome: Outcome,

@@ -37,11 +37,11 @@ use super::votes::VoteGuard;
 /// Where the log, the vote and snapshots are stored.
 #[derive(Clone)]
 pub enum Storage {
-    /// In memory only: for a single-node cluster that ends with its process.
+    /// Raft's state is kept in memory only: for a single-node cluster that ends with its process.
     Memory,
-    /// In this node's own folder, under `log` and `snapshots`.
+    /// Raft's state is kept in this node's own folder, under `log` and `snapshots`.
     Folder(PathBuf),
-    /// The log on the given [`Disk`], and snapshots in the given folder.
+    /// The Raft log is kept on the given [`Disk`], and snapshots in the given folder.
     Parts(Arc<dyn Disk>, PathBuf),
 }
 
@@ -60,7 +60,7 @@ pub struct ConsensusPlan {
     pub voters: VoterRules,
     /// The transport to other nodes.
     pub callers: Callers,
-    /// The clock.
+    /// The clock that Raft's timeouts use.
     pub clock: Clock,
     /// The source of the random disk id.
     pub entropy: Entropy,
@@ -78,13 +78,13 @@ pub enum ConsensusError {
     /// The timing settings cannot elect a leader.
     #[error("the election timeouts are inconsistent: {reason}")]
     Timing {
-        /// The inconsistency.
+        /// Why the timing settings cannot elect a leader.
         reason: String,
     },
     /// The stored state cannot be restored.
     #[error("the stored state cannot be restored: {reason}")]
     Restore {
-        /// The cause.
+        /// Why the stored Raft state cannot be restored.
         reason: String,
     },
 }
@@ -133,7 +133,7 @@ pub(super) struct Inner {
     pub(super) votes: tokio::sync::Mutex<VoteGuard>,
     /// The last non-member that addressed this node under a former disk id, and when.
     pub(super) foreign_peer: Mutex<Option<(NodeId, u64)>>,
-    /// One snapshot is received at a time.
+    /// A semaphore that lets only one snapshot be received at a time.
     pub(super) receiving: Semaphore,
     pub(super) reconcile_voters: Notify,
     pub(super) fatal: watch::Sender<Option<String>>,

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 /// Delay before a loop that panicked is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
-/// The loops of one handle. Dropping it ends them; [`Loops::stop`] also waits for their end.
+/// The background loops of one Raft handle. Dropping it ends them; [`Loops::stop`] also waits for their end.
 #[derive(Debug, Default)]
 pub(crate) struct Loops(Mutex<JoinSet<()>>);
 

@@ -78,7 +78,7 @@ pub struct SnapshotWriter {
 }
 
 impl<M: Machine> MachineAdapter<M> {
-    /// Loads the directory's snapshot, if any, into a fresh machine. `purged` is the log's purge point. Blocks.
+    /// Loads the directory's snapshot, if any, into a fresh machine. `purged` is the log's purge point. Does blocking I/O.
     ///
     /// # Errors
     /// If the directory cannot be used or the snapshot is corrupt. The node must then wipe the store and rejoin as a new learner.

@@ -61,7 +61,7 @@ impl Inner {
         self.fatal.send_replace(Some(reason));
     }
 
-    /// Mutes or unmutes this leader.
+    /// Mutes or unmutes this leader. A muted leader sends nothing, so that the other members may elect another.
     fn set_muted(&self, is_silent: bool) {
         if self
             .client_context

@@ -23,7 +23,7 @@ use crate::types::{Addresses, LogId, Membership, RaftId, SnapshotMeta, StoredMem
 /// Log entries applied per replay step.
 const STEP_ITEMS: u64 = 256;
 
-/// Replaces the store in `folder` atomically, and returns the new metadata. The old store moves to `backup`. Blocks.
+/// Replaces the store in `folder` atomically, and returns the new metadata. The old store moves to `backup`. Does blocking I/O.
 ///
 /// # Errors
 /// If the store is in use, damaged or not that of `node`. It is then unchanged.

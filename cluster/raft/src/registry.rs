@@ -16,7 +16,7 @@ pub struct Published {
     view: ArcSwap<View>,
     /// The log index up to which the view is current.
     applied: watch::Sender<u64>,
-    /// Bytes of batches since the last snapshot.
+    /// The bytes of command batches that were logged since the last snapshot.
     logged_bytes: AtomicU64,
 }
 
@@ -39,7 +39,7 @@ impl Published {
         })
     }
 
-    /// The newest view.
+    /// The newest view of the metadata.
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         self.view.load_full()

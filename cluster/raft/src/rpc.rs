@@ -185,7 +185,7 @@ pub(super) fn encode_response(
     PeerMessage::response(header, payload).map_err(|error| unreadable(&error))
 }
 
-/// A refusal.
+/// Builds the refusal of a Raft request from an error code, a message and a hint.
 pub(super) fn refuse(code: &str, message: &str, hint: &str) -> Refused {
     Refused {
         code: code.to_owned(),

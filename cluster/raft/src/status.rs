@@ -9,13 +9,13 @@ use super::types::RaftId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RaftRole {
-    /// Replicates the log without voting.
+    /// The member replicates the log without voting.
     Learner,
-    /// Replicates the log and votes.
+    /// The member replicates the log and votes.
     Follower,
-    /// Is running for election.
+    /// The member is running for election.
     Candidate,
-    /// Leads the cluster.
+    /// The member leads the cluster.
     Leader,
     /// Raft has stopped.
     Stopped,
@@ -36,15 +36,15 @@ impl From<ServerState> for RaftRole {
 /// Consensus as one node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct RaftStatus {
-    /// This member.
+    /// This member's Raft id.
     pub id: RaftId,
     /// This member's role.
     pub role: RaftRole,
-    /// The present term.
+    /// The current Raft term.
     pub term: u64,
     /// The leader, if there is one with a quorum.
     pub leader: Option<NodeId>,
-    /// This member is the leader but has lost its quorum. It sends nothing, so that another leader can be elected.
+    /// Whether this member is the leader but has lost its quorum. It sends nothing, so that another leader can be elected.
     pub is_without_quorum: bool,
     /// Index of the last local log entry.
     pub last_index: u64,
@@ -58,7 +58,7 @@ pub struct RaftStatus {
     pub voters: Vec<RaftId>,
     /// The non-voting members.
     pub learners: Vec<RaftId>,
-    /// A change of voters is in progress (joint consensus).
+    /// Whether a change of voters is in progress (joint consensus).
     pub is_joint: bool,
     /// Time since a quorum last acknowledged the leader. Set on the leader only, as of its last metrics update.
     pub millis_since_quorum_ack: Option<u64>,

@@ -14,7 +14,7 @@ pub struct RaftTiming {
     pub election_min: Duration,
     /// A voter refuses votes for this long after its leader's last message. A tenure lasts nine tenths of it.
     pub election_max: Duration,
-    /// A whole snapshot must have been sent and installed within this.
+    /// The time within which a whole snapshot must be sent and installed.
     pub snapshot: Duration,
 }
 

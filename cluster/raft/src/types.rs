@@ -30,7 +30,7 @@ pub const BATCH_BYTES_MAX: usize = ultrakv_cluster_protocol::metadata::ENTRY_BYT
 pub struct RaftId {
     /// The node, as its certificate names it.
     pub node: NodeId,
-    /// Generated randomly when the node's vote and log store was created.
+    /// The id of the member's disk, generated randomly when the node's vote and log store was created.
     pub disk: u64,
 }
 
@@ -53,7 +53,7 @@ impl From<u64> for RaftId {
 /// The listen addresses of a member's transports.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
-    /// In order of preference.
+    /// The addresses of the member's transports, in order of preference.
     pub lanes: Vec<SocketAddr>,
 }
 
@@ -149,7 +149,7 @@ impl Batch {
         }
     }
 
-    /// The bytes, as they were proposed.
+    /// The batch's encoded commands, as they were proposed.
     #[must_use]
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
@@ -212,7 +212,7 @@ openraft::declare_raft_types!(
         SnapshotData = SnapshotFile,
 );
 
-/// A log entry.
+/// A Raft log entry.
 pub type Entry = openraft::Entry<RaftTypes>;
 /// The id of a log entry.
 pub type LogId = openraft::LogId<RaftId>;

@@ -21,16 +21,16 @@ const VOTERS_KEPT: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MemberView {
     pub(super) id: RaftId,
-    /// The member has not responded for so long that it should be replaced as a voter.
+    /// Whether the member has not responded for so long that it should be replaced as a voter.
     pub(super) is_dead: bool,
-    /// The member has nearly all of the log and is responding.
+    /// Whether the member has nearly all of the log and is responding.
     pub(super) is_caught_up: bool,
 }
 
 /// The leader's view of the Raft membership.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LeaderView {
-    /// This member.
+    /// The leader's own Raft id.
     pub(super) me: RaftId,
     /// The configurations of voters, more than one while they change.
     pub(super) configs: Vec<BTreeSet<RaftId>>,

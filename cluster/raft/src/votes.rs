@@ -59,7 +59,7 @@ impl VoteGuard {
         *until_us = now_us.saturating_add(self.backoff_us);
     }
 
-    /// Resets the counts once a leader is established.
+    /// Resets the candidates' counts of failed votes once a leader is established.
     pub(super) fn on_leader_established(&mut self) {
         self.failed.clear();
     }

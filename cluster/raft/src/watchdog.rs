@@ -8,7 +8,7 @@
 /// This member's Raft state, as the watchdog's input.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observation {
-    /// The term, if this member is the leader.
+    /// The Raft term, if this member is the leader.
     pub(super) term: Option<u64>,
     /// Whether there are other voters.
     pub(super) has_peers: bool,

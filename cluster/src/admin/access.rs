@@ -24,10 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long one poll waits for an unresponsive node.
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The requested name, scopes and expiry of a token.
+/// The requested name, scopes and expiry of an access token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenGrant {
-    /// A human-readable name, which need not be unique.
+    /// The access token's human-readable name, which need not be unique.
     pub name: String,
     /// The token's scopes, which the code that checks them interprets: at most 64, of 255 bytes each.
     pub scopes: BTreeSet<String>,
@@ -35,14 +35,14 @@ pub struct TokenGrant {
     pub expires_unix_ms: Option<u64>,
 }
 
-/// The result of looking up a token on this node.
+/// The result of looking up an access token on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenStatus {
     /// The token may be used.
     Valid(Arc<TokenRecord>),
     /// The token exists, but has expired.
     Expired(Arc<TokenRecord>),
-    /// There is no such token.
+    /// There is no such access token.
     Unknown,
     /// This node's metadata lease has expired, so the token may have been revoked or created since. Neither accept the token nor
     /// report it as invalid: tell the client to retry.

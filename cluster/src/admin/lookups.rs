@@ -23,9 +23,9 @@ pub struct ModelLookups {
     pub service: String,
     /// The model's name, as the engines give it.
     pub model: String,
-    /// Tokens that were cached.
+    /// The tokens of the model's looked-up prompts that were cached.
     pub hit_tokens: u64,
-    /// Tokens that were not cached.
+    /// The tokens of the model's looked-up prompts that were not cached.
     pub missed_tokens: u64,
 }
 

@@ -28,13 +28,13 @@ pub struct LayoutReport {
     pub node_id: NodeId,
     /// The number of the plan that set the targets; 0 before the first plan.
     pub plan: u64,
-    /// Slots that do not match the plan yet.
+    /// The number of slots whose replicas do not match the plan yet.
     pub unsettled: u32,
     /// Every member that has not left, ordered by id.
     pub nodes: Vec<NodeLayout>,
 }
 
-/// One node's part of the layout.
+/// One node's current and target share of the slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeLayout {
     /// The node's id.
@@ -61,16 +61,16 @@ pub struct NodeLayout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobKind {
-    /// Gives a new member its share of the slots.
+    /// A job that gives a new member its share of the slots.
     Join,
-    /// Moves a member's slots to the other members.
+    /// A job that moves a member's slots to the other members.
     Drain,
-    /// Distributes the slots in proportion to the members' capacities.
+    /// A job that distributes the slots in proportion to the members' capacities.
     Rebalance,
 }
 
 impl JobKind {
-    /// Returns the kind's lowercase name.
+    /// Returns the job kind's lowercase name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -94,9 +94,9 @@ pub struct JobReport {
     pub leave: bool,
     /// The job's state.
     pub state: JobState,
-    /// The reason for the state: what the job is doing, waiting for or blocked by.
+    /// The reason for the job's state: what the job is doing, waiting for or blocked by.
     pub reason: String,
-    /// Slots that are settled, of `total`.
+    /// The number of the job's slots that are settled, out of `total`.
     pub done: u32,
     /// Slots that the job has to settle.
     pub total: u32,
@@ -122,7 +122,7 @@ pub struct JoinReport {
 /// The result of handing over a stopping node's slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SteppedAside {
-    /// Slots that another member owns now.
+    /// The number of the stopping node's slots that another member owns now.
     pub handed_over: u32,
     /// Slots that this node still owns, because they had no in-sync follower or the deadline passed. Followers take over the slots
     /// that they hold once this node's tenure expires.

@@ -16,13 +16,13 @@ use crate::handle::ClusterHandle;
 /// Why pinning or unpinning failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PinError {
-    /// No such service.
+    /// The pin request names a service that does not exist.
     #[error(transparent)]
     Unknown(#[from] UnknownService),
-    /// The change could not be committed.
+    /// The change of the pin could not be committed.
     #[error(transparent)]
     Access(#[from] AccessError),
-    /// A holder did not respond.
+    /// A node that holds the block did not respond.
     #[error("a node that may hold a block did not respond: {0}")]
     Request(#[from] RequestError),
 }

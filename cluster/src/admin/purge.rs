@@ -15,7 +15,7 @@ use crate::handle::ClusterHandle;
 /// Why a purge was not confirmed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PurgeError {
-    /// No such service.
+    /// The purge names a service that does not exist.
     #[error(transparent)]
     Unknown(#[from] UnknownService),
     /// The purge was not committed, or its outcome is unknown.
@@ -27,7 +27,7 @@ pub enum PurgeError {
         /// The nodes that have not confirmed the purge.
         waiting: Vec<NodeId>,
     },
-    /// This node stopped meanwhile.
+    /// This node stopped during the purge.
     #[error("the purge was not confirmed: {0}")]
     Stopped(RequestError),
 }
@@ -65,15 +65,15 @@ impl PurgeError {
 /// The result of a purge.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct PurgeReport {
-    /// The service named in the request.
+    /// The service named in the purge request.
     pub service: String,
     /// The purged domain. A share group is purged as a whole.
     pub shares: String,
     /// The domain's new generation.
     pub generation: u64,
-    /// Blocks that this node dropped.
+    /// The number of blocks that the purge dropped on this node.
     pub blocks: u64,
-    /// Entries that this node dropped.
+    /// The number of entries that the purge dropped on this node.
     pub entries: u64,
 }
 

@@ -22,7 +22,7 @@ use crate::membership::ReconcilerShared;
 /// The quota and usage of a service, or of its share group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ServiceUse {
-    /// The services that own these blocks and entries; several for a share group.
+    /// The services whose quota and usage are reported; several for a share group.
     pub services: Vec<String>,
     /// Bytes that the services may use in the whole cluster; `None` for no limit.
     pub bytes_max: Option<u64>,
@@ -32,7 +32,7 @@ pub struct ServiceUse {
     pub block_bytes: u64,
     /// Bytes of the services' entries on this node.
     pub entry_bytes: u64,
-    /// Blocks on this node.
+    /// The number of the services' blocks on this node.
     pub blocks: u64,
     /// Tokens in the services' blocks on this node.
     pub tokens: u64,

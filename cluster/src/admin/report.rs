@@ -20,7 +20,7 @@ use crate::handle::ClusterHandle;
 /// A node's report on its own state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// The node.
+    /// The id of the reporting node.
     pub node_id: NodeId,
     /// The node's current incarnation.
     pub boot_id: BootId,
@@ -34,7 +34,7 @@ pub struct NodeReport {
     pub tenure_held: bool,
     /// The index of the last log entry that the node applied.
     pub applied_index: u64,
-    /// An upper bound on the age of its metadata, in milliseconds; `None` if the metadata was never confirmed as current.
+    /// An upper bound on the age of the node's metadata, in milliseconds; `None` if the metadata was never confirmed as current.
     pub metadata_age_ms: Option<u64>,
     /// The leader, according to this node.
     pub leader: Option<NodeId>,
@@ -42,18 +42,18 @@ pub struct NodeReport {
     pub slots_owned: u32,
     /// Slots for which the node is an in-sync follower.
     pub slots_followed: u32,
-    /// Its progress in moving blocks to their target nodes; `None` on a standalone node.
+    /// The node's progress in moving blocks to their target nodes; `None` on a standalone node.
     pub moving: Option<Progress>,
 }
 
 /// A node's report, or the reason why it is missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct NodeReportResult {
-    /// The node.
+    /// The node whose report was requested.
     pub node_id: NodeId,
-    /// The node's report.
+    /// The node's report on its own state; `None` if it is missing.
     pub report: Option<NodeReport>,
-    /// The error code, if there is no report.
+    /// The error code, if the node's report could not be obtained.
     pub error: Option<&'static str>,
 }
 

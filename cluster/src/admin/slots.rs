@@ -8,7 +8,7 @@ use ultrakv_wire::NodeId;
 
 use crate::handle::ClusterHandle;
 
-/// Neighbouring slots with the same record.
+/// A range of consecutive slots with the same owner, replicas and epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SlotRange {
     /// The first slot of the range.
@@ -19,14 +19,14 @@ pub struct SlotRange {
     pub owner: Option<NodeId>,
     /// Nodes that hold every acknowledged write, the owner first.
     pub in_sync: Vec<NodeId>,
-    /// The version of this record.
+    /// The epoch of the range's slots, which rises with each change of their owner or replicas.
     pub epoch: Epoch,
 }
 
 /// The holders of every slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SlotMap {
-    /// Every slot exactly once, in order.
+    /// The slot ranges, which cover every slot exactly once, in order.
     pub ranges: Vec<SlotRange>,
 }
 

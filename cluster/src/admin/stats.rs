@@ -17,9 +17,9 @@ use crate::start::monitor;
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct BlockTraffic {
-    /// Reads that found their block.
+    /// The number of clients' block reads that found their block.
     pub found: u64,
-    /// Reads that did not find their block.
+    /// The number of clients' block reads that did not find their block.
     pub not_found: u64,
     /// Writes of blocks that were not cached.
     pub written: u64,

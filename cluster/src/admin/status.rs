@@ -21,7 +21,7 @@ const SILENCE_MS_MAX: u64 = 3_000;
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, Serialize)]
 pub struct ClusterStatus {
-    /// This node.
+    /// The id of the node that reports the status.
     pub node_id: NodeId,
     /// This node's current incarnation.
     pub boot_id: BootId,
@@ -35,7 +35,7 @@ pub struct ClusterStatus {
     pub phase: &'static str,
     /// What blocks the node in this phase; empty if nothing does.
     pub phase_reason: String,
-    /// Grows with every change to members, slots, services' generations and jobs.
+    /// A counter that grows with every change to members, slots, services' generations and jobs.
     pub revision: u64,
     /// Every member that has not left, including this node.
     pub members: Vec<Member>,
@@ -84,7 +84,7 @@ pub struct Member {
     pub state: MemberState,
     /// The member's storage capacity.
     pub capacity: MemberCapacity,
-    /// Where other nodes reach it.
+    /// The addresses at which other nodes reach the member.
     pub addresses: Addresses,
     /// The member's failure zone; empty if it has no label.
     pub zone: String,
@@ -107,9 +107,9 @@ pub enum Role {
 /// The majority that changes to the cluster's metadata need.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Quorum {
-    /// Members that vote.
+    /// The number of members that vote in Raft.
     pub voters: usize,
-    /// Votes that a change needs.
+    /// The number of votes that a change of the metadata needs.
     pub needed: usize,
     /// Voters that are up. Without a quorum, the voters from which this node recently received a message.
     pub reachable: usize,
@@ -131,9 +131,9 @@ pub struct ServiceStatus {
 /// The cluster's guarantee when a node is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Failover {
-    /// Whether another node takes over.
+    /// Whether another node takes over when a node is lost.
     pub promised: bool,
-    /// An explanation for operators.
+    /// An explanation of the failover guarantee, for operators.
     pub detail: &'static str,
 }
 
@@ -169,7 +169,7 @@ impl Failover {
 pub struct Persistence {
     /// Whether this node writes blocks and entries to disk.
     pub durable: bool,
-    /// An explanation for operators.
+    /// An explanation of which data survives a restart, for operators.
     pub detail: &'static str,
 }
 
@@ -194,13 +194,13 @@ impl Persistence {
 /// One check of the readiness report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Check {
-    /// The check's name.
+    /// The readiness check's name.
     pub name: &'static str,
-    /// Whether the check passed.
+    /// Whether the readiness check passed.
     pub ok: bool,
-    /// Whether a failure affects only entries and cluster changes, so that blocks can still be read and stored.
+    /// Whether a failure of the readiness check affects only entries and cluster changes, so that blocks can still be read and stored.
     pub entries_only: bool,
-    /// A description of the check's result.
+    /// A description of the readiness check's result.
     pub detail: String,
 }
 

@@ -69,13 +69,13 @@ impl ClusterHandle {
         self.commit_command(command, deadline).await
     }
 
-    /// Returns this node's most recently set limits.
+    /// Returns this node's most recently set cache budget.
     #[must_use]
     pub fn budget(&self) -> Budget {
         self.inner.reconciler.cache.budget()
     }
 
-    /// Changes this node's limits until it stops; see [`ultrakv_actors::CacheHandle::set_budget`].
+    /// Changes this node's cache budget until it stops; see [`ultrakv_actors::CacheHandle::set_budget`].
     ///
     /// # Errors
     /// If the limits cannot be met, in which case nothing changes. Also if a shard did not respond in time, in which case they

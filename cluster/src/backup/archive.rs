@@ -31,7 +31,7 @@ const VERSION: u32 = 1;
 const PREAMBLE_BYTES: usize = 20;
 const LENGTHS_BYTES: usize = 8;
 const CHECKSUM_BYTES: usize = 8;
-/// The size limit of a record's head. The manifest has the largest one.
+/// The size limit of the header of an archive's record. The manifest has the largest one.
 const HEAD_BYTES_MAX: u32 = 32 << 20;
 const HEAD_DEPTH_MAX: usize = 32;
 /// Payloads up to this size are copied into the current chunk. A larger one becomes a chunk of its own, without a copy.
@@ -47,7 +47,7 @@ pub(super) struct Manifest {
     pub(super) tokens: Vec<(TokenDigest, TokenRecord)>,
 }
 
-/// A service on its own, or a share group. Entries and blocks refer to it by its index in the manifest.
+/// A domain in a backup's manifest: a service on its own, or a share group. Entries and blocks refer to it by its index in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct DomainRecord {
     pub(super) sharing: Sharing,
@@ -56,7 +56,7 @@ pub(super) struct DomainRecord {
     pub(super) pins: Vec<([u8; 32], PinRecord)>,
 }
 
-/// What was set for a service at run time.
+/// A service's settings that were made at run time, as a backup stores them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ServiceRecord {
     pub(super) name: String,
@@ -65,7 +65,7 @@ pub(super) struct ServiceRecord {
     pub(super) quota: Option<QuotaRecord>,
 }
 
-/// An entry. The payload is its name and then its value.
+/// The header of an entry's record in a backup archive. The payload is the entry's name and then its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EntryRecord {
     pub(super) domain: usize,
@@ -76,7 +76,7 @@ pub(super) struct EntryRecord {
     pub(super) expires_unix_ms: Option<u64>,
 }
 
-/// A block. The payload is its header and then its bytes, as they are stored.
+/// The header of a block's record in a backup archive. The payload is the block's header and then its bytes, as they are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct BlockRecord {
     pub(super) domain: usize,
@@ -96,7 +96,7 @@ pub(super) enum PinKind {
     Hard,
 }
 
-/// The head of a record.
+/// The header of a record in a backup archive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Record {
     Manifest(Box<Manifest>),
@@ -111,17 +111,17 @@ pub(super) enum Record {
 pub struct Summary {
     /// When the backup began.
     pub created_unix_ms: u64,
-    /// The services.
+    /// The services whose data the archive holds.
     pub services: Vec<String>,
-    /// The number of tokens.
+    /// The number of access tokens in the archive.
     pub tokens: u64,
-    /// The number of entries.
+    /// The number of entries in the archive.
     pub entries: u64,
-    /// The number of blocks.
+    /// The number of blocks in the archive.
     pub blocks: u64,
     /// Blocks that are left out because they, or the start of their run, left the cache before they were read.
     pub missed_blocks: u64,
-    /// The size of the archive.
+    /// The size of the archive, in bytes.
     pub bytes: u64,
     /// For each domain, its services and the memory that its `kept` entries need.
     #[serde(skip)]
@@ -135,7 +135,7 @@ fn checksum(seed: u64, bytes: &[u8]) -> u64 {
 /// Turns records into the chunks of an archive.
 pub(super) struct Encoder {
     chunks: VecDeque<Bytes>,
-    /// Buffered bytes that follow `chunks`.
+    /// The archive's buffered bytes that follow the finished `chunks`.
     tail: BytesMut,
     checksum: u64,
 }
@@ -189,7 +189,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// The next chunk of what was written.
+    /// Takes the next chunk of the encoded archive.
     pub(super) fn pop(&mut self) -> Option<Bytes> {
         let mut chunk = self
             .chunks
@@ -216,9 +216,9 @@ pub(super) enum Item {
 #[derive(Default)]
 pub struct Verifier {
     buffer: BytesMut,
-    /// The last checksum; none before the preamble is read.
+    /// The checksum of the archive's last verified record; none before the preamble is read.
     checksum: Option<u64>,
-    /// The number of domains; none before the manifest is read.
+    /// The number of domains in the archive; none before the manifest is read.
     domains: Option<usize>,
     is_ended: bool,
     summary: Summary,
@@ -235,7 +235,7 @@ impl Verifier {
         }
     }
 
-    /// Checks the next bytes.
+    /// Checks the archive's next bytes.
     ///
     /// # Errors
     /// If they are damaged, or of a newer format.
@@ -245,7 +245,7 @@ impl Verifier {
         Ok(())
     }
 
-    /// Ends the check.
+    /// Ends the verification of the archive, and returns its summary.
     ///
     /// # Errors
     /// If the archive is not complete.
@@ -260,7 +260,7 @@ impl Verifier {
         self.buffer.extend_from_slice(chunk);
     }
 
-    /// The next record; none until all of it has been pushed.
+    /// The archive's next record; none until all of it has been pushed.
     pub(super) fn next_item(&mut self) -> Result<Option<Item>, BackupError> {
         if self.checksum.is_none() {
             self.read_preamble()?;

@@ -16,22 +16,22 @@ pub enum BackupError {
     /// The archive's bytes stopped arriving.
     #[error("the transfer of the archive was interrupted: {0}")]
     Interrupted(String),
-    /// No such service.
+    /// The backup operation names a service that does not exist.
     #[error(transparent)]
     Unknown(#[from] UnknownService),
     /// The cluster cannot take the archive's metadata.
     #[error("the archive does not fit this cluster: {0}")]
     Mismatch(String),
-    /// A member cannot take part.
+    /// A member cannot take part in the backup or restore.
     #[error("the whole cluster is needed, but {0}")]
     Unavailable(String),
     /// A restore failed after it had begun to change the cluster.
     #[error("the restore is incomplete: {0}")]
     Incomplete(String),
-    /// The location is missing or invalid.
+    /// The archive's storage location is missing or invalid.
     #[error("the backup location cannot be used: {0}")]
     Location(String),
-    /// No such archive.
+    /// The requested backup archive does not exist.
     #[error("there is no such archive or folder")]
     NotFound,
     /// A file or the object store failed.

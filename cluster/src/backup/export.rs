@@ -61,7 +61,7 @@ struct Export {
     domains: Domains,
     guarded: Option<Arc<dyn GuardedValues>>,
     internal_domains: BTreeSet<[u8; 32]>,
-    /// The keys of the last page that have guarded values.
+    /// The keys of the last page of entries that have guarded values.
     guarded_keys: Vec<Key>,
     /// The slots that are still to be read, each with the last key read from it.
     slots: BTreeMap<u16, Option<Key>>,

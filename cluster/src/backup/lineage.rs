@@ -12,11 +12,11 @@ use crate::handle::ClusterHandle;
 
 pub(super) struct Lineage<'a> {
     cluster: &'a ClusterHandle,
-    /// The domain of `path`, `run` and `single`.
+    /// The domain of the blocks that are being restored, those in `path`, `run` and `single`.
     domain: Option<&'a Domain>,
-    /// The most recent block, preceded by the ancestors through which it was reached.
+    /// The most recent block of the archive, preceded by the ancestors through which it was reached.
     path: Vec<BlockAddress>,
-    /// The last blocks of `path`, which are not stored yet.
+    /// The last blocks of the chain that is being restored (`path`), which are not stored yet.
     run: Vec<BlockPut>,
     /// The chain writer that stored the block before `run`; `None` if the chain forks there.
     writer: Option<ChainWriter>,

@@ -59,7 +59,7 @@ pub(super) struct ListedBlock {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Found {
-    /// The encoded header and the TTL of each block that is still there.
+    /// The encoded header and the TTL of each requested block that the member still holds.
     pub(super) blocks: Vec<Option<(Vec<u8>, Option<u64>)>>,
 }
 

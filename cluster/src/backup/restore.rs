@@ -23,7 +23,7 @@ use crate::entry::{EntryAck, EntryError};
 use crate::handle::ClusterHandle;
 
 const PROPOSAL_COMMANDS_MAX: usize = 64;
-/// Records that are written concurrently.
+/// The number of an archive's records that a restore writes concurrently.
 pub(super) const BATCH_RECORDS_MAX: usize = 64;
 pub(super) const BATCH_BYTES: usize = 4 << 20;
 
@@ -33,13 +33,13 @@ pub(super) const BATCH_BYTES: usize = 4 << 20;
 pub struct Restored {
     /// The services whose data was replaced.
     pub services: Vec<String>,
-    /// Tokens that were added.
+    /// The number of access tokens that the restore added.
     pub tokens: u64,
-    /// Entries that were written.
+    /// The number of entries that the restore wrote.
     pub entries: u64,
-    /// Blocks that were stored. Later ones may have evicted earlier ones.
+    /// The number of blocks that the restore stored. Later ones may have evicted earlier ones.
     pub blocks: u64,
-    /// Entries and blocks whose TTL had run out.
+    /// The number of entries and blocks that were not restored because their TTL had run out.
     pub expired: u64,
     /// Blocks that the cache did not admit, for their size, a quota or its policy.
     pub refused_blocks: u64,
@@ -168,7 +168,7 @@ fn applied(outcome: Outcome) -> Result<(), String> {
     }
 }
 
-/// The records of a stream.
+/// Reads the records of an archive from a stream of its bytes.
 struct Reader {
     chunks: Chunks,
     verifier: Verifier,

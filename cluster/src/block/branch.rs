@@ -30,13 +30,13 @@ const LISTED_WITHIN: Duration = Duration::from_secs(1);
 pub(crate) struct Branch {
     router: Arc<Inner>,
     domain: Domain,
-    /// The first block.
+    /// The address of the branch's first block.
     first: Option<BlockAddress>,
-    /// The nodes that store the blocks. One that fails to take a block is dropped, since later blocks would be useless there.
+    /// The nodes that store the branch's blocks. One that fails to take a block is dropped, since later blocks would be useless there.
     nodes: Vec<NodeId>,
     /// The range of depths in the chain that this branch covers.
     span: Range<usize>,
-    /// Whether the next block's parent is on the first node.
+    /// Whether the next block's parent is on the first of the branch's nodes.
     has_parent: bool,
     announcement: Option<JoinHandle<()>>,
 }
@@ -157,7 +157,8 @@ impl Branch {
         }
     }
 
-    /// Copies to a node the span's blocks that it lacks before the last block of `chain`. Returns whether it then has them all.
+    /// Copies to a node the blocks in the branch's range of depths that it lacks before the last block of `chain`. Returns whether it then
+    /// has them all.
     async fn copy_head(
         &self,
         node: NodeId,

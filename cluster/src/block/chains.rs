@@ -30,11 +30,11 @@ pub struct ChainLocation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ChainPart {
-    /// The node.
+    /// The node that holds this part of the chain.
     pub node: NodeId,
     /// The node's name.
     pub name: String,
-    /// How many of the chain's blocks it holds.
+    /// How many of the chain's blocks the node holds.
     pub blocks: usize,
 }
 

@@ -10,7 +10,7 @@ use ultrakv_wire::NodeId;
 
 use crate::handle::ClusterHandle;
 
-/// Blocks per command, which must fit in one log entry together with the ids of 1 024 members.
+/// The most deleted blocks per metadata command, which must fit in one log entry together with the ids of 1 024 members.
 const COMMAND_BLOCKS_MAX: usize = 128;
 
 impl ClusterHandle {

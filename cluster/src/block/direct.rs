@@ -26,9 +26,9 @@ pub struct Location {
 /// How clients reach a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Endpoint {
-    /// The member.
+    /// The member's node id.
     pub id: NodeId,
-    /// `host:port` of its HTTP listener; empty if it advertises none.
+    /// `host:port` of the member's HTTP listener; empty if the member advertises none.
     pub address: String,
 }
 

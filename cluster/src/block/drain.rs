@@ -9,12 +9,12 @@ use ultrakv_wire::NodeId;
 /// Most keys of handed-over blocks remembered per receiver (8 MiB). Further blocks are sent again if the receiver evicts them.
 const HANDED_OVER_MAX: usize = 1 << 18;
 
-/// The state of one drain.
+/// The state of one drain, in which this node hands its blocks over to other nodes.
 #[derive(Debug, Default)]
 pub(super) struct Drain {
-    /// Whether the last round had blocks that were declined, or handed over and not listed.
+    /// Whether the block mover's last round had blocks that were declined, or handed over and not listed.
     pub(super) had_unwanted: bool,
-    /// Whether a round has finished with no block left to copy, in any tier.
+    /// Whether a round of the block mover has finished with no block left to copy, in any tier.
     pub(super) is_copied: bool,
     /// For each receiver, its shards' incarnations when it accepted the first block, and the keys that it accepted.
     handed_over: BTreeMap<NodeId, (Vec<BootId>, BTreeSet<BlockKey>)>,

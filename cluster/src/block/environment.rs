@@ -16,13 +16,13 @@ use ultrakv_wire::NodeId;
 pub enum NodeAvailability {
     /// The node is responding.
     Up,
-    /// About to leave: used for reads, but not for writes.
+    /// The node is about to leave: it is used for reads, but not for writes.
     Draining,
-    /// Started but not ready: used for reads, but not for writes.
+    /// The node has started but is not ready: it is used for reads, but not for writes.
     Starting,
-    /// Currently seems unreachable, and is tried last.
+    /// The node currently seems unreachable, and is tried last.
     Doubted,
-    /// Declared down, or not a member. Its blocks count as lost until it reports them again.
+    /// The node is declared down, or is not a member. Its blocks count as lost until it reports them again.
     Down,
 }
 
@@ -72,11 +72,11 @@ pub trait BlockArenas: fmt::Debug + Send + Sync + 'static {
     fn tag(&self, arena: ArenaId) -> Option<DomainTag>;
 }
 
-/// A batch was not committed, or its outcome is unknown. Resending it is safe.
+/// A batch of directory records was not committed, or its outcome is unknown. Resending it is safe.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a directory batch is not known to be committed: {reason}")]
 pub struct SinkError {
-    /// The cause of the failure.
+    /// Why the batch of directory records was not confirmed as committed.
     pub reason: String,
 }
 

@@ -25,11 +25,11 @@ use super::message::ShardMark;
 use super::recent::RecentWrites;
 use super::telemetry;
 
-/// Sections of one shard incarnation per batch.
+/// The most sections (directory updates) of one shard incarnation in one batch.
 const SECTIONS_MAX: usize = 4;
-/// The limit on queued corrections. Further ones are dropped, since the next reader finds the same error.
+/// The limit on queued corrections of the directory. Further ones are dropped, since the next reader finds the same error.
 const CORRECTIONS_MAX: usize = 4_096;
-/// Corrections per batch, limited so that reports get most of the space.
+/// Directory corrections per batch, limited so that reports get most of the space.
 const CORRECTIONS_PER_BATCH: usize = 256;
 /// The delay before resending a batch whose outcome is unknown, or for whose incarnation the directory had no free number.
 const RETRY_MS: u64 = 250;
@@ -54,7 +54,7 @@ pub struct BlockReports {
     waiting_max: usize,
     corrections: Mutex<BTreeMap<(BootId, RecordLocation), u64>>,
     waker: Mutex<Option<Box<dyn Wake>>>,
-    /// Set from the first change until the actor builds a batch, so that it is woken only once.
+    /// Set from the first block change until the reporting actor builds a batch, so that the actor is woken only once.
     woken: AtomicBool,
     full: AtomicBool,
     /// Counts, by its clones, the writers that wait for the directory to list their block.
@@ -82,17 +82,17 @@ struct Feed {
 
 struct Outstanding {
     sections: Vec<Section>,
-    /// When to send again; none while the outcome is awaited.
+    /// When to resend the shard's reports; none while the outcome is awaited.
     retry_at: Option<Now>,
 }
 
-/// The progress of an inventory.
+/// The progress of an inventory, in which a shard reports all its blocks to the directory again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Listing {
     /// The inventory's number within this incarnation, so that pages of an earlier one are ignored.
     number: u64,
     from: u32,
-    /// Whether a requested page is still outstanding.
+    /// Whether a requested page of the inventory is still outstanding.
     is_requested: bool,
 }
 
@@ -266,7 +266,7 @@ impl BlockReports {
 
 /// Methods for the reporting actor.
 impl BlockReports {
-    /// Prepares for a new incarnation of the actor. The outcomes of its predecessor's batches are lost, so they are resent.
+    /// Prepares for a new incarnation of the reporting actor. The outcomes of its predecessor's batches are lost, so they are resent.
     pub(super) fn resume(&self, now: Now) {
         for feed in &self.shards {
             if let Some(feed) = &mut *feed.lock() {
@@ -280,7 +280,7 @@ impl BlockReports {
         }
     }
 
-    /// Called before the actor builds batches, so that later changes wake it again.
+    /// Called before the reporting actor builds batches, so that later changes wake it again.
     pub(super) fn rearm(&self) {
         self.woken.store(false, Ordering::SeqCst);
         self.full.store(false, Ordering::SeqCst);

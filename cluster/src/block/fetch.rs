@@ -34,9 +34,9 @@ use super::verify::{BlockResult, VerifiedResponse, check};
 
 /// The limit on blocks being fetched at once. Further blocks count as misses.
 const FLIGHTS_MAX: usize = 16_384;
-/// Holders tried for one block.
+/// The most holders that are tried when fetching one block.
 const TRIES_MAX: usize = 6;
-/// Concurrent requests for one block: the first and a hedge.
+/// Concurrent requests for one block: the first and a hedge, which goes to a second holder if the first is slow.
 const CONCURRENT_REQUESTS_MAX: usize = 2;
 /// Requests that are still awaited although other holders have supplied all their blocks, so that latency samples include slow
 /// responses.
@@ -373,7 +373,7 @@ struct PendingBlock {
     tries: usize,
     /// The number of requests in flight for this block.
     in_flight: usize,
-    /// `None` once the fetch has completed.
+    /// The guard that publishes the outcome of the block's fetch; `None` once the fetch has completed.
     guard: Option<FlightGuard>,
 }
 
@@ -382,7 +382,7 @@ struct OpenRequest {
     /// The node that the request was sent to.
     node: NodeId,
     indices: Vec<usize>,
-    /// Dropped once other holders have supplied all the blocks.
+    /// A channel that is dropped once other holders have supplied all the request's blocks.
     need: Option<oneshot::Sender<()>>,
 }
 
@@ -393,7 +393,7 @@ enum Step {
         indices: Vec<usize>,
         response: Result<VerifiedResponse, PeerError>,
     },
-    /// A group's hedge delay has passed.
+    /// The hedge delay of a request for a group of blocks has passed, so a second holder is tried.
     Slow { group: u64 },
 }
 
@@ -403,7 +403,7 @@ struct FetchTask {
     tag: DomainTag,
     deadline: Deadline,
     blocks: Vec<PendingBlock>,
-    /// Notified when a node may have been declared down.
+    /// A channel that signals when a node may have been declared down.
     changes: watch::Receiver<u64>,
     running: FuturesUnordered<BoxFuture<'static, Step>>,
     open: BTreeMap<u64, OpenRequest>,

@@ -4,16 +4,18 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The number of samples kept: enough for a 95th percentile, and few enough to reflect a change in conditions within a second.
+/// The number of response time samples kept: enough for a 95th percentile, and few enough to reflect a change in conditions within a
+/// second.
 const SAMPLES: usize = 64;
-/// With fewer samples than this, the default delay is used.
+/// With fewer response time samples than this, the default hedge delay is used.
 const SAMPLES_MIN: usize = 8;
-/// A shorter delay would duplicate requests because of scheduler jitter.
+/// The minimum delay before a second holder is tried. A shorter one would duplicate requests because of scheduler jitter.
 const DELAY_MIN: Duration = Duration::from_millis(2);
-/// A longer delay would defeat hedging: a block must arrive within 200 ms of its holder's failure, even if all responses are slow.
+/// The maximum delay before a second holder is tried. A longer one would defeat hedging: a block must arrive within 200 ms of its holder's
+/// failure, even if all responses are slow.
 pub(super) const DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// Recent response times.
+/// The recent response times of block reads from other nodes.
 #[derive(Debug)]
 pub(super) struct LatencyTracker {
     default: Duration,

@@ -25,8 +25,8 @@ use super::write::request_error;
 pub struct Exists {
     /// For each block, whether it is cached.
     pub present: Vec<bool>,
-    /// Leases on the local blocks of the leading run; hold them for the lease's duration. Other nodes keep their blocks of the run
-    /// for the requested time.
+    /// Leases on the local blocks of the leading cached sequence; hold them for the lease's duration. Other nodes keep their blocks of the
+    /// sequence for the requested time.
     pub held: Vec<LeasedBlock>,
 }
 
@@ -39,8 +39,8 @@ impl Exists {
 }
 
 impl BlockRouter {
-    /// Returns which of these blocks are cached on any node. Without a lease, the result is a hint and needs no network request.
-    /// With one, a holder has confirmed each block of the leading run, at one round trip per node.
+    /// Returns which of these blocks are cached on any node. Without a lease, the result is a hint and needs no network request. With one,
+    /// a holder has confirmed each block of the leading cached sequence, at one round trip per node.
     ///
     /// # Errors
     /// If this node's cache did not respond.

@@ -14,13 +14,13 @@ use xxhash_rust::xxh3::xxh3_64;
 const FRESH_MS: u64 = 250;
 /// For this long, a peer that gave no report is not probed again and gets no new branch.
 const SILENT_MS: u64 = 1_000;
-/// The limit on stored reports and quota turnovers. Beyond it they are cleared.
+/// The limit on stored load reports and per-domain turnovers. Beyond it they are cleared.
 const ROWS_MAX: usize = 8_192;
 
 /// A node's load, as one domain sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Load {
-    /// Bytes offered to the node so far, divided by its capacity; see [`ultrakv_cache::placement`].
+    /// The node's turnover: the bytes offered to it so far, divided by its capacity; see [`ultrakv_cache::placement`].
     pub(super) turnover: f64,
     pub(super) is_full: bool,
     pub(super) memory_bytes: u64,
@@ -44,7 +44,7 @@ pub(super) struct Loads {
     pub(super) machine: Option<u64>,
     /// The node's turnover, and that of each domain which its quota limits first.
     turnovers: BTreeMap<Option<ArenaId>, f64>,
-    /// Each peer's report, if it gave one, and when the entry expires.
+    /// Each peer's load report, if it gave one, and when the entry expires.
     peers: BTreeMap<(NodeId, DomainTag), (Option<Load>, Now)>,
 }
 
@@ -82,13 +82,13 @@ impl Loads {
         }
     }
 
-    /// A peer's report, and whether it is still fresh.
+    /// A peer's load report, and whether it is still fresh.
     pub(super) fn peer(&self, node: NodeId, domain: &Domain, now: Now) -> (Option<Load>, bool) {
         let known = self.peers.get(&(node, domain.tag));
         known.map_or((None, false), |(load, until)| (*load, now < *until))
     }
 
-    /// Records a peer's report, or that it gave none.
+    /// Records a peer's load report, or that it gave none.
     pub(super) fn record(&mut self, node: NodeId, domain: &Domain, load: Option<Load>, now: Now) {
         if self.peers.len() >= ROWS_MAX {
             self.peers.clear();

@@ -58,9 +58,9 @@ pub(super) struct MalformedList;
 /// A request to read blocks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct BlockReadRequest {
-    /// The blocks' domain.
+    /// The domain of the blocks to read.
     pub(super) domain: DomainTag,
-    /// The packed addresses of the blocks.
+    /// The packed addresses of the blocks to read.
     #[serde(rename = "places")]
     pub(super) addresses: Packed,
     /// The codecs that the reader accepts.
@@ -104,7 +104,7 @@ pub(super) enum Found {
 /// A request to store blocks. The payload is their bytes, concatenated.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct BlockWriteRequest {
-    /// The blocks' domain.
+    /// The domain of the blocks to store.
     pub(super) domain: DomainTag,
     /// The encoding that the blocks may be stored in, packed by [`ultrakv_actors::Encoding::pack`]. If it is empty, they are stored
     /// as they arrive.
@@ -138,7 +138,7 @@ pub(super) enum BlockAction {
     Probe {
         /// If set, announces that the first of the probed blocks is being stored on the given node.
         stored_at: Option<NodeId>,
-        /// The sender's turnover.
+        /// The sender's turnover: the bytes offered to it so far, divided by its capacity.
         turnover: f64,
     },
 }
@@ -158,9 +158,9 @@ pub(super) struct ProbeResponse {
 /// A request to apply a [`BlockAction`] to blocks.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ActionRequest {
-    /// The blocks' domain.
+    /// The domain of the blocks that the action applies to.
     pub(super) domain: DomainTag,
-    /// The action to apply.
+    /// The action to apply to the blocks.
     pub(super) act: BlockAction,
     /// The packed addresses of the blocks.
     #[serde(rename = "places")]
@@ -182,7 +182,7 @@ pub(super) enum Code {
     NotAdmitted,
     /// The block is larger than the node's whole budget.
     TooLarge,
-    /// All capacity is in use.
+    /// The block was not stored, because all the node's capacity is in use.
     NoCapacity,
     /// The quota of hard pins is full.
     PinQuota,
@@ -195,7 +195,7 @@ pub(super) enum Code {
 }
 
 impl Code {
-    /// All codes, in the order of their wire numbers. Add new ones at the end.
+    /// All result codes, in the order of their wire numbers. Add new ones at the end.
     const ALL: [Self; 10] = [
         Self::Absent,
         Self::Done,

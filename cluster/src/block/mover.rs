@@ -78,27 +78,28 @@ struct Inner {
     progress: watch::Sender<Progress>,
 }
 
-/// The state of the current round, and the conditions that start the next one.
+/// The state of the block mover's current round over all local blocks, and the conditions that start the next one.
 #[derive(Debug, Default)]
 struct Round {
     /// The round's position: the shard, and the cursor of its next page if there is one; `None` between rounds.
     at: Option<(usize, Option<u32>)>,
     /// Planned copies, parents first. They are removed only once sent, so that a mover that restarts meanwhile misses none.
     planned: VecDeque<(NodeId, Listed)>,
-    /// The layout's revision when the last round started.
+    /// The layout's revision when the block mover's last round started.
     seen: Option<u64>,
     retry_at: Option<Now>,
     down_since: BTreeMap<NodeId, Now>,
-    /// Nodes that counted as lost when the last round started.
+    /// Nodes that counted as lost when the block mover's last round started.
     lost: BTreeSet<NodeId>,
-    /// Whether this round started after the drain was requested.
+    /// Whether the block mover's current round started after the drain was requested.
     is_for_drain: bool,
-    /// Blocks that this round had to copy, excluding those that no node accepted.
+    /// Blocks that the block mover's current round had to copy, excluding those that no node accepted.
     copied: u64,
-    /// Blocks that no node accepted in this round, for lack of capacity or because they were already held or handed over.
+    /// Blocks that no node accepted in the block mover's current round, for lack of capacity or because they were already held or handed
+    /// over.
     unwanted: u64,
     drain: Drain,
-    /// The resources that receivers lacked in this round.
+    /// The resources that receivers lacked in the block mover's current round.
     lacks: Shortfall,
     /// When the rate limit allows the next transfer.
     ready_at: Now,
@@ -122,15 +123,15 @@ struct Copy {
 /// The results of copying one page's blocks to other nodes.
 #[derive(Default)]
 struct CopyResults {
-    /// Bytes that were sent.
+    /// The bytes of blocks that were sent to other nodes.
     sent_bytes: u64,
     /// Blocks that a node declined, and would decline again.
     unwanted: BTreeSet<BlockKey>,
-    /// Blocks for which some node returned any other result.
+    /// Blocks whose copy had any outcome other than being declined by the receiving node.
     others: BTreeSet<BlockKey>,
     /// The blocks in `others` that a receiving node already had.
     known: BTreeSet<BlockKey>,
-    /// Copies that were stored, and where.
+    /// The copies that were stored, each as the receiving node and the block's key.
     taken: Vec<(NodeId, BlockKey)>,
     lacks: Shortfall,
 }
@@ -143,7 +144,7 @@ impl CopyResults {
     }
 }
 
-/// The state against which a page of blocks is checked.
+/// The cluster state against which the block mover checks a page of blocks.
 struct View {
     is_draining: bool,
     lost: BTreeSet<NodeId>,
@@ -186,7 +187,7 @@ impl BlockMover {
         });
     }
 
-    /// Returns the current progress.
+    /// Returns the block mover's current progress.
     #[must_use]
     pub fn progress(&self) -> Progress {
         *self.inner.progress.borrow()
@@ -292,7 +293,7 @@ impl Inner {
         lost.map(|(node, _)| *node).collect()
     }
 
-    /// Processes one page. Returns the delay before the next one, or `None` at the end of the round.
+    /// Processes one page of the local blocks. Returns the delay before the next one, or `None` at the end of the round.
     async fn step(&self) -> Option<Duration> {
         let now = self.parts.clock.now();
         let (at, ready_at) = {
@@ -349,7 +350,8 @@ impl Inner {
         ))
     }
 
-    /// Plans the copies of one page. Returns how many blocks it had and where the list goes on; none while the shard is too busy.
+    /// Plans the copies of one page of a shard's blocks. Returns how many blocks it had and where the list goes on; none while the shard is
+    /// too busy.
     async fn plan_page(&self, shard: usize, from: u32, view: &View) -> Option<(u64, Option<u32>)> {
         let (cache, deadline) = (&self.parts.cache, self.parts.clock.deadline(STEP_TIMEOUT));
         let planned = async {
@@ -569,7 +571,7 @@ impl Inner {
 /// The mover actor's message, which it sends to itself, one at a time.
 #[derive(Debug)]
 pub enum MoverMsg {
-    /// Start a round if one is due, or continue the current one.
+    /// Makes the block mover start a round over all blocks if one is due, or continue the current one.
     Turn,
 }
 

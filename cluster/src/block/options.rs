@@ -21,9 +21,9 @@ pub struct BlockOptions {
     pub copy_on_second_hit: bool,
     /// The limit on one shard's unreported changes, of about 100 bytes each.
     pub report_waiting_max: usize,
-    /// How long a report may be delayed for batching; ten times as long under a sustained load.
+    /// How long a report to the directory may be delayed for batching; ten times as long under a sustained load.
     pub report_ms: u64,
-    /// The limit on report batches in flight.
+    /// The limit on batches of directory reports in flight.
     pub batches_in_flight_max: usize,
     /// The delay before a read is hedged to another holder, until enough response times have been measured.
     pub hedge_ms_default: u64,

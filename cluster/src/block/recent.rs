@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use ultrakv_cache::{ArenaId, BlockKey};
 use ultrakv_wire::NodeId;
 
-/// Blocks remembered: about half a megabyte, and some minutes of fetches.
+/// The most blocks that are remembered as fetched once: about half a megabyte, and some minutes of fetches.
 const SEEN_MAX: usize = 4_096;
 
-/// Blocks seen once, the oldest forgotten first.
+/// The blocks that were fetched once from other nodes, the oldest forgotten first.
 #[derive(Debug, Default)]
 pub(super) struct SeenOnce {
     seen: BTreeSet<(ArenaId, BlockKey)>,

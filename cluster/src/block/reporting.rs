@@ -31,14 +31,14 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The reporting actor's messages.
 #[derive(Debug)]
 pub enum ReportingMsg {
-    /// Changes are pending. Sent at most twice until the actor builds batches.
+    /// Block changes are waiting to be reported. Sent at most twice until the actor builds batches.
     Woken {
         /// Whether the pending changes fill a batch.
         full: bool,
     },
-    /// The batching delay has passed.
+    /// The batching delay has passed, so the pending changes are to be sent.
     Cut,
-    /// A batch's outcome. Sent once per batch, and the batches in flight are limited.
+    /// The outcome of a batch of directory reports. Sent once per batch, and the batches in flight are limited.
     Settled {
         /// The incarnations of the batch's sections.
         incarnations: Vec<BootId>,
@@ -56,17 +56,17 @@ impl ractor::Message for ReportingMsg {}
 /// The directory reporting actor, with the dependencies that all its incarnations share.
 #[derive(Clone)]
 pub struct DirectoryReporting {
-    /// The shards' pending changes.
+    /// The shards' block changes that are waiting to be reported.
     pub reports: Arc<BlockReports>,
-    /// Commits the batches.
+    /// The sink that commits the batches of directory records.
     pub sink: Arc<dyn RecordSink>,
-    /// The shards, for inventories.
+    /// The node's cache, whose shards list their blocks for inventories.
     pub cache: CacheHandle,
     /// The node's clock.
     pub clock: Clock,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
-    /// The limits of the block path.
+    /// The settings of the distributed block cache.
     pub options: BlockOptions,
 }
 
@@ -75,7 +75,7 @@ pub struct DirectoryReporting {
 pub struct ReportingState {
     in_flight: usize,
     rotation: usize,
-    /// Whether a `Cut` is scheduled for the end of the batching delay.
+    /// Whether a `Cut` message, which sends the pending changes, is scheduled for the end of the batching delay.
     is_due: bool,
     /// Batches sent beyond what the ticks allow, up to [`QUICK_BATCHES_MAX`] and one tick's worth.
     excess: u32,

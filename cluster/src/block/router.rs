@@ -33,13 +33,13 @@ use crate::throttle::Throttle;
 
 /// The limit on concurrent tasks that store local copies of blocks fetched a second time.
 const COPIERS_MAX: usize = 4;
-/// The timeout of one such task.
+/// The timeout of a task that stores local copies of blocks fetched a second time.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The dependencies of the distributed block cache.
 #[derive(Clone)]
 pub struct BlockParts {
-    /// This node.
+    /// This node's id.
     pub me: NodeId,
     /// The node's cache.
     pub cache: CacheHandle,
@@ -49,17 +49,17 @@ pub struct BlockParts {
     pub reports: Arc<BlockReports>,
     /// The node's directory.
     pub directory: DirectorySource,
-    /// Commits batches of directory records.
+    /// The sink that commits batches of directory records.
     pub sink: Arc<dyn RecordSink>,
-    /// The blocks' target nodes.
+    /// The source of the slots' target nodes and of the nodes' availability.
     pub layout: Arc<dyn BlockLayout>,
     /// The mapping between domains and arenas.
     pub arenas: Arc<dyn BlockArenas>,
-    /// Sends requests to other nodes.
+    /// The transport that sends requests to other nodes.
     pub callers: Callers,
     /// The rate limit that jobs set on transfers.
     pub throttle: Arc<Throttle>,
-    /// The limits of the block path.
+    /// The settings of the distributed block cache.
     pub options: BlockOptions,
 }
 
@@ -111,7 +111,7 @@ impl BlockParts {
         self.cache.prefetch().connect(Arc::new(sink));
     }
 
-    /// The mover: repair, moves and drains.
+    /// Creates the block mover, which copies blocks to other nodes for repair, moves and drains.
     #[must_use]
     pub fn mover(&self) -> BlockMover {
         BlockMover::new(MoverParts {

@@ -7,11 +7,11 @@ use super::message::Code;
 /// Counts of blocks that other nodes refused, by the resource that they lacked. All of these are retried.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shortfall {
-    /// Refusals for lack of capacity: all data there is leased, pinned or kept.
+    /// Blocks that other nodes refused for lack of capacity: all data there is leased, pinned or kept.
     pub room: u64,
-    /// Refusals for lack of capacity for hard pins.
+    /// Blocks that other nodes refused for lack of capacity for hard pins.
     pub pin_room: u64,
-    /// Refusals because the block's service has used up its quota.
+    /// Blocks that other nodes refused because the block's service has used up its quota.
     pub quota: u64,
 }
 

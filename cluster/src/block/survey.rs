@@ -20,11 +20,12 @@ use super::environment::NodeAvailability;
 use super::message::{ActionRequest, BlockAction, NAMES_MAX, ProbeResponse, pack_addresses};
 use super::router::Inner;
 
-/// The timeout of a probe. By then the directory lists what the probe would have found.
+/// The timeout of a probe, which asks a peer which blocks it holds. By then the directory lists what the probe would have found.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Blocks that a probe of a peer covers before the first missing one, to find evicted ones, and initially also after it.
 const WINDOW_BLOCKS: usize = 64;
-/// Most rounds of probes per survey: enough to follow a chain of the greatest length of which the directory lists no block.
+/// Most rounds of probes when locating a chain's blocks: enough to follow a chain of the greatest length of which the directory lists no
+/// block.
 const ROUNDS_MAX: usize = 96;
 
 /// Which nodes hold which blocks of a chain.
@@ -39,7 +40,7 @@ pub(super) struct Survey {
     pub(super) announced: BTreeMap<usize, NodeId>,
     /// The number of children of some blocks, on the holder with the most.
     pub(super) children: BTreeMap<usize, u32>,
-    /// The first block that no node holds, or the chain's length.
+    /// The depth of the first block that no node holds, or the chain's length.
     pub(super) end: usize,
 }
 

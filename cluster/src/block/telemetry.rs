@@ -20,19 +20,19 @@ pub(super) const HEADS_COPIED: &str = "ultrakv_head_blocks_copied_total";
 pub(super) const CORRECTIONS: &str = "ultrakv_directory_corrections_total";
 /// Counter: changes that were not reported to the directory, because the buffer was full.
 pub(super) const REPORTS_DROPPED: &str = "ultrakv_directory_reports_dropped_total";
-/// Counter: inventories begun.
+/// Counter: inventories begun, in which a shard reports all its blocks to the directory again.
 pub(super) const INVENTORIES: &str = "ultrakv_directory_inventories_total";
-/// Counter: batches that were not confirmed as committed.
+/// Counter: batches of directory records that were not confirmed as committed.
 pub(super) const BATCHES_FAILED: &str = "ultrakv_directory_batches_failed_total";
-/// Counter: blocks stored here since no target took them.
+/// Counter: blocks stored on this node because none of their target nodes took them.
 pub(super) const STORED_OFF_TARGET: &str = "ultrakv_blocks_stored_off_target_total";
 /// Counter: blocks that repair and moves copied to other nodes.
 pub(super) const MOVED: &str = "ultrakv_blocks_moved_total";
 /// Counter: bytes that repair and moves copied to other nodes.
 pub(super) const MOVED_BYTES: &str = "ultrakv_blocks_moved_bytes_total";
-/// Counter: requests of peers refused.
+/// Counter: block requests of peers that this node refused.
 pub(super) const REFUSED: &str = "ultrakv_peer_block_requests_refused_total";
-/// Gauge: blocks of this node that the current round has yet to check.
+/// Gauge: blocks of this node that the block mover's current round has yet to check.
 pub(super) const MOVE_LEFT: &str = "ultrakv_blocks_move_left";
 
 /// Increments a counter.

@@ -69,7 +69,7 @@ struct Net {
     reads: AtomicU64,
     /// The number of refused requests.
     refused: AtomicU64,
-    /// Responses are delayed while this is true.
+    /// Responses on the test network are delayed while this flag is true.
     held: watch::Sender<bool>,
 }
 
@@ -150,7 +150,7 @@ struct Log {
 #[derive(Debug)]
 struct LogSink {
     log: Arc<Log>,
-    /// Nothing is committed while this is true.
+    /// The test log commits nothing while this flag is true.
     held: watch::Sender<bool>,
 }
 

@@ -16,7 +16,7 @@ pub(super) struct VerifiedResponse {
 pub(super) enum BlockResult {
     Block(LeasedBlock),
     Absent,
-    /// The bytes do not match the key, and never will, whichever node sends them.
+    /// The block's bytes do not match its key, and never will, whichever node sends them.
     Corrupt,
     Later,
     Unsure,

@@ -57,7 +57,7 @@ pub(super) struct Writer {
 struct Written {
     node: NodeId,
     code: Code,
-    /// The error, if the outcome is unknown.
+    /// The error, if the outcome of the block's write is unknown.
     error: Option<RequestError>,
 }
 
@@ -354,7 +354,7 @@ pub(super) async fn committed(
 struct WriteSummary {
     copies: u32,
     stored: u32,
-    /// The most informative failure so far.
+    /// The most informative failure so far among the writes of the block.
     failure: Option<Code>,
     error: Option<RequestError>,
 }

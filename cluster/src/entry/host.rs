@@ -58,10 +58,10 @@ use crate::throttle::Throttle;
 /// The largest frame of replication messages that is handled on the transport's thread.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
-/// How a node hosts slots.
+/// The settings with which a node hosts the replicas of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostPlan {
-    /// This node.
+    /// This node's id.
     pub me: NodeId,
     /// The replicas' timeouts.
     pub timing: Timing,
@@ -106,13 +106,13 @@ pub trait TenureCheck: Send + Sync + 'static {
 /// The dependencies of an [`EntryHost`].
 #[derive(Clone)]
 pub struct HostLinks {
-    /// The shards.
+    /// The node's cache, in whose shards the replicas run.
     pub cache: CacheHandle,
     /// The node's clock.
     pub clock: Clock,
-    /// Sends messages to other nodes.
+    /// The transport that sends messages to other nodes.
     pub callers: Callers,
-    /// Submits proposals to Raft.
+    /// The sink that submits the slots' proposals to Raft.
     pub proposer: Arc<dyn Proposer>,
     /// The node's tenure.
     pub tenure: Arc<dyn TenureCheck>,

@@ -137,7 +137,7 @@ impl Fixture {
         settled.unwrap_or_else(|_| panic!("never settled: {:?}", self.register));
     }
 
-    /// Waits until every node has the register's latest state of the slots of these names.
+    /// Waits until every node has the latest committed state of the slots of these names.
     async fn until_propagated(&self, names: &[&[u8]]) {
         for slot in names.iter().map(|name| entry_slot(name)) {
             for member in &self.members {

@@ -77,12 +77,12 @@ struct Latencies {
     touch: Histogram,
 }
 
-/// How one attempt ended.
+/// How one attempt to send an entry request to its owner ended.
 enum Attempt {
     Responded(SlotResponse),
-    /// Certainly not applied; a retry may succeed.
+    /// The request was certainly not applied; a retry may succeed.
     Retry(Cause),
-    /// Not applied, and the error is final.
+    /// The request was not applied, and the error is final.
     Failed(EntryError),
     /// The request may have been applied.
     InDoubt(RequestError),
@@ -95,9 +95,9 @@ enum Cause {
     Moved,
     /// No node serves the slot.
     Unserved,
-    /// The owner is unreachable.
+    /// The slot's owner is unreachable.
     Unreachable,
-    /// The owner is at its limit of concurrent requests.
+    /// The slot's owner is at its limit of concurrent requests.
     Busy,
 }
 

@@ -11,10 +11,11 @@ use ultrakv_actors::UnixMs;
 /// The interval between beats: the wall-clock instants at which all shards advance slot moves together, to batch their proposals.
 pub(crate) const BEAT_MS: u64 = 500;
 
-/// How long after a beat the last shards take their step. A shard steps every ten milliseconds.
+/// How long after a beat (an instant at which all shards advance slot moves) the last shards take their step. A shard steps every ten
+/// milliseconds.
 const LATE_MS: u64 = 15;
 
-/// Returns whether `now` falls within a beat.
+/// Returns whether `now` falls within a beat, an instant at which all shards advance slot moves together.
 pub(crate) const fn is_beat(now: UnixMs) -> bool {
     now.0 % BEAT_MS < LATE_MS
 }

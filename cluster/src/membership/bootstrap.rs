@@ -31,11 +31,11 @@ pub(crate) struct InitialMembers {
 #[derive(Default)]
 struct SeedResponses {
     statuses: Vec<(NodeId, JoinStatus)>,
-    /// Why the other addresses gave no response.
+    /// Why the seed's other addresses gave no response.
     reasons: Vec<String>,
 }
 
-/// The decision that follows from the other nodes' responses.
+/// The decision whether to found or join a cluster, which follows from the other nodes' responses.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     /// Join through these nodes, which are in a cluster.

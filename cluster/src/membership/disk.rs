@@ -20,25 +20,25 @@ use ultrakv_wire::{BootId, DomainTag};
 
 use super::{Reconciler, ReconcilerShared};
 
-/// The timeout of one operation. A later pass retries a failed one.
+/// The timeout of one operation on the disk tier. A later reconciliation pass retries a failed one.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a pass waits for the secrets to be saved.
+/// How long a reconciliation pass waits for the domains' secrets to be saved.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Blocks that one message to the shards removes.
 const REMOVE_BLOCKS_MAX: usize = 1_024;
 
-/// The file in a member's data folder that holds the token of its disk tier.
+/// The file in a member's data folder that holds the id that ties the folder to its disk tier.
 const TOKEN_FILE: &str = "disk-token";
 
 /// The contents of the disk tier's state file, as MessagePack. A standalone node's [`ShareGroups`] follow as a second value, which
 /// earlier releases ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct DiskState {
-    /// The token that ties the disk tier to a member's data folder; `None` on a standalone node.
+    /// The random id that ties the disk tier to a member's data folder; `None` on a standalone node.
     token: Option<String>,
     /// The secret and generation of each domain of a node without a cluster.
     domains: Vec<(Sharing, Secret, u64)>,
-    /// The keys of those `domains` that were restored from a backup.
+    /// The keys of the standalone node's domains that were restored from a backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     restored: Vec<(Sharing, KeySource)>,
 }
@@ -50,10 +50,10 @@ type ShareGroups = BTreeMap<String, String>;
 #[derive(Debug, Default)]
 pub(crate) struct FoundDisk {
     saved: DiskState,
-    /// The token in the data folder. If it differs from the saved one, the member ran without this disk tier, whose blocks may have
-    /// been deleted meanwhile.
+    /// The id in the data folder that ties it to its disk tier. If it differs from the saved one, the member ran without this disk tier,
+    /// whose blocks may have been deleted meanwhile.
     token: Option<String>,
-    /// Whether the last attempt of this run left a state file; `None` before the first.
+    /// Whether this process's last attempt to save left a state file; `None` before the first.
     is_saved: Mutex<Option<bool>>,
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn saved_groups(mut state: &[u8]) -> ShareGroups {
     groups.unwrap_or_default()
 }
 
-/// The domains of a standalone node's last run. Blocks.
+/// The domains of a standalone node's last run. Does blocking I/O.
 pub(crate) fn saved_tags(disk: &Disk) -> Vec<(Sharing, DomainTag)> {
     let domains = saved_state(disk).domains.into_iter();
     let tags = domains.map(|(sharing, secret, generation)| (sharing, secret.tag(generation)));
@@ -77,7 +77,7 @@ pub(crate) fn saved_tags(disk: &Disk) -> Vec<(Sharing, DomainTag)> {
 }
 
 impl FoundDisk {
-    /// Reads the saved state, and keeps a member's token only if its disk tier has the same. Blocks.
+    /// Reads the saved state, and keeps the id in a member's data folder only if its disk tier has the same id. Does blocking I/O.
     pub(crate) fn read(cache: &CacheHandle, data: Option<&Path>, boot: BootId) -> io::Result<Self> {
         let saved = cache.disk().map(saved_state).unwrap_or_default();
         let Some(path) = data.map(|data| data.join(TOKEN_FILE)) else {

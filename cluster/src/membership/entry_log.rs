@@ -5,8 +5,8 @@ use ultrakv_cluster_protocol::metadata::{Command, EntryLogState, View};
 use super::ReconcilerShared;
 
 impl ReconcilerShared {
-    /// Returns the commands that update the metadata's record of the log. They must be committed before this incarnation registers
-    /// anything else.
+    /// Returns the commands that update the metadata's record of this node's entry log. They must be committed before this incarnation
+    /// registers anything else.
     pub(super) async fn entry_log_commands(&self, view: &View) -> Vec<Command> {
         let log = self.host.log();
         let is_reachable = log.is_none() || self.save_secrets(view).await;

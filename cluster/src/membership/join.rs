@@ -15,32 +15,32 @@ use ultrakv_wire::NodeId;
 use super::ReconcilerShared;
 use crate::network::addresses::resolve;
 
-/// The timeout of one attempt.
+/// The timeout of one attempt to enter the cluster.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How a node with an empty store enters its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// Founds a cluster.
+    /// The node founds a new cluster.
     Found,
-    /// Founds a cluster, unless one of these seeds (`host:port`) is already in one, which it then joins.
+    /// The node founds a cluster, unless one of these seeds (`host:port`) is already in one, which it then joins.
     FoundOrJoin(Vec<String>),
-    /// Joins through one of these members (`host:port`).
+    /// The node joins through one of these members (`host:port`).
     Join(Vec<String>),
-    /// Waits for a request to join a cluster.
+    /// The node waits for a request to join a cluster.
     Wait,
 }
 
 /// This incarnation's progress in entering its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// No attempt has been made yet.
+    /// The node has made no attempt to enter its cluster yet.
     Starting,
     /// The Raft store is empty, and the node has no cluster to join yet.
     Waiting,
     /// The node is trying to enter the cluster.
     Entering {
-        /// Why the last attempt failed; empty before the first failure.
+        /// Why the last attempt to enter the cluster failed; empty before the first failure.
         reason: String,
     },
     /// The node is a member.

@@ -26,7 +26,7 @@ use crate::membership::worker::Failed;
 
 /// Slot commands per Raft proposal. The number that wait is bounded by the number of slots, since each has at most one.
 const CHUNK: usize = 512;
-/// The timeout for committing one chunk. Its originators propose again long before that.
+/// The timeout for committing one chunk of slot commands. Its originators propose again long before that.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for committing a directory batch.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,9 +48,9 @@ struct Waiting {
 #[derive(Default)]
 pub(crate) struct SlotProposals {
     waiting: Mutex<Waiting>,
-    /// Notified when a command is pending.
+    /// Signals that a slot command is pending.
     pending: Notify,
-    /// Notified when a command is more urgent than all that were pending.
+    /// Signals that a slot command is more urgent than all that were pending.
     escalated: Notify,
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct Purged {
 #[derive(Default)]
 pub(crate) struct Leftovers {
     waiting: Vec<EndedDomain>,
-    /// The task that frees them; at most one runs at a time.
+    /// The task that frees the ended domains; at most one runs at a time.
     task: Option<JoinHandle<()>>,
 }
 

@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use ultrakv_cluster_transport::AddressBook;
 use ultrakv_wire::NodeId;
 
-/// The timeout for resolving one name.
+/// The timeout for resolving one host name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default)]

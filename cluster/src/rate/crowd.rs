@@ -12,7 +12,7 @@ use super::ClientKey;
 // The earlier name, which released programs use.
 pub use self::ClientTable as Crowd;
 
-/// Records per set, so that a lookup scans only a few cache lines.
+/// Client records per set of the set-associative table, so that a lookup scans only a few cache lines.
 const WAYS: usize = 16;
 
 /// A client's record. The default value means that nothing is known about the client.
@@ -27,7 +27,7 @@ struct ClientRecord<T> {
     record: T,
 }
 
-/// A table with a fixed number of sets, each of which is allocated when its first client arrives.
+/// A set-associative table of client records, with a fixed number of sets, each of which is allocated when its first client arrives.
 pub struct ClientTable<T> {
     sets: Vec<Option<Box<[ClientRecord<T>; WAYS]>>>,
     seed: u64,
@@ -69,7 +69,7 @@ impl<T: Record> ClientTable<T> {
         &mut set[first_to_expire].record
     }
 
-    /// Returns a client's record, if it has one, without evicting any other.
+    /// Returns a client's record, if it has one, without evicting any other record.
     #[must_use]
     pub fn find(&self, client: &ClientKey) -> Option<&T> {
         let mut set = self.sets.get(self.set_of(client))?.as_ref()?.iter();

@@ -8,8 +8,8 @@ use super::crowd::{ClientTable, Record};
 use super::meter::Draw;
 use super::{Allowance, ClientKey};
 
-/// How long borrowed tokens are valid. The bucket of a client that is idle for longer has refilled at the lender, and the client
-/// must not get the rest of a loan in addition.
+/// How long rate tokens borrowed from another node are valid. The bucket of a client that is idle for longer has refilled at the lender,
+/// and the client must not get the rest of a loan in addition.
 const LOAN_MS: u64 = 10_000;
 
 /// How long a node relies on the lender's last response for a client that is charged after use.
@@ -26,10 +26,10 @@ const LOCAL_COUNTING_MS: u64 = 1_000;
 #[derive(Clone, Copy, Default)]
 struct LocalBucket {
     tokens: u32,
-    /// The tokens that the lender had left after its last loan.
+    /// The rate tokens that the lender, the node that keeps the client's bucket, had left after its last loan.
     lender_left: u32,
     valid_until: Now,
-    /// Whether the next loan has already been requested.
+    /// Whether the next loan of rate tokens has already been requested.
     is_renewed: bool,
     full_at: Now,
     refused_until: Now,
@@ -59,13 +59,13 @@ impl LocalBucket {
 /// The result of checking a request against the local bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LocalDecision {
-    /// The allowance, with nothing more to do.
+    /// The request's allowance is decided locally, with nothing more to do.
     Settled(Allowance),
-    /// The allowance, and the loan must be renewed in the background. Returned once per loan.
+    /// The request's allowance is decided locally, and the loan of rate tokens must be renewed in the background. Returned once per loan.
     RenewalDue(Allowance),
-    /// The lender recently failed to respond, so count locally.
+    /// The node that keeps the client's bucket recently failed to respond, so the request is counted locally.
     CountLocally,
-    /// There is no local result, so contact the lender.
+    /// There is no local result, so the node that keeps the client's bucket must be contacted.
     Unknown,
 }
 

@@ -16,16 +16,16 @@ use ultrakv_config::Rate;
 use super::crowd::{ClientTable, Record};
 use super::{Allowance, ClientKey};
 
-/// The tokens taken from a bucket, and its state afterwards.
+/// The rate tokens taken from a client's bucket, and its state afterwards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Draw {
-    /// Tokens that were taken.
+    /// The rate tokens that were taken from the bucket.
     pub(super) taken: u32,
-    /// Tokens that are left.
+    /// The rate tokens that are left in the bucket.
     pub(super) left: u32,
-    /// Milliseconds until a token is available; 0 if one is now.
+    /// Milliseconds until a rate token is available; 0 if one is now.
     pub(super) wait_ms: u64,
-    /// Milliseconds until the bucket is full.
+    /// Milliseconds until the client's rate bucket is full.
     pub(super) full_ms: u64,
 }
 
@@ -51,7 +51,7 @@ impl Record for Bucket {
     }
 }
 
-/// The buckets of all clients, in a fixed amount of memory.
+/// The rate-limit token buckets of all clients, in a fixed amount of memory.
 pub(super) struct Meter {
     buckets: ClientTable<Bucket>,
 }

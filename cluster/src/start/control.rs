@@ -10,9 +10,9 @@ use std::sync::Once;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Two threads, so that one is free while the other is busy with a long batch.
+/// The number of threads of the control runtime: two, so that one is free while the other is busy with a long batch.
 const THREADS: usize = 2;
-/// The threads' `nice` value. Setting it needs `CAP_SYS_NICE`, or an `RLIMIT_NICE` of 30.
+/// The control threads' `nice` value. Setting it needs `CAP_SYS_NICE`, or an `RLIMIT_NICE` of 30.
 const NICE: i32 = -10;
 
 /// The runtime for latency-critical control tasks. Dropping it stops its threads without waiting for them.
@@ -23,8 +23,8 @@ pub(crate) struct ControlRuntime {
 }
 
 impl ControlRuntime {
-    /// Starts the threads. Only a cluster member logs that their priority could not be raised: a standalone node has no peers
-    /// that could declare it down.
+    /// Starts the control runtime's threads. Only a cluster member logs that their priority could not be raised: a standalone node has no
+    /// peers that could declare it down.
     ///
     /// # Errors
     /// If the threads cannot be created.

@@ -28,7 +28,7 @@ struct Monitor {
     clock: Clock,
 }
 
-/// The actor that runs the checks; none for a standalone node.
+/// The actor that runs the periodic checks of a member; none for a standalone node.
 pub(super) fn child(plan: &ClusterPlan, shared: &Arc<ReconcilerShared>) -> Option<ChildSpec> {
     let member = plan.member.as_ref()?;
     let monitor = Monitor {

@@ -13,12 +13,12 @@ use crate::membership::ReconcilerShared;
 use crate::membership::worker::{Failed, worker};
 use crate::start::plan::ClusterPlan;
 
-/// The longest interval between planning passes.
+/// The longest interval between the rebalancer's planning passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause between passes, so that a burst of changes is handled together. A pass visits every slot, and while slots move there
-/// is a change every few milliseconds. No request waits for a pass.
+/// The pause between the rebalancer's planning passes, so that a burst of changes is handled together. A pass visits every slot, and while
+/// slots move there is a change every few milliseconds. No request waits for a pass.
 const PASS_PAUSE: Duration = Duration::from_millis(100);
-/// The timeout for committing a pass's commands.
+/// The timeout for committing the commands of a rebalancer's planning pass.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn child(plan: &ClusterPlan, node: &Node, shared: &Arc<ReconcilerShared>) -> ChildSpec {

@@ -19,7 +19,7 @@ use crate::network::dispatch::Transports;
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 const PEERS_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Loads the entry log; `None` for a node without a disk tier. Blocks.
+/// Loads the entry log; `None` for a node without a disk tier. Does blocking I/O.
 pub(crate) fn load(
     plan: &ClusterPlan,
     folders: &Folders,

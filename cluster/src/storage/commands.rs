@@ -18,11 +18,11 @@ use crate::ClusterPlan;
 use crate::entry::EntryLog;
 use crate::start::consensus_folder;
 
-/// The result of [`salvage`].
+/// The result of [`salvage`], which rewrites a damaged entry log.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Salvaged {
-    /// The entries that the log has now.
+    /// The number of entries that the salvaged entry log has.
     pub entries: usize,
     /// The number of damaged spots that were repaired exactly.
     pub repaired: u64,
@@ -34,7 +34,7 @@ pub struct Salvaged {
     pub original: Option<String>,
 }
 
-/// The result of [`discard`].
+/// The result of [`discard`], which sets a node's entry log aside.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Discarded {
@@ -42,7 +42,7 @@ pub struct Discarded {
     pub original: Option<String>,
 }
 
-/// The result of [`force_new_cluster`].
+/// The result of [`force_new_cluster`], which makes a stopped member the only one of a new cluster.
 #[derive(Clone, Debug, Serialize)]
 #[non_exhaustive]
 pub struct NewCluster {
@@ -63,7 +63,7 @@ fn member_id(plan: &ClusterPlan, clock: &Clock) -> io::Result<Option<NodeId>> {
     Ok(Some(identity.node()))
 }
 
-/// Rewrites a damaged entry log from the records that can be read. Blocks.
+/// Rewrites a damaged entry log from the records that can be read. Does blocking I/O.
 ///
 /// # Errors
 /// If there is no log, or a node uses it.
@@ -127,7 +127,7 @@ pub fn salvage(
     })
 }
 
-/// Lets the node start without its entries. Blocks.
+/// Lets the node start without its entries. Does blocking I/O.
 ///
 /// # Errors
 /// If a node uses the log, or it cannot be renamed.
@@ -140,7 +140,7 @@ pub fn discard(folders: &Folders) -> Result<Discarded, StorageError> {
     })
 }
 
-/// Makes a stopped member the only one of a new cluster, with all that it has on disk. Blocks.
+/// Makes a stopped member the only one of a new cluster, with all that it has on disk. Does blocking I/O.
 ///
 /// # Errors
 /// If the node is running or is not a member.

@@ -14,7 +14,7 @@ pub enum StorageError {
     /// The entry log is damaged, and no running node has its entries.
     #[error("the entry log is damaged")]
     Damaged,
-    /// The data folder names a log that the disk tier's folder does not have.
+    /// The data folder names an entry log that the disk tier's folder does not have.
     #[error(
         "node.data records that this node has entries, but their log is not in persistence.path"
     )]
@@ -22,7 +22,7 @@ pub enum StorageError {
     /// The node has entries on disk, but persistence is disabled.
     #[error("this node has entries on disk, but persistence.enabled is false")]
     Disabled,
-    /// The log belongs to another node, which the text describes.
+    /// The entry log belongs to another node, which the text describes.
     #[error("the entries in persistence.path belong to {0}")]
     OtherNode(String),
     /// A member has entries, but not the metadata that they belong to.
@@ -33,12 +33,12 @@ pub enum StorageError {
         "the file `state` in persistence.path is missing or damaged, and the entries cannot be named without it"
     )]
     NoSecrets,
-    /// No service is configured to use this domain.
+    /// The entry log has entries of a domain that no service is configured to use.
     #[error(
         "{domain} has stored entries ({entries}), but the settings leave it out or change its share_group"
     )]
     Unused {
-        /// The service or share group.
+        /// The service or share group whose logged entries no configured service uses.
         domain: String,
         /// The number of logged entries in the unused domain.
         entries: usize,

@@ -22,7 +22,7 @@ const LENIENT_TIMING: RaftTiming = RaftTiming {
     snapshot: Duration::from_secs(60),
 };
 
-/// A member.
+/// One member of a test cluster.
 pub(crate) struct Member {
     /// The node, whose actors run until it is dropped.
     node: Node,

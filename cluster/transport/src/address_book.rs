@@ -16,7 +16,7 @@ pub enum TransportError {
     /// The port cannot be bound.
     #[error("cannot listen on {address}")]
     Bind {
-        /// The requested address.
+        /// The address that the transport could not bind.
         address: SocketAddr,
         /// The operating system's error.
         source: std::io::Error,
@@ -53,9 +53,9 @@ impl TransportError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Direction {
-    /// This node dialled.
+    /// This node dialled the connection.
     Out,
-    /// The peer dialled.
+    /// The peer dialled the connection.
     In,
 }
 
@@ -66,7 +66,7 @@ pub enum ConnectionChange {
     Up,
     /// The connection ended.
     Down {
-        /// The reason.
+        /// Why the connection ended.
         reason: String,
     },
 }
@@ -74,28 +74,28 @@ pub enum ConnectionChange {
 /// A connection was established or ended. Events are broadcast, and a subscriber that lags far behind misses some.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionEvent {
-    /// The peer.
+    /// The peer whose connection was established or ended.
     pub node: NodeId,
-    /// Which side dialled.
+    /// Which side dialled the connection.
     pub direction: Direction,
-    /// The change.
+    /// Whether the connection was established or ended.
     pub change: ConnectionChange,
 }
 
 /// The state of a peer's connections, for status reports.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct PeerState {
-    /// The peer.
+    /// The peer whose connections are described.
     pub node: NodeId,
     /// Whether this node's outgoing connection to the peer is established.
     pub connected: bool,
-    /// The remote address of that connection.
+    /// The remote address of this node's outgoing connection to the peer.
     pub address: Option<String>,
-    /// The age of that connection.
+    /// The age of this node's outgoing connection to the peer, in milliseconds.
     pub connected_ms: Option<u64>,
-    /// Connections that the peer dialled.
+    /// The number of open connections that the peer dialled.
     pub inbound: usize,
-    /// The round-trip time on this node's connection.
+    /// The round-trip time on this node's connection to the peer, in microseconds.
     pub rtt_us: Option<u64>,
     /// Time since anything was received from the peer on any connection, accurate to half a second.
     pub heard_ms_ago: Option<u64>,
@@ -103,7 +103,7 @@ pub struct PeerState {
     pub version: Option<String>,
     /// Requests that await the peer's response.
     pub calls: usize,
-    /// Consecutive failed dials.
+    /// The number of consecutive failed dials to the peer.
     pub failures: u32,
     /// Why the last connection ended or failed to open.
     pub last_error: Option<String>,

@@ -37,12 +37,12 @@ use super::telemetry::TransportMetrics;
 use super::tls::Identity;
 use crate::peer::{Caller, MessageStream, PeerError, PeerMessage, Responder};
 
-/// The limits of a bulk transport.
+/// The limits of a bulk transport, which carries block bytes between nodes over TCP.
 #[derive(Clone, Copy, Debug)]
 pub struct BulkLimits {
-    /// Connections that peers may hold, all together.
+    /// The most incoming connections that all peers together may hold.
     pub connections_max: usize,
-    /// Concurrent handshakes with unauthenticated peers. One address may use a quarter.
+    /// The most concurrent handshakes with unauthenticated peers. One address may use a quarter.
     pub handshakes_max: usize,
     /// Handshake timeout, on either side. When dialling, it applies to each address.
     pub handshake_within: Duration,
@@ -50,15 +50,15 @@ pub struct BulkLimits {
     pub backoff_min: Duration,
     /// The longest pause after a dial that failed.
     pub backoff_max: Duration,
-    /// Connections to one peer, and so concurrent requests to it.
+    /// The most connections to one peer, and so the most concurrent requests to it.
     pub connections_per_peer_max: usize,
-    /// Incoming connections from one peer.
+    /// The most incoming connections from one peer.
     pub inbound_per_peer_max: usize,
-    /// Requests to one peer that are in flight or wait for a connection.
+    /// The most requests to one peer that may be in flight or wait for a connection.
     pub calls_per_peer_max: usize,
-    /// Total bytes of the requests to one peer that are in flight or wait for a connection.
+    /// The limit on the bytes of the requests to one peer that are in flight or wait for a connection.
     pub call_bytes_per_peer_max: usize,
-    /// Total bytes of incoming requests longer than 16 KiB that are being received or served, over all peers.
+    /// The limit on the bytes of incoming requests longer than 16 KiB that are being received or served, over all peers.
     pub request_bytes_max: usize,
     /// Timeout for receiving a whole request, or for sending a whole response.
     pub transfer_within: Duration,
@@ -98,7 +98,7 @@ impl Default for BulkLimits {
 /// How a bulk transport authenticates its peers.
 #[derive(Clone, Debug)]
 pub enum BulkSecurity {
-    /// Mutual TLS.
+    /// Peers are authenticated by mutual TLS.
     Tls(Identity),
     /// No authentication: a peer's claimed id is trusted. Only for machines that no other host can reach.
     Plain {
@@ -124,22 +124,22 @@ pub struct BulkPlan {
     pub boot: BootId,
     /// Where to listen; port 0 takes a free one.
     pub bind: SocketAddr,
-    /// The limits.
+    /// The bulk transport's limits and timeouts.
     pub limits: BulkLimits,
-    /// The clock.
+    /// The clock for the transport's timeouts.
     pub clock: Clock,
 }
 
 /// The state of a peer's connection pool, for status reports.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct BulkPeer {
-    /// The peer.
+    /// The peer whose connection pool is described.
     pub node: NodeId,
-    /// Connections that this node dialled.
+    /// The number of connections that this node dialled to the peer.
     pub connections: usize,
-    /// Requests that are in flight or wait for a connection.
+    /// The number of requests to the peer that are in flight or wait for a connection.
     pub calls: usize,
-    /// Consecutive failed dials.
+    /// The number of consecutive failed dials to the peer.
     pub failures: u32,
     /// Why the last dial failed.
     pub last_error: Option<String>,
@@ -156,7 +156,7 @@ pub struct BulkTransport {
     stop: Arc<watch::Sender<bool>>,
 }
 
-/// The open entry link to one peer; see [`BulkTransport::entry_link`].
+/// The open entry link to one peer: a connection that carries entry requests and replication messages; see [`BulkTransport::entry_link`].
 pub struct EntryLink<'a> {
     shared: &'a Shared,
     link: Arc<link::Link>,

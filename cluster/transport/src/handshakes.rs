@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// One address may hold the total number of permits divided by this.
+/// One address may hold the total number of handshake permits divided by this.
 const SHARE: usize = 4;
 
 /// Counts and limits the handshakes in progress.

@@ -48,15 +48,15 @@ pub type StatsReporter = dyn Fn() -> BoxFuture<'static, Bytes> + Send + Sync;
 /// The startup configuration of the mesh.
 #[derive(Clone)]
 pub struct MeshPlan {
-    /// The cluster; nodes of another have no session.
+    /// The cluster's name; nodes of another cluster get no session.
     pub cluster: ClusterName,
-    /// This node.
+    /// This node's id.
     pub node: NodeId,
     /// The QUIC transport that carries the streams.
     pub lane: Callers,
     /// Builds this node's report.
     pub reporter: Reporter,
-    /// The clock.
+    /// The clock for the mesh's timeouts.
     pub clock: Clock,
 }
 
@@ -104,7 +104,7 @@ impl ReportError {
     }
 }
 
-/// The mesh of a node; clones are one mesh.
+/// A node's mesh, through which actors call actors on other nodes. Clones share one mesh.
 #[derive(Clone)]
 pub struct Mesh {
     shared: Arc<Shared>,
@@ -115,7 +115,7 @@ struct Shared {
     plan: MeshPlan,
     peers: watch::Sender<Arc<[NodeId]>>,
     instance: ArcSwapOption<MeshInstance>,
-    /// Sessions that are ready, and their numbers in the library.
+    /// The peers whose sessions are ready, and the sessions' numbers in `ractor_cluster`.
     ready: Mutex<BTreeMap<NodeId, u64>>,
     presence: broadcast::Sender<Presence>,
     /// The source of this node's statistics. The reference is weak, because the reporter holds the node that holds the mesh.

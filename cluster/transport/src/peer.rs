@@ -21,9 +21,9 @@ pub use self::{MessageStream as ParcelStream, PeerMessage as Parcel};
 pub struct PeerMessage {
     /// The message kind, which determines the header type.
     pub kind: Kind,
-    /// The header, encoded.
+    /// The message's header, encoded as MessagePack.
     pub header: Bytes,
-    /// Raw bytes, never copied on the way.
+    /// The message's raw payload bytes, never copied on the way.
     pub payload: Bytes,
 }
 
@@ -63,7 +63,7 @@ impl PeerMessage {
         })
     }
 
-    /// The size that counts against byte limits.
+    /// The message's size that counts against byte limits.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.header.len().saturating_add(self.payload.len())
@@ -85,35 +85,35 @@ pub enum PeerError {
     /// Nothing was sent: no address, no connection, or this node is stopping.
     #[error("{} is unreachable: {reason}", describe(.peer))]
     Unreachable {
-        /// The peer.
+        /// The peer that could not be reached.
         peer: NodeId,
-        /// The reason.
+        /// Why the peer could not be reached.
         reason: String,
     },
     /// The limit on requests in flight to this peer is reached. Nothing was sent.
     #[error("too many requests to node {peer} are in flight")]
     Busy {
-        /// The peer.
+        /// The peer that has too many requests in flight.
         peer: NodeId,
     },
     /// No response arrived in time. The request may have been executed.
     #[error("node {peer} did not answer in time")]
     Deadline {
-        /// The peer.
+        /// The peer that did not respond in time.
         peer: NodeId,
     },
     /// The connection ended before the response arrived. The request may have been executed.
     #[error("the connection to node {peer} ended: {reason}")]
     Lost {
-        /// The peer.
+        /// The peer whose connection ended before its response.
         peer: NodeId,
-        /// The reason.
+        /// Why the connection to the peer ended.
         reason: String,
     },
-    /// The peer understood, and refused.
+    /// The peer understood the request, and refused it.
     #[error("node {peer} refused: {refused}")]
     Refused {
-        /// The peer.
+        /// The peer that refused the request.
         peer: NodeId,
         /// The peer's refusal.
         refused: Refused,
@@ -121,9 +121,9 @@ pub enum PeerError {
     /// The peer sent an invalid or unexpected frame.
     #[error("node {peer} broke the protocol: {error}")]
     Protocol {
-        /// The peer.
+        /// The peer that sent the invalid or unexpected frame.
         peer: NodeId,
-        /// The protocol error.
+        /// What was wrong with the peer's frame.
         error: WireError,
     },
 }
@@ -168,7 +168,7 @@ impl PeerError {
 pub struct Refused {
     /// The stable, machine-readable error code.
     pub code: String,
-    /// A human-readable sentence.
+    /// A human-readable sentence that explains the refusal.
     pub message: String,
     /// Advice on how to resolve the problem.
     pub hint: String,
@@ -213,7 +213,7 @@ pub trait Caller: Send + Sync + 'static {
 
 /// The server side of RPCs. The transport has authenticated `peer` by its certificate.
 pub trait Responder: Send + Sync + 'static {
-    /// Handles a request.
+    /// Handles a peer's request, and returns the response.
     fn answer(
         &self,
         peer: NodeId,

@@ -52,12 +52,12 @@ const INTRODUCTIONS_MAX: usize = 8;
 /// The limits of a QUIC transport.
 #[derive(Clone, Copy, Debug)]
 pub struct QuicLimits {
-    /// Connections that peers may hold, all together.
+    /// The most incoming connections that all peers together may hold.
     pub connections_max: usize,
-    /// Incoming connections from one peer. A new one replaces the oldest.
+    /// The most incoming connections from one peer. A new one replaces the oldest.
     pub connections_per_peer_max: usize,
-    /// Concurrent handshakes with unauthenticated peers. Above half of it, a peer must validate its address. One address may use at
-    /// most a quarter.
+    /// The most concurrent handshakes with unauthenticated peers. Above half of it, a peer must validate its address. One address may use
+    /// at most a quarter.
     pub handshakes_max: usize,
     /// Handshake timeout, on either side. When dialling, it applies to each address.
     pub handshake_within: Duration,
@@ -65,19 +65,19 @@ pub struct QuicLimits {
     pub backoff_min: Duration,
     /// The longest pause after a dial that failed.
     pub backoff_max: Duration,
-    /// Outgoing requests in flight to one peer.
+    /// The most outgoing requests in flight to one peer.
     pub calls_per_peer_max: usize,
-    /// Total bytes of the outgoing requests in flight to one peer.
+    /// The limit on the bytes of the outgoing requests in flight to one peer.
     pub call_bytes_per_peer_max: usize,
-    /// One-way messages queued for one peer.
+    /// The most one-way messages queued for one peer.
     pub posts_per_peer_max: usize,
-    /// Total bytes of the one-way messages queued for one peer.
+    /// The limit on the bytes of the one-way messages queued for one peer.
     pub post_bytes_per_peer_max: usize,
-    /// Incoming requests per connection that are being received or served.
+    /// The most incoming requests per connection that are being received or served.
     pub requests_per_connection_max: u32,
     /// Streams of frames that one connection may have open.
     pub streams_per_connection_max: usize,
-    /// Total bytes of incoming requests longer than 16 KiB that are being received or served, over all peers.
+    /// The limit on the bytes of incoming requests longer than 16 KiB that are being received or served, over all peers.
     pub request_bytes_max: usize,
     /// Timeout for receiving a whole request.
     pub read_within: Duration,
@@ -130,9 +130,9 @@ pub struct QuicPlan {
     pub boot: BootId,
     /// Where to listen; port 0 takes a free one.
     pub bind: SocketAddr,
-    /// The limits.
+    /// The QUIC transport's limits and timeouts.
     pub limits: QuicLimits,
-    /// The clock.
+    /// The clock for the transport's timeouts.
     pub clock: Clock,
 }
 
@@ -162,7 +162,8 @@ struct Shared {
     request_budget: Arc<Semaphore>,
     introductions: Semaphore,
     inbound: serve::Inbound,
-    /// Where the transport was started. Connections run there whichever thread caused them, so that client load cannot delay Raft.
+    /// The runtime on which the transport was started. Connections run there whichever thread caused them, so that client load cannot delay
+    /// Raft.
     runtime: tokio::runtime::Handle,
 }
 

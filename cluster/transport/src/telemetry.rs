@@ -4,19 +4,19 @@ use std::sync::Once;
 
 use metrics::{Counter, Gauge, Unit};
 
-/// Counter: requests sent or served. Labels: `lane`, `direction` (`out`, `in`).
+/// Counter: requests sent or served. Labels: `lane` (the transport), `direction` (`out`, `in`).
 const REQUESTS: &str = "ultrakv_lane_requests_total";
-/// Counter: requests that ended without a response. Labels: `lane`, `direction`, `code`.
+/// Counter: requests that ended without a response. Labels: `lane` (the transport), `direction`, `code`.
 const REQUESTS_FAILED: &str = "ultrakv_lane_requests_failed_total";
-/// Counter: frames that were refused. Labels: `lane`, `code`.
+/// Counter: frames that were refused. Labels: `lane` (the transport), `code`.
 const FRAMES_REFUSED: &str = "ultrakv_lane_frames_refused_total";
-/// Counter: connections that were refused or never finished. Labels: `lane`, `code`.
+/// Counter: connections that were refused or never finished. Labels: `lane` (the transport), `code`.
 const HANDSHAKES_FAILED: &str = "ultrakv_lane_handshakes_failed_total";
-/// Gauge: open connections. Labels: `lane`, `direction`.
+/// Gauge: open connections. Labels: `lane` (the transport), `direction`.
 const CONNECTIONS: &str = "ultrakv_lane_connections";
-/// Counter: dropped one-way messages. Labels: `lane`.
+/// Counter: dropped one-way messages. Labels: `lane` (the transport).
 const POSTS_DROPPED: &str = "ultrakv_lane_posts_dropped_total";
-/// Counter: payload and header bytes of whole frames. Labels: `lane`, `direction`.
+/// Counter: payload and header bytes of whole frames. Labels: `lane` (the transport), `direction`.
 const BYTES: &str = "ultrakv_lane_bytes_total";
 
 /// Registers the metrics' descriptions, once per process.

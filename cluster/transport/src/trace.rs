@@ -32,11 +32,11 @@ use crate::peer::PeerMessage;
 // Earlier names, which released programs use.
 pub use self::{extract as mark, inject as marked, propagate as carried};
 
-/// The field's MessagePack prefix: the five-letter key, then the marker of a byte string whose length follows.
+/// The trace field's MessagePack prefix: the five-letter key, then the marker of a byte string whose length follows.
 const FIELD: &[u8] = b"\xa5trace\xc4";
-/// The version of the encoding.
+/// The version of the trace context's encoding.
 const VERSION: u8 = 1;
-/// Size of the fields before the request id.
+/// The size of the trace context's fields before the request id.
 const FIXED_BYTES: usize = 26;
 /// Maximum length of a propagated request id.
 const REQUEST_BYTES_MAX: usize = 128;
@@ -48,13 +48,13 @@ tokio::task_local! {
 /// The trace context and id of a client's request. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// The trace id.
+    /// The id of the distributed trace that the request belongs to.
     pub trace: u128,
     /// The id of this node's span.
     pub span: u64,
     /// The trace flags. Bit 0 requests that the trace is recorded.
     pub flags: u8,
-    /// The request id.
+    /// The id of the client's request.
     pub request: Arc<str>,
 }
 

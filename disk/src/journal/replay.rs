@@ -22,14 +22,14 @@ const SEARCH_RECORD_BYTES_MAX: u32 = 8 << 20;
 pub struct Damage {
     /// Number of damaged spots whose original contents were recovered exactly.
     pub repaired: u64,
-    /// The bytes of the file that could not be read.
+    /// The byte ranges of the entry log's file that could not be read.
     pub lost: Vec<Range<u64>>,
     /// The number of records that were read before the last lost range.
     pub records_before_loss: usize,
 }
 
 impl Damage {
-    /// Whether the file is intact.
+    /// Whether the entry log's file is intact.
     #[must_use]
     pub const fn is_none(&self) -> bool {
         self.repaired == 0 && self.lost.is_empty()

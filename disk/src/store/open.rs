@@ -17,7 +17,7 @@ use crate::storage::Storage;
 
 /// The longest index or state file that is read; none that this build writes comes close.
 const FILE_BYTES_MAX: u64 = 256 << 20;
-/// Rows that are read at a time.
+/// The number of index rows that are read at a time while loading.
 const LOAD_ROWS: usize = 4_096;
 const STATE_DRAFT: &str = "state.new";
 
@@ -25,12 +25,12 @@ const STATE_DRAFT: &str = "state.new";
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// A newer build wrote to it. Nothing was changed.
+    /// A newer build wrote to the disk tier's folder. Nothing was changed.
     #[error("{file} has format version {found}; this binary reads up to version {VERSION}")]
     Newer {
-        /// The name of the file.
+        /// The name of the file that a newer build wrote.
         file: String,
-        /// The format version that was found.
+        /// The newer format version that was found in the file.
         found: u32,
     },
     /// The folder or one of its files cannot be read.
@@ -46,8 +46,8 @@ pub(super) struct Found {
 }
 
 impl Store {
-    /// Checks the version of every file. `budget` receives the available bytes, including those that the store's files already
-    /// occupy, and returns the budget. Blocks.
+    /// Checks the version of every file. `budget` receives the available bytes, including those that the store's files already occupy, and
+    /// returns the budget. Does blocking I/O.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -97,7 +97,7 @@ impl Store {
         Journal::new(Arc::clone(&self.storage))
     }
 
-    /// Reads the index of every segment that is not loaded yet; payloads are checked when they are read. Blocks.
+    /// Reads the index of every segment that is not loaded yet; payloads are checked when they are read. Does blocking I/O.
     pub fn load(&self, now_unix_ms: u64) {
         let mut writer = self.writer.lock();
         while let Some((number, found)) = writer.unloaded.pop_first() {
@@ -149,7 +149,7 @@ impl Store {
         body.ok_or(io::ErrorKind::InvalidData.into())
     }
 
-    /// Returns the bytes last passed to [`Store::save_state`], if they are intact or can be repaired. Blocks.
+    /// Returns the bytes last passed to [`Store::save_state`], if they are intact or can be repaired. Does blocking I/O.
     pub fn saved_state(&self) -> Option<Vec<u8>> {
         let file = self.state_file()?;
         let sealed = file.get(HEADER_BYTES..).unwrap_or_default();
@@ -169,8 +169,8 @@ impl Store {
         Some(bytes)
     }
 
-    /// Replaces the state file atomically. If that fails, the old one is removed, so that it is never taken for the current one,
-    /// unless an entry log needs it. Blocks.
+    /// Replaces the state file atomically. If that fails, the old one is removed, so that it is never taken for the current one, unless an
+    /// entry log needs it. Does blocking I/O.
     ///
     /// # Errors
     /// If the old file is still in place.

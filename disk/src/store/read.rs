@@ -9,7 +9,7 @@ use crate::format::{File, Position, ROW_BYTES, Record, index};
 use crate::index::Summary;
 
 impl Store {
-    /// A block with its verified payload. A damaged one is counted and removed. Blocks.
+    /// A block with its verified payload. A damaged one is counted and removed. Does blocking I/O.
     pub fn read(&self, key: &BlockKey, now_unix_ms: u64) -> Option<(Record, Vec<u8>)> {
         // A second attempt finds a block that was moved out of a reclaimed segment meanwhile.
         let block = (0..2).find_map(|_| {
@@ -60,7 +60,7 @@ impl Store {
         block
     }
 
-    /// A block's record, without reading its payload. Blocks.
+    /// A block's record, without reading its payload. Does blocking I/O.
     pub fn describe(&self, key: &BlockKey) -> Option<Record> {
         let state = self.state.lock();
         let queued = state.queued.get(key).map(|block| block.record);
@@ -75,7 +75,7 @@ impl Store {
         Some(Record::decode(&row, position)?.0)
     }
 
-    /// Has the operating system read these blocks into its cache, in order and up to `bytes_max`. Blocks briefly.
+    /// Has the operating system read these blocks into its cache, in order and up to `bytes_max`. Does brief blocking I/O.
     pub fn read_ahead(&self, keys: &[BlockKey], mut bytes_max: u64) {
         for key in keys {
             let found = self.state.lock().index.find(key);
@@ -94,7 +94,7 @@ impl Store {
         }
     }
 
-    /// The records of at most `rows_max` rows, and the next cursor; see [`Store::announce`]. Blocks.
+    /// The records of at most `rows_max` rows, and the next cursor; see [`Store::announce`]. Does blocking I/O.
     pub fn list(&self, cursor: u32, rows_max: u32) -> (Vec<Record>, Option<u32>) {
         let state = self.state.lock();
         let (rows, next) = state.index.page(cursor, rows_max);

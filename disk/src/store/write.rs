@@ -20,7 +20,7 @@ use crate::index::Summary;
 const SEGMENTS: u64 = 64;
 const SEGMENT_BYTES_MIN: u64 = 16 << 10;
 const SEGMENT_BYTES_MAX: u64 = 64 << 20;
-/// Size limit of a batch, which is also limited to a quarter of a segment. A batch has at least one block.
+/// Size limit of a batch of blocks written to disk, which is also limited to a quarter of a segment. A batch has at least one block.
 const BATCH_BYTES_MAX: u64 = 4 << 20;
 /// Cap, in segments, on the allowance for copying blocks out of reclaimed segments. Each newly written byte adds one byte to it.
 const ALLOWANCE_SEGMENTS_MAX: u64 = 4;
@@ -63,7 +63,7 @@ impl Writer {
 }
 
 impl Store {
-    /// Writes one batch of queued blocks, and returns whether there was one. Blocks.
+    /// Writes one batch of queued blocks, and returns whether there was one. Does blocking I/O.
     pub fn write_queued(&self, now_unix_ms: u64) -> bool {
         let writer = &mut *self.writer.lock();
         let (batch, bytes) = self
@@ -245,7 +245,7 @@ impl Store {
         }
     }
 
-    /// Syncs the oldest full segment that is not synced, if there is one, without holding up the writer. Blocks.
+    /// Syncs the oldest full segment that is not synced, if there is one, without holding up the writer. Does blocking I/O.
     pub fn sync_full_segment(&self) {
         let writer = self.writer.lock();
         let oldest = writer.unsynced.first().copied();
@@ -334,7 +334,7 @@ impl Store {
         }
     }
 
-    /// Erases forgotten blocks on disk, and returns whether none of these can return after a restart. Blocks.
+    /// Erases forgotten blocks on disk, and returns whether none of these can return after a restart. Does blocking I/O.
     pub fn erase(&self, keys: &[BlockKey]) -> bool {
         self.erase_rows(&mut self.writer.lock());
         let keys: BTreeSet<&BlockKey> = keys.iter().collect();
@@ -346,7 +346,7 @@ impl Store {
             .any(|key| keys.contains(key))
     }
 
-    /// Removes all blocks, and returns whether none can return after a restart. Blocks.
+    /// Removes all blocks, and returns whether none can return after a restart. Does blocking I/O.
     pub fn clear(&self) -> bool {
         let writer = &mut *self.writer.lock();
         let mut state = self.state.lock();
@@ -360,8 +360,8 @@ impl Store {
         writer.unremoved.is_empty()
     }
 
-    /// Removes the blocks of all other domains, and returns how many there were. Their rows need no erasing, because a domain
-    /// that has ended never returns. Blocks.
+    /// Removes the blocks of all other domains, and returns how many there were. Their rows need no erasing, because a domain that has
+    /// ended never returns. Does blocking I/O.
     pub fn retain_domains(&self, domains: &[DomainTag]) -> u64 {
         let is_ended = |row: &Summary| !domains.iter().any(|domain| row.is_in(domain));
         let segments = self.segments().into_iter();
@@ -370,8 +370,8 @@ impl Store {
             .sum()
     }
 
-    /// Removes expired blocks and empty segments, syncs what was written, and probes a failed disk. To be called about once a
-    /// second. Blocks.
+    /// Removes expired blocks and empty segments, syncs what was written, and probes a failed disk. To be called about once a second. Does
+    /// blocking I/O.
     pub fn maintain(&self, now_unix_ms: u64) {
         let writer = &mut *self.writer.lock();
         for number in self.segments().into_iter().chain(writer.unremoved.clone()) {

@@ -22,7 +22,7 @@ const LONG_BYTES: usize = 64 * 1024;
 pub struct Frame {
     /// The frame's kind, sender and request id.
     pub envelope: Envelope,
-    /// The payload: a view of the bytes that were read, not a copy.
+    /// The frame's payload: a view of the bytes that were read, not a copy.
     pub payload: Bytes,
     header: Bytes,
 }

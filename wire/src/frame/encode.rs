@@ -15,7 +15,7 @@ use crate::NodeId;
 pub struct Envelope {
     /// The frame's kind.
     pub kind: Kind,
-    /// The sender. The reader compares it with the peer's certificate.
+    /// The node that sends the frame. The reader compares it with the peer's certificate.
     pub node: NodeId,
     /// The id that pairs a request with its response, unique on its connection.
     pub request: u64,
@@ -92,19 +92,19 @@ impl Encoded {
         })
     }
 
-    /// How many bytes it takes on the stream.
+    /// How many bytes the encoded frame takes on the stream.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.head.len() + self.payload.len() + self.trailer.len()
     }
 
-    /// The pieces as one buffer that a vectored write takes together.
+    /// Returns the frame's pieces as one buffer that a vectored write takes together.
     #[must_use]
     pub fn into_buf(self) -> Chain<Chain<Bytes, Bytes>, Bytes> {
         self.head.chain(self.payload).chain(self.trailer)
     }
 
-    /// The pieces one after the other, for streams that take several buffers at once.
+    /// Returns the frame's pieces one after the other, for streams that take several buffers at once.
     #[must_use]
     pub fn into_pieces(self) -> [Bytes; 3] {
         [self.head, self.payload, self.trailer]

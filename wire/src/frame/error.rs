@@ -14,41 +14,41 @@ pub enum WireError {
     /// The peer uses another frame version.
     #[error("the peer speaks frame version {theirs}, this node speaks {ours}")]
     Version {
-        /// The version in the frame.
+        /// The frame version that the peer sent.
         theirs: u16,
-        /// The version of this build.
+        /// The frame version that this build uses.
         ours: u16,
     },
-    /// The first 48 bytes were damaged.
+    /// The frame's prelude, its first 48 bytes, was damaged.
     #[error("the checksum of a frame's fixed prefix is wrong")]
     Prelude,
-    /// The header is longer than this transport allows.
+    /// The frame's header is longer than this transport allows.
     #[error("a header of {bytes} bytes is longer than {bytes_max}")]
     HeaderTooLarge {
-        /// The length in bytes.
+        /// The length of the frame's oversized header, in bytes.
         bytes: u64,
-        /// The longest allowed.
+        /// The longest header that the transport allows, in bytes.
         bytes_max: u64,
     },
-    /// The payload is longer than this transport allows.
+    /// The frame's payload is longer than this transport allows.
     #[error("a payload of {bytes} bytes is longer than {bytes_max}")]
     PayloadTooLarge {
-        /// The length in bytes.
+        /// The length of the frame's oversized payload, in bytes.
         bytes: u64,
-        /// The longest allowed.
+        /// The longest payload that the transport allows, in bytes.
         bytes_max: u64,
     },
-    /// The frame was damaged.
+    /// The frame was damaged: its checksum does not match.
     #[error("the checksum of a frame is wrong")]
     Checksum,
     /// A whole and undamaged frame of a kind that this build does not know.
     #[error("frame kind {number} of node {node} is not known to this build")]
     UnknownKind {
-        /// The number in the frame.
+        /// The unknown kind's number in the frame.
         number: u16,
-        /// The sender.
+        /// The node that sent the frame of an unknown kind.
         node: NodeId,
-        /// The request id, so that a refusal can refer to it.
+        /// The request id of the frame of an unknown kind, so that a refusal can refer to it.
         request: u64,
     },
     /// The header does not match the frame's kind.

@@ -5,7 +5,7 @@
 pub enum Kind {
     /// The first frame of a connection that stays open for many requests.
     Hello,
-    /// Raft: entries and heartbeats.
+    /// A Raft leader's log entries or heartbeat.
     RaftAppend,
     /// Raft: a candidate requests a vote.
     RaftVote,

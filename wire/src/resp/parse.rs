@@ -18,13 +18,13 @@ const STREAM_BYTES_MIN: usize = 16 << 10;
 /// A parsed client request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// A name and its arguments; empty for an empty line or array.
+    /// A Redis command's name and its arguments; empty for an empty line or array.
     Command(Vec<Bytes>),
     /// The start of `SET key value`. The caller must check the length, and consume the value and its line end.
     LargeSet {
-        /// The key.
+        /// The key of the `SET` command whose large value is streamed.
         key: Bytes,
-        /// The length of the value.
+        /// The length of the `SET` command's value, in bytes.
         length: usize,
     },
 }
@@ -55,9 +55,9 @@ pub enum ParseError {
 /// An incremental RESP parser. Holds the progress within one command.
 #[derive(Debug, Default)]
 pub struct Parser {
-    /// The arguments that the array announced; 0 before its first line.
+    /// The number of arguments that the current command's array announced; 0 before its first line.
     count: usize,
-    /// Bytes of the input that are parsed.
+    /// The number of input bytes that have been parsed.
     position: usize,
     arguments: Vec<Range<usize>>,
 }

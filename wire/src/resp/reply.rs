@@ -12,25 +12,25 @@ const COPY_BYTES_MAX: usize = 4 << 10;
 /// A reply, in either version of the protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// A status, such as `OK`.
+    /// A status reply, such as `OK`.
     Status(&'static str),
-    /// An error, starting with its class, such as `ERR`.
+    /// An error reply, starting with its class, such as `ERR`.
     Error(String),
-    /// A number.
+    /// An integer reply.
     Integer(i64),
-    /// A string.
+    /// A bulk string reply.
     Bulk(Bytes),
-    /// One string that is stored in pieces.
+    /// A bulk string reply whose bytes are stored in several pieces.
     Pieces(Vec<Bytes>),
-    /// Human-readable text.
+    /// A reply of human-readable text: a verbatim string in RESP3.
     Verbatim(String),
     /// The null bulk string, which stands for an absent value.
     Null,
     /// The null array, which stands for an absent list.
     NullArray,
-    /// A list.
+    /// An array reply, which holds a list of replies.
     Array(Vec<Self>),
-    /// Named fields.
+    /// A map reply, which holds named fields.
     Map(Vec<(&'static str, Self)>),
 }
 
@@ -38,25 +38,25 @@ impl Reply {
     /// The reply `+OK`.
     pub const OK: Self = Self::Status("OK");
 
-    /// An error of the class `ERR`.
+    /// Creates an error reply of the class `ERR`.
     #[must_use]
     pub fn error(text: impl Display) -> Self {
         Self::Error(format!("ERR {text}"))
     }
 
-    /// A string.
+    /// Creates a bulk string reply from a text.
     #[must_use]
     pub fn text(text: impl Into<String>) -> Self {
         Self::Bulk(Bytes::from(text.into()))
     }
 
-    /// A count or a length.
+    /// Creates an integer reply from a count or a length.
     #[must_use]
     pub fn count(count: usize) -> Self {
         Self::Integer(i64::try_from(count).unwrap_or(i64::MAX))
     }
 
-    /// About how much memory its strings and lists hold.
+    /// About how much memory the reply's strings and lists hold.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         let element = |reply: &Self| size_of::<Self>() + reply.held_bytes();
@@ -75,12 +75,12 @@ impl Reply {
 #[derive(Debug, Default)]
 pub struct Output {
     pieces: VecDeque<Bytes>,
-    /// The bytes that follow the pieces.
+    /// The encoded bytes that follow the separately held pieces of the output.
     tail: BytesMut,
 }
 
 impl Output {
-    /// Appends a reply.
+    /// Encodes a reply and appends it to the output.
     pub fn push(&mut self, reply: Reply, is_resp3: bool) {
         match reply {
             Reply::Status(text) => self.line(b'+', text),
@@ -115,13 +115,13 @@ impl Output {
         }
     }
 
-    /// Whether everything is sent.
+    /// Whether all encoded replies have been sent.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty() && self.tail.is_empty()
     }
 
-    /// All that is not sent yet, if it is in one piece.
+    /// The encoded bytes that are not sent yet, if they are in one piece.
     #[must_use]
     pub fn contiguous(&self) -> Option<&[u8]> {
         self.pieces.is_empty().then_some(&*self.tail)
@@ -155,19 +155,19 @@ impl Output {
         }
     }
 
-    /// Appends a marker and a text that has no line end.
+    /// Appends a RESP type marker and a text that has no line end.
     pub fn line(&mut self, marker: u8, text: &str) {
         self.tail.put_u8(marker);
         self.tail.extend_from_slice(text.as_bytes());
         self.tail.extend_from_slice(b"\r\n");
     }
 
-    /// Appends a marker and a number.
+    /// Appends a RESP type marker and a number.
     pub fn number(&mut self, marker: u8, number: impl itoa::Integer) {
         self.line(marker, itoa::Buffer::new().format(number));
     }
 
-    /// Appends a marker, and a string with its length.
+    /// Appends a RESP type marker, and a string with its length.
     pub fn string(&mut self, marker: u8, pieces: &[Bytes]) {
         self.number(marker, pieces.iter().map(Bytes::len).sum::<usize>());
         for piece in pieces {

@@ -23,14 +23,14 @@ pub(super) const BINS: usize = 40;
 /// Weight of the prior, in observations. A class's prior is its family's estimate, and a family's prior is the global one.
 const PRIOR_WEIGHT: f32 = 16.0;
 
-/// Classes per family. Their numbers are consecutive.
+/// The number of block classes per family, a coarser grouping by hits and children. A family's classes have consecutive numbers.
 const CLASSES_PER_FAMILY: usize = CLASSES / FAMILIES;
 
-/// Reuse probability per bin before any observation.
+/// Reuse probability per age bin before any observation.
 const UNSEEN: f32 = 0.02;
 
-/// What each of a block's first three hits adds to its index: this many uses, spread over its age plus [`PRIOR_REQUESTS`]. The counts lag
-/// behind traffic whose reuse grows, and then undervalue the blocks that were just hit. Three times as much keeps the finished
+/// What each of a block's first three hits adds to its Gittins index: this many uses, spread over its age plus [`PRIOR_REQUESTS`]. The
+/// counts lag behind traffic whose reuse grows, and then undervalue the blocks that were just hit. Three times as much keeps the finished
 /// sessions of agents for too long.
 const PRIOR_USES: f32 = 0.015;
 
@@ -49,10 +49,10 @@ pub(super) fn bin(age: u32) -> usize {
     (octave as usize * 2 + usize::from(is_upper)).min(BINS - 1)
 }
 
-/// One count for each bin.
+/// One count for each age bin.
 type Counts = [f32; BINS];
 
-/// Reuse intervals of one class that ended in each bin: with a use, or censored.
+/// The reuse intervals of one block class that ended in each age bin: with a use, or censored (no longer tracked).
 #[derive(Clone, Copy)]
 struct Observations {
     used: Counts,
@@ -66,31 +66,31 @@ impl Observations {
     };
 }
 
-/// Summary statistics of one class.
+/// Summary reuse statistics of one class of blocks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClassSummary {
     /// Uses of the class's blocks, with older ones decayed.
     pub(super) uses: f32,
     /// Blocks and ghosts in the class as of the last rebuild, estimated from a sample.
     pub(super) alive: f32,
-    /// Expected uses per block and request, right after a use.
+    /// The class's Gittins index: the expected uses per block and request, right after a use.
     pub(super) index: f32,
 }
 
-/// The observations per class, and the indices computed from them.
+/// The reuse observations of each block class, and the Gittins indices computed from them.
 pub(super) struct Curves {
     seen: Vec<Observations>,
-    /// Whether each class has observations. The others use their family's estimate.
+    /// Whether each block class has reuse observations. The others use their family's estimate.
     is_seen: Vec<bool>,
     /// Open reuse intervals as of the last rebuild: a sample, scaled to the population.
     alive: Vec<Counts>,
     index: Vec<Counts>,
-    /// Start of each bin (as age plus one), and its width.
+    /// The start of each age bin (as age plus one), and its width.
     starts: Counts,
     widths: Counts,
-    /// Reciprocals of the widths, because multiplying is faster than dividing.
+    /// Reciprocals of the age bins' widths, because multiplying is faster than dividing.
     inverse_widths: Counts,
-    /// Weight of a new observation. It grows, so that older ones decay without being updated.
+    /// Weight of a new observation of reuse. It grows, so that older ones decay without being updated.
     weight: f32,
 }
 
@@ -125,7 +125,7 @@ impl Curves {
         self.seen[class].censored[bin(age)] += self.weight;
     }
 
-    /// Returns the index of a class at an age: expected uses per block and request. Interpolates between bin starts, so that blocks
+    /// Returns the Gittins index of a class at an age: expected uses per block and request. Interpolates between bin starts, so that blocks
     /// of different ages in one bin differ.
     pub(super) fn index(&self, class: usize, age: u32) -> f32 {
         let bin = bin(age);
@@ -157,7 +157,7 @@ impl Curves {
         }
     }
 
-    /// Resets the counts of open intervals.
+    /// Resets the counts of open reuse intervals.
     pub(super) fn reset_alive(&mut self) {
         let alive = self.alive.iter_mut().zip(&self.is_seen);
         let seen = alive.filter(|(_, is_seen)| **is_seen);
@@ -170,7 +170,7 @@ impl Curves {
         self.alive[class][bin(age)] += count * self.weight;
     }
 
-    /// Recomputes the indices.
+    /// Recomputes the Gittins indices from the reuse observations.
     pub(super) fn rebuild(&mut self) {
         let mut all = HazardCounts::default();
         let mut families = [HazardCounts::default(); FAMILIES];
@@ -212,7 +212,7 @@ impl Curves {
     }
 }
 
-/// Per bin, how many intervals reached it and how many ended there with a use.
+/// For each age bin, how many reuse intervals reached it and how many ended there with a use.
 #[derive(Clone, Copy)]
 struct HazardCounts {
     used: Counts,
@@ -247,7 +247,7 @@ impl HazardCounts {
         }
     }
 
-    /// Estimates the reuse probability per bin, shrunk towards the prior `prior`.
+    /// Estimates the reuse probability per age bin, shrunk towards `prior`.
     fn estimate(&self, prior: &Counts, weight: f32) -> Counts {
         let mut probability = [0.0; BINS];
         let prior_weight = PRIOR_WEIGHT * weight;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::policy::price::as_f32;
 use crate::time::Now;
 
-/// Maximum active hints. Further ones are ignored until some expire or are fulfilled.
+/// Maximum active client hints of expected uses. Further ones are ignored until some expire or are fulfilled.
 pub(super) const HINTS_MAX: usize = 4_096;
 
 /// Hints for uses further in the future than this are ignored.
@@ -28,7 +28,7 @@ const USE_PROBABILITY: f32 = 0.5;
 /// Weight of the newest gap in the moving average of the time between requests.
 const GAP_WEIGHT: f32 = 1.0 / 64.0;
 
-/// Cap on a gap, because a pause does not predict the traffic that follows.
+/// The cap on the gap between two requests, because a pause does not predict the traffic that follows.
 const GAP_MS_MAX: u64 = 10_000;
 
 /// When a use is expected, and when the hint expires.
@@ -38,7 +38,7 @@ struct Hint {
     expires: Now,
 }
 
-/// The active hints.
+/// The active hints, in which clients announce the next use of blocks.
 #[derive(Debug, Default)]
 pub(super) struct Hints {
     hints: BTreeMap<u32, Hint>,

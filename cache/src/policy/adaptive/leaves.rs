@@ -5,13 +5,13 @@ use crate::policy::adaptive::record::{NOWHERE, QUEUED, Record};
 use crate::policy::links::{Linked, Links, List, walk};
 use crate::slab::Slab;
 
-/// Leaves of one rank.
+/// The evictable leaves of one rank: either the normal or the soft-pinned ones.
 #[derive(Debug, Default)]
 pub(super) struct Leaves {
-    /// The leaves that are sampled, in no order.
+    /// The ids of the leaves from which eviction candidates are sampled, in no order.
     ids: Vec<u32>,
     queue: List,
-    /// The queue's links by block. They are kept apart from the records, which every hit on a chain reads.
+    /// The links of the LRU queue of standalone blocks, by block. They are kept apart from the records, which every hit on a chain reads.
     links: Slab<Links>,
 }
 
@@ -22,7 +22,7 @@ impl Linked for Links {
 }
 
 impl Leaves {
-    /// The number of leaves that are sampled.
+    /// The number of leaves from which eviction candidates are sampled.
     pub(super) fn len(&self) -> u32 {
         u32::try_from(self.ids.len()).unwrap_or(u32::MAX)
     }
@@ -31,7 +31,7 @@ impl Leaves {
         self.ids.get(usize::try_from(position).ok()?).copied()
     }
 
-    /// The queue, least recently used first.
+    /// The queue of standalone blocks, least recently used first.
     pub(super) fn queued(&self) -> impl Iterator<Item = BlockId> {
         walk(self.queue.coldest, |id| self.links[id].hotter)
     }

@@ -40,15 +40,15 @@ impl Candidate {
     }
 }
 
-/// The candidates of one list of leaves.
+/// The pool of eviction candidates from one list of leaves.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     candidates: Vec<Candidate>,
-    /// The request for which the scores were computed.
+    /// The number of the request for which the candidates' scores were computed.
     request: u32,
     /// Cached position of the highest candidate in a full pool.
     highest: Option<usize>,
-    /// The lowest score after the last draw, and how many more draws may be skipped.
+    /// The lowest score after the last random draw of candidates, and how many more draws may be skipped.
     threshold: f32,
     skips_left: u32,
 }

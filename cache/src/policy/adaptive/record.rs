@@ -5,10 +5,10 @@
     reason = "places are taken modulo the table's length, and what is cut off is 0"
 )]
 
-/// Number of classes.
+/// The number of classes into which blocks are sorted by their hits, depth, children and conversation turn.
 pub(super) const CLASSES: usize = HITS * DEPTHS * CHILDREN * TURNS;
 
-/// Number of families: coarser classes, by hits and children only, that serve as priors for sparse classes.
+/// Number of families: coarser block classes, by hits and children only, that serve as priors for sparse classes.
 pub(super) const FAMILIES: usize = HITS * CHILDREN;
 
 const HITS: usize = 6;
@@ -43,7 +43,7 @@ const CHILDREN_SHIFT: u32 = TURN_SHIFT + 3;
 const HITS_SHIFT: u32 = CHILDREN_SHIFT + 2;
 const DEPTH_SHIFT: u32 = HITS_SHIFT + 5;
 
-/// Saturation limits. Each falls into the last class of its feature.
+/// The saturation limits of a block's conversation turn and other counts. Each falls into the last class of its feature.
 const TURN_MAX: u32 = 7;
 const CHILDREN_MAX: u32 = 2;
 const HITS_MAX: u32 = 31;
@@ -114,7 +114,8 @@ impl History {
         self.depth() == 0 && self.children() == 0
     }
 
-    /// Scales `value` for a spread block: those nearer the root are worth more, because blocks on other shards depend on them.
+    /// Scales `value` for a block whose chain lies on several shards: those nearer the root are worth more, because blocks on other shards
+    /// depend on them.
     pub(super) fn weigh(self, value: f32) -> f32 {
         if self.is_spread() {
             value / (f32::from(self.depth()) + 1.0).sqrt()
@@ -138,13 +139,13 @@ impl History {
         }
     }
 
-    /// Raises the turn to at least `turn`.
+    /// Raises the block's conversation turn to at least `turn`.
     pub(super) fn raise_turn_to(&mut self, turn: u32) {
         let turn = turn.clamp(self.turn(), TURN_MAX);
         self.bits = self.bits & !(TURN_MAX << TURN_SHIFT) | turn << TURN_SHIFT;
     }
 
-    /// Returns the block's class.
+    /// Returns the block's class, which groups blocks by their hits, depth, children and conversation turn.
     #[inline]
     pub(super) fn class(self) -> usize {
         if self.is_standalone() {
@@ -158,7 +159,7 @@ impl History {
     }
 }
 
-/// Describes a class as text.
+/// Describes a class of blocks as text.
 pub(super) fn describe_class(class: usize) -> String {
     const HITS_LABELS: [&str; HITS] = ["0", "1", "2", "3 to 5", "6 to 15", "16 or more"];
     const CHILDREN_LABELS: [&str; CHILDREN] = ["0", "1", "2 or more"];
@@ -200,9 +201,9 @@ pub(super) fn hits_up_to_three(class: usize) -> u8 {
 /// A block that is present, 16 bytes: four in a cache line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Record {
-    /// The history, with the state flags in its lowest bits.
+    /// The block's usage history, with the state flags in its lowest bits.
     history: History,
-    /// Position among the sampled leaves, [`QUEUED`] or [`NOWHERE`].
+    /// The block's position among the sampled leaves, [`QUEUED`] or [`NOWHERE`].
     pub(super) position: u32,
     /// Cost saved per stored byte if the block is used again.
     pub(super) value: f32,
@@ -210,7 +211,7 @@ pub(super) struct Record {
 
 const _: () = assert!(size_of::<Record>() == 16);
 
-/// The record belongs to a present block.
+/// Flag: the record belongs to a present block.
 pub(super) const PRESENT: u32 = 1;
 /// Flag: none of the block's children is present.
 pub(super) const LEAF: u32 = 2;
@@ -242,7 +243,7 @@ impl Record {
         }
     }
 
-    /// Returns the history without the state flags.
+    /// Returns the block's usage history without the state flags.
     #[inline]
     pub(super) const fn history(&self) -> History {
         History {
@@ -251,7 +252,7 @@ impl Record {
         }
     }
 
-    /// Returns the history for modification.
+    /// Returns the block's usage history for modification.
     pub(super) const fn history_mut(&mut self) -> &mut History {
         &mut self.history
     }

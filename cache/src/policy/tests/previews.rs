@@ -8,7 +8,7 @@ const LEAVES_MAX: usize = 16;
 /// Every present block, and whether it is suspended.
 type Present = BTreeMap<BlockId, bool>;
 
-/// Applies the steps, and checks the preview before each eviction.
+/// Applies the test steps, and checks the policy's preview of its victims before each eviction.
 fn play(kind: PolicyKind, steps: &[Step]) {
     let mut policy = kind.make(&Setup { seed: 5 });
     let mut forest = Forest::new();

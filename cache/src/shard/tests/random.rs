@@ -126,7 +126,7 @@ struct Player {
     /// Each block and its run, as a directory would know them from the change notifications.
     reported: BTreeMap<BlockKey, BlockKey>,
     trace: Vec<Effect>,
-    /// The reservation that the current commit or abort refers to.
+    /// The reservation that the current commit or abort of the test refers to.
     target: ReservationId,
     /// Reservations whose domain was purged.
     invalidated: BTreeSet<ReservationId>,

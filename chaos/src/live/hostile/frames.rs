@@ -20,7 +20,7 @@ struct Hello {
     version: &'static str,
 }
 
-/// A frame defect.
+/// A deliberate defect in a frame that the test sends to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrameDefect {
     Older,
@@ -61,7 +61,7 @@ impl FrameDefect {
         }
     }
 
-    /// The error codes of which one must be returned.
+    /// The error codes of which the node must return one for this frame defect.
     pub(super) const fn codes(self) -> &'static [&'static str] {
         match self {
             Self::Older | Self::Newer => &["wire_version"],

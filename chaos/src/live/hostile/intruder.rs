@@ -19,21 +19,21 @@ use ultrakv_cluster::wire::{Decoder, Kind, Limits};
 
 /// The timeout for connecting, reading and writing.
 pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of bytes that are read.
+/// The most bytes of a node's response that the test client reads.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// The node's response to the test client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum NodeReaction {
-    /// The handshake was refused, with this TLS error.
+    /// The node refused the TLS handshake, with this error.
     Alert(String),
-    /// A refusal frame with this code.
+    /// The node sent a refusal frame with this code.
     Refusal(String),
-    /// The connection was closed without a response.
+    /// The node closed the connection without a response.
     Closed,
-    /// A frame other than a refusal: the client was accepted.
+    /// The node accepted the client: it sent a frame other than a refusal.
     LetIn,
-    /// No response within [`IO_TIMEOUT`].
+    /// The node did not respond within [`IO_TIMEOUT`].
     Nothing,
 }
 
@@ -47,7 +47,7 @@ impl Intruder {
         Ok(Self(Identity::new(&credentials)?.client_config()))
     }
 
-    /// TLS with the certificate of a folder, or with none.
+    /// Builds a TLS client configuration with the certificate of a folder, or with none.
     fn config(&self, folder: Option<&Path>) -> Result<ClientConfig> {
         let mut config = ClientConfig::clone(&self.0);
         let mut certificate = None;

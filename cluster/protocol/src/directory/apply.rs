@@ -18,14 +18,15 @@ use super::partition::{Added, Addition, Holder, Partition, Row, Tally};
 use super::table::{Entry, Table};
 use super::{Directory, DirectoryStats, OVERFLOW_CHARGE_BYTES, RECORD_CHARGE_BYTES};
 
-/// Rows swept per batch. A thousand take a few microseconds, and ten million are swept within 2 500 batches.
+/// Directory rows swept for invalidated holders per batch. A thousand take a few microseconds, and ten million are swept within 2 500
+/// batches.
 const SWEEP_ROWS: usize = 4_096;
 /// Most partitions that a sweep visits per batch, which bounds its work when they are empty.
 const SWEEP_PARTITIONS: usize = 512;
 /// Rows that a sweep alters under one lock.
 const SWEEP_LOCKED_ROWS: usize = 64;
 
-/// The outcome of applying one section.
+/// The outcome of applying one section (a single update) of a directory batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ReportOutcome {
     /// The section was the next in sequence and was applied.
@@ -34,7 +35,7 @@ pub enum ReportOutcome {
     Old,
     /// Earlier reports are missing. Nothing was applied, and the shard must send an inventory.
     Gap {
-        /// The expected sequence number.
+        /// The sequence number that the directory expected for the shard's next report.
         expected: u64,
     },
     /// The incarnation is unknown: invalidated, or never opened. Its shard must open it if it is still running.
@@ -43,14 +44,14 @@ pub enum ReportOutcome {
     LivesFull,
 }
 
-/// The result of applying a batch.
+/// The result of applying a batch of updates to the directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Applied {
     /// The outcome of each section that names an incarnation, in order.
     pub outcomes: Vec<(BootId, ReportOutcome)>,
-    /// Holders newly listed.
+    /// The number of block holders that the batch newly listed.
     pub added: u64,
-    /// Holders removed by reports and corrections.
+    /// The number of block holders that the batch's reports and corrections removed.
     pub removed: u64,
     /// Additions refused for lack of memory, or because the block already has [`super::HOLDERS_MAX`] holders.
     pub refused: u64,
@@ -63,14 +64,14 @@ pub(super) struct Sweep {
     pub(super) key: DirectoryKey,
 }
 
-/// State that only the writer changes.
+/// The directory state that only its single writer changes.
 #[derive(Debug)]
 pub(super) struct Writer {
     pub(super) bytes_max: u64,
     pub(super) tally: Tally,
     /// Sequence number of the last applied report, indexed by incarnation number.
     sequences: Box<[u64]>,
-    /// Holder counts, indexed by incarnation number.
+    /// The number of blocks that each incarnation is listed as holding, indexed by incarnation number.
     pub(super) held: Box<[u64]>,
     pub(super) sweep: Option<Sweep>,
     pub(super) frozen: Option<Arc<Frozen>>,
@@ -96,7 +97,7 @@ impl Writer {
             + charge(self.tally.overflow, OVERFLOW_CHARGE_BYTES)
     }
 
-    /// Whether one more block fits, allowing for one overflow holder.
+    /// Whether one more block fits in the directory, allowing for one overflow holder.
     fn has_capacity(&self) -> bool {
         self.charged_bytes() + RECORD_CHARGE_BYTES + OVERFLOW_CHARGE_BYTES <= self.bytes_max
     }

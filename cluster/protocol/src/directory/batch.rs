@@ -14,12 +14,12 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::incarnation::DirectoryIncarnation;
 use super::key::{DirectoryKey, Form, RecordLocation};
 
-/// The most bytes of one batch, which is one Raft entry of 64 KiB together with its envelope.
+/// The most bytes of one batch of directory updates, which is one Raft entry of 64 KiB together with its envelope.
 pub const BATCH_BYTES_MAX: usize = 63 * 1024;
-/// The most records of one batch.
+/// The most records in one batch of directory updates.
 pub const BATCH_RECORDS_MAX: usize = (BATCH_BYTES_MAX - HEAD_BYTES) / RECORD_BYTES;
 
-/// Bytes of one record.
+/// The size of one record in a directory batch, in bytes.
 pub const RECORD_BYTES: usize = 48;
 const HEAD_BYTES: usize = 16;
 const MAGIC: [u8; 4] = *b"UKVD";
@@ -30,14 +30,14 @@ const VERSION: u16 = 1;
 pub enum Change {
     /// The shard has the block, or has it in another form now.
     Add {
-        /// The block.
+        /// The directory location (slot and key) of the added block.
         place: RecordLocation,
         /// The tier and codec in which the shard holds the block.
         form: Form,
     },
     /// The shard no longer has the block.
     Remove {
-        /// The block.
+        /// The directory location (slot and key) of the removed block.
         place: RecordLocation,
     },
 }
@@ -83,7 +83,7 @@ pub enum Section {
     Close(NodeId),
     /// A report of a shard's block changes.
     Report {
-        /// The shard's incarnation.
+        /// The incarnation of the shard that reports the changes.
         boot: BootId,
         /// The incarnation's report number: consecutive, starting at 1.
         sequence: u64,
@@ -92,14 +92,14 @@ pub enum Section {
     },
     /// A shard begins to list everything that it holds, since reports were lost.
     InventoryBegin {
-        /// The shard's incarnation.
+        /// The incarnation of the shard that begins the inventory.
         boot: BootId,
         /// The section's number in the incarnation's sequence of reports. Unlike a report's, it may follow a gap.
         sequence: u64,
     },
     /// Ends an inventory, and invalidates the shard's records that were not listed again.
     InventoryEnd {
-        /// The shard's incarnation.
+        /// The incarnation of the shard that ends the inventory.
         boot: BootId,
         /// The section's number in the incarnation's sequence of reports.
         sequence: u64,
@@ -110,7 +110,7 @@ pub enum Section {
         boot: BootId,
         /// The sequence number of the holder's last report when it responded that it lacks the block.
         sequence: u64,
-        /// The block.
+        /// The directory location (slot and key) of the block that was not found.
         place: RecordLocation,
     },
 }
@@ -126,33 +126,32 @@ impl Section {
     }
 }
 
-/// Why bytes are not a batch. A node that finds one in its log must stop: another build wrote it, or the log is
-/// damaged.
+/// Why bytes are not a directory batch. A node that finds one in its log must stop: another build wrote it, or the log is damaged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// The length is not a header plus whole records, or exceeds the limit.
+    /// The batch's length is not a header plus whole records, or exceeds the limit.
     #[error(
         "invalid directory batch length of {bytes} bytes: expected 16 plus a multiple of 48, at most {BATCH_BYTES_MAX}"
     )]
     Length {
-        /// Bytes given.
+        /// The length of the input that was given as a directory batch, in bytes.
         bytes: usize,
     },
     /// The header is not that of a batch of this version.
     #[error("the bytes {found:02x?} are not the header of a version {VERSION} batch")]
     Head {
-        /// The first eight bytes.
+        /// The first eight bytes of the invalid batch.
         found: [u8; 8],
     },
-    /// The checksum does not match.
+    /// The directory batch's checksum does not match.
     #[error("directory batch checksum mismatch")]
     Checksum,
     /// A record is invalid or not canonically encoded.
     #[error("record {record} of a batch (op {op}) is invalid")]
     Record {
-        /// The record's index in the batch.
+        /// The invalid record's index in the batch.
         record: usize,
-        /// The record's first byte.
+        /// The invalid record's first byte, which names its operation.
         op: u8,
     },
     /// A report announces more changes than follow, or other records follow it.
@@ -161,7 +160,7 @@ pub enum BatchError {
         /// The record's index in the batch.
         record: usize,
     },
-    /// A change that no report announced.
+    /// The batch has a change that no report announced.
     #[error("record {record} of a batch is a change that belongs to no report")]
     Stray {
         /// The record's index in the batch.
@@ -213,7 +212,7 @@ impl BatchBuilder {
         }
     }
 
-    /// Records that still fit.
+    /// The number of records that still fit in the batch.
     #[must_use]
     pub const fn remaining(&self) -> usize {
         BATCH_RECORDS_MAX.saturating_sub(self.records.len() / RECORD_BYTES)
@@ -258,7 +257,7 @@ impl BatchBuilder {
     }
 }
 
-/// Reads a batch.
+/// Decodes a batch of directory updates.
 ///
 /// # Errors
 /// [`BatchError`] for every byte string that [`BatchBuilder::finish`] did not write.

@@ -22,7 +22,7 @@ pub(super) struct Frozen {
 
 #[derive(Debug, Default)]
 struct Progress {
-    /// The first slot that the reader has not taken.
+    /// The first slot that the snapshot reader has not taken.
     next: u16,
     saved: BTreeMap<u16, Partition>,
 }
@@ -76,7 +76,7 @@ pub struct Freeze {
     head: Option<Vec<u8>>,
     chunks: ChunkWriter,
     slot: u16,
-    /// The current partition and the key at which to continue.
+    /// The partition that the snapshot is encoding, and the key at which to continue.
     partition: Option<(Partition, DirectoryKey)>,
     done: bool,
 }
@@ -126,7 +126,7 @@ impl Directory {
 }
 
 impl Freeze {
-    /// The next chunk, at most [`super::SNAPSHOT_CHUNK_BYTES_MAX`] long; `None` after the last.
+    /// The snapshot's next chunk, at most [`super::SNAPSHOT_CHUNK_BYTES_MAX`] long; `None` after the last.
     pub fn next_chunk(&mut self) -> Option<Vec<u8>> {
         if let Some(head) = self.head.take() {
             return Some(self.chunks.head(&head));

@@ -55,9 +55,9 @@ impl LiveBits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Live,
-    /// Invalidated, and waiting for the next sweep to begin.
+    /// The incarnation number is invalidated, and waits for the next sweep to begin.
     Invalid,
-    /// Invalidated, and freed when the running sweep ends.
+    /// The incarnation number is invalidated, and is freed when the running sweep ends.
     Sweeping,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Numbered {
     pub(super) state: State,
 }
 
-/// The numbers of a live incarnation.
+/// The numbers that stand for a live incarnation in directory records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Current {
     pub(super) number: IncarnationNumber,
@@ -114,7 +114,7 @@ impl Incarnations {
         self.numbered.get(usize::from(number)).copied().flatten()
     }
 
-    /// Every number that is not free, in order.
+    /// Every incarnation number that is allocated, in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (IncarnationNumber, Numbered)> {
         let numbers = 0..IncarnationNumber::MAX;
         numbers
@@ -237,7 +237,7 @@ impl Incarnations {
         any
     }
 
-    /// Frees the numbers of the sweep that ends.
+    /// Frees the incarnation numbers that the finished sweep covered.
     pub(super) fn end_sweep(&mut self) {
         for entry in &mut self.numbered {
             if entry.is_some_and(|numbered| numbered.state == State::Sweeping) {
@@ -249,7 +249,7 @@ impl Incarnations {
         }
     }
 
-    /// Whether the sweep that runs frees a number at its end.
+    /// Whether the running sweep frees this incarnation number at its end.
     pub(super) fn is_sweeping(&self, number: IncarnationNumber) -> bool {
         self.numbered(number)
             .is_some_and(|numbered| numbered.state == State::Sweeping)
@@ -264,7 +264,7 @@ impl Incarnations {
         live == owned && (is_sweeping || states().all(|state| state != State::Sweeping))
     }
 
-    /// Restores a number from a snapshot. [`Incarnations::restore`] follows for the live ones.
+    /// Restores an incarnation number from a snapshot. [`Incarnations::restore`] follows for the live ones.
     pub(super) fn put(&mut self, number: IncarnationNumber, numbered: Numbered) {
         let at = usize::from(number);
         if self.numbered.len() <= at {

@@ -10,7 +10,7 @@ use ultrakv_cache::{BlockAddress, BlockKey, SLOT_COUNT};
 pub struct DirectoryKey(u128);
 
 impl DirectoryKey {
-    /// The greatest key.
+    /// The greatest directory key.
     pub(super) const MAX: Self = Self(u128::MAX);
 
     /// The key of a block.
@@ -40,9 +40,9 @@ impl DirectoryKey {
 /// The location of a block's record in the directory: the partition of its run, and its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordLocation {
-    /// The slot of the run's head, below [`SLOT_COUNT`]; it is the partition too.
+    /// The slot of the first block of the block's run, below [`SLOT_COUNT`]; it is also the directory partition.
     pub slot: u16,
-    /// The block.
+    /// The block's key in the directory.
     pub key: DirectoryKey,
 }
 
@@ -67,13 +67,13 @@ impl RecordLocation {
 /// The storage tier of a copy within a node, fastest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Tier {
-    /// Memory of a GPU.
+    /// The copy is in a GPU's memory.
     Device,
-    /// Memory of the host.
+    /// The copy is in host memory.
     Host,
-    /// A file.
+    /// The copy is in a file of the disk tier.
     Disk,
-    /// An object store.
+    /// The copy is in an object store.
     Archive,
 }
 
@@ -88,7 +88,7 @@ const CODECS: u8 = 16;
 pub struct Form(u8);
 
 impl Form {
-    /// A form; `None` for a codec number of 16 or more.
+    /// Creates the form of a copy from its tier and codec; `None` for a codec number of 16 or more.
     #[must_use]
     pub const fn new(tier: Tier, codec: u8) -> Option<Self> {
         if codec >= CODECS {
@@ -103,7 +103,7 @@ impl Form {
         Some(Self(codec << 2 | tier))
     }
 
-    /// The byte of a record: tier in the two lowest bits, codec in the next four.
+    /// Encodes the form as a record's byte: tier in the two lowest bits, codec in the next four.
     #[must_use]
     pub const fn to_byte(self) -> u8 {
         self.0
@@ -119,7 +119,7 @@ impl Form {
         }
     }
 
-    /// The tier.
+    /// The storage tier in which the holder has the block.
     #[must_use]
     pub const fn tier(self) -> Tier {
         match self.0 & 3 {
@@ -130,7 +130,7 @@ impl Form {
         }
     }
 
-    /// The number of the codec.
+    /// The number of the codec in which the holder has the block.
     #[must_use]
     pub const fn codec(self) -> u8 {
         self.0 >> 2

@@ -22,15 +22,15 @@ const STATE_TAKEN: u32 = 1;
 const STATE_OVERFLOW: u32 = 1 << 1;
 const STATE_LEN_SHIFT: u32 = 2;
 
-/// The record of one block.
+/// The directory's record of one block.
 #[derive(Clone, Copy, Debug)]
 #[repr(align(32))]
 pub(super) struct Row {
     key: DirectoryKey,
     incarnations: [IncarnationNumber; IN_ROW],
     forms: [u8; IN_ROW],
-    /// From the lowest bit: whether the row is occupied, whether it has overflow holders, and three bits for the number of inline
-    /// holders.
+    /// The row's flags, from the lowest bit: whether the row is occupied, whether it has overflow holders, and three bits for the number of
+    /// inline holders.
     state: u32,
 }
 
@@ -120,20 +120,20 @@ pub(super) struct Holder {
 /// Record counts of the whole directory, updated by each change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
-    /// Blocks with a holder.
+    /// The number of blocks that have a holder.
     pub(super) records: i64,
-    /// Holders stored outside their row.
+    /// The number of holders that do not fit in their block's row, and are stored in the overflow map.
     pub(super) overflow: i64,
 }
 
-/// The outcome of an addition.
+/// The outcome of adding a block's holder to the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Added {
     /// The holder was newly listed.
     New,
     /// The incarnation was already listed. Its form was updated.
     Known,
-    /// The incarnation was listed under its number from before an inventory.
+    /// The incarnation was already listed as a holder under its number from before an inventory.
     Renumbered,
     /// The block already has the maximum number of holders.
     HoldersFull,
@@ -141,18 +141,18 @@ pub(super) enum Added {
     NoCapacity,
 }
 
-/// The parameters of one addition.
+/// The parameters for adding one holder of a block to the directory.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Addition {
     pub(super) key: DirectoryKey,
     pub(super) holder: Holder,
-    /// The same incarnation's number from before an inventory.
+    /// The holder's earlier incarnation number, from before a running inventory.
     pub(super) before: Option<IncarnationNumber>,
     /// Whether the directory may list one block more.
     pub(super) has_capacity: bool,
 }
 
-/// The records of one slot.
+/// The directory's records of one slot.
 #[derive(Clone, Debug)]
 pub(super) struct Partition {
     rows: Table<Row>,
@@ -171,7 +171,7 @@ impl Partition {
         }
     }
 
-    /// A partition of rows in order of their keys, each with its holders.
+    /// Builds a partition from rows in order of their keys, each with its holders.
     pub(super) fn from_sorted(rows: &[(DirectoryKey, Vec<Holder>)]) -> Self {
         let mut partition = Self::new();
         let bare = rows.iter().map(|(key, _)| Row::new(*key));
@@ -220,7 +220,7 @@ impl Partition {
         self.overflow.get(&key).map_or(&[], Vec::as_slice)
     }
 
-    /// Bytes of memory of the tables.
+    /// The bytes of memory that the partition's tables take.
     pub(super) fn bytes(&self) -> usize {
         let overflow = self.overflow.values();
         let overflow =

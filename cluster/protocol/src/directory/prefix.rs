@@ -18,24 +18,24 @@ const PIECE_BLOCKS: usize = ultrakv_cache::PLACEMENT_RUN_BLOCKS;
 /// Number of runs ahead whose partition locks are prefetched: a lock can miss the cache like any other memory.
 const PREFETCH_RUNS: usize = 8;
 
-/// A segment of the prefix within one run.
+/// The part of a cached prefix that lies within one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PrefixRun {
-    /// Index in the chain of the segment's first block.
+    /// The index in the chain of the first block of this part of the prefix.
     pub first: usize,
     /// The number of blocks in the run, 1 to 16.
     pub blocks: usize,
     holders: (usize, usize),
 }
 
-/// A holder of blocks in one segment.
+/// A holder of blocks in one segment: the part of a cached prefix that lies within one run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RunHolder {
     /// Index of the holder's incarnation in [`Prefix::incarnations`].
     pub life: usize,
-    /// Bitmap of the segment's blocks that it holds in an accepted form. Bit 0 is the first block.
+    /// A bitmap of the blocks of one run that the holder has in an accepted form. Bit 0 is the first block.
     pub held: u16,
-    /// The slowest tier in which the holder has any of the segment's blocks.
+    /// The slowest tier in which the holder has any of the run's blocks.
     pub tier: Tier,
     number: IncarnationNumber,
 }
@@ -51,7 +51,7 @@ pub struct Prefix {
 }
 
 impl Prefix {
-    /// Blocks from the root without a gap.
+    /// The length of the cached prefix: the number of blocks from the root without a gap.
     #[must_use]
     pub const fn blocks(&self) -> usize {
         self.blocks
@@ -63,7 +63,7 @@ impl Prefix {
         &self.runs
     }
 
-    /// The holders of a segment. Every block has a holder, but one holder may lack some of the blocks.
+    /// The holders of the part of the prefix within one run. Every block has a holder, but one holder may lack some of the blocks.
     #[must_use]
     pub fn holders(&self, run: &PrefixRun) -> &[RunHolder] {
         let (first, end) = run.holders;
@@ -111,7 +111,7 @@ impl Prefix {
 /// A holder of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BlockHolder {
-    /// The holder.
+    /// The shard incarnation that holds the block.
     pub life: DirectoryIncarnation,
     /// The tier and codec in which the holder has the block.
     pub form: Form,
@@ -127,7 +127,7 @@ impl BlockHolder {
 /// One block that a slot lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listing {
-    /// The block.
+    /// The listed block's key in the directory.
     pub key: DirectoryKey,
     /// The block's holders; never empty.
     pub holders: Vec<BlockHolder>,
@@ -281,7 +281,7 @@ impl<'a, P: Iterator<Item = &'a [BlockAddress]>> Pieces<'a, P> {
     }
 }
 
-/// A segment of one run, and its locked partition.
+/// The part of a chain that lies within one run, and its locked directory partition.
 struct Piece<'a> {
     blocks: &'a [BlockAddress],
     partition: RwLockReadGuard<'a, Partition>,

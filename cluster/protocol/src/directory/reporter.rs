@@ -18,7 +18,7 @@ use super::key::{Form, RecordLocation};
 enum PendingChange {
     Add {
         form: Form,
-        /// The directory cannot have the block listed, so a later removal needs no report.
+        /// Whether the directory cannot have the block listed, so a later removal needs no report.
         fresh: bool,
     },
     Remove,
@@ -28,27 +28,27 @@ enum PendingChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Inventory {
     None,
-    /// The opening section is still to be sent.
+    /// The inventory's opening section is still to be sent.
     Begun {
-        /// Whether every block has already been added.
+        /// Whether every block has already been added to the inventory.
         listed: bool,
     },
-    /// The shard is adding the blocks that it holds.
+    /// The shard is adding the blocks that it holds to the inventory.
     Listing,
-    /// Every block was added. The closing section follows when no change is pending.
+    /// Every block was added to the inventory. The closing section follows when no change is pending.
     Ending,
 }
 
-/// Counts of changes dropped because the buffer was full.
+/// Counts of block changes dropped because the reporter's buffer was full.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Dropped {
-    /// Additions that were not reported.
+    /// The number of block additions that were dropped and not reported.
     pub adds: u64,
-    /// Removals that were not reported. Each made an inventory due.
+    /// The number of block removals that were dropped and not reported. Each made an inventory due.
     pub removals: u64,
 }
 
-/// Buffers the changes of one shard incarnation and turns them into reports.
+/// Buffers the block changes of one shard incarnation and turns them into reports to the directory.
 #[derive(Clone, Debug)]
 pub struct Reporter {
     boot: BootId,
@@ -119,7 +119,7 @@ impl Reporter {
         self.put(location, PendingChange::Remove);
     }
 
-    /// How many more changes fit before one is dropped. An inventory adds no more than this at once.
+    /// How many more changes fit in the reporter's buffer before one is dropped. An inventory adds no more than this at once.
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.waiting_max - self.waiting.len()

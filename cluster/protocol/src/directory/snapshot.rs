@@ -45,16 +45,16 @@ pub enum SnapshotError {
     /// The chunk's length is out of range or differs from its header.
     #[error("invalid directory snapshot chunk length: {bytes} bytes")]
     Length {
-        /// Bytes given.
+        /// The length of the input that was given as a snapshot chunk, in bytes.
         bytes: usize,
     },
     /// The header is not that of a chunk of this version.
     #[error("the bytes {found:02x?} are not the header of a version {VERSION} chunk")]
     Head {
-        /// The first eight bytes.
+        /// The first eight bytes of the invalid snapshot chunk.
         found: [u8; 8],
     },
-    /// The checksum does not match.
+    /// The snapshot chunk's checksum does not match.
     #[error("directory snapshot chunk checksum mismatch")]
     Checksum,
     /// A chunk is missing, or comes twice.
@@ -68,21 +68,21 @@ pub enum SnapshotError {
     /// The snapshot was made under a different memory limit, so its replica refuses different additions than this one.
     #[error("the snapshot was made under a limit of {theirs} bytes, this node has {ours}")]
     Limit {
-        /// The limit in the snapshot.
+        /// The directory memory limit recorded in the snapshot, in bytes.
         theirs: u64,
-        /// This node's limit.
+        /// This node's directory memory limit, in bytes.
         ours: u64,
     },
     /// The snapshot has more items than its limit allows.
     #[error("the directory snapshot exceeds its limit of {bytes_max} bytes")]
     TooLarge {
-        /// The limit.
+        /// The directory's memory limit that the snapshot exceeds, in bytes.
         bytes_max: u64,
     },
-    /// The content is invalid, such as an unknown incarnation number, rows out of order or a slot out of range.
+    /// The snapshot's content is invalid, such as an unknown incarnation number, rows out of order or a slot out of range.
     #[error("the directory snapshot is invalid: {what}")]
     Content {
-        /// A description of the defect.
+        /// A description of the snapshot's defect.
         what: &'static str,
     },
     /// The last chunk is missing.
@@ -125,7 +125,7 @@ impl SnapshotError {
     }
 }
 
-/// Numbers chunks and counts what is in them.
+/// A writer that numbers a snapshot's chunks and counts what is in them.
 #[derive(Debug, Default)]
 pub(super) struct ChunkWriter {
     number: u32,
@@ -386,10 +386,10 @@ impl Rebuild {
         Ok(())
     }
 
-    /// The directory, once the last chunk is in.
+    /// Returns the rebuilt directory, once the last chunk is in.
     ///
     /// # Errors
-    /// [`SnapshotError::Incomplete`] before that.
+    /// [`SnapshotError::Incomplete`] if the last chunk is missing.
     pub fn finish(mut self) -> Result<Arc<Directory>, SnapshotError> {
         if !self.is_complete {
             return Err(SnapshotError::Incomplete {

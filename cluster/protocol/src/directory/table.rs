@@ -35,13 +35,13 @@ const FILL_MAX: (usize, usize) = (5, 8);
 const FILL_RESIZED: (usize, usize) = (1, 2);
 /// Minimum load factor before the table shrinks: 2/5. Memory per entry is at most 2.5 times its size.
 const FILL_MIN: (usize, usize) = (2, 5);
-/// Extra buckets after the last home, for entries displaced from the last homes.
+/// Extra buckets at the table's end, for entries displaced from the last home buckets.
 const SLACK: usize = 4;
 const HOMES_MIN: usize = 4;
 /// Buckets that a search compares at once. Most entries are in one of them.
 const PROBE_WIDTH: usize = 3;
 
-/// Entries sorted by key. Every entry is at or after its home, with no gap between.
+/// A hash table of entries sorted by key. Every entry is at or after its home bucket, with no gap between.
 #[derive(Clone, Debug)]
 pub(super) struct Table<E> {
     buckets: Vec<E>,
@@ -84,7 +84,7 @@ impl<E: Entry> Table<E> {
         self.len as usize
     }
 
-    /// Bytes of memory.
+    /// The bytes of memory that the table takes.
     pub(super) const fn bytes(&self) -> usize {
         self.buckets.capacity() * size_of::<E>()
     }

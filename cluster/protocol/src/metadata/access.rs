@@ -31,38 +31,38 @@ impl fmt::Debug for TokenDigest {
     }
 }
 
-/// One token.
+/// The metadata record of one access token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenRecord {
-    /// A human-readable name.
+    /// The access token's human-readable name.
     pub name: String,
     /// The scopes that the token grants.
     pub scopes: BTreeSet<String>,
-    /// Expiry time; `None` if the token never expires.
+    /// The token's expiry time; `None` if it never expires.
     pub expires_unix_ms: Option<u64>,
-    /// The log index at which this record was written.
+    /// The log index at which the token's record was written.
     pub written_index: u64,
 }
 
 /// The limits of one service; none where there is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaRecord {
-    /// Bytes of blocks and entries.
+    /// The service's limit on the bytes of its blocks and entries.
     pub bytes_max: Option<u64>,
-    /// Tokens of blocks.
+    /// The service's limit on the tokens of its blocks.
     pub tokens_max: Option<u64>,
-    /// Requests a minute, over all nodes.
+    /// The service's limit on requests per minute, over all nodes.
     pub requests_per_minute_max: Option<u64>,
-    /// Bytes of hard pins.
+    /// The service's limit on the bytes of its hard-pinned blocks.
     pub pinned_bytes_max: Option<u64>,
-    /// The log index at which this record was written. The value in a command is ignored.
+    /// The log index at which the quota record was written. The value in a command is ignored.
     pub written_index: u64,
 }
 
-/// A block that may be pinned.
+/// The identity of a block that may be pinned: its domain and its key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PinKey {
-    /// The domain.
+    /// The domain of the pinned block.
     pub sharing: Sharing,
     /// The block's key.
     pub key: [u8; 32],
@@ -71,13 +71,13 @@ pub struct PinKey {
 /// One hard pin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinRecord {
-    /// Bytes that the block holds.
+    /// The size of the pinned block, in bytes.
     pub bytes: u64,
     /// When the block was pinned.
     pub at_unix_ms: u64,
 }
 
-/// Tokens, quotas and pins.
+/// The cluster's access tokens, service quotas and hard pins.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     tokens: BTreeMap<TokenDigest, Arc<TokenRecord>>,
@@ -88,7 +88,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// A token, expired or not.
+    /// The access token with this digest, expired or not.
     #[must_use]
     pub fn token(&self, digest: &TokenDigest) -> Option<&Arc<TokenRecord>> {
         self.tokens.get(digest)
@@ -111,7 +111,7 @@ impl Access {
         quotas.map(|(service, quota)| (service.as_str(), quota))
     }
 
-    /// A hard pin.
+    /// The record of this block's hard pin, if it has one.
     #[must_use]
     pub fn pin(&self, pin: &PinKey) -> Option<&PinRecord> {
         self.pins.get(pin)

@@ -26,7 +26,7 @@ use crate::{Epoch, replica};
 /// One change to the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// The first command of every cluster.
+    /// Founds the cluster; the first command of every cluster.
     Found(Found),
     /// A node becomes a member.
     MemberJoin(MemberJoin),
@@ -45,9 +45,9 @@ pub enum Command {
     MemberState {
         /// The member's current incarnation.
         life: Incarnation,
-        /// The expected current state.
+        /// The state that the member is expected to be in.
         from: MemberState,
-        /// The new state.
+        /// The member's new state.
         to: MemberState,
     },
     /// This incarnation's tenure expired. Its slots continue without it where other replicas hold them.
@@ -59,42 +59,42 @@ pub enum Command {
     },
     /// Removes a member that was drained, is down or never came up.
     MemberLeave {
-        /// The member's current incarnation.
+        /// The current incarnation of the member that leaves.
         life: Incarnation,
     },
     /// Every member understands this version: its commands are allowed from now on.
     VersionRaise {
-        /// The expected current version.
+        /// The command version that the cluster is expected to be at.
         from: u16,
-        /// The next version.
+        /// The cluster's next command version.
         to: u16,
     },
     /// Sets a service and its sharing domain.
     ServiceSet(ServiceSet),
     /// Removes a service. A domain's secret is removed with its last service.
     ServiceRemove {
-        /// The service's name.
+        /// The name of the service to remove.
         service: String,
     },
-    /// A domain moves to its next generation.
+    /// Purges a domain by moving it to its next generation, which makes its data unreachable.
     Purge {
-        /// The domain.
+        /// The domain to purge.
         sharing: Sharing,
-        /// The expected current generation.
+        /// The purge generation that the domain is expected to be at.
         generation: u64,
     },
     /// An incarnation has applied a purge.
     PurgeConfirm(PurgeConfirm),
     /// An incarnation lost its metadata lease. It serves nothing until it has seen every purge, so no purge waits for it.
     LeaseLost {
-        /// The incarnation.
+        /// The incarnation that lost its metadata lease.
         life: Incarnation,
     },
-    /// Creates or replaces a token.
+    /// Creates or replaces an access token.
     TokenSet(TokenSet),
-    /// Revokes a token.
+    /// Revokes an access token.
     TokenRemove {
-        /// The token's digest.
+        /// The digest of the access token to revoke.
         digest: TokenDigest,
     },
     /// Sets or removes a service's quota.
@@ -107,27 +107,27 @@ pub enum Command {
     SlotClaim(SlotClaim),
     /// Sets the target nodes of a range of slots.
     SlotsStage(SlotsStage),
-    /// Creates a job.
+    /// Creates a job: a join, drain or rebalance.
     JobCreate(JobCreate),
     /// Records a job's progress.
     JobUpdate(JobUpdate),
     /// Cancels a job.
     JobCancel {
-        /// The job.
+        /// The id of the job to cancel.
         id: JobId,
     },
     /// Sets a job's transfer rate limit.
     JobThrottle {
-        /// The job.
+        /// The id of the job whose rate limit is set.
         id: JobId,
-        /// The most bytes a second; none for no limit.
+        /// The most bytes per second that the job may move; `None` for no limit.
         bytes_s: Option<u64>,
     },
     /// A batch of directory records ([`crate::directory::BatchBuilder`]), as bytes.
     Directory(DirectoryBatch),
     /// Sets the storage strategy for a service's blocks, overriding the nodes' settings.
     StrategySet {
-        /// The service.
+        /// The service whose storage strategy is set.
         service: String,
         /// The strategy's documented name; `None` to use the nodes' settings.
         strategy: Option<String>,
@@ -141,46 +141,46 @@ pub enum Command {
         set: ServiceSet,
         /// The purge generation of the service's domain.
         generation: u64,
-        /// The keys that a restore had installed.
+        /// The key material that a restore had installed.
         restored: Option<KeySource>,
     },
     /// Blocks were deleted while these members were down.
     DeletionsMissed {
-        /// The members.
+        /// The members that were down and missed the deletions.
         nodes: Vec<NodeId>,
-        /// The blocks.
+        /// The blocks that were deleted.
         blocks: Vec<DeletedBlock>,
     },
     /// A member has applied the deletions that it missed.
     DeletionsApplied {
-        /// The member.
+        /// The member that has applied its missed deletions.
         node: NodeId,
         /// The log index of the last missed deletion that the member applied.
         index: u64,
     },
     /// As `Purge`, but the next generation has the keys of a backup.
     DomainRestore {
-        /// The domain.
+        /// The domain to restore.
         sharing: Sharing,
-        /// The expected current generation.
+        /// The purge generation that the domain is expected to be at.
         generation: u64,
-        /// The backup's keys.
+        /// The backup's secret and generation, from which its keys are derived.
         keys: KeySource,
     },
     /// A member reports its entry log. An incarnation does so before it registers its shards.
     EntryLogSet {
         /// The member's current incarnation.
         life: Incarnation,
-        /// `None` if it has no log.
+        /// The state of the member's entry log; `None` if it has no log.
         state: Option<EntryLogState>,
     },
     /// A slot without in-sync replicas continues from the entry log of the claiming node, which need not be a target.
     SlotRestore(SlotClaim),
     /// The slots of a standalone node, of which none was claimed yet, wait to be restored from its entry log.
     SlotsResume {
-        /// The node.
+        /// The formerly standalone node whose slots are to be restored.
         node: NodeId,
-        /// The highest epoch of its earlier runs.
+        /// The highest epoch that the node reached before its restart.
         epoch: Epoch,
     },
 }
@@ -271,7 +271,7 @@ impl Command {
 /// The founding of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
-    /// Generated randomly by the founder.
+    /// The new cluster's id, generated randomly by the founder.
     pub cluster: ClusterId,
     /// The version of commands that the cluster begins with.
     pub version: u16,
@@ -294,7 +294,7 @@ pub struct MemberJoin {
     pub name: String,
     /// The version of the member's binary.
     pub binary: String,
-    /// Versions of commands that this binary understands.
+    /// The versions of metadata commands that the member's binary understands.
     pub versions: VersionRange,
     /// The member's network addresses.
     pub addresses: Addresses,
@@ -302,7 +302,7 @@ pub struct MemberJoin {
     pub capacity: MemberCapacity,
     /// The member's failure zone; empty if it has no label.
     pub zone: String,
-    /// The start time of its current incarnation.
+    /// The start time of the member's current incarnation.
     pub at_unix_ms: u64,
 }
 
@@ -311,77 +311,77 @@ pub struct MemberJoin {
 pub struct MemberStart {
     /// The member's current description.
     pub about: MemberJoin,
-    /// The expected current incarnation, which this one replaces.
+    /// The member's expected current incarnation, which the new one replaces.
     pub replaces: BootId,
 }
 
-/// A service.
+/// A command that sets a service and the domain in which it shares blocks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSet {
     /// The service's name.
     pub service: String,
-    /// The domain in which it shares blocks.
+    /// The domain in which the service shares blocks.
     pub sharing: Sharing,
-    /// Generated randomly by the proposer. Used only if the domain has no secret yet.
+    /// The domain's secret, generated randomly by the proposer. Used only if the domain has no secret yet.
     pub secret: Secret,
 }
 
-/// A purge applied by one incarnation.
+/// A command by which an incarnation confirms that it has applied a purge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PurgeConfirm {
-    /// The domain.
+    /// The domain that was purged.
     pub sharing: Sharing,
-    /// The generation that the incarnation moved to.
+    /// The purge generation that the incarnation moved to.
     pub generation: u64,
-    /// The incarnation.
+    /// The incarnation that has applied the purge.
     pub life: Incarnation,
 }
 
-/// A token.
+/// A command that creates or replaces an access token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenSet {
     /// Digest of the token; the token itself is never kept.
     pub digest: TokenDigest,
-    /// A human-readable name.
+    /// The access token's human-readable name.
     pub name: String,
     /// The scopes that the token grants.
     pub scopes: BTreeSet<String>,
-    /// Expiry time; `None` if the token never expires.
+    /// The token's expiry time; `None` if it never expires.
     pub expires_unix_ms: Option<u64>,
-    /// The log index of the expected current record; `None` if no record may exist.
+    /// The log index of the token's expected current record; `None` if no record may exist.
     pub replaces: Option<u64>,
 }
 
-/// A service's quota.
+/// A command that sets or removes a service's quota.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuotaSet {
-    /// The service.
+    /// The service whose quota is set.
     pub service: String,
-    /// The limits; `None` removes the quota.
+    /// The service's new limits; `None` removes the quota.
     pub quota: Option<QuotaRecord>,
-    /// The log index of the expected current record; `None` if no record may exist.
+    /// The log index of the quota's expected current record; `None` if no record may exist.
     pub replaces: Option<u64>,
 }
 
-/// A hard pin.
+/// A command that sets or removes a hard pin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinSet {
-    /// The block.
+    /// The block to pin or unpin.
     pub pin: PinKey,
     /// The block's size in bytes; `None` removes the pin.
     pub bytes: Option<u64>,
-    /// The time of the change.
+    /// The time at which the pin was changed.
     pub at_unix_ms: u64,
 }
 
 /// A change of a slot's in-sync replicas, proposed by one of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotChange {
-    /// The slot.
+    /// The slot whose in-sync replicas change.
     pub slot: u16,
-    /// The expected current epoch.
+    /// The epoch that the slot is expected to be at.
     pub epoch: Epoch,
-    /// The members from then on; the first is the owner, and must be a member already.
+    /// The slot's new in-sync replicas; the first is the owner, and must be in sync already.
     #[serde(with = "packed")]
     pub in_sync: Vec<Incarnation>,
 }
@@ -401,9 +401,9 @@ impl SlotChange {
 /// A claim of an unowned slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotClaim {
-    /// The slot.
+    /// The slot that is claimed.
     pub slot: u16,
-    /// The expected current epoch.
+    /// The epoch that the slot is expected to be at.
     pub epoch: Epoch,
     /// The incarnation of the shard that is to own the slot. Its node is the first live one among the slot's targets.
     pub member: Incarnation,
@@ -412,20 +412,20 @@ pub struct SlotClaim {
 /// A request to create a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobCreate {
-    /// Generated randomly by the proposer.
+    /// The new job's id, generated randomly by the proposer.
     pub id: JobId,
     /// The kind of job.
     pub kind: JobKind,
-    /// The most bytes a second that it may move; none for no limit.
+    /// The most bytes per second that the job may move; `None` for no limit.
     pub throttle_bytes_s: Option<u64>,
-    /// The creation time.
+    /// The job's creation time.
     pub at_unix_ms: u64,
 }
 
 /// An update of a job's progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobUpdate {
-    /// The job.
+    /// The id of the job to update.
     pub id: JobId,
     /// The expected log index of the job's last change.
     pub changed_index: u64,
@@ -433,7 +433,7 @@ pub struct JobUpdate {
     pub state: JobState,
     /// Why the job waits, or its last error.
     pub reason: String,
-    /// Slots that have reached their target.
+    /// The number of the job's slots that have reached their target nodes.
     pub done: u32,
     /// Slots that the job covers.
     pub total: u32,

@@ -8,7 +8,7 @@ use ultrakv_wire::NodeId;
 
 use super::outcome::{Done, Outcome};
 
-/// Maximum blocks listed for all members together. Beyond that, the longest list is dropped and marked as overflowed.
+/// Maximum missed block deletions listed for all members together. Beyond that, the longest list is dropped and marked as overflowed.
 pub const DELETIONS_MAX: usize = 65_536;
 
 /// The key of a deleted block, and that of its run.
@@ -31,7 +31,7 @@ pub struct MissedDeletions {
 }
 
 impl MissedDeletions {
-    /// The blocks; `None` if there were too many to list, so that any block may be among them.
+    /// The blocks whose deletion the member missed; `None` if there were too many to list, so that any block may be among them.
     #[must_use]
     pub fn blocks(&self) -> Option<Vec<BlockAddress>> {
         let blocks = self.blocks.iter().map(|block| BlockAddress {
@@ -79,7 +79,7 @@ impl Deletions {
         Outcome::Applied(Done::Set)
     }
 
-    /// Forgets a member's list, unless it has grown since `index`.
+    /// Forgets a member's list of missed deletions, unless it has grown since `index`.
     pub(super) fn confirm(&mut self, node: NodeId, index: u64) -> Outcome {
         if self.0.get(&node).is_none_or(|missed| missed.index > index) {
             return Outcome::Applied(Done::Already);

@@ -15,10 +15,10 @@ const HEAD_BYTES: usize = 6;
 /// Maximum commands per Raft log entry.
 const COMMANDS_MAX: usize = 1_024;
 
-/// Maximum size of an entry: a full directory batch plus space for its envelope.
+/// Maximum size of a Raft log entry: a full directory batch plus space for its envelope.
 pub const ENTRY_BYTES_MAX: usize = directory::BATCH_BYTES_MAX + 1_024;
 
-/// Why bytes are not an entry. A node that finds one in its log must stop: skipping it would make it differ.
+/// Why bytes are not a Raft log entry. A node that finds one in its log must stop: skipping it would make it differ.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryDecodeError {
     /// A newer build wrote the log entry.
@@ -28,13 +28,13 @@ pub enum EntryDecodeError {
     Newer {
         /// The command version that the log entry needs.
         found: u16,
-        /// The newest version that this binary supports.
+        /// The newest command version that this binary supports.
         known: u16,
     },
-    /// The bytes are corrupt.
+    /// The bytes of the Raft log entry are corrupt.
     #[error("the log entry cannot be read: {what}")]
     Damaged {
-        /// A description of the defect.
+        /// A description of the Raft log entry's defect.
         what: &'static str,
     },
 }
@@ -61,12 +61,12 @@ impl EntryDecodeError {
     }
 }
 
-/// The commands of one entry, in the order in which they are applied.
+/// The commands of one Raft log entry, in the order in which they are applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry(pub Vec<Command>);
 
 impl Entry {
-    /// Decodes an entry from untrusted bytes.
+    /// Decodes a Raft log entry from untrusted bytes.
     ///
     /// # Errors
     /// [`EntryDecodeError`] if the entry is corrupt or needs a newer build.
@@ -120,7 +120,7 @@ fn command_of(bytes: &[u8]) -> Option<Command> {
     (reencoded == bytes).then_some(command)
 }
 
-/// Gathers commands until an entry is full.
+/// Gathers commands until a Raft log entry is full.
 #[derive(Debug, Default)]
 pub struct EntryBuilder {
     control: Vec<(usize, Vec<u8>)>,
@@ -142,7 +142,7 @@ impl EntryBuilder {
         self.control.is_empty() && self.records.is_empty()
     }
 
-    /// Adds a command if it fits, and otherwise returns `false` so that it goes in the next entry. A command that an empty builder
+    /// Adds a command if it fits, and otherwise returns `false` so that it goes in the next Raft log entry. A command that an empty builder
     /// rejects fits in no entry.
     pub fn push(&mut self, command: &Command) -> bool {
         let index = self.control.len() + self.records.len();
@@ -164,7 +164,8 @@ impl EntryBuilder {
         true
     }
 
-    /// Returns the entry's bytes and, for each command in entry order, the index at which it was pushed. Control commands come first.
+    /// Returns the Raft log entry's bytes and, for each command in entry order, the index at which it was pushed. Control commands come
+    /// first.
     #[must_use]
     pub fn finish(self) -> (Vec<u8>, Vec<usize>) {
         let mut bytes = Vec::with_capacity(HEAD_BYTES + self.bytes);

@@ -58,12 +58,12 @@ impl<'de> Deserialize<'de> for JobId {
 pub enum JobKind {
     /// A new member gets its share of the slots.
     Join {
-        /// The member.
+        /// The new member that is to get its share of the slots.
         node: NodeId,
     },
     /// A member's slots go to others.
     Drain {
-        /// The member.
+        /// The member that is being drained.
         node: NodeId,
         /// Whether the member leaves the cluster once it is drained.
         then_leave: bool,
@@ -112,7 +112,7 @@ impl JobState {
         }
     }
 
-    /// Whether the state is final.
+    /// Whether the job's state is final.
     #[must_use]
     pub const fn is_over(self) -> bool {
         matches!(self, Self::Done | Self::Failed | Self::Cancelled)
@@ -132,7 +132,7 @@ impl JobState {
     }
 }
 
-/// One job.
+/// A long-running operation that moves slots: a join, drain or rebalance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// The job's id.
@@ -143,17 +143,17 @@ pub struct Job {
     pub state: JobState,
     /// Why the job is waiting, or its last error. May be empty.
     pub reason: String,
-    /// Slots that have reached their target.
+    /// The number of the job's slots that have reached their target nodes.
     pub done: u32,
     /// Slots that the job covers.
     pub total: u32,
-    /// The most bytes a second that it may move; none for no limit.
+    /// The most bytes per second that the job may move; `None` for no limit.
     pub throttle_bytes_s: Option<u64>,
-    /// Creation time by the requester's clock. Because clocks differ and the order matters, it is raised to be later than every
-    /// earlier job and no earlier than the start of any current incarnation. A drain is re-dated when its node restarts, and so is
-    /// the most recent job if that is a rebalance.
+    /// The job's creation time by the requester's clock. Because clocks differ and the order matters, it is raised to be later than every
+    /// earlier job and no earlier than the start of any current incarnation. A drain is re-dated when its node restarts, and so is the most
+    /// recent job if that is a rebalance.
     pub created_unix_ms: u64,
-    /// The log index of its last change.
+    /// The log index of the job's last change.
     pub changed_index: u64,
 }
 

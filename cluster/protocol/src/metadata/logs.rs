@@ -21,7 +21,7 @@ use crate::Epoch;
 /// What a member reports about its entry log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryLogState {
-    /// Changes whenever the log starts empty.
+    /// The entry log's id, which changes whenever the log starts empty.
     pub id: BootId,
     /// Whether the entry log cannot be written at the moment.
     pub is_failing: bool,

@@ -18,11 +18,11 @@ pub const SHARDS_MAX: u16 = 256;
 /// A member's addresses, each `host:port`, or empty if the member does not listen there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Addresses {
-    /// Raft, control and mesh, over QUIC.
+    /// The member's address for Raft, control and mesh messages, over QUIC.
     pub control: String,
-    /// Block bytes, over TCP.
+    /// The member's address for block transfers, over TCP.
     pub bulk: String,
-    /// The main HTTP listener, for redirects and for operators.
+    /// The address of the member's main HTTP listener, for redirects and for operators.
     pub door: String,
 }
 
@@ -46,11 +46,11 @@ impl VersionRange {
 /// A member's capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberCapacity {
-    /// The number of shards.
+    /// The number of the member's shards.
     pub shards: u16,
-    /// Budget in bytes, over all shards.
+    /// The member's cache budget in bytes, over all shards.
     pub bytes_max: u64,
-    /// Budget in tokens, over all shards; `None` if only bytes are limited.
+    /// The member's cache budget in tokens, over all shards; `None` if only bytes are limited.
     pub tokens_max: Option<u64>,
 }
 
@@ -58,7 +58,7 @@ pub struct MemberCapacity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberState {
-    /// Registered, but not yet given anything to serve.
+    /// The member is registered, but not yet given anything to serve.
     Joining,
     /// The member serves its slots.
     Up,
@@ -66,7 +66,7 @@ pub enum MemberState {
     Draining,
     /// The member's tenure expired, and other members serve its slots.
     Down,
-    /// No longer a member. The record is kept to refuse an incarnation that does not know it has left.
+    /// The node is no longer a member. Its record is kept to refuse an incarnation that does not know it has left.
     Left,
 }
 
@@ -110,7 +110,7 @@ pub struct MemberRecord {
     pub name: String,
     /// The version of the member's binary.
     pub binary: String,
-    /// Versions of commands that this binary understands.
+    /// The versions of metadata commands that the member's binary understands.
     pub versions: VersionRange,
     /// The member's network addresses.
     pub addresses: Addresses,
@@ -122,9 +122,9 @@ pub struct MemberRecord {
     pub state: MemberState,
     /// The current incarnation of each shard that registered during the node's current incarnation.
     pub shards: BTreeMap<u16, BootId>,
-    /// The start time of its current incarnation, in Unix ms by its own clock, raised to be later than every earlier job.
+    /// The start time of the member's current incarnation, in Unix ms by its own clock, raised to be later than every earlier job.
     pub started_unix_ms: u64,
-    /// The log index of the last change of state.
+    /// The log index of the member's last change of state.
     pub changed_index: u64,
 }
 
@@ -177,7 +177,7 @@ impl Members {
         record.is_some_and(|record| record.shards.values().any(|boot| *boot == shard.boot))
     }
 
-    /// Whether every record is one that commands could have made.
+    /// Whether every member record is one that commands could have made.
     pub(super) fn is_valid(&self) -> bool {
         let valid = |record: &MemberRecord| {
             validate_texts(

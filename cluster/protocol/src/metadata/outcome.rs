@@ -50,7 +50,7 @@ pub enum Done {
     Already,
     /// A purge was ordered.
     Purge {
-        /// The generation from now on.
+        /// The domain's purge generation from now on.
         generation: u64,
         /// Incarnations that must confirm the purge, or lose their metadata lease, before it is acknowledged.
         waiting: Vec<Incarnation>,
@@ -66,9 +66,9 @@ pub enum Done {
 pub enum Present {
     /// The member's current record.
     Member(Box<MemberRecord>),
-    /// The generation of a domain.
+    /// The domain's current purge generation.
     Generation(u64),
-    /// A token; none when there is no such token.
+    /// The access token's current record; `None` if there is no such token.
     Token(Option<TokenRecord>),
     /// A service's quota; none when it has none.
     Quota(Option<QuotaRecord>),
@@ -88,13 +88,13 @@ pub enum Refusal {
     /// The first command of a cluster must found it.
     #[error("the cluster has not been founded yet")]
     NotFounded,
-    /// A second founding.
+    /// The cluster was already founded, and cannot be founded again.
     #[error("the cluster has already been founded")]
     FoundedAlready,
-    /// A log entry at or below one that was applied.
+    /// The log entry's index is at or below one that was already applied.
     #[error("log entry {index} was already applied; the last applied entry is {applied}")]
     AppliedBefore {
-        /// The log index.
+        /// The index of the refused log entry.
         index: u64,
         /// The index of the last log entry that was applied.
         applied: u64,
@@ -102,18 +102,18 @@ pub enum Refusal {
     /// The command is newer than what all members understand.
     #[error("the command needs version {needed}, the cluster is at {present}")]
     VersionNotReached {
-        /// The version that the command needs.
+        /// The command version that the command needs.
         needed: u16,
-        /// The cluster's version.
+        /// The cluster's current command version.
         present: u16,
     },
-    /// Some member does not support the version.
+    /// Some member does not support the requested command version.
     #[error("not every member supports version {version}")]
     VersionNotSpoken {
-        /// The requested version.
+        /// The requested command version, which some member does not support.
         version: u16,
     },
-    /// No such member.
+    /// The command names a member that does not exist.
     #[error("there is no such member")]
     UnknownMember,
     /// A member that joins has an id that another one uses.
@@ -122,35 +122,35 @@ pub enum Refusal {
     /// The incarnation has ended or was never registered.
     #[error("this is not the current incarnation of the node or shard")]
     OtherLife,
-    /// The state transition is not allowed.
+    /// The member may not change from its current state to the requested one.
     #[error("a member cannot change from {from} to {to}")]
     Transition {
-        /// The current state.
+        /// The member's current state.
         from: super::MemberState,
-        /// The requested state.
+        /// The state that the command requested for the member.
         to: super::MemberState,
     },
     /// The last member cannot leave.
     #[error("the last member cannot leave")]
     LastMember,
-    /// No such service or share group.
+    /// The command names a service or share group that does not exist.
     #[error("there is no such service or share group")]
     UnknownService,
-    /// No such job.
+    /// The command names a job that does not exist.
     #[error("there is no such job")]
     UnknownJob,
-    /// A limit is reached.
+    /// The command would exceed a limit of the metadata, such as the number of services.
     #[error("the limit of {max} {what} is reached")]
     Full {
-        /// The limited resource.
+        /// The resource whose limit the command would exceed.
         what: Bound,
-        /// The limit.
+        /// The limit that the command would exceed.
         max: u64,
     },
-    /// A field has an invalid value.
+    /// A field of the command has an invalid value.
     #[error("the field {field} is invalid")]
     Field {
-        /// The field's name.
+        /// The name of the command's invalid field.
         field: FieldName,
     },
     /// A directory batch that cannot be read.
@@ -164,15 +164,15 @@ pub enum Refusal {
 /// A resource with a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Bound {
-    /// Members, including those that have left.
+    /// The limit on the number of members, including those that have left.
     Members,
     /// The limit on the number of services.
     Services,
-    /// The limit on the number of tokens.
+    /// The limit on the number of access tokens.
     Tokens,
     /// The limit on the number of pins.
     Pins,
-    /// Bytes of pins of one service or share group.
+    /// The limit on the pinned bytes of one service or share group.
     PinnedBytes,
     /// The limit on the number of jobs.
     Jobs,
@@ -191,36 +191,36 @@ impl std::fmt::Display for Bound {
     }
 }
 
-/// A field of a command.
+/// The field of a command that has an invalid value, as a refusal names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FieldName {
-    /// A name.
+    /// The invalid field is a name.
     Name,
-    /// An address.
+    /// The invalid field is a member's address.
     Address,
-    /// A zone.
+    /// The invalid field is a member's failure zone.
     Zone,
-    /// A version of a binary, or a range of versions of commands.
+    /// The invalid field is a binary's version, or a range of command versions.
     Version,
-    /// A shard's number, or how many there are.
+    /// The invalid field is a shard's number, or the number of shards.
     Shard,
-    /// A scope of a token.
+    /// The invalid field is a scope of an access token.
     Scope,
-    /// A generation.
+    /// The invalid field is a purge generation.
     Generation,
-    /// A slot's number, or a range of slots.
+    /// The invalid field is a slot's number, or a range of slots.
     Slot,
-    /// The members of a slot.
+    /// The invalid field is a slot's list of in-sync replicas.
     InSync,
-    /// The nodes that are to hold slots.
+    /// The invalid field is the list of nodes that are to hold slots.
     Targets,
-    /// Why a job waits.
+    /// The invalid field is the reason why a job waits.
     Reason,
-    /// A job's progress.
+    /// The invalid field is a job's progress.
     Progress,
-    /// The state of a job.
+    /// The invalid field is a job's state.
     JobState,
-    /// A job's transfer rate limit.
+    /// The invalid field is a job's transfer rate limit.
     Throttle,
 }
 

@@ -22,14 +22,14 @@ pub const SERVICES_MAX: usize = 1_024;
 /// There are two variants so that a group and a service with the same name stay distinct.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Sharing {
-    /// A service on its own.
+    /// The named service shares its blocks with no other.
     Alone(String),
-    /// Every service of this group.
+    /// All services of the named share group share their blocks.
     Group(String),
 }
 
 impl Sharing {
-    /// A label for operators.
+    /// A label that names the service or share group for operators.
     #[must_use]
     pub fn label(&self) -> String {
         match self {
@@ -45,7 +45,7 @@ impl Sharing {
     }
 }
 
-/// 32 random bytes. Never printed, and serialized only in binary formats: the log and snapshots.
+/// A domain's secret: 32 random bytes. Never printed, and serialized only in binary formats: the log and snapshots.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
@@ -89,9 +89,9 @@ impl<'de> Deserialize<'de> for Secret {
 /// What the keys of a domain are derived from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeySource {
-    /// The secret.
+    /// The secret from which the domain's keys are derived.
     pub secret: Secret,
-    /// The purge generation.
+    /// The purge generation from which the domain's keys are derived.
     pub generation: u64,
 }
 
@@ -101,7 +101,7 @@ pub struct Keyring {
     secret: Secret,
     /// The purge generation: how often the domain was purged.
     pub generation: u64,
-    /// Incarnations that must confirm, each with the last generation that it confirmed.
+    /// Incarnations that must still confirm a purge, each with the last generation that it confirmed.
     waiting: BTreeMap<Incarnation, u64>,
     /// The keys of a restored backup, until the next purge. Tags never derive from it, so an ended tag never returns. Left out
     /// while there is none, so that builds that do not know it can read the snapshot.
@@ -110,7 +110,7 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// The secret, for a node that has to keep it without a log.
+    /// The domain's secret, for a node that has to keep it without a log.
     #[must_use]
     pub const fn secret(&self) -> Secret {
         self.secret
@@ -176,13 +176,14 @@ pub struct Services {
     /// Strategies set at run time, by service. Omitted when empty, so that snapshots stay compatible with builds that lack this field.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     strategies: BTreeMap<String, String>,
-    /// The options of those strategies, where any were set. Never present without a strategy, because fields are encoded by position.
+    /// The options of the services' run-time strategies, where any were set. Never present without a strategy, because fields are encoded
+    /// by position.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     options: BTreeMap<String, StrategyOptions>,
 }
 
 impl Services {
-    /// The sharing of a service and its keyring.
+    /// The domain in which a service shares blocks, and that domain's secret and purge generation.
     #[must_use]
     pub fn find(&self, service: &str) -> Option<(&Sharing, &Keyring)> {
         let sharing = self.services.get(service)?;
@@ -207,7 +208,7 @@ impl Services {
         self.keyrings.get(sharing)
     }
 
-    /// Every service with its sharing and keyring, by name.
+    /// Every service with its sharing scope and its domain's keyring, by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &Sharing, &Keyring)> {
         let services = self.services.iter();
         services.filter_map(|(name, sharing)| {

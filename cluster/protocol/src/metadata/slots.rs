@@ -29,12 +29,12 @@ use crate::replica::{Ownership, SlotTarget};
 /// Maximum in-sync replicas, and maximum target nodes, per slot.
 pub const COPIES_MAX: usize = 8;
 
-/// Slots of one chunk.
+/// The number of slots in one chunk of the slot map.
 const CHUNK_SLOTS: u16 = 64;
 const CHUNKS: u16 = SLOT_COUNT / CHUNK_SLOTS;
 const _: () = assert!(CHUNKS * CHUNK_SLOTS == SLOT_COUNT);
 
-/// One slot.
+/// The metadata record of one slot: its ownership and its target nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotRecord {
     /// The committed ownership of the slot's entries. Epoch 0 means that it was never claimed.
@@ -115,7 +115,7 @@ pub struct SlotCounts {
     pub leaving: u32,
 }
 
-/// Every slot.
+/// The slot map: the record of every slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slots {
     chunks: Vec<Arc<[SlotRecord]>>,
@@ -151,7 +151,7 @@ impl SlotRecord {
 }
 
 impl Slots {
-    /// A slot; none for a number that is no slot.
+    /// The record of a slot; `None` if the number is out of range.
     #[must_use]
     pub fn get(&self, slot: u16) -> Option<&SlotRecord> {
         let chunk = self.chunks.get(usize::from(slot / CHUNK_SLOTS))?;
@@ -187,13 +187,13 @@ impl Slots {
         })
     }
 
-    /// The number of the present plan; grows with every part of a plan that is staged.
+    /// The number of the current slot plan; grows with every part of a plan that is staged.
     #[must_use]
     pub const fn plan(&self) -> u64 {
         self.plan
     }
 
-    /// Grows with every change of a slot or of the plan.
+    /// A counter that grows with every change of a slot or of the plan.
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.revision

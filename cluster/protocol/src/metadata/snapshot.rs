@@ -20,8 +20,8 @@ const KIND_CORE: u8 = 0;
 const KIND_DIRECTORY: u8 = 1;
 const KIND_END: u8 = 2;
 const KIND_SLOTS: u8 = 3;
-/// Size limit for everything except slots and directory. 1 024 members, as many services, 16 384 tokens and 65 536 pins are well
-/// below it.
+/// Size limit for a snapshot's metadata other than the slots and the directory. 1 024 members, as many services, 16 384 tokens and 65 536
+/// pins are well below it.
 const CORE_BYTES_MAX: usize = 128 << 20;
 
 /// Maximum size of a snapshot chunk, in bytes.
@@ -37,16 +37,16 @@ pub enum SnapshotError {
     Newer {
         /// The command version that the snapshot needs.
         found: u16,
-        /// The newest version that this binary supports.
+        /// The newest command version that this binary supports.
         known: u16,
     },
-    /// The bytes are corrupt.
+    /// The snapshot's bytes are corrupt.
     #[error("the snapshot cannot be read: {what}")]
     Damaged {
-        /// A description of the defect.
+        /// A description of the snapshot's defect.
         what: &'static str,
     },
-    /// The directory's part is invalid.
+    /// The snapshot's directory part is invalid.
     #[error(transparent)]
     Directory(#[from] directory::SnapshotError),
 }
@@ -89,7 +89,7 @@ pub struct Freeze {
 }
 
 impl State {
-    /// Freezes the state as the last entry left it.
+    /// Freezes the metadata as the last Raft log entry left it.
     ///
     /// # Errors
     /// While another freeze of the directory is not dropped.
@@ -110,7 +110,7 @@ impl State {
 }
 
 impl Freeze {
-    /// The next chunk, at most [`CHUNK_BYTES_MAX`] long; `None` after the last.
+    /// The snapshot's next chunk, at most [`CHUNK_BYTES_MAX`] long; `None` after the last.
     pub fn next_chunk(&mut self) -> Option<Vec<u8>> {
         let rest = self.core.get(self.cut..).unwrap_or_default();
         if !rest.is_empty() {
@@ -175,7 +175,7 @@ const fn damaged(what: &'static str) -> SnapshotError {
     SnapshotError::Damaged { what }
 }
 
-/// Rebuilds the state from untrusted snapshot chunks.
+/// Rebuilds the metadata from untrusted snapshot chunks.
 #[derive(Debug, Default)]
 pub struct Rebuild {
     number: u32,
@@ -301,10 +301,10 @@ impl Rebuild {
         Ok(())
     }
 
-    /// The state, once the last chunk is in.
+    /// Returns the rebuilt metadata, once the last chunk is in.
     ///
     /// # Errors
-    /// [`SnapshotError`] before that.
+    /// [`SnapshotError`] if the last chunk is missing.
     pub fn finish(self) -> Result<State, SnapshotError> {
         let core = self
             .core

@@ -22,7 +22,7 @@ use super::services::{KeySource, Services, Sharing};
 use super::slots::Slots;
 use crate::directory::{self, Directory, DirectoryIncarnation, Section};
 
-/// Everything but the directory's records: small, and cloned by counting references.
+/// All metadata except the directory's records: small, and cloned by counting references.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Core {
     pub(super) founded: Option<Found>,
@@ -61,19 +61,19 @@ impl View {
         self.core.version
     }
 
-    /// The index of the last entry applied.
+    /// The index of the last Raft log entry that was applied.
     #[must_use]
     pub const fn applied_index(&self) -> u64 {
         self.core.applied_index
     }
 
-    /// Grows with every change of anything but the directory's records.
+    /// A counter that grows with every change of the metadata, other than of the directory's records.
     #[must_use]
     pub const fn revision(&self) -> u64 {
         self.core.revision
     }
 
-    /// The members.
+    /// The cluster's members.
     #[must_use]
     pub fn members(&self) -> &Members {
         &self.core.members
@@ -91,13 +91,13 @@ impl View {
         &self.core.services
     }
 
-    /// Tokens, quotas and pins.
+    /// The cluster's access tokens, service quotas and hard pins.
     #[must_use]
     pub fn access(&self) -> &Access {
         &self.core.access
     }
 
-    /// Tokens, quotas and pins, as a shared pointer.
+    /// The cluster's access tokens, service quotas and hard pins, as a shared pointer.
     #[must_use]
     pub const fn shared_access(&self) -> &Arc<Access> {
         &self.core.access
@@ -163,13 +163,13 @@ impl State {
         Self { view }
     }
 
-    /// The state as it is now, to be published.
+    /// Returns a view of the metadata as it is now, to be published.
     #[must_use]
     pub fn view(&self) -> View {
         self.view.clone()
     }
 
-    /// Applies one entry: an outcome for each command, in order. An entry that was applied before changes nothing.
+    /// Applies one Raft log entry: an outcome for each command, in order. An entry that was applied before changes nothing.
     pub fn apply_entry(&mut self, index: u64, entry: &Entry) -> Vec<Outcome> {
         let applied = self.view.core.applied_index;
         if index <= applied {
@@ -181,7 +181,7 @@ impl State {
         commands.map(|command| self.step(index, command)).collect()
     }
 
-    /// Applies an entry of one command.
+    /// Applies a Raft log entry of one command.
     pub fn apply(&mut self, index: u64, command: &Command) -> Outcome {
         let applied = self.view.core.applied_index;
         if index <= applied {

@@ -24,7 +24,7 @@ struct Balance<'a> {
     excess: Tally,
     /// Per node, the slots that it follows, initially ordered by its score.
     follows: Vec<Vec<usize>>,
-    /// Per node, whether no path leads from it to a receiver.
+    /// Per node, whether no chain of follower replacements leads from it to a node that can take a copy.
     is_stuck: Vec<bool>,
 }
 
@@ -122,7 +122,7 @@ impl Balance<'_> {
         })
     }
 
-    /// Finds a shortest path to a node that may take a copy. Otherwise returns all reachable nodes.
+    /// Finds a shortest chain of follower replacements to a node that may take a copy. Otherwise returns all reachable nodes.
     fn path(&self, from: usize, may_take: impl Fn(usize) -> bool) -> Result<Vec<Link>, Vec<usize>> {
         let nodes = self.draft.draft_nodes.len();
         let mut predecessors: Vec<Option<Link>> = vec![None; nodes];
@@ -161,7 +161,7 @@ impl Balance<'_> {
         Err(reached)
     }
 
-    /// Applies a path. Returns `false` and changes nothing if two of its links conflict.
+    /// Applies a chain of follower replacements. Returns `false` and changes nothing if two of its links conflict.
     fn apply_path(&mut self, links: &[Link]) -> bool {
         for (done, link) in links.iter().enumerate() {
             if !self

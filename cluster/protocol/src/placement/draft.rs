@@ -82,12 +82,12 @@ impl Tally {
     }
 }
 
-/// A plan under construction.
+/// A slot plan under construction.
 #[derive(Clone, Debug)]
 pub(super) struct Draft {
     pub(super) draft_nodes: Vec<DraftNode>,
     pub(super) rows: Vec<Row>,
-    /// Copies per slot.
+    /// The number of copies that each slot should have.
     pub(super) copies: usize,
     /// How many zones there are; a node without a label is one of its own.
     pub(super) zones: usize,
@@ -154,7 +154,7 @@ impl Draft {
         self.draft_nodes.get(at).map(|draft_node| draft_node.zone)
     }
 
-    /// Zones that a slot should be in.
+    /// The number of failure zones that a slot's copies should span.
     pub(super) fn zones_wanted(&self) -> usize {
         self.zones.min(self.copies)
     }

@@ -16,7 +16,7 @@ struct Promotion {
 struct OwnerAssignment {
     /// Per node, the slots owned minus its quota.
     excess: Tally,
-    /// The owner of each slot; none while it has none.
+    /// The owner of each slot; `None` for a slot that has none yet.
     owners: Vec<Option<usize>>,
 }
 

@@ -16,17 +16,17 @@ use super::draft::{Draft, Row};
 /// One recipient's weight and bounds in an apportionment.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Claim {
-    /// The claim's weight, relative to the other claims.
+    /// The recipient's weight in the apportionment of slots, relative to the other recipients.
     pub(super) weight: u128,
-    /// Lower bound on the recipient's part.
+    /// The fewest slots that the recipient may be apportioned.
     pub(super) min: u32,
-    /// Upper bound on the recipient's part.
+    /// The most slots that the recipient may be apportioned.
     pub(super) max: u32,
-    /// The recipient's current part, which breaks ties between equal remainders.
+    /// The recipient's current number of slots, which breaks ties between equal remainders.
     pub(super) held: u32,
 }
 
-/// Computes the quotas of a draft, indexed by node.
+/// Computes the slot quotas of a plan under construction, indexed by node.
 pub(super) fn of(draft: &Draft) -> Vec<Quota> {
     let mut held = vec![Quota::default(); draft.draft_nodes.len()];
     for Row {

@@ -7,10 +7,10 @@ use crate::metadata::{
     Command, Job, JobCreate, JobKind, JobState, JobUpdate, MemberState, SlotCounts, View,
 };
 
-/// The reason of a cancelled rebalance.
+/// The status text of a rebalance job that was cancelled.
 pub(super) const CANCELLED_REASON: &str = "cancelled; what had not moved stays where it is";
 
-/// The reason of a drain whose slots have moved. The node may append why its blocks have not.
+/// The status text of a drain job whose slots have moved. The node may append why its blocks have not.
 pub const DRAIN_BLOCKS: &str = "its slots are elsewhere; blocks are moving";
 
 /// A member's last join job, if it was cancelled.

@@ -21,7 +21,7 @@ struct Rig {
     index: u64,
     now: Now,
     jobs: u128,
-    /// Decisions after which the leader is replaced; 0 for never.
+    /// The number of rebalancer decisions after which the leader is replaced; 0 for never.
     decisions_max: u32,
     decisions: u32,
 }

@@ -12,19 +12,19 @@ use super::owner::{PARKED_MAX, Parked};
 use super::request::{Delay, OnlyIf, Refusal, SlotResponse};
 use super::types::{Change, Key, NAME_BYTES_MAX, RECORD_BYTES_MAX, Version, entry_bytes};
 
-/// Steps of one commit, at most.
+/// The most steps, one per key, in one multi-key commit.
 pub const COMMIT_STEPS_MAX: usize = 512;
 
-/// Bytes of all names and values of one commit, at most.
+/// The most bytes of all names and values in one multi-key commit.
 pub const COMMIT_BYTES_MAX: usize = RECORD_BYTES_MAX;
 
-/// The cluster version from which every member understands commits. An older owner would store one as an entry.
+/// The cluster version from which every member understands multi-key commits. An older owner would store one as an entry.
 pub const GROUPS_SINCE: u16 = 4;
 
-/// One key of a commit.
+/// One step of a multi-key commit: a key, its condition and its change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// The key.
+    /// The key that this step of the commit checks or changes.
     pub key: Key,
     /// What must hold for the commit to be applied.
     pub only_if: OnlyIf,
@@ -56,7 +56,7 @@ impl Step {
 }
 
 impl Replica {
-    /// Decides a commit against all earlier writes. A commit without a change is a read, and returns version 0.
+    /// Decides a multi-key commit against all earlier writes. A commit without a change is a read, and returns version 0.
     pub(super) fn transact(
         &mut self,
         ticket: u64,

@@ -36,9 +36,9 @@ struct Mark {
 /// How much of a replica's store has been logged and synced to disk since the store was last cleared.
 #[derive(Debug, Default)]
 struct Logging {
-    /// The log's position after the last record.
+    /// The entry log's position after the replica's last record.
     position: u64,
-    /// Whether writes go to the slot's copy, and not to the staged one.
+    /// Whether writes go to the slot's complete copy in the entry log, and not to the staged, incomplete one.
     is_complete: bool,
     synced: Mark,
     /// A log position that is not synced yet, and the replica's progress that is on disk once it is.
@@ -74,7 +74,7 @@ struct Held {
     response: SlotResponse,
 }
 
-/// A replica's state that concerns the log. Without one it keeps its default.
+/// A replica's state that concerns the entry log. Without a log it keeps its default.
 #[derive(Debug, Default)]
 pub(super) struct Durability {
     logging: Logging,

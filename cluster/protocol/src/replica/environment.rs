@@ -48,7 +48,7 @@ pub trait Store {
     /// slots, minus a margin for writes already in flight.
     fn room_bytes(&self) -> u64;
 
-    /// Returns the entries after `after` (or from the start) in key order: at least one if any remain, and otherwise no more than
+    /// Returns the slot's entries after `after` (or from the start) in key order: at least one if any remain, and otherwise no more than
     /// fit in `bytes_max`.
     fn page(&mut self, after: Option<&Key>, bytes_max: usize, now: Now) -> Page;
 
@@ -62,9 +62,9 @@ pub trait Store {
 /// One page of the entries that are copied to a joining replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
-    /// Entries in the order of keys.
+    /// The entries on this page of the copy, in key order.
     pub entries: Vec<CopyEntry>,
-    /// Whether this is the last page.
+    /// Whether this is the last page of the entries that are copied.
     pub is_last: bool,
 }
 

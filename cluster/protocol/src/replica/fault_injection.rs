@@ -7,13 +7,13 @@
 #[cfg(feature = "sabotage")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InjectedFaults {
-    /// Replicas accept messages of lower epochs.
+    /// Whether to inject the bug that replicas accept messages of lower epochs.
     pub epoch_unchecked: bool,
-    /// The owner acknowledges a write before the other replicas have prepared it.
+    /// Whether to inject the bug that the owner acknowledges a write before the other replicas have prepared it.
     pub answer_early: bool,
-    /// The tenure is checked before the value is read.
+    /// Whether to inject the bug that the tenure is checked before the value is read.
     pub tenure_first: bool,
-    /// A shard's new incarnation mistakes itself for the member that its previous incarnation was.
+    /// Whether to inject the bug that a shard's new incarnation mistakes itself for the member that its previous incarnation was.
     pub boot_forgotten: bool,
 }
 

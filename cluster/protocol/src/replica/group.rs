@@ -11,16 +11,17 @@ use super::commit::{COMMIT_BYTES_MAX, COMMIT_STEPS_MAX, Step};
 use super::request::{OnlyIf, Op};
 use super::types::{Change, Key, RECORD_OVERHEAD_BYTES, Record, Value};
 
-/// The first half of a group key's domain. Other keys have a tag there, which is a digest and cannot be chosen.
+/// The first half of the domain of a group key, under which a multi-key commit is sent. Other keys have a tag there, which is a digest and
+/// cannot be chosen.
 const MARK: &[u8; 16] = b"ultrakv:group:v1";
 
-/// The version of the encoding.
+/// The version of the encoding of multi-key commits.
 const FORMAT: u8 = 1;
 
-/// Bytes of an encoded commit or group, at most.
+/// The most bytes of an encoded multi-key commit, as a request or as a group of changes.
 const ENCODED_BYTES_MAX: usize = COMMIT_BYTES_MAX + COMMIT_STEPS_MAX * RECORD_OVERHEAD_BYTES;
 
-/// One change of a group.
+/// One key and its change within a multi-key commit.
 pub(super) type Part = (Key, Change);
 
 fn encode<T: Serialize>(items: &[T]) -> Value {
@@ -40,7 +41,7 @@ fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<Vec<T>> {
 }
 
 impl Key {
-    /// The group key of a commit that begins with this key. It has the same slot and tag, and never holds an entry.
+    /// The group key of a multi-key commit that begins with this key. It has the same slot and tag, and never holds an entry.
     #[must_use]
     pub fn group(&self) -> Self {
         let mut domain = [0; 32];
@@ -51,7 +52,7 @@ impl Key {
         Self { domain, name }
     }
 
-    /// Whether this is a group key.
+    /// Whether this is a group key, under which a multi-key commit is sent.
     #[must_use]
     pub fn is_group(&self) -> bool {
         self.domain.starts_with(MARK)

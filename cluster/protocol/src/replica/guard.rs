@@ -3,7 +3,7 @@
 
 use super::types::RECORD_BYTES_MAX;
 
-/// The prefix of a guarded value.
+/// The prefix of a guarded value: an entry's value that only a write which names its version may change.
 pub const GUARD_MARK: &[u8; 16] = b"\xffultrakv:guard\x9c\x01";
 
 /// The prefix of a guarded value that may exceed its domain's share and quota. It is for the short-lived entries of a transaction

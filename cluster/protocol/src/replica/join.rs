@@ -19,21 +19,22 @@ use super::owner::{JOINERS_MAX, Joiner, Owner, Peer, Serving, backed_off};
 use super::prepared::{List, Prepared};
 use super::types::{Change, CopyEntry, Key, Seq};
 
-/// Approximate size of one part of a copy, in bytes.
+/// The approximate size in bytes of one part of the slot's entries that a joining replica copies.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum keys tracked between a part request and its response. Beyond it the response is discarded and the request repeated.
+/// Maximum keys that a joiner tracks between its request for a part of the copy and the response. Beyond it the response is discarded and
+/// the request repeated.
 const TOUCHED_MAX: usize = 4096;
 
 /// Resends after which a joiner assumes that the owner is serving other joiners first, rather than that messages were lost.
 const DEFERRED_REPEATS: u32 = 2;
 
-/// The effect of streamed writes on a key since the last part request.
+/// The effect of streamed writes on a key since the joiner's last request for a part of the copy.
 #[derive(Debug, Default)]
 struct Touched {
-    /// Number of the last put or delete.
+    /// The sequence number of the key's last put or delete.
     written: Seq,
-    /// Sequence number of the last TTL change, and the new expiry time.
+    /// Sequence number of the key's last TTL change, and the new expiry time.
     expired: Option<(Seq, Option<Now>)>,
 }
 
@@ -50,13 +51,13 @@ impl Touched {
     }
 }
 
-/// The joiner's side of a copy.
+/// A joining replica's state while it copies the slot's entries from the owner.
 #[derive(Debug)]
 pub(super) struct Joining {
     from: Incarnation,
-    /// Whether the first part has arrived, which gives the stream its starting point.
+    /// Whether the copy's first part has arrived, which gives the stream of writes its starting point.
     has_base: bool,
-    /// The last key copied.
+    /// The last key that the joiner has copied.
     after: Option<Key>,
     /// The number of the request that began the copy.
     copy: u64,
@@ -64,10 +65,10 @@ pub(super) struct Joining {
     requested_at: Now,
     /// Resends of the current request without a response.
     repeats: u32,
-    /// The writes applied to each key since the request; `None` if there were too many keys.
+    /// The writes applied to each key since the joiner's last request for a part of the copy; `None` if there were too many keys.
     touched: Option<BTreeMap<Key, Touched>>,
     is_copied: bool,
-    /// The last write that any part reflects.
+    /// The sequence number of the last write that any part of the copy reflects.
     as_of_max: Seq,
     is_whole: bool,
 }
@@ -81,12 +82,12 @@ impl Joining {
         self.copy
     }
 
-    /// Whether every committed write is here. The joiner is then equivalent to a follower, and Raft may make it one.
+    /// Whether every committed write is at the joiner. The joiner is then equivalent to a follower, and Raft may make it one.
     pub(super) const fn is_whole(&self) -> bool {
         self.is_whole
     }
 
-    /// Whether the same part was requested several times without a response.
+    /// Whether the same part of the copy was requested several times without a response.
     pub(super) const fn is_deferred(&self) -> bool {
         !self.is_copied && self.repeats >= DEFERRED_REPEATS
     }
@@ -315,7 +316,7 @@ impl Replica {
     }
 }
 
-/// Whether a part request is served.
+/// Whether the owner serves a joiner's request for a part of the copy.
 enum Admitted {
     Yes,
     /// The request belongs to a copy that is not in progress here.

@@ -17,10 +17,10 @@ pub trait Log {
     /// Appends a record, and returns the position that must be synced for it and all before it to be on disk.
     fn append(&mut self, record: LogRecord) -> u64;
 
-    /// The position that is synced.
+    /// The position up to which the entry log is synced to disk.
     fn synced(&self) -> u64;
 
-    /// The wall-clock time.
+    /// The current wall-clock time, in Unix milliseconds.
     fn unix_ms(&self) -> u64;
 
     /// Returns a slot's logged entries; `None` if there is no copy from after its founding. See [`LogImage::copy`].
@@ -29,24 +29,24 @@ pub trait Log {
     /// Whether a request specifies `ack=disk`.
     fn is_required(&self, ticket: u64) -> bool;
 
-    /// Whether a replica's node has a log.
+    /// Whether a replica's node has an entry log.
     fn has_log(&self, member: Incarnation) -> bool;
 }
 
-/// One record of the log. Files hold its MessagePack encoding, which must never change.
+/// One record of the entry log. Files hold its MessagePack encoding, which must never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogRecord {
-    /// The log starts empty, with this id, for this member or for a standalone node.
+    /// The entry log starts empty, with this id, for this member or for a standalone node.
     Start(BootId, Option<NodeId>),
     /// The node may use epochs up to this one.
     Reserve(Epoch),
-    /// A committed write.
+    /// An entry log record of a committed write.
     Write {
-        /// The record's slot.
+        /// The slot that the logged write belongs to.
         slot: u16,
         /// Whether the write belongs to the slot's staged copy, which is still incomplete.
         is_staged: bool,
-        /// The write. Its TTL counts from the Unix epoch.
+        /// The logged write. Its TTL counts from the Unix epoch.
         record: Record,
     },
     /// A slot's staged copy is discarded.
@@ -60,7 +60,7 @@ pub enum LogRecord {
 /// The last put of each key.
 type Entries = Arc<BTreeMap<Key, Record>>;
 
-/// The result of a log's records. It shares values with the entry table, and a clone shares whole slots.
+/// The state that results from replaying an entry log. It shares values with the entry table, and a clone shares whole slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogImage {
     start: Option<(BootId, Option<NodeId>)>,
@@ -130,7 +130,7 @@ impl LogImage {
         self.start?.1
     }
 
-    /// The put of each entry in the complete copies.
+    /// The last put of each entry in the log's complete slot copies.
     pub fn entries(&self) -> impl Iterator<Item = &Record> {
         let copies = self.copies.values();
         copies.flat_map(|(_, entries)| entries.values())

@@ -18,7 +18,7 @@ use crate::Epoch;
 /// Resend intervals and timeouts, all in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// An unacknowledged message is resent after this long.
+    /// The time after which an unacknowledged replication message is resent, in milliseconds.
     pub resend_ms: u64,
     /// A member that owes an acknowledgement for longer is proposed for removal.
     pub silence_ms_max: u64,
@@ -39,15 +39,15 @@ impl Default for Timing {
 /// A replica's current role.
 #[derive(Debug)]
 pub(super) enum Role {
-    /// Not a member, and holds nothing.
+    /// The replica is not a member of its slot, and holds nothing.
     Idle,
-    /// Orders writes and responds to clients.
+    /// The replica owns the slot: it orders writes and responds to clients.
     Owner(Box<Owner>),
-    /// Prepares the owner's writes. `is_synced` is whether its list matches the owner's in this epoch.
+    /// The replica is a follower, which prepares the owner's writes. `is_synced` is whether its list matches the owner's in this epoch.
     Follower { is_synced: bool },
-    /// Not yet a member: copies the entries and prepares the owner's writes.
+    /// The replica is not yet a member: it copies the entries and prepares the owner's writes.
     Joining(Box<Joining>),
-    /// Listed as a member, but lacks writes or capacity. It serves nothing and proposes its own removal.
+    /// The replica is listed as a member, but lacks writes or capacity. It serves nothing and proposes its own removal.
     Failed { proposed_at: Option<Now> },
 }
 
@@ -132,13 +132,13 @@ impl Replica {
         self.ownership.as_ref()
     }
 
-    /// The last committed write; the store is the result of all up to it.
+    /// The sequence number of the last committed write; the store is the result of all writes up to it.
     #[must_use]
     pub const fn committed(&self) -> Seq {
         self.list.committed()
     }
 
-    /// The last prepared write.
+    /// The sequence number of the replica's last prepared write.
     #[must_use]
     pub fn last(&self) -> Seq {
         self.list.last()

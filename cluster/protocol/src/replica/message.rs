@@ -10,16 +10,16 @@ use crate::Epoch;
 /// The replication progress of a follower or joiner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The sequence number of its last prepared write.
+    /// The sequence number of the replica's last prepared write.
     pub through: Seq,
     /// The replica's commit point.
     pub committed: Seq,
     /// The number of the request that began the joiner's copy, so that an abandoned copy is not mistaken for the current one. Zero
     /// for a follower.
     pub copy: u64,
-    /// The joiner's copy is complete, so it may be added.
+    /// Whether the joiner's copy is complete, so it may be added.
     pub is_whole: bool,
-    /// Bytes of entries that its shard can still accept, over all slots. Unlimited for a build that does not send this field.
+    /// Bytes of entries that the replica's shard can still accept, over all slots. Unlimited for a build that does not send this field.
     #[serde(default = "unlimited")]
     pub room_bytes: u64,
 }
@@ -35,7 +35,7 @@ pub enum Message {
     /// Owner to follower, first in each epoch: all of the owner's prepared but uncommitted writes. They replace the follower's list
     /// atomically, so that a follower promoted meanwhile has either the old or the new list.
     Sync {
-        /// The committed ownership under which it is sent.
+        /// The slot's committed ownership under which the owner sends the message.
         ownership: Ownership,
         /// The owner's commit point.
         committed: Seq,
@@ -55,15 +55,15 @@ pub enum Message {
     Ack {
         /// The epoch that the sender shares with the owner.
         epoch: Epoch,
-        /// The sender's progress.
+        /// The replication progress of the follower or joiner that acknowledges.
         progress: Progress,
     },
     /// The reply to a message of an older epoch.
     Stale {
-        /// The newer record.
+        /// The slot's newer ownership record.
         ownership: Ownership,
     },
-    /// Follower to owner: it lacks writes that were committed, and is no member.
+    /// Follower to owner: the follower lacks writes that were committed, and is no member.
     Void {
         /// The owner's epoch.
         epoch: Epoch,
@@ -81,13 +81,13 @@ pub enum Message {
     Chunk {
         /// The owner's epoch.
         epoch: Epoch,
-        /// The number of the request.
+        /// The number of the joiner's request that this part of the copy answers.
         ask: u64,
         /// The sequence number of the last write that the entries reflect.
         as_of: Seq,
-        /// Entries in the order of keys.
+        /// The entries in this part of the copy, in key order.
         entries: Vec<CopyEntry>,
-        /// Whether this is the last part.
+        /// Whether this is the last part of the copy.
         is_last: bool,
     },
     /// Owner to joiner: restart the copy, because it is unknown or needs writes that are no longer kept. The copy was not, and will
@@ -113,7 +113,7 @@ pub enum Event {
         from: Incarnation,
         /// The incarnation of this shard that the message is addressed to.
         to: Incarnation,
-        /// The message.
+        /// The message that the other replica sent.
         message: Message,
     },
     /// The plan requires this replica to become a member: copy, follow the stream, and request admission.
@@ -122,12 +122,12 @@ pub enum Event {
     Leave,
     /// The plan wants a member in sync to own the slot. Ignored unless this replica owns it.
     HandOver {
-        /// The next owner.
+        /// The replica that is to become the slot's next owner.
         to: Incarnation,
     },
     /// The plan removes a member. Ignored unless this replica owns the slot and the member is another replica.
     Dismiss {
-        /// The member.
+        /// The in-sync replica to remove from the slot.
         member: Incarnation,
     },
     /// Time has passed. Due whenever [`super::Replica::is_restless`], and now and then for expiry.
@@ -139,16 +139,16 @@ pub enum Event {
 pub enum Effect {
     /// Respond to a client.
     Answer {
-        /// The request's ticket.
+        /// The ticket of the client request that is answered.
         ticket: u64,
-        /// The response.
+        /// The response to send to the client.
         answer: SlotResponse,
     },
     /// Send a message to another replica.
     Send {
-        /// The recipient. No other incarnation of it may receive the message.
+        /// The recipient replica. No other incarnation of its shard may receive the message.
         to: Incarnation,
-        /// The message.
+        /// The message to send to the other replica.
         message: Message,
     },
     /// Propose a change to Raft. The decision arrives as [`Event::Ownership`], and the proposal is repeated until then.
@@ -169,11 +169,11 @@ impl Effect {
 /// epoch is incremented. Every member that it adds must be alive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The expected current epoch.
+    /// The epoch that the slot is expected to be at.
     pub epoch: Epoch,
-    /// The new members; the first is the owner.
+    /// The slot's new in-sync replicas; the first is the owner.
     pub in_sync: Vec<Incarnation>,
-    /// The reason, for metrics and logs.
+    /// The reason for the proposed change, for metrics and logs.
     pub why: ProposalReason,
 }
 

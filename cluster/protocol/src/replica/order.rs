@@ -17,9 +17,9 @@ const EXPIRED_MAX: usize = 64;
 
 /// The outcome of a write that is not numbered.
 pub(super) enum Denied {
-    /// Respond immediately.
+    /// The write is not numbered, and gets this response immediately.
     Now(SlotResponse),
-    /// Refused because of the key's current or pending state. The response waits until that state is committed.
+    /// The write is refused because of the key's current or pending state. The response waits until that state is committed.
     Condition(Refusal),
 }
 

@@ -26,12 +26,12 @@ const RECENT_BYTES_MAX: usize = 4 << 20;
 /// Whether an owner accepts requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Serving {
-    /// Requests are not accepted until `until` is committed, because the former owner may have acknowledged writes up to it.
+    /// The owner accepts no requests until `until` is committed, because the former owner may have acknowledged writes up to it.
     Reconciling { until: Seq },
-    /// Requests are accepted.
+    /// The owner accepts requests.
     Open,
-    /// Requests are not accepted, because ownership is moving. Once the hand-over is proposed, only a new epoch ends this state, since it
-    /// may be committed.
+    /// The owner accepts no requests, because ownership is moving. Once the hand-over is proposed, only a new epoch ends this state, since
+    /// it may be committed.
     HandingOver { to: Incarnation, since: Now },
 }
 
@@ -111,7 +111,7 @@ pub(super) struct Joiner {
 /// A response that waits for a commit.
 #[derive(Debug)]
 pub(super) enum Parked {
-    /// A numbered write.
+    /// The response to a numbered write, which waits until that write is committed.
     Write(SlotResponse),
     /// A refusal that depends on a prepared write.
     Refusal(Refusal),

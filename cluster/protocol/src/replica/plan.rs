@@ -12,7 +12,7 @@ use crate::replica::{Ownership, ProposalReason, SlotTarget};
 /// How urgently a proposal must be committed. Batched proposals cost every node less.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// Nothing waits for the proposal.
+    /// The proposal may be delayed and batched, because nothing waits for it.
     #[default]
     Later,
     /// Requests wait for the proposal, but it can be batched with others made at the same moment.
@@ -21,16 +21,16 @@ pub enum Urgency {
     Now,
 }
 
-/// One step towards the plan.
+/// One step that moves a slot towards its planned placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlanAction {
     /// Nothing to do for this replica.
     Nothing,
     /// Claim the slot, which has no replica. It starts empty.
     Claim,
-    /// Become a member.
+    /// The replica is to become an in-sync member of the slot.
     Join,
-    /// Do not become a member; stop joining.
+    /// The replica is not to become a member of the slot, and stops joining.
     Leave,
     /// Hand the slot over to the target owner, which is in sync.
     HandOver(Incarnation),
@@ -38,7 +38,8 @@ pub enum PlanAction {
     Dismiss(Incarnation),
 }
 
-/// Returns the next step for a shard incarnation. One that the metadata does not list as alive must not become a member.
+/// Returns the next step towards the slot plan for a shard incarnation. An incarnation that the metadata does not list as alive must not
+/// become a member.
 #[must_use]
 pub fn next_action(
     ownership: &Ownership,

@@ -20,7 +20,7 @@ pub const PREPARED_BYTES_MAX: usize = 2 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Prepared {
     record: Record,
-    /// The decoded changes, if the record is a group.
+    /// The decoded changes, if the record is a multi-key commit.
     group: Option<Vec<Part>>,
     /// The time from which the record's TTLs count.
     since: Now,
@@ -47,7 +47,7 @@ impl Prepared {
         record
     }
 
-    /// The changes of a group, with the time that they have left at `now`.
+    /// The changes of a multi-key commit, with the time that they have left at `now`.
     fn group_at(&self, now: Now) -> Option<Vec<Part>> {
         let mut parts = self.group.clone()?;
         for (_, change) in &mut parts {
@@ -126,7 +126,7 @@ pub(super) struct List {
 }
 
 impl List {
-    /// A list that begins after `committed`.
+    /// Creates an empty list of prepared writes that begins after `committed`.
     pub(super) fn after(committed: Seq) -> Self {
         Self {
             committed,

@@ -12,14 +12,14 @@ use crate::Epoch;
 /// The condition of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnlyIf {
-    /// No condition.
+    /// The write has no condition.
     #[default]
     Always,
-    /// Nothing is stored under the key.
+    /// The write applies only if nothing is stored under the key.
     Absent,
-    /// An entry is stored under the key.
+    /// The write applies only if an entry is stored under the key.
     Present,
-    /// The stored entry has this version.
+    /// The write applies only if the stored entry has this version.
     Version(u64),
 }
 
@@ -30,9 +30,9 @@ pub struct Request {
     pub ticket: u64,
     /// The slot's epoch as the client knows it.
     pub epoch: Epoch,
-    /// The key.
+    /// The key of the entry that the request reads or writes.
     pub key: Key,
-    /// The operation.
+    /// The operation that the client requests on the key.
     pub op: Op,
 }
 
@@ -46,10 +46,10 @@ pub enum Op {
         /// The value to store.
         #[serde(with = "blob")]
         value: Value,
-        /// Kept or cached.
+        /// Whether the entry is `kept` (never evicted) or `cached` (evictable).
         #[serde(with = "ClassForm")]
         class: EntryClass,
-        /// Milliseconds to live, or `None` for no limit.
+        /// The entry's time to live in milliseconds, or `None` for no limit.
         ttl_ms: Option<u64>,
         /// The condition under which the operation applies.
         only_if: OnlyIf,
@@ -61,7 +61,7 @@ pub enum Op {
     },
     /// Changes the entry's TTL. It is refused if the entry is absent, even without a condition.
     Touch {
-        /// Milliseconds to live, or `None` for no limit.
+        /// The entry's new time to live in milliseconds, or `None` for no limit.
         ttl_ms: Option<u64>,
         /// The condition under which the operation applies.
         only_if: OnlyIf,
@@ -96,15 +96,15 @@ impl fmt::Debug for Op {
 /// The entry that a read found.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
-    /// The bytes.
+    /// The value of the entry that the read found.
     #[serde(with = "blob")]
     pub value: Value,
     /// The version of the write that stored the value.
     pub version: Version,
-    /// Kept or cached.
+    /// Whether the entry is `kept` (never evicted) or `cached` (evictable).
     #[serde(with = "ClassForm")]
     pub class: EntryClass,
-    /// Milliseconds left to live.
+    /// The entry's remaining time to live in milliseconds; `None` for no limit.
     pub ttl_ms: Option<u64>,
 }
 
@@ -115,7 +115,7 @@ impl fmt::Debug for Found {
     }
 }
 
-/// The response to a request.
+/// A replica's response to a client's request for an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SlotResponse {
     /// The key's entry, or `None` if there is none.
@@ -124,14 +124,14 @@ pub enum SlotResponse {
     Done {
         /// The version of the entry after a put or touch; of the delete itself after a delete.
         version: Version,
-        /// Whether the key held something before.
+        /// Whether the key held an entry before the write.
         existed: bool,
     },
     /// The write was certainly not applied, and an unchanged retry would not help.
     Refused(Refusal),
-    /// Certainly not applied: another replica owns this slot, or the client's epoch is old. Contains the newer ownership.
+    /// The request was certainly not applied: another replica owns this slot, or the client's epoch is old. Contains the newer ownership.
     Moved(Ownership),
-    /// Certainly not applied. A retry soon may succeed.
+    /// The request was certainly not applied. A retry soon may succeed.
     Retry(Delay),
     /// The write may have been done, or may be done yet. It must not be sent again blindly.
     Unknown,
@@ -140,9 +140,9 @@ pub enum SlotResponse {
 /// Why a write was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The condition does not hold; this is what the key holds.
+    /// The write's condition does not hold for the key's current entry.
     Condition {
-        /// The version stored; none when nothing is.
+        /// The version of the entry that the key holds; `None` if it holds none.
         version: Option<Version>,
     },
     /// The quota is full and nothing may be evicted.

@@ -41,7 +41,7 @@ pub struct Key {
     /// requests.
     #[serde(with = "blob::digest")]
     pub domain: [u8; 32],
-    /// The key inside the domain.
+    /// The entry's name inside its domain.
     #[serde(with = "blob")]
     pub name: Arc<[u8]>,
 }
@@ -87,7 +87,7 @@ impl fmt::Debug for Key {
 pub struct Seq(pub u64);
 
 impl Seq {
-    /// The number after this one.
+    /// The sequence number after this one.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
@@ -123,7 +123,7 @@ impl Version {
         Epoch(self.0 >> Self::SEQ_BITS)
     }
 
-    /// The number of the write.
+    /// The write's sequence number within its slot.
     #[must_use]
     pub const fn seq(self) -> Seq {
         Seq(self.0 & Self::SEQ_MAX)
@@ -141,11 +141,11 @@ impl fmt::Debug for Version {
 pub struct Stored {
     /// The entry's value.
     pub value: Value,
-    /// The version of the write that stored it.
+    /// The version of the write that stored the entry.
     pub version: Version,
-    /// Kept or cached.
+    /// Whether the entry is `kept` (never evicted) or `cached` (evictable).
     pub class: EntryClass,
-    /// The expiry time on this replica's clock. An expired entry remains until the owner's numbered delete.
+    /// The entry's expiry time on this replica's clock. An expired entry remains until the owner's numbered delete.
     pub expires: Option<Now>,
 }
 
@@ -185,7 +185,7 @@ pub enum Change {
         /// The entry's value.
         #[serde(with = "blob")]
         value: Value,
-        /// Kept or cached.
+        /// Whether the entry is `kept` (never evicted) or `cached` (evictable).
         #[serde(with = "ClassForm")]
         class: EntryClass,
         /// The entry's remaining TTL when the change is sent, in milliseconds; `None` for no limit.
@@ -194,7 +194,7 @@ pub enum Change {
     /// The key holds nothing now. Numbered even when nothing was stored: a follower may hold a cached entry that the
     /// owner has evicted, and must not bring it back.
     Delete,
-    /// The entry has this long to live; its bytes and version stay.
+    /// Sets the entry's remaining time to live; its bytes and version stay.
     Expire {
         /// The entry's remaining TTL when the change is sent, in milliseconds; `None` for no limit.
         ttl_ms: Option<u64>,
@@ -228,7 +228,7 @@ pub struct Record {
     pub version: Version,
     /// The key that the write changes.
     pub key: Key,
-    /// The change.
+    /// What the write does to its key.
     pub change: Change,
 }
 
@@ -259,9 +259,9 @@ pub struct CopyEntry {
     /// The entry's value.
     #[serde(with = "blob")]
     pub value: Value,
-    /// The version of the write that stored it.
+    /// The version of the write that stored the entry.
     pub version: Version,
-    /// Kept or cached.
+    /// Whether the entry is `kept` (never evicted) or `cached` (evictable).
     #[serde(with = "ClassForm")]
     pub class: EntryClass,
     /// The entry's remaining TTL when it is sent, in milliseconds; `None` for no limit.
@@ -291,7 +291,7 @@ impl fmt::Debug for CopyEntry {
 /// A slot's ownership record, as committed by Raft.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ownership {
-    /// Grows with every change of this record.
+    /// The slot's epoch, which grows with every change of its ownership record.
     pub epoch: Epoch,
     /// The epoch at which the slot last started empty; data from before it is invalid. A slot starts empty when it is first
     /// claimed, and when it is claimed again after its last member was lost.

@@ -7,10 +7,10 @@ use ultrakv_wire::Incarnation;
 
 use super::{TenureGrant, TenureRequest};
 
-/// Maximum nodes whose requests wait for a round. Requests of further nodes are dropped, and they retry.
+/// Maximum nodes whose tenure requests wait for a round of grants. Requests of further nodes are dropped, and they retry.
 pub const WAITING_MAX: usize = 1024;
 
-/// How long tenures and rounds last, in microseconds.
+/// How long tenures and rounds of granting them last, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GrantorTiming {
     /// The length of a tenure for its holder: nine tenths of the longest election timeout.
@@ -18,7 +18,7 @@ pub struct GrantorTiming {
     /// The time from the start of a round until its grants have certainly expired: the longest election timeout. The extra tenth
     /// allows for a holder with a slow clock, whether its ownership ends by an election or by this leader marking it down.
     pub over_us: u64,
-    /// Rounds begin at least this far apart.
+    /// The minimum time between the starts of two rounds of granting tenures, in microseconds.
     pub round_us_min: u64,
     /// How long a node without a grant from this leadership must have been seen alive before it is overdue. No former leader's
     /// grant lasts longer.
@@ -43,15 +43,15 @@ impl GrantorTiming {
     }
 }
 
-/// A round that waits for the confirmation of leadership.
+/// A round of granting tenures, which waits for the confirmation of leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Round(u64);
 
-/// A node cannot be declared down yet.
+/// An error: a node cannot be declared down yet, because it may still hold a tenure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the node may hold a tenure until {until_us} µs")]
 pub struct StillHeld {
-    /// When to retry, on the leader's clock.
+    /// When to retry declaring the node down, in microseconds on the leader's clock.
     pub until_us: u64,
 }
 
@@ -82,13 +82,13 @@ struct PendingRound {
     requests: BTreeMap<Incarnation, TenureRequest>,
 }
 
-/// One leadership's grants. A node that becomes leader again makes a new one.
+/// The tenure grants of one period of leadership. A node that becomes leader again makes a new one.
 #[derive(Debug)]
 pub struct Grantor {
     timing: GrantorTiming,
     rounds: u64,
     began_us: Option<u64>,
-    /// The latest request of each node that no round has taken yet.
+    /// The latest tenure request of each node that no round has taken yet.
     waiting: BTreeMap<Incarnation, TenureRequest>,
     in_progress: Option<PendingRound>,
     /// The previous leader's incarnation.
@@ -139,7 +139,7 @@ impl Grantor {
         }
     }
 
-    /// Queues a request for the next round. A round in progress never serves it, because the round's *t0* must be after the
+    /// Queues a tenure request for the next round. A round in progress never serves it, because the round's *t0* must be after the
     /// request's arrival.
     pub fn receive(&mut self, request: TenureRequest) {
         let is_barred = self

@@ -6,7 +6,7 @@ use ultrakv_wire::Incarnation;
 
 use super::{TenureGrant, TenureRequest};
 
-/// Maximum remembered requests. A grant for an older one is useless, because its tenure is nearly over.
+/// Maximum remembered tenure requests. A grant for an older one is useless, because its tenure is nearly over.
 pub const REQUESTS_MAX: usize = 16;
 
 /// One node incarnation's tenure: until when it may serve as owner.
@@ -16,7 +16,7 @@ pub struct Holder {
     /// Upper bound on the length of a tenure, regardless of the grant.
     tenure_us_max: u64,
     number: u64,
-    /// Number and send time of the requests that may still be granted, oldest first.
+    /// Number and send time of the tenure requests that may still be granted, oldest first.
     requests: VecDeque<(u64, u64)>,
     until_us: Option<u64>,
 }
@@ -34,7 +34,7 @@ impl Holder {
         }
     }
 
-    /// Creates the next request. `now_us` must be read *before* the request is sent. One request every 100 ms keeps a tenure of 360
+    /// Creates the next tenure request. `now_us` must be read *before* the request is sent. One request every 100 ms keeps a tenure of 360
     /// ms alive through two lost responses. Everything applied up to `applied_index` must have reached the components that serve.
     pub fn request(&mut self, now_us: u64, applied_index: u64) -> TenureRequest {
         self.number += 1;

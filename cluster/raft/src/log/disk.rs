@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// The segment size of sled. Items larger than a quarter of it would become files of their own, which leak.
 const SEGMENT_BYTES: usize = 16 << 20;
-/// Pages that sled keeps in memory; the log is read from its end, so little is enough.
+/// The bytes of pages that sled keeps in memory; the Raft log is read from its end, so little is enough.
 const CACHE_BYTES: u64 = 32 << 20;
 
 /// A failed disk operation.
@@ -64,7 +64,7 @@ pub trait Disk: Send + Sync + 'static {
     fn flush(&self) -> Result<(), DiskError>;
 }
 
-/// A disk in the form of a sled database.
+/// The Raft log's storage on disk, in the form of a sled database.
 pub struct SledDisk {
     tree: sled::Db,
     /// The file that sled writes, which needs an extra sync. On Linux sled flushes with `sync_file_range`, which makes neither the

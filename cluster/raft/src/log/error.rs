@@ -2,7 +2,7 @@
 
 use super::DiskError;
 
-/// Why a store could not be opened, read or written.
+/// Why the Raft log store could not be opened, read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The disk or sled failed.
@@ -14,12 +14,12 @@ pub enum LogError {
         /// The damaged item, and how it is damaged.
         what: String,
     },
-    /// The store has a different layout version.
+    /// The Raft log store has a different layout version.
     #[error("the Raft log store has layout {found}, but this build reads {wanted}")]
     Version {
-        /// The store's version.
+        /// The layout version found in the Raft log store.
         found: u64,
-        /// The version that this build reads.
+        /// The layout version of the Raft log store that this build reads.
         wanted: u64,
     },
     /// The writer thread has ended, after an error or a stop.

@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::{Disk, LogError};
 
-/// The layout that this build reads and writes.
+/// The version of the Raft log store's layout that this build reads and writes.
 pub(super) const VERSION: u64 = 1;
 
 pub(super) const KEY_VERSION: &[u8] = b"m/version";
@@ -41,7 +41,7 @@ pub(super) fn log_index(key: &[u8]) -> Result<u64, LogError> {
         })
 }
 
-/// The checksum covers the key, so that a value stored under the wrong key is detected too.
+/// Computes a stored value's checksum. It covers the key, so that a value stored under the wrong key is detected too.
 fn sum(key: &[u8], payload: &[u8]) -> [u8; SUM_BYTES] {
     let mut hasher = Xxh3::new();
     hasher.update(key);

@@ -22,7 +22,7 @@ use super::writer::Writer;
 use super::{Disk, DiskError, FlushStats, LogError, SledDisk};
 use crate::types::{Entry, LogId, RaftTypes, StorageError, Vote};
 
-/// Entries read or removed in one step.
+/// The number of Raft log entries read or removed in one step.
 const STEP_ITEMS: usize = 1024;
 /// Approximate bytes read at once for a lagging member. Reading more than fits in one message would be wasted.
 const READ_BYTES_MAX: usize = 2 << 20;
@@ -54,7 +54,7 @@ pub struct LogReader {
 }
 
 impl LogStore {
-    /// Opens or creates the sled store in a directory and verifies every entry. Blocks.
+    /// Opens or creates the sled store in a directory and verifies every entry. Does blocking I/O.
     ///
     /// # Errors
     /// If the directory cannot be used or an entry is corrupt; see [`LogError::must_rejoin`].
@@ -68,7 +68,7 @@ impl LogStore {
         }
     }
 
-    /// Opens a store on any disk. Blocks.
+    /// Opens a store on any disk. Does blocking I/O.
     ///
     /// # Errors
     /// As [`LogStore::open`].
@@ -116,8 +116,8 @@ impl LogStore {
         self.flush_stats()
     }
 
-    /// Measures the disk, and warns when elections would suffer from it: p99.9 of a flush must stay under half of the
-    /// shortest election timeout. Blocks for up to about half a second.
+    /// Measures the disk, and warns when elections would suffer from it: p99.9 of a flush must stay under half of the shortest election
+    /// timeout. The call blocks for up to about half a second.
     ///
     /// # Errors
     /// When the disk fails.
@@ -125,7 +125,7 @@ impl LogStore {
         self.probe_within(clock, election_timeout_min / 2)
     }
 
-    /// Measures the disk, and warns unless p99.9 of a flush stays under `limit`. Blocks for up to about half a second.
+    /// Measures the disk, and warns unless p99.9 of a flush stays under `limit`. The call blocks for up to about half a second.
     pub(crate) fn probe_within(&self, clock: &Clock, limit: Duration) -> Result<bool, LogError> {
         let probing = clock.stopwatch();
         for round in 0..PROBES_MAX {

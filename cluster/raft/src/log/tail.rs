@@ -15,7 +15,7 @@ const BYTES_MAX: usize = 8 << 20;
 
 #[derive(Default)]
 struct CachedEntries {
-    /// Contiguous entries. If not empty, the last one is the last entry of the log.
+    /// The cached Raft log entries, without gaps. If not empty, the last one is the last entry of the log.
     entries: VecDeque<Entry>,
     bytes: usize,
 }

@@ -23,7 +23,7 @@ const GROUP_MAX: usize = 64;
 const LEFTOVERS_STEP: usize = 16;
 /// Pause between removal steps. This thread has a raised priority and would otherwise hold a core until thousands of keys are removed.
 const LEFTOVERS_PAUSE: Duration = Duration::from_millis(5);
-/// Buckets of the histogram: bucket n holds flushes of less than 2^n µs.
+/// The number of buckets in the flush latency histogram: bucket n holds flushes of less than 2^n µs.
 const BUCKETS: usize = 32;
 
 /// The pairs to put and the keys to remove in one atomic write.
@@ -31,11 +31,11 @@ type Step = (Vec<Pair>, Vec<Vec<u8>>);
 
 /// A write request. Its steps are written one by one and become durable together.
 struct Job {
-    /// Each step is written atomically, in this order.
+    /// The steps of the write request. Each is written atomically, in this order.
     steps: Vec<Step>,
     /// Keys to remove in the background. A crash may leave them on disk.
     leftovers: Vec<Vec<u8>>,
-    /// Signals durability. `None` for a hint, which becomes durable with the next flush.
+    /// The channel that signals when the write is durable. `None` for a hint, which becomes durable with the next flush.
     done: Option<oneshot::Sender<Result<(), LogError>>>,
 }
 

@@ -97,7 +97,7 @@ impl RequestQueue {
         Some(receiver)
     }
 
-    /// Runs the service for the lifetime of the node.
+    /// Runs the service that grants tenures for the lifetime of the node.
     pub(super) async fn run(self: Arc<Self>, consensus: Consensus) {
         let mut former_leader = None;
         loop {
@@ -229,7 +229,7 @@ impl Leadership {
         }
     }
 
-    /// Runs one round if one is due. Returns whether leadership was confirmed.
+    /// Runs one round of granting tenures if one is due. Returns whether leadership was confirmed.
     async fn round(&mut self, queue: &RequestQueue) -> bool {
         if let Some(waiting) = &*queue.waiting.lock() {
             for (request, _) in waiting.values() {

@@ -24,7 +24,7 @@ use super::leader::RequestQueue;
 use super::{TenureCell, TenureResponse};
 use crate::{Consensus, Loops, micros};
 
-/// Maximum requests in flight. A tenure survives two lost requests.
+/// Maximum tenure requests in flight. A tenure survives two lost requests.
 const REQUESTS_IN_FLIGHT_MAX: usize = 4;
 /// Most read indexes from tenure responses that are remembered until this node has applied them. The oldest is dropped first.
 const POINTS_MAX: usize = 64;

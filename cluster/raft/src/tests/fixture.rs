@@ -41,7 +41,7 @@ pub(crate) fn id(number: u64) -> NodeId {
     NodeId::from_u128(number.into())
 }
 
-/// One running node.
+/// One running Raft node of a test cluster.
 pub(crate) struct Node {
     pub(crate) consensus: Consensus,
     pub(crate) tenures: Tenures,
@@ -76,7 +76,7 @@ impl Node {
 pub(crate) struct Net {
     nodes: Mutex<BTreeMap<NodeId, Arc<Node>>>,
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
-    /// Kinds of everything that was delivered.
+    /// The kinds of all messages that the simulated network delivered.
     seen: Mutex<Vec<Kind>>,
 }
 

@@ -14,10 +14,10 @@ pub enum OperateError {
     /// The member cannot drain or leave, because no other member could take its slots.
     #[error("{0} is the last member: no other node could take its slots")]
     LastMember(NodeId),
-    /// No such member.
+    /// The operation names a member that does not exist.
     #[error("there is no member {0}")]
     UnknownNode(NodeId),
-    /// No such job.
+    /// The operation names a job that does not exist.
     #[error("there is no job {0}")]
     UnknownJob(JobId),
     /// A running job concerns the same member, or both jobs are cluster-wide.
@@ -26,7 +26,7 @@ pub enum OperateError {
     /// The job can no longer be changed.
     #[error("job {id} has already ended: it is {}", .state.name())]
     JobOver {
-        /// The job.
+        /// The id of the job that has already ended.
         id: JobId,
         /// The state in which the job ended.
         state: JobState,
@@ -34,29 +34,29 @@ pub enum OperateError {
     /// The member's state does not allow the operation.
     #[error("{node} is {state}; this operation needs a member that is {needed}")]
     WrongState {
-        /// The member.
+        /// The member whose state does not allow the operation.
         node: NodeId,
         /// The member's current state.
         state: MemberState,
-        /// The states that the operation requires.
+        /// The member states that the operation requires.
         needed: &'static str,
     },
     /// The node is a member already.
     #[error("this node is already a member of the cluster {cluster}")]
     Member {
-        /// The cluster's name.
+        /// The name of the cluster that the node is already a member of.
         cluster: String,
     },
-    /// A seed is not a valid `host:port` address.
+    /// A seed, the address of a node to join through, is not a valid `host:port` address.
     #[error("{seed:?} is not the host and port of a member")]
     BadSeed {
-        /// The invalid seed.
+        /// The seed that is not a valid `host:port` address.
         seed: String,
     },
-    /// No seed responded.
+    /// None of the seeds, the nodes to join through, responded.
     #[error("no seed answered: {reason}")]
     NoSeed {
-        /// Each seed's response or failure.
+        /// The response or failure of each seed node that was contacted.
         reason: String,
     },
     /// No majority of the voters is reachable, so the cluster cannot be changed.

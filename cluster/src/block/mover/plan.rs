@@ -11,13 +11,13 @@ use ultrakv_wire::NodeId;
 use super::{Inner, STEP_TIMEOUT, View};
 use crate::block::environment::NodeAvailability;
 
-/// The copies for one page of blocks.
+/// The copies to other nodes that the block mover plans for one page of blocks.
 #[derive(Default)]
 pub(super) struct Plan {
     pub(super) copies: Vec<(NodeId, Listed)>,
     /// Blocks that need a copy elsewhere, but currently have no available target.
     pub(super) stuck: u64,
-    /// Blocks that cannot be sent.
+    /// The number of blocks that cannot be sent to another node at all.
     pub(super) stranded: u64,
     /// Blocks that were handed over, but were evicted by the receiver or are not reported yet.
     pub(super) unlisted: u64,
@@ -25,7 +25,7 @@ pub(super) struct Plan {
     targets: BTreeMap<BlockKey, Vec<NodeId>>,
 }
 
-/// The result of checking one block.
+/// The result of checking whether one block is on the right nodes.
 enum Verdict {
     Fine,
     /// The block should be copied to these nodes.

@@ -53,7 +53,7 @@ const MESSAGES_MAX: usize = 256;
 /// Replicas ticked per step. A tick takes about a microsecond, and the others are ticked in later steps.
 const TICKS_MAX: usize = 512;
 
-/// Boxes with expired entries that are checked per step.
+/// Boxes (partitions of entries) with expired entries that are checked per step.
 const DUE_MAX: usize = 1_024;
 
 /// The interval between cleanups of pending replies whose callers have gone.
@@ -63,15 +63,15 @@ const CLEANUP_MS: u64 = 250;
 pub(super) enum ExtensionMsg {
     /// Entry requests: a single one, or those of a pipeline window.
     Window(window::Window),
-    /// A client lists names.
+    /// A client's request to list entry names.
     Scan(scan::Scan, oneshot::Sender<scan::Names>),
-    /// A client counts the entries of these keys' domains.
+    /// A client's request to count the entries of these keys' domains.
     Count(Vec<Key>, oneshot::Sender<count::EntryCounts>),
     /// Replication messages from a peer.
     Replication(Vec<ReplicationMessage>),
-    /// A backup reads entries.
+    /// A backup's request to read entries.
     Export(export::Export),
-    /// A domain was purged.
+    /// A domain was purged, so its entries are to be dropped.
     Retire {
         tag: DomainTag,
         reply: oneshot::Sender<u64>,

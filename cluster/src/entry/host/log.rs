@@ -28,9 +28,9 @@ const READY: &str = "ultrakv_entry_log_ready";
 const KIBIBYTES: &str = "ultrakv_entry_log_kibibytes";
 const ERRORS: &str = "ultrakv_entry_log_errors_total";
 
-/// Bytes of records that wait for the writer. Beyond that the queue is dropped, and the file is rewritten.
+/// The most bytes of entry log records that may wait for the writer. Beyond that the queue is dropped, and the file is rewritten.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
-/// The interval between searches for copies and entries that are no longer needed.
+/// The interval between searches for the entry log's slot copies and entries that are no longer needed.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between attempts to write to a failing disk.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,7 +41,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct EntryLog {
     id: BootId,
     state: Mutex<State>,
-    /// The log's file. Its lock is held during I/O, and never by a shard.
+    /// The entry log's file. Its lock is held during I/O, and never by a shard.
     journal: Mutex<Journal>,
     synced: AtomicU64,
     is_failing: AtomicBool,
@@ -56,9 +56,9 @@ struct State {
     /// The records that wait to be appended; `None` if the file must be rewritten instead.
     queue: Option<Vec<LogRecord>>,
     queued_bytes: usize,
-    /// The number of records so far.
+    /// The entry log's position: the number of records appended so far.
     position: u64,
-    /// The position of the last reservation of an epoch.
+    /// The entry log's position of the last reservation of an epoch.
     reserved_at: u64,
     has_held_entries: bool,
     /// The marker file, which is still to be written once the log has held an entry; `None` after that.
@@ -66,7 +66,8 @@ struct State {
 }
 
 impl EntryLog {
-    /// Continues the log with this id, of a member or of a standalone node. Without an id it starts empty, under `new_id`. Blocks.
+    /// Continues the log with this id, of a member or of a standalone node. Without an id it starts empty, under `new_id`. Does blocking
+    /// I/O.
     pub(crate) fn new(
         journal: Journal,
         mut image: LogImage,
@@ -145,7 +146,7 @@ impl EntryLog {
         self.state.lock().image.copy(slot, founded)
     }
 
-    /// Queues a record if it changes the image, and returns whether it did.
+    /// Queues a record if it changes the log's in-memory state, and returns whether it did.
     fn push(&self, state: &mut State, record: LogRecord) -> bool {
         if !state.image.apply(&record) {
             return false;
@@ -167,7 +168,7 @@ impl EntryLog {
         true
     }
 
-    /// Syncs all records so far, and returns whether it succeeded. Blocks.
+    /// Syncs all entry log records so far, and returns whether it succeeded. Does blocking I/O.
     fn flush(&self) -> bool {
         let mut journal = self.journal.lock();
         let was_failing = self.status().is_failing;
@@ -243,7 +244,7 @@ impl EntryHost {
         self.shared.view.store(Arc::new(view.clone()));
     }
 
-    /// The writer: syncs what the shards append, and wakes them afterwards.
+    /// Runs the entry log's writer, which syncs what the shards append, and wakes them afterwards.
     pub(crate) async fn write_log(self, log: Arc<EntryLog>) -> Failed {
         let (shared, clock) = (&self.shared, &self.shared.links.clock);
         let (mut cleanup_at, mut purged) = (

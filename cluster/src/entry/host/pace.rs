@@ -10,36 +10,36 @@ use ultrakv_cache::Now;
 
 use crate::entry::ticks::BEAT_MS;
 
-/// The length of the window in which requests and started copies are counted.
+/// The length of the time window in which client requests and started slot copies are counted.
 const WINDOW_MS: u64 = 100;
-/// The number of requests in one window from which the shard counts as busy.
+/// The number of client requests in one time window from which the shard counts as busy.
 const BUSY_REQUESTS: usize = 3;
 /// How long a shard counts as busy after a window with `BUSY_REQUESTS` requests.
 const BUSY_FOR_MS: u64 = 1_000;
-/// The minimum number of copies that may start per window while busy. Each is little work, so they are spread out.
+/// The minimum number of slot copies that may start per time window while the shard is busy. Each is little work, so they are spread out.
 const COPIES_MIN: u64 = 4;
-/// The length of a handover burst, of which there is one per beat. It spans a few shard steps, whose proposals are sent to the
+/// The length of a burst of slot handovers, of which there is one per beat. It spans a few shard steps, whose proposals are sent to the
 /// leader together.
 const BURST_MS: u64 = 20;
-/// The minimum number of handovers allowed per burst: twice the copies that start between bursts, to make up for delays. Their
-/// clients wait for one commit.
+/// The minimum number of slot handovers allowed per burst: twice the copies that start between bursts, to make up for delays. Their clients
+/// wait for one commit.
 const BURST_MIN: u64 = 50;
 const _: () = assert!(BURST_MIN >= 2 * COPIES_MIN * BEAT_MS / WINDOW_MS);
-/// The longest gap that a burst makes up for, since a shard with long steps misses beats.
+/// The longest gap that a burst of slot handovers makes up for, since a shard with long steps misses beats.
 const LATE_MS_MAX: u64 = 3 * BEAT_MS;
-/// The maximum duration of a move, however many slots it covers.
+/// The maximum duration of a paced move of slots, however many slots it covers.
 const MOVE_MS: u64 = 60_000;
 
-/// The pacing state of one shard.
+/// The state with which one shard paces its slot moves while clients are active.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
     window: u64,
     requests: usize,
     begun: u64,
     busy_until: Now,
-    /// When the last burst began.
+    /// When the last burst of slot handovers began.
     burst_at: Option<Now>,
-    /// The time span that the last burst covers.
+    /// The time span that the last burst of slot handovers covers.
     burst_for_ms: u64,
     /// Slots handed over in the last burst.
     handed_over: u64,

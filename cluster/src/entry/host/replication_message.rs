@@ -19,25 +19,25 @@ use ultrakv_cluster_transport::peer::PeerMessage;
 use ultrakv_wire::frame::{Kind, Limits, WireError};
 use ultrakv_wire::{Incarnation, NodeId};
 
-/// The limit on messages per frame.
+/// The limit on replication messages per frame.
 const MESSAGES_MAX: u32 = 16_384;
 
-/// The first bytes of a version 2 header. No MessagePack value begins with `0xc1`.
+/// The first bytes of the compact (version 2) header of a frame of replication messages. No MessagePack value begins with `0xc1`.
 const COMPACT: [u8; 2] = [0xc1, 2];
 
-/// The cluster version from which every member reads version 2.
+/// The cluster version from which every member reads the compact (version 2) header of replication frames.
 pub(super) const COMPACT_SINCE: u16 = ultrakv_cluster_protocol::replica::GUARDS_SINCE;
 
 /// A message from one replica to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ReplicationMessage {
-    /// The replicas' slot.
+    /// The slot whose replicas exchange the message.
     pub(super) slot: u16,
-    /// The sender.
+    /// The shard incarnation that sends the message.
     pub(super) from: Incarnation,
-    /// The recipient. Any other incarnation must ignore the message.
+    /// The shard incarnation that the message is for. Any other incarnation must ignore it.
     pub(super) to: Incarnation,
-    /// The protocol message.
+    /// The replication protocol's message.
     pub(super) message: Message,
 }
 

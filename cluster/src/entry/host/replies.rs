@@ -8,11 +8,11 @@ use tokio::sync::oneshot;
 use ultrakv_actors::ExtensionPermit;
 use ultrakv_cluster_protocol::replica::SlotResponse;
 
-/// The responses to a window's requests, in their order; `None` while one is outstanding. The caller shares them, so that it has
+/// The responses to a batch of entry requests, in their order; `None` while one is outstanding. The caller shares them, so that it has
 /// those that arrived when its deadline passes.
 pub(super) type Responses = Arc<Mutex<Vec<Option<SlotResponse>>>>;
 
-/// A caller that waits for its window.
+/// A caller that waits for the responses to its batch of entry requests.
 #[derive(Debug)]
 pub(super) struct Caller {
     pub(super) responses: Responses,
@@ -23,7 +23,7 @@ pub(super) struct Caller {
 struct Waiting {
     caller: Caller,
     outstanding: usize,
-    /// Released when the window is complete.
+    /// The permit of the caller's batch of requests, released when all have their responses.
     permit: ExtensionPermit,
 }
 
@@ -53,7 +53,7 @@ impl PendingReplies {
         first
     }
 
-    /// Records the response for a ticket, if its caller is still waiting, and wakes it once the window is complete.
+    /// Records the response for a ticket, if its caller is still waiting, and wakes the caller once all its responses are in.
     pub(super) fn respond(&mut self, ticket: u64, response: SlotResponse) {
         let Some((&first, waiting)) = self.waiting.range_mut(..=ticket).next_back() else {
             return;

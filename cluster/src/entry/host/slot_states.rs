@@ -19,9 +19,9 @@ use ultrakv_wire::NodeId;
 pub struct SlotState {
     /// The slot's number.
     pub slot: u16,
-    /// The committed ownership of its entries.
+    /// The committed ownership of the slot's entries.
     pub ownership: Ownership,
-    /// The nodes that should hold it.
+    /// The nodes that should hold the slot.
     pub wish: SlotTarget,
 }
 
@@ -50,7 +50,7 @@ pub(in crate::entry) struct SlotStates {
     /// What every request checks, in one load: a slot's latest epoch times two, plus one if its owner is on `me`.
     epochs: Vec<AtomicU64>,
     me: NodeId,
-    /// Held while a state is compared with its predecessor and replaced.
+    /// A lock that is held while a slot's state is compared with its predecessor and replaced.
     writing: Mutex<()>,
     live_members: ArcSwap<LiveMembers>,
     updates: Vec<SlotUpdates>,

@@ -9,7 +9,7 @@ use ultrakv_cluster_protocol::replica::{
     Change, CopyEntry, Full, Key, Page, Store, Stored, Version,
 };
 
-/// Bytes of a domain in front of a name.
+/// The length in bytes of the domain prefix that precedes an entry's name in its key.
 const DOMAIN_BYTES: usize = 32;
 
 /// A table key of up to this many bytes needs no allocation.

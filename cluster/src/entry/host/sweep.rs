@@ -6,10 +6,10 @@ use tokio::sync::oneshot;
 use ultrakv_actors::DomainTag;
 use ultrakv_cache::{EntryBox, EntryTable};
 
-/// Boxes visited in one step.
+/// The most boxes (partitions of entries) that one step of a domain's deletion visits.
 const BOXES_MAX: usize = 4_096;
 
-/// Entries dropped in one step: some hundred microseconds.
+/// The most entries that one step of a domain's deletion drops, which takes some hundred microseconds.
 const ENTRIES_MAX: usize = 1_024;
 
 /// The deletion of one domain's entries.
@@ -46,7 +46,7 @@ impl Sweep {
         self.replies.push(reply);
     }
 
-    /// Runs one step. Returns whether it was the last, in which case the waiters have been notified.
+    /// Runs one step of the deletion of a domain's entries. Returns whether it was the last, in which case the waiters have been notified.
     pub(super) fn step(&mut self, entries: &mut EntryTable<'_>) -> bool {
         let mut left = ENTRIES_MAX;
         for _ in 0..BOXES_MAX {

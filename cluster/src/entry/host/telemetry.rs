@@ -3,7 +3,8 @@
 use metrics::{Gauge, gauge};
 use ultrakv_cluster_protocol::replica::ProposalReason;
 
-/// Counter: slot changes that replicas proposed to Raft, counted again when proposed again after no result. Labels: `why`.
+/// Counter: slot changes that replicas proposed to Raft, counted again when proposed again after no result. Labels: `why` (the reason for
+/// the change).
 pub(super) const PROPOSALS: &str = "ultrakv_slot_proposals_total";
 /// Gauge: replicas created since the shard started. Labels: `shard`.
 const REPLICAS: &str = "ultrakv_slot_replicas";

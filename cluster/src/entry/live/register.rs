@@ -38,7 +38,7 @@ struct State {
     slots: BTreeMap<u16, SlotState>,
     incarnations: BTreeMap<(NodeId, usize), Incarnation>,
     alive: BTreeSet<NodeId>,
-    /// Each host receives the updates in order, with its own delay.
+    /// The channel to each entry host, which receives the updates in order, with its own delay.
     hosts: BTreeMap<NodeId, mpsc::UnboundedSender<(LiveMembers, Vec<SlotState>)>>,
 }
 
@@ -153,7 +153,7 @@ impl Register {
         self.broadcast(state);
     }
 
-    /// Replaces the plan.
+    /// Replaces the slot plan.
     pub(super) fn plan(&self, targets: impl Fn(u16) -> Vec<NodeId>) {
         let mut state = self.state.lock();
         for (slot, slot_state) in &mut state.slots {
@@ -228,7 +228,7 @@ impl Register {
         self.state.lock().slots.keys().copied().collect()
     }
 
-    /// Waits until `holds` returns true for the register.
+    /// Waits until `holds` returns true for this register, the tests' stand-in for Raft.
     pub(super) async fn until(&self, holds: impl Fn(&Self) -> bool) {
         let mut changes = self.changes.subscribe();
         while !holds(self) {
@@ -237,7 +237,7 @@ impl Register {
     }
 }
 
-/// One node's proposer to the register.
+/// One node's proposer to the register, the tests' stand-in for Raft.
 pub(super) struct RegisterProposer(pub(super) Arc<Register>);
 
 impl Proposer for RegisterProposer {

@@ -15,7 +15,7 @@ use ultrakv_cluster_protocol::replica::{Key, OnlyIf, Op, Request};
 use super::{Disposition, EntryError, EntryFound, EntryOptions, EntryRouter, Outcome, classify};
 use crate::entry::host::SubmitError;
 
-/// One call of a batch.
+/// One get, put or delete in a batch of entry calls.
 #[derive(Clone)]
 pub enum EntryCall {
     /// Reads the entry.
@@ -29,7 +29,7 @@ pub enum EntryCall {
     },
     /// Deletes the entry.
     Delete {
-        /// The condition.
+        /// The condition under which the entry is deleted.
         only_if: OnlyIf,
     },
 }
@@ -64,10 +64,10 @@ impl fmt::Debug for EntryCall {
     }
 }
 
-/// The result of one call of a batch.
+/// The result of one get, put or delete in a batch of entry calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EntryReply {
-    /// What a read found.
+    /// The entry that a read found, if any.
     Found(Option<EntryFound>),
     /// The version that a put wrote.
     Written(u64),

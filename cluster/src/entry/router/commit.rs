@@ -10,7 +10,7 @@ use ultrakv_cluster_protocol::replica::{Change, GROUPS_SINCE, Key, OnlyIf, Op, S
 
 use super::{EntryAck, EntryError, EntryRefusal, EntryRouter};
 
-/// The change that a commit makes to one entry.
+/// The change that a multi-key commit makes to one entry.
 #[derive(Clone)]
 pub enum EntryChange {
     /// Leaves the entry unchanged; the commit only checks its version.
@@ -21,14 +21,14 @@ pub enum EntryChange {
         value: Bytes,
         /// Whether the entry may be evicted.
         class: EntryClass,
-        /// Milliseconds to live; none for no limit.
+        /// The entry's time to live in milliseconds; `None` for no limit.
         ttl_ms: Option<u64>,
     },
     /// Deletes the entry.
     Delete,
 }
 
-/// One entry of a commit.
+/// One entry of a multi-key commit, with its expected version and its change.
 #[derive(Clone)]
 pub struct EntryStep {
     /// The entry's name.

@@ -30,7 +30,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The limit on slots that one call of a scan covers.
 const SCAN_SLOTS_MAX: u16 = 4_096;
 
-/// The minimum page size. A smaller page would cost about as much, since every call queries each owner.
+/// The minimum page size of a scan of entry names. A smaller page would cost about as much, since every call queries each owner.
 const SCAN_COUNT_MIN: usize = 100;
 
 #[derive(Serialize, Deserialize)]
@@ -60,14 +60,14 @@ pub enum EntrySlots {
     Copies,
 }
 
-/// Neighbouring slots with one owner.
+/// A range of consecutive slots with one owner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotOwner {
     /// The first slot of the range.
     pub first: u16,
     /// The last slot of the range, inclusive.
     pub last: u16,
-    /// The owner. For slots without one it is this node, which routes their requests.
+    /// The node that owns the range's slots. For slots without one it is this node, which routes their requests.
     pub node: NodeId,
     /// The owner's RESP address. `None` for this node, and if it is unknown or the owner has no RESP listener.
     pub address: Option<SocketAddr>,

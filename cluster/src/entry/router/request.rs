@@ -9,10 +9,10 @@ use ultrakv_cluster_protocol::replica::{Found, OnlyIf};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EntryAck {
-    /// Acknowledged once every in-sync replica has the write in memory. A deletion also waits for their disks, if they have any.
+    /// The write is acknowledged once every in-sync replica has it in memory. A deletion also waits for their disks, if they have any.
     #[default]
     All,
-    /// Acknowledged once every in-sync replica has synced the write to disk.
+    /// The write is acknowledged once every in-sync replica has synced it to disk.
     Disk,
 }
 
@@ -21,7 +21,7 @@ pub enum EntryAck {
 pub struct EntryOptions {
     /// Whether the entry may be evicted.
     pub class: EntryClass,
-    /// Milliseconds to live; none for no limit.
+    /// The entry's time to live in milliseconds; `None` for no limit.
     pub ttl_ms: Option<u64>,
     /// The condition for the write.
     pub only_if: OnlyIf,
@@ -146,10 +146,10 @@ pub enum EntryError {
     /// The write was refused, and the stored entry is unchanged.
     #[error(transparent)]
     Refused(#[from] EntryRefusal),
-    /// The condition does not hold; nothing changed.
+    /// The write's condition does not hold; nothing changed.
     #[error("the entry's condition does not hold")]
     Conflict {
-        /// The stored version; `None` if the entry is absent.
+        /// The entry's stored version; `None` if the entry is absent.
         version: Option<u64>,
     },
     /// The domain was purged after the caller looked it up.

@@ -53,7 +53,7 @@ impl From<io::Error> for ReadError {
 pub(super) struct Channel {
     io: Io,
     decoder: Decoder,
-    /// The longest frame whose memory may still be held.
+    /// The length of the longest frame whose memory may still be held.
     frame_bytes: usize,
 }
 

@@ -25,7 +25,7 @@ const PROBES: u32 = 3;
 const LINGER: std::time::Duration = std::time::Duration::from_millis(500);
 const LINGER_BYTES_MAX: u64 = 64 << 10;
 
-/// One connection.
+/// One TCP connection of the bulk transport, with or without TLS.
 pub(super) enum Io {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),

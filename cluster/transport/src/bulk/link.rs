@@ -42,12 +42,12 @@ const VERSION: u32 = 1;
 const ONE_WAY: u64 = 0;
 /// The most bytes of requests and responses that are written before queued one-way messages go first again.
 const BATCH_BYTES: usize = 64 << 10;
-/// A link closes after this many heartbeat intervals in which nothing arrived.
+/// An entry link closes after this many heartbeat intervals in which nothing arrived.
 const MISSED_HEARTBEATS_MAX: u32 = 4;
-/// The delay before a peer that has no links is tried again.
+/// The delay before a peer that does not support entry links is tried again.
 const UNSUPPORTED_DELAY: Duration = Duration::from_secs(5);
 
-/// The header of the request that turns a bulk connection into a link.
+/// The header of the request that turns a bulk connection into an entry link, which carries many small messages at once.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct LinkRequest {
     link: u32,
@@ -62,10 +62,10 @@ impl LinkRequest {
     }
 }
 
-/// The open links by peer. `None` stands for a link that is being opened.
+/// The open entry links by peer. `None` stands for a link that is being opened.
 pub(super) type Links = RwLock<BTreeMap<NodeId, Option<Arc<Link>>>>;
 
-/// An open link to one peer. Its limits are those of a QUIC connection.
+/// An open entry link, which carries entry requests and replication messages to one peer. Its limits are those of a QUIC connection.
 pub(super) struct Link {
     peer: NodeId,
     queues: Mutex<Queues>,
@@ -81,9 +81,9 @@ pub(super) struct Link {
 
 #[derive(Default)]
 struct Queues {
-    /// One-way messages. They go first, so that large values do not delay acknowledgements.
+    /// The queued one-way messages. They go first, so that large values do not delay acknowledgements.
     posts: Vec<Queued>,
-    /// Requests and responses.
+    /// The queued requests and responses.
     others: VecDeque<Queued>,
     /// The callers that wait for a response, by request id.
     pending: BTreeMap<u64, oneshot::Sender<PeerMessage>>,

@@ -25,7 +25,7 @@ use super::{MeshInstance, Shared};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for opening a stream.
 const OPEN_WITHIN: Duration = Duration::from_secs(3);
-/// A stream that has not become a session by then is ended.
+/// The time within which a stream must become a mesh session, or be ended.
 const READY_MS: u64 = 5_000;
 /// A session that ends later than this after it was opened is reopened immediately.
 const SETTLED_MS: u64 = 2_000;
@@ -46,11 +46,11 @@ pub(super) enum MeshMsg {
     CheckSessions,
     /// A peer opened a stream.
     Accepted { peer: NodeId, io: SessionIo },
-    /// A stream of ours is open.
+    /// A stream that this node opened to a peer is now open.
     Opened { peer: NodeId, io: SessionIo },
-    /// A session can be used.
+    /// The mesh session with a peer can be used.
     Ready { peer: NodeId, session: u64 },
-    /// A session ended.
+    /// The mesh session with a peer ended.
     Ended { peer: NodeId, session: u64 },
 }
 

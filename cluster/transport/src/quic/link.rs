@@ -127,7 +127,7 @@ impl Peer {
         !is_connected && slot.backoff.failures() > 0
     }
 
-    /// Ends its connection, if there is one.
+    /// Ends the connection to the peer, if there is one.
     pub(super) fn close(&self, number: VarInt, reason: &str) {
         if let Link::Up(up) = &self.slot.lock().link {
             up.connection.close(number, reason.as_bytes());

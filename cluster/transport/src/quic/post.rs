@@ -18,7 +18,7 @@ use crate::telemetry::count;
 
 /// The most frames in one write.
 const BATCH_MAX: usize = 256;
-/// A batch is cut when it has grown this long.
+/// The size in bytes at which a batch of one-way messages is written.
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 
 /// A queued frame and its share of the queue's capacity.

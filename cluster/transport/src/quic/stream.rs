@@ -15,7 +15,7 @@ use ultrakv_wire::frame::{Decoder, Encoded, Envelope, Frame, Kind, Limits, WireE
 use super::{Shared, code};
 use crate::peer::{MessageStream, PeerError, PeerMessage, Refused};
 
-/// Set in the request id of every frame of a stream of frames.
+/// The bit that is set in the request id of every frame of a stream of frames.
 pub(super) const STREAM_BIT: u64 = 1 << 63;
 /// The unit of the budget for long requests.
 pub(super) const KIBIBYTE: usize = 1024;

@@ -97,17 +97,17 @@ impl AddressBook for TestAddresses {
 /// The behaviour that a test request selects in the responder.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub(super) enum Instruction {
-    /// Echo the payload.
+    /// The test responder echoes the request's payload.
     Echo,
-    /// Respond when the test signals `go`. `dropped` is notified when the handler ends or is cancelled.
+    /// The test responder responds when the test signals `go`. `dropped` is notified when the handler ends or is cancelled.
     Wait,
-    /// Panic before returning the future.
+    /// The test responder panics before returning its future.
     Panic,
-    /// Panic while the future is polled.
+    /// The test responder panics while its future is polled.
     PanicLater,
-    /// Refuse the request.
+    /// The test responder refuses the request.
     Refuse,
-    /// Respond with this many bytes.
+    /// The test responder responds with this many bytes.
     Bytes(usize),
 }
 

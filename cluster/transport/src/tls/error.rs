@@ -6,54 +6,54 @@ use std::path::PathBuf;
 /// Why certificates could not be made, written or loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum CertsError {
-    /// A file is not there.
+    /// A certificate or key file is missing.
     #[error("{path} does not exist")]
     Missing {
-        /// The file.
+        /// The path of the missing certificate or key file.
         path: PathBuf,
     },
-    /// A file cannot be read or written.
+    /// A certificate or key file cannot be read or written.
     #[error("{path}")]
     Io {
-        /// The file.
+        /// The certificate or key file that cannot be read or written.
         path: PathBuf,
         /// The operating system's error.
         source: io::Error,
     },
-    /// A file would be overwritten.
+    /// A certificate or key file already exists, and would be overwritten.
     #[error("{path} exists already")]
     Exists {
-        /// The file.
+        /// The existing file that would be overwritten.
         path: PathBuf,
     },
-    /// A key is accessible to users other than its owner.
+    /// A private key's file is accessible to users other than its owner.
     #[error("the key {path} is accessible to users other than its owner (mode {mode:04o})")]
     KeyTooOpen {
-        /// The file.
+        /// The key file that other users can access.
         path: PathBuf,
-        /// The file's permission bits.
+        /// The key file's permission bits.
         mode: u32,
     },
-    /// A file does not hold what it should.
+    /// A file does not hold the expected PEM certificate or key.
     #[error("{path} holds no {what} in PEM")]
     NotPem {
-        /// The file.
+        /// The file that does not hold the expected PEM content.
         path: PathBuf,
-        /// The expected content.
+        /// The PEM content that the file was expected to hold.
         what: &'static str,
     },
     /// A certificate has expired.
     #[error("the certificate {path} expired at {until}")]
     Expired {
-        /// The file.
+        /// The file of the expired certificate.
         path: PathBuf,
-        /// The expiry time.
+        /// The time at which the certificate expired.
         until: String,
     },
     /// A certificate is not valid yet.
     #[error("the certificate {path} is valid from {from}")]
     NotYetValid {
-        /// The file.
+        /// The file of the certificate that is not valid yet.
         path: PathBuf,
         /// The start of the certificate's validity.
         from: String,
@@ -61,29 +61,29 @@ pub enum CertsError {
     /// Key and certificate are not a pair.
     #[error("the key {key} does not belong to the certificate {cert}")]
     WrongKey {
-        /// The certificate.
+        /// The file of the certificate that does not match the key.
         cert: PathBuf,
-        /// The key.
+        /// The file of the private key that does not match the certificate.
         key: PathBuf,
     },
     /// Another authority signed the certificate.
     #[error("the certificate {cert} was not signed by the authority {authority}: {reason}")]
     WrongAuthority {
-        /// The certificate.
+        /// The file of the certificate that another authority signed.
         cert: PathBuf,
-        /// The authority's certificate.
+        /// The file of the expected authority's certificate.
         authority: PathBuf,
-        /// The verification error.
+        /// The error from verifying the certificate against the authority.
         reason: String,
     },
     /// The certificate has the wrong subject.
     #[error("the certificate {path} is not for {wanted} (it says {found})")]
     WrongSubject {
-        /// The file.
+        /// The file of the certificate that has the wrong subject.
         path: PathBuf,
-        /// The expected subject.
+        /// The subject that the certificate was expected to have.
         wanted: &'static str,
-        /// The actual subject.
+        /// The subject that the certificate actually has.
         found: String,
     },
     /// An underlying cryptography library failed.

@@ -24,13 +24,13 @@ use x509_parser::time::ASN1Time;
 
 use super::{Authority, CertsError, ClusterName, Issued, Subject};
 
-/// The authority's certificate, in every folder.
+/// The file name of the certificate authority's certificate, which is in every certificate folder.
 pub const AUTHORITY_CERT: &str = "ca.pem";
-/// The authority's key, in its own folder only.
+/// The file name of the certificate authority's private key, which is only in its own folder.
 pub const AUTHORITY_KEY: &str = "ca.key";
-/// A node's certificate.
+/// The file name of a node's certificate.
 pub const NODE_CERT: &str = "node.pem";
-/// A node's key.
+/// The file name of a node's private key.
 pub const NODE_KEY: &str = "node.key";
 
 /// Size limit of a certificate or key file. A real one has a few hundred bytes.

@@ -20,9 +20,9 @@ const CLOCK_SKEW_SECONDS: u64 = 3600;
 
 /// A certificate and its key, as PEM.
 pub struct Issued {
-    /// The certificate.
+    /// The issued certificate, as PEM.
     pub cert_pem: String,
-    /// The private key.
+    /// The issued certificate's private key, as PEM.
     pub key_pem: String,
 }
 
@@ -62,7 +62,7 @@ impl Authority {
         Ok(Self { cluster, issuer })
     }
 
-    /// The cluster it signs for.
+    /// The cluster that the authority signs certificates for.
     #[must_use]
     pub fn cluster(&self) -> &ClusterName {
         &self.cluster

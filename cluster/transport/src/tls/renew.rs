@@ -121,7 +121,7 @@ impl ResolvesClientCert for Current {
 }
 
 impl Identity {
-    /// Loads the node's folder for all further handshakes, of every clone, and returns whether it had changed. Blocks.
+    /// Loads the node's folder for all further handshakes, of every clone, and returns whether it had changed. Does blocking I/O.
     ///
     /// # Errors
     /// As [`Credentials::load`], and for the certificate of another node or authority. The former certificate stays in use.

@@ -11,10 +11,10 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 pub struct ClusterName(String);
 
 impl ClusterName {
-    /// The longest name.
+    /// The maximum length of a cluster's name, in bytes.
     pub const BYTES_MAX: usize = 63;
 
-    /// Reads a name: 1 to 63 of `a-z`, `0-9` and `-`, beginning with a letter.
+    /// Reads a cluster's name: 1 to 63 of `a-z`, `0-9` and `-`, beginning with a letter.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let good = text.len() <= Self::BYTES_MAX
@@ -25,7 +25,7 @@ impl ClusterName {
         good.then(|| Self(text.to_owned()))
     }
 
-    /// The name as text.
+    /// The cluster's name as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -41,11 +41,11 @@ impl fmt::Display for ClusterName {
 /// The subject that a certificate identifies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Subject {
-    /// The authority itself.
+    /// The certificate identifies the certificate authority itself.
     Authority,
-    /// A node. Only nodes may connect to the transports.
+    /// The certificate identifies a node. Only nodes may connect to the transports.
     Node(NodeId),
-    /// A named client. It may not connect to the transports.
+    /// The certificate identifies a named client, which may not connect to the transports.
     Client(ClusterName),
 }
 

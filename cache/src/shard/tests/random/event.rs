@@ -8,7 +8,7 @@ fn keys_of(numbers: &[usize]) -> Vec<BlockKey> {
 }
 
 impl Player {
-    /// The event of a step other than `Wait`.
+    /// Returns the shard event for a test step other than `Wait`.
     pub(super) fn event(&mut self, step: &Step) -> Event {
         let ticket = Ticket(self.ticket);
         match step.clone() {

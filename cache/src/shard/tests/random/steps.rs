@@ -42,7 +42,7 @@ pub(super) enum Step {
     Evict(u64, u64, u32),
     Tick,
     Resize(u64, Option<u64>, u32),
-    /// The quota of one domain; the others have none.
+    /// Sets the quota of one domain; the others have none.
     Quota(u32, u64, Option<u64>),
     Adopt(usize),
     Gather(u32),

@@ -17,9 +17,9 @@ use super::{CHUNK_SLOTS, COPIES_MAX, SlotRecord, Slots};
 use crate::replica::Ownership;
 use crate::{Epoch, directory};
 
-/// Slots per piece. Even with the maximum replicas and targets, a piece fits in a snapshot chunk.
+/// Slots per piece of the encoded slot map. Even with the maximum replicas and targets, a piece fits in a snapshot chunk.
 const PIECE_SLOTS: u16 = 1_024;
-/// Pieces of all slots.
+/// The number of pieces into which the encoded slot map is cut.
 pub(in super::super) const SLOTS_PIECES: u16 = SLOT_COUNT / PIECE_SLOTS;
 
 const HEAD_BYTES: usize = 16;
@@ -31,7 +31,7 @@ const _: () = assert!(
         && SLOT_COUNT.is_multiple_of(PIECE_SLOTS)
 );
 
-/// One piece of the slots, by its number below [`SLOTS_PIECES`].
+/// Encodes one piece of the slot map, given its number below [`SLOTS_PIECES`].
 pub(in super::super) fn piece(slots: &Slots, number: u16) -> Vec<u8> {
     let mut bytes = Vec::new();
     bytes.extend(slots.plan.to_le_bytes());
@@ -63,7 +63,7 @@ pub(in super::super) struct SlotsRebuild {
 }
 
 impl SlotsRebuild {
-    /// Adds the next piece. Returns `false` if it is invalid or surplus.
+    /// Adds the next piece of the encoded slot map. Returns `false` if it is invalid or surplus.
     pub(in super::super) fn push(&mut self, piece: &[u8]) -> bool {
         !self.is_complete() && self.read(piece).is_some()
     }
@@ -85,7 +85,7 @@ impl SlotsRebuild {
         self.chunks.len() == usize::from(super::CHUNKS)
     }
 
-    /// The slots, once all pieces are in.
+    /// Returns the rebuilt slot map, once all its pieces are in.
     pub(in super::super) fn finish(self) -> Option<Slots> {
         let (plan, revision) = self.head.filter(|_| self.is_complete())?;
         Some(Slots {

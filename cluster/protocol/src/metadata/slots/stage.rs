@@ -12,7 +12,7 @@ use super::{COPIES_MAX, are_few_and_distinct};
 /// Maximum nodes that a one-byte index can address. The highest byte value marks the end of a list.
 const NARROW_NODES_MAX: usize = 255;
 
-/// The targets of a range of consecutive slots.
+/// A command that sets the target nodes of a range of consecutive slots.
 ///
 /// # Shape
 /// Each slot has `width` indexes into `nodes`: one byte each for at most 255 nodes, otherwise two, little-endian. All ones means
@@ -21,20 +21,20 @@ const NARROW_NODES_MAX: usize = 255;
 pub struct SlotsStage {
     /// The expected current plan number. Applying the command increments it.
     pub plan: u64,
-    /// The nodes that are named, each once.
+    /// The distinct nodes that the slots' targets refer to by index.
     #[serde(with = "packed")]
     pub nodes: Vec<NodeId>,
-    /// The first slot.
+    /// The first slot of the range whose targets are set.
     pub first: u16,
-    /// Indexes per slot.
+    /// The number of target node indexes per slot.
     pub width: u8,
-    /// The indexes, slot by slot.
+    /// The encoded indexes of the target nodes, slot by slot.
     #[serde(with = "packed")]
     pub map: Vec<u8>,
 }
 
 impl SlotsStage {
-    /// The targets of neighbouring slots, each at least one node and at most [`COPIES_MAX`].
+    /// Builds the command that sets the targets of consecutive slots, each at least one node and at most [`COPIES_MAX`].
     #[must_use]
     pub fn new(plan: u64, first: u16, lists: &[Arc<[NodeId]>]) -> Self {
         let nodes: BTreeSet<NodeId> = lists.iter().flat_map(|list| list.iter().copied()).collect();

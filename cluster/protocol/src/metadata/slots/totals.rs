@@ -30,12 +30,12 @@ impl SlotTotals {
         sums
     }
 
-    /// Adds a record to the totals.
+    /// Adds a slot's record to the totals.
     pub(super) fn add(&mut self, record: &SlotRecord) {
         self.count(record, |count| *count += 1);
     }
 
-    /// Subtracts a record, which must be unchanged since it was added.
+    /// Subtracts a slot's record from the totals, which must be unchanged since it was added.
     pub(super) fn remove(&mut self, record: &SlotRecord) {
         self.count(record, |count| *count -= 1);
         self.nodes

@@ -5,21 +5,21 @@ use super::*;
 /// A slot whose targets change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SlotMove {
-    /// The previous target owner.
+    /// The slot's previous target owner.
     pub(super) from: Option<NodeId>,
-    /// The new target owner.
+    /// The slot's new target owner.
     pub(super) to: NodeId,
     /// Nodes that must fetch a copy of the slot.
     pub(super) gains: Vec<NodeId>,
 }
 
-/// A new plan.
+/// A new slot plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Plan {
     pub(super) targets: Vec<Targets>,
     /// The slots whose targets differ from the previous plan.
     pub(super) moves: Vec<SlotMove>,
-    /// Each node's quota.
+    /// Each node's quota of slots.
     pub(super) quotas: BTreeMap<NodeId, Quota>,
 }
 
@@ -53,7 +53,7 @@ impl Plan {
         }
     }
 
-    /// Slots that change their owner.
+    /// The number of slots that change their owner under the plan.
     pub(super) fn owners_moved(&self) -> usize {
         let moved = self.moves.iter().filter(|slot| slot.from != Some(slot.to));
         moved.count()

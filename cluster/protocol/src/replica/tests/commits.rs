@@ -5,7 +5,7 @@ use ultrakv_cache::EntryClass;
 use super::fixture::{TestCluster, key, put};
 use crate::replica::*;
 
-/// Sends node 0 a commit. Each step is a key, its condition, and an optional value to put.
+/// Sends node 0 a multi-key commit. Each step is a key, its condition, and an optional value to put.
 fn commit(cluster: &mut TestCluster, steps: &[(u8, OnlyIf, Option<u8>)]) -> u64 {
     let step = |&(number, only_if, value): &(u8, OnlyIf, Option<u8>)| Step {
         key: key(number),

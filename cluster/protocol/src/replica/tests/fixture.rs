@@ -30,7 +30,7 @@ enum Outcome {
 #[derive(Default)]
 pub(super) struct Oracle {
     log: BTreeMap<Seq, (Version, BTreeMap<Key, Outcome>)>,
-    /// The highest number that a client knows to be committed.
+    /// The highest sequence number that a client knows to be committed.
     pub(super) floor: Seq,
     /// The number of reads and writes that got a response.
     pub(super) done: usize,
@@ -211,7 +211,7 @@ pub(super) fn put(value: u8, only_if: OnlyIf, ttl_ms: Option<u64>) -> Op {
 }
 
 impl TestCluster {
-    /// `all` replicas, of which the first `members` found the slot.
+    /// Creates a test cluster of `all` replicas, of which the first `members` found the slot.
     pub(super) fn new(all: usize, members: usize) -> Self {
         Self::of(all, members, |me| Replica::new(me, TIMING))
     }

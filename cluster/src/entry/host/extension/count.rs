@@ -9,7 +9,7 @@ use ultrakv_cluster_protocol::replica::Key;
 use super::{EntryShard, ExtensionMsg};
 use crate::entry::host::Shared;
 
-/// The entries of some domains.
+/// The entry counts of some domains.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct EntryCounts {
@@ -17,7 +17,7 @@ pub struct EntryCounts {
     pub domains: Vec<(u64, u64)>,
     /// Bytes charged on this node for all entries of the first domain's service, including follower copies.
     pub bytes: u64,
-    /// The slots that were counted.
+    /// The number of slots whose entries were counted.
     pub(in crate::entry) slots: usize,
 }
 

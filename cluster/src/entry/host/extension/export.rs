@@ -10,7 +10,7 @@ use super::{EntryShard, ExtensionMsg};
 use crate::entry::EntryHost;
 use crate::entry::host::store::BoxStore;
 
-/// A page ends once it has this many bytes.
+/// The size in bytes at which a page of entries for a backup ends.
 const PAGE_BYTES: usize = 256 << 10;
 
 /// A slot, and the last of its keys that was read.
@@ -20,9 +20,9 @@ pub(crate) type SlotCursor = (u16, Option<Key>);
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct SlotPage {
     pub(crate) entries: Vec<CopyEntry>,
-    /// Slots that were read to their end.
+    /// The slots whose entries the page has read to their end.
     pub(crate) finished: Vec<u16>,
-    /// A slot that was read in part.
+    /// The slot that the page has read only in part, with the last key read.
     pub(crate) unfinished: Option<SlotCursor>,
 }
 

@@ -16,14 +16,14 @@ use crate::entry::host::Shared;
 /// The bit offset of the slot in a scan position. The bits below it are a hash of the entry's name.
 pub(in crate::entry) const SLOT_SHIFT: u32 = 48;
 
-/// The limits on the number of names in one page, and on their bytes.
+/// The limits on the number of entry names in one page of a scan, and on their bytes.
 const NAMES_MAX: usize = 4_096;
 const NAMES_BYTES_MAX: usize = 1 << 20;
 
-/// A request for the first names at or after a position.
+/// A request for the first entry names at or after a scan position.
 #[derive(Clone, Serialize, Deserialize)]
 pub(in crate::entry) struct Scan {
-    /// Any key of the domain.
+    /// Any key of the domain whose entry names are listed.
     pub(in crate::entry) domain: Key,
     /// The slots to scan, in ascending order.
     pub(in crate::entry) slots: Vec<u16>,
@@ -34,7 +34,7 @@ pub(in crate::entry) struct Scan {
     pub(in crate::entry) has_copies: bool,
 }
 
-/// A page of all names before `until`, each with its position.
+/// A page of all entry names before the scan position `until`, each with its own position.
 #[derive(Serialize, Deserialize)]
 pub(in crate::entry) struct Names {
     pub(in crate::entry) found: BTreeSet<(u64, Vec<u8>)>,

@@ -21,7 +21,7 @@ use crate::entry::host::replies::{Caller, Responses};
 use crate::entry::host::store::with_table_key;
 use crate::entry::host::{Shared, SubmitError};
 
-/// The most entries of a window that are prefetched.
+/// The most entries of a batch of pipelined requests that are prefetched into the CPU cache.
 const PREFETCHED_MAX: usize = 64;
 
 /// A caller's requests for one shard, each with its slot.
@@ -110,7 +110,7 @@ impl Shared {
         Ok((responses, completion))
     }
 
-    /// Waits for a window, and returns the cause of any response that is missing then.
+    /// Waits for a batch of submitted requests, and returns the cause of any response that is missing then.
     async fn await_window(&self, completion: Receiver<()>, deadline: Deadline) -> RequestError {
         if !completion.is_empty() {
             // A caller that never waits must still let other tasks run.
@@ -126,7 +126,7 @@ impl Shared {
 }
 
 impl EntryShard {
-    /// Passes a window's requests to their replicas. Consecutive ones of a slot form one event, and so one message to each follower.
+    /// Passes a batch of requests to their replicas. Consecutive ones of a slot form one event, and so one message to each follower.
     pub(super) fn serve(
         &mut self,
         window: Window,
