@@ -72,7 +72,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns `budget` with each limit raised to at least the current usage.
+    /// Returns `budget` with each limit raised to at least the current usage: the interim budget of a shard that is still shrinking.
     pub(crate) fn raised_budget(&self, budget: &Budget) -> Budget {
         Budget {
             bytes_max: budget.bytes_max.max(self.bytes),

@@ -79,7 +79,7 @@ impl TaskIndex {
         self.rows.iter().chain(&self.further)
     }
 
-    /// A task's row.
+    /// The row of a task that can be claimed; `None` for an unknown task, or one that waits in the overflow queue.
     pub(crate) fn row(&self, id: TaskId) -> Option<&Row> {
         self.rows.iter().find(|row| row.id == id)
     }
