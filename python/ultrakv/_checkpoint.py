@@ -24,18 +24,18 @@ _READ_BYTES = 8 << 20
 WAIT_SECONDS = 2.0
 
 
-def digest_of(facts: Any) -> str:
-    return hashlib.sha256(json.dumps(facts, default=str).encode()).hexdigest()
+def digest_of(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value, default=str).encode()).hexdigest()
 
 
 def without_origin(config: str) -> Any:
-    """A model's configuration from its JSON, without what only says where it came from."""
+    """A model's configuration from its JSON, without the fields that only record its origin."""
     origin = ("_name_or_path", "_commit_hash", "transformers_version")
     return json.loads(config, object_hook=lambda settings: {name: value for name, value in settings.items() if name not in origin})
 
 
 def _status(path: Path) -> tuple[int, ...]:
-    """Changes with the file. Unlike the modification time, the change time cannot be set back."""
+    """The file's attributes, which change whenever it does. Unlike the modification time, the change time cannot be set back."""
     status = path.stat()
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
@@ -128,7 +128,7 @@ class Checkpoint:
             self._logger.info("UltraKV identifies the weights of %s as %s", self._name, self._digest[:16])
         except (OSError, ValueError) as error:
             self._digest = self._fallback
-            outcome = f"goes by the name {self._given_name}" if self._fallback else "caches nothing for them; see the option revision"
+            outcome = f"uses the name {self._given_name}" if self._fallback else "caches nothing for them; see the option revision"
             self._logger.warning("UltraKV cannot identify the weights of %s (%s), and %s", self._name, error, outcome)
         finally:
             self._done.set()

@@ -32,7 +32,7 @@ _IDLE_CONNECTIONS_MAX = 16
 _PROBE_SECONDS = 10.0
 # How long a call waits for a probe when every node has timed out.
 _RECOVERY_SECONDS = 0.05
-# What a failed connection or a malformed response raises.
+# The exceptions that a failed connection or a malformed response raises.
 FAILURES = (OSError, ValueError, LookupError, TypeError, struct.error)
 
 
@@ -50,7 +50,7 @@ def _listening_user(sock: socket.socket) -> int:
 
 
 def _is_trusted(sock: socket.socket, path: str) -> bool:
-    """Whether a socket that a node at another address names can get the token: not if any user could have put it there."""
+    """Whether the token may be sent to a socket that a node at another address advertises: not if any user could have created it."""
     folders = [*Path(path).parents, *Path(path).resolve().parents]
     return _listening_user(sock) in (0, os.geteuid()) or not any(folder.stat().st_mode & stat.S_IWOTH for folder in folders)
 
@@ -73,7 +73,7 @@ class Node:
         self.id = node_id
         # An address from a URL, which is trusted to lead to any node.
         self.is_seed = node_id is None
-        # Whether its Unix socket is in reach; `None` until that is known.
+        # Whether its Unix socket is reachable; `None` until that is known.
         self.is_local: bool | None = None
         self.idle: list[Connection] = []
         self.reset()
@@ -110,7 +110,7 @@ class Cluster:
         self._seeds = [Node(*seed) for seed in seeds]
         self._peers: dict[str, Node] = {}
         self._connections: weakref.WeakSet[Connection] = weakref.WeakSet()
-        # The member that answered on a socket that another has named: each machine's node can have the same path.
+        # The member that responded on a socket path that another advertised: each machine's node can have the same path.
         self._neighbour: str | None = None
         self._hello = hello
         self._tls = tls
@@ -232,7 +232,7 @@ class Cluster:
 
     def _connect(self, node: Node, deadline: float) -> Connection:
         # TCP always comes first: the token goes only to a Unix socket that a live
-        # node has just named, never to whatever took the name of a dead one.
+        # node has just advertised, never to a process that took over a dead node's path.
         deadline = min(deadline, monotonic() + self.response_timeout)
         tcp = Connection(self._dial(node, deadline), self._hello, deadline)
         if not node.is_seed and tcp.node != node.id:

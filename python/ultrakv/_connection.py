@@ -15,7 +15,7 @@ from typing import Any
 from xxhash import xxh3_64, xxh3_64_intdigest  # type: ignore[import-not-found, unused-ignore]
 
 from . import _memory
-from ._memory import Places, Region
+from ._memory import BufferAddresses, Region
 from ._stream import PARTS_MAX, PIECE_BYTES, Bytes, ProtocolError, Stream, TlsStream, frame
 from .errors import AuthenticationError, RequestError, UltraKVError
 from .keys import Chain, Location, Member
@@ -58,7 +58,7 @@ def _members_by_placement(nodes: bytes) -> dict[int, Member]:
 
 
 def _options(options: Mapping[str, Any]) -> bytes:
-    """Those that are set, as members to append to the JSON options."""
+    """The options that are set, as members to append to the JSON options."""
     return b"".join(b',"%s":%s' % (name.encode(), json.dumps(value).encode()) for name, value in options.items() if value)
 
 
@@ -137,11 +137,11 @@ class Connection:
         self._regions.add(region.number)
         return True
 
-    def _places(self, views: list[memoryview]) -> Places:
-        """Where the node finds each block. Region 0 is the socket."""
+    def _addresses(self, views: list[memoryview]) -> BufferAddresses:
+        """The region and offset of each block, for the node. Region 0 means that the block travels on the socket."""
         if not self.is_local:
             return _memory.private(len(views))
-        numbers, offsets, regions = places = _memory.find_places(views)
+        numbers, offsets, regions = addresses = _memory.find_addresses(views)
         refused = False
         for number in sorted(regions.keys() - self._regions):
             if refused := refused or not self._register(regions[number]):
@@ -150,7 +150,7 @@ class Connection:
             for at, number in enumerate(numbers):
                 if number not in regions:
                     numbers[at] = offsets[at] = 0
-        return places
+        return addresses
 
     def _handle(self, chain: Chain) -> int:
         return chain.route.handles.get(self.node, 0) if chain.may_use_handles and self.version > 1 else 0
@@ -164,13 +164,13 @@ class Connection:
         reference = _HANDLE.pack(handle, kept) if self.version > 1 else b""
         return _U32.pack(len(options)) + options + reference + chain.encode_keys(count - kept)
 
-    def _request(self, kind: int, chain: Chain, positions: Sequence[int], views: list[memoryview], places: Places) -> bytes:
+    def _request(self, kind: int, chain: Chain, positions: Sequence[int], views: list[memoryview], addresses: BufferAddresses) -> bytes:
         if chain.is_reused and chain.may_use_handles and self.version > 1 and self.node not in chain.route.handles:
             with chain.route.learning(self.stream.deadline):
                 if self.node not in chain.route.handles:
                     self.locate(chain, chain.total - 1)
         lengths = [sum(length for _, length in chain.segments)] * len(views) if chain.segments else map(len, views)
-        items = b"".join(map(_ITEM.pack, positions, places.numbers, places.offsets, lengths))
+        items = b"".join(map(_ITEM.pack, positions, addresses.numbers, addresses.offsets, lengths))
         grouped = b',"grouped":true' if kind == LOAD and self.version > 1 else b""
         encoded = self._encode(chain, positions[-1] + 1, self._handle(chain), self._item_options(chain) + grouped)
         return frame(kind, encoded + _U32.pack(len(views)) + items)
@@ -214,8 +214,9 @@ class Connection:
     def load(self, chain: Chain, batch: Batch) -> None:
         """Loads the rest of a batch, up to the first miss."""
         positions, views = batch.positions[batch.done :], batch.views[batch.done :]
-        numbers, offsets, regions = places = _memory.private(len(views)) if chain.segments and self.version == 1 else self._places(views)
-        request = self._request(LOAD, chain, positions, views, places)
+        addresses = _memory.private(len(views)) if chain.segments and self.version == 1 else self._addresses(views)
+        numbers, offsets, regions = addresses
+        request = self._request(LOAD, chain, positions, views, addresses)
         stream = self.stream
         received, intact = 0, len(views)
         try:
@@ -267,11 +268,11 @@ class Connection:
                 f"a block has {longest} bytes; the limit is {self.block_bytes_max}",
                 "a block can have 256 MiB or a quarter of the node's budget",
             )
-        places = self._places(views)
-        request = self._request(STORE, chain, batch.positions, views, places)
+        addresses = self._addresses(views)
+        request = self._request(STORE, chain, batch.positions, views, addresses)
         try:
             try:
-                self._send_blocks(request, views, places.numbers)
+                self._send_blocks(request, views, addresses.numbers)
             except CLOSED:
                 self._response(STORE)  # Raises the node's error, if it sent one.
                 raise

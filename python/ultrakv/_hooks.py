@@ -1,4 +1,4 @@
-"""Ways to see what engines do not tell a cache, such as a change of their weights."""
+"""Hooks that detect events that engines do not report to a cache, such as a change of their weights."""
 
 from __future__ import annotations
 

@@ -149,7 +149,7 @@ def views_of(buffers: Iterable[Any], start: int, *, writable: bool) -> list[memo
     return [_view_of(buffer, position, writable) for position, buffer in enumerate(buffers, start)]
 
 
-class Places(NamedTuple):
+class BufferAddresses(NamedTuple):
     """The region number and offset of each view, and the regions by number. Number 0 is private memory."""
 
     numbers: list[int]
@@ -157,8 +157,8 @@ class Places(NamedTuple):
     regions: dict[int, Region]
 
 
-def private(count: int) -> Places:
-    return Places([0] * count, [0] * count, {})
+def private(count: int) -> BufferAddresses:
+    return BufferAddresses([0] * count, [0] * count, {})
 
 
 def _shared_region(live: list[Region | None], address: int, length: int) -> Region | None:
@@ -173,7 +173,7 @@ def region_at(address: int, length: int) -> Region | None:
     return _shared_region([ref() for ref in regions.copy().values()], address, length)
 
 
-def find_places(views: list[memoryview]) -> Places:
+def find_addresses(views: list[memoryview]) -> BufferAddresses:
     live = [ref() for ref in regions.copy().values()]
     if not live:
         return private(len(views))
@@ -185,13 +185,13 @@ def find_places(views: list[memoryview]) -> Places:
     low = min(addresses)
     if (region := _shared_region(live, low, max(map(operator.add, addresses, map(len, views))) - low)) is not None:
         start = region.start
-        return Places([region.number] * len(views), [address - start for address in addresses], {region.number: region})
-    places = private(len(views))
+        return BufferAddresses([region.number] * len(views), [address - start for address in addresses], {region.number: region})
+    found = private(len(views))
     for at, (address, view) in enumerate(zip(addresses, views, strict=True)):
         if (region := _shared_region(live, address, len(view))) is not None:
-            places.numbers[at], places.offsets[at], places.regions[region.number] = region.number, address - region.start, region
-    return places
+            found.numbers[at], found.offsets[at], found.regions[region.number] = region.number, address - region.start, region
+    return found
 
 
 def is_shared(view: memoryview) -> bool:
-    return bool(find_places([view]).regions)
+    return bool(find_addresses([view]).regions)

@@ -1,4 +1,4 @@
-"""The options that the integrations of all engines have."""
+"""The options that all engine integrations share."""
 
 from __future__ import annotations
 

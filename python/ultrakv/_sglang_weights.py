@@ -1,4 +1,4 @@
-"""Identifies the weights of the SGLang server in this process. SGLang tells a storage backend only the served name."""
+"""Identifies the weights of the SGLang server in this process. SGLang gives a storage backend only the served name."""
 
 from __future__ import annotations
 

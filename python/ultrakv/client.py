@@ -34,13 +34,13 @@ Segments = Sequence[tuple[int, int]]
 _CALL_THREADS = 8
 _TRANSFER_THREADS = 32
 _PENDING_CALLS_MAX = 4096
-# A node gets `response_timeout` again for each so many keys that it locates.
+# The time limit of a LOCATE grows by `response_timeout` for each multiple of this many keys.
 _KEYS_PER_TIMEOUT = 8192
 # A node serves a connection on one core, so a large load through shared memory uses several.
 _LOAD_STRIPES_MAX = min(os.cpu_count() or 1, 4)
 _STRIPE_BYTES_MIN = 8 << 20
 _STRIPE_BLOCKS = 16
-# Sending this much costs about as much as asking whether it is cached.
+# Sending this much costs about as much as checking whether it is cached.
 _UNLOCATED_BYTES_MAX = 128 << 10
 
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
@@ -273,18 +273,18 @@ class Client:
     def _locate(self, chain: Chain, start: int, deadline: float, query: Mapping[str, Any] | None = None) -> Location:
         cluster = self._cluster
         limit = cluster.response_timeout * (1 + chain.total / _KEYS_PER_TIMEOUT)
-        # A node places new chains near the client only if it is asked on its Unix socket.
+        # A node places new chains near the client only if the request arrives on its Unix socket.
         location, lagging = self._run(cluster.local_node(deadline), chain, lambda c: c.locate(chain, start, query), deadline, limit)
         self._located_at = monotonic()
-        # In version 1, only the node named for a block can deny it.
-        asked = {lagging}
-        while lagging and location.end < chain.total and (named := location.members[location.end - start]).id not in asked:
+        # In version 1, only the node that a block is assigned to can confirm a miss.
+        queried = {lagging}
+        while lagging and location.end < chain.total and (named := location.members[location.end - start]).id not in queried:
             request = functools.partial(Connection.locate, chain=chain, start=location.end)
             chain.route.handles.pop(named.id, None)  # A stale handle would fail this request.
             if (response := cluster.run_on(cluster.node(named, deadline), request, deadline, limit)) is None:
                 break
             rest, lagging = response
-            asked = {named.id} if rest.end > location.end else asked | {named.id}
+            queried = {named.id} if rest.end > location.end else queried | {named.id}
             location = Location(start, rest.end, location.members[: location.end - start] + rest.members)
         chain.route.location = location
         return location

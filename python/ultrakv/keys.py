@@ -29,7 +29,7 @@ class Location(NamedTuple):
     start: int
     end: int
     members: list[Member]
-    # The node that was asked, and its flag for each attachment and each cached block.
+    # The node that was queried, and its flag for each attachment and each cached block.
     source: str = ""
     attached: bytes = b""
 
@@ -42,7 +42,7 @@ class Match(NamedTuple):
 
 
 class Route:
-    """What is known about a chain in one namespace."""
+    """The cached location and handles of a chain in one namespace."""
 
     def __init__(self) -> None:
         self.location: Location | None = None
@@ -65,7 +65,7 @@ class Keys(Sequence[bytes]):
     """The keys of one transfer that takes several calls. Pass it, or a prefix ``keys[:n]``, in place of a list.
 
     The chain is located once, and each node receives the keys once. A prefix takes
-    constant time and shares that state. `lookup` always asks the cluster, but `store`
+    constant time and shares that state. `lookup` always queries the cluster, but `store`
     skips the blocks that were cached at the last lookup, so create a new `Keys` for
     each transfer. Threads can share it.
     """

@@ -37,7 +37,7 @@ class _Pool:
             raise RequestError("model_unsupported", f"UltraKVStorage does not support a {type(host).__name__}, whose pages are empty")
         self.host, self.dtype, self.page_bytes = host, page.dtype, page.nbytes
         formats = [getattr(host, name, None) for name in ("storage_format_tag", "layout", "dtype", "conv_dtype", "temporal_dtype")]
-        self.facts = [type(host).__name__, formats, host.page_size, page.nbytes]
+        self.attributes = [type(host).__name__, formats, host.page_size, page.nbytes]
         self.attachment: str | None = None
 
 
@@ -78,21 +78,21 @@ class UltraKVStorage(HiCacheStorage):  # type: ignore[misc]
             if self._config.is_mla_model and self._config.tp_size > 1 and "MHA" in type(host_pool).__name__:
                 raise RequestError("model_unsupported", "UltraKVStorage does not support a draft without MLA beside tensor-parallel MLA")
             is_divided = host_pool_name == PoolName.MAMBA
-            pool.attachment = digest_of([host_pool_name, pool.facts, is_divided and (self._config.tp_rank, self._config.tp_size)])[:32]
+            pool.attachment = digest_of([host_pool_name, pool.attributes, is_divided and (self._config.tp_rank, self._config.tp_size)])[:32]
 
     def _cache(self) -> Namespace | None:
         if (weights := self._weights.digest()) is None:
             return None
         config = self._config
-        facts = [
+        attributes = [
             sglang_version,
             weights,
-            self._pools[PoolName.KV].facts,
+            self._pools[PoolName.KV].attributes,
             # All tensor-parallel ranks of an MLA model have the same pages.
             config.is_mla_model or (config.tp_rank, config.tp_size),
             (config.pp_rank, config.pp_size, config.attn_cp_rank, config.attn_cp_size, config.dcp_rank, config.dcp_size),
         ]
-        return self._client.namespace(f"sglang/{digest_of(facts)}", salt=self._options.salt, tokens=self.mem_pool_host.page_size)
+        return self._client.namespace(f"sglang/{digest_of(attributes)}", salt=self._options.salt, tokens=self.mem_pool_host.page_size)
 
     def close(self) -> None:
         self._client.close()

@@ -27,7 +27,7 @@ logger = logging.getLogger("ultrakv")
 
 
 def _adapters(model: Any) -> list[Any]:
-    """What selects and scales PEFT's adapters, which no tensor shows."""
+    """The attributes that select and scale PEFT's adapters, and that no tensor reflects."""
     names = ("_active_adapter", "_disable_adapters", "merged_adapters", "scaling")
     return [[getattr(module, name, None) for name in names] for module in model.modules() if hasattr(module, "base_layer")]
 
@@ -54,16 +54,16 @@ class _Weights(threading.Thread):
         model, tensors = self._model, self._model.state_dict()
         try:
             shapes = [(name, tensor.dtype, tensor.shape) for name, tensor in tensors.items()]
-            facts = [without_origin(model.config.to_json_string()), _adapters(model), shapes, tensor_digest(tensors.values())]
+            attributes = [without_origin(model.config.to_json_string()), _adapters(model), shapes, tensor_digest(tensors.values())]
         except (AttributeError, RuntimeError, TypeError) as error:
             logger.warning("nothing is cached, because the weights cannot be read: %s", error)
             return
         self.has_changed = _state(model) != self.state
-        self.digest = None if self.has_changed else digest_of(facts)
+        self.digest = None if self.has_changed else digest_of(attributes)
 
 
 class _Restored(DynamicCache):  # type: ignore[misc]
-    """Knows the state of the weights that it was restored for, or `None` if the model went on with others."""
+    """A cache that records the state of the weights that it was restored for, or `None` if the model continued with others."""
 
     weights: str | None = None
     model: weakref.ref[Any] | None = None
@@ -115,7 +115,7 @@ class PrefixCache:
         )
         self._client, self._name, self._salt = client, name, salt
         self._weights = _Weights(model, _state(model))
-        # What computed a cache that `restore` did not create is known only until the weights first change, and never with adapters.
+        # The weights behind a cache that `restore` did not create are known only until they first change, and never with adapters.
         self._only_state = None if _adapters(model) else self._weights.state
 
     def _cache(self, *, may_block: bool) -> Namespace | None:

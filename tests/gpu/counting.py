@@ -16,7 +16,7 @@ MODELS = {"8B": (32, 64 * KIB), "70B": (80, 8 * KIB), "MLA": (61, 18 * KIB)}
 RANK = 1
 
 
-class Figures(NamedTuple):
+class Stats(NamedTuple):
     bytes: int
     # For each byte.
     crossings: float
@@ -58,11 +58,11 @@ def counted(node, size, transfer):
     transfer()
     more = {name: count - before[name] for name, count in node.counts(RANK).items()}
     crossings, cpu_copies = (more["uploaded"] + more["downloaded"]) / size, (more["staged"] + more["pageable"]) / size
-    return Figures(size, crossings, cpu_copies, more["kernels"], more["calls"], int(node.counts(0)["memory"] > 0), time.monotonic() - began)
+    return Stats(size, crossings, cpu_copies, more["kernels"], more["calls"], int(node.counts(0)["memory"] > 0), time.monotonic() - began)
 
 
 def measure(binary, model, count, spans_layers, strategy="adaptive"):
-    """The figures of a save of `count` pages into an empty node, and of their load. A codec is given the layout."""
+    """The stats of a save of `count` pages into an empty node, and of their load. A codec is given the layout."""
     (layers, page_bytes), size, base = MODELS[model], count * block_bytes(model), ctypes.c_uint64()
     gpulib.use_gpu(RANK)
     gpulib.cuda("cuMemAlloc_v2", ctypes.byref(base), ctypes.c_size_t(size))
@@ -75,9 +75,9 @@ def measure(binary, model, count, spans_layers, strategy="adaptive"):
         cache, moved = client.namespace(model, None if strategy == "adaptive" else layout, tokens=16), []
         gpu.connect()
         write(base, size, 1)
-        figures = {"save": counted(node, size, lambda: moved.append(cache.store_pages(keys, gpu, pages)))}
+        stats = {"save": counted(node, size, lambda: moved.append(cache.store_pages(keys, gpu, pages)))}
         write(base, size, 2)
-        figures["load"] = counted(node, size, lambda: moved.append(cache.load_pages(keys, gpu, pages)))
+        stats["load"] = counted(node, size, lambda: moved.append(cache.load_pages(keys, gpu, pages)))
         assert moved == [count, count] and holds(base, size, 1) and node.total("promoted") == 0
     gpulib.cuda("cuMemFree_v2", base)
-    return figures
+    return stats

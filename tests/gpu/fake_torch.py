@@ -1,5 +1,5 @@
-"""What the connector uses of `torch.cuda`, on the driver, with torch's rules: a new thread is on GPU 0, its first call creates a context
-there, and each new stream keeps temporaries of its own."""
+"""A fake of the `torch.cuda` calls that the connector makes, on the driver. As in torch, a new thread is on GPU 0, its first call creates
+a context there, and each new stream keeps temporaries of its own."""
 
 import contextlib
 import ctypes
@@ -100,7 +100,7 @@ vars(sys.modules["torch"]).update(
 
 
 class Memory(gpulib.Memory):
-    """Takes the place of `fake_vllm.Memory`. The thread that creates it selects its GPU, as vLLM's worker does."""
+    """Replaces `fake_vllm.Memory`. The thread that creates it selects its GPU, as vLLM's worker does."""
 
     GEOMETRY = fake_vllm.RECORDED | {"pages": gpulib.Memory.PAGES, "block_tokens": 4, "page_bytes": gpulib.Memory.PAGE_BYTES}
     GEOMETRY["offsets"] = dict.fromkeys("abc")

@@ -1,4 +1,4 @@
-"""What the tests and scripts for GPUs share: nodes with their own test GPUs, and an engine's pages. Use it under tests/gpu/run."""
+"""Helpers for the GPU tests and scripts: nodes with their own test GPUs, and an engine's pages. Use it under tests/gpu/run."""
 
 import contextlib
 import ctypes
@@ -34,7 +34,7 @@ class Node(common.Node):
         return {"ULTRAKV_TEST_GPUS": str(self._gpus), "ULTRAKV_TEST_GPU_CONTROL": self._control.name}
 
     def counts(self, device=0):
-        """What the driver has counted of the node's use of a GPU."""
+        """The driver's counters for the node's use of a GPU."""
         counts = pathlib.Path(self._control.name, f"counts-{device}-{self.process.pid}").read_bytes()
         return dict(zip(COUNTS, struct.unpack("<7Q", counts), strict=True))
 
@@ -55,8 +55,8 @@ class Node(common.Node):
     def report(self):
         return persistence.status(self)["gpu"]
 
-    def total(self, figure):
-        return sum(device[figure] for device in self.report()["devices"])
+    def total(self, field):
+        return sum(device[field] for device in self.report()["devices"])
 
     def api(self, name):
         return json.loads(self.get(f"/api/v1/kv-cache/{name}")[1])

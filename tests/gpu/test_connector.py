@@ -72,7 +72,7 @@ def test_a_rank_uses_its_own_gpu_and_one_stream(binary, gpu_ipc):
     assert sum(stream.device.index == 1 for stream in fake_torch.streams) <= 1
 
 
-def test_without_a_local_node_the_connector_stages_and_says_so_once(node, caplog):
+def test_without_a_local_node_the_connector_stages_and_warns_once(node, caplog):
     with start(node, transport="tcp") as remote:
         hand_over(remote, remote)
     assert caplog.text.count(FALLBACK) == 1
@@ -106,7 +106,7 @@ def test_a_stalled_load_fails_its_request_and_keeps_its_pages_until_it_ends(node
 @pytest.mark.parametrize(
     ("device", "is_hybrid", "tokens", "layout"), [("cuda", False, 16, "BLHNC"), ("cuda", True, 16, None), ("cuda", False, 128, None)]
 )
-def test_pages_that_span_layers_are_asked_for_where_vllm_allows_them(device, is_hybrid, tokens, layout):
+def test_pages_that_span_layers_are_requested_where_vllm_allows_them(device, is_hybrid, tokens, layout):
     model, cache = Object(is_hybrid=is_hybrid, use_mla=False), Object(block_size=tokens, kv_cache_dtype_skip_layers=[])
     config = Object(device_config=Object(device_type=device), model_config=model, cache_config=cache)
     assert UltraKVConnector.get_required_kvcache_layout(config) == layout

@@ -1,4 +1,4 @@
-"""Which GPUs a node uses, and what it tells operators."""
+"""Which GPUs a node uses, and what it reports to operators."""
 
 import json
 import os

@@ -29,7 +29,7 @@ def loaded(cache, keys):
     return buffers[: cache.load(keys, buffers)]
 
 
-def answered(node, operation):
+def completed_requests(node, operation):
     requests = [count for name, count in node.metrics().items() if name.startswith("ultrakv_binary_requests") and f'"{operation}"' in name]
     return sum(requests)
 
@@ -56,10 +56,10 @@ def test_stored_pages_have_the_bytes_of_buffers_and_are_loaded_within_the_gpu(no
 @pytest.mark.simulated
 @pytest.mark.parametrize(("model", "spans_layers"), [("8B", True), ("70B", False), ("MLA", False)])
 def test_each_byte_crosses_the_bus_once_in_few_calls(binary, model, spans_layers):
-    for operation, figures in counting.measure(binary, model, 150 * MIB // counting.block_bytes(model), spans_layers).items():
-        assert (figures.crossings, figures.cpu_copies, figures.kernels, figures.other_contexts) == (1, 0, 0, 0), operation
+    for operation, stats in counting.measure(binary, model, 150 * MIB // counting.block_bytes(model), spans_layers).items():
+        assert (stats.crossings, stats.cpu_copies, stats.kernels, stats.other_contexts) == (1, 0, 0, 0), operation
         # A GPU's health is read once a second, in four calls.
-        assert figures.calls <= figures.bytes / (2 * MIB) + 4 * (figures.seconds + 1), operation
+        assert stats.calls <= stats.bytes / (2 * MIB) + 4 * (stats.seconds + 1), operation
 
 
 @pytest.mark.simulated
@@ -143,11 +143,11 @@ def test_an_engine_that_dies_in_a_request_does_no_harm(node, client, memory, ope
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as engine:
         assert engine.stdout.readline() == b"2\n"
-        before = answered(node, operation)
+        before = completed_requests(node, operation)
         with node.stalled():
             engine.stdin.close()
             assert engine.wait(60) == -signal.SIGKILL
-    wait_until(lambda: answered(node, operation) > before, "the node to end the request")
+    wait_until(lambda: completed_requests(node, operation) > before, "the node to end the request")
     cache, keys = client.namespace(f"dying/{operation}"), [b"a", b"b", b"c", b"d"]
     with memory.export(client) as gpu:
         assert cache.load_pages(keys, gpu, range(4)) == 2
@@ -157,12 +157,12 @@ def test_an_engine_that_dies_in_a_request_does_no_harm(node, client, memory, ope
 
 @pytest.mark.simulated
 def test_pages_that_are_reused_after_a_timeout_are_not_stored(node, client, memory):
-    cache, keys, before = client.namespace("late"), chain(1), answered(node, "store")
+    cache, keys, before = client.namespace("late"), chain(1), completed_requests(node, "store")
     with memory.export(client) as gpu:
         gpu.connect()
         with node.stalled(), pytest.raises(UnavailableError):
             cache.store_pages(keys, gpu, [0], timeout=0.3)
-        wait_until(lambda: answered(node, "store") > before, "the node to end the request")
+        wait_until(lambda: completed_requests(node, "store") > before, "the node to end the request")
     assert cache.lookup(keys) == 0
 
 

@@ -54,7 +54,7 @@ def start_promotion(node, has_started):
 
 @pytest.fixture
 def small(binary):
-    """One GPU with room for four blocks."""
+    """One GPU with a capacity of four blocks."""
     with start(binary, 4, device="cuda:0") as node:
         yield node
 
@@ -78,12 +78,12 @@ def test_a_block_is_admitted_at_its_second_read_unless_the_policy_prefers_the_vi
         wait_until(lambda: node.total("promoted"), "the promotion")
         for name in [warm] * 3:
             Api(node).read([name])
-        # Promotions take turns, so the others were refused by then.
+        # Promotions run one at a time, so the others were refused by then.
         wait_until(lambda: Api(node).read([hotter]) and node.total("evicted"), "the promotion")
         wait_until(lambda: node.total("blocks"), "its end")
         for name in (once, hot, warm):
             delete(node, name)
-        assert [node.total(figure) for figure in ("promoted", "blocks")] == [2, 1]
+        assert [node.total(field) for field in ("promoted", "blocks")] == [2, 1]
 
 
 def test_deleted_purged_and_expired_blocks_leave_the_gpu(small):
@@ -124,7 +124,7 @@ def test_a_block_that_is_deleted_during_a_copy_does_not_come_back(small):
         uploaded = start_promotion(small, lambda: small.api("stats")["cache"]["leases"])
         assert small.counts()["uploaded"] == uploaded_bytes
         delete(small, uploaded)
-    # Promotions take turns, so the stalled one has ended after these.
+    # Promotions run one at a time, so the stalled one has ended after these.
     promoted(small, 1)
     assert not Api(small).read([uploaded])
     demoted, *others = only_on_gpus(small, 4)
@@ -171,7 +171,7 @@ def test_out_of_memory_shrinks_the_budget_and_loses_nothing(binary):
             assert cache.store([key], [key * (len(buffer) // len(key))]) == cache.load([key], [buffer]) == cache.load([key], [buffer]) == 1
             wait_until(lambda count=count: node.total("promoted") == count, "the promotion")
             node.inject("oom-0")
-        assert [node.total(figure) for figure in ("out_of_memory", "limit_bytes", "demoted")] == [1, 64 * MIB, 1]
+        assert [node.total(field) for field in ("out_of_memory", "limit_bytes", "demoted")] == [1, 64 * MIB, 1]
         for key in reversed(keys):
             assert cache.load([key], [buffer]) == 1
             assert bytes(buffer) == key * (len(buffer) // len(key))
@@ -179,9 +179,9 @@ def test_out_of_memory_shrinks_the_budget_and_loses_nothing(binary):
 
 def test_gpu_used_is_true_for_a_prefix_that_a_gpu_keeps(binary):
     def gpu_used(ending):
-        status, answer = node.post("/api/v1/kv-cache/process", {"text": "word " * 40 + ending, "max_length": 1})
-        assert status == 200, answer
-        return answer["gpu_used"]
+        status, response = node.post("/api/v1/kv-cache/process", {"text": "word " * 40 + ending, "max_length": 1})
+        assert status == 200, response
+        return response["gpu_used"]
 
     with gpulib.start(binary, use_cuda=True) as node:
         assert not gpu_used("one")

@@ -1,4 +1,4 @@
-"""Stand-ins for what the connector uses of vLLM and torch. tests/python/full runs the real ones."""
+"""Stand-ins for the parts of vLLM and torch that the connector uses. tests/python/full runs the real ones."""
 
 import json
 import pickle

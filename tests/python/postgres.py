@@ -23,7 +23,7 @@ def programs():
 
 
 class Server:
-    """Asks for a password over TCP, and offers TLS with a self-signed certificate for 127.0.0.1."""
+    """Requires a password over TCP, and offers TLS with a self-signed certificate for 127.0.0.1."""
 
     def __init__(self):
         self.temporary = tempfile.TemporaryDirectory(prefix="ultrakv-postgres-")

@@ -193,7 +193,7 @@ def test_python_persists_and_loads(own_node, tmp_path):
 
 def test_a_cluster_is_read_and_written_whole_or_not_at_all(binary, own_node, tmp_path):
     path = tmp_path / "cluster.ukvb"
-    with nodes.Cluster(binary, 3, {"cluster": testbed.PATIENT_CLUSTER}) as cluster:
+    with nodes.Cluster(binary, 3, {"cluster": testbed.LONG_TIMEOUTS}) as cluster:
         first, second, third = cluster.nodes
         names = fill(first, 60)
         backup(binary, "create", path, node=second)
@@ -211,7 +211,7 @@ def test_a_restore_into_a_cluster_keeps_each_chain_on_one_node(binary, own_node,
     for keys in chains:
         assert connect(own_node).namespace("m").store(keys, [payload(key, 4096) for key in keys]) == 101
     backup(binary, "create", path, node=own_node)
-    with nodes.Cluster(binary, 3, {"cluster": testbed.PATIENT_CLUSTER}) as cluster:
+    with nodes.Cluster(binary, 3, {"cluster": testbed.LONG_TIMEOUTS}) as cluster:
         backup(binary, "restore", path, node=cluster.nodes[0])
         assert [connect(cluster.nodes[1]).namespace("m").lookup(keys) for keys in chains] == [101] * 6
         wait_until(lambda: sum(testbed.metric(node, "ultrakv_blocks") for node in cluster.nodes) == 606, "the metrics")

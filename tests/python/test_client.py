@@ -220,8 +220,8 @@ def test_errors_of_the_node_keep_their_code_and_the_client_goes_on(client):
     assert client.is_shared(short)
     with pytest.raises(RequestError):
         client.namespace("m", Layout("float16", 1, 1, 16, 16)).store(keys, [bytes(8 * MIB)])
-    assert cache.load(keys, [roomy := bytearray(b"......")]) == 1
-    assert roomy == b"four.."
+    assert cache.load(keys, [larger := bytearray(b"......")]) == 1
+    assert larger == b"four.."
 
 
 def test_blocks_expire_and_take_hints(client):

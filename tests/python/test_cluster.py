@@ -40,7 +40,7 @@ def test_a_socket_on_a_shared_volume_is_used_from_another_address(binary, tmp_pa
 def test_the_node_of_this_machine_is_found_through_any_other(binary, tmp_path, monkeypatch):
     monkeypatch.setattr(_cluster, "_is_this_machine", lambda _: False)
     sockets = {number: {"binary": {"socket": str(tmp_path / str(number))}} for number in range(2)}
-    with nodes.Cluster(binary, 2, {"cluster": testbed.PATIENT_CLUSTER}, overrides=sockets) as cluster:
+    with nodes.Cluster(binary, 2, {"cluster": testbed.LONG_TIMEOUTS}, overrides=sockets) as cluster:
         seed, neighbour = cluster.nodes
         # The path that the seed names leads to this machine's node.
         (tmp_path / "0").unlink()
@@ -91,14 +91,14 @@ def allow_only(monkeypatch, ports):
 @pytest.mark.parametrize("transport", ["tcp", "local"])
 def test_chains_with_one_head_spread_over_the_nodes_and_each_branch_comes_from_one(cluster, connect, loads, transport):
     writer, reader = (connect(node, transport=transport).namespace("m") for node in cluster.nodes[:2])
-    head, holders, asked = chain(20), set(), list(by_id(cluster))[1]
+    head, holders, queried = chain(20), set(), list(by_id(cluster))[1]
     for _ in range(24):
         keys = stored_chain(writer, 40, 16 * KIB, head)
         loads.clear()
         assert reader.load(keys, [bytearray(16 * KIB) for _ in keys[20:]], 20) == 40
         (holder,) = loads
-        # The node that the reader asks may serve the head from its own copy.
-        assert loaded(reader, keys, 16 * KIB) == 60 and loads <= {holder, asked}
+        # The node that the reader queries may serve the head from its own copy.
+        assert loaded(reader, keys, 16 * KIB) == 60 and loads <= {holder, queried}
         holders.add(holder)
     assert len(holders) == 3
 
@@ -126,16 +126,16 @@ def test_explain_names_the_holders_of_a_chain_and_of_its_head(binary, connect):
             testbed.wait_until(lambda node=node: holdings(node) == [60, 20, 20], "the directory to list the heads")
 
 
-def test_a_transfer_in_parts_sends_the_keys_once_to_the_node_it_asks_and_once_to_the_holder(cluster, connect, loads):
+def test_a_transfer_in_parts_sends_the_keys_once_to_the_queried_node_and_once_to_the_holder(cluster, connect, loads):
     def keys_received():
         return {name: testbed.metric(node, "ultrakv_binary_keys_total") for name, node in nodes_by_id.items()}
 
     nodes_by_id, plain = by_id(cluster), stored_chain(connect(cluster.nodes[0]).namespace("m"))
-    for asked, node in nodes_by_id.items():
+    for queried, node in nodes_by_id.items():
         cache, keys, found, before = connect(node).namespace("m"), Keys(plain), split(bytearray(LONG * 64), 64), keys_received()
         parts = [cache.load_async(keys, found[at : at + 10], at) for at in range(0, LONG, 10)]
         assert sum(part.result() for part in parts) == LONG and found == [payload(key, 64) for key in plain]
-        assert keys_received() == {name: count + LONG * (name in {asked, *loads}) for name, count in before.items()}
+        assert keys_received() == {name: count + LONG * (name in {queried, *loads}) for name, count in before.items()}
 
 
 def test_version_1_and_version_2_see_each_other_at_once(cluster, connect, monkeypatch):
@@ -176,8 +176,8 @@ def test_with_two_copies_a_load_survives_the_death_of_its_node(binary, connect, 
 
 def test_a_lookup_at_any_node_sees_a_store_at_once(cluster, connect):
     caches = [connect(node).namespace("m") for node in cluster.nodes]
-    for turn in range(30):
-        keys = stored_chain(caches[turn % 3], 40)
+    for number in range(30):
+        keys = stored_chain(caches[number % 3], 40)
         assert [cache.lookup([*keys, b"next"]) for cache in caches] == [40] * 3
 
 

@@ -52,28 +52,28 @@ def logs(node, text):
 
 def work(node):
     """One inference request, and one audited request. Returns the first one's metadata, and the second one's id."""
-    status, answer = node.post("/api/v1/kv-cache/process", {"text": "Once upon a time", "max_length": 2, "temperature": 0})
+    status, body = node.post("/api/v1/kv-cache/process", {"text": "Once upon a time", "max_length": 2, "temperature": 0})
     assert status == 200
     connection = http.client.HTTPConnection(node.admin, timeout=120)
     connection.request("DELETE", "/v1/pins", '{"keys": ["a"]}', {"content-type": "application/json"})
     response = connection.getresponse()
     assert response.status == 200
-    return answer["metadata"], response.headers["x-request-id"]
+    return body["metadata"], response.headers["x-request-id"]
 
 
 def test_nodes_migrate_once_and_their_records_add_up(server, start):
     url = server.new_database()
     with concurrent.futures.ThreadPoolExecutor() as pool:
         first, second = map(connected, pool.map(start, [url, url.replace("postgresql:", "postgresql+asyncpg:")]))
-    answers, ids = zip(*map(work, [first, first, second]), strict=True)
+    metadata, ids = zip(*map(work, [first, first, second]), strict=True)
     # What was not written yet is written at shutdown.
     for node in (first, second):
         node.close()
         assert "cannot write to the database" not in node.log.read_text()
     assert server.rows(url, "SELECT version FROM ultrakv_migrations") == [{"version": 1}]
     expected = {"requests": 3, "errors": 0, "response_hits": 1, "prefix_hits": 0, "route_requests": 0}
-    expected |= {f"tokens_{kind}": sum(answer[f"{kind}_tokens"] for answer in answers) for kind in ("reused", "computed")}
-    expected["tokens_generated"] = 2 * answers[0]["completion_tokens"]
+    expected |= {f"tokens_{kind}": sum(item[f"{kind}_tokens"] for item in metadata) for kind in ("reused", "computed")}
+    expected["tokens_generated"] = 2 * metadata[0]["completion_tokens"]
     sums = ", ".join(f"sum({name}) AS {name}" for name in expected)
     recent = "service = 'default' AND now() - hour BETWEEN '0' AND '70 minutes'"
     assert server.rows(url, f"SELECT {sums} FROM ultrakv_usage WHERE {recent}") == [expected]

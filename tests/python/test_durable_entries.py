@@ -161,7 +161,7 @@ def test_entries_beyond_a_lowered_budget_are_unavailable_and_return(start):
     assert all(get(node, name) == value for name in names)
 
 
-def test_a_node_whose_log_fails_serves_from_memory_says_so_and_recovers(start, tmp_path):
+def test_a_node_whose_log_fails_serves_from_memory_reports_it_and_recovers(start, tmp_path):
     # No new file can be written under this name.
     obstacle = tmp_path / "entries.new"
     obstacle.mkdir()
@@ -198,7 +198,7 @@ def test_a_task_survives_a_kill(start):
 
 
 def test_three_nodes_keep_entries_through_kills_an_absence_and_a_clean_stop(binary):
-    settings = persistence.settings(64 * MIB, 64 * MIB) | {"cluster": testbed.PATIENT_CLUSTER}
+    settings = persistence.settings(64 * MIB, 64 * MIB) | {"cluster": testbed.LONG_TIMEOUTS}
     with nodes.Cluster(binary, 3, settings) as cluster:
         first, second, away = cluster.nodes
         values = {f"entry-{number}": b"old" for number in range(24)}
@@ -224,7 +224,7 @@ def test_three_nodes_keep_entries_through_kills_an_absence_and_a_clean_stop(bina
 
 
 def test_a_survivor_becomes_a_new_cluster_that_old_members_cannot_join(binary, tmp_path):
-    settings = persistence.settings(64 * MIB, 64 * MIB) | {"cluster": testbed.PATIENT_CLUSTER}
+    settings = persistence.settings(64 * MIB, 64 * MIB) | {"cluster": testbed.LONG_TIMEOUTS}
     with nodes.Cluster(binary, 3, settings) as cluster:
         survivor, old, emptied = cluster.nodes
         names = [f"entry-{number}" for number in range(24)]
@@ -254,7 +254,7 @@ def test_a_survivor_becomes_a_new_cluster_that_old_members_cannot_join(binary, t
 
 
 def test_a_member_with_a_destroyed_record_copies_from_its_running_peers(binary):
-    settings = persistence.settings(64 * MIB, 64 * MIB) | {"cluster": testbed.PATIENT_CLUSTER}
+    settings = persistence.settings(64 * MIB, 64 * MIB) | {"cluster": testbed.LONG_TIMEOUTS}
     with nodes.Cluster(binary, 3, settings) as cluster:
         first, _, damaged = cluster.nodes
         put(first, "key?ack=disk", b"a-long-value")

@@ -203,7 +203,7 @@ def test_gateways_share_prefixes_load_and_draining_and_a_restarted_one_catches_u
 
     with testbed.start_cluster(binary, 3, settings(**servers)) as cluster:
         first, second, third = cluster.nodes
-        places = {text: server_of(third, text) for text in (document() for _ in range(8))}
+        assigned = {text: server_of(third, text) for text in (document() for _ in range(8))}
         # Load travels with the events before it, so it shows that those have arrived.
         for server in servers.values():
             server.play(held())
@@ -219,7 +219,7 @@ def test_gateways_share_prefixes_load_and_draining_and_a_restarted_one_catches_u
         may_end.set()
         for server in servers.values():
             server.play(whole({"content": "ok"}))
-        for node, (text, name) in zip([second, third] * 4, places.items(), strict=True):
+        for node, (text, name) in zip([second, third] * 4, assigned.items(), strict=True):
             assert route(node, f"{text} And then?") == f"{name}; reason=prefix"
         wait_until(lambda: isinstance(admin(first, "PUT", "a", {"draining": True}), dict), "the change to be stored")
         wait_until(lambda: admin(third)["a"]["state"] == "draining", "the other nodes to follow")

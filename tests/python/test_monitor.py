@@ -1,4 +1,4 @@
-"""`ultrakv monitor`, `ultrakv doctor`, and the original system's command line. tests/show/doctor provokes every trouble."""
+"""`ultrakv monitor`, `ultrakv doctor`, and the original system's command line. tests/show/doctor causes every problem."""
 
 import json
 import os
@@ -25,7 +25,7 @@ def cli(node: common.Node, *arguments: str) -> str:
     return subprocess.check_output([*CLI, *arguments], env=environment(node), text=True)
 
 
-def test_doctor_tells_new_prefixes_from_lost_blocks_and_accepts_a_cold_cache(binary: str) -> None:
+def test_doctor_distinguishes_new_prefixes_from_lost_blocks_and_accepts_a_cold_cache(binary: str) -> None:
     with testbed.start_node(binary, {"cache": diagnosis.SMALL | {"strategy": "lru"}}) as node:
         assert diagnosis.problems(node) == []
         diagnosis.use(node, range(200))

@@ -221,15 +221,15 @@ def test_a_server_that_names_no_label_is_constrained_to_the_labels(binary, serve
             detector = SimpleNamespace(http=node.doors["content_redundancy"])
             return post(detector, "/ai/sentiment", json.dumps({"content": str(uuid.uuid4())}).encode())
 
-        status, answer = sentiment(stream({"content": "Positive."}))
-        assert (status, answer["data"]["sentiment"], answer["data"]["confidence"], len(server.bodies)) == (200, "positive", None, 1)
-        status, answer = sentiment(stream({"content": "Hard to say."}), whole({"content": '{"label": "negative"}'}))
-        assert (status, answer["data"]["sentiment"]) == (200, "negative")
+        status, body = sentiment(stream({"content": "Positive."}))
+        assert (status, body["data"]["sentiment"], body["data"]["confidence"], len(server.bodies)) == (200, "positive", None, 1)
+        status, body = sentiment(stream({"content": "Hard to say."}), whole({"content": '{"label": "negative"}'}))
+        assert (status, body["data"]["sentiment"]) == (200, "negative")
         schema = json.loads(server.bodies[1])["response_format"]["json_schema"]["schema"]
         assert schema["properties"]["label"]["enum"] == ["negative", "neutral", "positive"]
         for second in (whole({"content": "Hard to say."}), Reply({"error": {"message": "unknown response_format"}}, 400)):
-            status, answer = sentiment(stream({"content": "Hard to say."}), second)
-            assert (status, answer["code"]) == (501, "label_not_recognized")
+            status, body = sentiment(stream({"content": "Hard to say."}), second)
+            assert (status, body["code"]) == (501, "label_not_recognized")
 
 
 def test_langchain_calls_a_tool(proxy, server):

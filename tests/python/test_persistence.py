@@ -217,7 +217,7 @@ def test_a_newer_format_stops_the_start_and_is_left_alone(start, folder):
 
 
 def test_a_cluster_keeps_its_blocks_through_an_absence_a_restart_and_a_drain(binary):
-    settings = persistence.settings(MEMORY_BYTES, DISK_BYTES) | SERVICES | {"cluster": testbed.PATIENT_CLUSTER}
+    settings = persistence.settings(MEMORY_BYTES, DISK_BYTES) | SERVICES | {"cluster": testbed.LONG_TIMEOUTS}
     # Otherwise reading a block could copy it to another node.
     settings["cache"]["prefetch"] = False
     with nodes.Cluster(binary, 3, settings) as cluster:

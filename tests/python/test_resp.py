@@ -1,4 +1,4 @@
-"""The Redis protocol: replies beside a real server's, real clients, limits, tokens and blocks."""
+"""The Redis protocol: replies compared with a real server's, real clients, limits, tokens and blocks."""
 
 import concurrent.futures
 import contextlib
@@ -55,7 +55,7 @@ def test_random_commands_on_collections_get_the_replies_of_a_real_server(port, r
 def test_every_command_survives_extreme_arguments(binary):
     numbers = [0, 1, -1, 2, 3, 7, 2**31, 2**32, 2**63 - 1, -(2**63), 2**64, "nan", "inf", "-inf", "1e308", "(1", "[a", "-", "+"]
     options = "NX XX GT CH INCR EX PXAT COUNT LIMIT RANK MAXLEN BYSCORE BYLEX REV WITHSCORES WITHVALUES WEIGHTS LEFT MIN BIT AND DB MATCH"
-    keys, draw = ["string", "hash", "list", "set", "sorted", "absent"], random.Random(1)
+    keys, rng = ["string", "hash", "list", "set", "sorted", "absent"], random.Random(1)
     fill = [["FLUSHALL"], ["SELECT", 0], ["SET", "string", 5], ["HSET", "hash", 1, 2], ["RPUSH", "list", 1, 2], ["SADD", "set", 1, 2]]
     with resp.start_node(binary) as node, Raw(resp.port(node)) as client:
         # These change the connection's state.
@@ -64,8 +64,8 @@ def test_every_command_survives_extreme_arguments(binary):
         for name in names:
             client.pipeline([*fill, ["ZADD", "sorted", 1, 1, 2, 2]])
             for _ in range(40):
-                words = [draw.choice(draw.choice([numbers, numbers, keys, options.split(), [b""]])) for _ in range(draw.randrange(5))]
-                command = [name, draw.choice([*keys, 1]), *words]
+                words = [rng.choice(rng.choice([numbers, numbers, keys, options.split(), [b""]])) for _ in range(rng.randrange(5))]
+                command = [name, rng.choice([*keys, 1]), *words]
                 assert client.call(*command), f"{command} closed the connection"
 
 
@@ -150,28 +150,28 @@ def test_limits_have_codes_and_keep_the_connection(port):
 
 @pytest.mark.parametrize("seed", range(6))
 def test_a_pipeline_finishes_however_it_is_split_and_read(port, seed):
-    draw = random.Random(seed)
-    key, value = f"pipeline-{seed}", draw.randbytes(30_000)
+    rng = random.Random(seed)
+    key, value = f"pipeline-{seed}", rng.randbytes(30_000)
     commands, replies = [["SET", key, value]], [OK]
     for _ in range(700):
-        word = draw.randbytes(draw.randrange(40))
-        command, reply = draw.choice([(["GET", key], value), (["ECHO", word], word)])
+        word = rng.randbytes(rng.randrange(40))
+        command, reply = rng.choice([(["GET", key], value), (["ECHO", word], word)])
         commands.append(command)
         replies.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
     sent, expected = b"".join(encode(*words) for words in commands), b"".join(replies)
     # The replies exceed the sockets' buffers, so the node reads the rest of the pipeline while it waits to write.
     with Raw(port) as client:
         client.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        cuts, received = sorted(draw.sample(range(len(sent)), 1_000)), bytearray()
+        cuts, received = sorted(rng.sample(range(len(sent)), 1_000)), bytearray()
         for start, end in zip([0, *cuts], [*cuts, len(sent)], strict=True):
             client.socket.sendall(sent[start:end])
-            time.sleep(draw.choice([0, 0.001, 0.004]))
+            time.sleep(rng.choice([0, 0.001, 0.004]))
             if seed % 2:
                 with contextlib.suppress(BlockingIOError):
-                    received += os.read(client.socket.fileno(), draw.randint(1, 4_000))
-        while len(received) < len(expected) and (more := client.socket.recv(draw.randint(1, 200_000))):
+                    received += os.read(client.socket.fileno(), rng.randint(1, 4_000))
+        while len(received) < len(expected) and (more := client.socket.recv(rng.randint(1, 200_000))):
             received += more
-            time.sleep(draw.choice([0, 0, 0.002]))
+            time.sleep(rng.choice([0, 0, 0.002]))
         assert received == expected
 
 

@@ -182,11 +182,11 @@ def test_transfers_through_all_nodes_are_never_seen_in_part(members):
     accounts = [f"account-{index}" for index in range(4)]
 
     def work(seed):
-        draw, client = random.Random(seed), connect(members[seed])
+        rng, client = random.Random(seed), connect(members[seed])
         for _ in range(12):
-            source, target = draw.sample(accounts, 2)
+            source, target = rng.sample(accounts, 2)
             client.pipeline().decrby(source, 3).incrby(target, 3).incr("transfers").execute()
-            client.eval(TRANSFER, 2, target, draw.choice(accounts))
+            client.eval(TRANSFER, 2, target, rng.choice(accounts))
             assert sum(int(it or 0) for it in client.pipeline().mget(accounts).execute()[0]) == 0
             assert Api(members[seed]).entry("GET", target)[1].lstrip(b"-").isdigit()
 

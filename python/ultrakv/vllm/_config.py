@@ -85,7 +85,7 @@ def draft_config(config: Any) -> Any:
     return speculative.draft_model_config if speculative and (speculative.use_eagle() or speculative.uses_draft_model()) else None
 
 
-def _model_facts(model: Any) -> list[Any]:
+def _model_attributes(model: Any) -> list[Any]:
     media, hf_config = model.multimodal_config, model.hf_config.to_json_string()
     return [
         without_origin(hf_config),
@@ -99,13 +99,13 @@ def _model_facts(model: Any) -> list[Any]:
     ]
 
 
-def page_facts(config: Any, groups: dict[int, Pages]) -> list[Any]:
+def page_attributes(config: Any, groups: dict[int, Pages]) -> list[Any]:
     """Everything but the weights and the tokens that determines a page's bytes."""
     cache, draft = config.cache_config, draft_config(config)
     return [
         vllm.__version__,
-        _model_facts(config.model_config),
-        draft and (config.speculative_config.method, _model_facts(draft)),
+        _model_attributes(config.model_config),
+        draft and (config.speculative_config.method, _model_attributes(draft)),
         cache.cache_dtype,
         cache.kv_cache_layout,
         _backends(config),

@@ -19,7 +19,7 @@ from .._checkpoint import digest_of
 from .._hooks import callers, wrap
 from ..client import Namespace
 from ..errors import RequestError
-from ._config import Options, check_parallelism, page_facts, preferred_layout, with_layout
+from ._config import Options, check_parallelism, page_attributes, preferred_layout, with_layout
 from ._copier import Copier
 from ._lookups import Lookups
 from ._messages import Name, Report, Step
@@ -109,7 +109,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         tensor, pipeline, replicas = get_tp_group(), get_pp_group(), cache_config.kv_tp_replicas
         position = (tensor.rank_in_group // replicas, tensor.world_size // replicas, pipeline.rank_in_group, pipeline.world_size)
         is_writer = tensor.rank_in_group % replicas == 0
-        settings = digest_of([page_facts(config, groups), position, options.revision])
+        settings = digest_of([page_attributes(config, groups), position, options.revision])
         copier = Copier(self._client, list(groups.values()), LOAD_THREADS + is_writer, options.timeout, use_ipc=options.gpu_ipc)
         shard = Shard(self._parts, groups, declared, settings, functools.cache(self._wants_layout), self._namespace, copier, self._counters)
         rank = pipeline.rank_in_group * tensor.world_size + tensor.rank_in_group
@@ -142,7 +142,7 @@ class UltraKVConnector(KVConnectorBase_V1, SupportsHMA):
         loads = self._worker.finished_loads()
         failed = set()
         for name, missing in loads.items():
-            # Only a single chain is of use without its end. vLLM gives a request that failed as a whole other pages.
+            # A partial load is usable only if the model has a single chain. If a request fails as a whole, vLLM gives it new pages.
             if missing is not None and len(self._parts.all) == 1:
                 self._failed_pages.update(missing)
             elif missing != []:

@@ -26,7 +26,7 @@ _CHUNK_BYTES = 16 << 20
 _CHUNKS = 3
 # Segments of a chunk that goes straight into shared pages. After a timeout each becomes a mapping, and a process can have 65 530.
 _CHUNK_SEGMENTS_MAX = 1024
-# A load by CUDA IPC moves this much in one request. Only the pages of that stay reserved if the node stalls.
+# A load by CUDA IPC moves this much in one request. Only that request's pages stay reserved if the node stalls.
 _IPC_SLICE_BYTES = 256 << 20
 # After CUDA IPC has failed, transfers are staged for this long.
 _IPC_RETRY_SECONDS = 30.0
@@ -34,7 +34,7 @@ _IPC_RETRY_SECONDS = 30.0
 
 @dataclass
 class Job:
-    """What the runs of one load or save have in common. Setting `deadline` to 0 abandons it."""
+    """The state that the runs of one load or save share. Setting `deadline` to 0 abandons it."""
 
     keys: Sequence[bytes]
     fence: Any

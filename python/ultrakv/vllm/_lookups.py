@@ -29,7 +29,7 @@ class Lookup:
     deadline: float
 
     def matches(self, seconds: float) -> list[Match] | None:
-        """`None` if it is still running after so many seconds, and no match if it has failed."""
+        """`None` if it is still running after `seconds`, and an empty list if it has failed."""
         if wait(self.futures, seconds).not_done:
             return None if monotonic() < self.deadline else []
         matches = [match for future in self.futures if (match := future.result())]
@@ -51,10 +51,10 @@ class Lookups:
     def forget(self) -> None:
         self._names.clear()
 
-    def start(self, keys: list[bytes], adapter: int, asked: int, count_as: str | None) -> Lookup | None:
-        """`None` while the response to the request for names in step `asked` is awaited. A lookup that is not counted is a prefetch."""
+    def start(self, keys: list[bytes], adapter: int, names_step: int, count_as: str | None) -> Lookup | None:
+        """`None` until the workers have reported the names requested in `names_step`. A lookup that is not counted is a prefetch."""
         reports = self._names.get(adapter, {}).values()
-        if sum(bool(names.chains) or names.step >= asked for names in reports) < self._workers:
+        if sum(bool(names.chains) or names.step >= names_step for names in reports) < self._workers:
             return None
         lookup, is_prefetch = Lookup([], monotonic() + self._timeout), count_as is None
         if all(names.chains for names in reports):

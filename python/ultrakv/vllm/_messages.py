@@ -1,4 +1,4 @@
-"""What the scheduler and the workers send each other. vLLM pickles these."""
+"""The messages between the scheduler and the workers. vLLM pickles these."""
 
 # mypy: disable-error-code="import-not-found, misc"
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Transfer:
     # The earliest step on whose results the pages depend.
     since: int = 0
     ttl: float | None = None
-    # A decoder will ask for the pages as soon as the step has ended.
+    # A decoder will request the pages as soon as the step has ended.
     is_handover: bool = False
 
 
@@ -48,7 +48,7 @@ class Step(KVConnectorMetadata):
     number: int = 0
     loads: dict[str, Transfer] = field(default_factory=dict)
     saves: dict[int, Transfer] = field(default_factory=dict)
-    # The adapters whose names the scheduler asks for, by id. The base model is 0.
+    # The adapters whose names the scheduler requests, by id. The base model is 0.
     adapters: dict[int, Any] = field(default_factory=dict)
     # The model does not run in this step.
     is_idle: bool = False
@@ -67,7 +67,7 @@ class Names(NamedTuple):
 
 @dataclass
 class Report(KVConnectorWorkerMetadata):
-    """What the workers have finished by the end of a step."""
+    """The work that the workers have finished by the end of a step."""
 
     # A save's number and the length of its cached chain, once for each worker that no longer reads the pages.
     saves: list[tuple[int, int]]

@@ -149,7 +149,7 @@ class Pages:
         return [memory[page * first.page_stride :][:span] for page in pages], segments
 
     def kernel_family(self) -> str:
-        """What decides, besides the backend, how the kernel packs a page."""
+        """The hardware capabilities that determine, with the backend, how the kernel packs a page."""
         amx = torch.cpu._is_amx_tile_supported()
         return f"cpu/{torch.backends.cpu.get_cpu_capability()}/{amx}"
 

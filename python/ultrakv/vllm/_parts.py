@@ -78,7 +78,7 @@ class Parts:
         self.managers: Any = None
 
     def keys(self, request: Any, count: int, tokens: int | None = None) -> list[bytes]:
-        """The keys of the first `count` blocks, or of so many pages of `tokens`."""
+        """The keys of the first `count` blocks, or of `count` pages of `tokens` tokens each."""
         each = (tokens or self.block_tokens) // self._hash_tokens
         return list(request.block_hashes[each - 1 : count * each : each])
 

@@ -15,7 +15,7 @@ from ._messages import Transfer
 class _Save:
     pages: list[Any]
     workers_left: int
-    # The blocks that all workers have stored, as far as they have reported, and what to call with them in the end.
+    # The blocks that all workers have stored, as far as they have reported, and the callback that gets the final count.
     blocks: int
     on_stored: Callable[[int], None]
 

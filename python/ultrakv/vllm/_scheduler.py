@@ -27,7 +27,7 @@ logger = logging.getLogger("vllm.ultrakv")
 
 # A step waits this long in total for lookups, before it defers their requests.
 _LOOKUP_WAIT_SECONDS = 0.003
-# The prefixes of so many requests at the head of the queue are prefetched. More could evict each other before their turn.
+# The prefixes of this many requests at the head of the queue are prefetched. More could evict each other before they are used.
 _PREFETCHED_MAX = 16
 _TTL_SECONDS_MAX = 10**9
 # The origin of pages that may be wrong under any weights.
@@ -39,8 +39,8 @@ class _Request:
     request: Any
     may_save: bool
     ttl: float | None
-    # The step in which the workers were asked for names, and until when it waits for those or for another request's load.
-    asked: int = 0
+    # The step that requested the workers' names, and the deadline for those or for another request's load.
+    names_step: int = 0
     wait_until: float = 0.0
     lookup: Lookup | None = None
     is_prefetched: bool = False
@@ -107,11 +107,11 @@ class Scheduler:
         if (state := self._requests.get(request.request_id)) is None:
             state = self._requests[request.request_id] = self._queued[request.request_id] = _Request(request, *_save_options(request))
             state.may_save &= self._config.kv_transfer_config.is_kv_producer and self._is_cacheable(request)
-            self._ask_names(state)
+            self._request_names(state)
         return state
 
-    def _ask_names(self, state: _Request) -> None:
-        state.asked, state.lookup, state.wait_until = self._step.number, None, 0.0
+    def _request_names(self, state: _Request) -> None:
+        state.names_step, state.lookup, state.wait_until = self._step.number, None, 0.0
         self._step.adapters[adapter_id(state.request.lora_request)] = state.request.lora_request
 
     def _is_cacheable(self, request: Any) -> bool:
@@ -128,13 +128,13 @@ class Scheduler:
             and self._last_hit(request.num_tokens) > state.local
             and self._is_cacheable(request)
             and not request.skip_reading_prefix_cache
-            # vLLM asks again after a failed load. A retry could fail forever.
+            # vLLM repeats the lookup after a failed load. A retry could fail forever.
             and state.admitted != request.num_preemptions
         )
 
     def _start_lookup(self, state: _Request, count_as: str | None) -> Lookup | None:
         keys = self._parts.keys(state.hashed(), self._last_hit(state.request.num_tokens) + self._dropped)
-        return self._lookups.start(keys, adapter_id(state.request.lora_request), state.asked, count_as)
+        return self._lookups.start(keys, adapter_id(state.request.lora_request), state.names_step, count_as)
 
     def matched_tokens(self, request: Any, local_tokens: int) -> int | None:
         """Cached tokens beyond `local_tokens`, or `None` if the request must wait."""
@@ -154,7 +154,7 @@ class Scheduler:
             return None
         cached = min((match.blocks for match in matches), default=0) - self._dropped
         if self._parts.attachments and cached > state.local:
-            # Prompts part here, so vLLM keeps the window and the state, and the next prompt that does can hit.
+            # Prompts diverge here, so vLLM keeps the window and the state, and the next prompt that diverges here can hit.
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, cached * self._size)
         end = self._lookups.longest_hit(matches, state.local, cached)
         if end > state.local and began < state.wait_until and self._is_being_loaded(state, end):
@@ -257,12 +257,12 @@ class Scheduler:
                 state.is_prefetched = self._start_lookup(state, None) is not None
 
     def _has_decoder(self, request: Any) -> bool:
-        """Whether this is a prefill for another engine. Proxies ask the prefiller for one token, and some mark the request."""
+        """Whether this is a prefill for another engine. Proxies request one token from the prefiller, and some mark the request."""
         is_prefiller = not self._config.kv_transfer_config.is_kv_consumer and request.max_tokens == 1
         return self._options.handover and (is_prefiller or bool((request.kv_transfer_params or {}).get("do_remote_decode")))
 
     def _boundaries(self, state: _Request) -> set[int]:
-        """The new ends at which a hit is likely, as in vLLM's own cache: the prompt's, where prompts part, and at a set interval."""
+        """The new ends at which a hit is likely, as in vLLM's own cache: the prompt's, where prompts diverge, and at a set interval."""
         ends = {self._last_hit(state.request.num_prompt_tokens), state.local, state.request.shared_prefix_boundary // self._size}
         if (interval := self._manager.kv_cache_config.prefix_cache_retention_interval) != 0:
             ends.update(range(0, state.computed + 1, max(1, (interval or 0) // self._size)))
@@ -324,7 +324,7 @@ class Scheduler:
             self._lookups.forget()
             for state in self._requests.values():
                 state.saved = 0
-                self._ask_names(state)
+                self._request_names(state)
         return is_reset
 
     def close(self) -> None:

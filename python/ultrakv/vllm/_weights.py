@@ -1,4 +1,4 @@
-"""Follows which weights a vLLM worker computes with. vLLM tells a connector nothing of them, so this wraps the methods that change them."""
+"""Tracks a vLLM worker's weights. vLLM does not notify a connector when they change, so this wraps the methods that change them."""
 
 # mypy: disable-error-code="import-not-found"
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Weights:
         self._base = Identity((self._checkpoint(config.model_config, started_ns, revision), *self._draft), 0)
         self._sample = self._sampled()
         self.may_have_changed = False
-        # What the last call of the model's `load_weights` returned: the names of the parameters that it set, if it tells them.
+        # The last result of the model's `load_weights`: the names of the parameters that it set, if it returns them.
         self._loaded: Any = None
         self._adapters: dict[int, Identity] = {}
         self._forgotten_at = 0
@@ -67,8 +67,9 @@ class Weights:
     def identity(self, adapter: Any) -> Identity:
         if adapter is None or not self._base.checkpoints:
             return self._base
-        # vLLM reads an adapter's files only if it does not have the adapter's id, or is asked to.
-        own = self._adapters.get(adapter_id(adapter)) if adapter_id(adapter) in self._manager.list_adapters() else self._note(adapter)
+        # vLLM reads an adapter's files only if it does not have the adapter's id, or with `load_inplace`.
+        is_loaded = adapter_id(adapter) in self._manager.list_adapters()
+        own = self._adapters.get(adapter_id(adapter)) if is_loaded else self._record_adapter(adapter)
         if own is None or not own.checkpoints or (adapter.load_inplace and own.checkpoints[0].files != _adapter_files(adapter).files):
             return Identity((), 0)
         lora = self._worker.vllm_config.lora_config
@@ -142,7 +143,7 @@ class Weights:
         wanted = {unit(name) for name, tensor in self._worker.get_model().named_parameters() if not is_quantized or tensor.numel() > 1}
         return wanted <= set(map(unit, self._loaded or ()))
 
-    def _note(self, adapter: Any) -> Identity:
+    def _record_adapter(self, adapter: Any) -> Identity:
         """Records the adapter's files as they are now."""
         now, known = _adapter_files(adapter), self._adapters.get(adapter_id(adapter))
         if known is None and len(self._adapters) >= _ADAPTERS_MAX:
@@ -156,10 +157,10 @@ class Weights:
 
     def _load_adapter(self, method: Callable[[Any], Any], adapter: Any) -> Any:
         get_adapter_absolute_path(adapter.lora_path)  # Downloads it, if it is on a hub.
-        before, is_known = self._note(adapter), False
+        before, is_known = self._record_adapter(adapter), False
         try:
             loaded = method(adapter)
-            is_known = self._note(adapter) is before
+            is_known = self._record_adapter(adapter) is before
             return loaded
         finally:
             if not is_known:

@@ -46,7 +46,7 @@ class Worker:
         self._loads: dict[str, _Load] = {}
         self._given_up: list[_Load] = []
         self._saves: dict[int, tuple[Job, Future[int]]] = {}
-        # By adapter, with the latest step that asked.
+        # By adapter, with the latest step that requested them.
         self._names: dict[int, tuple[int, Future[tuple[Name, ...]]]] = {}
         self._step = Step()
         self._warned_since = self._discarded_before = 0
@@ -114,7 +114,7 @@ class Worker:
         return {name: load.missing.result() if load.held is None else None for name, load in ended.items()}
 
     def _give_up_late_loads(self) -> tuple[list[int], list[int]]:
-        """Returns the pages to reserve and those to release. The scheduler reserves them before it hears that their load has failed."""
+        """Returns the pages to reserve and those to release. The scheduler reserves them before it learns that their load has failed."""
         ended: list[_Load] = []
         running: list[_Load] = []
         held: list[int] = []

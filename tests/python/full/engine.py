@@ -55,7 +55,7 @@ def start(model, connector=None, **options):
 
     CpuPlatform.check_and_update_config = staticmethod(configure)
     registry._run_in_subprocess = lambda inspect: inspect()
-    # It asks for a state from within a step, which the CPU's kernel cannot give.
+    # Its spec requires a state from within a step, which the CPU's kernel cannot provide.
     MambaMixer2.get_kv_cache_spec = super(MambaMixer2, MambaMixer2).get_kv_cache_spec
     current.llm = LLM(str(model), **DEFAULTS | options | ({"kv_transfer_config": connector} if connector else {}))
 

@@ -110,7 +110,7 @@ def test_beside_another_connector(own_node, model, alone, order):
 
 
 @pytest.mark.parametrize(("role", "parameters"), [("kv_producer", None), ("kv_both", {"do_remote_decode": True})])
-def test_a_prefiller_answers_only_when_the_decoder_can_load_everything(own_node, model, role, parameters):
+def test_a_prefiller_responds_only_when_the_decoder_can_load_everything(own_node, model, role, parameters):
     def prefill_and_stop(llm):
         generate(llm, [prompt(1, 1000)], tokens=1, parameters=parameters, drain=False)
         os._exit(0)

@@ -33,7 +33,7 @@ def test_a_second_engine_loads_the_prompt_and_gives_the_same_tokens(cluster, tmp
 
 
 @pytest.mark.parametrize("family", ["mistral", "gemma4_text", "granitemoehybrid"])
-def test_windows_and_states_are_stored_where_prompts_end_and_part(own_node, tmp_path, family):
+def test_windows_and_states_are_stored_where_prompts_end_and_diverge(own_node, tmp_path, family):
     model, prompts = write_model(family, tmp_path), [prompt(1, 384) + prompt(seed, 193) for seed in (2, 3, 4)]
     with Engine(model) as alone:
         expected = [alone.generate([one], cache_salt=str(at)).tokens for at, one in enumerate(prompts)]

@@ -1,4 +1,4 @@
-"""What the Python tests and the scripts of tests/show share. The scripts import it through the link tests/show/harness."""
+"""Helpers for the Python tests and the scripts of tests/show. The scripts import it through the link tests/show/harness."""
 
 import pathlib
 import sys

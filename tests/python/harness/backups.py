@@ -1,4 +1,4 @@
-"""What the tests and benchmarks of backups share."""
+"""Helpers for the tests and benchmarks of backups."""
 
 import json
 import subprocess
@@ -21,7 +21,7 @@ def backup(binary, *arguments, **options):
 
 
 def fill(node, count, service="default"):
-    """Stores so many blocks and as many entries, and returns their names."""
+    """Stores `count` blocks and as many entries, and returns their names."""
     api, names = Api(node, service), [f"{service}-{number}" for number in range(count)]
     api.store(names, "&ack=committed")
     for name in names:

@@ -1,4 +1,4 @@
-"""What the tests of `ultrakv doctor` share."""
+"""Helpers for the tests of `ultrakv doctor`."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""A copy of the checkout in which the production recipe runs on images from Debian packages. Needs root, Docker and debootstrap."""
+"""A copy of the checkout in which the production setup runs on images from Debian packages. Needs root, Docker and debootstrap."""
 
 import contextlib
 import os
@@ -9,7 +9,7 @@ import tempfile
 
 from harness import common
 
-RECIPE = """
+SETUP_COMMANDS = """
 cp config/templates/production.env.template .env
 cp config/templates/kv_cache_production.yaml config/kv_cache.yaml
 ./scripts/setup_complete.sh
@@ -22,7 +22,7 @@ class Checkout:
     """Its containers, volumes and image are removed when the `with` block ends. Host ports are free ones."""
 
     def __init__(self, binary, clone=False):
-        """With `clone`, the folder is a clone of HEAD, and otherwise a copy of what the recipe needs."""
+        """With `clone`, the folder is a clone of HEAD, and otherwise a copy of the files that the setup needs."""
         self.temporary = tempfile.TemporaryDirectory(prefix="ultrakv-show-")
         self.folder = pathlib.Path(self.temporary.name)
         if clone:

@@ -24,8 +24,8 @@ BULKY = {f"bulky-{number}": bytes([number]) * 200 * KIB for number in range(8)}
 class Model:
     """The values that each entry may have; None is a deletion. A write without a response leaves two."""
 
-    def __init__(self, dice):
-        self.dice, self.allowed = dice, {}
+    def __init__(self, rng):
+        self.rng, self.allowed = rng, {}
 
     @staticmethod
     def call(node, method, name, value=None):
@@ -39,8 +39,8 @@ class Model:
         return status < 300
 
     def change(self, node):
-        value = None if self.dice.random() < 0.2 else self.dice.randbytes(self.dice.randrange(8, 300))
-        return self.write(node, self.dice.choice(NAMES), value)
+        value = None if self.rng.random() < 0.2 else self.rng.randbytes(self.rng.randrange(8, 300))
+        return self.write(node, self.rng.choice(NAMES), value)
 
     def read(self, node, name):
         """Whether the node served the entry. Fails if it served anything but the acknowledged value."""
@@ -76,8 +76,8 @@ def flags(node, *more):
 
 
 @contextlib.contextmanager
-def away(path):
-    """Hides a file or folder, and what takes its place, as a late mount does."""
+def hidden_path(path):
+    """Hides a file or folder, as a late mount does. Afterwards it replaces whatever was created at its path."""
     hidden = path.rename(path.with_name(f"{path.name}.hidden"))
     yield hidden
     shutil.rmtree(path, ignore_errors=True)
@@ -87,9 +87,9 @@ def away(path):
 class Site:
     """Nodes that an operator restarts wrongly. Each `mistake_*` is made on one stopped node, and undone when its block ends."""
 
-    def __init__(self, members, stranger, seed):
-        self.members, self.stranger, self.dice = members, stranger, random.Random(seed)
-        self.model, self.outcomes = Model(self.dice), collections.Counter()
+    def __init__(self, members, foreign_node, seed):
+        self.members, self.foreign_node, self.rng = members, foreign_node, random.Random(seed)
+        self.model, self.outcomes = Model(self.rng), collections.Counter()
 
     def mistake_persistence_off(self, node):
         return flags(node, "--set=persistence.enabled=false")
@@ -101,14 +101,14 @@ class Site:
         return flags(node, f"--set=cache.entry_bytes_max={MIB}")
 
     def mistake_disk_not_mounted(self, node):
-        return away(cache(node))
+        return hidden_path(cache(node))
 
     def mistake_foreign_folder(self, node):
         """A standalone node gets a member's, and the reverse."""
-        return flags(node, f"--set=persistence.path={cache(self.stranger)}")
+        return flags(node, f"--set=persistence.path={cache(self.foreign_node)}")
 
     def mistake_swapped_folder(self, node):
-        ring = self.members if len(self.members) > 1 else [node, self.stranger]
+        ring = self.members if len(self.members) > 1 else [node, self.foreign_node]
         return flags(node, f"--set=persistence.path={cache(ring[ring.index(node) - 1])}")
 
     @contextlib.contextmanager
@@ -121,7 +121,7 @@ class Site:
     def mistake_service_left_out(self, node):
         path = option(node, "--config")
         settings = json.loads(path.read_text())
-        with away(path):
+        with hidden_path(path):
             path.write_text(json.dumps(settings | {"services": {}}))
             yield
 
@@ -133,12 +133,12 @@ class Site:
 
     @contextlib.contextmanager
     def mistake_flipped_bit(self, node):
-        path = self.dice.choice([cache(node) / "entries"] * 4 + [cache(node) / "state", volume(node) / "entry-log"])
+        path = self.rng.choice([cache(node) / "entries"] * 4 + [cache(node) / "state", volume(node) / "entry-log"])
         data = bytearray(path.read_bytes())
         # The bulky records fill most of the log, so half of the bits are drawn outside them.
-        bulky = [range(*run.span()) for run in re.finditer(rb"[\x00-\x07]{100000,}", data)] * self.dice.randrange(2)
-        places = self.dice.sample(range(len(data)), min(len(data), 20_000))
-        data[next(at for at in places if not any(at in span for span in bulky))] ^= 1 << self.dice.randrange(8)
+        bulky = [range(*run.span()) for run in re.finditer(rb"[\x00-\x07]{100000,}", data)] * self.rng.randrange(2)
+        offsets = self.rng.sample(range(len(data)), min(len(data), 20_000))
+        data[next(at for at in offsets if not any(at in span for span in bulky))] ^= 1 << self.rng.randrange(8)
         path.write_bytes(data)
         yield
         if node.process.returncode == 1:
@@ -146,8 +146,8 @@ class Site:
 
     def step(self, mistake):
         for _ in range(3):
-            wait_until(lambda: self.model.change(self.dice.choice(self.members)), "a write", 120)
-        victims = self.members if self.dice.random() < 0.4 else [self.dice.choice(self.members)]
+            wait_until(lambda: self.model.change(self.rng.choice(self.members)), "a write", 120)
+        victims = self.members if self.rng.random() < 0.4 else [self.rng.choice(self.members)]
         self.halt(victims)
         with contextlib.ExitStack() as undo:
             for node in victims:
@@ -160,14 +160,14 @@ class Site:
                 serving = [node for node in serving if node not in victims]
             for node in serving:
                 # Each refusal takes seconds, so the first one ends the reads.
-                if all(self.model.read(node, name) for name in self.dice.sample(list(self.model.allowed), 8)):
+                if all(self.model.read(node, name) for name in self.rng.sample(list(self.model.allowed), 8)):
                     self.model.change(node)
             self.halt([node for node in victims if node.alive()])
         persistence.start(*victims)
-        self.model.verify(self.dice.choice(victims))
+        self.model.verify(self.rng.choice(victims))
 
     def halt(self, victims):
-        if self.dice.random() < 0.5:
+        if self.rng.random() < 0.5:
             persistence.stop(*victims)
         else:
             for node in victims:
@@ -179,7 +179,7 @@ class Site:
             wait_until(lambda name=name, value=value: self.model.write(self.members[0], name, value), "a write")
         order = []
         for number in range(steps):
-            order = order or self.dice.sample(MISTAKES, len(MISTAKES))
+            order = order or self.rng.sample(MISTAKES, len(MISTAKES))
             mistake = order.pop()
             try:
                 self.step(mistake)
@@ -201,8 +201,8 @@ def try_start(node):
     if not node.alive():
         assert node.process.returncode == 1 and "error[" in node.log.read_text(), node.log.read_text()
         return False
-    said = json.loads(node.announce.read_text())
-    node.http, node.admin = said["http"], said["admin"]
+    announced = json.loads(node.announce.read_text())
+    node.http, node.admin = announced["http"], announced["admin"]
     return True
 
 
@@ -220,8 +220,8 @@ def deployment(binary, count):
 
 def run(binary, count, steps, seed):
     """Returns how often each mistake was refused, and how often a node started with it."""
-    with deployment(binary, 2 if count == 1 else 1) as strangers:
-        wait_until(lambda: Model(random.Random(seed)).write(strangers[0], NAMES[0], b"another node's"), "a write")
-        persistence.stop(*strangers)
+    with deployment(binary, 2 if count == 1 else 1) as foreign_nodes:
+        wait_until(lambda: Model(random.Random(seed)).write(foreign_nodes[0], NAMES[0], b"another node's"), "a write")
+        persistence.stop(*foreign_nodes)
         with deployment(binary, count) as members:
-            return Site(members, strangers[0], seed).run(steps)
+            return Site(members, foreign_nodes[0], seed).run(steps)

@@ -1,4 +1,4 @@
-"""What the tests and benchmarks of the disk tier share."""
+"""Helpers for the tests and benchmarks of the disk tier."""
 
 import concurrent.futures
 import http.client

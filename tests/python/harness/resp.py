@@ -1,4 +1,4 @@
-"""What the tests and scripts of the Redis protocol share: a raw client, a reference server, and random commands."""
+"""Helpers for the tests and scripts of the Redis protocol: a raw client, a reference server, and random commands."""
 
 import contextlib
 import pathlib
@@ -92,14 +92,14 @@ def info(number: int) -> dict[str, str]:
         return dict(line.split(":", 1) for line in client.call("INFO").decode().splitlines() if ":" in line)
 
 
-def random_command(draw: random.Random, keys: list[str]) -> list:
+def random_command(rng: random.Random, keys: list[str]) -> list:
     """A command, valid or not, whose reply does not depend on the time or on the server's version."""
-    pick = draw.choice
-    key, some = pick(keys), draw.choices(keys, k=draw.randint(1, 4))
+    pick = rng.choice
+    key, some = pick(keys), rng.choices(keys, k=rng.randint(1, 4))
     value = pick([b"", b"7", b"-3", b"007", b"text", b"\r\n\0\xff", 2**63 - 1, -(2**63), b"x" * 5000])
     number = pick([0, 1, -1, 3, -4, 100, -100, 2**63 - 1, -(2**63), "1.5", "+1"])
     # Each time is new, because a stored one is exact only to a few milliseconds.
-    at = FUTURE_SECONDS + draw.randrange(10**9)
+    at = FUTURE_SECONDS + rng.randrange(10**9)
     expiry = pick([[], [], ["EXAT", at], ["pxat", at * 1000], ["EX", 10**6], ["PXAT", 1]])
     options = pick([[], [], ["NX"], ["XX"], ["GET"], ["nx", "get"], ["XX", "GET"], ["NX", "XX"], ["KEEPTTL"], ["what"]])
     flags = pick([[], [], ["NX"], ["XX"], ["GT"], ["LT"], ["XX", "GT"], ["NX", "LT"], ["GT", "LT"], ["what"]])
@@ -121,13 +121,13 @@ def random_command(draw: random.Random, keys: list[str]) -> list:
     ])
 
 
-def random_collection_command(draw: random.Random, keys: list[str]) -> list:
+def random_collection_command(rng: random.Random, keys: list[str]) -> list:
     """The same for collections. No reply depends on the order of a set, which is not defined."""
-    pick = draw.choice
-    key, other, some = pick(keys), pick(keys), draw.choices(keys, k=draw.randint(1, 3))
-    item, second, third = draw.choices([b"", b"a", b"b", b"c", b"7", b"-3", b"\0\xff"], k=3)
-    first, last = draw.choices([0, 0, 1, 2, -1, -1, -2, 100, -100, "x"], k=2)
-    score, low, high = draw.choices([0, 1, 2.5, -4, "inf", "-inf", "(1", "nan"], k=3)
+    pick = rng.choice
+    key, other, some = pick(keys), pick(keys), rng.choices(keys, k=rng.randint(1, 3))
+    item, second, third = rng.choices([b"", b"a", b"b", b"c", b"7", b"-3", b"\0\xff"], k=3)
+    first, last = rng.choices([0, 0, 1, 2, -1, -1, -2, 100, -100, "x"], k=2)
+    score, low, high = rng.choices([0, 1, 2.5, -4, "inf", "-inf", "(1", "nan"], k=3)
     end, scores = pick(["LEFT", "right", "up"]), pick([[], ["WITHSCORES"]])
     return pick([
         [pick(["HSET", "HMSET"]), key, item, second, second, third],
@@ -158,15 +158,15 @@ def is_same_reply(got: bytes, expected: bytes) -> bool:
 
 def compare(ours: int, theirs: int, seed: int, protocol: int, windows: int, tag: str = "{t}", command=random_command) -> int:
     """Sends the same pipelines to both ports and requires the same bytes back. Returns the number of commands."""
-    draw, count = random.Random(seed), 0
+    rng, count = random.Random(seed), 0
     keys = [f"{tag}{seed}-{protocol}-{index}" for index in range(5)]
     with Raw(ours) as one, Raw(theirs) as other:
         for client in (one, other):
             assert client.call("HELLO", protocol)[:1] == (b"%" if protocol == 3 else b"*")
         for _ in range(windows):
-            commands = [command(draw, keys) for _ in range(draw.randint(1, 12))]
-            if draw.random() < 0.3:
-                commands = [["MULTI"], *commands, [draw.choice(["EXEC", "EXEC", "EXEC", "DISCARD"])]]
+            commands = [command(rng, keys) for _ in range(rng.randint(1, 12))]
+            if rng.random() < 0.3:
+                commands = [["MULTI"], *commands, [rng.choice(["EXEC", "EXEC", "EXEC", "DISCARD"])]]
             commands.append(["MGET", *keys])
             for words, got, expected in zip(commands, one.pipeline(commands), other.pipeline(commands), strict=True):
                 is_same = is_same_reply(got, expected)

@@ -41,10 +41,10 @@ class Request:
 
 def read_trace(path, count):
     """Generated traces have no lengths; their responses get 50 to 500 tokens."""
-    rows, dice = map(json.loads, path.read_text().splitlines()), random.Random(1)
+    rows, rng = map(json.loads, path.read_text().splitlines()), random.Random(1)
     requests = []
     for row in itertools.islice((row for row in rows if row.get("hash_ids")), count):
-        lengths = row.get("input_length", len(row["hash_ids"]) * BLOCK_TOKENS), row.get("output_length", dice.randint(50, 500))
+        lengths = row.get("input_length", len(row["hash_ids"]) * BLOCK_TOKENS), row.get("output_length", rng.randint(50, 500))
         requests.append(Request(row["timestamp"] / 1000, row["hash_ids"], *lengths))
     return requests
 
@@ -158,7 +158,7 @@ class Fleet:
         await response.write(b'data: {"choices": [{"index": 0, "text": "", "finish_reason": "stop"}]}\n\ndata: [DONE]\n\n')
         return response
 
-    async def ask(self, url, prompt, begun):
+    async def send(self, url, prompt, begun):
         body = {"model": "m", "prompt": prompt, "max_tokens": 16, "stream": True, "stream_options": {"include_usage": True}}
         async with self.session.post(f"{url}/v1/completions", json=body) as response:
             assert response.status == 200, await response.text()
@@ -171,14 +171,14 @@ class Fleet:
         async with asyncio.timeout(60):
             while True:
                 try:
-                    return await self.ask(url, "0", asyncio.Event())
+                    return await self.send(url, "0", asyncio.Event())
                 except (aiohttp.ClientError, AssertionError):
                     await asyncio.sleep(0.2)
 
-    async def live(self, request, url, engines):
+    async def simulate(self, request, url, engines):
         """One request. Yields the simulated times at which it continues, and then its wait and its cached tokens."""
         begun = asyncio.Event()
-        client = asyncio.create_task(self.ask(url, "".join(map(text_of, request.blocks)), begun))
+        client = asyncio.create_task(self.send(url, "".join(map(text_of, request.blocks)), begun))
         number, parts = await asyncio.wait_for(self.arrivals.get(), 30)
         first, last, cached, events = engines[number].admit(request)
         yield first
@@ -196,17 +196,17 @@ class Fleet:
 
     async def replay(self, requests, urls, engines, speedup):
         """Sends the requests to the routers in turn. Returns the sorted times to the first token, and the share of cached tokens."""
-        lives = (self.live(request, url, engines) for request, url in zip(requests, itertools.cycle(urls)))
-        due = [(request.time, number, life) for number, (request, life) in enumerate(zip(requests, lives, strict=True))]
+        lifecycles = (self.simulate(request, url, engines) for request, url in zip(requests, itertools.cycle(urls)))
+        due = [(request.time, number, lifecycle) for number, (request, lifecycle) in enumerate(zip(requests, lifecycles, strict=True))]
         results, began = [], time.monotonic() - requests[0].time / speedup
         while due:
-            now, number, life = heapq.heappop(due)
+            now, number, lifecycle = heapq.heappop(due)
             if now <= requests[-1].time and (early := began + now / speedup - time.monotonic()) > 0.001:
                 await asyncio.sleep(early)
-            step = await anext(life)
+            step = await anext(lifecycle)
             if isinstance(step, tuple):
                 results.append(step)
             else:
-                heapq.heappush(due, (step, number, life))
+                heapq.heappush(due, (step, number, lifecycle))
         waits, cached = zip(*results, strict=True)
         return sorted(waits), sum(cached) / sum(request.prompt_tokens for request in requests)

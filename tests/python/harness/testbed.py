@@ -1,4 +1,4 @@
-"""What the scripts and tests of the Python client share. They use the package in this tree, which needs `xxhash`."""
+"""Helpers for the scripts and tests of the Python client. They use the package in this tree, which needs `xxhash`."""
 
 import contextlib
 import itertools
@@ -15,8 +15,8 @@ from harness import common, nodes
 
 KIB, MIB = 1 << 10, 1 << 20
 PACKAGE = common.ROOT / "python"
-# Nodes on few shared cores must not take a busy neighbour for dead.
-PATIENT_CLUSTER = {"heartbeat_ms": 250, "election_ms_min": 800, "election_ms_max": 2000}
+# Nodes on few shared cores must not declare a busy peer dead.
+LONG_TIMEOUTS = {"heartbeat_ms": 250, "election_ms_min": 800, "election_ms_max": 2000}
 
 
 def binary():
@@ -32,7 +32,7 @@ def start_node(binary, settings=None, **options):
 
 def start_cluster(binary, count, settings=None, **options):
     settings = settings or {}
-    return nodes.Cluster(binary, count, settings | {"cluster": PATIENT_CLUSTER | settings.get("cluster", {})}, **options)
+    return nodes.Cluster(binary, count, settings | {"cluster": LONG_TIMEOUTS | settings.get("cluster", {})}, **options)
 
 
 def url(node):
@@ -69,7 +69,7 @@ def replay(clients, chains, block_tokens, block_bytes):
     """The clients take turns to load the cached prefix of a chain and store the rest. Returns the number of blocks that were loaded."""
     caches = [client.namespace("replay", tokens=block_tokens) for client in clients]
     block = clients[0].buffer(block_bytes)
-    # Incompressible, so that no codec makes room.
+    # Incompressible, so that no codec frees capacity.
     block[:] = payload(b"block", block_bytes)
     hits = 0
     for cache, keys in zip(itertools.cycle(caches), chains):

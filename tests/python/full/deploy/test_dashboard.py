@@ -41,7 +41,7 @@ def test_every_query_and_every_metric_of_an_alert_has_data(binary, tmp_path, con
 
     (tmp_path / "tokens").write_text("".join(f"{scope} {token}\n" for scope, token in TOKENS.items()))
     (tmp_path / "token").write_text(TOKENS["admin:read"])
-    settings = {"cluster": testbed.PATIENT_CLUSTER, "auth": {"token_file": str(tmp_path / "tokens")}}
+    settings = {"cluster": testbed.LONG_TIMEOUTS, "auth": {"token_file": str(tmp_path / "tokens")}}
     settings |= {"persistence": {"enabled": True}, "backup": {"enabled": True, "target": str(tmp_path / "backups")}}
     with nodes.Cluster(binary, 3, settings, bearer("admin:read")) as cluster:
         config = yaml.safe_load((DEPLOY / "prometheus/prometheus.yml").read_text())

@@ -179,13 +179,13 @@ def api_server(tmp_path, monkeypatch):
         yield
 
 
-def test_an_upgrade_accepts_another_storage_size_and_says_how_to_resize(api_server):
+def test_an_upgrade_accepts_another_storage_size_and_explains_how_to_resize(api_server):
     assert "kubectl patch" not in helm("install", "--create-namespace", "--namespace", "ns", "kv", values=["storage.size=10Gi"])
     assert "created with 10Gi" in helm("upgrade", "--namespace", "ns", "kv", values=["storage.size=30Gi", "image.tag=2"])
 
 
 def test_three_pods_form_a_cluster_and_a_replaced_pod_is_the_same_member(binary, tmp_path):
-    timeouts = [f"settings.cluster.{key}={value}" for key, value in testbed.PATIENT_CLUSTER.items()]
+    timeouts = [f"settings.cluster.{key}={value}" for key, value in testbed.LONG_TIMEOUTS.items()]
     pods = Pods(binary, tmp_path, render(*timeouts))
     with pods.run(1), pods.run(2):
         with pods.run(0):
