@@ -3,19 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
+use reqwest::StatusCode;
+
 use crate::tidy::{assert_none, files, root, shown};
 
-/// The calls whose first string literal is an error code.
-const CONSTRUCTORS: [&str; 9] = [
-    "Problem::new(",
-    "Problem::bad_request(",
-    "Problem::not_found(",
-    "Problem::unavailable(",
-    "Problem::internal(",
-    " forbidden(",
-    "unauthorized(",
-    " too_large(",
-    "Fault::new(",
+/// The calls whose first string literal is an error code, with the status that they give it. `Problem::new` names its status.
+const CONSTRUCTORS: [(&str, &str); 9] = [
+    ("Problem::new(", ""),
+    ("Problem::bad_request(", "BAD_REQUEST"),
+    ("Problem::not_found(", "NOT_FOUND"),
+    ("Problem::unavailable(", "SERVICE_UNAVAILABLE"),
+    ("Problem::internal(", "INTERNAL_SERVER_ERROR"),
+    ("forbidden(", "FORBIDDEN"),
+    ("unauthorized(", "UNAUTHORIZED"),
+    ("too_large(", "PAYLOAD_TOO_LARGE"),
+    ("no_such(", "BAD_REQUEST"),
 ];
 
 /// The product code in these folders, without its tests.
@@ -31,14 +33,24 @@ fn sources(folders: &[&str]) -> String {
     all
 }
 
-/// The codes that are passed to `constructor` as a literal, after the status if it takes one.
-fn literal_codes<'a>(sources: &'a str, constructor: &str) -> Vec<&'a str> {
+/// The codes that are passed to `constructor` as a literal, each with the name of the status that precedes it, if any.
+fn literal_codes<'a>(sources: &'a str, constructor: &str) -> BTreeSet<(&'a str, Option<&'a str>)> {
     let code = |arguments: &'a str| {
         let mut arguments = arguments.split(',').map(str::trim_start);
-        let first = arguments.find(|argument| !argument.starts_with("StatusCode::"))?;
-        first.strip_prefix('"')?.split('"').next()
+        let first = arguments.next()?;
+        let status = first.strip_prefix("StatusCode::");
+        let literal = status.map_or(Some(first), |_| arguments.next())?;
+        Some((literal.strip_prefix('"')?.split('"').next()?, status))
     };
-    sources.split(constructor).filter_map(code).collect()
+    let codes: BTreeSet<_> = sources.split(constructor).filter_map(code).collect();
+    assert!(!codes.is_empty(), "nothing calls {constructor}");
+    codes
+}
+
+/// The name of a status's constant, such as `NOT_FOUND` for "404".
+fn status_name(number: &str) -> Option<String> {
+    let reason = number.parse::<StatusCode>().ok()?.canonical_reason()?;
+    Some(reason.replace(' ', "_").to_uppercase())
 }
 
 /// The codes that `code()` returns, for the types that convert into a problem.
@@ -61,40 +73,51 @@ fn error_codes_are_documented_and_translated() {
     let spanish = read("gateway/core/src/problem/spanish.txt");
     let rows = page.lines().filter_map(|line| {
         let (code, cells) = line.strip_prefix("| `")?.split_once("` | ")?;
-        Some((code, cells.strip_suffix(" |")?.rsplit(" | ").next()?))
+        let mut cells = cells.strip_suffix(" |")?.split(" | ");
+        Some((code, (cells.next()?, cells.last()?)))
     });
-    let documented: BTreeMap<&str, &str> = rows.collect();
+    let documented: BTreeMap<&str, (&str, &str)> = rows.collect();
     let lines = spanish.lines().filter_map(|line| line.split(" | ").next());
     let translated: BTreeSet<&str> = lines.collect();
     let sources = sources(&["gateway", "cluster", "actors", "cache", "wire", "services"]);
 
-    let mut used = codes_of_types(&sources);
-    assert!(!used.is_empty(), "no type converts into a problem");
-    for constructor in CONSTRUCTORS {
-        let codes = literal_codes(&sources, constructor);
-        assert!(!codes.is_empty(), "nothing calls {constructor}");
-        used.extend(codes);
-    }
     let mut found = Vec::new();
-    // The faults of tasks are documented with the services. Only operators read those of webhooks.
-    let faults = literal_codes(&sources, "Fault::new(");
-    for code in used.iter().chain(documented.keys()) {
-        if !documented.contains_key(code) && !faults.contains(code) {
-            found.push(format!("{code}: no row in docs/errors.md"));
-        }
-        if !translated.contains(code) && !(faults.contains(code) && code.starts_with("webhook_")) {
-            found.push(format!("{code}: no line in spanish.txt"));
+    let typed = codes_of_types(&sources);
+    assert!(!typed.is_empty(), "no type converts into a problem");
+    let absent = typed.iter().filter(|code| !documented.contains_key(**code));
+    found.extend(absent.map(|code| format!("{code}: no row in docs/errors.md")));
+    for (constructor, implied) in CONSTRUCTORS {
+        for (code, status) in literal_codes(&sources, constructor) {
+            let status = status.unwrap_or(implied);
+            let listed = documented.get(code).map_or("", |(statuses, _)| statuses);
+            if !listed
+                .split(", ")
+                .filter_map(status_name)
+                .any(|name| name == status)
+            {
+                found.push(format!("{code}: no row with {status} in docs/errors.md"));
+            }
         }
     }
-    let unused = translated.iter();
-    let unused = unused.filter(|code| !sources.contains(&format!("\"{code}\"")));
+    // The faults of tasks are documented with the services. Only operators read those of webhooks.
+    let faults = literal_codes(&sources, "Fault::new(")
+        .into_iter()
+        .map(|(code, _)| code);
+    let faults = faults.filter(|code| !code.starts_with("webhook_"));
+    let untranslated = faults
+        .chain(documented.keys().copied())
+        .filter(|code| !translated.contains(code));
+    found.extend(untranslated.map(|code| format!("{code}: no line in spanish.txt")));
+    let unused = translated
+        .iter()
+        .filter(|code| !sources.contains(&format!("\"{code}\"")));
     found.extend(unused.map(|code| format!("{code}: not in the sources")));
     // As the compiler joins the lines of a string.
     let joined: String = sources.split("\\\n").map(str::trim_start).collect();
     let joined = joined.replace("\\\"", "\"");
-    for (code, hints) in documented {
+    for (code, (_, hints)) in documented {
         for hint in hints.replace("\\|", "|").split(" / ") {
-            if hint != "as given in the response" && !joined.contains(hint) {
+            if hint != "as given in the response" && (hint.is_empty() || !joined.contains(hint)) {
                 found.push(format!("{code}: the sources lack the hint \"{hint}\""));
             }
         }

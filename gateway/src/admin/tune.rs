@@ -156,8 +156,8 @@ async fn policy_set(
     let policy = PolicyKind::named(&body.policy).ok_or_else(|| {
         let names = PolicyKind::names();
         no_such(
-            "policy",
             "unknown_policy",
+            "policy",
             &body.policy,
             &names.collect::<Vec<_>>(),
         )
@@ -179,11 +179,11 @@ fn check_service(state: &AppState, service: &str) -> Result<(), Problem> {
 
 fn strategy_named(name: &str) -> Result<Strategy, Problem> {
     let names = Strategy::ALL.map(Strategy::name);
-    Strategy::named(name).ok_or_else(|| no_such("strategy", "unknown_strategy", name, &names))
+    Strategy::named(name).ok_or_else(|| no_such("unknown_strategy", "strategy", name, &names))
 }
 
 /// Returns the error for an unknown name, with the closest valid name as a hint.
-fn no_such(what: &'static str, code: &'static str, given: &str, names: &[&'static str]) -> Problem {
+fn no_such(code: &'static str, what: &'static str, given: &str, names: &[&'static str]) -> Problem {
     let all = names.join(", ");
     let hint = match closest(given, names.iter().copied()) {
         Some(near) => format!("did you mean `{near}`? Possible: {all}"),
