@@ -18,6 +18,8 @@ struct Load {
     values: AtomicU64,
     is_over: AtomicBool,
     history: Mutex<History>,
+    /// Each key's versions that any client read or wrote, with their values.
+    versions: Mutex<[BTreeSet<(u64, u64)>; NAMES.len()]>,
     /// The number of operations that were not refused.
     completed: AtomicU64,
 }
@@ -76,7 +78,7 @@ impl Client {
     async fn call(&mut self, key: usize, op: Op, within_ms: u64) -> Outcome {
         let [client, number] = [self.member, key].map(|index| u32::try_from(index).unwrap());
         let call = self.load.history.lock().invoke(client, number, op, Us(0));
-        let before = self.last[key];
+        let newest = self.load.versions.lock()[key].last().copied();
         let outcome = match self.send(key, op, within_ms).await {
             Ok(outcome) => outcome,
             Err(EntryError::OutcomeUnknown(_)) => Outcome::Unknown,
@@ -87,11 +89,11 @@ impl Client {
         self.load.history.lock().complete(call, outcome, Us(0));
         let counts = u64::from(outcome != Outcome::Refused);
         self.load.completed.fetch_add(counts, Ordering::SeqCst);
-        let [old, new] = [before, self.last[key]].map(|last| last.map(|(version, _)| version));
-        assert!(
-            new > old || self.last[key] == before,
-            "another value at version {new:?}, after {old:?}"
-        );
+        if matches!(outcome, Outcome::Done | Outcome::Value(_)) {
+            let seen = self.last[key];
+            assert!(seen >= newest, "{seen:?} came after {newest:?}");
+            self.load.versions.lock()[key].extend(seen);
+        }
         outcome
     }
 
@@ -147,6 +149,11 @@ async fn run_scenario(faults: net::Faults, scenario: impl AsyncFn(&Fixture, &Loa
             let outcome = client.call(key, Op::Read, 5_000).await;
             assert!(matches!(outcome, Outcome::Value(_)), "{outcome:?}");
         }
+    }
+    for pairs in load.versions.lock().iter() {
+        let (versions, values): (BTreeSet<u64>, BTreeSet<u64>) = pairs.iter().copied().unzip();
+        assert_eq!(versions.len(), pairs.len(), "two writes share a version");
+        assert_eq!(values.len(), pairs.len(), "a write was applied twice");
     }
     let history = load.history.lock();
     let writes = history.count(|call| call.outcome == Outcome::Done);
