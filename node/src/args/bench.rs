@@ -11,12 +11,15 @@ use super::ClientArguments;
 #[command(after_help = "\
 Examples:
   ultrakv bench
-  ultrakv bench --url http://10.0.0.7:7800 --model Qwen/Qwen3-8B --tokens 8192")]
+  ultrakv bench --url http://10.0.0.7:7800 --model Qwen/Qwen3-8B --tokens 2048
+
+This command cannot use TLS, so the options for certificates have no effect.")]
 pub(crate) struct BenchArguments {
     /// The node to measure, or any member of the cluster.
     #[command(flatten)]
     pub(crate) client: ClientArguments,
-    /// Use the 16-bit pages of this model directory or hub name; no weights are downloaded.
+    /// Use the 16-bit pages of this model directory or hub name; no weights are downloaded. Every layer counts as full
+    /// attention, so give --token-bytes for a hybrid model.
     #[arg(long, value_name = "MODEL", conflicts_with = "token_bytes")]
     pub(crate) model: Option<PathBuf>,
     /// Bytes of one token's keys and values. The default is that of Llama 3 8B.

@@ -102,7 +102,11 @@ pub(super) fn run(arguments: &BenchArguments) -> Result<(), Failure> {
 fn block_bytes(arguments: &BenchArguments, blocks: u32) -> Result<u32, Failure> {
     let mut token_bytes = u64::from(arguments.token_bytes);
     if let Some(model) = &arguments.model {
-        let shape = shape::of_model(model)?.shape;
+        let found = shape::of_model(model).map_err(|failure| match failure.hint {
+            Some(_) => failure,
+            None => failure.hint("give --token-bytes instead of --model"),
+        });
+        let shape = found?.shape;
         // Keys and values, of two bytes each.
         let factors = [shape.layers, shape.kv_heads, shape.head_size, 2, 2];
         token_bytes = factors.into_iter().map(u64::from).product();
@@ -112,7 +116,9 @@ fn block_bytes(arguments: &BenchArguments, blocks: u32) -> Result<u32, Failure> 
         .filter(|it| (1..=PROMPT_BYTES_MAX / blocks).contains(it))
         .ok_or_else(|| {
             let failure = Failure::new(Status::Usage, "a prompt's pages must take 1 byte to 2 GiB");
-            failure.code("bench_prompt_size").hint("lower --tokens")
+            failure
+                .code("bench_prompt_size")
+                .hint("lower --tokens or --token-bytes")
         })
 }
 
@@ -207,7 +213,7 @@ fn print(report: &Report, prompts: u16) -> Result<(), Failure> {
     output::data(&format!("lookup {:.2} ms", report.lookup_ms))?;
     if report.missed_blocks > 0 {
         output::message(&format!(
-            "the cache did not keep {} blocks",
+            "the cache did not keep {} blocks; lower --tokens, or raise cache.bytes_max or the service's quota",
             report.missed_blocks
         ));
     }

@@ -30,6 +30,10 @@ struct FolderConfig {
     num_key_value_heads: Option<u16>,
     hidden_size: u32,
     head_dim: Option<u16>,
+    /// With multi-head latent attention (MLA), the size of the latent vector that stands for all heads' keys and values.
+    kv_lora_rank: Option<u16>,
+    /// With MLA, the size of the positional key that is cached beside the latent vector.
+    qk_rope_head_dim: Option<u16>,
 }
 
 /// Determines the shape from the arguments and the settings.
@@ -101,16 +105,27 @@ fn of_folder(folder: &Path) -> Result<Found, Failure> {
 }
 
 fn of_config(text: &str, shown: String) -> Result<Found, Failure> {
-    let config: FolderConfig = serde_json::from_str(text)
-        .map_err(|error| Failure::new(Status::Failed, format!("{shown}: {error}")))?;
+    let invalid = |error| Failure::new(Status::Failed, format!("{shown}: {error}"));
+    let whole: serde_json::Value = serde_json::from_str(text).map_err(invalid)?;
+    // A multimodal model nests the configuration of its language model.
+    let nested = whole.get("text_config").filter(|it| it.is_object());
+    let config = FolderConfig::deserialize(nested.unwrap_or(&whole)).map_err(invalid)?;
     let heads = u32::from(config.num_attention_heads.max(1));
     let even = u16::try_from(config.hidden_size / heads).unwrap_or(u16::MAX);
+    let (kv_heads, head_size) = match config.kv_lora_rank.zip(config.qk_rope_head_dim) {
+        // One vector a layer, which is as large as a key and a value of half its size.
+        Some((latent, positional)) => (1, latent.midpoint(positional)),
+        None => (
+            config
+                .num_key_value_heads
+                .unwrap_or(config.num_attention_heads),
+            config.head_dim.unwrap_or(even),
+        ),
+    };
     let shape = Shape {
         layers: config.num_hidden_layers,
-        kv_heads: config
-            .num_key_value_heads
-            .unwrap_or(config.num_attention_heads),
-        head_size: config.head_dim.unwrap_or(even),
+        kv_heads,
+        head_size,
     };
     Ok(Found { shape, from: shown })
 }
@@ -120,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn folder_shape_is_read_with_and_without_grouped_heads() {
+    fn shape_is_read_from_each_kind_of_configuration() {
         let folder = tempfile::tempdir().expect("a folder");
         let write = |text: &str| {
             std::fs::write(folder.path().join("config.json"), text).expect("written");
@@ -139,6 +154,11 @@ mod tests {
                 head_size: 16
             })
         );
+        let nested = format!(r#"{{"text_config": {plain}}}"#);
+        assert_eq!(write(&nested), Ok(Shape::SEVEN_B));
+        let latent = r#"{"num_hidden_layers": 61, "num_attention_heads": 128, "hidden_size": 7168, "kv_lora_rank": 512, "qk_rope_head_dim": 64}"#;
+        let numbers = write(latent).map(|shape| 2 * shape.kv_heads * shape.head_size);
+        assert_eq!(numbers, Ok(576));
         assert_eq!(write("{}"), Err(Status::Failed));
     }
 }
