@@ -1,7 +1,9 @@
 """`ultrakv bench` and `ultrakv start --nodes`."""
 
 import json
+import os
 import re
+import signal
 import subprocess
 
 import pytest
@@ -38,7 +40,7 @@ def test_errors_have_a_status_and_name_their_cause(binary, guarded, tmp_path):
         assert ended.returncode == status and cause in ended.stderr, ended.stderr
 
 
-def test_a_local_cluster_has_the_given_settings_and_leaves_nothing(binary, tmp_path):
+def test_a_local_cluster_has_the_given_settings_outlives_a_node_and_leaves_nothing(binary, tmp_path):
     (tmp_path / "node.yaml").write_text("resp: {bind: '127.0.0.1:0'}")
     (tmp_path / "temporary").mkdir()
     command = [binary, "start", "--nodes", "3", "--http", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--config", "node.yaml"]
@@ -52,6 +54,9 @@ def test_a_local_cluster_has_the_given_settings_and_leaves_nothing(binary, tmp_p
             assert first.set("key", 1) and last.get("key") == b"1"
             ended = bench(binary, re.search(r"http://\S+", printed)[0], "--token-bytes", 1024)
             assert json.loads(ended.stdout)["missed_blocks"] == 0, ended.stderr
+            os.kill(int(re.search(r"node-2  pid (\d+)", printed)[1]), signal.SIGKILL)
+            assert "the other nodes stay up\n" in process.stderr
+            assert json.loads(subprocess.check_output([binary, "stats", "--url", re.search(r"http://\S+", printed)[0], *SMALL[4:]]))
         finally:
             process.terminate()
     assert process.returncode == 0 and not list((tmp_path / "temporary").iterdir())

@@ -102,14 +102,15 @@ async fn demo(clock: &Clock, model: Option<&Path>) -> Result<(DemoCluster, Repor
     Ok((cluster, report))
 }
 
-/// Leaves the nodes up until Ctrl-C, which in a terminal reaches them as well.
+/// Leaves the nodes up until Ctrl-C, or until the last one has exited.
 async fn keep(cluster: &mut DemoCluster, interrupts: &mut Interrupts) -> Result<(), Failure> {
     let mut message = "the nodes stay up until Ctrl-C:".to_owned();
     let running = cluster.nodes().iter().filter(|node| !node.killed);
     for node in running {
         let (name, http, admin) = (&node.name, node.announced.http, node.announced.admin);
+        let pid = node.announced.pid;
         message.push_str(&format!(
-            "\n  {name}  http://{http}  (page: /docs)  admin http://{admin}  (metrics: /metrics)\n          \
+            "\n  {name}  pid {pid}  http://{http}  (page: /docs)  admin http://{admin}  (metrics: /metrics)\n          \
              try: ultrakv stats --url http://{http}; ultrakv cluster layout --admin http://{admin}"
         ));
         if let Some(address) = node.announced.resp {
@@ -122,10 +123,20 @@ async fn keep(cluster: &mut DemoCluster, interrupts: &mut Interrupts) -> Result<
         }
     }
     output::message(&message);
-    tokio::select! {
-        biased;
-        _ = interrupts.next() => Ok(()),
-        failure = cluster.wait_for_end() => Err(failure),
+    loop {
+        let failure = tokio::select! {
+            biased;
+            _ = interrupts.next() => return Ok(()),
+            failure = cluster.wait_for_end() => failure,
+        };
+        if cluster.nodes().iter().all(|node| node.killed) {
+            return Err(failure);
+        }
+        let cause = failure.message.unwrap_or_default();
+        output::message(&format!(
+            "{cause}
+the other nodes stay up"
+        ));
     }
 }
 

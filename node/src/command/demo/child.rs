@@ -78,7 +78,7 @@ pub(super) struct DemoNode {
     clock: Clock,
     /// The node's name.
     pub(super) name: String,
-    /// Whether the demo killed this node on purpose.
+    /// Whether the demo killed this node, or has reported its exit.
     pub(super) killed: bool,
     /// The addresses and ids that the node announced when it was ready.
     pub(super) announced: Announcement,

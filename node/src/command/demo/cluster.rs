@@ -280,6 +280,7 @@ impl DemoCluster {
         loop {
             for node in self.nodes.iter_mut().filter(|node| !node.killed) {
                 if let Some(status) = node.ended() {
+                    node.killed = true;
                     return node.failure(&format!("exited unexpectedly ({status})"));
                 }
             }
