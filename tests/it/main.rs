@@ -7,8 +7,7 @@
 //! - [`cluster`]: clusters of real processes: routing, failures, joins, leaves, rolling restarts, untrusted nodes;
 //! - [`hub`]: model downloads from a mock hub, and the cache shared with Python's client;
 //! - [`servers`]: a node whose remote model servers stop and restart;
-//! - [`clients`]: third-party clients and our Python module (skipped if missing);
-//! - [`engines`]: the pytest suite of the Python package `ultrakv` and its vLLM connector;
+//! - [`clients`]: third-party clients, and the pytest suite of our Python packages;
 //! - [`faq`]: every command and snippet of the FAQ;
 //! - [`docker`]: the image and compose files on a real engine (skipped without one).
 
@@ -21,7 +20,6 @@ mod clients;
 mod cluster;
 mod docker;
 mod end_to_end;
-mod engines;
 mod error_codes;
 mod faq;
 mod hub;
